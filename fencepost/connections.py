@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from typing import Any, Final, TypeAlias
 
 import psycopg
+from psycopg.abc import Buffer
+from psycopg.adapt import Loader
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
@@ -85,6 +87,7 @@ async def join_async(
 
     async def run_here(statement: str, parameters: Parameters) -> Rows:
         async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
+            _decode_text(cursor)
             await cursor.execute(statement.encode(), parameters, prepare=False)
             return await cursor.fetchall()
 
@@ -132,9 +135,21 @@ def _join_psycopg(connection: psycopg.Connection[Any], *, in_transaction: bool) 
     def run(statement: str, parameters: Parameters) -> Rows:
         # A cursor of our own: the connection may be set to make others, with other rows.
         with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
+            _decode_text(cursor)
             return cursor.execute(statement.encode(), parameters, prepare=False).fetchall()
 
     return run
+
+
+class _Utf8Loader(Loader):
+    def load(self, data: Buffer) -> str:
+        return bytes(data).decode()
+
+
+def _decode_text(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None:
+    """Make this cursor return text as ``str``: under SQL_ASCII psycopg would return bytes."""
+    if cursor.connection.info.encoding == "ascii":
+        cursor.adapters.register_loader("text", _Utf8Loader)
 
 
 def _require_transaction(

@@ -232,7 +232,7 @@ def _make_private(home: Path) -> None:
 
 def _make_database(url: str) -> None:
     """Make login and database; a start that was killed half-way left any part of them."""
-    with psycopg.connect(url, autocommit=True, connect_timeout=30) as conn:
+    with psycopg.connect(url, autocommit=True, connect_timeout=30, client_encoding="utf8") as conn:
         known = conn.execute("SELECT 1 FROM pg_roles WHERE rolname = %s", [LOGIN]).fetchone()
         if known is None:
             conn.execute(f"CREATE ROLE {LOGIN} LOGIN CREATEROLE NOSUPERUSER")

@@ -20,7 +20,7 @@ from fencepost.embedded import LOGIN, Embedded
 from fencepost.keyring import Keyring
 from fencepost.settings import Settings
 from fencepost.store.migrate import migrate
-from fencepost.store.pool import connect, errors_as_ours
+from fencepost.store.pool import connect, connect_as_login, errors_as_ours
 from fencepost.store.session import Role
 
 _PASSED_ON: Final = (
@@ -52,7 +52,7 @@ class Database:
         """Write out what was loaded, as every server does now and then, where the login may ask."""
         with (
             suppress(psycopg.errors.InsufficientPrivilege),
-            psycopg.connect(self._url, autocommit=True) as conn,
+            connect_as_login(self._url) as conn,
         ):
             conn.execute("CHECKPOINT")
 
@@ -106,7 +106,7 @@ def _make_log_files(url: str) -> None:
     Each is 16 MB of zeros, written and synced when the one before it is full, while every commit
     waits, for up to a quarter of a second. After a checkpoint they are used again.
     """
-    with errors_as_ours(), psycopg.connect(url, autocommit=True) as conn:
+    with errors_as_ours(), connect_as_login(url) as conn:
         for _ in range(_LOG_FILES):
             conn.execute("SELECT pg_logical_emit_message(true, 'bench', ''), pg_switch_wal()")
         conn.execute("CHECKPOINT")
@@ -129,12 +129,12 @@ _MAKE_AND_DROP: Final = ("CREATE DATABASE {}", "DROP DATABASE {} WITH (FORCE)")
 
 
 def _execute(url: str, statement: sql.Composed) -> None:
-    with errors_as_ours(), psycopg.connect(url, autocommit=True) as conn:
+    with errors_as_ours(), connect_as_login(url) as conn:
         conn.execute(statement)
 
 
 def _may_create(url: str) -> bool:
-    with errors_as_ours(), psycopg.connect(url, connect_timeout=5) as conn:
+    with errors_as_ours(), connect_as_login(url, timeout=5) as conn:
         row = conn.execute(
             "SELECT rolsuper OR rolcreatedb AND rolcreaterole FROM pg_roles"
             " WHERE rolname = current_user"

@@ -29,7 +29,7 @@ _UUID_LENGTH: Final = _LENGTH(16)
 _EPOCH: Final = datetime(2000, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _JSONB_VERSION: Final = b"\x01"
-_to_json: Final = json.JSONEncoder(separators=(",", ":")).encode
+_to_json: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
 
 
 class _Array(bytes):
@@ -105,7 +105,12 @@ def byteas(values: Iterable[bytes | None]) -> _Array:
 
 def jsonbs(values: Iterable[Any]) -> _Array:
     """Give ``jsonb[]`` of what ``json`` can write."""
-    return _jsonbs([_sized(_JSONB_VERSION + _to_json(value).encode()) for value in values])
+    return _jsonbs([_sized(_JSONB_VERSION + to_json(value)) for value in values])
+
+
+def to_json(value: object) -> bytes:
+    """Return JSON in UTF-8: ``jsonb`` refuses escaped non-ASCII characters under SQL_ASCII."""
+    return _to_json(value).encode(errors="backslashreplace")
 
 
 def _sized(raw: bytes) -> bytes:

@@ -19,8 +19,8 @@ from sqlalchemy import create_engine, make_url, pool, text
 
 from fencepost.errors import SchemaError
 from fencepost.resources import resource
-from fencepost.store.pool import errors_as_ours
-from fencepost.store.session import in_words, is_lent
+from fencepost.store.pool import connect_as_login, errors_as_ours
+from fencepost.store.session import in_words, is_lent, prepare_for_migration
 
 ROLES = ("fencepost_owner", "fencepost_worker", "fencepost_dashboard", "fencepost_producer")
 _LOCK = 0x66656E6365  # "fence": one migration at a time in one database
@@ -46,7 +46,7 @@ def migrate(url: str, schema: str = "public", *, patience: timedelta = timedelta
             somebody was in the way, or the schema is too new; says which. What was done until
             then stays, and running it again goes on from there.
     """
-    with errors_as_ours(), psycopg.connect(url, autocommit=True) as conn:
+    with errors_as_ours(), connect_as_login(url) as conn:
         if conn.info.server_version < 150000:  # noqa: PLR2004 - the form libpq gives it in
             raise SchemaError("Fencepost needs PostgreSQL 15 or later.")
         if is_lent(conn):
@@ -54,6 +54,7 @@ def migrate(url: str, schema: str = "public", *, patience: timedelta = timedelta
                 "A migration cannot run through a pooler; set FENCEPOST_DATABASE_URL to the"
                 " database's own address for it."
             )
+        prepare_for_migration(conn)
         _take_turn(conn, patience)
         try:
             _prepare(conn, schema)
@@ -107,7 +108,6 @@ def check_revision(conn: Connection[Any]) -> None:
 
 def _take_turn(conn: Connection[Any], patience: timedelta) -> None:
     """Let one migration at a time into the database; the next finds it done."""
-    conn.execute("SET idle_session_timeout = 0")  # it holds the lock, and another does the work
     conn.execute("SELECT set_config('lock_timeout', %s, false)", (in_words(patience),))
     try:
         conn.execute("SELECT pg_advisory_lock(%s)", (_LOCK,))
@@ -181,15 +181,20 @@ def _config() -> Config:
 
 def _upgrade(url: str, schema: str, patience: timedelta) -> str:
     """Run the revisions as the owner role, which everything then belongs to."""
-    parts = psycopg.conninfo.conninfo_to_dict(url)
+
+    def open_connection() -> Connection[Any]:
+        conn = connect_as_login(url)
+        prepare_for_migration(conn)
+        conn.autocommit = False
+        return conn
+
     engine = create_engine(
-        make_url("postgresql+psycopg://"), connect_args=parts, poolclass=pool.NullPool
+        make_url("postgresql+psycopg://"), creator=open_connection, poolclass=pool.NullPool
     )
     quoted = '"' + schema.replace('"', '""') + '"'
     with engine.connect() as connection:
         connection.execute(text("SET ROLE fencepost_owner"))
         connection.execute(text(f"SET search_path = {quoted}, pg_temp"))
-        connection.execute(text("SET statement_timeout = 0"))  # an index takes what it takes
         connection.commit()
         ours: Any = connection.connection.driver_connection
         found = revision(ours)

@@ -62,6 +62,11 @@ def connect(
     return conn
 
 
+def connect_as_login(url: str, *, timeout: int | None = None) -> Connection[Any]:
+    """Open an autocommit connection for administration, without taking one of our roles."""
+    return psycopg.connect(url, autocommit=True, client_encoding="utf8", connect_timeout=timeout)
+
+
 @contextmanager
 def errors_as_ours() -> Iterator[None]:
     """Turn psycopg's 'no server' errors into ours; everything else passes through.

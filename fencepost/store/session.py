@@ -9,9 +9,11 @@ from typing import Any, Final, Literal
 import psycopg
 from psycopg import Connection, sql
 from psycopg.rows import tuple_row
+from psycopg.types.json import set_json_dumps
 from psycopg.types.numeric import Int8Dumper
 
 from fencepost.errors import SchemaError, SettingsError
+from fencepost.store.arrays import to_json
 
 Role = Literal["owner", "worker", "dashboard", "producer"]
 
@@ -35,6 +37,16 @@ _TERMS: Final[Mapping[str, str]] = {
     "jit": "off",
 }
 
+_DEFAULTS: Final[Mapping[str, str]] = {
+    "extra_float_digits": "1",
+    "quote_all_identifiers": "off",
+    "transform_null_equals": "off",
+    "gin_fuzzy_search_limit": "0",
+    "exit_on_error": "off",
+    "idle_session_timeout": "0",
+}
+"""PostgreSQL's defaults, restored on direct connections. Logins behind a pooler may differ."""
+
 
 def prepare(
     conn: Connection[Any], *, role: Role, schema: str, statement_limit: timedelta = STATEMENT_LIMIT
@@ -57,6 +69,7 @@ def prepare(
     """
     # One text, one prepared statement: psycopg would pick int2, int4 or int8 by value.
     conn.adapters.register_dumper(int, Int8Dumper)
+    set_json_dumps(to_json, conn)
     settings = {
         "search_path": f'"{schema}", pg_temp',
         **_TERMS,
@@ -80,6 +93,26 @@ def prepare(
             f"The login {conn.info.user!r} may not act as fencepost_{role};"
             f" run as an administrator: GRANT fencepost_{role} TO {conn.info.user}"
         ) from error
+    _set(conn, {**_DEFAULTS, **settings})
+
+
+def prepare_for_migration(conn: Connection[Any]) -> None:
+    """Override the database's own settings on a direct connection, and lift its time limits."""
+    settings = {
+        **_DEFAULTS,
+        **_TERMS,
+        "statement_timeout": "0",
+        "idle_in_transaction_session_timeout": "0",
+        # Citus would repeat our DDL on its other nodes, as a role that cannot log in.
+        # Without Citus this is an unused custom setting.
+        "citus.enable_ddl_propagation": "off",
+    }
+    if conn.info.server_version >= 170000:  # noqa: PLR2004 - the first with this setting
+        settings["transaction_timeout"] = "0"
+    _set(conn, settings)
+
+
+def _set(conn: Connection[Any], settings: Mapping[str, str]) -> None:
     conn.execute(
         "SELECT set_config(name, setting, false)"
         " FROM unnest(%s::text[], %s::text[]) AS s(name, setting)",

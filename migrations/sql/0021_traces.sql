@@ -1,5 +1,5 @@
 -- The trace that a producer published in, which each request of the event carries on: W3C Trace Context, level 1. Every door
--- takes it from the transaction: SET LOCAL fencepost.traceparent = '00-…'. One that is not valid is ignored, as the standard wants.
+-- takes it from the transaction: SET LOCAL fencepost.traceparent = '00-...'. One that is not valid is ignored, as the standard wants.
 -- Locks: ACCESS EXCLUSIVE on the events, for a catalog change.
 ALTER TABLE webhook_events ADD COLUMN traceparent text;
 ALTER TABLE webhook_events ALTER COLUMN traceparent

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+from uuid import uuid4
+
 import psycopg
 import pytest
 from psycopg import sql
 
 import doors
+from commands import Commands
 from conftest import MakeSettings
 from factories import subscribe
 from fencepost.keyring import Keyring
 from fencepost.producer import NewEvent, Producer
 from fencepost.publish import publish_sealed_many
+from fencepost.store import arrays
+from fencepost.store.migrate import head, migrate
 from fencepost.store.pool import connect
-from receiver import Receiver
+from receiver import Answer, Receiver, in_turn
+from waiting import eventually
 from worker.build import Worker
 from workers import WorkerThread
 
@@ -73,3 +79,62 @@ def test_a_payload_arrives_whole_from_every_producer(
             publish_sealed_many(ours, events, producer=producer)
         requests = receiver.wait_for(len(doors.DOORS) + 2)
     assert {request.body for request in requests} == {payload}
+
+
+def test_numbers_are_not_rounded(unusual_url):
+    with connect(unusual_url, role="worker") as conn:
+        assert conn.execute("SELECT 1234.5::float8").fetchone() == (1234.5,)
+
+
+@pytest.fixture
+def empty_url(server, request):
+    """An unmigrated database with the unusual settings, in the encoding given as parameter."""
+    name = f"test_{uuid4().hex}"
+    with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as conn:
+        conn.execute(
+            f"CREATE DATABASE {name} TEMPLATE template0 OWNER fencepost"
+            f" ENCODING '{getattr(request, 'param', 'UTF8')}' LOCALE 'C' LOCALE_PROVIDER libc"
+        )
+        for setting, value in UNUSUAL.items():
+            conn.execute(f"ALTER DATABASE {name} SET {setting} = '{value}'")
+        yield server.url().replace("/fencepost?", f"/{name}?")
+        conn.execute(f"DROP DATABASE {name} WITH (FORCE)")
+
+
+@pytest.mark.parametrize("empty_url", ["SQL_ASCII", "LATIN1"], indirect=True)
+def test_a_database_of_another_encoding_is_migrated_and_delivers(empty_url, environ, settings):
+    fencepost = Commands(environ, empty_url)
+    fencepost.run("migrate")
+    payload = '{"name":"Käse 🧀"}'.encode()
+    with (
+        Receiver(in_turn(Answer(500, body=payload * 99), Answer(204))) as receiver,
+        WorkerThread(Worker(settings(empty_url))),
+        connect(empty_url, role="owner") as owner,
+    ):
+        url = f"{receiver.url}/hooks?token=secret"
+        fencepost.run("subscription", "add", "Käse", url, "--backoff-base-seconds", "0.1")
+        eventually(lambda: owner.execute("SELECT 1 FROM webhook_workers").fetchone())
+        for door in (doors.through_psycopg, doors.through_async_psycopg, doors.through_django):
+            with door(empty_url) as transaction:
+                producer = Producer.of(settings(empty_url))
+                transaction.publish("a.b", payload, producer=producer, idempotency_key="once")
+        assert [request.body for request in receiver.wait_for(2)] == [payload, payload]
+        assert owner.execute("SELECT %s", [arrays.jsonbs(["Käse"])]).fetchone() == (["Käse"],)
+    assert fencepost.json("subscription", "show", "Käse")["name"] == "Käse"
+
+
+def test_all_ddl_runs_with_our_settings_and_without_citus_propagation(empty_url, server):
+    name = psycopg.conninfo.conninfo_to_dict(empty_url)["dbname"]
+    with psycopg.connect(server.superuser_url(name), autocommit=True) as conn:
+        conn.execute(f"ALTER DATABASE {name} SET statement_timeout = '1min'")
+        conn.execute("""
+            CREATE TABLE public.seen (propagation text, strings text, timeout text);
+            CREATE FUNCTION public.see() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
+            AS $$ BEGIN INSERT INTO public.seen VALUES (
+                current_setting('citus.enable_ddl_propagation', true),
+                current_setting('standard_conforming_strings'),
+                current_setting('statement_timeout')); END $$;
+            CREATE EVENT TRIGGER see ON ddl_command_end EXECUTE FUNCTION public.see()""")
+        assert migrate(empty_url, "webhooks") == head()
+        seen = conn.execute("SELECT DISTINCT * FROM public.seen").fetchall()
+    assert seen == [("off", "on", "0")]
