@@ -35,6 +35,28 @@ def check_encryption(conn: Connection[Any]) -> Iterator[Finding]:
 
 
 def check_room(conn: Connection[Any]) -> Iterator[Finding]:
+    """Check how the tables are stored: their schema, their encoding and their bloat."""
+    if others := surroundings.other_tables(conn):
+        yield Finding(
+            "warning",
+            "schema",
+            f"it is shared with other tables ({', '.join(others)}): the application's generated"
+            " migrations may drop Fencepost's",
+            "give a new installation a schema of its own with FENCEPOST_SCHEMA=webhooks; for one in"
+            ' use, exclude its tables (docs/operating.md, "Your application\'s migrations")',
+        )
+    encoding = conn.info.parameter_status("server_encoding")
+    if encoding not in {"UTF8", "SQL_ASCII"}:
+        yield Finding(
+            "warning",
+            "database",
+            f"its encoding is {encoding}: names and messages with other characters are refused",
+            "restore a dump into a database with ENCODING 'UTF8'",
+        )
+    yield from _check_bloat(conn)
+
+
+def _check_bloat(conn: Connection[Any]) -> Iterator[Finding]:
     """See whether dead rows are cleared away, and what they have left behind."""
     crowded = surroundings.crowded_tables(conn)
     for table in crowded:

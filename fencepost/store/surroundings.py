@@ -59,6 +59,11 @@ class WayOut:
     """One of theirs."""
 
 
+def other_tables(conn: Connection[Any]) -> list[str]:
+    """Return the names of up to three tables in our schema that are not ours."""
+    return [name for (name,) in conn.execute(_SQL.other_tables)]
+
+
 def crowded_tables(conn: Connection[Any]) -> list[Crowded]:
     """List tables with more dead rows than ``MOST_DEAD`` and half of the live ones."""
     with conn.cursor(row_factory=class_row(Crowded)) as cur:

@@ -11,7 +11,12 @@ from pathlib import Path
 
 import psycopg
 import pytest
+import sqlalchemy as sa
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
 
+from checkups import findings, make_healthy
+from doors import engine_url
 from receiver import Receiver
 
 PAGE = (Path(__file__).parents[2] / "docs/operating.md").read_text(encoding="utf-8")
@@ -35,7 +40,9 @@ def login_url(superuser_url: str) -> Iterator[str]:
         conn.execute("DROP ROLE fencepost_login, your_application")
 
 
-def test_the_first_steps_lead_to_a_delivered_event(login_url: str, tmp_path: Path) -> None:
+def test_the_first_steps_lead_to_a_delivered_event(
+    login_url: str, db_url: str, tmp_path: Path
+) -> None:
     files = re.sub(r"'.*' > database-url", f"'{login_url}' > database-url", block("sh", "> keys"))
     steps = block("sh", "fencepost delivery list")
     with Receiver() as receiver:
@@ -44,6 +51,8 @@ def test_the_first_steps_lead_to_a_delivered_event(login_url: str, tmp_path: Pat
             echo FENCEPOST_ALLOW_NETWORKS=127.0.0.0/8 >>fencepost.conf
             echo FENCEPOST_ALLOW_HTTP=1 >>fencepost.conf
             {steps.partition("fencepost doctor")[0]}
+            echo '{db_url}' >owner-url
+            FENCEPOST_DATABASE_URL_FILE=$PWD/owner-url fencepost migrate | grep 'schema webhooks'
             fencepost worker & trap "kill $!" EXIT
             {steps.replace("https://example.com", receiver.url)}
             until fencepost delivery list | grep DELIVERED; do sleep 0.1; done"""
@@ -60,3 +69,28 @@ def test_the_first_steps_lead_to_a_delivered_event(login_url: str, tmp_path: Pat
     modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.iterdir()}
     assert modes.pop("fencepost.conf") == 0o644
     assert set(modes.values()) == {0o600}
+
+
+@pytest.mark.parametrize("include_schemas", [False, True])
+def test_alembic_with_the_recipe_changes_only_the_applications_tables(db_url, include_schemas):
+    models = sa.MetaData()
+    sa.Table("webhook_notes", models, sa.Column("id", sa.Integer))
+    env = {"target_metadata": models}
+    exec(block("python", "def include_name"), env)  # noqa: S102 - the page's code
+    options = {"include_name": env["include_name"], "include_schemas": include_schemas}
+    with sa.create_engine(engine_url(db_url), poolclass=sa.NullPool).begin() as conn:
+        models.create_all(conn)
+        conn.exec_driver_sql("CREATE TABLE obsolete (id int)")
+        changes = compare_metadata(MigrationContext.configure(conn, opts=options), models)
+    assert [(change, table.name) for change, table in changes] == [("remove_table", "obsolete")]
+
+
+def test_the_doctor_warns_of_a_schema_shared_with_the_application(fencepost, superuser_url):
+    with psycopg.connect(superuser_url, autocommit=True) as conn:
+        make_healthy(conn)
+        conn.execute("CREATE SCHEMA shop CREATE TABLE orders ()")
+        assert findings(fencepost, allow_networks=None) == []
+        conn.execute("ALTER TABLE shop.orders SET SCHEMA public")
+    (found,) = findings(fencepost, allow_networks=None)
+    assert found.startswith("warning  schema: it is shared with other tables (public.orders)")
+    assert "FENCEPOST_SCHEMA=webhooks" in found

@@ -2,6 +2,16 @@
 
 -- Names are for a statement that somebody types, whose search_path is not ours.
 
+-- name: other_tables
+-- Those of extensions, such as PostGIS, are not the application's.
+SELECT format('%I.%I', n.nspname, c.relname)
+  FROM pg_class c
+  JOIN pg_namespace n ON n.oid = c.relnamespace
+ WHERE n.nspname = current_schema() AND c.relkind IN ('r', 'p') AND c.relname !~ '^(webhook|fencepost)_'
+   AND NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = c.tableoid AND d.objid = c.oid AND d.deptype = 'e')
+ ORDER BY c.relname
+ LIMIT 3;
+
 -- name: crowded_tables
 -- Autovacuum begins with a hundredth of the deliveries, and a fifth of most others: half is far behind.
 SELECT format('%%I.%%I', s.schemaname, s.relname) AS name, s.n_dead_tup AS dead, s.n_live_tup AS live
