@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 from uuid import UUID
 
 import click
@@ -15,7 +15,7 @@ from fencepost.cli.asking import confirm
 from fencepost.cli.described import Group
 from fencepost.cli.output import json_option, print_facts, print_json, print_table, say
 from fencepost.cli.session import Session, actor, session
-from fencepost.errors import SettingsError
+from fencepost.errors import ConflictError, SettingsError
 from fencepost.model import Subscription
 from fencepost.objects import new_secret_json, subscription_json
 from fencepost.producer import Producer
@@ -82,11 +82,24 @@ def command() -> None:
 @click.option(
     "--no-retry-status", "no_retry_statuses", type=int, multiple=True, help="Give up on it."
 )
+@click.option(
+    "--if-missing",
+    is_flag=True,
+    help="If one with this name and URL exists, leave it unchanged and succeed.",
+)
 @json_option
-def add(*, headers: tuple[str, ...], secret_file: Any, as_json: bool, **given: Any) -> None:  # noqa: ANN401 - options
+def add(
+    *,
+    headers: tuple[str, ...],
+    secret_file: BinaryIO | None,
+    if_missing: bool,
+    as_json: bool,
+    **given: Any,  # noqa: ANN401 - options
+) -> None:
     """Add a subscription: URL receives the events published from now on.
 
-    Prints its signing secret, which is not shown again.
+    Prints its signing secret, which is not shown again. A second subscription with the same name
+    and URL is refused.
     """
     fields = {name: value for name, value in given.items() if value not in (None, ())}
     fields |= {name: list(value) for name, value in fields.items() if isinstance(value, tuple)}
@@ -97,12 +110,29 @@ def add(*, headers: tuple[str, ...], secret_file: Any, as_json: bool, **given: A
     with session(require=("endpoint_keys",)) as at:
         spec = read_spec(fields, at.settings.endpoint_rules)
         keyring = at.endpoint_keyring
+        if (existing := store.find_duplicate(at.conn, keyring, spec)) is not None:
+            if not if_missing:
+                raise ConflictError(
+                    f"{existing.name!r} already exists with this URL; a second one would send"
+                    " events twice. Change it on the dashboard or with"
+                    f" PATCH /api/v1/subscriptions/{existing.id}, or pass --if-missing to keep it."
+                )
+            _print_existing(existing, as_json=as_json)
+            return
         added, secret = store.add_subscription(at.conn, keyring, spec, actor=actor())
     if as_json:
         print_json(new_secret_json(added, secret))
     else:
         print_facts({"id": added.id, "name": added.name, "secret": secret})
         say("The secret is not shown again: give it to the receiver now.")
+
+
+def _print_existing(existing: Subscription, *, as_json: bool) -> None:
+    if as_json:
+        print_json(subscription_json(existing))
+    else:
+        print_facts({"id": existing.id, "name": existing.name})
+        say("It already exists and was not changed.")
 
 
 def _decode(data: bytes, option: str) -> str:

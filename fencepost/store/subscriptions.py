@@ -24,6 +24,7 @@ from fencepost.lines import LONGEST_REASON, check_line
 from fencepost.model import Subscription
 from fencepost.store import sealed_columns as sealed
 from fencepost.store.actions import log_action, need_transaction
+from fencepost.store.endpoint_urls import open_urls
 from fencepost.store.paging import fetch_page
 from fencepost.store.queries import load
 from fencepost.store.worker_keys import keyring_for_workers
@@ -71,6 +72,25 @@ def add_subscription(
     added = _require(_run(conn, _SQL.add_subscription, params), ids["id"])
     _log(conn, "add", added, actor, name=added.name, url=added.endpoint_masked)
     return added, secret
+
+
+def find_duplicate(
+    conn: Connection[Any], endpoint_keyring: Keyring, spec: SubscriptionSpec
+) -> Subscription | None:
+    """Return the oldest subscription with this name and URL, or None.
+
+    Locks the name until the transaction ends, so that concurrent callers add only one. A URL that
+    the keys cannot open is compared by its masked form.
+    """
+    need_transaction(conn)
+    params = {"name": spec.terms.name, "endpoint_masked": spec.endpoint.masked}
+    conn.execute(_SQL.lock_name, params)
+    ids = [id_ for (id_,) in conn.execute(_SQL.list_namesakes, params)]
+    urls = open_urls(conn, endpoint_keyring, ids)
+    for id_ in ids:
+        if id_ not in urls or urls[id_] == spec.endpoint.url:
+            return get_subscription(conn, id_)
+    return None
 
 
 def get_subscription(

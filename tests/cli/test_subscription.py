@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import re
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from commands import Commands
+from fencepost.store.pool import connect
+from fencepost.store.subscriptions import add_subscription, find_duplicate
+from fencepost.subscription_spec import read_spec
+from waiting import eventually
 
 URL = "http://127.0.0.1:8999/hooks?token=secret"
 
@@ -125,6 +130,29 @@ def test_removal_is_asked_for_and_final(fencepost: Commands) -> None:
 
 def test_a_name_that_two_have_asks_for_an_id(fencepost: Commands) -> None:
     add(fencepost)
-    second = add(fencepost)
+    second = fencepost.json("subscription", "add", "shop", f"{URL}2")
     assert "id" in fencepost.run("subscription", "pause", "shop", status=1).stderr
     fencepost.run("subscription", "pause", second["id"])
+
+
+def test_the_same_name_and_url_are_added_once(fencepost):
+    first = add(fencepost, "shop", "--if-missing")
+    del first["secret"]
+    refused = fencepost.run("subscription", "add", " shop ", URL.replace("http", "HTTP"), status=1)
+    assert f"PATCH /api/v1/subscriptions/{first['id']}" in refused.stderr
+    assert "token=secret" not in refused.stderr
+    assert add(fencepost, "shop", "--if-missing", "--max-attempts", "2") == first
+    assert fencepost.json("subscription", "list")["data"] == [first]
+    fencepost.run("subscription", "remove", "shop", "--yes")
+    assert add(fencepost)["id"] != first["id"]
+
+
+def test_concurrent_scripts_add_a_subscription_once(fencepost, db_url, settings, endpoint_keyring):
+    spec = read_spec({"name": "shop", "url": URL}, settings(db_url).endpoint_rules)
+    with ThreadPoolExecutor() as pool, connect(db_url, role="dashboard") as conn:
+        with conn.transaction():
+            assert find_duplicate(conn, endpoint_keyring, spec) is None
+            second = pool.submit(add, fencepost, "shop", "--if-missing")
+            eventually(lambda: conn.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchone())
+            first, _ = add_subscription(conn, endpoint_keyring, spec, actor="test")
+        assert second.result()["id"] == str(first.id)

@@ -37,6 +37,15 @@ SELECT {columns} FROM webhook_subscriptions WHERE id = %(id)s
 -- name: find_by_name
 SELECT {columns} FROM webhook_subscriptions WHERE name = %(name)s AND removed_at IS NULL ORDER BY id LIMIT 2
 
+-- name: lock_name
+-- URLs are sealed, so no unique index can compare them.
+SELECT pg_advisory_xact_lock(hashtextextended('webhook_subscriptions ' || %(name)s, 0))
+
+-- name: list_namesakes
+SELECT id FROM webhook_subscriptions
+ WHERE name = %(name)s AND endpoint_masked = %(endpoint_masked)s AND removed_at IS NULL
+ ORDER BY id
+
 -- name: list_subscriptions
 SELECT {columns}
   FROM webhook_subscriptions
