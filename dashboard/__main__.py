@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import signal
 import sys
 import threading
@@ -12,13 +13,14 @@ from typing import Any, Final
 
 from flask import Flask
 from gunicorn.app.base import BaseApplication
+from gunicorn.glogging import Logger
 from gunicorn.workers.gthread import ThreadWorker
 
 from dashboard import create_app
 from dashboard.api.repeated import join_repeated
 from dashboard.models import db
 from dashboard.runtime import Runtime
-from fencepost import stderr
+from fencepost import logs, stderr
 from fencepost.embedded import database
 from fencepost.errors import FencepostError
 from fencepost.settings import Settings
@@ -49,6 +51,19 @@ _OPTIONS: Final[Mapping[str, object]] = {
 _ENDING: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 
 
+class ServerLog(Logger):  # type: ignore[misc]  # gunicorn has no types
+    """Sends gunicorn's messages to our log.
+
+    ``logconfig_dict`` would also turn on the access log, whose paths contain login links.
+    """
+
+    def setup(self, cfg: object) -> None:
+        """Replace gunicorn's handler with the root logger's."""
+        super().setup(cfg)
+        self.error_log.handlers.clear()
+        self.error_log.propagate = True
+
+
 class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
     """gunicorn inside this process, so that no folder on its path can shadow the package."""
 
@@ -59,6 +74,7 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
     def load_config(self) -> None:
         """Set what gunicorn would read from its command line."""
         hooks = {
+            "logger_class": ServerLog,
             "post_worker_init": end_streams_on_signals,
             "pre_request": join_repeated,
             "worker_exit": close_pool,
@@ -115,8 +131,10 @@ def close_pool(_server: object, worker: ThreadWorker) -> None:
 
 def main() -> int:
     """Serve until a signal; 2 when the settings are at fault, 1 when there is no database."""
+    logs.install(logging.INFO)
     try:
         settings = Settings.load(require=("keys", "endpoint_keys", "secret_key"))
+        logs.set_format(settings.log_format)
         with database(settings) as answering:
             Server(answering).run()
     except FencepostError as error:

@@ -96,6 +96,11 @@ class Settings:
         read.node_name, "this machine in RECEIVED rows and in worker ids", shown="the host name"
     )
     environment: str = setting(read.label, "a badge on every page, such as `staging`", default="")
+    log_format: str = setting(
+        read.choice("logfmt", "json"),
+        "how log lines are written: `logfmt` or `json`",
+        default="logfmt",
+    )
     transport: str = setting(
         read.choice("requests", "curl"),
         "what sends the requests: `requests`, or `curl`, which needs the extra of that name",

@@ -8,12 +8,11 @@ import logging
 import sys
 import threading
 
-from fencepost import stderr
+from fencepost import logs, stderr
 from fencepost.embedded import Embedded
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.settings import Settings
 from worker import signals
-from worker.attempt_log import LineFormatter
 from worker.build import Worker
 
 COLLECTED_AFTER = 20_000
@@ -31,15 +30,14 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="fencepost worker", description=__doc__)
     parser.add_argument("--name", help="in front of the worker id's random suffix")
     chosen = parser.parse_args(arguments)
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(LineFormatter())
-    logging.basicConfig(level=logging.INFO, handlers=[handler])
+    logs.install(logging.INFO)
     gc.freeze()  # what is imported by now stays
     gc.set_threshold(COLLECTED_AFTER)
     stop = threading.Event()
     signals.install(stop)
     try:
         settings = Settings.load(require=("keys", "endpoint_keys"))
+        logs.set_format(settings.log_format)
         if not settings.is_embedded:
             return Worker(settings, name=chosen.name).run(stop)
         with Embedded(settings.home) as embedded:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import io
+import logging
 import sys
 from typing import Final
+
+from fencepost import logs
 
 _EXTRA: Final = frozenset(
     {"alembic", "argon2", "click", "flask", "gunicorn", "psycopg_pool", "requests", "rich"}
@@ -16,6 +19,7 @@ def main() -> None:
     """Run the command line, or say in one line what is not installed."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # as stderr does from the start
+    logs.install(logging.WARNING)
     try:
         from fencepost.cli.root import cli  # noqa: PLC0415 - it needs the extra
 

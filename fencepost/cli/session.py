@@ -11,6 +11,7 @@ from typing import Any
 
 from psycopg import Connection, IsolationLevel
 
+from fencepost import logs
 from fencepost.embedded import database
 from fencepost.errors import NotFoundError
 from fencepost.home import has_database
@@ -86,6 +87,7 @@ def open_connection(settings: Settings, role: Role) -> Connection[Any]:
     """
     if settings.database_url is None:
         raise ValueError("a session needs a database URL")
+    logs.set_format(settings.log_format)
     return connect(settings.database_url, role=role, schema=settings.schema, name="fencepost cli")
 
 

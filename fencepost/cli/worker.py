@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping
 from dataclasses import replace
 
 import click
 
+from fencepost import logs
 from fencepost.cli.described import Command
-from fencepost.cli.output import say
 from fencepost.processes import Program, StopSignal, Supervisor, module_argv
 from fencepost.settings import Settings
 
@@ -56,7 +57,8 @@ def command(processes: int, transport: str | None, name: str | None) -> None:
         Program(f"worker {place + 1}", argv, _numbered(environ, settings, place))
         for place in range(processes)
     ]
-    supervisor = Supervisor(programs, say=say)
+    logs.set_format(settings.log_format)
+    supervisor = Supervisor(programs, say=logging.getLogger(__name__).warning)
     with StopSignal() as stop:
         try:
             supervisor.start()

@@ -11,12 +11,13 @@ from uuid import uuid4
 
 import pytest
 
+from fencepost.logs import LineFormatter
 from fencepost.model import ErrorClass, Lease
 from fencepost.states import Cause, State
 from fencepost.store.claims import Claimed
 from fencepost.store.leases import Attempted
 from fencepost.store.settlements import Settlement
-from worker.attempt_log import AttemptLog, LineFormatter
+from worker.attempt_log import AttemptLog
 from worker.judge import InFlight
 from worker.prepare import Prepared
 
@@ -54,9 +55,9 @@ def test_each_attempt_is_a_line_with_its_own_time_and_level(written: io.StringIO
     log.write()
     first, second = written.getvalue().splitlines()
     for line in (first, second):
-        day, _, level, event = line.split()[:4]
-        assert datetime.fromisoformat(day)
-        assert (level, event) == ("INFO", "delivery.attempted")
+        at, level, event = line.split()[:3]
+        assert datetime.fromisoformat(at.removeprefix("time=")).tzinfo is UTC
+        assert (level, event) == ("level=info", "msg=delivery.attempted")
     assert " token=7 cause=SUCCEED status=204 error=None " in first
     assert " token=8 cause=RETRY status=None error=timeout " in second
 
@@ -74,4 +75,4 @@ def test_nothing_is_written_before_it_is_asked_for_nor_twice(written: io.StringI
 
 def test_other_records_are_formatted_as_they_come(written: io.StringIO) -> None:
     logging.getLogger("worker.attempt_log").warning("worker.odd reason=%s", "none")
-    assert written.getvalue().endswith(" WARNING worker.odd reason=none\n")
+    assert written.getvalue().endswith(" level=warning msg=worker.odd reason=none\n")

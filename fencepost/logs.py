@@ -1,0 +1,110 @@
+"""The log format of all programs: one line of logfmt or JSON per record, with its time in UTC.
+
+A call such as ``log.info("lease.lost delivery=%s error=%s", id_, error)`` is split into fields by
+its format string, so values may contain anything. Other messages go into ``msg`` whole.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Final
+
+_STRUCTURED: Final = re.compile(r"[\w.%]+( \w+=\S+)+")
+_BARE: Final = re.compile(r'[^ ="\\]+')
+
+
+@dataclass(frozen=True, slots=True)
+class Lines:
+    """Many lines with one format string, logged as one record. No value may need quoting."""
+
+    template: str
+    rows: Sequence[tuple[object, ...]]
+
+    def __str__(self) -> str:
+        return "\n".join([self.template % row for row in self.rows])
+
+
+class LineFormatter(logging.Formatter):
+    """Formats a record as one line, traceback included, and ``Lines`` as one line each."""
+
+    def __init__(self, log_format: str = "logfmt") -> None:
+        super().__init__()
+        self.log_format = log_format
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return ``time``, ``level`` and ``msg``, followed by the record's own fields."""
+        at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
+        head = {"time": at.replace("+00:00", "Z"), "level": record.levelname.lower()}
+        write = _json if self.log_format == "json" else _logfmt
+        message, args = record.msg, record.args
+        if isinstance(message, Lines):
+            if write is _logfmt:  # A busy worker logs thousands of these a second.
+                return str(Lines(f"{write(head)} msg={message.template}", message.rows))
+            return "\n".join(
+                [write({**head, **_fields(message.template, row)}) for row in message.rows]
+            )
+        if (
+            isinstance(message, str)
+            and isinstance(args, tuple)
+            and _STRUCTURED.fullmatch(message)
+            and message.count("%") == len(args)
+        ):
+            fields = _fields(message, args)
+        else:
+            fields = {"msg": record.getMessage(), "logger": record.name}
+        if record.exc_info:
+            fields["traceback"] = self.formatException(record.exc_info)
+        return write({**head, **fields})
+
+
+_FORMATTER: Final = LineFormatter()
+
+
+def install(level: int) -> None:
+    """Send this process's log and warnings to stderr. For programs, never for ``publish``."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(_FORMATTER)
+    logging.basicConfig(level=level, handlers=[handler])
+    logging.captureWarnings(capture=True)
+
+
+def set_format(log_format: str) -> None:
+    """Switch the installed log to ``logfmt`` or ``json``, once the settings are known."""
+    _FORMATTER.log_format = log_format
+
+
+def _fields(template: str, args: tuple[object, ...]) -> dict[str, object]:
+    fields: dict[str, object] = {}
+    for pair in f"msg={template}".split():
+        name, _, pattern = pair.partition("=")
+        count = pattern.count("%")
+        own, args = args[:count], args[count:]
+        is_kept = pattern in {"%s", "%r", "%d"} and _is_json_scalar(own[0])
+        fields[name] = own[0] if is_kept else pattern % own
+    return fields
+
+
+def _is_json_scalar(value: object) -> bool:
+    if isinstance(value, float):
+        return math.isfinite(value)
+    return value is None or isinstance(value, str | int)
+
+
+def _json(fields: Mapping[str, object]) -> str:
+    return json.dumps(fields)
+
+
+def _logfmt(fields: Mapping[str, object]) -> str:
+    return " ".join(f"{name}={_quoted(str(value))}" for name, value in fields.items())
+
+
+def _quoted(text: str) -> str:
+    if not text.isprintable():
+        return json.dumps(text)
+    return text if _BARE.fullmatch(text) else json.dumps(text, ensure_ascii=False)
