@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import signal
+import subprocess
+import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -14,14 +17,16 @@ import psycopg
 import pytest
 from psycopg import Connection
 
+from commands import Commands
 from factories import subscribe
 from fencepost.embedded import Embedded
 from fencepost.keyring import Keyring
+from fencepost.receiver import verify
 from fencepost.store.migrate import migrate
 from invariants import check
 from outages import Producer
-from programs import Program
-from receiver import Answer, Receiver
+from programs import Program, Running
+from receiver import Answer, Receiver, in_turn
 from released import RELEASES, migrate_as, of_release
 from waiting import eventually
 
@@ -99,3 +104,91 @@ def test_an_earlier_worker_goes_on_and_either_takes_over_from_the_other(
         text = log.read_text()
         # PostgreSQL ends a deadlock with a migration at either side's cost; both try again.
         assert text.count("loop.failed") == text.count("psycopg.errors.DeadlockDetected")
+
+
+def test_a_database_that_0_2_0_filled_is_migrated_and_goes_on(  # noqa: PLR0915 - one story
+    server, fresh_database, environ, tmp_path
+):
+    program = [sys.executable, "-P", "-m", "fencepost"]
+    published = {}
+
+    def run_old(*args):
+        return json.loads(subprocess.check_output([*program, *args, "--json"], env=before))
+
+    def publish(event_type, times):
+        for _ in range(times):
+            body = b'{"n": %d}' % len(published)
+            (id_,) = db.execute("SELECT webhook_publish(%s, %s)", (event_type, body)).fetchone()
+            published[str(id_)] = body
+
+    def states():
+        query = "SELECT current_state, count(*) FROM webhook_deliveries GROUP BY 1"
+        return dict(db.execute(query).fetchall())
+
+    def replay():
+        return db.execute("SELECT state, requeued, skipped FROM webhook_replays").fetchone()
+
+    def terms():
+        return db.execute(
+            "SELECT max_attempts, retry_preset FROM webhook_subscriptions ORDER BY id"
+        ).fetchall()
+
+    with (
+        fresh_database("template0") as url,
+        psycopg.connect(
+            server.superuser_url(psycopg.conninfo.conninfo_to_dict(url)["dbname"]), autocommit=True
+        ) as db,
+        Receiver(404) as gone,
+        Receiver(503) as busy,
+    ):
+        before = of_release("0.2.0", environ(url), tmp_path)
+        migrate_as(before, tmp_path / "migrate.log")
+        add = partial(run_old, "subscription", "add")
+        patient = ("--max-attempts=100", "--backoff-base-seconds=1", "--backoff-cap-seconds=2")
+        secrets = [
+            add("gone", gone.url, "--event-type=gone.*")["secret"],
+            add("busy", busy.url, "--event-type=busy.*", *patient)["secret"],
+        ]
+        publish("gone.replayed", 8)
+        publish("gone.left", 2)
+        publish("busy.retried", 2)
+        with Program(before, tmp_path / "before.log", name="before") as old:
+            eventually(lambda: states() == {"DLQ": 10, "RETRIED": 2}, within=60)
+            subprocess.check_call(
+                [*program, "subscription", "pause", "busy", "--reason=upgrade"], env=before
+            )
+            publish("busy.held", 3)
+            eventually(lambda: states() == {"DLQ": 10, "RETRIED": 2, "ENCRYPTED": 3})
+            failures = [len(gone.requests), len(busy.requests)]
+            gone.script = busy.script = in_turn(200)
+            order = [*program, "dlq", "replay", "--event-type=gone.replayed", "--rate=1", "--yes"]
+            with Running(order, before, tmp_path / "replay.log"):
+                eventually(lambda: "DELIVERED" in states(), within=60)
+                old.send(signal.SIGTERM)
+                assert old.wait() == 0
+        sealed = run_old("publish", "gone.sealed", "--data={}")
+        published[sealed["id"]] = b"{}"
+        publish("gone.plain", 1)
+        state, requeued, _ = replay()
+        assert state == "RUNNING"
+        assert 0 < requeued < 8
+        stored = states(), terms()
+
+        migrate(url)
+
+        assert (states(), terms()) == stored
+        today = Commands(environ, url)
+        today.run("subscription", "resume", "busy")
+        with Program(environ(url), tmp_path / "today.log", name="today") as new:
+            eventually(lambda: states() == {"DELIVERED": 15, "DLQ": 2}, within=60)
+            eventually(lambda: replay() == ("DONE", 8, 0))
+            assert today.json("dlq", "replay", "--yes")["requeued"] == 2
+            eventually(lambda: states() == {"DELIVERED": 17})
+        today.run("verify")
+    arrived = []
+    for receiver, secret, failed in zip((gone, busy), secrets, failures, strict=True):
+        for got in receiver.requests[failed:]:
+            verify(got.body, got.headers, secret)
+            arrived.append((got.header("webhook-id"), got.body))
+    assert sorted(arrived) == sorted(published.items())
+    assert "loop.failed" not in new.log.read_text()
