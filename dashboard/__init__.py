@@ -6,7 +6,6 @@ from datetime import timedelta
 from typing import Final
 
 from flask import Flask
-from werkzeug.middleware.proxy_fix import ProxyFix
 
 from dashboard import (
     assets,
@@ -62,8 +61,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     app.jinja_env.lstrip_blocks = True
     app.url_map.strict_slashes = False
     if settings.proxy_hops:
-        hops = settings.proxy_hops
-        app.wsgi_app = ProxyFix(app.wsgi_app, x_for=hops, x_proto=hops, x_host=hops)  # type: ignore[method-assign]
+        hosts.trust_proxies(app, settings.proxy_hops)
     hosts.init_app(app, settings.trusted_hosts)
     database.init_app(app, settings)
     with app.app_context():

@@ -10,7 +10,7 @@ from werkzeug.wrappers import Response
 
 from dashboard.acts import name_act
 from dashboard.api.problem import request_id
-from dashboard.csrf import SESSION_SECONDS, cookie_name
+from dashboard.csrf import SESSION_SECONDS, cookie_name, cookie_path
 from dashboard.database import connection, transaction
 from dashboard.roles import PUBLIC, Actor, Role, declared_role
 from fencepost.store import sessions, tokens
@@ -100,6 +100,7 @@ def begin_session(response: Response, token: str) -> None:
         cookie_name(_COOKIE),
         token,
         max_age=SESSION_SECONDS,
+        path=cookie_path(),
         httponly=True,
         secure=request.is_secure,
         samesite="Lax",
@@ -110,7 +111,11 @@ def end_session(response: Response) -> None:
     """End the session in the database, and take its cookie back."""
     _log_out()
     response.delete_cookie(
-        cookie_name(_COOKIE), secure=request.is_secure, httponly=True, samesite="Lax"
+        cookie_name(_COOKIE),
+        path=cookie_path(),
+        secure=request.is_secure,
+        httponly=True,
+        samesite="Lax",
     )
 
 

@@ -34,10 +34,22 @@ class FormCookie(SecureCookieSessionInterface):
         """Keep it off plain http where there is TLS."""
         return request.is_secure
 
+    def get_cookie_path(self, app: Flask) -> str:  # noqa: ARG002  # Flask passes it
+        """Limit it to the dashboard's path."""
+        return cookie_path()
+
 
 def cookie_name(name: str) -> str:
     """Give the name of one of our cookies for the scheme of this request."""
-    return f"__Host-{name}" if request.is_secure else name
+    if not request.is_secure:
+        return name
+    # Browsers accept a __Host- cookie only for the path /.
+    return f"__Secure-{name}" if request.script_root else f"__Host-{name}"
+
+
+def cookie_path() -> str:
+    """Return the path of login cookies, so that other applications on the host do not get them."""
+    return request.script_root or "/"
 
 
 def init_app(app: Flask) -> None:

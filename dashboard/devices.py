@@ -13,7 +13,7 @@ from flask import current_app, request
 from itsdangerous import BadData, URLSafeSerializer
 from werkzeug.wrappers import Response
 
-from dashboard.csrf import cookie_name
+from dashboard.csrf import cookie_name, cookie_path
 from fencepost.store.logins import Device
 from fencepost.store.sessions import Client
 
@@ -43,6 +43,7 @@ def remember_device(response: Response, user_id: UUID) -> None:
         cookie_name(_COOKIE),
         str(_signer().dumps([str(user_id), id_])),
         max_age=_SECONDS,
+        path=cookie_path(),
         httponly=True,
         secure=request.is_secure,
         samesite="Lax",

@@ -256,7 +256,7 @@
     if (document.querySelector("dialog[open]") || !byId("help")) return;
     const place = Date.now() - wantsPlace < 1500 ? GO[event.key] : null;
     wantsPlace = 0;
-    if (place) location.assign(place);
+    if (place) location.assign((root.dataset.prefix ?? "") + place);
     else if (KEYS[event.key]) KEYS[event.key]();
     else return;
     event.preventDefault();

@@ -71,7 +71,7 @@
     opened = topics();
     if (!opened || isPaused()) return;
     tabs.postMessage(0);
-    const url = new URL("/live", location.origin);
+    const url = new URL(`${root.dataset.prefix ?? ""}/live`, location.origin);
     url.searchParams.set("t", opened);
     if (last) url.searchParams.set("last", last);
     source = new EventSource(url);

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from types import UnionType
 from typing import Any, Literal, TypeAlias, TypeVar, Union, get_args, get_origin, get_type_hints
 
+from flask import request
+
 from fencepost.shapes import Listing
 
 Shape = TypeVar("Shape")
@@ -23,6 +25,11 @@ Unavailable: TypeAlias = tuple[Shape, Literal[503]]
 """Not now."""
 Done: TypeAlias = tuple[Literal[""], Literal[204]]
 """Nothing is left to be shown."""
+
+
+def location(path: str) -> Headers:
+    """Return the ``Location`` header for a path of the API, with the proxy's prefix if any."""
+    return {"Location": request.script_root + path}
 
 
 @dataclass(frozen=True, slots=True)

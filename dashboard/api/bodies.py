@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Callable, Mapping
 from typing import IO, Any, Final, TypeVar
@@ -11,6 +10,7 @@ from flask import request
 from werkzeug.exceptions import ClientDisconnected, HTTPException
 
 from dashboard.api.problem import ProblemError
+from dashboard.hosts import client_socket
 
 SILENCE_SECONDS: Final = 10
 """How long a client may say nothing before its body is given up."""
@@ -71,7 +71,7 @@ def read_body(limit: int) -> bytes:
 
 def _read(stream: IO[bytes], limit: int) -> bytes:
     """Read to the end, with gunicorn's own socket set to give up on a silent client."""
-    connection: socket.socket | None = request.environ.get("gunicorn.socket")
+    connection = client_socket()
     started = time.monotonic()
     body = bytearray()
     try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dashboard.api.acting import acting
-from dashboard.api.answers import Created, Listed
+from dashboard.api.answers import Created, Listed, location
 from dashboard.api.fields import accepts
 from dashboard.api.pages import as_page, read_positions
 from dashboard.api.parameters import takes
@@ -40,7 +40,7 @@ def draft_discard(body: dict[str, Any]) -> Created[shapes.Discard]:
     scope = DeliveryFilter.from_json(body["filter"])
     with acting("discard.draft", asked=body, timeout=PREVIEW_TIMEOUT) as (conn, actor):
         draft = discards.draft_discard(conn, scope, reason=body.get("reason"), actor=actor)
-    return objects.discard_json(draft), 201, {"Location": f"/api/v1/discards/{draft.id}"}
+    return objects.discard_json(draft), 201, location(f"/api/v1/discards/{draft.id}")
 
 
 @blueprint.get("/discards/<discard_id>")

@@ -72,4 +72,4 @@ def _address(parameter: str, cursor: str) -> str:
         for name, value in request.args.items(multi=True)
         if name not in {"after", "before"}
     ]
-    return f"{request.path}?{urlencode([*kept, (parameter, cursor)])}"
+    return f"{request.script_root}{request.path}?{urlencode([*kept, (parameter, cursor)])}"

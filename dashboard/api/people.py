@@ -11,7 +11,7 @@ from flask import url_for
 from psycopg import Connection
 
 from dashboard.api.acting import acting
-from dashboard.api.answers import Created
+from dashboard.api.answers import Created, location
 from dashboard.api.fields import accepts
 from dashboard.api.routes import blueprint
 from dashboard.database import transaction
@@ -44,7 +44,7 @@ def add_user(body: dict[str, Any]) -> Created[shapes.UserWithLogin]:
             conn, body["name"], password_hash=nothing, role=body["role"], actor=actor
         )
         link = people.make_link(conn, added.id, actor=actor)
-    return _with_login(added, link), 201, {"Location": f"/api/v1/users/{added.id}"}
+    return _with_login(added, link), 201, location(f"/api/v1/users/{added.id}")
 
 
 @blueprint.get("/users/<user_id>")

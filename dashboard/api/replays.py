@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dashboard.api.acting import acting
-from dashboard.api.answers import Created, Listed
+from dashboard.api.answers import Created, Listed, location
 from dashboard.api.fields import accepts
 from dashboard.api.pages import as_page, read_positions
 from dashboard.api.parameters import takes
@@ -49,7 +49,7 @@ def draft_replay(body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
         )
         parts = replays.list_parts(conn, draft.id)
     place = f"/api/v1/replays/{draft.id}"
-    return objects.detailed_replay_json(draft, parts), 201, {"Location": place}
+    return objects.detailed_replay_json(draft, parts), 201, location(place)
 
 
 @blueprint.get("/replays/<replay_id>")

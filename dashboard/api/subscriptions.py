@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Any
 
 from dashboard.api.acting import acting
-from dashboard.api.answers import Accepted, Created, Done, Listed
+from dashboard.api.answers import Accepted, Created, Done, Listed, location
 from dashboard.api.fields import accepts
 from dashboard.api.pages import as_page, read_positions
 from dashboard.api.parameters import takes
@@ -53,7 +53,7 @@ def create_subscription(body: dict[str, Any]) -> Created[shapes.SubscriptionWith
             conn, found.endpoint_keyring, spec, actor=actor
         )
     place = f"/api/v1/subscriptions/{added.id}"
-    return objects.new_secret_json(added, secret, url=whole_url(added.id)), 201, {"Location": place}
+    return objects.new_secret_json(added, secret, url=whole_url(added.id)), 201, location(place)
 
 
 @blueprint.get("/subscriptions/<subscription_id>")

@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Any
 
 from dashboard.api.acting import acting
-from dashboard.api.answers import Created
+from dashboard.api.answers import Created, location
 from dashboard.api.fields import accepts
 from dashboard.api.routes import blueprint
 from dashboard.database import transaction
@@ -41,7 +41,7 @@ def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
             life=None if days is None else timedelta(days=days),
             actor=actor,
         )
-    return new_token_json(made, text), 201, {"Location": "/api/v1/tokens"}
+    return new_token_json(made, text), 201, location("/api/v1/tokens")
 
 
 @blueprint.post("/tokens/<token_id>/revoke")

@@ -14,6 +14,7 @@ from typing import Any, Final
 from flask import Blueprint, Response, current_app, request
 
 from dashboard.auth import session_key
+from dashboard.hosts import client_socket
 from dashboard.live import Hub
 from dashboard.roles import requires
 from dashboard.runtime import runtime
@@ -41,7 +42,7 @@ def stream() -> Response:
     if not all(_TOPIC.fullmatch(topic) for topic in topics) or len(topics) > _MOST_TOPICS:
         raise InvalidInputError("t", "These are not topics of a page.")
     hub = runtime().hub
-    client: socket.socket | None = request.environ.get("gunicorn.socket")
+    client = client_socket()
     viewer = hub.join(topics, mark=_mark(), session=session_key())
     if viewer is None:
         if client is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from flask import Blueprint, Response, current_app, jsonify
+from flask import Blueprint, Response, current_app, jsonify, request
 
 from dashboard.api.openapi import describe_api
 from dashboard.roles import requires
@@ -14,4 +14,4 @@ blueprint = Blueprint("openapi", __name__)
 @requires("viewer")
 def read_document() -> Response:
     """Give this document."""
-    return jsonify(describe_api(current_app))
+    return jsonify({**describe_api(current_app), "servers": [{"url": request.script_root or "/"}]})

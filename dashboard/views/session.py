@@ -25,7 +25,7 @@ _WRONG: Final = "The name or the password is wrong."
 def login() -> BaseResponse:
     """Show the form, unless somebody is logged in."""
     if by_session() is not None:
-        return redirect(safe_next(request.args.get("next")), 303)
+        return redirect(_next_page(), 303)
     return _form()
 
 
@@ -41,7 +41,7 @@ def log_in() -> BaseResponse:
         return response
     if found.user is None or found.session is None:
         return _form(_WRONG, 422)
-    return _enter(found.user, found.session, safe_next(request.args.get("next")))
+    return _enter(found.user, found.session, _next_page())
 
 
 @blueprint.get("/login/<token>")
@@ -60,7 +60,7 @@ def use_link(token: str) -> BaseResponse:
     if found.user is None or found.session is None:
         fault = "This link was used already, or has expired."
         return make_response(render_template("session/link.html", fault=fault), 422)
-    return _enter(found.user, found.session, safe_next(request.args.get("next")))
+    return _enter(found.user, found.session, _next_page())
 
 
 @blueprint.post("/logout")
@@ -70,6 +70,10 @@ def logout() -> BaseResponse:
     response = make_response(redirect(url_for("session.login"), 303))
     end_session(response)
     return response
+
+
+def _next_page() -> str:
+    return safe_next(request.args.get("next"), request.script_root)
 
 
 def _form(fault: str | None = None, status: int = 200) -> Response:
