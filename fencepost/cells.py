@@ -86,4 +86,5 @@ REASONS: Final = MappingProxyType(
 
 OURS: Final = 1000 * WIDTH
 """Attempts for Fencepost's own events, which no alert is about, in four cells: 1 is added for those
-that were not their delivery's first, 2 for those that delivered. They are the last of all cells."""
+that were not their delivery's first, 2 for those that delivered. They are the last of all cells.
+Only workers of 0.2.0 write them: later ones leave these events out of the rollups."""

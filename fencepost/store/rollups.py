@@ -44,7 +44,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import class_row, scalar_row
 
-from fencepost.cells import BY_KIND, BY_WAIT, OTHER_REASON, OURS, REASONS, WIDTH, Measure
+from fencepost.cells import BY_KIND, BY_WAIT, OTHER_REASON, REASONS, WIDTH, Measure
 from fencepost.histograms import LAST, LOG_GAMMA, SMALLEST_MS
 from fencepost.segments import RULES, SegmentKind
 from fencepost.store.queries import load
@@ -200,7 +200,6 @@ def _composed(name: str) -> sql.Composed:
         "waits": _case(BY_WAIT.items(), Measure.WAITING),
         "reasons": _case(REASONS.items(), OTHER_REASON),
         "total": int(Measure.TOTAL),
-        "ours": OURS,
         "width": WIDTH,
         "last": LAST,
         "log_gamma": LOG_GAMMA,

@@ -18,10 +18,12 @@ from fencepost.figures import MEASURES, Figures, Window
 from fencepost.histograms import RELATIVE_ERROR, SMALLEST_MS, Histogram
 from fencepost.segments import WaitedFor
 from fencepost.store.conditions import read_clock
+from fencepost.store.failing import read_failing
 from fencepost.store.figures import read_figures, read_figures_of_each
 from fencepost.store.leases import reap_expired
 from fencepost.store.rollups import Rolled, read_progress, roll_up, take_rollup
-from journeys import attempt, deliver, fail
+from fencepost.store.stats import read_stats
+from journeys import attempt, bury, deliver, fail
 from random_trails import Told, Walker, insert, tell
 from rolling import ALL_TRANSACTIONS, roll
 
@@ -293,3 +295,18 @@ def test_what_an_older_version_wrote_is_left_out(db: Connection[Any]) -> None:
     roll(db)
     assert (figures(db).received, figures(db).delivered) == (0, 1)
     assert figures(db).histogram(Measure.WAITING_WORKER).total == 1
+
+
+@pytest.mark.parametrize("event_type", ["fencepost.test", "fencepost.dlq.growing"])
+def test_test_events_and_alerts_count_in_no_figure(db, event_type):
+    sub = make_subscription(db)
+    deliver(db, make_deliveries(db, sub))
+    roll(db)
+    before = read_stats(db, sub=sub)
+    assert before.figures.delivered == 1
+    for end in (deliver, bury, fail):
+        end(db, make_deliveries(db, sub, 2, event_type=event_type))
+    roll(db)
+    for after in (read_stats(db, sub=sub), read_stats(db)):
+        assert (after.figures, after.states) == (before.figures, before.states)
+    assert not read_failing(db)

@@ -20,7 +20,7 @@ SELECT NULL::uuid AS subscription_id, count(*)::float8 AS value, NULL AS note
 HAVING count(*) >= %(least)s
 
 -- name: attempts
--- Of the last minutes that are counted, without those of our own events: their cells are the last ones.
+-- Of the last minutes that are counted, without those of our own events, which workers of 0.2.0 count in the last cells.
 t AS MATERIALIZED (
     SELECT date_bin('1 minute', p.as_of - %(figures_window)s, 'epoch') AS since FROM webhook_rollup_progress p
 ),

@@ -22,11 +22,11 @@ SELECT s.id
    AND (f.dead > 0
         -- Whose dead letters were all replayed or given up is well again; behind very many of these it is taken for so.
         AND EXISTS (SELECT
-                      FROM (SELECT d.discarded_at
+                      FROM (SELECT d.discarded_at, d.event_type
                               FROM webhook_deliveries d
                              WHERE d.subscription_id = s.id AND d.dead_at >= t.died_since
                              ORDER BY d.dead_at DESC
                              LIMIT %(few)s) d
-                     WHERE d.discarded_at IS NULL)
+                     WHERE d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.%%')
         OR (f.ended >= %(least_attempts)s AND f.first_delivered < %(least_share)s * f.first))
  ORDER BY f.dead DESC, s.name, s.id

@@ -65,15 +65,16 @@ new_fenced AS MATERIALIZED (
        AND f.noted_at >= %(begun_at)s
 ),
 -- By one probe each, whatever the planner believes of their number. Of most, the whole trail is new.
+-- Test events and alerts are not the customer's traffic, and count in no figure.
 concerned AS MATERIALIZED (
-    SELECT i.*, d.subscription_id, d.is_ours
+    SELECT i.*, d.subscription_id
       FROM (SELECT n.delivery_id, min(n.seq) AS first_seq, max(n.seq) AS last_seq, count(*) = max(n.seq) AS is_whole,
                    bool_or(n.state IN ('DELIVERED', 'DLQ')) AS finished
               FROM new n
              GROUP BY n.delivery_id) i
      CROSS JOIN LATERAL (
-           SELECT d.subscription_id, d.event_type LIKE 'fencepost.%%' AS is_ours
-             FROM webhook_deliveries d WHERE d.id = i.delivery_id OFFSET 0) d
+           SELECT d.subscription_id FROM webhook_deliveries d
+            WHERE d.id = i.delivery_id AND d.event_type NOT LIKE 'fencepost.%%' OFFSET 0) d
 ),
 -- What came before in these trails. It is committed too, but may have been counted long ago.
 old AS MATERIALIZED (
@@ -94,7 +95,7 @@ old AS MATERIALIZED (
 told AS (SELECT n.* FROM new n UNION ALL SELECT o.* FROM old o),
 -- Each new row with the row before it.
 pair AS MATERIALIZED (
-    SELECT c.subscription_id, c.is_ours, date_bin('1 minute', n.created_at, 'epoch') AS minute, n.delivery_id, n.seq, n.state,
+    SELECT c.subscription_id, date_bin('1 minute', n.created_at, 'epoch') AS minute, n.delivery_id, n.seq, n.state,
            n.created_at AS at, n.note, b.state AS last_state, b.created_at AS last_at, b.note AS last_note,
            CASE b.state WHEN 'RETRIED' THEN b.note::timestamptz END AS due
       FROM new n
@@ -137,12 +138,6 @@ cell AS MATERIALIZED (
       FROM finish f
      WHERE f.state = 'DLQ'
      GROUP BY 1, 2, 3
-    UNION ALL
-    SELECT p.subscription_id, p.minute,
-           {ours} + CASE WHEN p.last_note <> '1' THEN 1 ELSE 0 END + CASE p.state WHEN 'DELIVERED' THEN 2 ELSE 0 END, count(*)
-      FROM pair p
-     WHERE p.is_ours AND p.last_state = 'ATTEMPTED'
-     GROUP BY 1, 2, 3
 ),
 happened AS (
     SELECT p.subscription_id, p.minute, p.state,
@@ -154,7 +149,8 @@ happened AS (
     SELECT d.subscription_id, date_bin('1 minute', f.noted_at, 'epoch'), 'fenced', NULL, false, 1
       FROM new_fenced f
      CROSS JOIN LATERAL (
-           SELECT d.subscription_id FROM webhook_deliveries d WHERE d.id = f.delivery_id OFFSET 0) d
+           SELECT d.subscription_id FROM webhook_deliveries d
+            WHERE d.id = f.delivery_id AND d.event_type NOT LIKE 'fencepost.%%' OFFSET 0) d
 ),
 counted AS MATERIALIZED (
     SELECT coalesce(h.subscription_id, {everything}) AS subscription_id, h.minute,

@@ -1,10 +1,10 @@
--- Deliveries of a window of time; of everything, or of one subscription.
+-- Deliveries of a window of time; of everything, or of one subscription. Like the rollups, without test events and alerts.
 
 -- name: of_all
-true
+d.event_type NOT LIKE 'fencepost.%%'
 
 -- name: of_one
-d.subscription_id = %(sub)s
+d.subscription_id = %(sub)s AND d.event_type NOT LIKE 'fencepost.%%'
 
 -- name: count_made
 -- Those that were made in the window, as they stand now. Ids carry the time: an index range.
