@@ -24,6 +24,7 @@ from fencepost.store.alerts import read_open
 from fencepost.store.failing import read_failing
 from fencepost.store.figures import read_course, read_figures
 from fencepost.store.keyless import read_keyless
+from fencepost.store.refused import Refused, read_refused
 from fencepost.store.standing import Fenced, Standing, count_fenced, read_standing
 from fencepost.store.workers import health_of, list_workers
 
@@ -119,6 +120,7 @@ class Overview:
     crew: Crew
     census: Census
     keyless: Sequence[Keyless]
+    refused: Sequence[Refused]
     alerts: Sequence[AlertNote]
 
     @property
@@ -152,7 +154,7 @@ class Overview:
         return (
             self.period.params(), self.standing, self.figures, self.before, self.recent, self.trend,
             self.fenced, self.census, self.crew.working, self.keyless, sorted(self.crew.troubled),
-            self.alerts,
+            self.alerts, self.refused,
             [(worker.worker_id, health) for worker, health in self.crew.rows], self.verdict,
         )  # fmt: skip
 
@@ -188,6 +190,7 @@ def read_overview(period: Period, now: datetime, course: Course | None = None) -
         crew=read_crew(now),
         census=read_census(),
         keyless=read_keyless(conn),
+        refused=read_refused(conn),
         alerts=to_notes(read_open(conn)),
     )
 

@@ -170,3 +170,14 @@ def subscribe(
         ),
     )
     return id_, secret
+
+
+def refuse(conn, write, when):
+    """Add a trigger, e.g. for ``UPDATE ON table``. ``DROP FUNCTION refuse CASCADE`` removes it."""
+    conn.execute(
+        "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS"
+        " $$ BEGIN RAISE 'not this one'; END $$"
+    )
+    conn.execute(
+        f"CREATE TRIGGER odd BEFORE {write} FOR EACH ROW WHEN ({when}) EXECUTE FUNCTION refuse()"
+    )

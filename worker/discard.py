@@ -40,4 +40,4 @@ class DiscardStep:
                 "discard.done id=%s discarded=%d skipped=%d",
                 after.id, after.discarded, after.skipped,
             )  # fmt: skip
-        return 0.0
+        return IDLE_SECONDS if after == before else 0.0

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import psycopg
+from psycopg import Connection
+from psycopg.errors import CheckViolation
 
 from fencepost.keyring import Keyring
 from fencepost.payloads import fingerprint
-from fencepost.store import doorbell, outbox
+from fencepost.store import doorbell, outbox, refused
 from fencepost.store.outbox import OutboxRow, Sealed
 from worker import hooks
 from worker.doze import IDLE_SECONDS, Doze
-from worker.link import Link
+from worker.link import OUTLIVED, Link
 
 log = logging.getLogger(__name__)
 
@@ -65,20 +68,29 @@ class FanOut:
             if not self._keyring.can_seal:
                 return KEYLESS_SECONDS
             try:
-                with conn.transaction():
-                    if not outbox.take_fan_out(conn):
-                        return IDLE_SECONDS  # another does it, and looks after the rest
-                    self._doze.rouse(conn, seen)
-                    found = outbox.lock_outbox(conn, LARGEST_BATCH)
-                    rows = outbox.within(conn, found, most=DELIVERIES_AT_ONCE)
-                    made = outbox.fan_out(
-                        conn, [self._seal(row) for row in rows], worker_id=self._worker_id
-                    )
-            except psycopg.errors.CheckViolation:
-                # A day began without its partition, or the clock jumped.
-                if not outbox.ensure_partitions(conn):
+                return self._make_batch(conn, seen, self._write)
+            except psycopg.Error as error:
+                if refused.is_about_no_row(conn, error) or isinstance(error, OUTLIVED):
                     raise
-                return 0
+                # A day began without its partition, or the clock jumped.
+                if isinstance(error, CheckViolation) and outbox.ensure_partitions(conn):
+                    return 0
+            # Only now: savepoints would cost every batch two round trips and a multixact.
+            return self._make_batch(conn, seen, self._write_in_parts)
+
+    def _make_batch(
+        self,
+        conn: Connection[Any],
+        seen: doorbell.Look,
+        write: Callable[[Connection[Any], Sequence[OutboxRow]], int],
+    ) -> float:
+        with conn.transaction():
+            if not outbox.take_fan_out(conn):
+                return IDLE_SECONDS  # another does it, and looks after the rest
+            self._doze.rouse(conn, seen)
+            found = outbox.lock_outbox(conn, LARGEST_BATCH)
+            rows = outbox.within(conn, found, most=DELIVERIES_AT_ONCE)
+            made = write(conn, rows)
         if made:
             self._on_new()
         if rows:
@@ -86,6 +98,19 @@ class FanOut:
             hooks.reach("fanned_out", rows)
         is_all = len(rows) == len(found) < LARGEST_BATCH
         return BREATH_SECONDS if is_all else 0
+
+    def _write(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> int:
+        if retried := [row.event_id for row in rows if row.was_refused]:
+            refused.limit_lock_waits(conn)
+            refused.clear_refused(conn, "fan-out", retried)
+        return outbox.fan_out(conn, [self._seal(row) for row in rows], worker_id=self._worker_id)
+
+    def _write_in_parts(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> int:
+        """Fan out what the database accepts. The other events stay in the outbox, set aside."""
+        refused.limit_lock_waits(conn)
+        made, errors = refused.write_batch(conn, rows, lambda part: [self._write(conn, part)])
+        refused.note_refused(conn, "fan-out", {row.event_id: error for row, error in errors})
+        return sum(made)
 
     def _seal(self, row: OutboxRow) -> tuple[OutboxRow, Sealed | None]:
         if row.payload is None:

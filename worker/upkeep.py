@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import ExitStack
 
 from fencepost.store import outbox, registry
 from fencepost.store.keyless import forget_keyless
@@ -25,11 +26,10 @@ class Upkeep:
         self._link = link
 
     def __call__(self) -> float:
-        """Do all of it once."""
-        with self._link.use() as conn:
+        """Do all of it once. A part that fails is raised after the others have run."""
+        with self._link.use() as conn, ExitStack() as afterwards:
+            for forget in (forget_refused, forget_keyless, registry.forget_workers):
+                afterwards.callback(forget, conn)
             if made := outbox.ensure_partitions(conn):
                 log.info("partitions.made count=%d", made)
-            registry.forget_workers(conn)
-            forget_keyless(conn)
-            forget_refused(conn)
         return INTERVAL_SECONDS

@@ -29,6 +29,7 @@ from fencepost.errors import (
 from fencepost.store.actions import list_actions
 from fencepost.store.deliveries import get_delivery, read_trail
 from fencepost.store.events import get_event
+from fencepost.store.refused import read_refusals
 from fencepost.store.reveals import Response as Answer
 from fencepost.store.reveals import open_response, read_attempt
 from fencepost.store.stories import ROWS_AT_ONCE, Story, read_story
@@ -133,7 +134,7 @@ def _region(delivery_id: str, template: str, block: str) -> Response:
     told: Story = found["story"]
     version = (
         told.delivery.seq, len(told.timeline.fenced), told.explanation, found["obstacle"],
-        request.query_string, str(g.actor.role),
+        found["refusals"], request.query_string, str(g.actor.role),
         asked.until is not None and _milliseconds(told.about.now) >= asked.until,
     )  # fmt: skip
     return render_region(template, block, version=version, **found)
@@ -203,6 +204,7 @@ def read_page(delivery_id: UUID, asked: Asked) -> dict[str, Any]:
         "subscription": about.subscription,
         "timeline": told.timeline,
         "obstacle": obstacle,
+        "refusals": read_refusals(conn, delivery.id),
         "is_held": explanation.is_held(delivery, about),
         "words": read_words(delivery.id, delivery.attempt_count) if delivery.last_error else None,
         "actions": actions.of_delivery(

@@ -14,6 +14,7 @@ from dashboard.names import names_of
 from dashboard.periods import one_of
 from dashboard.roles import requires
 from fencepost.store import deliveries, events
+from fencepost.store.refused import read_refusals
 from fencepost.store.timelines import read_timelines
 from fencepost.traces import trace_id
 
@@ -38,7 +39,13 @@ def show_deliveries(event_id: str) -> Response:
     """Refresh what became of it."""
     found = _read(event_id)
     moment = g.now.timestamp() // _REDRAWN_EVERY if found["strips"].is_open else None
-    version = (found["event"].is_fanned_out, found["rows"], found["scale"], moment)
+    version = (
+        found["event"].is_fanned_out,
+        found["rows"],
+        found["scale"],
+        found["refusals"],
+        moment,
+    )
     return render_region("events/show.html", "deliveries", version=version, **found)
 
 
@@ -51,6 +58,7 @@ def _read(event_id: str) -> dict[str, Any]:
     return {
         "event": event,
         "trace": event.traceparent and trace_id(event.traceparent),
+        "refusals": read_refusals(conn, event.id),
         "rows": shown,
         "is_cut": len(rows) > len(shown),
         "names": names_of({row.subscription_id for row in shown}),

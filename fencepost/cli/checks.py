@@ -17,6 +17,7 @@ from fencepost import __version__
 from fencepost.settings import Settings
 from fencepost.store import checkup, publishing
 from fencepost.store.migrate import head, revision
+from fencepost.store.refused import read_refused
 from fencepost.store.session import is_lent
 from fencepost.timeline_text import format_duration
 
@@ -196,6 +197,13 @@ def check_schema(conn: Connection[Any]) -> Iterator[Finding]:
         )
     if not weak:
         yield Finding("ok", "schema", f"it is at {found}, its guards are on")
+
+
+def check_refused(conn: Connection[Any]) -> Iterator[Finding]:
+    """Report the rows that are set aside, with the database's reason."""
+    for each in read_refused(conn):
+        message = f"{each.summary} (see: fencepost {each.thing} show {each.example})"
+        yield Finding("problem", "set aside", message, each.advice)
 
 
 def check_work(conn: Connection[Any]) -> Iterator[Finding]:

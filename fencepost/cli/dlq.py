@@ -198,14 +198,16 @@ def _discard_counts(draft: Discard) -> str:
 
 def _finish(at: Session, started: Discard) -> Discard:
     """Make batch after batch, beside the workers: each is made by whoever comes first."""
-    found = started
+    found, tick = started, threading.Event()
     with progress("Discarding", started.eligible) as show:
         while found.state == "RUNNING":
             with at.conn.transaction():
-                found = bulk.lock(at.conn, Discard, found.id)
+                found = before = bulk.lock(at.conn, Discard, found.id)
                 if found.state == "RUNNING":
                     found = discard_batch(at.conn, found)
             show(found.discarded + found.skipped)
+            if found.state == "RUNNING" and found == before:  # it waits for locked deliveries
+                tick.wait(_LOOK_EVERY)
     if found.state == "FAILED":
         raise ConflictError(f"Discard {found.id} failed: {found.failure}")
     return found
@@ -215,4 +217,5 @@ def _print_discard(found: Discard, *, as_json: bool) -> None:
     if as_json:
         print_json({name: getattr(found, name) for name in ("matched", "eligible", "discarded")})
     else:
-        click.echo(f"{found.discarded} discarded")
+        skipped = f", {found.skipped} passed over" if found.skipped else ""
+        click.echo(f"{found.discarded} discarded{skipped}")

@@ -76,6 +76,7 @@ def _examine() -> Iterator[Finding]:
             yield from checks.check_doors(conn, answering)
             yield from check_keys(conn, answering)
             yield from checks.check_work(conn)
+            yield from checks.check_refused(conn)
             yield from check_way_out(conn)
             yield from check_room(conn)
     except SchemaError as error:

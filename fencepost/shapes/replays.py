@@ -65,7 +65,7 @@ class Bulk(TypedDict):
     reason: str | None
     matched: Annotated[int, Meta(description="deliveries in the filter when it was drafted")]
     eligible: Annotated[int, Meta(description="of those, the ones that can be acted on")]
-    skipped: Annotated[int, Meta(description="of those, the ones that changed before their turn")]
+    skipped: Annotated[int, Meta(description="of those, the ones that changed or were refused")]
     remaining: Count
     failure: str | None
     created_by: str

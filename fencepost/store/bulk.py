@@ -10,17 +10,19 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from datetime import timedelta
-from typing import Any, Final, Literal, LiteralString, TypeVar
+from typing import Any, Final, Literal, LiteralString, TypeVar, cast
 from uuid import UUID
 
+import psycopg
 from psycopg import Connection, sql
-from psycopg.rows import class_row
+from psycopg.rows import class_row, scalar_row
 from psycopg.types.json import Jsonb
 
 from fencepost.cursors import Page, Position
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.filters import DeliveryFilter
 from fencepost.records import BulkAction
+from fencepost.store import refused
 from fencepost.store.actions import check_reason, log_action, need_transaction
 from fencepost.store.conditions import pin, read_clock, where
 from fencepost.store.paging import fetch_page
@@ -30,6 +32,9 @@ _SQL = load("bulk.sql")
 
 DRAFT_LIFE: Final = timedelta(minutes=15)
 """How long a draft's count is good for."""
+
+MOST_SET_ASIDE: Final = 10_000
+"""Per bulk action. Beyond this, the fault is not one of single rows."""
 
 Move = Literal["pause", "resume", "cancel"]
 """What is done to a bulk action that was started; only replays can pause."""
@@ -213,6 +218,75 @@ def unmoved_since_draft(kind: type[BulkAction]) -> sql.Composed:
     return sql.SQL(_SQL.unmoved_since_draft).format(
         table=_table(kind), id=sql.Placeholder(f"{kind.thing}_id")
     )
+
+
+def run_batch(
+    conn: Connection[Any],
+    run: B,
+    statement: LiteralString,
+    params: Mapping[str, object],
+    *,
+    picked: sql.Composable,
+    moves: sql.Composable,
+) -> B:
+    """Execute a batch. If some of its deliveries make it fail, set those aside instead.
+
+    Later batches pass over them. A refused delivery counts as skipped in the end; a locked one
+    is picked again when it is free.
+
+    Args:
+        conn: inside the transaction that holds the lock on ``run``.
+        run: a running bulk action.
+        statement: does the batch and returns the bulk action.
+        params: of the statement.
+        picked: its part that chooses the deliveries.
+        moves: its part that writes them.
+
+    Raises:
+        ConflictError: it is not running any more.
+        psycopg.Error: the batch failed, and no delivery is to blame.
+    """
+    query = sql.SQL(statement).format(columns=columns(type(run), "r"), picked=picked, moves=moves)
+    try:
+        with conn.transaction(), conn.cursor(row_factory=class_row(type(run))) as cur:
+            after = cur.execute(query, params).fetchone()
+            if after is None:
+                raise ConflictError(f"{_name(run)} is not running any more.")
+            return after
+    except psycopg.errors.QueryCanceled:
+        raise
+    except psycopg.Error as error:
+        if refused.is_about_no_row(conn, error) or not _set_aside(conn, run, params, picked, moves):
+            raise
+    return run
+
+
+def _set_aside(
+    conn: Connection[Any],
+    run: BulkAction,
+    params: Mapping[str, object],
+    picked: sql.Composable,
+    moves: sql.Composable,
+) -> bool:
+    """Note the locked and refused deliveries of a batch, and return whether there are any."""
+    trial = sql.SQL(_SQL.try_moves).format(moves=moves)
+    with conn.transaction(force_rollback=True), conn.cursor(row_factory=scalar_row) as cur:
+        if (cur.execute(_SQL.count_set_aside, {"id": run.id}).fetchone() or 0) >= MOST_SET_ASIDE:
+            return False
+        refused.limit_lock_waits(conn)
+        ids = cur.execute(sql.SQL(_SQL.read_picked).format(picked=picked), params).fetchall()
+        free = cur.execute(_SQL.lock_free, {"ids": ids}).fetchall()
+        _, failed = refused.write_batch(
+            conn, free, lambda part: cur.execute(trial, {**params, "ids": list(part)}).fetchall()
+        )
+    locked = list(set(ids) - set(free))
+    errors = {id_: error for id_, error in failed if not refused.is_transient(error)}
+    errors |= dict.fromkeys(locked, psycopg.Error("locked by another session"))
+    refused.note_refused(conn, cast("refused.Step", run.thing), errors)
+    conn.execute(
+        _SQL.pass_over, {"id": run.id, "step": run.thing, "ids": list(errors), "locked": locked}
+    )
+    return bool(errors)
 
 
 def fail(conn: Connection[Any], found: BulkAction, failure: str) -> None:

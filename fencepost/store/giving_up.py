@@ -7,10 +7,9 @@ from typing import Any, Final
 from psycopg import Connection, sql
 from psycopg.rows import class_row, scalar_row
 
-from fencepost.errors import ConflictError
 from fencepost.filters import DeliveryFilter
 from fencepost.records import Discard
-from fencepost.store.bulk import columns, unmoved_since_draft
+from fencepost.store.bulk import columns, run_batch, unmoved_since_draft
 from fencepost.store.conditions import where
 from fencepost.store.operators import given_up
 from fencepost.store.queries import load
@@ -50,23 +49,17 @@ def discard_batch(conn: Connection[Any], discard: Discard, limit: int = BATCH) -
         limit: deliveries to look at.
 
     Returns:
-        The discard after it: DONE when that was the last batch.
+        The discard after it: DONE when that was the last batch. It is unchanged when deliveries
+        had to be set aside first, or when only locked ones are left.
 
     Raises:
         ConflictError: it is not running any more.
     """
     conditions, params = where(DeliveryFilter.from_json(discard.filter))
     guard = unmoved_since_draft(Discard)
-    query = sql.SQL(_SQL.discard_batch).format(
-        columns=columns(Discard, "r"),
-        conditions=conditions,
-        guard=guard,
-        moves=sql.SQL(_MOVES.discard_moves).format(guard=guard),
-    )
+    picked = sql.SQL(_SQL.picked).format(conditions=conditions, guard=guard)
+    moves = sql.SQL(_MOVES.discard_moves).format(guard=guard)
     params |= {"discard_id": discard.id, "limit": limit}
     params |= given_up(discard.started_by, discard.reason)
-    with conn.cursor(row_factory=class_row(Discard)) as cur:
-        after = cur.execute(query, params).fetchone()
-    if after is None:
-        raise ConflictError(f"Discard {discard.id} is not running any more.")
-    return after
+    conn.execute(_SQL.rewind_for_unlocked, params)
+    return run_batch(conn, discard, _SQL.discard_batch, params, picked=picked, moves=moves)

@@ -12,6 +12,7 @@ from psycopg.rows import class_row
 
 from fencepost.records import Keyless
 from fencepost.store.queries import load
+from fencepost.store.refused import write_batch
 
 _SQL = load("keyless.sql")
 
@@ -25,7 +26,13 @@ _MEMORY: Final = timedelta(hours=1)
 
 def note_keyless(conn: Connection[Any], whys: Mapping[UUID, str]) -> None:
     """Note that deliveries were given back because a key is missing, and which."""
-    conn.execute(_SQL.note_keyless, {"ids": list(whys), "whys": list(whys.values())})
+
+    def write(ids: Sequence[UUID]) -> Sequence[UUID]:
+        conn.execute(_SQL.note_keyless, {"ids": list(ids), "whys": [whys[id_] for id_ in ids]})
+        return ids
+
+    # A refused note is dropped: the delivery's trail has the same reason.
+    write_batch(conn, list(whys), write)
 
 
 def read_keyless(conn: Connection[Any]) -> Sequence[Keyless]:

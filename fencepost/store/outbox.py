@@ -32,6 +32,8 @@ class OutboxRow:
     content_type: str
     is_keyed: bool
     """It has an idempotency key."""
+    was_refused: bool = False
+    """It was set aside, and this is a retry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +70,7 @@ def take_fan_out(conn: Connection[Any]) -> bool:
 
 
 def lock_outbox(conn: Connection[Any], batch: int) -> list[OutboxRow]:
-    """Take the oldest outbox rows that no other worker has in hand.
+    """Take the oldest outbox rows that are neither locked nor set aside.
 
     Args:
         conn: inside a transaction, which ``fan_out`` ends.

@@ -3,7 +3,7 @@
 A row can be refused for many reasons: a trigger or constraint that somebody added, a missing
 partition, a corrupted page, a lock that another session holds. ``write_batch`` finds such rows, and
 ``note_refused`` notes them, so that the next batches pass over them for a while. ``fencepost
-doctor``, the overview and an alert name what is noted.
+doctor``, the overview and the page of the delivery or event show what is noted.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar, get_args
 from uuid import UUID
 
 import psycopg
@@ -31,8 +31,20 @@ _SQL = load("refused.sql")
 Row = TypeVar("Row")
 Done = TypeVar("Done")
 
-Step = Literal["claim", "attempt", "renew", "settle", "reap", "fan-out", "replay", "discard"]
+Step = Literal[
+    "claim", "attempt", "renew", "settle", "reap", "fan-out", "replay", "discard", "expire"
+]
 """What was to be done with the rows."""
+
+_VERBS: Final[Mapping[str, str]] = {
+    "attempt": "start the attempt of",
+    "renew": "renew the lease of",
+    "settle": "record the outcome of",
+    "reap": "take back the lease of",
+    "fan-out": "fan out",
+    "expire": "delete",
+}
+"""For the steps whose names an operator would not understand."""
 
 SHORTEST_WAIT: Final = timedelta(seconds=5)
 LONGEST_WAIT: Final = timedelta(minutes=5)
@@ -59,7 +71,8 @@ class Refused:
         error: the database's message.
         count: how many there are.
         since: when the first of them was refused.
-        example: the id of one delivery, or of one event for ``fan-out``.
+        example: the id of one delivery, or of one event for ``fan-out`` and ``expire``.
+        is_locked: a bulk action waits for another session to release them.
     """
 
     step: str
@@ -67,11 +80,43 @@ class Refused:
     count: int
     since: datetime
     example: UUID
+    is_locked: bool = False
+
+    @property
+    def thing(self) -> str:
+        """Return what ``example`` is the id of."""
+        return "event" if self.step in {"fan-out", "expire"} else "delivery"
+
+    @property
+    def summary(self) -> str:
+        """Return what failed and why, without a capital or a full stop."""
+        plural = "events" if self.thing == "event" else "deliveries"
+        rows = f"{self.count:,} {self.thing if self.count == 1 else plural}"
+        return f"could not {_VERBS.get(self.step, self.step)} {rows}: {self.error}"
+
+    @property
+    def advice(self) -> str:
+        """Return what an operator should do, in the same form."""
+        if self.is_locked:
+            return f"end that session's transaction; a running {self.step} then continues"
+        if self.step in {"replay", "discard"}:
+            return f"fix the cause in the database, then {self.step} again"
+        return "fix the cause in the database; workers retry automatically"
 
 
 def is_about_no_row(conn: Connection[Any], error: psycopg.Error) -> bool:
     """Return whether an error says that the server or the connection is away."""
     return conn.closed or conn.broken or is_outage(error)
+
+
+def is_transient(error: psycopg.Error) -> bool:
+    """Return whether an error is a lock timeout, a cancellation, a deadlock or a conflict."""
+    return error.sqlstate in {"55P03", "57014", "40P01", "40001"}
+
+
+def limit_lock_waits(conn: Connection[Any]) -> None:
+    """Wait only briefly for locks until the transaction ends."""
+    conn.execute("SELECT set_config('lock_timeout', %s, true)", (_LOCK_LIMIT,))
 
 
 def write_batch(
@@ -126,11 +171,11 @@ def note_refused(conn: Connection[Any], step: Step, errors: Mapping[UUID, psycop
     Args:
         conn: the caller commits.
         step: its statements pass over the rows until they are tried again.
-        errors: by the delivery's id; for ``fan-out``, the event's.
+        errors: by the delivery's id; for ``fan-out`` and ``expire``, the event's.
     """
     if not errors:
         return
-    reasons = {id_: _message(error) for id_, error in errors.items()}
+    reasons = {id_: reason_of(error) for id_, error in errors.items()}
     conn.execute(
         _SQL.note_refused,
         {
@@ -152,6 +197,18 @@ def read_refused(conn: Connection[Any]) -> Sequence[Refused]:
         return cur.execute(_SQL.read_refused, {"most": _CAP, "few": _FEW}).fetchall()
 
 
+def read_refusals(conn: Connection[Any], id_: UUID) -> Sequence[Refused]:
+    """Read why one delivery or event is set aside, if it is."""
+    with conn.cursor(row_factory=class_row(Refused)) as cur:
+        return cur.execute(_SQL.read_refusals, {"steps": [*get_args(Step)], "id": id_}).fetchall()
+
+
+def clear_refused(conn: Connection[Any], step: Step, ids: Sequence[UUID]) -> None:
+    """Delete the notes of rows that have now been written."""
+    if ids:
+        conn.execute(_SQL.clear_refused, {"step": step, "ids": list(ids)})
+
+
 def forget_refused(conn: Connection[Any]) -> None:
     """Delete the notes of rows that were tried again and not refused."""
     conn.execute(_SQL.forget_refused, {"after": _MEMORY})
@@ -167,10 +224,10 @@ def _write_part(
     conn: Connection[Any], part: Sequence[Row], write: Callable[[Sequence[Row]], Iterable[Done]]
 ) -> list[Done]:
     with conn.transaction():
-        conn.execute("SELECT set_config('lock_timeout', %s, true)", (_LOCK_LIMIT,))
+        limit_lock_waits(conn)
         return list(write(part))
 
 
-def _message(error: psycopg.Error) -> str:
+def reason_of(error: psycopg.Error) -> str:
     """Return the first line of an error. Its details may quote the row."""
-    return error.diag.message_primary or type(error).__name__
+    return error.diag.message_primary or str(error).partition("\n")[0] or type(error).__name__

@@ -10,10 +10,9 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import class_row
 
-from fencepost.errors import ConflictError
 from fencepost.filters import DeliveryFilter
 from fencepost.records import Replay
-from fencepost.store.bulk import columns, unmoved_since_draft
+from fencepost.store.bulk import columns, run_batch, unmoved_since_draft
 from fencepost.store.conditions import where
 from fencepost.store.queries import load
 
@@ -74,7 +73,8 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
         limit: deliveries to requeue; None: as its rate has it.
 
     Returns:
-        The replay after it: DONE when that was the last batch; as it was when no part is due.
+        The replay after it: DONE when that was the last batch; as it was when no part is due,
+        or when deliveries had to be set aside first.
 
     Raises:
         ConflictError: it is not running any more.
@@ -83,23 +83,23 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
         part = cur.execute(_SQL.next_part, {"replay_id": replay.id}).fetchone()
     if part is None:
         return replay
+    of_part = {"replay_id": replay.id, "subscription_id": part.subscription_id}
+    if conn.execute(_SQL.rewind_for_unlocked, of_part).rowcount:
+        part = replace(part, last_at=None, last_id=None)
     limit = limit or _batch_size(replay)
     scope = DeliveryFilter.from_json(replay.filter)
     conditions, params = where(scope)
     stretch, _ = where(_stretch(scope))
     guard = unmoved_since_draft(Replay)
-    query = sql.SQL(_SQL.requeue_batch).format(
-        columns=columns(Replay, "r"),
+    picked = sql.SQL(_SQL.picked).format(
         conditions=conditions,
         stretch=stretch,
         keyset=sql.SQL(_keyset(replay, part, scope)),
         order=sql.SQL(_order(replay, scope)),
         guard=guard,
-        moves=sql.SQL(_MOVES.replay_moves).format(guard=guard),
     )
     params |= {
-        "replay_id": replay.id,
-        "subscription_id": part.subscription_id,
+        **of_part,
         "key_at": part.last_at,
         "key_id": part.last_id,
         "actor": replay.started_by,
@@ -108,11 +108,8 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
         "limit": limit,
         "looks": max(limit, LARGEST_BATCH),
     }
-    with conn.cursor(row_factory=class_row(Replay)) as cur:
-        after = cur.execute(query, params).fetchone()
-    if after is None:
-        raise ConflictError(f"Replay {replay.id} is not running any more.")
-    return after
+    moves = sql.SQL(_MOVES.replay_moves).format(guard=guard)
+    return run_batch(conn, replay, _SQL.requeue_batch, params, picked=picked, moves=moves)
 
 
 def _batch_size(replay: Replay) -> int:

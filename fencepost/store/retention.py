@@ -6,10 +6,12 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final
 
+import psycopg
 from psycopg import Connection
 from psycopg.rows import class_row, scalar_row
 
 from fencepost.store.queries import load
+from fencepost.store.refused import is_about_no_row, is_transient, note_refused
 
 _SQL = load("retention.sql")
 
@@ -35,13 +37,42 @@ def expire_events(conn: Connection[Any], *, keep: timedelta) -> Expired:
     """Delete the next finished events that are older than ``keep``, if a pass is due.
 
     What waits stays, and so does what lies in the DLQ until somebody replays it or gives it up.
+    An event that the database refuses to delete is noted, and left for the next pass.
 
     Args:
         conn: the caller commits.
         keep: at least a day.
     """
-    with conn.cursor(row_factory=class_row(Expired)) as cur:
-        found = cur.execute(_SQL.expire_events, {"keep": keep, "most": LARGEST_BATCH}).fetchone()
+    try:
+        return _expire(conn, keep, LARGEST_BATCH)
+    except psycopg.Error as error:
+        if not _is_refusal(conn, error):
+            raise
+    with conn.transaction():
+        conn.execute(_SQL.lock_pass)
+        most = LARGEST_BATCH
+        while True:
+            most = max(1, most // 8)
+            try:
+                return _expire(conn, keep, most)
+            except psycopg.Error as error:
+                if not _is_refusal(conn, error):
+                    raise
+                if most == 1:
+                    ((event_id,),) = conn.execute(_SQL.skip_event).fetchall()
+                    note_refused(conn, "expire", {event_id: error})
+                    return Expired(0, 0, is_over=False)
+
+
+def _is_refusal(conn: Connection[Any], error: psycopg.Error) -> bool:
+    """Return whether an event can be to blame, and not the server, the arguments or our rights."""
+    is_wrong_call = (error.sqlstate or "").startswith(("22023", "42"))
+    return not (is_wrong_call or is_transient(error) or is_about_no_row(conn, error))
+
+
+def _expire(conn: Connection[Any], keep: timedelta, most: int) -> Expired:
+    with conn.transaction(), conn.cursor(row_factory=class_row(Expired)) as cur:
+        found = cur.execute(_SQL.expire_events, {"keep": keep, "most": most}).fetchone()
     return found or Expired(0, 0, is_over=True)
 
 

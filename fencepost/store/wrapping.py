@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, LiteralString
 from uuid import UUID
 
@@ -15,6 +16,7 @@ from fencepost import sealing
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.keyring import Keyring, mac_key_id
 from fencepost.store.queries import load
+from fencepost.store.refused import reason_of, write_batch
 
 _SQL = load("wrapping.sql")
 
@@ -131,7 +133,7 @@ def rewrap(
     """Wrap everything of a kind under the ring's first key, and tell of each batch.
 
     A batch is one statement, which replaces only what is still as it was read: programs go
-    on beside it, and one that is killed is run again.
+    on beside it, and one that is killed is run again. Locked and refused rows count as failures.
 
     Args:
         conn: in autocommit, with the owner's rights.
@@ -142,6 +144,7 @@ def rewrap(
     if kind.write is None:
         raise ValueError(f"{kind.name} cannot be wrapped anew")
     seals = ring.sealing_id
+    write = partial(_write_heads, conn, kind.write)
     for rows in _batches(conn, kind, batch):
         failures: Counter[str] = Counter()
         anew: list[tuple[Sealed, bytes]] = []
@@ -152,17 +155,22 @@ def rewrap(
                 anew.append((row, _wrap(ring, kind, row)))
             except (KeyUnavailableError, UndecryptableError) as error:
                 failures[str(error)] += 1
-        done = 0
-        if anew:
-            params = {
-                "key_ids": [sealing.key_id_of(head) for _, head in anew],
-                "ids": [row.id for row, _ in anew],
-                "parts": [row.part for row, _ in anew],
-                "was": [row.head for row, _ in anew],
-                "heads": [head for _, head in anew],
-            }
-            done = conn.execute(kind.write, params).rowcount
-        yield Batch(done, failures)
+        done, refused = write_batch(conn, anew, write) if anew else ([], [])
+        failures.update(reason_of(error) for _, error in refused)
+        yield Batch(sum(done), failures)
+
+
+def _write_heads(
+    conn: Connection[Any], statement: LiteralString, rows: Sequence[tuple[Sealed, bytes]]
+) -> list[int]:
+    params = {
+        "key_ids": [sealing.key_id_of(head) for _, head in rows],
+        "ids": [row.id for row, _ in rows],
+        "parts": [row.part for row, _ in rows],
+        "was": [row.head for row, _ in rows],
+        "heads": [head for _, head in rows],
+    }
+    return [conn.execute(statement, params).rowcount]
 
 
 def _batches(conn: Connection[Any], kind: Kind, most: int) -> Iterator[list[Sealed]]:

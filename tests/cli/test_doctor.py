@@ -16,6 +16,7 @@ from commands import Commands
 from factories import make_deliveries, make_subscription
 from fencepost import __version__
 from fencepost.cli import checks
+from fencepost.store.refused import note_refused
 
 
 @pytest.fixture
@@ -36,6 +37,14 @@ def test_a_healthy_installation_has_only_good_news(fencepost: Commands) -> None:
     network, fsync = [finding for finding in found if finding["level"] != "ok"]
     assert fsync["level"] == "problem"
     assert network["level"] == "warning", "the tests' own loopback exemption"
+
+
+def test_rows_that_are_set_aside_are_named_with_the_reason(fencepost, owner):
+    (bad,) = make_deliveries(owner, make_subscription(owner))
+    note_refused(owner, "replay", {bad: psycopg.Error("not this one")})
+    (found,) = (line for line in findings(fencepost) if "set aside" in line)
+    assert "could not replay 1 delivery: not this one" in found
+    assert f"fencepost delivery show {bad}" in found
 
 
 def test_no_worker_is_a_problem(fencepost: Commands, owner: Connection[Any]) -> None:

@@ -12,7 +12,7 @@ import pytest
 from psycopg import Connection
 
 from commands import Commands
-from factories import report_worker, subscribe
+from factories import refuse, report_worker, subscribe
 from fencepost.errors import KeyUnavailableError
 from fencepost.keyring import Keyring
 from fencepost.store.wrapping import KINDS, count_by_key, rewrap
@@ -225,3 +225,14 @@ def test_a_generated_key_can_be_set(fencepost: Commands) -> None:
     printed = fencepost.run("keys", "generate").stdout
     assert len(Keyring.parse(printed).key_ids) == 1
     assert fencepost.run("keys", "generate").stdout != printed
+
+
+def test_a_refused_or_locked_row_stops_no_rotation_of_others(owner, superuser_url):
+    bad, locked, *others = [store_payload(owner) for _ in range(5)]
+    refuse(owner, "UPDATE ON webhook_payloads", f"NEW.event_id = '{bad}'")
+    owner.execute("SET lock_timeout = '50ms'")
+    with psycopg.connect(superuser_url) as other:
+        other.execute("SELECT FROM webhook_payloads WHERE event_id = %s FOR UPDATE", (locked,))
+        (batch,) = rewrap(owner, Keyring.parse(BOTH["keys"]), PAYLOADS)
+    assert (batch.done, batch.failures.total(), batch.failures["not this one"]) == (3, 2, 1)
+    assert {open_payload(owner, NEW, event_id) for event_id in others} == {BODY}

@@ -14,6 +14,7 @@ from psycopg import Connection
 
 from factories import fan_out, make_subscription, pass_time, publish, trail
 from fencepost.store import operators, outbox
+from fencepost.store.refused import read_refused
 from fencepost.store.retention import Expired, expire_events, expire_trail
 from invariants import check
 from journeys import acting_as, bury, deliver
@@ -188,3 +189,15 @@ def test_the_step_goes_on_until_nothing_is_left(db: Connection[Any], db_url: str
     link.close()
     assert waits
     assert set(left(db).values()) == {0}
+
+
+def test_an_event_that_cannot_be_deleted_keeps_no_other(db):
+    kept = [make_event(db) for _ in range(5)][2]
+    db.execute("CREATE TABLE invoices (event_id uuid REFERENCES webhook_events)")
+    db.execute("INSERT INTO invoices VALUES (%s)", (kept,))
+    pass_time(db, 31 * DAYS)
+    assert any(expire(db).is_over for _ in range(6))
+    assert db.execute("SELECT id FROM webhook_events").fetchall() == [(kept,)]
+    (note,) = read_refused(db)
+    assert (note.step, note.example) == ("expire", kept)
+    assert "invoices" in note.error

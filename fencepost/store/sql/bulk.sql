@@ -46,3 +46,23 @@ UPDATE {table}
        -- Both as ages: xmin is the lower half of an id.
        AND (SELECT n.id - d.moved_in::text::bigint < ((n.id - d.xmin::text::bigint) & 4294967295)
               FROM (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS id) n) END)
+
+-- name: lock_free
+SELECT d.id FROM webhook_deliveries d WHERE d.id = ANY (%(ids)s::uuid[]) FOR NO KEY UPDATE SKIP LOCKED
+
+-- name: read_picked
+WITH {picked} SELECT id FROM picked
+
+-- name: try_moves
+WITH
+picked AS MATERIALIZED (SELECT d.id, d.seq, 0 AS place FROM webhook_deliveries d WHERE d.id = ANY (%(ids)s::uuid[])),
+{moves}
+SELECT id FROM moved
+
+-- name: count_set_aside
+SELECT count(*) FROM webhook_refused_rows WHERE %(id)s = ANY (bulk_ids)
+
+-- name: pass_over
+UPDATE webhook_refused_rows
+   SET bulk_ids = bulk_ids || %(id)s::uuid, is_locked = id = ANY (%(locked)s::uuid[])
+ WHERE step = %(step)s AND id = ANY (%(ids)s::uuid[])

@@ -27,29 +27,54 @@ SELECT EXISTS (SELECT FROM webhook_discards WHERE state = 'RUNNING')
 -- name: take_running
 -- The lock is the claim: other workers pass over it, and a cancel waits for the end of the batch.
 SELECT {columns}
-  FROM webhook_discards
+  FROM webhook_discards r
  WHERE state = 'RUNNING'
- ORDER BY id
+ -- Those that wait for a locked delivery come last, and take turns.
+ ORDER BY CASE WHEN EXISTS (SELECT FROM webhook_refused_rows n WHERE n.is_locked AND r.id = ANY (n.bulk_ids))
+               THEN random() END NULLS FIRST, id
  LIMIT 1
    FOR NO KEY UPDATE SKIP LOCKED
 
--- name: discard_batch
--- Deliveries, trail, counters and the place to go on from: one statement.
-WITH
+-- name: rewind_for_unlocked
+-- When deliveries that were locked are free, start from the beginning. What has moved since the draft is not picked again.
+WITH freed AS (
+    DELETE FROM webhook_refused_rows n
+     WHERE n.is_locked AND %(discard_id)s = ANY (n.bulk_ids)
+       AND EXISTS (SELECT FROM webhook_deliveries d WHERE d.id = n.id
+                      FOR NO KEY UPDATE SKIP LOCKED)
+    RETURNING n.id
+)
+UPDATE webhook_discards SET last_id = NULL WHERE id = %(discard_id)s AND EXISTS (SELECT FROM freed)
+
+-- name: picked
 picked AS MATERIALIZED (
     SELECT d.id
       FROM webhook_deliveries d
      WHERE {conditions}
        AND {guard}
        AND d.current_state IN ('ENCRYPTED', 'RETRIED', 'DLQ') AND d.discarded_at IS NULL
+       AND d.id NOT IN (SELECT n.id FROM webhook_refused_rows n WHERE %(discard_id)s = ANY (n.bulk_ids))
        AND d.id > coalesce((SELECT r.last_id FROM webhook_discards r WHERE r.id = %(discard_id)s),
                            '00000000-0000-0000-0000-000000000000')
      ORDER BY d.id
      LIMIT %(limit)s
-),
+)
+
+-- name: discard_batch
+-- Deliveries, trail, counters and the place to go on from: one statement.
+WITH
+{picked},
 {moves},
+-- It does not end while a delivery that it passed over is still locked.
+locked AS MATERIALIZED (
+    SELECT FROM webhook_refused_rows n
+     WHERE n.is_locked AND %(discard_id)s = ANY (n.bulk_ids)
+       AND EXISTS (SELECT FROM webhook_deliveries d WHERE d.id = n.id OFFSET 0)
+     LIMIT 1
+),
 done AS MATERIALIZED (
-    SELECT (SELECT count(*) FROM moved) AS discarded, (SELECT count(*) FROM picked) < %(limit)s AS is_last,
+    SELECT (SELECT count(*) FROM moved) AS discarded,
+           (SELECT count(*) FROM picked) < %(limit)s AND NOT EXISTS (SELECT FROM locked) AS is_last,
            (SELECT id FROM picked ORDER BY id DESC LIMIT 1) AS last_id
 )
 UPDATE webhook_discards r

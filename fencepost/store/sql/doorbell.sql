@@ -15,7 +15,10 @@ SELECT setval('webhook_asleep_until', 0);
 
 -- name: look
 -- The cheapest question an idle worker asks. What is waiting and who is under way are of one snapshot.
-SELECT EXISTS (SELECT FROM webhook_outbox) AS is_waiting,
+SELECT EXISTS (
+       SELECT FROM webhook_outbox o
+        WHERE o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
+       ) AS is_waiting,
        (SELECT s.last_value > 0 FROM webhook_asleep_until s) AS is_marked,
        pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS oldest_running;
 

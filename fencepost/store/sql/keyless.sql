@@ -24,4 +24,6 @@ SELECT k.why, count(*) AS count, min(k.since) AS since
 
 -- name: forget_keyless
 -- Whoever still waits is noted again within minutes.
-DELETE FROM webhook_keyless_deliveries WHERE noted_at < fencepost_now() - %(after)s::interval;
+DELETE FROM webhook_keyless_deliveries
+ WHERE delivery_id IN (SELECT k.delivery_id FROM webhook_keyless_deliveries k
+                        WHERE k.noted_at < fencepost_now() - %(after)s::interval FOR UPDATE SKIP LOCKED);

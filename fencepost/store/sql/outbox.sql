@@ -34,9 +34,11 @@ SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_o
 
 -- name: lock_outbox
 -- Other workers pass over what this one has in hand.
-SELECT o.id, o.event_id, o.payload, e.event_type, e.content_type, e.idempotency_key IS NOT NULL AS is_keyed
+SELECT o.id, o.event_id, o.payload, e.event_type, e.content_type, e.idempotency_key IS NOT NULL AS is_keyed,
+       o.event_id IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out') AS was_refused
   FROM webhook_outbox o
   JOIN webhook_events e ON e.id = o.event_id
+ WHERE o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
  ORDER BY o.id
  LIMIT %(batch)s
    FOR UPDATE OF o SKIP LOCKED;

@@ -13,12 +13,33 @@ ON CONFLICT (step, id) DO UPDATE
        retry_at = excluded.refused_at + greatest(%(shortest)s, least(%(longest)s, excluded.refused_at - r.since));
 
 -- name: read_refused
-SELECT r.step, r.error, count(*) AS count, min(r.since) AS since, min(r.id::text)::uuid AS example
+SELECT r.step, r.error, count(*) AS count, min(r.since) AS since, min(r.id::text)::uuid AS example,
+       bool_or(r.is_locked) AS is_locked
   FROM (SELECT * FROM webhook_refused_rows LIMIT %(most)s) r
  GROUP BY r.step, r.error
  ORDER BY count(*) DESC, r.step, r.error
  LIMIT %(few)s;
 
+-- name: read_refusals
+-- A delivery that has moved since is not held up any more.
+SELECT r.step, r.error, 1 AS count, r.since, r.id AS example, r.is_locked
+  FROM webhook_refused_rows r
+ WHERE r.step = ANY (%(steps)s) AND r.id = %(id)s
+   AND NOT EXISTS (SELECT FROM webhook_deliveries d WHERE d.id = %(id)s AND d.updated_at > r.refused_at)
+ ORDER BY r.step;
+
+-- name: clear_refused
+DELETE FROM webhook_refused_rows WHERE step = %(step)s AND id = ANY (%(ids)s::uuid[]);
+
 -- name: forget_refused
--- Refused again since its retry_at, a row would have a later one.
-DELETE FROM webhook_refused_rows WHERE retry_at < fencepost_now() - %(after)s;
+-- Refused again since its retry_at, a row would have a later one. Bulk actions and retention do not retry on that
+-- schedule: their notes stay for a week, or until the delivery has moved or the event is gone.
+DELETE FROM webhook_refused_rows
+ WHERE (step, id) IN (
+       SELECT r.step, r.id FROM webhook_refused_rows r
+        WHERE r.refused_at < fencepost_now() - interval '7 days'
+           OR CASE WHEN r.step IN ('replay', 'discard')
+                   THEN (SELECT d.updated_at > r.refused_at FROM webhook_deliveries d WHERE d.id = r.id) IS NOT FALSE
+                   WHEN r.step = 'expire' THEN (SELECT e.id FROM webhook_events e WHERE e.id = r.id) IS NULL
+                   ELSE r.retry_at < fencepost_now() - %(after)s END
+          FOR UPDATE OF r SKIP LOCKED);

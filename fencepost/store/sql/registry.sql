@@ -13,7 +13,9 @@ ON CONFLICT (worker_id) DO UPDATE
        trouble_since = CASE WHEN excluded.trouble IS NOT NULL THEN coalesce(w.trouble_since, excluded.trouble_since) END;
 
 -- name: forget_workers
-DELETE FROM webhook_workers WHERE beat_at < fencepost_now() - %(after)s::interval;
+DELETE FROM webhook_workers
+ WHERE worker_id IN (SELECT w.worker_id FROM webhook_workers w
+                      WHERE w.beat_at < fencepost_now() - %(after)s::interval FOR UPDATE SKIP LOCKED);
 
 -- name: read_worker_keys
 SELECT key_checks FROM webhook_worker_keys();

@@ -36,13 +36,23 @@ SELECT p.subscription_id, p.last_at, p.last_id
  ORDER BY p.next_batch_at
  LIMIT 1
 
--- name: requeue_batch
--- Deliveries, trail, counters and the place to go on from: one statement. A stretch of the part's own index is looked
--- at, so many rows and no more: where few of them are meant, it is the place that moves on.
-WITH
+-- name: rewind_for_unlocked
+-- When deliveries that were locked are free, start from the beginning. What has moved since the draft is not picked again.
+WITH freed AS (
+    DELETE FROM webhook_refused_rows n
+     WHERE n.is_locked AND %(replay_id)s = ANY (n.bulk_ids)
+       AND EXISTS (SELECT FROM webhook_deliveries d WHERE d.id = n.id AND d.subscription_id = %(subscription_id)s
+                      FOR NO KEY UPDATE SKIP LOCKED)
+    RETURNING n.id
+)
+UPDATE webhook_replay_parts SET last_at = NULL, last_id = NULL
+ WHERE replay_id = %(replay_id)s AND subscription_id = %(subscription_id)s AND EXISTS (SELECT FROM freed)
+
+-- name: picked
 looked AS MATERIALIZED (
     SELECT d.id, d.dead_at, d.seq, row_number() OVER (ORDER BY {order}) AS place,
            ({conditions}) AND {guard} AND d.current_state IN ('RETRIED', 'DLQ', 'DELIVERED')
+           AND d.id NOT IN (SELECT n.id FROM webhook_refused_rows n WHERE %(replay_id)s = ANY (n.bulk_ids))
            AND (d.discarded_at IS NULL OR %(with_discarded)s) AS is_meant
       FROM webhook_deliveries d
      WHERE d.subscription_id = %(subscription_id)s AND {stretch} AND {keyset}
@@ -51,15 +61,29 @@ looked AS MATERIALIZED (
 ),
 picked AS MATERIALIZED (
     SELECT l.id, l.seq, l.place FROM looked l WHERE l.is_meant ORDER BY l.place LIMIT %(limit)s
-),
+)
+
+-- name: requeue_batch
+-- Deliveries, trail, counters and the place to go on from: one statement. A stretch of the part's own index is looked
+-- at, so many rows and no more: where few of them are meant, it is the place that moves on.
+WITH
+{picked},
 {moves},
 reached AS MATERIALIZED (
     SELECT CASE WHEN count(*) = %(limit)s THEN max(p.place) ELSE (SELECT max(l.place) FROM looked l) END AS place,
-           count(*) < %(limit)s AND (SELECT count(*) FROM looked) < %(looks)s AS is_last
+           count(*) < %(limit)s AND (SELECT count(*) FROM looked) < %(looks)s AS is_at_end
       FROM picked p
 ),
+-- It does not end while a delivery that it passed over is still locked.
+locked AS MATERIALIZED (
+    SELECT FROM webhook_refused_rows n
+     WHERE n.is_locked AND %(replay_id)s = ANY (n.bulk_ids)
+       AND EXISTS (SELECT FROM webhook_deliveries d WHERE d.id = n.id AND d.subscription_id = %(subscription_id)s OFFSET 0)
+     LIMIT 1
+),
 done AS MATERIALIZED (
-    SELECT (SELECT count(*) FROM moved) AS requeued, b.is_last, l.dead_at AS last_at, l.id AS last_id
+    SELECT (SELECT count(*) FROM moved) AS requeued, l.dead_at AS last_at, l.id AS last_id,
+           b.is_at_end, b.is_at_end AND NOT EXISTS (SELECT FROM locked) AS is_last
       FROM reached b LEFT JOIN looked l ON l.place = b.place
 ),
 part AS (
@@ -69,6 +93,7 @@ part AS (
            -- A second is caught up on, a pause or an outage is not. Without a rate, whose last batch is longest ago
            -- goes first.
            next_batch_at = CASE WHEN b.is_last THEN NULL
+                                WHEN b.is_at_end THEN t.now + interval '1 second'
                                 WHEN r.rate_per_second IS NULL THEN t.now
                                 ELSE CASE WHEN p.next_batch_at > t.now - interval '1 second' THEN p.next_batch_at
                                           ELSE t.now END
