@@ -97,7 +97,7 @@ def parse_object(data: bytes) -> dict[str, Any]:
     """Parse one JSON object in UTF-8; errors as in ``read_object``."""
     try:
         found = json.loads(
-            data.decode("utf-8"),
+            data.decode("utf-8-sig"),
             object_pairs_hook=_unique,
             parse_constant=_refuse_constant,
             parse_int=_integer,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import codecs
 import io
 import json
 import re
@@ -66,13 +67,14 @@ def read_entries(body: bytes) -> list[Entry]:
     r"""Read every line of a batch.
 
     Lines end with ``\n`` or ``\r\n``; the last one need not. Blank lines are passed over, but
-    those between others count as lines.
+    those between others count as lines. A byte order mark before the first is ignored.
 
     Raises:
         LineError: a line is no object of the fields above; it says which and why.
         TooManyLinesError: there are more than 1,000.
     """
     entries: list[Entry] = []
+    body = body.removeprefix(codecs.BOM_UTF8)
     for number, line in enumerate(io.BytesIO(body.rstrip()), start=1):
         if number > MAX_LINES:
             message = f"A batch has at most {MAX_LINES} lines; split it into several."
@@ -83,6 +85,15 @@ def read_entries(body: bytes) -> list[Entry]:
 
 
 def _entry(number: int, line: bytes) -> Entry:
+    if line.lstrip().startswith(b"["):
+        message = "this is a JSON array; send one object a line, as `jq -c '.[]'` prints them."
+        raise LineError(number, "body", message, parses=False)
+    if line.startswith(codecs.BOM_UTF8):
+        message = "only the first line may begin with a byte order mark."
+        raise LineError(number, "body", message, parses=False)
+    if line.strip() == b"{":
+        message = "each object must be on one line, as `jq -c .` prints it."
+        raise LineError(number, "body", message, parses=False)
     try:
         text = line.decode("utf-8")
         members = scan_object(text)

@@ -207,3 +207,17 @@ def test_a_thousand_lines_are_read_and_one_more_is_refused() -> None:
 def test_nothing_is_nothing() -> None:
     assert read_entries(b"") == []
     assert read_entries(b"\n \r\n\t") == []
+
+
+def test_a_batch_saved_on_windows_is_read():
+    body = ('{"event_type":"a","payload":1}\r\n' * 2).encode("utf-8-sig")
+    assert [entry.payload for entry in read_entries(body)] == [b"1", b"1"]
+
+
+@pytest.mark.parametrize(
+    ("body", "named"),
+    [(b"[{}]", "JSON array"), (b"\xef\xbb\xbf[\r\n{}]", "JSON array"), (b"{\n}", "on one line")],
+)
+def test_json_that_is_not_in_lines_is_named(body, named):
+    with pytest.raises(LineError, match=named):
+        read_entries(body)

@@ -220,7 +220,6 @@ def test_a_bad_field_is_named(client: FlaskClient, body: bytes, field: str) -> N
         b'{"count": 1e400}',
         b'{"count": ' + b"9" * 5000 + b"}",
         b'{"filter": ' + b"[" * 60_000,
-        b"\xef\xbb\xbf{}",
         b'{"reason": "\xff"}',
         "{}".encode("utf-16"),
         b"{'count': 1}",
@@ -241,6 +240,11 @@ def test_another_media_type_is_refused(client: FlaskClient, content_type: str | 
     assert (response.status_code, document(response)["field"]) == (415, "Content-Type")
     utf8 = "application/json; charset=UTF-8"
     assert client.post("/api/v1/fields", data=b"{}", content_type=utf8).status_code == 200
+
+
+def test_a_byte_order_mark_before_an_object_is_ignored(client):
+    body = '{"name": "x"}'.encode("utf-8-sig")
+    assert client.post("/api/v1/required/1", data=body, headers=JSON).json == [1, {"name": "x"}]
 
 
 def test_a_required_field_must_be_there(client: FlaskClient) -> None:
