@@ -1,4 +1,4 @@
-"""Globs over event types: the one wildcard is ``*``, and it crosses dots."""
+"""Globs over event types: the one wildcard is ``*``, and it crosses dots and slashes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fencepost.errors import InvalidInputError
 LONGEST: Final = 128
 """Characters: as long as an event type may be."""
 
-GLOB: Final = r"^[A-Za-z0-9_*]+(\.[A-Za-z0-9_*]+)*$"
+GLOB: Final = r"^[A-Za-z0-9_:*-]+([./][A-Za-z0-9_:*-]+)*$"
 
 _GLOB: Final = re.compile(GLOB)
 
@@ -34,7 +34,7 @@ def check_globs(values: Sequence[object], *, field: str, most: int) -> tuple[str
             raise InvalidInputError(
                 field,
                 f"{field}: each must be an event type such as invoice.paid, at most {LONGEST}"
-                " letters, digits, _ and dots, with * for any run of characters",
+                " letters, digits, _, -, :, dots and slashes, with * for any run of characters",
             )
     return tuple(dict.fromkeys(str(value) for value in values))
 

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import codecs
+import dataclasses
 import json
 import re
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from itertools import accumulate
 from typing import Final, NoReturn
+from uuid import UUID
 
 from fencepost.errors import InvalidInputError
 from fencepost.keyring import Keyring
@@ -13,7 +19,7 @@ from fencepost.keyring import Keyring
 JSON: Final = "application/json"
 MAX_DEPTH: Final = 64
 
-EVENT_TYPE: Final = r"^[A-Za-z0-9_]+(\.[A-Za-z0-9_]+)*$"
+EVENT_TYPE: Final = r"^[A-Za-z0-9_:-]+([./][A-Za-z0-9_:-]+)*$"
 MAX_EVENT_TYPE: Final = 128
 KEY: Final = r"^[!-~]{1,255}$"
 
@@ -43,8 +49,18 @@ class PayloadTooLargeError(InvalidInputError):
     """The payload is larger than ``FENCEPOST_MAX_PAYLOAD_BYTES``."""
 
 
+def require_text(name: str, value: object) -> None:
+    """Refuse an argument that is not a string.
+
+    Raises:
+        InvalidInputError: field ``name``.
+    """
+    if not isinstance(value, str):
+        raise InvalidInputError(name, f"{name} must be a str, not {type(value).__name__}")
+
+
 def check_event_type(event_type: str) -> None:
-    """Accept words of letters, digits and ``_`` with dots between, at most 128 characters.
+    """Accept words of letters, digits and ``_-:`` between dots or slashes, up to 128 characters.
 
     Raises:
         InvalidInputError: field ``event_type``.
@@ -52,8 +68,8 @@ def check_event_type(event_type: str) -> None:
     if len(event_type) > MAX_EVENT_TYPE or not _EVENT_TYPE.fullmatch(event_type):
         raise InvalidInputError(
             "event_type",
-            "an event type must be words of letters, digits and _ with dots between,"
-            f" at most {MAX_EVENT_TYPE} characters",
+            "an event type must be words of letters, digits, _, - and : with dots or slashes"
+            f" between, at most {MAX_EVENT_TYPE} characters",
         )
     if event_type.startswith(_OURS):
         raise InvalidInputError("event_type", f"event types under {_OURS} are Fencepost's own")
@@ -94,6 +110,18 @@ def is_json(content_type: str) -> bool:
     return content_type.partition(";")[0].strip().lower() == JSON
 
 
+def looks_like_json(body: bytes) -> bool:
+    """Return whether a body is JSON, even broken JSON, rather than the fields of a form."""
+    start = body.removeprefix(codecs.BOM_UTF8).lstrip()
+    if start.startswith(b"{") or (start.startswith(b"[") and b"=" not in start):
+        return True
+    try:
+        _check_json(start)
+    except InvalidJsonError:
+        return False
+    return True
+
+
 def check_payload(payload: bytes, content_type: str, *, max_bytes: int) -> None:
     """Accept a payload as it stands; it is stored, signed and sent byte for byte.
 
@@ -118,6 +146,8 @@ def encode(payload: object, content_type: str) -> bytes:
 
     A ``str`` is a value like any other and becomes a JSON string; JSON text that is to go out as
     it is must be given as bytes. Half a surrogate pair stays the escape that it came from.
+    UUIDs and decimals become strings; dates, times and durations, strings in ISO 8601; enum
+    members, their values; dataclasses, objects.
 
     Raises:
         InvalidInputError: field ``payload``: it cannot be written as JSON, or is no bytes where
@@ -125,10 +155,13 @@ def encode(payload: object, content_type: str) -> bytes:
     """
     if isinstance(payload, bytes | bytearray | memoryview):
         return bytes(payload)
+    require_text("content_type", content_type)
     if not is_json(content_type):
         raise InvalidInputError("payload", f"a payload must be bytes, unless it is {JSON}")
     try:
-        text = json.dumps(payload, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+        text = json.dumps(
+            payload, ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_json_value
+        )
     except RecursionError:
         raise InvalidInputError("payload", _TOO_DEEP) from None
     except (TypeError, ValueError) as error:
@@ -136,6 +169,21 @@ def encode(payload: object, content_type: str) -> bytes:
         reason = str(error).partition(":")[0]
         raise InvalidInputError("payload", f"the payload is not JSON-able: {reason}") from None
     return text.encode("utf-8", "backslashreplace")
+
+
+def _json_value(value: object) -> object:
+    if isinstance(value, UUID | Decimal):
+        return str(value)
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, timedelta):
+        seconds = f"{abs(value).total_seconds():f}".rstrip("0").rstrip(".")
+        return f"{'-' if value.days < 0 else ''}PT{seconds}S"
+    if isinstance(value, Enum):
+        return value.value
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return {each.name: getattr(value, each.name) for each in dataclasses.fields(value)}
+    raise TypeError(f"JSON has no form for a value of type {type(value).__name__}")
 
 
 def fingerprint(keyring: Keyring, *, event_type: str, content_type: str, payload: bytes) -> bytes:
@@ -170,7 +218,9 @@ def _check_json(payload: bytes) -> None:
             "payload", f"JSON must be UTF-8; the byte at {error.start} is not"
         ) from None
     if text.startswith("\ufeff"):
-        raise InvalidJsonError("payload", "JSON must not begin with a byte order mark")
+        raise InvalidJsonError(
+            "payload", "JSON must not begin with a byte order mark: save it as UTF-8 without one"
+        )
     # Before parsing, which recurses as deep as the text says.
     if _depth(payload) > MAX_DEPTH:
         raise InvalidJsonError("payload", _TOO_DEEP)

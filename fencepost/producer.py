@@ -12,6 +12,7 @@ from uuid import UUID
 from fencepost import payloads
 from fencepost.errors import (
     IdempotencyConflictError,
+    InvalidInputError,
     KeyUnavailableError,
 )
 from fencepost.ids import RANDOM_BYTES, uuid7
@@ -31,6 +32,14 @@ class NewEvent:
     payload: bytes = field(repr=False)
     content_type: str = payloads.JSON
     idempotency_key: str | None = None
+
+    def __post_init__(self) -> None:
+        payloads.require_text("event_type", self.event_type)
+        payloads.require_text("content_type", self.content_type)
+        if self.idempotency_key is not None:
+            payloads.require_text("idempotency_key", self.idempotency_key)
+        if not isinstance(self.payload, bytes | bytearray | memoryview):
+            raise InvalidInputError("payload", "the payload of a NewEvent must be bytes")
 
 
 class Published(NamedTuple):

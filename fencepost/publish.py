@@ -27,7 +27,8 @@ _SQL: Final = load("publish.sql")
 _LARGEST_BATCH: Final = 1000
 _OTHER_DRIVERS: Final = (
     ". With another driver, call the SQL function in your transaction instead:"
-    " SELECT webhook_publish('invoice.paid', PAYLOAD), with the payload as bytes"
+    " SELECT webhook_publish_json('invoice.paid', JSON), or for bytes"
+    " SELECT webhook_publish('invoice.paid', BYTES)"
 )
 
 
@@ -49,7 +50,7 @@ def publish(
     Args:
         connection: a psycopg connection, an SQLAlchemy Session or Connection on psycopg, or a
             Django connection to PostgreSQL, with a transaction to belong to.
-        event_type: words of letters, digits and ``_`` with dots between.
+        event_type: such as ``invoice.paid``, ``orders/create`` or ``pod-created``.
         payload: bytes, which arrive exactly as they are; anything else becomes compact JSON.
         content_type: ``application/json`` is checked; all others are opaque and need bytes.
         idempotency_key: publishing the same again under it gives the first event's id.
@@ -309,6 +310,7 @@ def _new_event(
 def _trace(traceparent: str | None) -> str | None:
     if traceparent is None:
         return current_traceparent()
+    payloads.require_text("traceparent", traceparent)
     check_traceparent(traceparent)
     return traceparent
 
@@ -337,11 +339,11 @@ def _parameters_of_many(
         "event_ids": [sealed.id for sealed in batch],
         "event_types": [sealed.event.event_type for sealed in batch],
         "content_types": [sealed.event.content_type for sealed in batch],
-        "idempotency_keys": [sealed.event.idempotency_key for sealed in batch],
+        "idempotency_keys": [sealed.event.idempotency_key or "" for sealed in batch],
         "payload_bytes": [len(sealed.event.payload) for sealed in batch],
         "key_ids": [sealed.key_id for sealed in batch],
         "sealed": [sealed.sealed for sealed in batch],
-        "macs": [sealed.mac for sealed in batch],
+        "macs": [sealed.mac or b"" for sealed in batch],
         "node": producer.node,
         "traceparent": traceparent,
     }

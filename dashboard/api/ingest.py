@@ -25,6 +25,10 @@ from fencepost.publish import publish_sealed_many
 
 NDJSON: Final = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})
 
+_FORMS: Final = frozenset({"application/x-www-form-urlencoded", "multipart/form-data"})
+
+_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(/|$)", re.IGNORECASE)
+
 _PLACE: Final = re.compile(r"event (\d+): ")
 """How ``publish_sealed_many`` begins what it says of one event of several."""
 
@@ -32,7 +36,7 @@ _TIMEOUT: Final = "15s"
 """For the statement: a batch waits for those before it that use the same idempotency keys."""
 
 
-@blueprint.post("/events/<event_type>")
+@blueprint.post("/events/<type:event_type>")
 @requires("operator")
 @carries(
     {payloads.JSON: Any, "*/*": shapes.Opaque},
@@ -43,15 +47,20 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
 
     ``Content-Type`` is the payload's, ``application/json`` where there is none; ``Idempotency-Key``
     makes posting again safe, and the event's requests carry on the trace that ``traceparent``
-    names. The answer, 202, comes after the commit.
+    names. The answer, 202, comes after the commit. JSON with a form's content type, as ``curl -d``
+    sends it, is taken as ``application/json``.
     """
     refuse_own_deliveries()
     producer = runtime().producer()
     payloads.check_event_type(event_type)
+    if _ID.match(event_type):  # a mistyped action on an event must not publish one
+        raise InvalidInputError("event_type", "this is an event's id, not an event type")
     content_type, key = _content_type(), _idempotency_key()
     body = read_body(producer.max_payload_bytes)
     if not body:
         raise ProblemError(400, "The body is empty; it is the payload.", code="empty_body")
+    if request.mimetype in _FORMS and payloads.looks_like_json(body):
+        content_type = payloads.JSON
     with transaction(timeout=_TIMEOUT) as conn:
         event = NewEvent(event_type, body, content_type, key)
         (published,) = publish_sealed_many(
@@ -67,7 +76,10 @@ def publish_batch() -> Accepted[shapes.PublishedBatch]:
     """Publish up to 1,000 events, one JSON object a line: all of them, or none."""
     refuse_own_deliveries()
     if request.mimetype not in NDJSON:
-        message = "Send a batch as application/x-ndjson; a single event goes to /events/<type>."
+        message = (
+            "Send a batch as application/x-ndjson, one object a line and not a JSON array;"
+            " a single event goes to /events/<type>."
+        )
         raise ProblemError(415, message, field="Content-Type")
     if "Idempotency-Key" in request.headers:
         message = "A batch has no key of its own: give each line its idempotency_key."

@@ -47,7 +47,7 @@ _PLACES: Final[Mapping[str, Any]] = {"event_type": EventType, "number": Number}
 """What stands in a path, other than ids."""
 _NAMES: Final = {"event_id": "event", "event_type": "event"}
 """Paths that differ in such a name alone are one to OpenAPI, and have one name for it."""
-_PLACE: Final = re.compile(r"<(\w+)>")
+_PLACE: Final = re.compile(r"<(?:\w+:)?(\w+)>")
 
 
 @lru_cache(maxsize=1)

@@ -5,11 +5,25 @@ from __future__ import annotations
 from typing import Final
 
 from flask import Blueprint
+from werkzeug.routing import PathConverter
 
 from dashboard.api.handlers import install
 from dashboard.api.parameters import refuse_unknown
 
+
+class EventTypeConverter(PathConverter):
+    """The rest of a path as an event type, which may hold slashes."""
+
+    regex = r"(?!\.+/)[^/]+(?:/[^/]+)*/?"
+    part_isolating = False
+
+    def to_python(self, value: str) -> str:
+        """Ignore a trailing slash, as every route does."""
+        return value.removesuffix("/")
+
+
 blueprint: Final = Blueprint("api", __name__, url_prefix="/api/v1")
 
+blueprint.record_once(lambda state: state.app.url_map.converters.update(type=EventTypeConverter))
 install(blueprint)
 blueprint.before_request(refuse_unknown)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -46,13 +48,28 @@ def command(
 
     A worker sends it to every subscription that listens to TYPE.
     """
-    event = NewEvent(event_type, _read(data), content_type, idempotency_key)
+    payload = _read_json(data) if payloads.is_json(content_type) else _read(data)
+    event = NewEvent(event_type, payload, content_type, idempotency_key)
+    if data != "-" and os.path.isfile(data) and not payloads.looks_like_json(payload):  # noqa: PTH113  # Path raises for long text
+        advice = f"to send the file, write --data @{data}"
+        if payloads.is_json(content_type):
+            raise click.BadParameter(f"this is a file's name; {advice}", param_hint="--data")
+        click.echo(f"Warning: the payload is the name of a file; {advice}", err=True)
     with session(require=("keys",), role="producer") as at:
         (published,) = publish_sealed_many(at.conn, [event], producer=Producer.of(at.settings))
     if as_json:
         print_json({"id": str(published.id), "duplicate": published.duplicate})
     else:
         click.echo(published.id)
+
+
+def _read_json(data: str) -> bytes:
+    """Read JSON as UTF-8 without a byte order mark, however Windows saved it."""
+    payload = _read(data)
+    if payload.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        with suppress(UnicodeDecodeError):  # publishing then says that it is not UTF-8
+            return payload.decode("utf-16").encode()
+    return payload.removeprefix(codecs.BOM_UTF8)
 
 
 def _read(data: str) -> bytes:

@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Iterable, Iterator
 from types import TracebackType
 from typing import Any, Self, Unpack
+from urllib.parse import quote
 
 from fencepost import payloads, shapes
 from fencepost.client.connection import PREFIX, Connection
@@ -82,18 +83,22 @@ class Fencepost:
         """Publish an event; it is committed when this returns.
 
         Args:
-            event_type: words of letters, digits and ``_`` with dots between.
+            event_type: such as ``invoice.paid``, ``orders/create`` or ``pod-created``.
             payload: bytes, which arrive exactly as they are; anything else becomes compact JSON.
             content_type: ``application/json`` is checked; all others need bytes.
             idempotency_key: publishing the same again under it gives the first event. None: one
                 is made, so that asking again for a lost answer never publishes twice.
         """
+        body = payloads.encode(payload, content_type)
+        event = NewEvent(event_type, body, content_type, idempotency_key)
+        if "/" in event_type:  # in a path, customers/erase would be the route that erases an event
+            return self.publish_many([event])[0]
         headers = {
             "Content-Type": content_type,
             "Idempotency-Key": idempotency_key or uuid.uuid4().hex,
         }
-        body = payloads.encode(payload, content_type)
-        answer = self._to.send("POST", f"{PREFIX}/events/{event_type}", data=body, headers=headers)
+        path = f"{PREFIX}/events/{quote(event_type)}"
+        answer = self._to.send("POST", path, data=body, headers=headers)
         published: shapes.Published = answer.json()
         return published
 

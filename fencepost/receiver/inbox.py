@@ -85,4 +85,4 @@ class Inbox:
         return int(count)
 
     def _read(self, headers: Headers) -> dict[str, object]:
-        return {"endpoint": self._endpoint, "webhook_id": message_id_of(headers)}
+        return {"endpoint": str(self._endpoint).encode(), "webhook_id": message_id_of(headers)}

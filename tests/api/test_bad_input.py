@@ -42,9 +42,8 @@ def bad_json(row: int, what: str, body: bytes) -> Bad:
     return Bad(row, what, 400, "invalid_json", body, names="payload")
 
 
-def bad_type(what: str, quoted: str, status: int = 422) -> Bad:
-    code, names = ("invalid", "event_type") if status == 422 else ("not_found", None)
-    return Bad(21, what, status, code, path=f"/events/{quoted}", names=names)
+def bad_type(what: str, quoted: str) -> Bad:
+    return Bad(21, what, 422, "invalid", path=f"/events/{quoted}", names="event_type")
 
 
 def bad_key(what: str, key: str) -> Bad:
@@ -93,10 +92,11 @@ CASES = [
     bad_type("a newline", "a%0A"),
     bad_type("a NUL", "a%00"),
     bad_type("broken UTF-8", "%FF"),
-    bad_type("a hyphen", "a-b"),
+    bad_type("a plus", "a+b"),
     bad_type("markup", "%3Cb%3E"),
     bad_type("our own", "fencepost.test"),
-    bad_type("a slash", "a%2Fb", status=404),
+    bad_type("dots between slashes", "a/../b"),
+    bad_type("an action on an event", "01a22de9-dad9-7ef9-8482-d27f8cea0835/eraze"),
     Bad(21, "no type", 415, "unsupported_media_type", path="/events/", names="Content-Type"),
     bad_key("empty", ""),
     bad_key("256 characters", "k" * 256),
@@ -230,7 +230,7 @@ def test_nothing_changes_by_being_looked_at(api: Api) -> None:
         if (
             not rule.endpoint.startswith("api.")
             or "POST" not in methods
-            or "<event_type>" in rule.rule
+            or "event_type" in rule.arguments
         ):
             continue
         path = rule.rule.removeprefix("/api/v1")

@@ -20,6 +20,7 @@ from api_client import Role
 from dashboard.api.openapi import describe_api
 from fencepost import client as errors
 from fencepost.client import Fencepost, NewEvent
+from fencepost.errors import InvalidInputError
 from receiver import Answer, Receiver, in_turn
 from stage import Stage
 
@@ -265,3 +266,12 @@ def test_a_netrc_does_not_take_the_tokens_place(
     with Receiver(Answer(body=b"{}")) as server, Fencepost(server.url, "t") as client:
         client.workers()
         assert server.requests[0].header("Authorization") == "Bearer t"
+
+
+@pytest.mark.parametrize("name", ["customers/erase", "pod-created", "customer:created"])
+def test_the_client_publishes_any_event_type_and_python_values(fencepost, name):
+    payload = {"id": uuid4()}
+    for published in (fencepost.publish(name, payload), *fencepost.publish_many([(name, payload)])):
+        assert fencepost.event(published["id"])["event_type"] == name
+    with pytest.raises(InvalidInputError, match="idempotency_key must be a str"):
+        fencepost.publish(name, {}, idempotency_key=7)

@@ -245,3 +245,37 @@ def test_what_is_no_batch_is_refused(api: Api) -> None:
     assert problem["field"] == "Idempotency-Key"
     problem = batch(api, line(), headers={"Content-Encoding": "gzip"}, status=415)
     assert problem["field"] == "Content-Encoding"
+
+
+FORM = "application/x-www-form-urlencoded"
+
+
+@pytest.mark.parametrize(
+    ("body", "taken_as"),
+    [
+        (b'{"a":1}', "application/json"),
+        (b' ["a=1"]', "application/json"),
+        (b"a={}", FORM),
+        (b"[a]=1", FORM),
+    ],
+)
+def test_json_that_is_sent_as_a_form_is_taken_as_json(api, owner, api_settings, body, taken_as):
+    found, row = stored(owner, api_settings, api.publish("x.y", body, content_type=FORM)["id"])
+    assert (found, row[1]) == (body, taken_as)
+
+
+def test_broken_json_that_is_sent_as_a_form_is_refused(api):
+    assert api.publish("x.y", b"{a:1}", content_type=FORM, status=400)["code"] == "invalid_json"
+
+
+@pytest.mark.parametrize("name", ["orders/create", "pod-created", "s3::Put", "a.b/c/erase"])
+def test_event_types_may_hold_slashes_hyphens_and_colons(api, owner, api_settings, name):
+    for path in (name, f"{name}/", name.replace("/", "%2F")):
+        assert stored(owner, api_settings, api.publish(path, b"{}")["id"])[1][0] == name
+    api.call("GET", f"/deliveries?type={name}", status=200)
+
+
+def test_erasing_an_event_by_a_mistyped_id_publishes_nothing(api, count_events):
+    before = count_events()
+    api.post("/events/undefined/erase", json={"reason": "asked"}, status=404)
+    assert count_events() == before

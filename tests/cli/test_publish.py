@@ -109,3 +109,16 @@ def test_each_fault_of_the_settings_is_a_line() -> None:
         ["fencepost", " FENCEPOST_SCHEMA"],
         ["fencepost", " FENCEPOST_BIND"],
     ]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_json_file_saved_on_windows_is_read(fencepost, db_url, keyring, tmp_path, encoding):
+    (tmp_path / "ok.json").write_bytes('["é"]\r\n'.encode(encoding))
+    printed = fencepost.run("publish", "orders/create", "--data", f"@{tmp_path}/ok.json").stdout
+    assert payload_of(db_url, keyring, printed.strip()) == '["é"]\r\n'.encode()
+
+
+def test_a_file_name_without_its_at_sign_is_named(fencepost, tmp_path):
+    (tmp_path / "ok.json").write_text("{}")
+    refused = fencepost.run("publish", "a.b", "--data", f"{tmp_path}/ok.json", status=2)
+    assert f"--data @{tmp_path}/ok.json" in refused.stderr

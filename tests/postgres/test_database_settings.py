@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from uuid import uuid4
 
 import psycopg
 import pytest
 from psycopg import sql
+from psycopg.rows import dict_row
 
 import doors
 from commands import Commands
@@ -14,10 +16,12 @@ from conftest import MakeSettings
 from factories import subscribe
 from fencepost.keyring import Keyring
 from fencepost.producer import NewEvent, Producer
-from fencepost.publish import publish_sealed_many
+from fencepost.publish import publish, publish_sealed_many
+from fencepost.receiver import Inbox
 from fencepost.store import arrays
 from fencepost.store.migrate import head, migrate
 from fencepost.store.pool import connect
+from fencepost.testing import published
 from receiver import Answer, Receiver, in_turn
 from waiting import eventually
 from worker.build import Worker
@@ -138,3 +142,24 @@ def test_all_ddl_runs_with_our_settings_and_without_citus_propagation(empty_url,
         assert migrate(empty_url, "webhooks") == head()
         seen = conn.execute("SELECT DISTINCT * FROM public.seen").fetchall()
     assert seen == [("off", "on", "0")]
+
+
+@pytest.mark.parametrize(
+    ("encoding", "cursor"), [("SQL_ASCII", psycopg.ClientCursor), ("LATIN1", psycopg.RawCursor)]
+)
+def test_publishing_and_the_inbox_work_on_any_session(unusual_url, settings, encoding, cursor):
+    producer, payload = Producer.of(settings(unusual_url)), {"path": "C:\\é😀"}
+    with WorkerThread(Worker(settings(unusual_url))), connect(unusual_url, role="owner") as owner:
+        eventually(lambda: owner.execute("SELECT FROM webhook_worker_keys()").rowcount)
+    with psycopg.connect(
+        unusual_url, client_encoding=encoding, row_factory=dict_row, cursor_factory=cursor
+    ) as conn:
+        for _ in range(2):
+            publish(conn, "a", payload, producer=producer, idempotency_key="k\\'")
+        publish_sealed_many(conn, [NewEvent("b", b"1")] * 2, producer=producer)
+        assert published(conn, producer=producer) == [("a", payload), ("b", 1), ("b", 1)]
+        conn.execute("SET search_path = public")
+        conn.execute(Inbox.ddl)
+        inbox = Inbox(conn, endpoint="注文\\")
+        assert [inbox.once({"webhook-id": "e1"}) for _ in range(2)] == [True, False]
+        assert [inbox.purge(timedelta(hours=hours)) for hours in (25, -1)] == [0, 1]

@@ -20,7 +20,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 import doors
-from factories import report_worker
+from factories import report_worker, subscribe
 from fencepost import (
     IdempotencyConflictError,
     InvalidInputError,
@@ -30,9 +30,13 @@ from fencepost import (
     apublish,
     publish,
 )
+from fencepost.globs import check_globs, to_like
 from fencepost.keyring import Keyring
 from fencepost.producer import Producer
 from fencepost.publish import _producer_of_this_process
+from programs import Program
+from receiver import Receiver
+from released import of_release
 
 pytestmark = pytest.mark.postgres
 
@@ -366,3 +370,39 @@ def test_a_key_from_the_sql_function_holds_here_too(url: str) -> None:
         assert publish(conn, "order.paid", b"[1]", idempotency_key="k") == row[0]
         with pytest.raises(IdempotencyConflictError):
             publish(conn, "order.paid", b"[10]", idempotency_key="k")
+
+
+@pytest.mark.parametrize("name", ["event_type", "content_type", "idempotency_key", "traceparent"])
+def test_an_argument_that_is_no_string_is_named(url, name):
+    arguments: dict[str, Any] = {"event_type": "a.b", "payload": {}, name: 7}
+    with (
+        psycopg.connect(url) as conn,
+        pytest.raises(InvalidInputError, match=f"{name} must be a str"),
+    ):
+        publish(conn, **arguments)
+
+
+def test_a_worker_of_0_2_0_delivers_types_with_slashes_hyphens_and_colons(
+    url, superuser_url, environ, endpoint_keyring, tmp_path
+):
+    names = {"orders/create", "pod-created", "customer:created"}
+    globs = check_globs(["orders/*", "pod-created", "*:created"], field="event_types", most=3)
+    released = of_release("0.2.0", environ(url), tmp_path)
+    with (
+        psycopg.connect(superuser_url, autocommit=True) as db,
+        Receiver() as receiver,
+        Program(released, tmp_path / "worker.log", name="before"),
+    ):
+        subscribe(
+            db,
+            endpoint_keyring,
+            receiver.url,
+            event_types=list(globs),
+            event_type_patterns=[to_like(glob) for glob in globs],
+        )
+        with psycopg.connect(url) as conn:
+            for name in ("orders.create", *names):
+                publish(conn, name, {})
+        requests = receiver.wait_for(3, timeout=60)
+    assert {request.header("Fencepost-Event-Type") for request in requests} == names
+    assert rows(superuser_url, "SELECT count(*) FROM webhook_deliveries") == [(3,)]

@@ -12,6 +12,7 @@ from psycopg import Connection
 
 from fencepost.keyring import Keyring
 from fencepost.store import publishing
+from fencepost.store.migrate import migrate
 
 pytestmark = pytest.mark.postgres
 
@@ -128,6 +129,8 @@ def test_parameters_may_be_named(producer: Connection[Any]) -> None:
         "'order.paid', '[]', NULL",
         "'', '[]'",
         "'a..b', '[]'",
+        "'a//b', '[]'",
+        "'a', '[]', 'application/json; charset=utf-16'",
         "'.a', '[]'",
         "'a b', '[]'",
         "'ä', '[]'",
@@ -155,8 +158,8 @@ def test_what_cannot_be_taken_in_is_22023(producer: Connection[Any], arguments: 
 
 def test_what_is_at_the_border_is_taken_in(producer: Connection[Any]) -> None:
     for arguments in (
-        "repeat('x', 128), convert_to(repeat('x', 262144), 'UTF8')",
-        "'fencepost', ''",
+        "repeat('x', 128), convert_to(repeat('7', 262144), 'UTF8')",
+        "'fencepost', '', 'text/plain'",
         "'a', '[]', 'multipart/mixed; boundary=\"a ]b;c\"', repeat('~', 255)",
     ):
         assert only(producer, f"SELECT webhook_publish({arguments})")
@@ -276,7 +279,7 @@ def test_every_door_runs_as_the_owner_with_a_fixed_path(conn: Connection[Any]) -
         "SELECT proname, prosecdef, proconfig, proowner::regrole::text FROM pg_proc"
         " WHERE proname ~ '^webhook_publish|^fencepost_take_in'"
     ).fetchall()
-    assert len(rows) == 6
+    assert len(rows) == 7
     for name, is_definer, config, owner in rows:
         assert is_definer == name.startswith("webhook_publish")
         assert config == ["search_path=public, pg_temp"]
@@ -295,3 +298,53 @@ def test_a_test_reaches_one_subscription_alone(conn: Connection[Any]) -> None:
     assert refusal(conn, statement, values | {"subscription_id": None}).sqlstate == "22023"
     found = only(conn, "SELECT id, event_type, only_subscription_id FROM webhook_events")
     assert found == (event_id, "fencepost.test", subscription_id)
+
+
+@pytest.mark.parametrize(
+    "payload", [r"""'{"path":"C:\\temp"}'""", r"jsonb_build_object('path', 'C:\temp')"]
+)
+def test_the_json_function_keeps_backslashes(producer, payload):
+    statement = f"SELECT webhook_publish_json('files/moved', {payload}, idempotency_key => 'k')"
+    assert only(producer, statement) == only(producer, statement)
+    assert as_owner(producer, "SELECT payload FROM webhook_outbox") == rb'{"path": "C:\\temp"}'
+
+
+def test_invalid_json_is_refused_with_the_name_of_the_json_function(producer):
+    error = refusal(producer, """SELECT webhook_publish('a.b', '{"via": nope}')""")
+    assert "webhook_publish_json" in str(error.diag.message_primary)
+    assert "nope" not in str(error)
+
+
+def test_the_json_function_is_closed_where_payloads_must_be_sealed(conn):
+    conn.execute("SET ROLE fencepost_owner")
+    publishing.configure(conn, require_sealed=True, max_payload_bytes=100)
+    assert "only sealed" in str(refusal(conn, "SELECT webhook_publish_json('a', '{}')"))
+
+
+VALID_JSON = (
+    rb'"\ud800\u0000"', b"1e400000", b'{"a":1,"a":2}', r'"😀\\303\\é"'.encode(),
+    b"[" * 64 + b"]" * 63 + b",{}]", rb'["\\","\"' + b"[" * 99 + b'"]',
+    b"[" + b'{"a":"]"},' * 26_000 + b"1]",
+)  # fmt: skip
+INVALID_JSON = (
+    b"", b"NaN", b"{} {}", b'"\xff"', b'"\0"', b'"\t"', b"\xef\xbb\xbf{}", "[1é]".encode(),
+    b'{"a":' * 64 + b"[]" + b"}" * 64, b"[" * 100_000,
+)  # fmt: skip
+
+
+@pytest.mark.parametrize("encoding", ["UTF8", "LATIN1"])
+def test_json_is_checked_as_in_python_in_a_database_of_any_encoding(superuser_url, encoding):
+    name, statement = f"json_{uuid4().hex}", "SELECT webhook_publish('a', %s)"
+    url = psycopg.conninfo.make_conninfo(superuser_url, dbname=name)
+    with psycopg.connect(superuser_url, autocommit=True) as admin:
+        create = f"CREATE DATABASE {name} TEMPLATE template0 ENCODING {encoding} LOCALE 'C'"
+        admin.execute(f"{create} LOCALE_PROVIDER libc".encode())
+        try:
+            migrate(url)
+            with psycopg.connect(url, options="-c standard_conforming_strings=off") as conn:
+                for payload in VALID_JSON:
+                    assert only(conn, statement, [payload])
+                for payload in INVALID_JSON:
+                    assert refusal(conn, statement, [payload]).sqlstate == "22023"
+        finally:
+            admin.execute(f"DROP DATABASE {name} WITH (FORCE)".encode())

@@ -155,7 +155,7 @@ def test_c99_neither_size_nor_number_keeps_an_event_from_its_signal(
         subscribe(db, endpoint_keyring, receiver.url)
         eventually(lambda: db.execute("SELECT FROM webhook_workers").rowcount)
         with db.transaction():
-            db.execute("SELECT webhook_publish('a.b', convert_to(repeat('x', 262144), 'UTF8'))")
+            db.execute("SELECT webhook_publish_json('a.b', to_jsonb(repeat('x', 262142)))")
             publish(db, "a.b", 1000)
         receiver.wait_for(1001, timeout=60)
         eventually(

@@ -104,7 +104,7 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
         },
         "producer": {
             "webhook_payload_keys", "webhook_publish", "webhook_publish_sealed",
-            "webhook_publish_sealed_many", "webhook_worker_keys",
+            "webhook_publish_json", "webhook_publish_sealed_many", "webhook_worker_keys",
         },
     }  # fmt: skip
     allowed["dashboard"] = allowed["producer"] | {"webhook_publish_test"}

@@ -26,7 +26,7 @@ def test_an_event_type_with_wildcards_is_a_glob(glob: str) -> None:
         "%",
         "ä",
         "a\n",
-        "a-b",
+        "a//b",
         "a" * 129,
         7,
         None,

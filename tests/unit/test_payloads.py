@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import json
-from datetime import UTC, datetime
+from dataclasses import make_dataclass
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
 from time import perf_counter
+from uuid import UUID
 
 import pytest
 from hypothesis import given
@@ -156,7 +160,7 @@ def test_what_cannot_be_written_is_refused_without_quoting_it() -> None:
     deep: list[object] = []
     for _ in range(100_000):
         deep = [deep]
-    for value in (float("nan"), float("-inf"), {"secret"}, datetime.now(UTC), endless, deep):
+    for value in (float("nan"), float("-inf"), {"secret"}, object(), endless, deep):
         with pytest.raises(InvalidInputError) as caught:
             payloads.encode(value, "application/json")
         assert caught.value.field == "payload"
@@ -183,8 +187,9 @@ def test_event_types_pass(event_type: str) -> None:
         "a b",
         "ä",
         "a\n",
-        "a-b",
-        "a/b",
+        "/a",
+        "a/",
+        "a/../b",
         "x" * 129,
         "fencepost.test",
         "٣",
@@ -264,3 +269,20 @@ def _matches(keyring: Keyring, mac: bytes, **event: object) -> bool:
         content_type=str(event["content_type"]),
         payload=event["payload"],  # type: ignore[arg-type]
     )
+
+
+@pytest.mark.parametrize(
+    ("value", "written"),
+    [
+        (UUID(int=1), b'"00000000-0000-0000-0000-000000000001"'),
+        (Decimal("1.10"), b'"1.10"'),
+        (datetime(2026, 1, 2, 3, 4, tzinfo=UTC), b'"2026-01-02T03:04:00+00:00"'),
+        (date(2026, 1, 2), b'"2026-01-02"'),
+        (timedelta(minutes=10), b'"PT600S"'),
+        (timedelta(seconds=-1.5), b'"-PT1.5S"'),
+        (Enum("State", {"PAID": "paid"})["PAID"], b'"paid"'),
+        (make_dataclass("Line", ["total"])(Decimal(2)), b'{"total":"2"}'),
+    ],
+)
+def test_common_python_values_become_json(value, written):
+    assert payloads.encode([value], payloads.JSON) == b"[%s]" % written

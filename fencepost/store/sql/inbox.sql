@@ -14,7 +14,7 @@ CREATE INDEX IF NOT EXISTS webhook_inbox_last_at ON webhook_inbox (last_at);
 
 -- name: record_request
 INSERT INTO webhook_inbox AS inbox (endpoint, webhook_id)
-VALUES (%(endpoint)s, %(webhook_id)s)
+VALUES (convert_from(%(endpoint)s, 'UTF8'), %(webhook_id)s)   -- bytes: the session's encoding may lack its letters
     -- Waits for a transaction that has inserted the same id: to its commit, or to its rollback, after
     -- which this one inserts.
     ON CONFLICT (endpoint, webhook_id) DO UPDATE

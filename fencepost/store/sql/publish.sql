@@ -21,12 +21,14 @@ SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac
            CASE WHEN t.set IS NOT NULL THEN %(node)s::text END) p;
 
 -- name: publish_sealed_many
+-- Missing keys and macs come as empty values: with array_nulls off, a NULL in an array's text would be the word.
 SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac
   FROM (SELECT set_config('fencepost.traceparent',
                           coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
  CROSS JOIN LATERAL {schema}.webhook_publish_sealed_many(
-           %(event_ids)s::uuid[], %(event_types)s::text[], %(content_types)s::text[], %(idempotency_keys)s::text[],
-           %(payload_bytes)s::integer[], %(key_ids)s::text[], %(sealed)b::bytea[], %(macs)b::bytea[],
+           %(event_ids)s::uuid[], %(event_types)s::text[], %(content_types)s::text[],
+           array_replace(%(idempotency_keys)s::text[], '', NULL), %(payload_bytes)s::integer[],
+           %(key_ids)s::text[], %(sealed)b::bytea[], array_replace(%(macs)b::bytea[], '', NULL),
            CASE WHEN t.set IS NOT NULL THEN %(node)s::text END) p;
 
 -- name: publish_test
