@@ -5,14 +5,16 @@ from __future__ import annotations
 import math
 import random
 import threading
-from collections.abc import Callable, Iterable, Sequence
-from datetime import timedelta
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime, timedelta
+from itertools import islice
 from typing import Any
+from uuid import UUID
 
 import psycopg
 from psycopg import Connection
 
-from fencepost.store.claims import FIRST, Claimed, Claims, claim_due
+from fencepost.store.claims import FIRST, Claimed, Claims, LiveStart, claim_due, find_live
 from fencepost.store.leases import attempt_many
 from fencepost.store.settlements import Settlement
 from worker import hooks, metrics
@@ -39,10 +41,60 @@ FEWEST_VISITS, VISITS, IDLE_VISITS = 16, 200, 1000
 """Subscriptions to look at with one statement: more of them while there is nothing to do, and fewer
 while the first few fill all slots."""
 
+SEARCH_SECONDS, SEARCHED_SUBSCRIPTIONS = 0.25, 100
+"""How often backlogs are searched for live deliveries, and how many of them each time."""
+
+ABSENCE_SECONDS = 10.0
+"""A worker that could not claim for this long treats what has piled up as a backlog."""
+
 
 def visits_after(found: Claims) -> int:
     """Say how many subscriptions the next claim looks at: twice as many as this one needed."""
     return VISITS if found.needed is None else min(VISITS, max(FEWEST_VISITS, 2 * found.needed))
+
+
+class Backlogs:
+    """Tracks the subscriptions that are behind, and where their live deliveries begin.
+
+    A backlog consists of retries, deliveries that were given back, and events published before the
+    subscription was resumed or before this worker was able to claim. No statement is run while no
+    subscription is behind.
+
+    Args:
+        clock: monotonic seconds.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._starts: dict[UUID, LiveStart] = {}
+        self._live: dict[UUID, LiveStart] = {}
+        self._since: datetime | None = None
+        self._present_at = self._search_at = -math.inf
+
+    def note_presence(self) -> None:
+        """Record that the worker is working, even if it has no room to claim."""
+        now = self._clock()
+        if now - self._present_at > ABSENCE_SECONDS:
+            self._since, self._live = None, {}
+        self._present_at = now
+
+    def note_claim(self, found: Claims) -> None:
+        """Record which subscriptions a claim found to be behind."""
+        self.note_presence()
+        self._since = self._since or found.now
+        for id_ in found.behind:
+            self._starts.setdefault(id_, LiveStart())
+
+    def live(self, conn: Connection[Any]) -> Mapping[UUID, LiveStart]:
+        """Return where live deliveries wait behind backlogs, after a new search if one is due."""
+        if self._starts and self._since and self._clock() >= self._search_at:
+            # Those that are still behind go to the end, so that all are searched in turn.
+            ids = list(islice(self._starts, SEARCHED_SUBSCRIPTIONS))
+            starts = {id_: self._starts.pop(id_) for id_ in ids}
+            self._starts |= find_live(conn, starts, since=self._since)
+            self._live = {id_: at for id_, at in self._starts.items() if at.position is not None}
+            self._search_at = self._clock() + SEARCH_SECONDS
+        return self._live
 
 
 class Claim:
@@ -95,6 +147,7 @@ class Claim:
         self._patience = patience
         self._clock = clock
         self._chance = chance
+        self._backlogs = Backlogs(clock)
         self._cursor = FIRST
         self._pass_is_idle = True
         self._looks = 0
@@ -116,6 +169,7 @@ class Claim:
         few = self._trickle.pass_on()
         room = self._roster.room(few or LARGEST_BATCH, takes_replays=few != 0)
         if room.slots == 0:
+            self._backlogs.note_presence()
             return FULL_SECONDS
         if self._cursor == FIRST:
             self._looks, self._pass_is_idle, self._due_at = 0, True, math.inf
@@ -129,7 +183,9 @@ class Claim:
                 cursor=self._cursor,
                 visits=IDLE_VISITS if is_searching else self._visits,
                 turn=self._chance.randrange(5),
+                live=self._backlogs.live(conn),
             )
+            self._backlogs.note_claim(found)
             self._cursor = found.cursor
             self._looks += 1
             self._visits = visits_after(found)

@@ -2,23 +2,45 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any
 from uuid import UUID
 
+import psycopg
 from psycopg import Connection
+from psycopg.pq import TransactionStatus
 from psycopg.rows import dict_row
 
 from fencepost.model import Lease
 from fencepost.store.arrays import bigints, moments, texts, uuids
 from fencepost.store.queries import load
+from fencepost.store.refused import is_about_no_row, note_refused, write_batch
 
 _SQL = load("claims.sql")
 FIRST = UUID(int=0)
 _SUSPECT = 2
 """The lane of suspects."""
+
+_LATE = timedelta(seconds=1)
+"""A subscription is behind when one of its deliveries has been due for this long."""
+
+_SEARCHED_ROWS = 10_000
+"""How many deliveries one search for live ones reads, over all its subscriptions."""
+
+
+@dataclass(frozen=True, slots=True)
+class LiveStart:
+    """Where the live deliveries of a subscription begin, behind its backlog.
+
+    Attributes:
+        due_at: no live delivery is due earlier. None before the first search.
+        position: the outbox position of the first live delivery, or None if none was found.
+    """
+
+    due_at: datetime | None = None
+    position: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +100,7 @@ class Claims:
         ready_in: seconds until a rate limit lets the next of them go; None: none waits for it.
         due_in: seconds until something of those looked at becomes due; None: nothing will.
         needed: how many subscriptions it took to fill the slots; None: they were not filled.
+        behind: subscriptions of which an overdue delivery was taken. They may have a backlog.
     """
 
     claimed: tuple[Claimed, ...]
@@ -88,6 +111,7 @@ class Claims:
     ready_in: float | None
     due_in: float | None
     needed: int | None = None
+    behind: frozenset[UUID] = frozenset()
 
 
 def claim_due(
@@ -99,11 +123,13 @@ def claim_due(
     cursor: UUID = FIRST,
     visits: int = 200,
     turn: int = 0,
+    live: Mapping[UUID, LiveStart] | None = None,
 ) -> Claims:
     """Lease what is due and can start now, a share of each subscription.
 
     Args:
-        conn: the caller commits.
+        conn: in autocommit, where rows that the database refuses are set aside; or in a
+            transaction, which one of them ends.
         worker_id: unique to this process.
         lease: how long the leases last.
         room: what can be started.
@@ -111,30 +137,98 @@ def claim_due(
         visits: how many subscriptions to look at, at most.
         turn: 0 to 4, drawn each time: who gets the odd slot, live ones or replays. Counted
             up, it would keep step with the cursor, and some would never have a turn.
+        live: what ``find_live`` has found. These deliveries overtake their subscription's backlog.
     """
-    known = list(room.held.keys() | room.shares.keys() | room.waited.keys())
+    live = live or {}
+    known = list(room.held.keys() | room.shares.keys() | room.waited.keys() | live.keys())
     waits = [room.waited.get(id_, (None, None)) for id_ in known]
-    with conn.cursor(row_factory=dict_row, binary=True) as cur:
-        rows = cur.execute(
-            _SQL.claim_due,
-            {
-                "worker_id": worker_id,
-                "lease": lease,
-                "cursor": cursor,
-                "visits": visits,
-                "turn": turn,
-                "slots": room.slots,
-                "share": room.share,
-                "takes_replays": room.takes_replays,
-                "suspects": int(room.may_take_suspect),
-                "slots_full_at": room.slots_full_at,
-                "known_subscriptions": uuids(known),
-                "known_held": bigints(room.held.get(id_, 0) for id_ in known),
-                "known_shares": bigints(room.shares.get(id_) for id_ in known),
-                "known_waited_for": texts(reason for reason, _ in waits),
-                "known_waited_at": moments(at for _, at in waits),
-            },
-        ).fetchall()
+    starts = [live.get(id_) for id_ in known]
+    params = {
+        "worker_id": worker_id,
+        "lease": lease,
+        "late": _LATE,
+        "cursor": cursor,
+        "visits": visits,
+        "turn": turn,
+        "slots": room.slots,
+        "share": room.share,
+        "takes_replays": room.takes_replays,
+        "suspects": int(room.may_take_suspect),
+        "slots_full_at": room.slots_full_at,
+        "known_subscriptions": uuids(known),
+        "known_held": bigints(room.held.get(id_, 0) for id_ in known),
+        "known_shares": bigints(room.shares.get(id_) for id_ in known),
+        "known_waited_for": texts(reason for reason, _ in waits),
+        "known_waited_at": moments(at for _, at in waits),
+        "known_live_at": moments(start.due_at if start else None for start in starts),
+        "known_live_positions": bigints(start.position if start else None for start in starts),
+    }
+
+    def claim(only: Sequence[UUID] | None) -> list[dict[str, Any]]:
+        ids = None if only is None else uuids(only)
+        with conn.cursor(row_factory=dict_row, binary=True) as cur:
+            return cur.execute(_SQL.claim_due, {**params, "only": ids}).fetchall()
+
+    try:
+        return _claims(claim(None), worker_id, room, cursor, visits)
+    except psycopg.Error as error:
+        if is_about_no_row(conn, error) or conn.info.transaction_status != TransactionStatus.IDLE:
+            raise
+        picked: dict[UUID, UUID] = dict(claim(())[0]["picked"])
+        if not picked:
+            raise
+    accepted = _set_aside_refused(conn, list(picked), claim)
+    found = _claims(claim(accepted), worker_id, room, cursor, visits)
+    # The refused rows have used their subscription's turn, and others may be due behind them.
+    return replace(found, cursor=max(picked.values()), due_in=0.0)
+
+
+def find_live(
+    conn: Connection[Any], starts: Mapping[UUID, LiveStart], *, since: datetime
+) -> dict[UUID, LiveStart]:
+    """Search the backlogs of subscriptions for their first live delivery.
+
+    Args:
+        conn: is only read from.
+        starts: for at least one subscription, the result of its previous search.
+        since: events published before this database time are backlog.
+
+    Returns:
+        A result for each subscription that is still behind, and neither paused nor ordered.
+    """
+    params = {
+        "subscriptions": uuids(starts),
+        "starts": moments(start.due_at for start in starts.values()),
+        "since": since,
+        "late": _LATE,
+        "rows": max(1, _SEARCHED_ROWS // len(starts)),
+    }
+    rows = conn.execute(_SQL.find_live, params)
+    return {id_: LiveStart(due_at, position) for id_, due_at, position in rows}
+
+
+def _set_aside_refused(
+    conn: Connection[Any], ids: Sequence[UUID], claim: Callable[[Sequence[UUID]], object]
+) -> list[UUID]:
+    """Note the deliveries that cannot be claimed, and return the others.
+
+    Each trial is rolled back, so that an error half-way leaves no lease that nobody knows of.
+    """
+
+    def try_out(some: Sequence[UUID]) -> Sequence[UUID]:
+        with conn.transaction(force_rollback=True):
+            claim(some)
+            conn.execute("SET CONSTRAINTS ALL IMMEDIATE")
+        return some
+
+    accepted, refused = write_batch(conn, ids, try_out)
+    note_refused(conn, "claim", dict(refused))
+    return accepted
+
+
+def _claims(
+    rows: Sequence[Mapping[str, Any]], worker_id: str, room: Room, cursor: UUID, visits: int
+) -> Claims:
     first = rows[0]
     taken = [row for row in rows if row["id"] is not None]
     needed = None
@@ -156,6 +250,7 @@ def claim_due(
         ready_in=first["ready_in"],
         due_in=first["due_in"],
         needed=needed,
+        behind=frozenset(row["subscription_id"] for row in taken if row["is_late"]),
     )
 
 

@@ -7,7 +7,7 @@ when nothing was waiting, and none at all; planned for the values and planned on
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import UUID
 
@@ -25,6 +25,7 @@ from fencepost.store.queries import load
 
 WAITING = 300_000
 BATCH = 200
+LONG_AGO = datetime(2000, 1, 1, tzinfo=UTC)
 LEASE = timedelta(seconds=30)
 
 
@@ -53,7 +54,7 @@ def statistics(request: pytest.FixtureRequest, crowded: Connection[Any]) -> Conn
 
 def hold(conn: Connection[Any], name: str) -> list[UUID]:
     """Bring a batch to where the statement expects it: what nobody held when ANALYZE ran."""
-    if name in ("claim_due", "reap_expired"):
+    if name in ("claim_due", "find_live", "reap_expired"):
         return []
     room = Room(slots=BATCH, share=BATCH)
     claims = claim_due(conn, worker_id="w", lease=LEASE, room=room).claimed
@@ -63,7 +64,8 @@ def hold(conn: Connection[Any], name: str) -> list[UUID]:
     return [one.lease.delivery_id for one in claims]
 
 
-def parameters(name: str, ids: list[UUID]) -> dict[str, Any]:
+def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, Any]:
+    subs = [id_ for (id_,) in conn.execute("SELECT id FROM webhook_subscriptions")]
     n = len(ids)
     guarded = {"worker_id": "w", "lease": LEASE, "ids": ids, "tokens": [1] * n}
     return {
@@ -78,11 +80,22 @@ def parameters(name: str, ids: list[UUID]) -> dict[str, Any]:
             "suspects": 1,
             "slots_full_at": None,
             "takes_replays": True,
-            "known_subscriptions": [],
+            "known_subscriptions": subs,
             "known_held": [],
             "known_shares": [],
             "known_waited_for": [],
             "known_waited_at": [],
+            "known_live_at": [LONG_AGO] * len(subs),
+            "known_live_positions": [0] * len(subs),
+            "late": timedelta(seconds=1),
+            "only": None,
+        },
+        "find_live": {
+            "subscriptions": subs,
+            "starts": [],
+            "since": LONG_AGO,
+            "late": timedelta(),
+            "rows": 100,
         },
         "attempt_many": {**guarded, "urls": ["u"] * n, "config_versions": [1] * n},
         "renew_many": guarded,
@@ -127,6 +140,7 @@ def nodes(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
     ("file", "name"),
     [
         ("claims.sql", "claim_due"),
+        ("claims.sql", "find_live"),
         ("leases.sql", "attempt_many"),
         ("leases.sql", "renew_many"),
         ("leases.sql", "list_lost"),
@@ -140,7 +154,7 @@ def test_no_plan_reads_a_table_or_a_whole_index(
     conn = statistics
     text = getattr(load(file), name)
     with conn.transaction(force_rollback=True):
-        params = parameters(name, hold(conn, name))
+        params = parameters(conn, name, hold(conn, name))
         conn.execute(f"SET LOCAL plan_cache_mode = {mode}")
         row = conn.execute(
             "EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) " + text, params, prepare=True

@@ -133,6 +133,7 @@ def test_an_answered_request_is_not_sent_again_because_something_was_locked(
 
 
 REFUSALS = {
+    "claim": "NEW.fencing_token > OLD.fencing_token",
     "attempt": "OLD.current_state = 'LEASED' AND NEW.current_state = 'ATTEMPTED'",
     "renew": "NEW.current_state = OLD.current_state",
     "settle": "OLD.current_state = 'ATTEMPTED' AND NEW.current_state = 'DELIVERED'",
@@ -146,7 +147,7 @@ def test_a_delivery_that_the_database_refuses_is_noted_and_holds_up_no_other(
 ) -> None:
     world.publish(1 if step == "renew" else 3)
     world.workers[1].steps["fanout"]()
-    if step != "attempt":
+    if step not in ("claim", "attempt"):
         world.work(world.workers[1])
     (bad,) = world.root.execute(
         "SELECT d.id FROM webhook_deliveries d JOIN webhook_subscriptions s"
@@ -175,3 +176,23 @@ def test_a_delivery_that_the_database_refuses_is_noted_and_holds_up_no_other(
     world.check()
     if step != "reap":
         assert world.told()["DELIVERED"] == world.told()["ATTEMPTED"]
+
+
+def test_a_worker_sends_a_new_event_ahead_of_what_was_published_before_it_started(
+    world: World,
+) -> None:
+    world.root.execute("UPDATE webhook_subscriptions SET max_in_flight = 2 WHERE NOT ordered")
+    world.publish(40)
+    world.wait(1)
+    for turn in range(8):
+        world.work(world.workers[1])
+        answer_all(world)
+        if turn == 0:
+            world.publish(1)
+        world.wait(2)
+    sent = world.root.execute(
+        "SELECT attempt_count FROM webhook_deliveries WHERE NOT is_ordered ORDER BY position"
+    ).fetchall()
+    assert sent[-1] == (1,)
+    assert sent.count((0,)) > 20
+    world.check()

@@ -8,6 +8,9 @@
 -- the other lanes are looked into only where the last that waits is of a higher one.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
+refused AS MATERIALIZED (
+    SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'claim' AND r.retry_at > (SELECT now FROM t)
+),
 visited AS (
     (SELECT d.subscription_id, d.lane, d.next_attempt_at AS due_at, 1 AS n
        FROM webhook_deliveries d
@@ -39,7 +42,7 @@ visitable AS MATERIALIZED (
 ),
 -- An ordered one has a head, the oldest that is not finished: nothing else of it can start.
 open AS MATERIALIZED (
-    SELECT v.*, h.waited_at, h.waited_for,
+    SELECT v.*, h.waited_at, h.waited_for, h.live_at, h.live_position,
            CASE WHEN v.due_by = 'infinity' THEN %(slots)s
                 ELSE least(greatest(0, coalesce(h.share, %(share)s) - coalesce(h.held, 0)), %(slots)s) END AS room,
            coalesce(live.due_at <= v.due_by, false) AS has_live,
@@ -47,8 +50,10 @@ open AS MATERIALIZED (
            top.lane AS top_lane, live.due_at AS live_due_at, replays.due_at AS replays_due_at, head.due_at AS head_due_at
       FROM visitable v
       LEFT JOIN unnest(%(known_subscriptions)s::uuid[], %(known_held)s::bigint[], %(known_shares)s::bigint[],
-                       %(known_waited_at)s::timestamptz[], %(known_waited_for)s::text[])
-                AS h(subscription_id, held, share, waited_at, waited_for) ON h.subscription_id = v.subscription_id
+                       %(known_waited_at)s::timestamptz[], %(known_waited_for)s::text[],
+                       %(known_live_at)s::timestamptz[], %(known_live_positions)s::bigint[])
+                AS h(subscription_id, held, share, waited_at, waited_for, live_at, live_position)
+        ON h.subscription_id = v.subscription_id
       -- The next of each lane, also when it is not due yet: an idle worker sleeps until then.
       -- Ordered and limited, not EXISTS, which may become a hash over the whole index, nor unordered,
       -- which may become a sequential scan: both were measured.
@@ -62,7 +67,7 @@ open AS MATERIALIZED (
       LEFT JOIN LATERAL (
            SELECT d.next_attempt_at AS due_at FROM webhook_deliveries d
             WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = v.subscription_id
-              AND d.lane = 1 AND NOT v.is_ordered AND top.lane >= 1
+              AND d.lane = 1 AND NOT v.is_ordered AND top.lane >= 1 AND d.id NOT IN (SELECT id FROM refused)
             ORDER BY d.next_attempt_at LIMIT 1) replays ON true
       LEFT JOIN LATERAL (
            SELECT d.id, d.next_attempt_at AS due_at FROM webhook_deliveries d
@@ -102,71 +107,90 @@ able AS MATERIALIZED (
 ),
 -- A suspect may kill its worker: a worker holds one at a time.
 suspects AS MATERIALIZED (
-    SELECT d.id, d.next_attempt_at, o.subscription_id, o.n, o.resumed_at, o.waited_at, o.waited_for
+    SELECT d.id, o.subscription_id, o.n, o.resumed_at, o.waited_at, o.waited_for
       FROM able o
      CROSS JOIN LATERAL (
-           SELECT d.id, d.next_attempt_at
+           SELECT d.id
              FROM webhook_deliveries d
             WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = o.subscription_id
               AND d.lane = 2 AND d.next_attempt_at <= o.due_by AND (NOT o.is_ordered OR d.id = o.head_id)
-              AND o.top_lane = 2
+              AND o.top_lane = 2 AND d.id NOT IN (SELECT id FROM refused)
             ORDER BY d.next_attempt_at
             LIMIT least(%(suspects)s, o.allowance)
               FOR NO KEY UPDATE OF d SKIP LOCKED) d
      LIMIT least(%(suspects)s, %(slots)s)
 ),
--- Live ones first; where both wait, replays get a fifth, over turns where the room is less than five.
-lanes AS MATERIALIZED (
-    SELECT o.n, o.subscription_id, o.resumed_at, o.due_by, o.waited_at, o.waited_for, l.lane,
-           CASE WHEN l.lane = 1 THEN reserve ELSE r.room - reserve END AS room
+-- Live deliveries go first, and leave a fifth of the room to old work, over turns where the room is less than five.
+-- Old work also gets the room that they do not use.
+rooms AS MATERIALIZED (
+    SELECT o.n, o.subscription_id, o.resumed_at, o.due_by, o.waited_at, o.waited_for, o.has_replays,
+           o.live_at, o.live_position,
+           o.allowance - (SELECT count(*) FROM suspects x WHERE x.subscription_id = o.subscription_id) AS room
       FROM able o
-     CROSS JOIN LATERAL (
-           SELECT o.allowance - (SELECT count(*) FROM suspects x WHERE x.subscription_id = o.subscription_id) AS room) r
-     CROSS JOIN LATERAL (
-           SELECT CASE WHEN NOT o.has_replays THEN 0
-                       WHEN NOT o.has_live THEN r.room
-                       ELSE (r.room + %(turn)s) / 5 END AS reserve) f
-     CROSS JOIN (VALUES (0), (1)) AS l(lane)
-     WHERE (l.lane = 0 AND o.has_live) OR (l.lane = 1 AND o.has_replays)
+     WHERE o.has_live OR o.has_replays
 ),
 due AS MATERIALIZED (
-    SELECT d.id, d.next_attempt_at, l.subscription_id, l.n, l.resumed_at, l.waited_at, l.waited_for
-      FROM (SELECT * FROM lanes ORDER BY n, lane) l
+    SELECT d.id, l.subscription_id, l.n, l.resumed_at, l.waited_at, l.waited_for
+      FROM (SELECT *, (room + %(turn)s) / 5 AS fifth FROM rooms ORDER BY n) l
+      -- Live deliveries that overtake a backlog in their own lane, from where find_live saw the first.
      CROSS JOIN LATERAL (
-           SELECT d.id, d.next_attempt_at
-             FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = l.subscription_id
-              AND d.lane = l.lane AND d.next_attempt_at <= l.due_by
-            ORDER BY d.next_attempt_at
-            LIMIT l.room
-              FOR NO KEY UPDATE OF d SKIP LOCKED) d
+           SELECT ARRAY(
+                  SELECT d.id FROM webhook_deliveries d
+                   WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = l.subscription_id
+                     AND d.lane = 0 AND l.live_at IS NOT NULL AND d.next_attempt_at BETWEEN l.live_at AND l.due_by
+                     -- One CASE, so that statistics on the state cannot make a sort of the range look cheap.
+                     AND CASE WHEN d.current_state = 'ENCRYPTED'
+                              THEN d.next_attempt_at > l.live_at OR coalesce(d.position, 0) >= l.live_position END
+                     AND d.id NOT IN (SELECT id FROM refused)
+                   ORDER BY d.next_attempt_at
+                   LIMIT l.room - l.fifth
+                     FOR NO KEY UPDATE OF d SKIP LOCKED) AS ids
+           OFFSET 0) ahead
+     CROSS JOIN LATERAL (
+           SELECT unnest(ahead.ids) AS id
+           UNION ALL
+           SELECT d.id
+             FROM (VALUES (0, l.room - cardinality(ahead.ids) - CASE WHEN l.has_replays THEN l.fifth ELSE 0 END),
+                          (1, CASE WHEN l.has_replays THEN l.room ELSE 0 END)) AS part(lane, room)
+            CROSS JOIN LATERAL (
+                  SELECT d.id FROM webhook_deliveries d
+                   WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = l.subscription_id
+                     AND d.lane = part.lane AND d.next_attempt_at <= l.due_by
+                     AND d.id <> ALL (ahead.ids) AND d.id NOT IN (SELECT id FROM refused)
+                   ORDER BY d.next_attempt_at
+                   LIMIT part.room
+                     FOR NO KEY UPDATE OF d SKIP LOCKED) d
+           LIMIT l.room) d
      LIMIT %(slots)s - (SELECT count(*) FROM suspects)
 ),
+-- A head that is locked or refused stays the head: its subscription waits.
 heads AS MATERIALIZED (
-    SELECT d.id, d.next_attempt_at, o.subscription_id, o.n, o.resumed_at, o.waited_at, o.waited_for
+    SELECT d.id, o.subscription_id, o.n, o.resumed_at, o.waited_at, o.waited_for
       FROM (SELECT * FROM able WHERE is_ordered AND allowance > 0 ORDER BY n) o
      CROSS JOIN LATERAL (
-           SELECT d.id, d.next_attempt_at
+           SELECT d.id
              FROM webhook_deliveries d
             WHERE d.id = o.head_id AND d.current_state IN ('ENCRYPTED', 'RETRIED') AND d.lane <> 2
-              AND d.next_attempt_at <= o.due_by
+              AND d.next_attempt_at <= o.due_by AND d.id NOT IN (SELECT id FROM refused)
               FOR NO KEY UPDATE OF d SKIP LOCKED) d
      LIMIT %(slots)s - (SELECT count(*) FROM suspects) - (SELECT count(*) FROM due)
 ),
+picked AS MATERIALIZED (SELECT * FROM due UNION ALL SELECT * FROM heads UNION ALL SELECT * FROM suspects),
 moved AS (
     UPDATE webhook_deliveries d
        SET current_state = 'LEASED', worker_id = %(worker_id)s,
            fencing_token = d.fencing_token + 1,       -- every lease has its own token
            lease_expires_at = t.now + %(lease)s, seq = d.seq + 1,
            moved_in = pg_current_xact_id(), updated_at = t.now
-      FROM (SELECT * FROM due UNION ALL SELECT * FROM heads UNION ALL SELECT * FROM suspects) p
+      FROM picked p
      CROSS JOIN t
-     WHERE d.id = p.id
+     WHERE d.id = p.id AND coalesce(p.id = ANY ((SELECT %(only)s::uuid[])::uuid[]), true)
     RETURNING d.id, d.event_id, d.event_type, d.subscription_id, d.fencing_token, d.seq, d.attempt_count, d.budget_start,
               d.max_attempts, d.first_attempt_at, d.lane, p.n,
-              CASE WHEN p.resumed_at >= p.next_attempt_at THEN 'paused'
-                   WHEN p.waited_at >= p.next_attempt_at THEN p.waited_for
-                   WHEN %(slots_full_at)s >= p.next_attempt_at THEN 'slot'
+              d.lane = 0 AND d.next_attempt_at <= greatest(p.resumed_at, t.now - %(late)s) AS is_late,
+              CASE WHEN p.resumed_at >= d.next_attempt_at THEN 'paused'
+                   WHEN p.waited_at >= d.next_attempt_at THEN p.waited_for
+                   WHEN %(slots_full_at)s >= d.next_attempt_at THEN 'slot'
                    ELSE 'worker' END AS waited_for
 ),
 taken AS MATERIALIZED (SELECT subscription_id, count(*) AS n FROM moved GROUP BY subscription_id),
@@ -205,9 +229,46 @@ coming AS (
 )
 SELECT v.visited, v.last, t.now, k.subscriptions, k.reasons, k.ready_in, c.due_in,
        m.id, m.event_id, m.event_type, m.subscription_id, m.fencing_token, m.attempt_count, m.budget_start,
-       m.max_attempts, m.first_attempt_at, m.lane, m.n
+       m.max_attempts, m.first_attempt_at, m.lane, m.n, m.is_late,
+       -- With an empty "only" nothing is leased, and this lists what would have been.
+       CASE WHEN cardinality(%(only)s::uuid[]) = 0 THEN ARRAY(SELECT ARRAY[id, subscription_id] FROM picked) END AS picked
   FROM t
  CROSS JOIN (SELECT count(*) AS visited, (array_agg(subscription_id ORDER BY n DESC))[1] AS last FROM visited) v
  CROSS JOIN kept_back k
  CROSS JOIN coming c
   LEFT JOIN moved m ON true;
+
+-- name: find_live
+-- For each of these subscriptions that is still behind: its first live delivery, or else where the search goes on.
+-- A delivery is live if it was never claimed, and its event was published after the subscription was last resumed and
+-- after the worker began to claim. Nothing is written, so a backlog of any size is let go without being moved.
+WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
+SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at, live.position
+  FROM unnest(%(subscriptions)s::uuid[], %(starts)s::timestamptz[]) AS i(id, start)
+  JOIN webhook_subscriptions s ON s.id = i.id AND s.state = 'active' AND NOT s.ordered
+ CROSS JOIN t
+ CROSS JOIN LATERAL (
+       SELECT greatest(s.resumed_at, %(since)s) AS since, greatest(s.resumed_at, %(since)s, i.start) AS start) b
+ CROSS JOIN LATERAL (
+       SELECT FROM webhook_deliveries d
+        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = s.id
+          AND d.lane = 0 AND d.next_attempt_at <= greatest(s.resumed_at, t.now - %(late)s)
+        ORDER BY d.next_attempt_at LIMIT 1) overdue
+  LEFT JOIN LATERAL (
+       SELECT d.next_attempt_at AS due_at, coalesce(d.position, 0) AS position
+         FROM (SELECT d.next_attempt_at, d.position, d.current_state, d.event_id FROM webhook_deliveries d
+                WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = s.id
+                  AND d.lane = 0 AND d.next_attempt_at BETWEEN b.start AND t.now
+                ORDER BY d.next_attempt_at FETCH FIRST (%(rows)s) ROWS WITH TIES) d
+        WHERE d.current_state = 'ENCRYPTED'
+          AND (SELECT e.created_at < b.since FROM webhook_events e WHERE e.id = d.event_id) IS NOT TRUE
+        ORDER BY d.next_attempt_at, d.position LIMIT 1) live ON true
+  -- Fan-outs commit in the order of their due times, but one that is still running can be due before a retry seen here.
+  -- So the retries of the last seconds are read again.
+ CROSS JOIN LATERAL (
+       SELECT max(d.next_attempt_at) + interval '1 microsecond' AS until
+         FROM (SELECT d.next_attempt_at, d.current_state FROM webhook_deliveries d
+                WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = s.id
+                  AND d.lane = 0 AND d.next_attempt_at BETWEEN b.start AND t.now AND live.due_at IS NULL
+                ORDER BY d.next_attempt_at LIMIT %(rows)s) d
+        WHERE d.current_state = 'ENCRYPTED' OR d.next_attempt_at < t.now - interval '5 seconds') searched;
