@@ -12,7 +12,7 @@ from flask import Flask
 from dashboard.roles import PUBLIC, Role, declared_role
 
 _READS: Final = frozenset({"HEAD", "OPTIONS"})
-_CONVERTER: Final = re.compile(r"<(?:any\((?P<words>.*?)\):|path:)?(?P<name>\w+)>")
+_CONVERTER: Final = re.compile(r"<(?:any\((?P<words>.*?)\):|\w+:)?(?P<name>\w+)>")
 
 
 @dataclass(frozen=True, slots=True, order=True)
