@@ -57,8 +57,8 @@ FAULTS: Final = [
     Fault(
         "the heartbeat renews blindly, past the deadline of the request",
         "worker/roster.py",
-        "and not held.is_lost and held.until > now",
-        "and not held.is_lost",
+        "held.is_settling or held.until > now",
+        "True",
         ("tests/unit/test_roster.py",),
     ),
     Fault(
