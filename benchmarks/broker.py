@@ -16,7 +16,7 @@ from typing import Final
 
 from runs import BenchmarkError
 
-from fencepost.processes import tethered
+from fencepost.local.processes import tethered
 
 _PATIENCE: Final = 10.0
 _DATABASES: Final = 64

@@ -14,11 +14,11 @@ from psycopg import Connection
 from runs import BenchmarkError, Size, quiet, run_alone, tell
 from section import Goal, Section
 
-from fencepost.bench import load, usage
+from fencepost.bench import figures, load
 from fencepost.bench.database import Database, own_database
-from fencepost.bench.plan import Plan
+from fencepost.bench.figures import Plan
 from fencepost.bench.receivers import Receivers
-from fencepost.store.claims import FIRST, Claims, Room, claim_due
+from fencepost.store.leases import FIRST, Claims, Room, claim_due
 
 _CLAIMS: Final = 40
 _SLOTS: Final = 200
@@ -92,16 +92,16 @@ def _claims(db: Database, *, after: int = 0) -> tuple[float, float]:
     if not after:
         _settle_down(db)
     with db.connect("worker") as conn:
-        server, cursor = usage.postmaster(conn.info.backend_pid) or 0, FIRST
+        server, cursor = figures.postmaster(conn.info.backend_pid) or 0, FIRST
         for _ in range(max(1, after // _SLOTS)):
             cursor = _claim(conn, cursor).cursor
-        used, taken, times = usage.cpu_seconds_of_all(server), 0, []
+        used, taken, times = figures.cpu_seconds_of_all(server), 0, []
         for _ in range(_CLAIMS - 1):
             began = time.perf_counter()
             found = _claim(conn, cursor)
             times.append((time.perf_counter() - began) * 1000)
             cursor, taken = found.cursor, taken + len(found.claimed)
-        used = usage.cpu_seconds_of_all(server) - used
+        used = figures.cpu_seconds_of_all(server) - used
     if taken < (_CLAIMS - 1) * _SLOTS * 0.9:
         raise BenchmarkError(f"the claims found {taken} deliveries only")
     return statistics.median(times), used / taken * 1e6

@@ -12,9 +12,9 @@ from typing import Any, Final
 import requests
 from requests.adapters import HTTPAdapter
 
-from fencepost.bench.following import RECEIVER, WORKER
+from fencepost.bench.figures import Sample, Series
+from fencepost.bench.measure import RECEIVER, WORKER
 from fencepost.bench.receivers import Arrivals, Receivers
-from fencepost.bench.series import Sample, Series
 
 Loop = Callable[[str, bytes, threading.Event], None]
 """Sends requests with this body to this URL, one after the other, until it is over."""

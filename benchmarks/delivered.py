@@ -17,11 +17,10 @@ from runs import TRANSPORTS, BenchmarkError, Size, quiet, run_alone, tell
 from section import Goal, Section
 
 from fencepost.bench.database import own_database
-from fencepost.bench.following import RECEIVER, STORE, WORKER
+from fencepost.bench.figures import Plan, Series
+from fencepost.bench.measure import RECEIVER, STORE, WORKER
 from fencepost.bench.measure import measure as run_bench
-from fencepost.bench.plan import Plan
 from fencepost.bench.receivers import Receivers, receivers
-from fencepost.bench.series import Series
 
 _WORKERS: Final = (1, 2)
 _OTHERS_SECONDS: Final = (4, 20)

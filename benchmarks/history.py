@@ -24,8 +24,8 @@ from runs import BenchmarkError, tell
 from fencepost.errors import FencepostError
 from fencepost.settings import Settings
 from fencepost.store import rollups
-from fencepost.store.dead_groups import recount
-from fencepost.store.pool import connect
+from fencepost.store.backlog import recount
+from fencepost.store.connections import connect
 
 _DAYS_AHEAD: Final = 366
 """As far as partitions can be made from one day."""
@@ -36,7 +36,7 @@ def make_history(
 ) -> int:
     """Write a history; give how many deliveries it has.
 
-    ``fencepost/store/sql/invariants.sql`` finds nothing afterwards, and the figures are those that
+    ``fencepost/store/verify.sql`` finds nothing afterwards, and the figures are those that
     a worker would have kept.
 
     Args:

@@ -15,8 +15,8 @@ from history_life import LEASE, Life, OverError
 from history_plan import Plan, Replay
 from history_subscriptions import Subscription
 
-from fencepost.segments import WaitedFor
-from fencepost.states import State
+from fencepost.deliveries.states import State
+from fencepost.deliveries.timeline import WaitedFor
 
 FENCED_COLUMNS: Final = "delivery_id worker_id fencing_token would_write detail noted_at"
 _SECOND: Final = 1_000_000

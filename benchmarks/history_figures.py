@@ -9,8 +9,8 @@ from typing import Final
 
 from copying import integer, integers, moment, row, smallint, uuid
 
-from fencepost.cells import WIDTH
-from fencepost.histograms import LAST, LOG_GAMMA, SMALLEST_MS
+from fencepost.stats.figures import WIDTH
+from fencepost.stats.histograms import LAST, LOG_GAMMA, SMALLEST_MS
 
 MINUTE: Final = 60_000_000
 HOUR: Final = 60 * MINUTE
@@ -82,7 +82,7 @@ class Figures:
 
 
 def cell_of(measure: int, microseconds: int) -> int:
-    """Say which cell counts a duration. Source: ``fencepost.histograms.bucket_of``."""
+    """Say which cell counts a duration. Source: ``fencepost.stats.histograms.bucket_of``."""
     ms = microseconds / 1000
     if ms <= SMALLEST_MS:
         return measure * WIDTH

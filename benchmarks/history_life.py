@@ -9,10 +9,10 @@ import history_rows as rows
 from copying import NULL, begin, integer, jsonb, moment, smallint, text, uuid
 from history_figures import Figures, cell_of
 
-from fencepost.cells import BY_KIND, BY_WAIT, REASONS, Measure
-from fencepost.model import ErrorClass
-from fencepost.segments import SegmentKind, WaitedFor
-from fencepost.states import Fact, State
+from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.states import Fact, State
+from fencepost.deliveries.timeline import SegmentKind, WaitedFor
+from fencepost.stats.figures import BY_KIND, BY_WAIT, REASONS, Measure
 
 LEASE: Final = 30_000_000
 _IN_FLIGHT: Final = BY_KIND[SegmentKind.IN_FLIGHT]

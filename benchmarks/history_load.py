@@ -20,7 +20,7 @@ from history_plan import Plan
 from history_subscriptions import Subscription
 from psycopg import Connection, sql
 
-from fencepost.keyring import Keyring
+from fencepost.encryption.keyring import Keyring
 from fencepost.store.rollups import MINUTES_KEPT
 
 _NODE: Final = "producer-1"

@@ -13,7 +13,7 @@ from history_plan import Plan
 from psycopg import Connection
 
 from fencepost import __version__
-from fencepost.ids import uuid7
+from fencepost.publish import uuid7
 
 _ACTIONS: Final = (
     "delivery.replay", "payload.reveal", "subscription.test", "subscription.update", "replay.draft",

@@ -10,9 +10,9 @@ from history_plan import Plan
 from history_subscriptions import Subscription
 from psycopg import Connection
 
-from fencepost.globs import to_like
-from fencepost.keyring import Keyring
-from fencepost.signing import generate_secret
+from fencepost.encryption.keyring import Keyring
+from fencepost.events import to_like
+from fencepost.subscriptions.signing import generate_secret
 
 _COLUMNS = (
     "id name endpoint_sealed endpoint_origin endpoint_masked event_types event_type_patterns"

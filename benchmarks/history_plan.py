@@ -13,7 +13,7 @@ from typing import Final
 from history_figures import DAY, HOUR, MINUTE
 from history_subscriptions import Subscription, make_customers
 
-from fencepost.ids import uuid7
+from fencepost.publish import uuid7
 
 _RUSH: Final = MINUTE // 12
 _BY_HOUR: Final = (4, 3, 2, 2, 2, 3, 4, 6, 9, 11, 12, 12, 11, 12, 13, 13, 12, 10, 8, 7, 6, 6, 5, 5)

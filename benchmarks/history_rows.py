@@ -8,8 +8,8 @@ from typing import Final
 
 from copying import NULL, begin, bigint, integer, jsonb, text
 
-from fencepost.segments import WaitedFor
-from fencepost.states import Fact, State
+from fencepost.deliveries.states import Fact, State
+from fencepost.deliveries.timeline import WaitedFor
 
 TRAIL_COLUMNS: Final = (
     "delivery_id seq state worker_id fencing_token http_status_code latency_ms error_message"

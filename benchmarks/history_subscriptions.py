@@ -9,8 +9,8 @@ from typing import Final
 
 from history_figures import DAY, HOUR
 
-from fencepost.ids import uuid7
-from fencepost.model import ErrorClass
+from fencepost.deliveries.models import ErrorClass
+from fencepost.publish import uuid7
 
 _EVERY, _FAILING = 7, 3
 """Of seven customers one has an endpoint that often fails; the fourth largest is the first."""

@@ -21,13 +21,11 @@ from runs import BenchmarkError, Size, environment, run_alone, tell
 from section import Goal, Section
 
 from fencepost.bench import load
-from fencepost.bench.database import own_database
-from fencepost.bench.plan import Plan
+from fencepost.bench.database import own_database, workers
+from fencepost.bench.figures import Plan
 from fencepost.bench.receivers import Receivers
-from fencepost.bench.workers import workers
-from fencepost.embedded import Embedded
-from fencepost.producer import Producer
-from fencepost.publish import publish
+from fencepost.local.postgres import Embedded
+from fencepost.publish import Producer, publish
 
 _QUIET_SECONDS: Final = 10.0
 _ANSWER: Final = b"HTTP/1.1 204 No Content\r\n\r\n"

@@ -21,15 +21,13 @@ from runs import BenchmarkError, Size, run_alone, tell
 from section import Goal, Section, table
 
 from fencepost.bench import load
-from fencepost.bench.database import Database, own_database
-from fencepost.bench.plan import FAILING, Plan
-from fencepost.bench.producing import producing
+from fencepost.bench.database import Database, own_database, workers
+from fencepost.bench.figures import FAILING, Plan
+from fencepost.bench.load import producing
 from fencepost.bench.receivers import Arrivals, Receivers, receivers
-from fencepost.bench.workers import workers
-from fencepost.producer import Producer
-from fencepost.publish import publish
+from fencepost.publish import Producer, publish
 from fencepost.store.subscriptions import add_subscription
-from fencepost.subscription_spec import read_spec
+from fencepost.subscriptions.spec import read_spec
 
 _RATE: Final = 1000
 _SHARE_FAILING: Final = 0.01

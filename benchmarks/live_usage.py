@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.bench import usage
-from fencepost.bench.workers import Workers
+from fencepost.bench import figures
+from fencepost.bench.database import Workers
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,16 +47,16 @@ class Meter:
     """
 
     def __init__(self, conn: Connection[Any], at_work: Workers, site: int) -> None:
-        self._server: Final = usage.postmaster(conn.info.backend_pid)
+        self._server: Final = figures.postmaster(conn.info.backend_pid)
         self._at_work: Final = at_work
         self._site: Final = site
 
     def read(self) -> Reading:
         """Read all of it."""
         seconds = {
-            "dashboard": usage.cpu_seconds_of_all(self._site),
+            "dashboard": figures.cpu_seconds_of_all(self._site),
             "worker": self._at_work.cpu_seconds(),
         }
         if self._server is not None:
-            seconds["PostgreSQL"] = usage.cpu_seconds_of_all(self._server)
-        return Reading(time.monotonic(), seconds, usage.memory_mb(usage.children(self._site)))
+            seconds["PostgreSQL"] = figures.cpu_seconds_of_all(self._server)
+        return Reading(time.monotonic(), seconds, figures.memory_mb(figures.children(self._site)))

@@ -16,13 +16,12 @@ from typing import Final
 from broker import Broker
 from runs import BenchmarkError
 
-from fencepost.bench import usage
+from fencepost.bench import figures
 from fencepost.bench.database import Database
-from fencepost.bench.following import RECEIVER, STORE, WORKER
-from fencepost.bench.plan import Plan
+from fencepost.bench.figures import Plan, Sample, Series
+from fencepost.bench.measure import RECEIVER, STORE, WORKER
 from fencepost.bench.receivers import Arrivals, Receivers
-from fencepost.bench.series import Sample, Series
-from fencepost.processes import tethered
+from fencepost.local.processes import tethered
 
 _HERE: Final = Path(__file__).parent
 _PYTHON: Final = os.environ.get("PEERS_PYTHON", str(_HERE.parent / ".venv/peers/bin/python"))
@@ -99,7 +98,7 @@ def procrastinate(db: Database, at: Place, seconds: int) -> Series:
     count = int(_PROCRASTINATE_PER_SECOND * (seconds + _WARM_UP))
     _run(["procrastinate_app.py", "defer", str(count), str(Plan().payload), "0"], environ)
     with db.connect("owner") as conn:
-        server = usage.postmaster(conn.info.backend_pid)
+        server = figures.postmaster(conn.info.backend_pid)
         command = ["procrastinate_app.py", "work", "0", "0", "16"]
         series = _race(command, environ, server, at, seconds)
         conn.execute("RESET ROLE")  # the schema is not Fencepost's
@@ -152,9 +151,9 @@ def _race(
 
 
 def _sample(pid: int, store: int | None, to: Receivers, arrivals: Arrivals) -> Sample:
-    cpu = {WORKER: usage.cpu_seconds_of_all(pid), RECEIVER: to.cpu_seconds()}
+    cpu = {WORKER: figures.cpu_seconds_of_all(pid), RECEIVER: to.cpu_seconds()}
     if store is not None:
-        cpu[STORE] = usage.cpu_seconds_of_all(store)
+        cpu[STORE] = figures.cpu_seconds_of_all(store)
     return Sample(at=time.monotonic(), done=arrivals(), cpu=cpu)
 
 

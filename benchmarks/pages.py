@@ -24,11 +24,11 @@ from psycopg import Connection
 from runs import Size, tell
 from section import Goal, Section, as_markdown
 
-from dashboard import create_app
 from fencepost.bench.database import own_database
-from fencepost.bench.plan import Plan
+from fencepost.bench.figures import Plan
+from fencepost.dashboard import create_app
 from fencepost.settings import Settings
-from fencepost.store.pool import connect
+from fencepost.store.connections import connect
 
 _TARGET_MS: Final = 150
 _PLANS: Final = 3

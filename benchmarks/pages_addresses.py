@@ -19,8 +19,7 @@ from runs import BenchmarkError
 from werkzeug.exceptions import HTTPException
 from werkzeug.routing import Rule
 
-from fencepost.cursors import Cursors, Position
-from fencepost.filters import DeliveryFilter
+from fencepost.deliveries.filters import Cursors, DeliveryFilter, Position
 
 Query = Mapping[str, str]
 

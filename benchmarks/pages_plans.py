@@ -14,7 +14,7 @@ from psycopg import Connection, sql
 from psycopg.abc import Params
 from sqlalchemy import event
 
-from dashboard.models import db
+from fencepost.dashboard.models import db
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from pages_addresses import Address
 from psycopg import Connection
 from runs import BenchmarkError
 
-from fencepost.store import people, sessions, tokens
+from fencepost.store import logins, people
 
 Headers = Mapping[str, Mapping[str, str]]
 """What to send, by the beginning of the path."""
@@ -105,7 +105,7 @@ def dashboard(environ: Mapping[str, str]) -> Iterator[Site]:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     process = subprocess.Popen(
-        [sys.executable, "-P", "-m", "dashboard"],
+        [sys.executable, "-P", "-m", "fencepost.dashboard"],
         env={**environ, "FENCEPOST_BIND": f"127.0.0.1:{port}"},
     )
     site, pause = Site(port, process.pid), threading.Event()
@@ -133,8 +133,8 @@ def log_in(owner: Connection[Any]) -> Headers:
     name = f"bench-{time.time_ns()}"
     with owner.transaction():
         user = people.add_user(owner, name, password_hash="", role="admin", actor="bench")
-        session = sessions.open_session(owner, user.id)
-        token = tokens.create_token(owner, name, role="admin", actor="bench")[1]
+        session = logins.open_session(owner, user.id)
+        token = people.create_token(owner, name, role="admin", actor="bench")[1]
     return {
         "": {"Cookie": f"fencepost_session={session}"},
         "/api": {"Authorization": f"Bearer {token}"},

@@ -11,10 +11,9 @@ from runs import Size, run_alone, tell
 from section import Goal, Section
 
 from fencepost.bench.database import Database, own_database
-from fencepost.bench.plan import Plan
+from fencepost.bench.figures import Plan
 from fencepost.bench.producer import publish_many
-from fencepost.producer import Producer
-from fencepost.publish import publish
+from fencepost.publish import Producer, publish
 
 _BATCH: Final = 1000
 

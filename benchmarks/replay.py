@@ -13,17 +13,15 @@ from psycopg import Connection
 from runs import TRANSPORTS, BenchmarkError, Size, quiet, run_alone, tell
 from section import Goal, Section
 
-from fencepost.bench import load, trail
-from fencepost.bench.database import Database, own_database
-from fencepost.bench.plan import Plan
-from fencepost.bench.producing import Running, producing
+from fencepost.bench import figures, load
+from fencepost.bench.database import Database, Workers, own_database, workers
+from fencepost.bench.figures import Plan, Waits
+from fencepost.bench.load import Running, producing
 from fencepost.bench.receivers import receivers
-from fencepost.bench.trail import Waits
-from fencepost.bench.workers import Workers, workers
-from fencepost.filters import DeliveryFilter
-from fencepost.records import Replay
-from fencepost.store import bulk, replays
-from fencepost.store.verification import verify
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.models import Replay
+from fencepost.store import bulk
+from fencepost.store.verify import verify
 
 _LIVE_RATE: Final = 100
 """Events a second, half of them to the subscription that is replayed."""
@@ -143,8 +141,8 @@ def _measure(
 def _replay(db: Database, conn: Connection[Any], others: _Parties) -> Replay:
     """Draft and start it as an operator does, and wait until all are requeued."""
     with db.connect("dashboard") as door, door.transaction():
-        draft = replays.draft_replay(door, DeliveryFilter(), reason="bench", actor="bench")
-        replays.start_replay(door, draft.id, actor="bench", confirm=draft.eligible)
+        draft = bulk.draft_replay(door, DeliveryFilter(), reason="bench", actor="bench")
+        bulk.start_replay(door, draft.id, actor="bench", confirm=draft.eligible)
     tell(f"replaying {draft.eligible:,}")
     until = time.monotonic() + _PATIENCE
     while (found := bulk.get(conn, Replay, draft.id)).state == "RUNNING":
@@ -158,7 +156,7 @@ def _replay(db: Database, conn: Connection[Any], others: _Parties) -> Replay:
 
 def _waits(conn: Connection[Any], stretch: Sequence[object], sub: UUID) -> Waits:
     since, until = stretch
-    found = trail.waits(conn, since, [sub], until=until)
+    found = figures.waits(conn, since, [sub], until=until)
     if found is None:
         raise BenchmarkError("no live delivery was made meanwhile")
     return found[0]

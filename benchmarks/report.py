@@ -40,7 +40,7 @@ _INTRO: Final = """\
 Written by `make bench{full}`; no figure here was typed. Everything runs on one machine: PostgreSQL
 with fsync, triggers and partitions, the receiver, the workers, and what they are compared with. So
 ratios inside one run count, and absolute figures are for orientation. Every run of
-`fencepost bench` ends with the statements of `fencepost/store/sql/invariants.sql`, which must find
+`fencepost bench` ends with the statements of `fencepost/store/verify.sql`, which must find
 nothing, or it has no figures.
 
 Machine: {machine}\\

@@ -10,10 +10,9 @@ from runs import TRANSPORTS, Size, environment, quiet, run_alone, tell
 from section import Goal, Section
 
 from fencepost.bench import load
-from fencepost.bench.database import own_database
-from fencepost.bench.plan import Plan
+from fencepost.bench.database import own_database, workers
+from fencepost.bench.figures import Plan
 from fencepost.bench.receivers import Receivers, receivers
-from fencepost.bench.workers import workers
 
 _SLOTS: Final = {"requests": 64, "curl": 1000}
 _MOST_MB: Final = 250

@@ -12,10 +12,9 @@ from runs import BenchmarkError, Size, quiet, run_alone, tell
 from section import Section
 
 from fencepost.bench import load
-from fencepost.bench.database import own_database
-from fencepost.bench.plan import Plan
+from fencepost.bench.database import own_database, workers
+from fencepost.bench.figures import Plan
 from fencepost.bench.receivers import receivers
-from fencepost.bench.workers import workers
 
 _PATIENCE: Final = 600.0
 _BYTES_BY_TABLE: Final = """

@@ -7,27 +7,16 @@ from typing import Final
 
 from flask import Flask
 
-from dashboard import (
-    assets,
-    auth,
-    csrf,
-    database,
-    errors,
-    headers,
-    hosts,
-    navigation,
-    views,
-)
-from dashboard.api.routes import blueprint as api
-from dashboard.coalescing import Coalescer
-from dashboard.live import Hub
-from dashboard.live_source import DatabaseSource
-from dashboard.models import db
-from dashboard.replica import Replica
-from dashboard.runtime import Runtime
+from fencepost.dashboard import auth, database, errors, layout, security, views
+from fencepost.dashboard.api import openapi
+from fencepost.dashboard.api.routes import blueprint as api
+from fencepost.dashboard.database import Replica
+from fencepost.dashboard.live import DatabaseSource, Hub
+from fencepost.dashboard.models import db
+from fencepost.dashboard.runtime import Coalescer, Runtime
 from fencepost.resources import resource
 from fencepost.settings import Settings
-from fencepost.store.wrapped_keys import KeyShelf
+from fencepost.store.keys import KeyShelf
 
 FORM_BYTES = 2 * 1024 * 1024
 """More than any form of ours needs; the API sets its own limits."""
@@ -61,8 +50,8 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     app.jinja_env.lstrip_blocks = True
     app.url_map.strict_slashes = False
     if settings.proxy_hops:
-        hosts.trust_proxies(app, settings.proxy_hops)
-    hosts.init_app(app, settings.trusted_hosts)
+        security.trust_proxies(app, settings.proxy_hops)
+    security.check_hosts(app, settings.trusted_hosts)
     database.init_app(app, settings)
     with app.app_context():
         hub = Hub(DatabaseSource(db.engine), limit=streams)
@@ -76,13 +65,14 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
         coalescer=Coalescer(lambda: min(_LONGEST_DELAY, hub.viewers * _DELAY_PER_STREAM)),
         replica=Replica(is_set=settings.replica_url is not None),
     )
-    assets.init_app(app)
-    headers.init_app(app)
+    layout.serve_assets(app)
+    security.add_headers(app)
     errors.init_app(app)
     auth.init_app(app)
-    csrf.init_app(app)
-    csrf.csrf.exempt(api)  # it takes tokens and ignores cookies
-    navigation.init_app(app)
+    security.protect_forms(app)
+    security.csrf.exempt(api)  # it takes tokens and ignores cookies
+    layout.init_app(app)
     views.register(app)
+    app.register_blueprint(openapi.blueprint)
     app.register_blueprint(api)
     return app

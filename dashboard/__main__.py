@@ -16,13 +16,13 @@ from gunicorn.app.base import BaseApplication
 from gunicorn.glogging import Logger
 from gunicorn.workers.gthread import ThreadWorker
 
-from dashboard import create_app
-from dashboard.api.repeated import join_repeated
-from dashboard.models import db
-from dashboard.runtime import Runtime
-from fencepost import logs, stderr
-from fencepost.embedded import database
+from fencepost import logs
+from fencepost.dashboard import create_app
+from fencepost.dashboard.models import db
+from fencepost.dashboard.runtime import Runtime
 from fencepost.errors import FencepostError
+from fencepost.local import processes
+from fencepost.local.postgres import database
 from fencepost.settings import Settings
 
 PROCESSES: Final = 2
@@ -141,8 +141,29 @@ def main() -> int:
         sys.stderr.write(f"fencepost dashboard: {error}\n")
         return 2 if "Settings" in type(error).__name__ else 1
     finally:
-        stderr.leave()
+        processes.leave()
     return 0
+
+
+# Keep a header that came twice from passing for one with a comma in it.
+
+_SINGLE: Final = frozenset({"AUTHORIZATION", "IDEMPOTENCY-KEY"})
+
+
+def join_repeated(_worker: object, request: Any) -> None:  # noqa: ANN401  # gunicorn has no types
+    """Join repeated single headers with a comma and a space, as RFC 9110 section 5.3 writes them.
+
+    gunicorn joins them with the comma alone, and ``a,b`` is a good idempotency key. With the
+    space it is none, so a key that was sent twice is refused. For gunicorn's ``pre_request``.
+    """
+    found: dict[str, list[str]] = {}
+    for name, value in request.headers:
+        if name in _SINGLE:
+            found.setdefault(name, []).append(value)
+    for name, values in found.items():
+        if len(values) > 1:
+            others = [each for each in request.headers if each[0] != name]
+            request.headers = [*others, (name, ", ".join(values))]
 
 
 if __name__ == "__main__":

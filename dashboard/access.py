@@ -9,7 +9,7 @@ from typing import Final, Literal
 
 from flask import Flask
 
-from dashboard.roles import PUBLIC, Role, declared_role
+from fencepost.dashboard.auth import PUBLIC, Role, declared_role
 
 _READS: Final = frozenset({"HEAD", "OPTIONS"})
 _CONVERTER: Final = re.compile(r"<(?:any\((?P<words>.*?)\):|\w+:)?(?P<name>\w+)>")

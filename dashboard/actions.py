@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final
 
-from dashboard.roles import Role
-from fencepost.model import Subscription
-from fencepost.states import Cause, State, causes_from
+from fencepost.dashboard.auth import Role
+from fencepost.deliveries.models import Subscription
+from fencepost.deliveries.states import Cause, State, causes_from
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,14 +8,14 @@ from typing import Any, TypeVar
 from flask import Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from dashboard.api.acting import acting
-from dashboard.database import PREVIEW_TIMEOUT, connection, transaction
-from dashboard.htmx import go, render
-from dashboard.ids import read_id
-from dashboard.scopes import CONFIRM_FROM, check_typed, in_words, read_scope, read_typed
+from fencepost.dashboard.acting import acting
+from fencepost.dashboard.database import PREVIEW_TIMEOUT, connection, transaction
+from fencepost.dashboard.filters import CONFIRM_FROM, check_typed, in_words, read_scope, read_typed
+from fencepost.dashboard.htmx import go, render
+from fencepost.dashboard.names import read_id
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.models import BulkAction
 from fencepost.errors import ConflictError, InvalidInputError
-from fencepost.filters import DeliveryFilter
-from fencepost.records import BulkAction
 from fencepost.store import bulk
 
 B = TypeVar("B", bound=BulkAction)

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import logging
+import math
+import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -14,11 +18,11 @@ from sqlalchemy.engine import Connection as SQLAlchemyConnection
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolExhaustedError
 
-from dashboard.models import db
+from fencepost.dashboard.models import db
 from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.settings import Settings
-from fencepost.store import pool
-from fencepost.store.migrate import check_revision
+from fencepost.store import connections, health
+from fencepost.store.schema import check_revision
 
 REPLICA: Final = "replica"
 """The name of the standby's pool, where one is set."""
@@ -56,7 +60,7 @@ def init_app(app: Flask, settings: Settings) -> None:
 
 def _pool(url: str, settings: Settings) -> dict[str, Any]:
     def open_connection() -> Connection[Any]:
-        conn = pool.connect(
+        conn = connections.connect(
             url,
             role="dashboard",
             schema=settings.schema,
@@ -162,6 +166,59 @@ def as_ours(error: Exception, timeout: str = PAGE_TIMEOUT) -> DatabaseUnavailabl
         return TooSlowError(
             f"Took longer than {timeout}. Narrow the time range or pick a subscription."
         )
-    if isinstance(cause, psycopg.Error) and pool.is_outage(cause):
+    if isinstance(cause, psycopg.Error) and connections.is_outage(cause):
         return DatabaseUnavailableError("The database cannot be reached right now.")
     return None
+
+
+# Reads that take long go to a standby, as long as its answers are those of the primary.
+
+log = logging.getLogger(__name__)
+
+_CATCH_UP_SECONDS: Final = 0.5
+_BETWEEN_LOOKS: Final = 0.01
+_REST_SECONDS: Final = 30
+"""For which one that was away, behind or promoted is not asked again."""
+
+
+class Replica:
+    """The standby as this process knows it.
+
+    Args:
+        is_set: whether there is one at all.
+    """
+
+    def __init__(self, *, is_set: bool) -> None:
+        self._rests_until = 0.0 if is_set else math.inf
+
+    def connection(self) -> Connection[Any]:
+        """Give a connection for reads, whose next statement sees all that was committed by now.
+
+        It is the primary's where there is no standby, or it is away or half a second behind: who
+        reads need not know. It belongs to this request's session, as ``database.connection`` does.
+        """
+        if time.monotonic() < self._rests_until:
+            return connection()
+        try:
+            with errors_as_ours():
+                position = health.read_position(connection())
+                engine = db.engines[REPLICA]
+                found = driver(db.session.connection(bind_arguments={"bind": engine}))
+                if _catches_up(found, position):
+                    return found
+            reason = "it is behind, or no standby"
+        except (FencepostError, DBAPIError, psycopg.Error) as error:
+            reason = " ".join(str(error).split())
+        db.session.rollback()
+        self._rests_until = time.monotonic() + _REST_SECONDS
+        log.warning("replica.rests seconds=%d reason=%s", _REST_SECONDS, reason)
+        return connection()
+
+
+def _catches_up(conn: Connection[Any], position: str) -> bool:
+    until = time.monotonic() + _CATCH_UP_SECONDS
+    while not health.has_reached(conn, position):
+        if time.monotonic() > until:
+            return False
+        threading.Event().wait(_BETWEEN_LOOKS)
+    return True

@@ -11,11 +11,11 @@ from urllib.parse import unquote, urlsplit
 from flask import Response, current_app, g, make_response, redirect, render_template, request
 from werkzeug.wrappers import Response as BaseResponse
 
-from dashboard import preferences
-from dashboard.database import connection
-from dashboard.models import db
-from dashboard.runtime import runtime
-from fencepost.store.conditions import read_clock
+from fencepost.dashboard import layout
+from fencepost.dashboard.database import connection
+from fencepost.dashboard.models import db
+from fencepost.dashboard.runtime import runtime
+from fencepost.store.lists import read_clock
 
 VARY: Final = "HX-Request, HX-Target, HX-History-Restore-Request, Cookie"
 """What decides the form of an answer: a cache must not hand a page a fragment."""
@@ -113,7 +113,7 @@ def shared(view: Callable[..., Response]) -> Callable[..., Response]:
             return view(**values)
 
         db.session.close()  # whoever waits needs no connection, and others may
-        question = (request.url, g.actor.role, *preferences.chosen().values())
+        question = (request.url, g.actor.role, *layout.chosen().values())
         found = runtime().coalescer.ask(question, work)
         response = Response(found.data, found.status, found.headers)
         response.make_conditional(request.environ)

@@ -11,7 +11,7 @@ from sqlalchemy import BindParameter, ColumnElement, DateTime, LargeBinary, Text
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, registry
 
-from fencepost.states import HELD, WAITING, State
+from fencepost.deliveries.states import HELD, WAITING, State
 
 
 class Base(DeclarativeBase):

@@ -10,10 +10,9 @@ from uuid import UUID
 
 from flask import g, request
 
-from fencepost import filter_values as read
+from fencepost.deliveries import filters as read
 from fencepost.errors import InvalidInputError
-from fencepost.figures import MEASURES, TOTAL, Window
-from fencepost.stretches import floor
+from fencepost.stats.figures import MEASURES, TOTAL, Window, floor
 
 DEFAULT: Final = timedelta(hours=1)
 CHOICES: Final[Mapping[str, str]] = {

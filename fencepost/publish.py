@@ -3,27 +3,34 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
 from functools import cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Self
 from uuid import UUID
 
-from fencepost import connections, payloads
+from fencepost import connections, events
+from fencepost import events as payloads
+from fencepost.encryption.keyring import Keyring
+from fencepost.encryption.kms import WrappedKey
 from fencepost.errors import (
     IdempotencyConflictError,
     InvalidInputError,
+    KeyUnavailableError,
     SchemaError,
     SettingsError,
 )
-from fencepost.producer import NewEvent, Producer, Published, Sealed
+from fencepost.events import check_traceparent, current_traceparent
 from fencepost.settings import Settings
 from fencepost.store.queries import load
-from fencepost.traces import check_traceparent, current_traceparent
 
 TEST_EVENT_TYPE: Final = "fencepost.test"
 
-_SQL: Final = load("publish.sql")
+_SQL: Final = load("publishing.sql")
 _LARGEST_BATCH: Final = 1000
 _OTHER_DRIVERS: Final = (
     ". With another driver, call the SQL function in your transaction instead:"
@@ -351,3 +358,203 @@ def _parameters_of_many(
 
 def _placed(error: Exception, place: int, total: int) -> str:
     return str(error) if total == 1 else f"event {place}: {error}"
+
+
+# What a producer's process knows, and how its events are made ready for the database.
+
+_CHECK_NANOSECONDS: Final = 60_000_000_000
+"""After a minute the workers may have other keys."""
+
+
+@dataclass(frozen=True, slots=True)
+class NewEvent:
+    """An event that is about to be published."""
+
+    event_type: str
+    payload: bytes = field(repr=False)
+    content_type: str = events.JSON
+    idempotency_key: str | None = None
+
+    def __post_init__(self) -> None:
+        events.require_text("event_type", self.event_type)
+        events.require_text("content_type", self.content_type)
+        if self.idempotency_key is not None:
+            events.require_text("idempotency_key", self.idempotency_key)
+        if not isinstance(self.payload, bytes | bytearray | memoryview):
+            raise InvalidInputError("payload", "the payload of a NewEvent must be bytes")
+
+
+class Published(NamedTuple):
+    """What became of it: its id, or that of the first event under its idempotency key."""
+
+    id: UUID
+    duplicate: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Sealed:
+    """An event as the database takes it in."""
+
+    event: NewEvent
+    id: UUID
+    key_id: str
+    sealed: bytes = field(repr=False)
+    mac: bytes | None = field(repr=False)
+    """Only with an idempotency key: what later tells this event from another."""
+
+
+@dataclass(frozen=True, slots=True)
+class Producer:
+    """Keys, place and limits of everything that this process publishes."""
+
+    keyring: Keyring
+    schema: str = "public"
+    node: str = "producer"
+    """Where events are taken in, for their trail: 1 to 128 printable ASCII characters."""
+    max_payload_bytes: int = 262_144
+    clock: Callable[[], int] = time.time_ns
+    """For the time in an event's id, which nothing but its place in an index depends on."""
+    _checked: dict[object, tuple[int, Producer]] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
+    """By database: when its workers' keys are to be read again, and what seals for them."""
+
+    @classmethod
+    def of(cls, settings: Settings) -> Self:
+        """Take what settings say.
+
+        Raises:
+            SettingsError: they have no keys.
+        """
+        return cls(
+            keyring=settings.keyring(),
+            schema=settings.schema,
+            node=settings.node_name,
+            max_payload_bytes=settings.max_payload_bytes,
+        )
+
+    def check(self, event: NewEvent) -> None:
+        """Judge an event by the rules of ``fencepost.events``.
+
+        Raises:
+            InvalidInputError: names the field.
+        """
+        events.check_event_type(event.event_type)
+        events.check_content_type(event.content_type)
+        if event.idempotency_key is not None:
+            events.check_idempotency_key(event.idempotency_key)
+        events.check_payload(event.payload, event.content_type, max_bytes=self.max_payload_bytes)
+
+    @property
+    def asks_for_keys(self) -> bool:
+        """Whether ``take_keys`` is to be called before the next event is sealed."""
+        return self.keyring.wrapped is not None and self.keyring.wrapped.is_to_be_told
+
+    def take_keys(self, rows: Sequence[Sequence[Any]]) -> None:
+        """Let AWS KMS unwrap what is new among the keys that the database has for producers."""
+        if self.keyring.wrapped is not None:
+            self.keyring.wrapped.take(
+                [WrappedKey(id_, number, kms_key, bytes(key)) for id_, number, kms_key, key in rows]
+            )
+
+    def checked_for(self, database: object) -> Producer | None:
+        """Return the producer that seals for a database's workers; None: read their keys first."""
+        read_again_at, checked = self._checked.get(database, (0, None))
+        return checked if self.clock() < read_again_at else None
+
+    def check_for(self, database: object, rows: Sequence[Sequence[Any]]) -> Producer:
+        """Do what ``checked_for`` does, with the keys that were read.
+
+        Raises:
+            KeyUnavailableError: the workers have none of ours, and could not open an event.
+        """
+        checked = replace(self, keyring=self.keyring.for_workers(rows, "payloads"))
+        self._checked[database] = self.clock() + _CHECK_NANOSECONDS, checked
+        return checked
+
+    def seal(self, event: NewEvent) -> Sealed:
+        """Give an event its id and seal its payload.
+
+        Raises:
+            KeyUnavailableError: AWS KMS has not given the key yet.
+        """
+        event_id = uuid7(self.clock() // 1_000_000, os.urandom(RANDOM_BYTES))
+        key_id, sealed = self.keyring.seal_payload(
+            event.payload,
+            event_id=event_id,
+            content_type=event.content_type,
+            event_type=event.event_type,
+        )
+        mac = (
+            None
+            if event.idempotency_key is None
+            else events.fingerprint(
+                self.keyring,
+                event_type=event.event_type,
+                content_type=event.content_type,
+                payload=event.payload,
+            )
+        )
+        return Sealed(event, event_id, key_id, sealed, mac)
+
+    def judge(self, event: NewEvent, answer: Sequence[Any]) -> Published:
+        """Read the database's answer: the event is new, or the same as the first one.
+
+        Where the first event has no fingerprint (it came through the SQL function and is not
+        fanned out yet), or its key is gone, type, content type and length decide.
+
+        Args:
+            event: the one that was sent.
+            answer: id, whether another event has the key, whether the two look alike, and the
+                other's fingerprint.
+
+        Raises:
+            IdempotencyConflictError: its key belongs to another event.
+        """
+        event_id, is_duplicate, is_alike, mac = answer
+        if is_duplicate and not (is_alike and self._is_same(event, mac)):
+            raise IdempotencyConflictError(
+                "this idempotency key was used before, with another event type, content type or"
+                " payload"
+            )
+        return Published(UUID(str(event_id)), bool(is_duplicate))
+
+    def _is_same(self, event: NewEvent, mac: bytes | memoryview | None) -> bool:
+        if mac is None:
+            return True
+        try:
+            return events.matches_fingerprint(
+                self.keyring,
+                bytes(mac),
+                event_type=event.event_type,
+                content_type=event.content_type,
+                payload=event.payload,
+            )
+        except KeyUnavailableError:
+            return True
+
+
+# Ids that sort by the time they were made.
+
+RANDOM_BYTES: Final = 10
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def uuid7(unix_ms: int, random: bytes) -> UUID:
+    """Make a UUIDv7: 48 bits of milliseconds, then chance.
+
+    Args:
+        unix_ms: milliseconds since 1970.
+        random: ten random bytes, of which six bits make room for version and variant.
+
+    Source: RFC 9562 section 5.7.
+    """
+    raw = bytearray(unix_ms.to_bytes(6, "big") + random)
+    raw[6] = raw[6] & 0x0F | 0x70
+    raw[8] = raw[8] & 0x3F | 0x80
+    return UUID(bytes=bytes(raw))
+
+
+def time_of(id_: UUID) -> datetime:
+    """Give the millisecond in which a UUIDv7 was made."""
+    return _EPOCH + timedelta(milliseconds=id_.int >> 80)

@@ -15,7 +15,7 @@ def resource(name: str) -> Path:
     Raises:
         FileNotFoundError: the installation is not whole.
     """
-    for place in (_ROOT / "fencepost" / name, _ROOT / "dashboard" / name, _ROOT / name):
+    for place in (_ROOT / "fencepost" / name, _ROOT / name):
         if place.is_dir():
             return place
     raise FileNotFoundError(f"this installation of Fencepost lacks its {name}/ folder")

@@ -9,16 +9,16 @@ import json
 import os
 from typing import Any, Final, NamedTuple
 
-from fencepost import connections, payloads
-from fencepost.producer import Producer
-from fencepost.publish import _in_schema, _producer_of_this_process
+from fencepost import connections
+from fencepost import events as payloads
+from fencepost.publish import Producer, _in_schema, _producer_of_this_process
 from fencepost.settings import Settings
 from fencepost.store.queries import load
 
 KEYS: Final = "tests:ZmVuY2Vwb3N0IHRlc3RzOiBub3QgYSBzZWNyZXQgLi4="
 """What ``install`` sets ``FENCEPOST_KEYS`` to. Everybody knows this key."""
 
-_SQL: Final = load("publish.sql")
+_SQL: Final = load("publishing.sql")
 
 
 class PublishedEvent(NamedTuple):
@@ -41,7 +41,7 @@ def install(connection: Any) -> None:  # noqa: ANN401  # it may come from a libr
     Raises:
         SchemaError: the schema cannot be made; says why.
     """
-    from fencepost.store.migrate import migrate  # noqa: PLC0415  # a producer has no Alembic
+    from fencepost.store.schema import migrate  # noqa: PLC0415  # a producer has no Alembic
 
     os.environ.pop("FENCEPOST_KEYS_FILE", None)
     os.environ["FENCEPOST_KEYS"] = KEYS

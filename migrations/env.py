@@ -1,4 +1,4 @@
-"""Run the revisions on the connection that ``fencepost.store.migrate`` hands over."""
+"""Run the revisions on the connection that ``fencepost.store.schema`` hands over."""
 
 from __future__ import annotations
 

@@ -14,13 +14,14 @@ from typing import Final
 import figures
 import reference
 
-import faults  # of tests/
-from dashboard import create_app
-from dashboard.access import as_markdown as access_as_markdown
-from fencepost import settings, states
-from fencepost.keyring import Keyring
+from fencepost import settings
+from fencepost.dashboard import create_app
+from fencepost.dashboard.access import as_markdown as access_as_markdown
+from fencepost.deliveries import states
+from fencepost.encryption.keyring import Keyring
 from fencepost.receiver import Inbox
 from fencepost.settings import Settings
+from support import catalogue  # type: ignore[import-not-found]  # of tests/
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 
@@ -51,7 +52,7 @@ PARTS: Final[Mapping[str, Mapping[str, Callable[[], str]]]] = {
         "metrics": reference.metrics,
     },
     "docs/scaling.md": {"sizes": figures.sizes},
-    "docs/reliability.md": {"faults": faults.as_markdown},
+    "docs/reliability.md": {"faults": catalogue.as_markdown},
 }
 """By document: what stands between ``<!-- name -->`` and ``<!-- /name -->``."""
 

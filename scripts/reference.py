@@ -12,16 +12,16 @@ from flask import g
 from prometheus_client import Counter, Gauge
 from prometheus_client.core import Metric
 
-from dashboard import create_app
-from dashboard.database import connection
-from dashboard.metrics import Numbers
-from dashboard.models import db
+from fencepost.cli.migrate import prepare
 from fencepost.cli.root import cli
-from fencepost.cli.schema import prepare
-from fencepost.embedded import database
+from fencepost.dashboard import create_app
+from fencepost.dashboard.database import connection
+from fencepost.dashboard.models import db
+from fencepost.dashboard.views.health import Numbers
+from fencepost.local.postgres import database
 from fencepost.settings import Settings
-from fencepost.store.conditions import read_clock
-from worker import metrics as of_worker
+from fencepost.store.lists import read_clock
+from fencepost.worker import metrics as of_worker
 
 _WIDTH: Final = 100
 

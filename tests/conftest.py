@@ -24,13 +24,13 @@ from hypothesis import HealthCheck
 from hypothesis import settings as examples
 from psycopg import Connection, sql
 
-import cheap_hashes  # noqa: F401 - before anything hashes
-from chromium import browser, playwright
-from fencepost.embedded import Embedded
-from fencepost.keyring import Keyring
+from fencepost.encryption.keyring import Keyring
+from fencepost.local.postgres import Embedded
 from fencepost.settings import Settings
-from fencepost.store.migrate import migrate
-from stage import Stage
+from fencepost.store.schema import migrate
+from support import cheap_hashes  # noqa: F401 - before anything hashes
+from support.browser import browser, playwright
+from support.stage import Stage
 
 __all__ = ["browser", "playwright"]  # fixtures; one process can have one Playwright
 

@@ -24,17 +24,16 @@ from typing import Any, Final
 import psycopg
 from psycopg import Connection
 
-from example_receivers import ExampleReceiver
-from factories import subscribe
-from fencepost.embedded import Embedded
-from fencepost.keyring import Keyring
-from fencepost.producer import NewEvent, Producer
-from fencepost.publish import publish_sealed_many
-from fencepost.store.migrate import migrate
-from invariants import broken
-from programs import Running
-from trouble import LEASE_SECONDS, Trouble
-from waiting import eventually
+from fencepost.encryption.keyring import Keyring
+from fencepost.local.postgres import Embedded
+from fencepost.publish import NewEvent, Producer, publish_sealed_many
+from fencepost.store.schema import migrate
+from support.example_receivers import ExampleReceiver
+from support.factories import subscribe
+from support.invariants import broken
+from support.programs import Running
+from support.trouble import LEASE_SECONDS, Trouble
+from support.waiting import eventually
 
 BATCH: Final = 50
 """Events in a transaction; the first of them is a payment."""
@@ -170,7 +169,7 @@ def soak(
 
 @contextmanager
 def _fickle(folder: Path, seed: int) -> Iterator[tuple[str, Running]]:
-    script = Path(__file__).with_name("fickle.py")
+    script = Path(__file__).parent / "support/flaky_receiver.py"
     command = [sys.executable, str(script), "--log", str(folder / "requests"), "--seed", str(seed)]
     log = folder / "fickle.log"
     with Running(command, {"PATH": "/usr/bin:/bin"}, log) as process:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cases import CASES
-from catalogue import Trial
-from faults import FAULTS
+from support.catalogue import CASES, FAULTS, Trial
 
 TRIALS = [
     pytest.param(trial, id=f"{name} {trial.number}")

@@ -9,10 +9,10 @@ from pathlib import Path
 import click
 import pytest
 
-from fencepost.alerts import AlertKind
 from fencepost.cli.root import cli
-from fencepost.model import ErrorClass
+from fencepost.deliveries.models import ErrorClass
 from fencepost.settings import Settings
+from fencepost.stats.alerts import AlertKind
 
 ROOT = Path(__file__).resolve().parent.parent
 DOCUMENTS = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]

@@ -19,8 +19,8 @@ from pathlib import Path
 
 import pytest
 
-from terminal import Terminal, steps
-from waiting import eventually
+from support.commands import Terminal, steps
+from support.waiting import eventually
 
 # The environments are made once, by the one process that runs these tests.
 pytestmark = pytest.mark.xdist_group("packaging")
@@ -103,13 +103,13 @@ def attempt(command: Sequence[str], cwd: Path) -> subprocess.CompletedProcess[st
 def test_the_wheel_holds_every_page_asset_migration_and_statement(wheel: Path) -> None:
     inside = set(zipfile.ZipFile(wheel).namelist())
     for folder, place in (
-        ("templates", "dashboard/templates"),
-        ("static", "dashboard/static"),
+        ("templates", "fencepost/templates"),
+        ("static", "fencepost/static"),
         ("migrations", "fencepost/migrations"),
         ("deploy", "fencepost/deploy"),
         ("fencepost", "fencepost"),
-        ("worker", "worker"),
-        ("dashboard", "dashboard"),
+        ("worker", "fencepost/worker"),
+        ("dashboard", "fencepost/dashboard"),
     ):
         ours = {
             f"{place}/{path.relative_to(ROOT / folder)}"
@@ -119,7 +119,7 @@ def test_the_wheel_holds_every_page_asset_migration_and_statement(wheel: Path) -
         assert ours
         assert ours <= inside, folder
     assert "fencepost/py.typed" in inside
-    assert not [name for name in inside if name.startswith(("tests/", "scripts/"))]
+    assert {name.split("/")[0] for name in inside if ".dist-info/" not in name} == {"fencepost"}
     assert [name for name in inside if name.endswith("licenses/LICENSE")]
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fencepost.settings import Settings
-from worker.build import DRAIN_MARGIN
+from fencepost.worker.worker import DRAIN_MARGIN
 
 UNITS = sorted((Path(__file__).parents[1] / "deploy/systemd").glob("*.service"))
 MOST_EXPOSED = "15"

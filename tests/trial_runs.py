@@ -16,8 +16,7 @@ from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree as ET
 
-from catalogue import TESTS, Test
-from faults import FAULTS
+from support.catalogue import FAULTS, TESTS, Test
 
 NEEDS_ROOT: Final = "hosts"
 

@@ -5,15 +5,18 @@ from __future__ import annotations
 import argparse
 import gc
 import logging
+import os
+import signal
 import sys
 import threading
+from types import FrameType
 
-from fencepost import logs, stderr
-from fencepost.embedded import Embedded
+from fencepost import logs
 from fencepost.errors import FencepostError, SettingsError
+from fencepost.local import processes
+from fencepost.local.postgres import Embedded
 from fencepost.settings import Settings
-from worker import signals
-from worker.build import Worker
+from fencepost.worker.worker import Worker
 
 COLLECTED_AFTER = 20_000
 """New objects before the garbage collector looks at them: nearly all are gone by themselves by
@@ -34,7 +37,7 @@ def main(arguments: list[str] | None = None) -> int:
     gc.freeze()  # what is imported by now stays
     gc.set_threshold(COLLECTED_AFTER)
     stop = threading.Event()
-    signals.install(stop)
+    install(stop)
     try:
         settings = Settings.load(require=("keys", "endpoint_keys"))
         logs.set_format(settings.log_format)
@@ -50,7 +53,25 @@ def main(arguments: list[str] | None = None) -> int:
         sys.stderr.write(f"{error}\n")
         return 1
     finally:
-        stderr.leave()
+        processes.leave()
+
+
+# What a signal means: the first asks the worker to finish, the second to leave.
+
+
+def install(stop: threading.Event) -> None:
+    """Set ``stop`` on SIGTERM or SIGINT; on the second, leave at once with status 1.
+
+    Leases that are left behind run out and are taken back by another worker.
+    """
+
+    def on_signal(_number: int, _frame: FrameType | None) -> None:
+        if stop.is_set():
+            os._exit(1)
+        stop.set()
+
+    signal.signal(signal.SIGTERM, on_signal)
+    signal.signal(signal.SIGINT, on_signal)
 
 
 if __name__ == "__main__":

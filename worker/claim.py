@@ -8,21 +8,27 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from itertools import islice
-from typing import Any
+from typing import Any, Final
 from uuid import UUID
 
 import psycopg
 from psycopg import Connection
 
-from fencepost.store.claims import FIRST, Claimed, Claims, LiveStart, claim_due, find_live
-from fencepost.store.leases import attempt_many
+from fencepost.store.leases import (
+    FIRST,
+    Claimed,
+    Claims,
+    LiveStart,
+    attempt_many,
+    claim_due,
+    find_live,
+)
 from fencepost.store.settlements import Settlement
-from worker import hooks, metrics
-from worker.attempt import Sender, unsent
-from worker.link import OUTLIVED, Link
-from worker.prepare import Prepared, Preparer, set_aside_draining, set_aside_unsupported
-from worker.roster import Roster
-from worker.trickle import Trickle
+from fencepost.worker import hooks, metrics
+from fencepost.worker.in_flight import InFlight
+from fencepost.worker.loop import OUTLIVED, StepConnection
+from fencepost.worker.prepare import Prepared, Preparer, set_aside_draining, set_aside_unsupported
+from fencepost.worker.send import Sender, unsent
 
 LOOK_SECONDS, LONGEST_IDLE_SECONDS = 0.4, 2.0
 """After a pass that found nothing, for each of its looks: thousands of sleeping subscriptions
@@ -119,15 +125,15 @@ class Claim:
 
     def __init__(
         self,
-        link: Link,
+        link: StepConnection,
         *,
         worker_id: str,
         lease: timedelta,
-        roster: Roster,
+        roster: InFlight,
         preparer: Preparer,
         sender: Sender,
         settle: Callable[[Settlement], None],
-        trickle: Trickle,
+        trickle: ReplayThrottle,
         may_claim: Callable[[], bool],
         is_stopping: Callable[[], bool],
         patience: float,
@@ -301,3 +307,57 @@ class Claim:
         for settlement in settlements:
             self._roster.hand_over(settlement.lease)
             self._settle(settlement)
+
+
+# How much of a bulk replay is sent while its deliveries are still being requeued.
+
+FEW: Final = 50
+EVERY_SECONDS: Final = 1.0
+"""As many as tell whether their receivers are mended; a live delivery waits for the claim of a
+replay before it, and so for one claim a second at most."""
+
+MEMORY_SECONDS: Final = 5.0
+"""How long a batch counts. The next may have to wait for other work of the background."""
+
+
+class ReplayThrottle:
+    """Keep most replays back while this process requeues as many as it can.
+
+    Requeueing and sending want the same processors, and live deliveries would wait for both. So
+    a replay without a rate is made due first, a few of it being sent meanwhile, and then sent.
+
+    Args:
+        clock: seconds that only rise.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._until = self._next_at = float("-inf")
+
+    def begin(self) -> None:
+        """Note that a batch was requeued, and that the next follows at once."""
+        self._until = self._clock() + MEMORY_SECONDS
+
+    def end(self) -> None:
+        """Note that nothing more is requeued at full speed."""
+        self._until = float("-inf")
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the next claim may take replays."""
+        now = self._clock()
+        return now >= self._until or now >= self._next_at
+
+    def pass_on(self) -> int | None:
+        """Say how many deliveries the next claim may take.
+
+        Returns:
+            None: as many as there is room for. 0: as many, but no replays.
+        """
+        now = self._clock()
+        if now >= self._until:
+            return None
+        if now < self._next_at:
+            return 0
+        self._next_at = now + EVERY_SECONDS
+        return FEW

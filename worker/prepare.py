@@ -7,23 +7,27 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any
+from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.custom_headers import check_headers
-from fencepost.endpoints import check_url
+from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.states import Cause, State
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
-from fencepost.keyring import Keyring
-from fencepost.model import ErrorClass
 from fencepost.settings import Settings
-from fencepost.signing import SCHEMES
-from fencepost.states import Cause, State
-from fencepost.store.claims import Claimed
-from fencepost.store.sending import SealedEndpoint, SealedPayload, read_endpoints, read_payloads
+from fencepost.store.leases import (
+    Claimed,
+    SealedEndpoint,
+    SealedPayload,
+    read_endpoints,
+    read_payloads,
+)
 from fencepost.store.settlements import Settlement
-from worker.key_waits import KeyWaits
+from fencepost.subscriptions.signing import SCHEMES
+from fencepost.subscriptions.spec import check_headers
+from fencepost.subscriptions.urls import check_url
 
 log = logging.getLogger(__name__)
 
@@ -213,3 +217,40 @@ def set_aside_unsupported(claims: Iterable[Claimed]) -> list[Settlement]:
 def set_aside_draining(claims: Iterable[Claimed]) -> list[Settlement]:
     """Give back, unsent, what was claimed just before the worker was told to stop."""
     return [release(claimed, "draining") for claimed in claims]
+
+
+# How long a delivery whose key is missing is left alone.
+
+SHORTEST: Final = timedelta(seconds=30)
+LONGEST: Final = timedelta(minutes=10)
+
+_SHARE: Final = 4
+"""Of the time that a key has been missing: then it is looked for again."""
+
+
+class KeyWaits:
+    """Wait longer, the longer a key is missing.
+
+    Each look at a delivery costs it three rows of its trail, and a key that is gone holds up
+    everything that it sealed: at half a minute each, a million deliveries would fill the disk.
+
+    Args:
+        clock: seconds that only rise.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._seen: dict[str, tuple[float, float]] = {}  # the first and the last time, by reason
+
+    def after(self, why: str) -> timedelta:
+        """Say how long to wait for what is missing, and remember that it is.
+
+        Args:
+            why: names the key; there are no more of these than keys.
+        """
+        now = self._clock()
+        first, last = self._seen.get(why, (now, now))
+        if now - last > 2 * LONGEST.total_seconds():
+            first = now  # it was back in between
+        self._seen[why] = (first, now)
+        return max(SHORTEST, min(LONGEST, timedelta(seconds=(now - first) / _SHARE)))

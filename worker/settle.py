@@ -3,34 +3,34 @@
 from __future__ import annotations
 
 import logging
+import threading
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 from uuid import UUID
 
 import psycopg
 from psycopg import Connection
 
-from fencepost.model import Lease
-from fencepost.states import Cause, State
-from fencepost.store.keyless import note_keyless
+from fencepost.deliveries.models import Lease
+from fencepost.deliveries.states import Cause, State
 from fencepost.store.refused import note_refused, write_batch
 from fencepost.store.settlements import (
     Settled,
     Settlement,
     note_health,
+    note_keyless,
     pause_failing,
     pause_gone,
     settle_many,
 )
-from worker import hooks, metrics
-from worker.link import Link
-from worker.pace import Pace
-from worker.prepare import KEY_UNAVAILABLE
-from worker.roster import Roster
-from worker.tray import Tray
+from fencepost.worker import hooks, metrics
+from fencepost.worker.in_flight import InFlight, Throughput
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.prepare import KEY_UNAVAILABLE
 
 log = logging.getLogger(__name__)
 
@@ -67,11 +67,11 @@ class Settle:
 
     def __init__(
         self,
-        link: Link,
+        link: StepConnection,
         *,
         worker_id: str,
-        roster: Roster,
-        pace: Pace,
+        roster: InFlight,
+        pace: Throughput,
         on_taken: Callable[[], None],
         on_settled: Callable[[], None],
         clock: Callable[[], float],
@@ -83,7 +83,7 @@ class Settle:
         self._on_taken = on_taken
         self._on_settled = on_settled
         self._clock = clock
-        self._tray: Tray[Settlement] = Tray()
+        self._tray: BatchQueue[Settlement] = BatchQueue()
         self._batch: Sequence[Settlement] = ()
         self._put_off: dict[Lease, PutOff] = {}
         self._health: dict[UUID, tuple[bool, float]] = {}
@@ -232,3 +232,67 @@ def _without_answer(item: Settlement) -> Settlement:
 def _has_stalled(error: psycopg.Error) -> bool:
     """Return whether a write only waited too long, for example in a trigger for a locked row."""
     return isinstance(error, psycopg.errors.LockNotAvailable | psycopg.errors.QueryCanceled)
+
+
+# A tray on which many threads lay things, and from which one takes batches worth its while.
+
+ENOUGH = 200
+"""A batch of so many is not waited for any longer: more are hardly cheaper for each."""
+
+LINGER_SECONDS = 0.008
+"""What a thing may lie there for others to join it."""
+
+_T = TypeVar("_T")
+
+
+class BatchQueue(Generic[_T]):
+    """Things that wait to be taken together.
+
+    One thread takes. Those that lay things down wake it once for a batch, not once for each:
+    that it is woken costs both more than what it does for one.
+
+    Args:
+        enough: how many are not made to wait for more.
+        linger: seconds that the others are made to wait.
+    """
+
+    def __init__(self, *, enough: int = ENOUGH, linger: float = LINGER_SECONDS) -> None:
+        self._enough = enough
+        self._linger = linger
+        self._things: deque[_T] = deque()
+        self._is_urgent = False
+        self._is_empty_handed = False
+        self._bell = threading.Event()
+
+    def put(self, thing: _T, *, can_wait: bool) -> None:
+        """Lay one down; never blocks.
+
+        Args:
+            thing: to be taken in the order of coming.
+            can_wait: nobody is kept waiting when it is taken a little later, with others.
+        """
+        self._things.append(thing)
+        if not can_wait:
+            self._is_urgent = True
+        # Noted first and looked at then, here and by the taker: one of the two sees the other.
+        if not can_wait or self._is_empty_handed or len(self._things) >= self._enough:
+            self._bell.set()
+
+    def take(self, *, most: int, within: float) -> list[_T]:
+        """Take what is there, and wait a little for more of it where that keeps nobody waiting.
+
+        Args:
+            most: how many to take.
+            within: seconds after which to go away with nothing.
+        """
+        self._is_empty_handed = True
+        if not self._things:
+            self._bell.clear()  # it may have rung for what was taken since
+            if not self._things:
+                self._bell.wait(within)
+        self._is_empty_handed = False
+        self._bell.clear()
+        if self._things and not self._is_urgent and len(self._things) < self._enough:
+            self._bell.wait(self._linger)
+        self._is_urgent = False
+        return [self._things.popleft() for _ in range(min(most, len(self._things)))]

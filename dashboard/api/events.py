@@ -2,16 +2,35 @@
 
 from __future__ import annotations
 
-from typing import Any
+import base64
+import binascii
+import codecs
+import io
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, NoReturn
 
-from dashboard.api.acting import acting
-from dashboard.api.fields import accepts
-from dashboard.api.routes import blueprint
-from dashboard.database import transaction
-from dashboard.ids import read_id
-from dashboard.roles import requires
+from flask import request
+
+from fencepost import events as payloads
+from fencepost import events as traces
 from fencepost import objects, shapes
-from fencepost.store import deliveries, erasure, events
+from fencepost.dashboard.acting import acting
+from fencepost.dashboard.api.errors import LineError, ProblemError, TooManyLinesError, describe
+from fencepost.dashboard.api.requests import accepts, carries, read_body
+from fencepost.dashboard.api.responses import Accepted
+from fencepost.dashboard.api.routes import blueprint
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.database import transaction
+from fencepost.dashboard.names import read_id
+from fencepost.dashboard.runtime import runtime
+from fencepost.deliveries.filters import parse_id
+from fencepost.errors import IdempotencyConflictError, InvalidInputError, NotFoundError
+from fencepost.publish import NewEvent, Published, publish_sealed_many
+from fencepost.store import deliveries, events
+from fencepost.store.deliveries import get_delivery
 
 
 @blueprint.get("/events/<event_id>")
@@ -32,6 +51,358 @@ def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
     """Delete an event's payload and the answers to it, for good; its deliveries' timelines stay."""
     wanted = read_id(event_id, "event")
     with acting("event.erase", wanted, asked=body) as (conn, actor):
-        event = erasure.erase_event(conn, wanted, actor=actor, reason=body.get("reason"))
+        event = events.erase_event(conn, wanted, actor=actor, reason=body.get("reason"))
         found = deliveries.list_of_event(conn, wanted)
     return objects.event_json(event, found)
+
+
+# The HTTP door for producers: one event as a raw body, or a batch of them as NDJSON.
+
+NDJSON: Final = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})
+
+_FORMS: Final = frozenset({"application/x-www-form-urlencoded", "multipart/form-data"})
+
+_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(/|$)", re.IGNORECASE)
+
+_PLACE: Final = re.compile(r"event (\d+): ")
+"""How ``publish_sealed_many`` begins what it says of one event of several."""
+
+_TIMEOUT: Final = "15s"
+"""For the statement: a batch waits for those before it that use the same idempotency keys."""
+
+
+@blueprint.post("/events/<type:event_type>")
+@requires("operator")
+@carries(
+    {payloads.JSON: Any, "*/*": shapes.Opaque},
+    headers={"Idempotency-Key": shapes.IdempotencyKey, traces.HEADER: shapes.TraceParent},
+)
+def publish_event(event_type: str) -> Accepted[shapes.Published]:
+    """Publish one event: the body is its payload, byte for byte.
+
+    ``Content-Type`` is the payload's, ``application/json`` where there is none; ``Idempotency-Key``
+    makes posting again safe, and the event's requests carry on the trace that ``traceparent``
+    names. The answer, 202, comes after the commit. JSON with a form's content type, as ``curl -d``
+    sends it, is taken as ``application/json``.
+    """
+    refuse_own_deliveries()
+    producer = runtime().producer()
+    payloads.check_event_type(event_type)
+    if _ID.match(event_type):  # a mistyped action on an event must not publish one
+        raise InvalidInputError("event_type", "this is an event's id, not an event type")
+    content_type, key = _content_type(), _idempotency_key()
+    body = read_body(producer.max_payload_bytes)
+    if not body:
+        raise ProblemError(400, "The body is empty; it is the payload.", code="empty_body")
+    if request.mimetype in _FORMS and payloads.looks_like_json(body):
+        content_type = payloads.JSON
+    with transaction(timeout=_TIMEOUT) as conn:
+        event = NewEvent(event_type, body, content_type, key)
+        (published,) = publish_sealed_many(
+            conn, [event], traceparent=_traceparent(), producer=producer
+        )
+    return _as_json(published), 202
+
+
+@blueprint.post("/events")
+@requires("operator")
+@carries(dict.fromkeys(sorted(NDJSON), shapes.Batch), headers={traces.HEADER: shapes.TraceParent})
+def publish_batch() -> Accepted[shapes.PublishedBatch]:
+    """Publish up to 1,000 events, one JSON object a line: all of them, or none."""
+    refuse_own_deliveries()
+    if request.mimetype not in NDJSON:
+        message = (
+            "Send a batch as application/x-ndjson, one object a line and not a JSON array;"
+            " a single event goes to /events/<type>."
+        )
+        raise ProblemError(415, message, field="Content-Type")
+    if "Idempotency-Key" in request.headers:
+        message = "A batch has no key of its own: give each line its idempotency_key."
+        raise InvalidInputError("Idempotency-Key", message)
+    entries = read_entries(read_body(runtime().settings.max_batch_bytes))
+    if not entries:
+        raise ProblemError(400, "The body is empty; send one event a line.", code="empty_body")
+    events = [
+        NewEvent(each.event_type, each.payload, each.content_type, each.idempotency_key)
+        for each in entries
+    ]
+    try:
+        with transaction(timeout=_TIMEOUT) as conn:
+            published = publish_sealed_many(
+                conn, events, traceparent=_traceparent(), producer=runtime().producer()
+            )
+    except (InvalidInputError, IdempotencyConflictError) as error:
+        raise _at_line(entries, error) from None
+    return {"events": [_as_json(each) for each in published]}, 202
+
+
+def _at_line(entries: Sequence[Entry], error: Exception) -> ProblemError:
+    """Name the line that an event of the batch came in: blank lines count, events do not know."""
+    found, problem = _PLACE.match(str(error)), describe(error)
+    entry = entries[int(found[1]) - 1] if found else entries[0]
+    detail = problem.detail[found.end() :] if found else problem.detail
+    return ProblemError(
+        problem.status,
+        f"Line {entry.line}: {detail}",
+        code=problem.code,
+        field=problem.field,
+        line=entry.line,
+    )
+
+
+def _content_type() -> str:
+    """Read the payload's type from the header, where a type that is not accepted is a 415."""
+    found = request.headers.get("Content-Type", payloads.JSON)
+    try:
+        payloads.check_content_type(found)
+    except InvalidInputError as error:
+        raise ProblemError(415, str(error), field="Content-Type") from None
+    return found
+
+
+def _idempotency_key() -> str | None:
+    key = request.headers.get("Idempotency-Key")
+    if key is not None:
+        try:
+            payloads.check_idempotency_key(key)
+        except InvalidInputError as error:
+            raise InvalidInputError("Idempotency-Key", str(error)) from None
+    return key
+
+
+def _traceparent() -> str | None:
+    """Read the trace of the request; the standard has one that is not valid ignored."""
+    found = request.headers.get(traces.HEADER, "")
+    return found if traces.is_traceparent(found) else None
+
+
+def _as_json(published: Published) -> shapes.Published:
+    return {"id": str(published.id), "duplicate": published.duplicate}
+
+
+# Read a batch of events, one JSON object a line, without touching a byte of their payloads.
+
+MAX_LINES: Final = 1000
+DEFAULT_CONTENT_TYPE: Final = "application/json"
+FIELDS: Final = frozenset(
+    {"event_type", "payload", "payload_base64", "content_type", "idempotency_key"}
+)
+
+_SPACE = re.compile(r"[ \t\r\n]*")
+_BLANK = re.compile(rb"[ \t\r\n]*")
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """One event of the batch, as its line says it; only its shape has been judged."""
+
+    line: int
+    event_type: str
+    content_type: str
+    payload: bytes = field(repr=False)
+    """The exact source bytes of the value of ``payload``, or what ``payload_base64`` holds."""
+    idempotency_key: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A member of a JSON object: its value, and where that stands in the text."""
+
+    value: object
+    start: int
+    end: int
+
+
+def read_entries(body: bytes) -> list[Entry]:
+    r"""Read every line of a batch.
+
+    Lines end with ``\n`` or ``\r\n``; the last one need not. Blank lines are passed over, but
+    those between others count as lines. A byte order mark before the first is ignored.
+
+    Raises:
+        LineError: a line is no object of the fields above; it says which and why.
+        TooManyLinesError: there are more than 1,000.
+    """
+    entries: list[Entry] = []
+    body = body.removeprefix(codecs.BOM_UTF8)
+    for number, line in enumerate(io.BytesIO(body.rstrip()), start=1):
+        if number > MAX_LINES:
+            message = f"A batch has at most {MAX_LINES} lines; split it into several."
+            raise TooManyLinesError("body", message)
+        if not _BLANK.fullmatch(line):
+            entries.append(_entry(number, line))
+    return entries
+
+
+def _entry(number: int, line: bytes) -> Entry:
+    if line.lstrip().startswith(b"["):
+        message = "this is a JSON array; send one object a line, as `jq -c '.[]'` prints them."
+        raise LineError(number, "body", message, parses=False)
+    if line.startswith(codecs.BOM_UTF8):
+        message = "only the first line may begin with a byte order mark."
+        raise LineError(number, "body", message, parses=False)
+    if line.strip() == b"{":
+        message = "each object must be on one line, as `jq -c .` prints it."
+        raise LineError(number, "body", message, parses=False)
+    try:
+        text = line.decode("utf-8")
+        members = scan_object(text)
+    except UnicodeDecodeError:
+        raise LineError(number, "body", "this is not UTF-8.", parses=False) from None
+    except RecursionError:
+        raise LineError(number, "body", "this is nested too deeply.", parses=False) from None
+    except json.JSONDecodeError as error:
+        message = f"{error.msg} at character {error.pos + 1}."
+        raise LineError(number, "body", message, parses=False) from None
+    except DuplicateKeyError as error:
+        raise LineError(number, error.key, "this field is there twice.") from None
+    if unknown := sorted(members.keys() - FIELDS):
+        raise LineError(number, unknown[0], "there is no such field.")
+    return Entry(
+        line=number,
+        event_type=_text(number, members, "event_type"),
+        content_type=_text(number, members, "content_type", default=DEFAULT_CONTENT_TYPE),
+        payload=_payload(number, members, text),
+        idempotency_key=_key(number, members),
+    )
+
+
+def _payload(number: int, members: Mapping[str, Member], text: str) -> bytes:
+    found, encoded = members.get("payload"), members.get("payload_base64")
+    if (found is None) == (encoded is None):
+        message = "give either payload or payload_base64."
+        raise LineError(number, "payload", message)
+    if found is not None:
+        # Strict decoding loses nothing, so encoding the slice again gives its source bytes.
+        return text[found.start : found.end].encode("utf-8")
+    try:
+        return base64.b64decode(_text(number, members, "payload_base64"), validate=True)
+    except (binascii.Error, ValueError):
+        message = "this is not base64 (the standard alphabet, padded)."
+        raise LineError(number, "payload_base64", message) from None
+
+
+def _text(number: int, members: Mapping[str, Member], name: str, default: str | None = None) -> str:
+    if name not in members:
+        if default is None:
+            raise LineError(number, name, "this field is missing.")
+        return default
+    value = members[name].value
+    if not isinstance(value, str):
+        raise LineError(number, name, "this must be a string.")
+    return value
+
+
+def _key(number: int, members: Mapping[str, Member]) -> str | None:
+    found = members.get("idempotency_key")
+    if found is None or found.value is None:
+        return None
+    return _text(number, members, "idempotency_key")
+
+
+class DuplicateKeyError(Exception):
+    """An object names one of its members twice."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__(key)
+        self.key = key
+
+
+def scan_object(text: str) -> dict[str, Member]:
+    """Find the members of the one JSON object that ``text`` is, with their places.
+
+    Every key and value is read by ``json`` itself, so this agrees with it on what JSON is;
+    only the braces, colons and commas between them are read here.
+
+    Raises:
+        json.JSONDecodeError: it is no JSON object, or something follows it.
+        DuplicateKeyError: two members have one name.
+        RecursionError: a value is nested more deeply than Python's stack allows.
+    """
+    members: dict[str, Member] = {}
+    for key, member in _walk(text):
+        if key in members:
+            raise DuplicateKeyError(key)
+        members[key] = member
+    return members
+
+
+def _walk(text: str) -> Iterator[tuple[str, Member]]:
+    at = _expect(text, _skip(text, 0), "{", "Expected an object")
+    if text[at : at + 1] == "}":
+        at += 1
+    else:
+        while True:
+            if text[at : at + 1] != '"':
+                raise json.JSONDecodeError("Expected a name in double quotes", text, at)
+            key, at = _DECODER.raw_decode(text, at)
+            start = _expect(text, _skip(text, at), ":", "Expected a colon")
+            value, end = _value(text, start)
+            yield key, Member(value, start, end)
+            at = _skip(text, end)
+            if text[at : at + 1] == "}":
+                at += 1
+                break
+            at = _expect(text, at, ",", "Expected a comma or the end of the object")
+    at = _skip(text, at)
+    if at != len(text):
+        raise json.JSONDecodeError("Expected the end of the line", text, at)
+
+
+def _skip(text: str, at: int) -> int:
+    found = _SPACE.match(text, at)
+    return found.end() if found else at
+
+
+def _expect(text: str, at: int, mark: str, message: str) -> int:
+    """Step over ``mark`` and the white space behind it."""
+    if text[at : at + 1] != mark:
+        raise json.JSONDecodeError(message, text, at)
+    return _skip(text, at + 1)
+
+
+def _value(text: str, at: int) -> tuple[object, int]:
+    try:
+        return _DECODER.raw_decode(text, at)
+    except _ConstantError:
+        message = "NaN and Infinity are not JSON, in the value"
+        raise json.JSONDecodeError(message, text, at) from None
+
+
+class _ConstantError(Exception):
+    """Python's JSON has NaN and Infinity; RFC 8259 has not."""
+
+
+def _refuse_constant(_name: str) -> NoReturn:
+    raise _ConstantError
+
+
+# A number is never looked at, so it is not made: 5,000 digits cost nothing and overflow nothing.
+_DECODER: Final = json.JSONDecoder(
+    parse_constant=_refuse_constant,
+    parse_int=lambda _digits: 0,
+    parse_float=lambda _digits: 0.0,
+)
+
+
+# A delivery of ours must not publish here: its event would be delivered, and publish again.
+
+_HEADER: Final = "Fencepost-Delivery"
+
+
+def refuse_own_deliveries() -> None:
+    """Refuse a request that a worker of this database sent, by whatever address it came here.
+
+    Raises:
+        ProblemError: 403, which ends such a delivery at once.
+    """
+    sent = parse_id(request.headers.get(_HEADER, ""))
+    if sent is None:
+        return
+    try:
+        with transaction() as conn:
+            get_delivery(conn, sent)
+    except NotFoundError:
+        return  # of another Fencepost, which may well publish here
+    message = "This is a delivery of this Fencepost itself: publishing it again would never end."
+    raise ProblemError(403, message, code="loop", field=_HEADER)

@@ -11,14 +11,14 @@ from http import HTTPStatus
 from typing import Any, Final
 
 import msgspec
-from flask import Flask
+from flask import Blueprint, Flask, Response, current_app, jsonify, request
 from werkzeug.routing import Rule
 
-from dashboard.api.answers import answers_of
-from dashboard.api.parameters import parameters_of
-from dashboard.api.problem import CODES, MEDIA_TYPE, title_of
-from dashboard.roles import PUBLIC, Role, declared_role
 from fencepost import __version__
+from fencepost.dashboard.api.errors import CODES, MEDIA_TYPE, title_of
+from fencepost.dashboard.api.requests import parameters_of
+from fencepost.dashboard.api.responses import answers_of
+from fencepost.dashboard.auth import PUBLIC, Role, declared_role, requires
 from fencepost.shapes import Fault
 from fencepost.shapes.values import EventType, Id, Number
 
@@ -206,3 +206,15 @@ def _problems(
     if has_body:
         statuses += [408, 409, 413, 415]
     return {status: {"$ref": f"#/components/responses/{CODES[status]}"} for status in statuses}
+
+
+# The document of the HTTP API, for programs and those who write them.
+
+blueprint = Blueprint("openapi", __name__)
+
+
+@blueprint.get("/openapi.json")
+@requires("viewer")
+def read_document() -> Response:
+    """Give this document."""
+    return jsonify({**describe_api(current_app), "servers": [{"url": request.script_root or "/"}]})

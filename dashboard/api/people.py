@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 from functools import partial
 from typing import Any
 from uuid import UUID
@@ -10,18 +11,18 @@ from uuid import UUID
 from flask import url_for
 from psycopg import Connection
 
-from dashboard.api.acting import acting
-from dashboard.api.answers import Created, location
-from dashboard.api.fields import accepts
-from dashboard.api.routes import blueprint
-from dashboard.database import transaction
-from dashboard.ids import read_id
-from dashboard.roles import requires
 from fencepost import shapes
-from fencepost.objects import user_json, user_with_sessions_json
-from fencepost.passwords import hash_nothing
-from fencepost.records import User
-from fencepost.store import people, sessions
+from fencepost.accounts import hash_nothing
+from fencepost.dashboard.acting import acting
+from fencepost.dashboard.api.requests import accepts
+from fencepost.dashboard.api.responses import Created, location
+from fencepost.dashboard.api.routes import blueprint
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.database import transaction
+from fencepost.dashboard.names import read_id
+from fencepost.deliveries.models import User
+from fencepost.objects import new_token_json, token_json, user_json, user_with_sessions_json
+from fencepost.store import logins, people
 
 
 @blueprint.get("/users")
@@ -54,7 +55,7 @@ def read_user(user_id: str) -> shapes.UserWithSessions:
     wanted = read_id(user_id, "user")
     with transaction() as conn:
         found = people.get_user(conn, wanted)
-        opened = sessions.list_sessions(conn, wanted)
+        opened = logins.list_sessions(conn, wanted)
     return user_with_sessions_json(found, opened)
 
 
@@ -104,9 +105,9 @@ def end_sessions(user_id: str, body: dict[str, Any]) -> shapes.User:
         found = people.get_user(conn, wanted)
         if "session_id" in body:
             chosen = read_id(body["session_id"], "session")
-            sessions.end_session(conn, wanted, chosen, actor=actor)
+            logins.end_session(conn, wanted, chosen, actor=actor)
         else:
-            sessions.end_sessions(conn, wanted, actor=actor)
+            logins.end_sessions(conn, wanted, actor=actor)
         return found
 
     return _change("user.end_sessions", user_id, change, asked=body)
@@ -123,3 +124,44 @@ def _change(
 
 def _with_login(found: User, link: str) -> shapes.UserWithLogin:
     return {**user_json(found), "login_url": url_for("session.link", token=link, _external=True)}
+
+
+# Tokens: which programs may use this API, and for what.
+
+
+@blueprint.get("/tokens")
+@requires("admin")
+def list_tokens() -> shapes.Listing[shapes.Token]:
+    """List all tokens, the newest first, revoked and expired ones too, all at once."""
+    with transaction() as conn:
+        found = people.list_tokens(conn)
+    return {"data": [token_json(one) for one in found], "next": None, "prev": None}
+
+
+@blueprint.post("/tokens")
+@requires("admin")
+@accepts(shapes.TokenWish)
+def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
+    """Make a token; its text is in this answer alone."""
+    days = body.get("days")
+    with acting("token.create", asked=body) as (conn, actor):
+        made, text = people.create_token(
+            conn,
+            body["name"],
+            role=body["role"],
+            scopes=body.get("scopes"),
+            life=None if days is None else timedelta(days=days),
+            actor=actor,
+        )
+    return new_token_json(made, text), 201, location("/api/v1/tokens")
+
+
+@blueprint.post("/tokens/<token_id>/revoke")
+@requires("admin")
+@accepts()
+def revoke_token(token_id: str, body: dict[str, Any]) -> shapes.Token:
+    """End a token at once."""
+    wanted = read_id(token_id, "token")
+    with acting("token.revoke", wanted, asked=body) as (conn, actor):
+        found = people.revoke_token(conn, wanted, actor=actor)
+    return token_json(found)

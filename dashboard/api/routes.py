@@ -7,8 +7,8 @@ from typing import Final
 from flask import Blueprint
 from werkzeug.routing import PathConverter
 
-from dashboard.api.handlers import install
-from dashboard.api.parameters import refuse_unknown
+from fencepost.dashboard.api.errors import install
+from fencepost.dashboard.api.requests import refuse_unknown
 
 
 class EventTypeConverter(PathConverter):

@@ -5,22 +5,29 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
-from dashboard.api.acting import acting
-from dashboard.api.answers import Accepted, Created, Done, Listed, location
-from dashboard.api.fields import accepts
-from dashboard.api.pages import as_page, read_positions
-from dashboard.api.parameters import takes
-from dashboard.api.routes import blueprint
-from dashboard.database import transaction
-from dashboard.ids import read_id
-from dashboard.roles import requires
-from dashboard.runtime import runtime
-from dashboard.whole_urls import whole_url, whole_urls
-from fencepost import objects, shapes, signing
-from fencepost.model import Subscription
-from fencepost.store import secrets, subscriptions
-from fencepost.store.testing import publish_test
-from fencepost.subscription_spec import read_change, read_spec
+from fencepost import objects, shapes
+from fencepost.dashboard.acting import acting
+from fencepost.dashboard.api.requests import accepts, takes
+from fencepost.dashboard.api.responses import (
+    Accepted,
+    Created,
+    Done,
+    Listed,
+    as_page,
+    location,
+    read_positions,
+)
+from fencepost.dashboard.api.routes import blueprint
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.database import transaction
+from fencepost.dashboard.names import read_id
+from fencepost.dashboard.revealing import whole_url, whole_urls
+from fencepost.dashboard.runtime import runtime
+from fencepost.deliveries.models import Subscription
+from fencepost.store import subscriptions
+from fencepost.store.publishing import publish_test
+from fencepost.subscriptions import signing
+from fencepost.subscriptions.spec import read_change, read_spec
 
 
 @blueprint.get("/subscriptions")
@@ -126,7 +133,7 @@ def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.Subscrip
     if "overlap_seconds" in body:
         overlap = timedelta(seconds=body["overlap_seconds"])
     with acting("subscription.rotate_secret", wanted, asked=body) as (conn, actor):
-        found, secret = secrets.rotate_secret(
+        found, secret = subscriptions.rotate_secret(
             conn, runtime().endpoint_keyring, wanted, overlap=overlap, actor=actor
         )
     return objects.new_secret_json(found, secret, url=whole_url(wanted))
@@ -139,7 +146,7 @@ def revoke_secret(subscription_id: str, body: dict[str, Any]) -> shapes.RevokedS
     """End the secrets that a rotation left valid; ``revoked`` says how many there were."""
     wanted = read_id(subscription_id, "subscription")
     with acting("subscription.revoke_secret", wanted, asked=body) as (conn, actor):
-        revoked = secrets.revoke_secret(conn, wanted, actor=actor)
+        revoked = subscriptions.revoke_secret(conn, wanted, actor=actor)
         found = subscriptions.get_subscription(conn, wanted)
     return {**_as_json(found), "revoked": revoked}
 

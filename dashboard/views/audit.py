@@ -11,20 +11,17 @@ from uuid import UUID
 
 from flask import Blueprint, Response, request, url_for
 
-from dashboard.database import connection
-from dashboard.filter_form import WINDOWS
-from dashboard.htmx import render_list
-from dashboard.names import names_of
-from dashboard.preferences import rows_per_page
-from dashboard.roles import requires
-from dashboard.runtime import runtime
-from fencepost.action_filter import OUTCOMES, ActionFilter
-from fencepost.cursors import Cursors
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.database import connection
+from fencepost.dashboard.filters import WINDOWS
+from fencepost.dashboard.htmx import render_list
+from fencepost.dashboard.layout import rows_per_page
+from fencepost.dashboard.names import names_of
+from fencepost.dashboard.runtime import runtime
+from fencepost.deliveries.filters import OUTCOMES, ActionFilter, Cursors, DeliveryFilter, parse_id
+from fencepost.deliveries.models import Action
 from fencepost.errors import InvalidInputError
-from fencepost.filter_values import parse_id
-from fencepost.filters import DeliveryFilter
-from fencepost.records import Action
-from fencepost.store.actions import list_actions
+from fencepost.store.audit import list_actions
 
 blueprint = Blueprint("audit", __name__)
 

@@ -1,18 +1,17 @@
-"""``/deliveries``: the list. One delivery is ``dashboard.views.delivery``."""
+"""``/deliveries``: the list. One delivery is ``fencepost.dashboard.views.delivery``."""
 
 from __future__ import annotations
 
 from flask import Blueprint, Response, g, request
 
-from dashboard import filter_form, looks, preferences
-from dashboard.database import connection
-from dashboard.htmx import render_list, render_region
-from dashboard.ids import pack_ids, unpack_ids
-from dashboard.listing import read_listing, read_news
-from dashboard.names import keys_of, names_of
-from dashboard.overview import is_empty
-from dashboard.roles import requires
-from dashboard.scopes import read_filter
+from fencepost.dashboard import filters, layout, presentation
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.database import connection
+from fencepost.dashboard.filters import read_filter
+from fencepost.dashboard.htmx import render_list, render_region
+from fencepost.dashboard.lists import read_listing, read_news
+from fencepost.dashboard.names import keys_of, names_of, pack_ids, unpack_ids
+from fencepost.dashboard.views.overview import is_empty
 from fencepost.store.deliveries import refresh_deliveries
 
 blueprint = Blueprint("deliveries", __name__)
@@ -22,7 +21,7 @@ blueprint = Blueprint("deliveries", __name__)
 @requires("viewer")
 def index() -> Response:
     """List deliveries, newest first; those of the last day where nothing is asked for."""
-    listing = read_listing(connection(), "deliveries.index", usual=preferences.usual_window())
+    listing = read_listing(connection(), "deliveries.index", usual=layout.usual_window())
     return render_list(
         "deliveries/list.html",
         url=listing.url,
@@ -30,7 +29,7 @@ def index() -> Response:
         ids=pack_ids(row.id for row in listing.rows),
         keys=keys_of({row.event_id for row in listing.rows}),
         gone=frozenset(),
-        form=filter_form.read(listing.params),
+        form=filters.read(listing.params),
         is_new=not listing.rows and is_empty(),
     )
 
@@ -50,7 +49,7 @@ def rows() -> Response:
     return render_region(
         "deliveries/list.html",
         "rows",
-        version=[(row.id, row.seq, looks.phase(row, g.now), row.id in gone) for row in rows],
+        version=[(row.id, row.seq, presentation.phase(row, g.now), row.id in gone) for row in rows],
         rows=rows,
         gone=gone,
         ids=shown,

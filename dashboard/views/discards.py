@@ -9,11 +9,11 @@ from flask import Blueprint, Response
 from psycopg import Connection
 from werkzeug.wrappers import Response as BaseResponse
 
-from dashboard import bulk_pages
-from dashboard.htmx import render, render_region
-from dashboard.roles import requires
-from fencepost.records import Discard
-from fencepost.store import bulk, discards
+from fencepost.dashboard import bulk_pages
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.htmx import render, render_region
+from fencepost.deliveries.models import Discard
+from fencepost.store import bulk
 
 blueprint = Blueprint("discards", __name__)
 
@@ -22,7 +22,7 @@ blueprint = Blueprint("discards", __name__)
 @requires("operator")
 def draft() -> BaseResponse:
     """Fix what would be given up, count it exactly, and ask."""
-    return bulk_pages.draft(discards.draft_discard)
+    return bulk_pages.draft(bulk.draft_discard)
 
 
 @blueprint.get("/discards/<discard_id>")

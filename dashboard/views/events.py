@@ -6,17 +6,16 @@ from typing import Any, Final
 
 from flask import Blueprint, Response, g
 
-from dashboard import strips
-from dashboard.database import connection
-from dashboard.htmx import render, render_region
-from dashboard.ids import read_id
-from dashboard.names import names_of
-from dashboard.periods import one_of
-from dashboard.roles import requires
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.charts import strips
+from fencepost.dashboard.database import connection
+from fencepost.dashboard.htmx import render, render_region
+from fencepost.dashboard.names import names_of, read_id
+from fencepost.dashboard.periods import one_of
+from fencepost.events import trace_id
 from fencepost.store import deliveries, events
 from fencepost.store.refused import read_refusals
 from fencepost.store.timelines import read_timelines
-from fencepost.traces import trace_id
 
 blueprint = Blueprint("events", __name__)
 

@@ -13,12 +13,10 @@ from typing import Any, Final
 
 from flask import Blueprint, Response, current_app, request
 
-from dashboard.auth import session_key
-from dashboard.hosts import client_socket
-from dashboard.live import Hub
-from dashboard.roles import requires
-from dashboard.runtime import runtime
-from dashboard.signals import Viewer
+from fencepost.dashboard.auth import requires, session_key
+from fencepost.dashboard.live import Hub, Viewer
+from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.security import client_socket
 from fencepost.errors import InvalidInputError
 
 blueprint = Blueprint("live", __name__)

@@ -11,16 +11,15 @@ from flask import Blueprint, Response, g, request, url_for
 from psycopg import Connection
 from werkzeug.wrappers import Response as BaseResponse
 
-from dashboard.api.acting import acting
-from dashboard.database import connection
-from dashboard.htmx import go, render
-from dashboard.ids import read_id
-from dashboard.roles import requires
-from fencepost.access import ROLES
+from fencepost.accounts import ROLES, hash_nothing
+from fencepost.dashboard.acting import acting
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.database import connection
+from fencepost.dashboard.htmx import go, render
+from fencepost.dashboard.names import read_id
+from fencepost.deliveries.models import User
 from fencepost.errors import InvalidInputError
-from fencepost.passwords import hash_nothing
-from fencepost.records import User
-from fencepost.store import people, sessions
+from fencepost.store import logins, people
 
 blueprint = Blueprint("people", __name__, url_prefix="/settings/users")
 
@@ -60,7 +59,7 @@ def show(user_id: str) -> Response:
     return render(
         "settings/user.html",
         user=people.get_user(connection(), wanted),
-        sessions=sessions.list_sessions(connection(), wanted),
+        sessions=logins.list_sessions(connection(), wanted),
         roles=ROLES,
     )
 
@@ -89,9 +88,9 @@ def change(user_id: str, name: str) -> BaseResponse:
 
 def _end_sessions(conn: Connection[Any], user_id: UUID, *, actor: str) -> None:
     if chosen := request.form.get("session_id"):
-        sessions.end_session(conn, user_id, read_id(chosen, "session"), actor=actor)
+        logins.end_session(conn, user_id, read_id(chosen, "session"), actor=actor)
     else:
-        sessions.end_sessions(conn, user_id, actor=actor)
+        logins.end_sessions(conn, user_id, actor=actor)
 
 
 def _set_role(conn: Connection[Any], user_id: UUID, *, actor: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
 
@@ -11,20 +12,20 @@ from psycopg import Connection
 from sqlalchemy import select
 from werkzeug.wrappers import Response as BaseResponse
 
-from dashboard import bulk_pages
-from dashboard.database import connection
-from dashboard.htmx import render, render_region
-from dashboard.ids import read_id
-from dashboard.models import Delivery, db
-from dashboard.navigation import Navigation
-from dashboard.replay_words import estimate, time_left
-from dashboard.roles import requires
-from dashboard.runtime import runtime
-from fencepost import replay_reasons
-from fencepost.cursors import Cursors
+from fencepost.dashboard import bulk_pages
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.database import connection
+from fencepost.dashboard.htmx import render, render_region
+from fencepost.dashboard.layout import Navigation
+from fencepost.dashboard.models import Delivery, db
+from fencepost.dashboard.names import read_id
+from fencepost.dashboard.presentation import about
+from fencepost.dashboard.runtime import runtime
+from fencepost.deliveries import explanation
+from fencepost.deliveries.filters import Cursors
+from fencepost.deliveries.models import Replay
 from fencepost.errors import InvalidInputError
-from fencepost.records import Replay
-from fencepost.store import bulk, replays
+from fencepost.store import bulk
 
 blueprint = Blueprint("replays", __name__)
 
@@ -56,7 +57,7 @@ def index() -> Response:
 @requires("operator")
 def draft() -> BaseResponse:
     """Fix what would be sent again, count it exactly, and ask."""
-    return bulk_pages.draft(replays.draft_replay)
+    return bulk_pages.draft(bulk.draft_replay)
 
 
 @blueprint.get("/replays/<replay_id>")
@@ -90,9 +91,9 @@ def running() -> Response:
 @requires("operator")
 def estimate_of(replay_id: str) -> Response:
     """Say how long a draft would take at the rate that is being typed."""
-    parts = replays.measure_parts(connection(), read_id(replay_id, "replay"))
+    parts = bulk.measure_parts(connection(), read_id(replay_id, "replay"))
     try:
-        told = estimate(parts.largest, replays.check_rate(_rate(request.args.get("rate", ""))))
+        told = estimate(parts.largest, bulk.check_rate(_rate(request.args.get("rate", ""))))
     except InvalidInputError:
         told = ""
     return render_region("replays/_terms.html", "estimate", version=told, estimate=told)
@@ -122,7 +123,7 @@ def move(replay_id: str, verb: bulk.Move) -> BaseResponse:
 def _begin(conn: Connection[Any], found: Replay, **given: Any) -> Replay:  # noqa: ANN401
     if found.already_delivered and not request.form.get("again"):
         raise InvalidInputError("again", "Tick this: some were delivered already.")
-    return replays.start_replay(
+    return bulk.start_replay(
         conn,
         found.id,
         rate=_rate(request.form.get("rate", "")),
@@ -135,7 +136,7 @@ def _show(found: Replay, *, faults: Mapping[str, str] | None = None, status: int
     if found.state != "DRAFT":
         failures = _failures(found)
         return render("replays/show.html", status=status, **_context(found, failures))
-    parts = replays.measure_parts(connection(), found.id)
+    parts = bulk.measure_parts(connection(), found.id)
     return bulk_pages.ask(
         found,
         faults=faults,
@@ -144,8 +145,8 @@ def _show(found: Replay, *, faults: Mapping[str, str] | None = None, status: int
             "Each gets a fresh budget of attempts and keeps its webhook-id: a receiver that already"
             " acted on it will see it again."
         ),
-        reasons=replay_reasons.in_words(found.not_eligible),
-        parts=replays.list_parts(connection(), found.id, limit=_PARTS_SHOWN),
+        reasons=explanation.in_words(found.not_eligible),
+        parts=bulk.list_parts(connection(), found.id, limit=_PARTS_SHOWN),
         part_count=parts.count,
         estimate="" if request.form.get("rate") else estimate(parts.largest, found.rate_per_second),
     )
@@ -172,7 +173,7 @@ def _failures(found: Replay) -> Sequence[Delivery]:
 def _time_left(found: Replay) -> str | None:
     if found.state not in ("RUNNING", "PAUSED"):
         return None
-    return time_left(found, replays.measure_parts(connection(), found.id).longest, g.now)
+    return time_left(found, bulk.measure_parts(connection(), found.id).longest, g.now)
 
 
 def _rate(text: str) -> float | None:
@@ -182,3 +183,34 @@ def _rate(text: str) -> float | None:
         return float(text)
     except ValueError:
         raise InvalidInputError("rate_per_second", "The rate must be a number.") from None
+
+
+# How long a bulk replay takes, in words.
+
+
+def estimate(longest: int, rate: float | None) -> str:
+    """Say how long requeueing takes.
+
+    Args:
+        longest: deliveries of the subscription with the most of them.
+        rate: per second, to each subscription; None: as fast as it goes.
+    """
+    return "at once, sent as fast as receivers answer" if rate is None else about(longest / rate)
+
+
+def time_left(found: Replay, longest: int, now: datetime) -> str | None:
+    """Say how long requeueing goes on; None: nobody can tell.
+
+    Args:
+        found: the replay.
+        longest: what of any subscription is still to be requeued.
+        now: the database's clock.
+    """
+    if found.state not in ("RUNNING", "PAUSED") or not found.remaining:
+        return None
+    if found.rate_per_second is not None:
+        return about(longest / found.rate_per_second)
+    done = found.requeued + found.skipped
+    if found.state == "PAUSED" or found.started_at is None or not done:
+        return None
+    return about((now - found.started_at).total_seconds() * found.remaining / done)

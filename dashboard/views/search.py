@@ -9,12 +9,12 @@ from typing import Final
 from flask import Blueprint, redirect, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from dashboard.database import connection
-from dashboard.htmx import render
-from dashboard.roles import requires
-from fencepost import filter_values
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.database import connection
+from fencepost.dashboard.htmx import render
+from fencepost.deliveries import filters
 from fencepost.errors import InvalidInputError
-from fencepost.store.lookup import Found, look_up
+from fencepost.store.deliveries import Found, look_up
 
 blueprint = Blueprint("search", __name__)
 
@@ -49,6 +49,6 @@ def index() -> BaseResponse:
 def _as_types(text: str) -> str | None:
     """Take the text for the beginning of event types, which are no names of things."""
     try:
-        return filter_values.types("q", [f"{text}*"], most=1)[0] if text else None
+        return filters.types("q", [f"{text}*"], most=1)[0] if text else None
     except InvalidInputError:
         return None

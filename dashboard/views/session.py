@@ -7,12 +7,18 @@ from typing import Final
 from flask import Blueprint, Response, make_response, redirect, render_template, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from dashboard.auth import begin_session, by_session, end_session
-from dashboard.database import transaction
-from dashboard.devices import client, known_device, remember_device
-from dashboard.next_url import safe_next
-from dashboard.roles import public
-from fencepost.records import User
+from fencepost.dashboard.auth import (
+    begin_session,
+    by_session,
+    client,
+    end_session,
+    known_device,
+    public,
+    remember_device,
+)
+from fencepost.dashboard.database import transaction
+from fencepost.dashboard.errors import safe_next
+from fencepost.deliveries.models import User
 from fencepost.store import logins
 
 blueprint = Blueprint("session", __name__)

@@ -8,14 +8,14 @@ from datetime import timedelta
 from flask import Blueprint, Response, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from dashboard.api.acting import acting
-from dashboard.database import connection
-from dashboard.htmx import go, render
-from dashboard.ids import read_id
-from dashboard.roles import requires
-from fencepost.access import ROLES, SCOPES
+from fencepost.accounts import ROLES, SCOPES
+from fencepost.dashboard.acting import acting
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.database import connection
+from fencepost.dashboard.htmx import go, render
+from fencepost.dashboard.names import read_id
 from fencepost.errors import InvalidInputError
-from fencepost.store import tokens
+from fencepost.store import people
 
 blueprint = Blueprint("tokens", __name__, url_prefix="/settings/tokens")
 
@@ -34,7 +34,7 @@ def create() -> Response:
     form = request.form
     try:
         with acting("token.create") as (conn, actor):
-            made, text = tokens.create_token(
+            made, text = people.create_token(
                 conn,
                 form.get("name", ""),
                 role=form.get("role", ""),
@@ -53,7 +53,7 @@ def revoke(token_id: str) -> BaseResponse:
     """End one at once."""
     wanted = read_id(token_id, "token")
     with acting("token.revoke", wanted) as (conn, actor):
-        tokens.revoke_token(conn, wanted, actor=actor)
+        people.revoke_token(conn, wanted, actor=actor)
     return go(url_for(".index"))
 
 
@@ -69,7 +69,7 @@ def _list(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Resp
     return render(
         "settings/tokens.html",
         status=status,
-        tokens=tokens.list_tokens(connection()),
+        tokens=people.list_tokens(connection()),
         roles=ROLES,
         scopes=SCOPES,
         given=request.form,

@@ -8,9 +8,9 @@ from typing import Any
 
 from flask import Blueprint, Response, g
 
-from dashboard.database import connection
-from dashboard.htmx import render, render_region, shared
-from dashboard.roles import requires
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.database import connection
+from fencepost.dashboard.htmx import render, render_region, shared
 from fencepost.store import workers
 
 blueprint = Blueprint("workers", __name__)

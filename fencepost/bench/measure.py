@@ -3,26 +3,26 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+import threading
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, Protocol
 from uuid import UUID
 
 from psycopg import Connection
 from psycopg.rows import dict_row
 
-from fencepost.bench import load, trail, usage
-from fencepost.bench.database import Database
-from fencepost.bench.figures import Drained, Figures, Steady
-from fencepost.bench.following import RECEIVER, STORE, WORKER, Follower, Sampler, Watch
-from fencepost.bench.plan import WELL, Plan
-from fencepost.bench.producing import producing
-from fencepost.bench.receivers import Receivers
-from fencepost.bench.series import Series
-from fencepost.bench.story import tell
-from fencepost.bench.workers import workers
+from fencepost.bench import figures, load
+from fencepost.bench.database import Database, Workers, workers
+from fencepost.bench.figures import WELL, Drained, Figures, Plan, Sample, Series, Steady, tell
+from fencepost.bench.load import Running, producing
+from fencepost.bench.receivers import Arrivals, Receivers
+from fencepost.errors import FencepostError
 from fencepost.store.queries import load as load_sql
-from fencepost.store.verification import verify
+from fencepost.store.verify import verify
 
 _SQL: Final = load_sql("bench.sql")
 
@@ -37,7 +37,7 @@ def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
     with db.connect("owner") as conn:
         server = _server(conn)
         server.pop("now")
-        run = _Run(db, plan, to, watch, subscriptions, conn, usage.postmaster(server.pop("pid")))
+        run = _Run(db, plan, to, watch, subscriptions, conn, figures.postmaster(server.pop("pid")))
         run.prepare()
         began = run.now()  # what was made to lie in the way has no payloads
         drained, published, steady, peak = run.all_parts()
@@ -113,7 +113,7 @@ class _Run:
     def _figures_of(self, series: Series, since: object) -> Drained:
         even = series.steady()
         return Drained(
-            per_second=trail.drained_per_second(self.conn, since) or series.per_second,
+            per_second=figures.drained_per_second(self.conn, since) or series.per_second,
             worker_cpu_us=even.cpu_us(WORKER),
             postgres_cpu_us=even.cpu_us(STORE),
             receiver_cpu_us=even.cpu_us(RECEIVER),
@@ -127,12 +127,12 @@ class _Run:
     def _publish_and_deliver(self, follow: Follower) -> float | None:
         since, count = self.now(), max(1, self.plan.deliveries // 2)
         self._publish("Publishing and delivering", count, None, follow)
-        return trail.arrived_per_second(self.conn, since)
+        return figures.arrived_per_second(self.conn, since)
 
     def _deliver_steadily(self, follow: Follower, rate: float) -> Steady:
         since, count = self.now(), max(1, int(rate * self.plan.seconds))
         self._publish("Delivering at a steady rate", count, rate, follow)
-        wait, ingest = trail.waits(self.conn, since, follow.well) or (None, None)
+        wait, ingest = figures.waits(self.conn, since, follow.well) or (None, None)
         return Steady(rate=rate, queue_wait_ms=wait, ingest_ms=ingest)
 
     def _publish(self, what: str, count: int, rate: float | None, follow: Follower) -> None:
@@ -149,3 +149,105 @@ class _Run:
 def _server(conn: Connection[Any]) -> dict[str, Any]:
     with conn.cursor(row_factory=dict_row) as cur:
         return cur.execute(_SQL.read_server).fetchone() or {}
+
+
+# Waits for a part of a run to end, and samples it on the way.
+
+_TICK: Final = 0.1
+_STALLED_AFTER: Final = 90.0
+"""Seconds without one more request."""
+
+WORKER: Final = "worker"
+STORE: Final = "store"
+RECEIVER: Final = "receiver"
+
+
+class StalledError(FencepostError):
+    """Nothing is delivered any more, and something is left to deliver."""
+
+
+class Watch(Protocol):
+    """Shows how one part of a run goes on."""
+
+    def __call__(self, what: str, total: int) -> AbstractContextManager[Callable[[int], None]]:
+        """Begin to show the way to ``total``; what the block gets is told how many are done."""
+
+
+@dataclass(slots=True)
+class Sampler:
+    """Takes samples of a part, the first one when it is made.
+
+    Attributes:
+        to: what receives.
+        server: PostgreSQL's first process; None: it runs elsewhere.
+        at_work: the workers; None: they have not started yet, and used nothing.
+    """
+
+    to: Receivers
+    server: int | None
+    at_work: Workers | None = None
+    samples: list[Sample] = field(init=False, default_factory=list)
+    _arrivals: Arrivals = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._arrivals = Arrivals(self.to)
+        self.take()
+
+    def take(self) -> Sample:
+        """Look at everything once."""
+        cpu = {RECEIVER: self.to.cpu_seconds()} if self.to.pid is not None else {}
+        if self.server is not None:
+            cpu[STORE] = figures.cpu_seconds_of_all(self.server)
+        if figures.is_measurable():
+            cpu[WORKER] = 0.0 if self.at_work is None else self.at_work.cpu_seconds()
+        memory = None if self.at_work is None else self.at_work.memory_mb()
+        now = time.monotonic()
+        self.samples.append(Sample(at=now, done=self._arrivals(), cpu=cpu, memory_mb=memory))
+        return self.samples[-1]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Follower:
+    """Follows parts of one run.
+
+    Attributes:
+        conn: the owner's.
+        at_work: who must not die meanwhile.
+        well: subscriptions whose deliveries must all have an outcome in the end.
+        is_endless: there is more than will be waited for: do not ask for outcomes.
+        watch: shows how it goes on.
+    """
+
+    conn: Connection[Any]
+    at_work: Workers
+    well: list[UUID]
+    is_endless: bool
+    watch: Watch
+
+    def __call__(
+        self, what: str, expected: int, sampler: Sampler, producer: Running | None = None
+    ) -> Series:
+        """Wait until so many requests have come, and no outcome of theirs is missing.
+
+        Raises:
+            StalledError: no more comes.
+            WorkerError, ProducerError: one of those ended that the rest waits for.
+        """
+        ticker, moved = threading.Event(), sampler.samples[0]
+        with self.watch(what, expected) as show:
+            while True:
+                self.at_work.check()
+                if producer is not None:
+                    producer.check()
+                sample = sampler.take()
+                show(min(sample.done, expected))
+                if sample.done >= expected and (self.is_endless or self._is_settled()):
+                    return Series(sampler.samples, expected)
+                if sample.done > moved.done:
+                    moved = sample
+                if sample.at - moved.at > _STALLED_AFTER:
+                    raise StalledError(f"{what}: {sample.done} of {expected}, and no more comes")
+                ticker.wait(_TICK)
+
+    def _is_settled(self) -> bool:
+        return self.conn.execute(_SQL.count_unfinished, {"ids": self.well}).fetchone() == (0,)

@@ -11,11 +11,10 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.bench.plan import Plan
-from fencepost.producer import NewEvent, Producer
-from fencepost.publish import publish_sealed_many
+from fencepost.bench.figures import Plan
+from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.settings import Settings
-from fencepost.store.pool import connect
+from fencepost.store.connections import connect
 
 _TICK: Final = 0.01
 """Seconds between two transactions of a steady producer."""

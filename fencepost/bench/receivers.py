@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import re
+import selectors
 import shutil
 import socket
+import statistics
 import subprocess
 import sys
 import threading
@@ -14,13 +16,12 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
-from fencepost.bench import responder, usage
-from fencepost.bench.plan import FAILING, HANGING, Plan
-from fencepost.bench.pressure import requests_per_second
+from fencepost.bench import figures, responder
+from fencepost.bench.figures import FAILING, HANGING, Plan
 from fencepost.errors import FencepostError
-from fencepost.processes import tethered
+from fencepost.local.processes import tethered
 
 _PATIENCE: Final = 10.0
 
@@ -73,7 +74,7 @@ class Receivers:
 
     def cpu_seconds(self) -> float:
         """Give the processor time that the one which answers has used so far."""
-        return 0.0 if self.pid is None else usage.cpu_seconds_of_all(self.pid)
+        return 0.0 if self.pid is None else figures.cpu_seconds_of_all(self.pid)
 
     def count(self) -> int:
         """Count the requests so far, this one included, at the receiver that answers."""
@@ -179,3 +180,47 @@ def _free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return int(probe.getsockname()[1])
+
+
+# How fast a receiver is when nothing but a client of it runs.
+#
+# Plain sockets, one request at a time on each, as workers send them. The client shares the machine,
+# so what it finds is the least that the receiver can do.
+
+_CONNECTIONS: Final = 64
+_STATUS_LINE: Final = b"HTTP/1.1 2"
+
+
+def requests_per_second(port: int, *, payload: int, seconds: float = 0.3) -> float:
+    """Measure a receiver on this machine: the middle one of three short tries.
+
+    Args:
+        port: where it listens.
+        payload: bytes of each request's body.
+        seconds: how long each try takes.
+    """
+    return statistics.median(_try(port, payload, seconds) for _ in range(3))
+
+
+def _try(port: int, payload: int, seconds: float) -> float:
+    request = (
+        b"POST /webhooks HTTP/1.1\r\nHost: receiver\r\nContent-Type: application/json\r\n"
+        b"Content-Length: %d\r\n\r\n" % payload
+    ) + b"x" * payload
+    answered = 0
+    with selectors.DefaultSelector() as selector:
+        for _ in range(_CONNECTIONS):
+            sock = socket.create_connection(("127.0.0.1", port))
+            selector.register(sock, selectors.EVENT_READ)
+            sock.sendall(request)
+        began = time.monotonic()
+        while (took := time.monotonic() - began) < seconds:
+            for key, _ in selector.select(timeout=seconds):
+                sock = cast("socket.socket", key.fileobj)
+                # The rest of a large answer comes in more pieces; the status line is in the first.
+                if sock.recv(262_144).startswith(_STATUS_LINE):
+                    answered += 1
+                    sock.sendall(request)
+        for key in list(selector.get_map().values()):
+            cast("socket.socket", key.fileobj).close()
+    return answered / took

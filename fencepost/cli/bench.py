@@ -8,14 +8,11 @@ from typing import Any, Final
 import click
 
 from fencepost.bench.database import own_database
-from fencepost.bench.figures import Figures, machine, versions
+from fencepost.bench.figures import PARTS, Figures, Plan, Waits, machine, versions
 from fencepost.bench.measure import measure
-from fencepost.bench.plan import PARTS, Plan
 from fencepost.bench.receivers import receivers
-from fencepost.bench.trail import Waits
-from fencepost.cli.described import Command
-from fencepost.cli.output import json_option, print_facts, print_json, say
-from fencepost.cli.progress import progress
+from fencepost.cli.root import Command
+from fencepost.cli.terminal import json_option, print_facts, print_json, progress, say
 
 _MOST_TROUBLED: Final = 0.9
 _SHARE: Final = click.FloatRange(0, _MOST_TROUBLED)
@@ -98,7 +95,7 @@ _DELIVERIES: Final = {"requests": 20_000, "curl": 80_000}
 @click.option("--backlog", type=click.IntRange(0), default=0, help="Deliveries that wait besides.")
 @click.option("--sleeping", is_flag=True, help="Those are due tomorrow, and not now.")
 @json_option
-def command(
+def bench_command(
     *,
     as_json: bool,
     sleeping: bool,

@@ -9,7 +9,6 @@ from uuid import UUID
 import click
 from psycopg import Connection
 
-from fencepost.cli.described import Group
 from fencepost.cli.filtering import (
     page_options,
     print_deliveries,
@@ -17,28 +16,27 @@ from fencepost.cli.filtering import (
     scope_options,
     state_option,
 )
-from fencepost.cli.output import cell, json_option, print_facts, print_json
+from fencepost.cli.root import Group
 from fencepost.cli.session import actor, session
+from fencepost.cli.terminal import cell, json_option, print_facts, print_json
+from fencepost.deliveries.explanation import as_text, format_duration
+from fencepost.deliveries.models import Delivery
+from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
-from fencepost.model import Delivery
 from fencepost.objects import delivery_json, timeline_json
-from fencepost.segments import SegmentKind
-from fencepost.store.deliveries import list_of_event
-from fencepost.store.operators import discard_delivery, replay_delivery
-from fencepost.store.stories import read_story
-from fencepost.timeline import Timeline
-from fencepost.timeline_text import as_text, format_duration
+from fencepost.store.deliveries import discard_delivery, list_of_event, replay_delivery
+from fencepost.store.timelines import read_story
 
 _REASON = click.option("--reason", metavar="TEXT", help="Why; shown in its timeline.")
 _ID = click.argument("delivery_id", metavar="ID", type=click.UUID)
 
 
 @click.group("delivery", cls=Group)
-def command() -> None:
+def delivery_command() -> None:
     """Look at deliveries and their timelines; send one again, or give it up."""
 
 
-@command.command(
+@delivery_command.command(
     "list",
     examples=(
         "fencepost delivery list --subscription shop --state retried",
@@ -56,7 +54,9 @@ def list_(limit: int, after: str | None, before: str | None, *, as_json: bool, *
         print_deliveries(at, scope, limit=limit, after=after, before=before, as_json=as_json)
 
 
-@command.command("show", examples=("fencepost delivery show 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f",))
+@delivery_command.command(
+    "show", examples=("fencepost delivery show 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f",)
+)
 @_ID
 @json_option
 def show(delivery_id: UUID, *, as_json: bool) -> None:
@@ -120,7 +120,7 @@ def _where_the_time_went(timeline: Timeline) -> str:
     return f"{format_duration(timeline.total_ms)} in all: {', '.join(parts) or 'nothing'}"
 
 
-@command.command(
+@delivery_command.command(
     "replay",
     examples=("fencepost delivery replay 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f --reason mended",),
 )
@@ -138,7 +138,7 @@ def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     _say(found, "is due now; a worker sends it", as_json=as_json)
 
 
-@command.command(
+@delivery_command.command(
     "discard",
     examples=("fencepost delivery discard 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f --reason obsolete",),
 )

@@ -3,41 +3,85 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace as replace_fields
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import click
+from psycopg import Rollback
 
-from fencepost.cli.bulk import acting, order
-from fencepost.cli.described import Group
 from fencepost.cli.filtering import page_options, print_deliveries, scope_of, scope_options
-from fencepost.cli.output import json_option, print_json, say
-from fencepost.cli.progress import progress
+from fencepost.cli.root import Group
 from fencepost.cli.session import Session, actor, connected, session
+from fencepost.cli.terminal import confirm, json_option, print_json, progress, say
+from fencepost.deliveries.explanation import in_words
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.models import BulkAction, Discard, Replay
+from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError
-from fencepost.filters import DeliveryFilter
 from fencepost.objects import replay_json
-from fencepost.records import Discard, Replay
-from fencepost.replay_reasons import in_words
-from fencepost.states import State
 from fencepost.store import bulk
-from fencepost.store.checkup import is_worker_alive
-from fencepost.store.discards import draft_discard
-from fencepost.store.giving_up import discard_batch
-from fencepost.store.replays import draft_replay
+from fencepost.store.bulk import discard_batch, draft_discard, draft_replay
+from fencepost.store.health import is_worker_alive
+
+# How commands order what is done to many: count, ask for the exact number, start.
+
+F = TypeVar("F", bound=Callable[..., Any])
+B = TypeVar("B", bound=BulkAction)
+
+
+def acting(command_: F) -> F:
+    """Give a command what every bulk action has."""
+    for option in (
+        json_option,
+        click.option("--yes", is_flag=True, help="Do not ask."),
+        click.option("--dry-run", is_flag=True, help="Count, and change nothing."),
+        click.option("--reason", metavar="TEXT", help="Why; shown in each timeline."),
+        scope_options,
+    ):
+        command_ = option(command_)
+    return command_
+
+
+def order(
+    at: Session, draft: Callable[[], B], in_words: Callable[[B], str], *, dry_run: bool, yes: bool
+) -> B:
+    """Count, say how many there are, ask for the exact number, and start.
+
+    Returns:
+        What was started; the draft when nothing was to be started, which leaves nothing behind.
+    """
+    with at.conn.transaction():
+        found = draft()
+        if dry_run or not found.eligible:
+            raise Rollback
+    say(in_words(found))
+    if dry_run or not found.eligible:
+        return found
+    kind, count = type(found), found.eligible
+    try:
+        confirm(f"{kind.thing} {count}", str(count), yes=yes, look="look with --dry-run, then")
+    except (click.ClickException, click.Abort):
+        with at.conn.transaction():
+            bulk.move(at.conn, kind, found.id, "cancel", actor=actor())
+        raise
+    with at.conn.transaction():
+        return bulk.start(at.conn, kind, found.id, actor=actor(), confirm=count)
+
+
+# ``fencepost dlq``: work through the dead letters.
 
 _UNNAMED: Final = "from the command line"
 _LOOK_EVERY: Final = 0.25
 
 
 @click.group("dlq", cls=Group)
-def command() -> None:
+def dlq_command() -> None:
     """Work through the dead letters: what failed for good, or was given up."""
 
 
-@command.command(
+@dlq_command.command(
     "list",
     examples=(
         "fencepost dlq list --subscription shop --error http_5xx",
@@ -61,7 +105,7 @@ def _dead(at: Session, of: Mapping[str, Any]) -> DeliveryFilter:
     return replace_fields(scope_of(at, of), state=(State.DLQ,), discarded=False)
 
 
-@command.command(
+@dlq_command.command(
     "replay",
     examples=(
         "fencepost dlq replay --subscription shop --dry-run",
@@ -153,7 +197,7 @@ def _print_replay(found: Replay, *, as_json: bool) -> None:
                f" {found.skipped} passed over, {found.remaining} to go")  # fmt: skip
 
 
-@command.command(
+@dlq_command.command(
     "discard",
     examples=(
         "fencepost dlq discard --event-type 'test.*' --dry-run",

@@ -7,14 +7,13 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from fencepost.cli.output import print_json, print_table, say
 from fencepost.cli.session import Session
-from fencepost.cursors import Cursors
+from fencepost.cli.terminal import print_json, print_table, say
+from fencepost.deliveries.filters import Cursors, DeliveryFilter
+from fencepost.deliveries.models import Delivery, ErrorClass
+from fencepost.deliveries.states import WAITING, State
 from fencepost.errors import InvalidInputError
-from fencepost.filters import DeliveryFilter
-from fencepost.model import Delivery, ErrorClass
 from fencepost.objects import delivery_json
-from fencepost.states import WAITING, State
 from fencepost.store.deliveries import list_deliveries
 from fencepost.store.subscriptions import find_subscription, get_subscription
 

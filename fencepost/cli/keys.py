@@ -9,15 +9,22 @@ from typing import Final, Literal
 
 import click
 
-from fencepost.cli.described import Group
-from fencepost.cli.output import json_option, print_json, print_table
-from fencepost.cli.progress import progress
+from fencepost.cli.root import Group
 from fencepost.cli.session import Session, actor, connected
+from fencepost.cli.terminal import json_option, print_json, print_table, progress
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError
-from fencepost.keyring import Keyring
-from fencepost.store.actions import log_action
-from fencepost.store.wrapped_keys import KeyShelf, is_rotated, note_rotated
-from fencepost.store.wrapping import FINGERPRINTS, KINDS, Kind, count_by_key, rewrap
+from fencepost.store.audit import log_action
+from fencepost.store.keys import (
+    FINGERPRINTS,
+    KINDS,
+    KeyShelf,
+    Kind,
+    count_by_key,
+    is_rotated,
+    note_rotated,
+    rewrap,
+)
 
 _NEEDED: Final = ("keys", "endpoint_keys")
 
@@ -31,7 +38,7 @@ _NEEDED: Final = ("keys", "endpoint_keys")
         "fencepost keys list       # nothing under the old key: take it away",
     ),
 )
-def command() -> None:
+def keys_command() -> None:
     """Look at the keys that seal what is stored, and rotate them.
 
     The first key of FENCEPOST_KEYS and of FENCEPOST_ENDPOINT_KEYS seals, all of them open. A
@@ -40,13 +47,13 @@ def command() -> None:
     """
 
 
-@command.command("generate", examples=("fencepost keys generate",))
+@keys_command.command("generate", examples=("fencepost keys generate",))
 def generate() -> None:
     """Print a fresh key as `id:base64key`, as the settings take it. It is stored nowhere."""
     click.echo(Keyring.generate())
 
 
-@command.command("list", examples=("fencepost keys list", "fencepost keys list --json"))
+@keys_command.command("list", examples=("fencepost keys list", "fencepost keys list --json"))
 @json_option
 def list_keys(*, as_json: bool) -> None:
     """List the keys and how much each of them wraps. Reads every sealed row.
@@ -70,7 +77,7 @@ def list_keys(*, as_json: bool) -> None:
     )
 
 
-@command.command("rotate", examples=("fencepost keys rotate",))
+@keys_command.command("rotate", examples=("fencepost keys rotate",))
 @json_option
 def rotate(*, as_json: bool) -> None:
     """Wrap everything that is stored under the first key of each setting.

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import click
 
-from fencepost.cli.described import Command
-from fencepost.cli.schema import prepare
-from fencepost.embedded import database
+from fencepost.cli.root import Command
+from fencepost.cli.session import open_connection
+from fencepost.local.postgres import database
 from fencepost.settings import Settings
+from fencepost.store import publishing
+from fencepost.store.schema import migrate
 
 
 @click.command(
@@ -18,7 +20,7 @@ from fencepost.settings import Settings
         "FENCEPOST_DATABASE_URL=postgresql://owner@db/app fencepost migrate",
     ),
 )
-def command() -> None:
+def migrate_command() -> None:
     """Bring the database to this version's schema.
 
     Makes roles, tables and functions where they are missing, and tells the database
@@ -29,3 +31,24 @@ def command() -> None:
     with database(Settings.load()) as settings:
         revision = prepare(settings)
     click.echo(f"The schema {settings.schema} is at {revision}.")
+
+
+# How a command brings the database to what this version and these settings need.
+
+
+def prepare(settings: Settings) -> str:
+    """Migrate, and tell the producers' doors their limits; give the revision.
+
+    Args:
+        settings: of a database that answers.
+    """
+    if settings.database_url is None:
+        raise ValueError("a database that answers has a URL")
+    revision = migrate(settings.database_url, settings.schema)
+    with open_connection(settings, "owner") as conn, conn.transaction():
+        publishing.configure(
+            conn,
+            require_sealed=settings.require_sealed,
+            max_payload_bytes=settings.max_payload_bytes,
+        )
+    return revision

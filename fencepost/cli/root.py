@@ -4,36 +4,76 @@ from __future__ import annotations
 
 import importlib
 import sys
+from collections.abc import Sequence
 from typing import Any, Final, NoReturn, cast
 
 import click
 import psycopg
 
 from fencepost import __version__
-from fencepost.cli.described import Group
 from fencepost.errors import FencepostError, InvalidInputError, SettingsError
+
+# Commands whose help ends with examples.
+
+
+class _WithExamples:
+    examples: Sequence[str] = ()
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the examples below everything else."""
+        del ctx
+        if self.examples:
+            with formatter.section("Examples"):
+                for example in self.examples:
+                    formatter.write(f"{'':>{formatter.current_indent}}{example}\n")
+
+
+class Command(_WithExamples, click.Command):
+    """A command that shows how it is used.
+
+    Args:
+        examples: whole command lines, as they would be typed.
+        options: what ``click.Command`` takes.
+    """
+
+    def __init__(self, *args: Any, examples: Sequence[str] = (), **options: Any) -> None:  # noqa: ANN401 - click's
+        super().__init__(*args, **options)
+        self.examples = examples
+
+
+class Group(_WithExamples, click.Group):
+    """A group of such commands."""
+
+    command_class = Command
+
+    def __init__(self, *args: Any, examples: Sequence[str] = (), **options: Any) -> None:  # noqa: ANN401 - click's
+        super().__init__(*args, **options)
+        self.examples = examples
+
+
+# The group of all commands: it loads the one that is asked for, and words every error.
 
 COMMANDS: Final = {
     "demo": ("demo", "See it work: receivers that fail, traffic, a dashboard."),
-    "up": ("up", "Run everything on this machine."),
+    "up": ("run", "Run everything on this machine."),
     "migrate": ("migrate", "Bring the database to this version's schema."),
-    "worker": ("worker", "Run workers: they send the deliveries."),
-    "dashboard": ("dashboard", "Run the dashboard and the HTTP API."),
-    "units": ("units", "Write the systemd units of a server."),
-    "publish": ("publish", "Publish an event."),
+    "worker": ("run", "Run workers: they send the deliveries."),
+    "dashboard": ("run", "Run the dashboard and the HTTP API."),
+    "units": ("run", "Write the systemd units of a server."),
+    "publish": ("event", "Publish an event."),
     "subscription": ("subscription", "Say who receives what, and where."),
     "delivery": ("delivery", "Look at deliveries and their timelines; send one again."),
     "dlq": ("dlq", "Work through the dead letters."),
     "event": ("event", "Look at an event and what became of it."),
     "stats": ("stats", "Counts, latencies and retry rates."),
     "verify": ("verify", "Check that nothing was lost or written by a stale worker."),
-    "user": ("user", "Say who may log in."),
-    "token": ("token", "Say which programs may use the HTTP API."),
+    "user": ("people", "Say who may log in."),
+    "token": ("people", "Say which programs may use the HTTP API."),
     "keys": ("keys", "Look at the keys that seal, and rotate them."),
     "bench": ("bench", "Measure how fast deliveries are on this machine."),
     "doctor": ("doctor", "Find what is wrong with this installation."),
 }
-"""Name to module of this package and help line; the module holds it as ``command``."""
+"""Name to module of this package and help line; the module holds it as ``<name>_command``."""
 
 _NOT_OUR_SCHEMA: Final = (
     psycopg.errors.UndefinedTable,
@@ -60,7 +100,7 @@ class Root(Group):
         if cmd_name not in COMMANDS:
             return None
         module = importlib.import_module(f"fencepost.cli.{COMMANDS[cmd_name][0]}")
-        return cast("click.Command", module.command)
+        return cast("click.Command", getattr(module, f"{cmd_name}_command"))
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the list of commands without importing any."""

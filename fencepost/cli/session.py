@@ -12,14 +12,13 @@ from typing import Any
 from psycopg import Connection, IsolationLevel
 
 from fencepost import logs
-from fencepost.embedded import database
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError
-from fencepost.home import has_database
-from fencepost.keyring import Keyring
+from fencepost.local.postgres import database
 from fencepost.settings import Settings
-from fencepost.store.pool import connect, errors_as_ours
-from fencepost.store.session import Role
-from fencepost.store.wrapped_keys import KeyShelf
+from fencepost.settings.secrets import has_database
+from fencepost.store.connections import Role, connect, errors_as_ours
+from fencepost.store.keys import KeyShelf
 
 
 @dataclass(frozen=True, slots=True)

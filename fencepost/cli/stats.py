@@ -7,17 +7,17 @@ from typing import Final
 
 import click
 
-from fencepost.cli.described import Command
-from fencepost.cli.output import json_option, print_facts, print_json, print_table
+from fencepost.cli.root import Command
 from fencepost.cli.session import session
+from fencepost.cli.terminal import json_option, print_facts, print_json, print_table
+from fencepost.deliveries.explanation import format_duration
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.timeline import WaitedFor
 from fencepost.errors import InvalidInputError
-from fencepost.figures import Stats
-from fencepost.filters import DeliveryFilter
 from fencepost.objects import stats_json
-from fencepost.segments import WaitedFor
-from fencepost.store.stats import read_stats
+from fencepost.stats.figures import Stats
+from fencepost.store.figures import read_stats
 from fencepost.store.subscriptions import find_subscription
-from fencepost.timeline_text import format_duration
 
 _COUNTS: Final = {
     "attempts": "attempts",
@@ -41,7 +41,7 @@ _COUNTS: Final = {
 @click.option("--from", "since", metavar="T", help="Otherwise 24 hours before the end.")
 @click.option("--to", "until", metavar="T", help="Otherwise now.")
 @json_option
-def command(
+def stats_command(
     subscription: str | None, since: str | None, until: str | None, *, as_json: bool
 ) -> None:
     """Count what happened in a window of time, and say how long each stretch took."""

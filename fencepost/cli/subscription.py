@@ -10,32 +10,31 @@ from uuid import UUID
 
 import click
 
-from fencepost import retry, signing
-from fencepost.cli.asking import confirm
-from fencepost.cli.described import Group
-from fencepost.cli.output import json_option, print_facts, print_json, print_table, say
+from fencepost.cli.root import Group
 from fencepost.cli.session import Session, actor, session
+from fencepost.cli.terminal import confirm, json_option, print_facts, print_json, print_table, say
+from fencepost.deliveries import retry
+from fencepost.deliveries.models import Subscription
 from fencepost.errors import ConflictError, SettingsError
-from fencepost.model import Subscription
 from fencepost.objects import new_secret_json, subscription_json
-from fencepost.producer import Producer
-from fencepost.setting_files import decode
+from fencepost.publish import Producer
+from fencepost.settings.table import decode
 from fencepost.store import subscriptions as store
 from fencepost.store.deliveries import count_by_state
-from fencepost.store.endpoint_urls import open_urls
-from fencepost.store.secrets import revoke_secret, rotate_secret
-from fencepost.store.testing import publish_test
-from fencepost.subscription_spec import read_spec
+from fencepost.store.publishing import publish_test
+from fencepost.store.subscriptions import open_urls, revoke_secret, rotate_secret
+from fencepost.subscriptions import signing
+from fencepost.subscriptions.spec import read_spec
 
 _WHICH = click.argument("which", metavar="SUBSCRIPTION")
 
 
 @click.group("subscription", cls=Group)
-def command() -> None:
+def subscription_command() -> None:
     """Say who receives what, and where. SUBSCRIPTION is a name or an id."""
 
 
-@command.command(
+@subscription_command.command(
     "add",
     examples=(
         "fencepost subscription add shop https://shop.example/hooks --event-type 'invoice.*'",
@@ -164,7 +163,7 @@ def _headers(given: tuple[str, ...]) -> Mapping[str, str]:
     return headers
 
 
-@command.command(
+@subscription_command.command(
     "list", examples=("fencepost subscription list", "fencepost subscription list --json")
 )
 @click.option("--removed", "with_removed", is_flag=True, help="Those that were removed, too.")
@@ -198,7 +197,7 @@ def _state(one: Subscription) -> str:
     return "removed" if one.removed_at is not None else one.state
 
 
-@command.command("show", examples=("fencepost subscription show shop",))
+@subscription_command.command("show", examples=("fencepost subscription show shop",))
 @_WHICH
 @json_option
 def show(which: str, *, as_json: bool) -> None:
@@ -232,7 +231,9 @@ def _whole_url(at: Session, subscription_id: UUID) -> str | None:
     return open_urls(at.conn, keyring, [subscription_id]).get(subscription_id)
 
 
-@command.command("pause", examples=("fencepost subscription pause shop --reason 'moving house'",))
+@subscription_command.command(
+    "pause", examples=("fencepost subscription pause shop --reason 'moving house'",)
+)
 @_WHICH
 @click.option("--reason", metavar="TEXT", help="Shown to everybody.")
 def pause(which: str, reason: str | None) -> None:
@@ -243,7 +244,7 @@ def pause(which: str, reason: str | None) -> None:
     click.echo(f"{paused.name} is paused: {paused.paused_reason}. Its deliveries are held.")
 
 
-@command.command("resume", examples=("fencepost subscription resume shop",))
+@subscription_command.command("resume", examples=("fencepost subscription resume shop",))
 @_WHICH
 def resume(which: str) -> None:
     """Send a paused subscription's held deliveries, and the new ones again."""
@@ -253,7 +254,7 @@ def resume(which: str) -> None:
     click.echo(f"{resumed.name} is active.")
 
 
-@command.command(
+@subscription_command.command(
     "rotate-secret",
     examples=(
         "fencepost subscription rotate-secret shop",
@@ -281,7 +282,9 @@ def rotate(which: str, overlap_hours: float, *, as_json: bool) -> None:
         click.echo(secret)
 
 
-@command.command("revoke-secret", examples=("fencepost subscription revoke-secret shop",))
+@subscription_command.command(
+    "revoke-secret", examples=("fencepost subscription revoke-secret shop",)
+)
 @_WHICH
 def revoke(which: str) -> None:
     """End every signing secret but the newest at once."""
@@ -291,7 +294,7 @@ def revoke(which: str) -> None:
     click.echo(f"{ended} older secret{'' if ended == 1 else 's'} of {found.name} ended.")
 
 
-@command.command("test", examples=("fencepost subscription test shop",))
+@subscription_command.command("test", examples=("fencepost subscription test shop",))
 @_WHICH
 @json_option
 def test(which: str, *, as_json: bool) -> None:
@@ -309,7 +312,7 @@ def test(which: str, *, as_json: bool) -> None:
         click.echo(event_id)
 
 
-@command.command("remove", examples=("fencepost subscription remove shop --yes",))
+@subscription_command.command("remove", examples=("fencepost subscription remove shop --yes",))
 @_WHICH
 @click.option("--yes", is_flag=True, help="Do not ask.")
 def remove(which: str, *, yes: bool) -> None:

@@ -9,18 +9,15 @@ from typing import Final
 import click
 
 from fencepost import objects
-from fencepost.cli.described import Command
-from fencepost.cli.output import cell, json_option, print_json
-from fencepost.cli.progress import progress
-from fencepost.cli.root import FAILED
+from fencepost.cli.root import FAILED, Command
 from fencepost.cli.session import connected
+from fencepost.cli.terminal import cell, json_option, print_json, progress
+from fencepost.deliveries.filters import moment
 from fencepost.errors import InvalidInputError
-from fencepost.filter_values import moment
-from fencepost.moments import format_moment
-from fencepost.store.conditions import read_clock
-from fencepost.store.invariants import RULES
-from fencepost.store.migrate import check_revision
-from fencepost.store.verification import Verified, verify
+from fencepost.store.lists import read_clock
+from fencepost.store.schema import check_revision
+from fencepost.store.verify import RULES, Verified, verify
+from fencepost.text import format_moment
 
 _SAMPLE: Final = 200_000
 """Of more deliveries, or events, about so many are judged: within seconds, not minutes."""
@@ -50,7 +47,9 @@ _REST: Final = 0.5
 )
 @json_option
 @click.pass_context
-def command(ctx: click.Context, *, since: str | None, wants_all: bool, as_json: bool) -> None:
+def verify_command(
+    ctx: click.Context, *, since: str | None, wants_all: bool, as_json: bool
+) -> None:
     """Check that nothing was lost, and nothing written by a stale worker.
 
     Compares deliveries, their trails and their events by rules that hold whatever happened. It

@@ -9,8 +9,7 @@ What comes back are the objects of the API, as dictionaries whose types are in
 ``fencepost.shapes``.
 """
 
-from fencepost.client.fencepost import Fencepost
-from fencepost.client.problems import (
+from fencepost.client.connection import (
     ApiError,
     ConflictError,
     ForbiddenError,
@@ -21,7 +20,8 @@ from fencepost.client.problems import (
     UnauthenticatedError,
     UnavailableError,
 )
-from fencepost.producer import NewEvent
+from fencepost.client.fencepost import Fencepost
+from fencepost.publish import NewEvent
 
 __all__ = [
     "ApiError",

@@ -10,10 +10,9 @@ from types import TracebackType
 from typing import Any, Self, Unpack
 from urllib.parse import quote
 
-from fencepost import payloads, shapes
-from fencepost.client.connection import PREFIX, Connection
-from fencepost.client.people import Tokens, Users
-from fencepost.client.problems import NoAnswerError, UnavailableError
+from fencepost import events as payloads
+from fencepost import shapes
+from fencepost.client.connection import PREFIX, Connection, NoAnswerError, UnavailableError
 from fencepost.client.resources import (
     Bound,
     Deliveries,
@@ -21,9 +20,11 @@ from fencepost.client.resources import (
     Id,
     Replays,
     Subscriptions,
+    Tokens,
+    Users,
     scope,
 )
-from fencepost.producer import NewEvent
+from fencepost.publish import NewEvent
 from fencepost.shapes.filters import ActionTraits
 
 _NDJSON = "application/x-ndjson"

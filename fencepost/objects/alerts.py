@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from fencepost import shapes
-from fencepost.alerts import Alert
 from fencepost.objects.values import moment
+from fencepost.stats.alerts import Alert
 
 
 def alert_json(found: Alert) -> shapes.Alert:

@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from fencepost import shapes
-from fencepost.dead_groups import DeadGroups
-from fencepost.explanation import Explanation
-from fencepost.model import Delivery, FencedWrite, TrailRow
+from fencepost.deliveries.dead_letters import DeadGroups
+from fencepost.deliveries.explanation import Explanation
+from fencepost.deliveries.models import Delivery, Event, FencedWrite, TrailRow
+from fencepost.deliveries.timeline import Segment, Timeline
 from fencepost.objects.values import mapping, moment
-from fencepost.records import (
-    Event,
-)
-from fencepost.timeline import Segment, Timeline
 
 
 def delivery_json(found: Delivery) -> shapes.Delivery:

@@ -6,13 +6,9 @@ from datetime import timedelta
 from uuid import UUID
 
 from fencepost import shapes
-from fencepost.figures import Course, Figures, Percentiles, Stats, Window
+from fencepost.deliveries.models import Action, Keyless, Worker
 from fencepost.objects.values import mapping, moment
-from fencepost.records import (
-    Action,
-    Keyless,
-    Worker,
-)
+from fencepost.stats.figures import Figures, Percentiles, Stats, TimeSeries, Window
 
 
 def stats_json(found: Stats) -> shapes.Stats:
@@ -29,7 +25,7 @@ def stats_json(found: Stats) -> shapes.Stats:
 
 
 def course_json(
-    found: Course, window: Window, *, step: timedelta, sub: UUID | None
+    found: TimeSeries, window: Window, *, step: timedelta, sub: UUID | None
 ) -> shapes.Course:
     """Show the figures of a window step by step."""
     return {

@@ -5,12 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from fencepost import shapes
+from fencepost.deliveries.models import ApiToken, Session, User
 from fencepost.objects.values import moment
-from fencepost.records import (
-    ApiToken,
-    Session,
-    User,
-)
 
 
 def user_json(found: User) -> shapes.User:

@@ -5,13 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from fencepost import shapes
+from fencepost.deliveries.models import BulkAction, Discard, Replay, ReplayPart
 from fencepost.objects.values import moment
-from fencepost.records import (
-    BulkAction,
-    Discard,
-    Replay,
-    ReplayPart,
-)
 from fencepost.shapes.replays import Bulk
 
 

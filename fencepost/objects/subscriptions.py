@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from fencepost import shapes
-from fencepost.model import Subscription
+from fencepost.deliveries.models import Subscription
 from fencepost.objects.values import moment
-from fencepost.subscription_spec import MASK
+from fencepost.subscriptions.spec import MASK
 
 
 def subscription_json(found: Subscription, *, url: str | None = None) -> shapes.Subscription:

@@ -78,14 +78,7 @@ from fencepost.shapes.subscriptions import (
     SubscriptionChange,
     SubscriptionWithSecret,
 )
-from fencepost.shapes.values import (
-    Batch,
-    Fault,
-    IdempotencyKey,
-    Listing,
-    Opaque,
-    TraceParent,
-)
+from fencepost.shapes.values import Batch, Fault, IdempotencyKey, Listing, Opaque, TraceParent
 
 __all__ = [
     "Action",

@@ -6,8 +6,8 @@ from typing import Annotated, Literal, TypedDict
 
 from msgspec import Meta
 
-from fencepost.alerts import AlertKind
 from fencepost.shapes.values import Id, Moment
+from fencepost.stats.alerts import AlertKind
 
 
 class Alert(TypedDict):

@@ -6,10 +6,10 @@ from typing import Annotated, Final, TypeAlias, TypedDict
 
 from msgspec import Meta
 
-from fencepost.model import ErrorClass
-from fencepost.segments import SegmentKind, WaitedFor
+from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.states import Fact, State
+from fencepost.deliveries.timeline import SegmentKind, WaitedFor
 from fencepost.shapes.values import Count, Detail, Id, Moment, StateName
-from fencepost.states import Fact, State
 
 KINDS: Final = ("delivery", "event", "replay", "subscription", "worker")
 

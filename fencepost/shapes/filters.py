@@ -6,11 +6,12 @@ from typing import Annotated, Final, Literal, TypeAlias, TypedDict, TypeVar
 
 from msgspec import Meta
 
-from fencepost import filter_values, globs
-from fencepost.action_filter import OUTCOMES
-from fencepost.model import ErrorClass
+from fencepost import events
+from fencepost.deliveries import filters
+from fencepost.deliveries.filters import OUTCOMES
+from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.states import Phase, State
 from fencepost.shapes.values import LINE, Id
-from fencepost.states import Phase, State
 
 Value = TypeVar("Value")
 
@@ -18,26 +19,24 @@ DEFAULT_LIMIT: Final = 50
 MAX_LIMIT: Final = 100
 MAX_CURSOR: Final = 1024
 
-Many: TypeAlias = (
-    Value | Annotated[list[Value], Meta(min_length=1, max_length=filter_values.MOST_VALUES)]
-)
+Many: TypeAlias = Value | Annotated[list[Value], Meta(min_length=1, max_length=filters.MOST_VALUES)]
 """One value, or several of which any will do; a query string repeats the parameter."""
 
 Text: TypeAlias = Annotated[
-    str, Meta(min_length=1, max_length=filter_values.LONGEST_TEXT, extra_json_schema=LINE)
+    str, Meta(min_length=1, max_length=filters.LONGEST_TEXT, extra_json_schema=LINE)
 ]
 Flag: TypeAlias = Literal["0", "1"]
-Attempts: TypeAlias = Annotated[int, Meta(ge=0, le=filter_values.MOST_ATTEMPTS)]
+Attempts: TypeAlias = Annotated[int, Meta(ge=0, le=filters.MOST_ATTEMPTS)]
 Cursor: TypeAlias = Annotated[str, Meta(min_length=1, max_length=MAX_CURSOR)]
 Glob: TypeAlias = Annotated[
-    str, Meta(max_length=globs.LONGEST, pattern=globs.GLOB, examples=["invoice.*"])
+    str, Meta(max_length=events.LONGEST, pattern=events.GLOB, examples=["invoice.*"])
 ]
 Bound: TypeAlias = Annotated[
     str,
     Meta(
         description="a moment in RFC 3339, or a time ago such as -15m",
         examples=["-24h"],
-        extra_json_schema={"anyOf": [{"format": "date-time"}, {"pattern": filter_values.AGO}]},
+        extra_json_schema={"anyOf": [{"format": "date-time"}, {"pattern": filters.AGO}]},
     ),
 ]
 
@@ -60,7 +59,7 @@ class DeadTraits(TypedDict, total=False):
     sub: Annotated[Many[Id], Meta(description="of these subscriptions")]
     type: Annotated[Many[Glob], Meta(description="whose event type matches")]
     code: Annotated[
-        Many[Annotated[str, Meta(pattern=filter_values.CODE, examples=["5xx"])]],
+        Many[Annotated[str, Meta(pattern=filters.CODE, examples=["5xx"])]],
         Meta(description="last answered with: 503, 5xx, 400-499, or none"),
     ]
     err: Annotated[
@@ -73,7 +72,7 @@ class DeadTraits(TypedDict, total=False):
         int,
         Meta(
             ge=0,
-            le=filter_values.MOST_ATTEMPTS,
+            le=filters.MOST_ATTEMPTS,
             description="that ended so many milliseconds after they were received, or later",
         ),
     ]

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal, TypeAlias, TypedDict
 
 from msgspec import Meta
 
-from fencepost.action_filter import OUTCOMES
+from fencepost.deliveries.filters import OUTCOMES
 from fencepost.shapes.deliveries import FencedWrite
 from fencepost.shapes.values import Count, Id, Moment
 

@@ -6,7 +6,7 @@ from typing import Annotated, TypeAlias, TypedDict
 
 from msgspec import Meta
 
-from fencepost.access import LONGEST_NAME, LONGEST_TOKEN_DAYS, ROLES, SCOPES
+from fencepost.accounts import LONGEST_NAME, LONGEST_TOKEN_DAYS, ROLES, SCOPES
 from fencepost.shapes.values import LINE, Id, Moment
 
 Role: TypeAlias = Annotated[

@@ -6,7 +6,7 @@ from typing import Annotated, Final, Literal, TypeAlias, TypedDict
 
 from msgspec import Meta
 
-from fencepost.records import FASTEST_REPLAY
+from fencepost.deliveries.models import FASTEST_REPLAY
 from fencepost.shapes.filters import DeliveryFilter
 from fencepost.shapes.values import Count, Id, Moment, Reason
 

@@ -6,13 +6,13 @@ from typing import Annotated, TypeAlias, TypedDict
 
 from msgspec import Meta
 
-from fencepost import retry, signing
-from fencepost import subscription_values as limits
-from fencepost.custom_headers import MAX_HEADERS, MAX_NAME_CHARACTERS, NAME, VALUE
-from fencepost.endpoints import MAX_URL_CHARACTERS
+from fencepost.deliveries import retry
 from fencepost.shapes.filters import Glob
 from fencepost.shapes.values import LINE, Id, Moment
-from fencepost.subscription_spec import LONGEST_NAME
+from fencepost.subscriptions import signing
+from fencepost.subscriptions import spec as limits
+from fencepost.subscriptions.spec import LONGEST_NAME, MAX_HEADERS, MAX_NAME_CHARACTERS, NAME, VALUE
+from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
 
 Name: TypeAlias = Annotated[
     str, Meta(max_length=LONGEST_NAME, extra_json_schema=LINE, examples=["billing"])

@@ -6,9 +6,9 @@ from typing import Annotated, Any, Final, Generic, TypeAlias, TypedDict, TypeVar
 
 from msgspec import Meta
 
-from fencepost import payloads
-from fencepost.lines import LONGEST_REASON
-from fencepost.states import State
+from fencepost import events
+from fencepost.deliveries.states import State
+from fencepost.text import LONGEST_REASON
 
 Item = TypeVar("Item")
 
@@ -43,15 +43,13 @@ Reason: TypeAlias = Annotated[
 ]
 EventType: TypeAlias = Annotated[
     str,
-    Meta(
-        max_length=payloads.MAX_EVENT_TYPE, pattern=payloads.EVENT_TYPE, examples=["invoice.paid"]
-    ),
+    Meta(max_length=events.MAX_EVENT_TYPE, pattern=events.EVENT_TYPE, examples=["invoice.paid"]),
 ]
 IdempotencyKey: TypeAlias = Annotated[
     str,
     Meta(
         description="makes publishing again safe, as long as the event is kept",
-        pattern=payloads.KEY,
+        pattern=events.KEY,
         examples=["invoice-1-paid"],
     ),
 ]

@@ -10,7 +10,7 @@ from typing import Any, Final, LiteralString
 from psycopg import Connection, sql
 from psycopg.rows import kwargs_row, scalar_row
 
-from fencepost.alerts import (
+from fencepost.stats.alerts import (
     DEATH_WINDOW,
     FIGURES_WINDOW,
     MOST_COUNTED,
@@ -19,8 +19,8 @@ from fencepost.alerts import (
     AlertKind,
     Reading,
 )
-from fencepost.cells import OURS
-from fencepost.store import checkup
+from fencepost.stats.figures import OURS
+from fencepost.store import health
 from fencepost.store.queries import load
 from fencepost.store.rollups import EVERYTHING
 
@@ -62,7 +62,7 @@ def read_wrong(conn: Connection[Any]) -> Sequence[Reading]:
         for kind in _READ
         for row in conn.execute(_composed(kind), _params(kind)).fetchall()
     ]
-    age = checkup.oldest_transaction(conn)
+    age = health.oldest_transaction(conn)
     if age >= RULES[AlertKind.TRANSACTION_OLD].least:
         found.append(Reading(AlertKind.TRANSACTION_OLD, None, age))
     return found
@@ -118,7 +118,7 @@ def _params(kind: AlertKind) -> dict[str, object]:
         "figures_window": FIGURES_WINDOW,
         "death_window": DEATH_WINDOW,
         "most": MOST_COUNTED,
-        "silence": checkup.SILENT,
+        "silence": health.SILENT,
     }
 
 

@@ -6,6 +6,10 @@ what it was given under the old one.
 
 from __future__ import annotations
 
+import hashlib
+import re
+import secrets
+from collections.abc import Collection
 from datetime import timedelta
 from typing import Any, Final
 from uuid import UUID
@@ -13,14 +17,20 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import class_row, scalar_row
 
-from fencepost.access import ROLES
+from fencepost.accounts import (
+    LONGEST_NAME,
+    LONGEST_TOKEN_DAYS,
+    ROLES,
+    SCOPES,
+    check_name,
+    fold_name,
+)
+from fencepost.deliveries.models import ApiToken, User
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
-from fencepost.passwords import check_name, fold_name
-from fencepost.records import User
-from fencepost.store.actions import log_action, need_transaction
-from fencepost.store.logins import make_login_link
+from fencepost.store.audit import log_action, need_transaction
+from fencepost.store.logins import make_login_link, shut_out
 from fencepost.store.queries import load
-from fencepost.store.sessions import shut_out
+from fencepost.text import check_line
 
 _SQL = load("people.sql")
 _COLUMNS = sql.SQL(_SQL.user_columns)
@@ -62,7 +72,7 @@ def add_user(
     added = _run(conn, _SQL.add_user, params)
     if added is None:
         raise ConflictError(f"There is a user named {shown!r} already.")
-    _log(conn, added, actor, "user.add", role=role)
+    _audit_user(conn, added, actor, "user.add", role=role)
     return added
 
 
@@ -99,7 +109,7 @@ def set_role(conn: Connection[Any], user_id: UUID, role: str, *, actor: str) -> 
     if was.role == role:
         return was
     changed = _change(conn, user_id, role=role)
-    _log(conn, changed, actor, "user.set_role", role=role, was=was.role)
+    _audit_user(conn, changed, actor, "user.set_role", role=role, was=was.role)
     return changed
 
 
@@ -107,7 +117,7 @@ def set_password(conn: Connection[Any], user_id: UUID, password_hash: str, *, ac
     """Give a user another password, and log them out; NotFoundError when there is none."""
     _lock(conn, user_id)
     changed = _change(conn, user_id, password_hash=password_hash)
-    _log(conn, changed, actor, "user.set_password")
+    _audit_user(conn, changed, actor, "user.set_password")
     return changed
 
 
@@ -123,7 +133,7 @@ def make_link(
     found = _lock(conn, user_id)
     if found.disabled_at is not None:
         raise ConflictError(f"{found.name} is disabled; enable them first.")
-    _log(conn, found, actor, "user.make_link")
+    _audit_user(conn, found, actor, "user.make_link")
     return make_login_link(conn, user_id, life=life)
 
 
@@ -147,7 +157,7 @@ def reset_password(
     """
     _lock(conn, user_id)
     changed = _change(conn, user_id, password_hash=password_hash)
-    _log(conn, changed, actor, "user.reset_password")
+    _audit_user(conn, changed, actor, "user.reset_password")
     return changed, make_link(conn, user_id, actor=actor)
 
 
@@ -160,7 +170,7 @@ def disable_user(conn: Connection[Any], user_id: UUID, *, actor: str) -> User:
     """
     _lock(conn, user_id, takes_admin=True)
     changed = _change(conn, user_id, disabled=True)
-    _log(conn, changed, actor, "user.disable")
+    _audit_user(conn, changed, actor, "user.disable")
     return changed
 
 
@@ -168,7 +178,7 @@ def enable_user(conn: Connection[Any], user_id: UUID, *, actor: str) -> User:
     """Let a disabled user in again; NotFoundError when there is none with this id."""
     _lock(conn, user_id)
     changed = _change(conn, user_id, disabled=False)
-    _log(conn, changed, actor, "user.enable")
+    _audit_user(conn, changed, actor, "user.enable")
     return changed
 
 
@@ -208,6 +218,112 @@ def _require(found: User | None, user_id: UUID) -> User:
     return found
 
 
-def _log(conn: Connection[Any], found: User, actor: str, action: str, **asked: str) -> None:
+def _audit_user(conn: Connection[Any], found: User, actor: str, action: str, **asked: str) -> None:
     params = {"name": found.name, **asked}
+    log_action(conn, actor=actor, action=action, target=str(found.id), params=params, affected=1)
+
+
+# Tokens for programs: ``fp_``, an id, and 256 random bits that are shown once.
+
+_FORM: Final = re.compile(r"fp_([0-9a-f]{32})_([A-Za-z0-9_-]{43})")
+_LONGEST_LIFE: Final = timedelta(days=LONGEST_TOKEN_DAYS)
+
+
+def create_token(
+    conn: Connection[Any],
+    name: str,
+    *,
+    role: str,
+    scopes: Collection[str] | None = None,
+    life: timedelta | None = None,
+    actor: str,
+) -> tuple[ApiToken, str]:
+    """Make a token.
+
+    Args:
+        conn: inside a transaction; the caller commits.
+        name: what it is for; it stands in the log of actions.
+        role: viewer, operator or admin.
+        scopes: those of ``SCOPES`` that it is for; None: all that its role may.
+        life: until it expires; None: it does not.
+        actor: who makes it.
+
+    Returns:
+        The token's record, and its text, which is shown this once.
+
+    Raises:
+        InvalidInputError: ``name``, ``role``, ``scopes`` or ``life``.
+    """
+    need_transaction(conn)
+    if life is not None and not timedelta(0) < life <= _LONGEST_LIFE:
+        raise InvalidInputError(
+            "life", f"life must be above 0 and at most {LONGEST_TOKEN_DAYS} days"
+        )
+    secret = secrets.token_urlsafe(32)
+    params = {
+        "name": check_line(name, field="name", longest=LONGEST_NAME),
+        "role": check_role(role),
+        "scopes": _check_scopes(scopes),
+        "secret_hash": _hash(secret),
+        "life": life,
+    }
+    with conn.cursor(row_factory=class_row(ApiToken)) as cur:
+        made = cur.execute(_SQL.add_token, params).fetchone()
+    if made is None:
+        raise AssertionError("INSERT … RETURNING gave no row")
+    _audit_token(conn, made, actor, "token.create")
+    return made, f"fp_{made.id.hex}_{secret}"
+
+
+def read_token(conn: Connection[Any], text: str) -> ApiToken | None:
+    """Give the token of an ``Authorization`` header; None: unknown, revoked or expired.
+
+    Looked up by hash, so that the time it takes tells nothing about the secret. When it was
+    last used is written once a minute; the caller commits.
+    """
+    form = _FORM.fullmatch(text)
+    if form is None:
+        return None
+    params = {"id": UUID(form[1]), "secret_hash": _hash(form[2])}
+    with conn.cursor(row_factory=class_row(ApiToken)) as cur:
+        return cur.execute(_SQL.read_token, params).fetchone()
+
+
+def list_tokens(conn: Connection[Any]) -> list[ApiToken]:
+    """List all tokens, the newest first, revoked and expired ones too."""
+    with conn.cursor(row_factory=class_row(ApiToken)) as cur:
+        return cur.execute(_SQL.list_tokens).fetchall()
+
+
+def revoke_token(conn: Connection[Any], token_id: UUID, *, actor: str) -> ApiToken:
+    """End a token at once.
+
+    Raises:
+        NotFoundError: there is none with this id that is not revoked already.
+    """
+    need_transaction(conn)
+    with conn.cursor(row_factory=class_row(ApiToken)) as cur:
+        found = cur.execute(_SQL.revoke_token, {"id": token_id}).fetchone()
+    if found is None:
+        raise NotFoundError(f"There is no token {token_id} to revoke.")
+    _audit_token(conn, found, actor, "token.revoke")
+    return found
+
+
+def _check_scopes(scopes: Collection[str] | None) -> list[str] | None:
+    if scopes is None:
+        return None
+    if not scopes or not set(scopes) <= set(SCOPES):
+        raise InvalidInputError("scopes", f"scopes must be some of {', '.join(SCOPES)}")
+    return [each for each in SCOPES if each in scopes]
+
+
+def _hash(secret: str) -> bytes:
+    return hashlib.sha256(secret.encode()).digest()
+
+
+def _audit_token(conn: Connection[Any], found: ApiToken, actor: str, action: str) -> None:
+    params: dict[str, object] = {"name": found.name, "role": found.role}
+    if found.scopes is not None:
+        params["scopes"] = list(found.scopes)
     log_action(conn, actor=actor, action=action, target=str(found.id), params=params, affected=1)

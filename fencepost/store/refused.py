@@ -21,7 +21,7 @@ from psycopg import Connection
 from psycopg.pq import TransactionStatus
 from psycopg.rows import class_row
 
-from fencepost.store.pool import is_outage
+from fencepost.store.connections import is_outage
 from fencepost.store.queries import load
 
 log = logging.getLogger(__name__)

@@ -44,11 +44,21 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import class_row, scalar_row
 
-from fencepost.cells import BY_KIND, BY_WAIT, OTHER_REASON, REASONS, WIDTH, Measure
-from fencepost.histograms import LAST, LOG_GAMMA, SMALLEST_MS
-from fencepost.segments import RULES, SegmentKind
+from fencepost.deliveries.timeline import RULES, SegmentKind
+from fencepost.stats.figures import (
+    BY_KIND,
+    BY_WAIT,
+    DAY,
+    LENGTHS,
+    MINUTE,
+    OTHER_REASON,
+    REASONS,
+    WIDTH,
+    Measure,
+    floor,
+)
+from fencepost.stats.histograms import LAST, LOG_GAMMA, SMALLEST_MS
 from fencepost.store.queries import load
-from fencepost.stretches import DAY, LENGTHS, MINUTE, floor
 
 _SQL = load("rollups.sql")
 

@@ -6,35 +6,42 @@ in it. URLs, header values and signing secrets are sealed before they reach the 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict
-from typing import Any
+from datetime import timedelta
+from typing import Any, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import dict_row, kwargs_row
+from psycopg.rows import dict_row, kwargs_row, scalar_row
 
-from fencepost import signing
-from fencepost.cursors import Page, Position
-from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
-from fencepost.filter_values import parse_id
-from fencepost.globs import to_like
-from fencepost.keyring import Keyring
-from fencepost.lines import LONGEST_REASON, check_line
-from fencepost.model import Subscription
-from fencepost.store import sealed_columns as sealed
-from fencepost.store.actions import log_action, need_transaction
-from fencepost.store.endpoint_urls import open_urls
-from fencepost.store.paging import fetch_page
+from fencepost.deliveries.filters import Page, Position, parse_id
+from fencepost.deliveries.models import Subscription
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import (
+    ConflictError,
+    InvalidInputError,
+    KeyUnavailableError,
+    NotFoundError,
+    UndecryptableError,
+)
+from fencepost.events import to_like
+from fencepost.store.audit import log_action, need_transaction
+from fencepost.store.lists import fetch_page
 from fencepost.store.queries import load
-from fencepost.store.worker_keys import keyring_for_workers
-from fencepost.subscription_spec import (
+from fencepost.store.workers import keyring_for_workers
+from fencepost.subscriptions import signing
+from fencepost.subscriptions.spec import (
     LONGEST_NAME,
     MASK,
     SubscriptionChange,
     SubscriptionSpec,
     Terms,
+    check_headers,
 )
+from fencepost.subscriptions.urls import Endpoint
+from fencepost.text import LONGEST_REASON, check_line
 
 _SQL = load("subscriptions.sql")
 _COLUMNS = sql.SQL(_SQL.columns)
@@ -65,9 +72,9 @@ def add_subscription(
     params = {
         **ids,
         **_plain(spec.terms),
-        **sealed.endpoint(endpoint_keyring, ids["id"], spec.endpoint),
-        **sealed.headers(endpoint_keyring, ids["id"], spec.headers),
-        "secret_sealed": sealed.secret(endpoint_keyring, ids["id"], ids["secret_id"], secret),
+        **seal_endpoint(endpoint_keyring, ids["id"], spec.endpoint),
+        **seal_headers(endpoint_keyring, ids["id"], spec.headers),
+        "secret_sealed": seal_secret(endpoint_keyring, ids["id"], ids["secret_id"], secret),
     }
     added = _require(_run(conn, _SQL.add_subscription, params), ids["id"])
     _log(conn, "add", added, actor, name=added.name, url=added.endpoint_masked)
@@ -194,16 +201,16 @@ def update_subscription(
         endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
     if change.terms.signature_scheme != was.signature_scheme:
         rows = conn.execute(_SQL.list_secrets, {"id": subscription_id})
-        sealed.check_secrets(endpoint_keyring, was.id, rows, change.terms.signature_scheme)
+        check_secrets(endpoint_keyring, was.id, rows, change.terms.signature_scheme)
     headers = change.headers
     if headers and MASK in headers.values():
         ((stored,),) = conn.execute(_SQL.get_headers, {"id": subscription_id})
-        headers = sealed.unmask(endpoint_keyring, subscription_id, headers, stored)
+        headers = unmask(endpoint_keyring, subscription_id, headers, stored)
     params = {
         "id": subscription_id,
         **_plain(change.terms),
-        **sealed.endpoint(endpoint_keyring, subscription_id, change.endpoint),
-        **sealed.headers(endpoint_keyring, subscription_id, headers),
+        **seal_endpoint(endpoint_keyring, subscription_id, change.endpoint),
+        **seal_headers(endpoint_keyring, subscription_id, headers),
     }
     found = _require(_run(conn, _SQL.update_subscription, params), subscription_id)
     before, now = asdict(was), asdict(found)
@@ -296,3 +303,181 @@ def _log(
 ) -> None:
     action, target = f"subscription.{verb}", str(found.id)
     log_action(conn, actor=actor, action=action, target=target, params=asked, affected=1)
+
+
+# The sealed columns of a subscription, each bound to the row it stands in.
+
+
+def seal_endpoint(
+    keyring: Keyring, subscription_id: UUID, found: Endpoint | None
+) -> dict[str, Any]:
+    """Give the columns of a URL; all None where it stays as it is."""
+    if found is None:
+        return dict.fromkeys(("endpoint_sealed", "endpoint_origin", "endpoint_masked"))
+    context = ("endpoint", str(subscription_id))
+    return {
+        "endpoint_sealed": keyring.seal(found.url.encode(), context=context),
+        "endpoint_origin": found.origin,
+        "endpoint_masked": found.masked,
+    }
+
+
+def seal_headers(
+    keyring: Keyring, subscription_id: UUID, found: Mapping[str, str] | None
+) -> dict[str, Any]:
+    """Give the columns of custom headers; all None where they stay as they are."""
+    if found is None:
+        return {"headers_sealed": None, "header_names": None}
+    text = json.dumps(dict(found), separators=(",", ":")).encode()
+    context = ("headers", str(subscription_id))
+    return {
+        "headers_sealed": keyring.seal(text, context=context) if found else None,
+        "header_names": list(found),
+    }
+
+
+def unmask(
+    keyring: Keyring, subscription_id: UUID, given: Mapping[str, str], stored: bytes
+) -> dict[str, str]:
+    """Put the stored values of custom headers in the place of masks.
+
+    Raises:
+        InvalidInputError: ``headers``; they are too long together.
+    """
+    opened = json.loads(keyring.open(stored, context=("headers", str(subscription_id))))
+    values = {name.lower(): value for name, value in opened.items()}
+    found = {n: values[n.lower()] if value == MASK else value for n, value in given.items()}
+    check_headers(found)
+    return found
+
+
+def seal_secret(keyring: Keyring, subscription_id: UUID, secret_id: UUID, text: str) -> bytes:
+    """Seal a signing secret."""
+    return keyring.seal(text.encode(), context=_secret_context(subscription_id, secret_id))
+
+
+def check_secrets(
+    keyring: Keyring, subscription_id: UUID, rows: Iterable[tuple[UUID, bytes]], scheme: str
+) -> None:
+    """Make sure that secrets in use can sign in another scheme.
+
+    Args:
+        keyring: opens them.
+        subscription_id: whose they are.
+        rows: their ids and sealed forms.
+        scheme: the one that is wanted.
+
+    Raises:
+        InvalidInputError: ``signature_scheme``.
+    """
+    for secret_id, sealed in rows:
+        text = keyring.open(sealed, context=_secret_context(subscription_id, secret_id)).decode()
+        try:
+            signing.check_secret(text, scheme)
+        except InvalidInputError:
+            raise InvalidInputError(
+                "signature_scheme",
+                f"signature_scheme: the present secret cannot sign as {scheme!r};"
+                " rotate it, and revoke the old one, first",
+            ) from None
+
+
+def _secret_context(subscription_id: UUID, secret_id: UUID) -> tuple[str, ...]:
+    return ("signing-secret", str(subscription_id), str(secret_id))
+
+
+# Signing secrets that change while receivers still hold the old ones.
+
+
+def rotate_secret(
+    conn: Connection[Any],
+    endpoint_keyring: Keyring,
+    subscription_id: UUID,
+    *,
+    overlap: timedelta = signing.OVERLAP,
+    actor: str,
+) -> tuple[Subscription, str]:
+    """Make a new signing secret; the old one signs beside it for the overlap.
+
+    Args:
+        conn: inside a transaction; the caller commits.
+        endpoint_keyring: seals the secret.
+        subscription_id: of the subscription.
+        overlap: 0 to 30 days; at most three secrets are valid at once, older ones end now.
+        actor: who rotates it.
+
+    Returns:
+        The subscription, and the new secret, which is shown this once.
+
+    Raises:
+        NotFoundError: there is no such subscription, or it was removed.
+        InvalidInputError: ``overlap_seconds``.
+        KeyUnavailableError: the workers have none of the keys.
+    """
+    if not timedelta(0) <= overlap <= signing.LONGEST_OVERLAP:
+        raise InvalidInputError(
+            "overlap_seconds",
+            f"overlap_seconds must be from 0 to {signing.LONGEST_OVERLAP.total_seconds():.0f}",
+        )
+    endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
+    found = lock_subscription(conn, subscription_id)
+    with conn.cursor(row_factory=dict_row) as cur:
+        secret_id = (cur.execute(_SQL.make_ids).fetchone() or {})["secret_id"]
+    secret = signing.generate_secret()
+    params = {
+        "id": subscription_id,
+        "secret_id": secret_id,
+        "secret_sealed": seal_secret(endpoint_keyring, subscription_id, secret_id, secret),
+        "overlap": overlap,
+    }
+    conn.execute(sql.SQL(_SQL.rotate_secret).format(columns=sql.SQL("id")), params)
+    _audit_secret(conn, found, actor, "rotate_secret", {"overlap_seconds": overlap.total_seconds()})
+    return found, secret
+
+
+def revoke_secret(conn: Connection[Any], subscription_id: UUID, *, actor: str) -> int:
+    """End every secret but the current one at once; give how many were ended.
+
+    Raises:
+        NotFoundError: there is no such subscription, or it was removed.
+    """
+    found = lock_subscription(conn, subscription_id)
+    with conn.cursor(row_factory=scalar_row) as cur:
+        ended = cast("int", cur.execute(_SQL.revoke_secrets, {"id": found.id}).fetchone())
+    _audit_secret(conn, found, actor, "revoke_secret", {"ended": ended})
+    return ended
+
+
+def has_old_secrets(conn: Connection[Any], subscription_id: UUID) -> bool:
+    """Say whether other secrets than the newest one still sign."""
+    return len(conn.execute(_SQL.list_secrets, {"id": subscription_id}).fetchall()) > 1
+
+
+def _audit_secret(
+    conn: Connection[Any], found: Subscription, actor: str, what: str, params: dict[str, object]
+) -> None:
+    action = f"subscription.{what}"
+    log_action(conn, actor=actor, action=action, target=str(found.id), params=params, affected=1)
+
+
+# The whole URLs of endpoints: they can hold tokens, and are for admins alone.
+
+
+def open_urls(
+    conn: Connection[Any], endpoint_keyring: Keyring, ids: Collection[UUID]
+) -> dict[UUID, str]:
+    """Open the URLs of subscriptions; one whose key is away is left out.
+
+    Args:
+        conn: reads only.
+        endpoint_keyring: opens them.
+        ids: of subscriptions, removed ones too.
+    """
+    opened = {}
+    for id_, sealed in conn.execute(_SQL.list_endpoints, {"ids": list(ids)}):
+        try:
+            url = endpoint_keyring.open(sealed, context=("endpoint", str(id_)))
+        except (KeyUnavailableError, UndecryptableError):
+            continue  # what is masked says where it leads, too
+        opened[id_] = url.decode()
+    return opened

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final
 
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from fencepost.model import FencedWrite
-from fencepost.records import Worker
+from fencepost.deliveries.models import FencedWrite, Worker
+from fencepost.encryption.keyring import Keyring
+from fencepost.encryption.kms import Purpose
 from fencepost.store.queries import load
 
 _SQL = load("workers.sql")
@@ -41,3 +43,55 @@ def health_of(worker: Worker, now: datetime) -> str:
     if worker.beat_at is None or now - worker.beat_at > SILENT_AFTER:
         return "silent"
     return "late" if now - worker.beat_at > LATE_AFTER else "alive"
+
+
+# The registry of workers: shown to people, needed by nothing.
+
+
+@dataclass(frozen=True, slots=True)
+class Beat:
+    """What a worker says of itself at each beat.
+
+    Attributes:
+        state: running, draining or stopped.
+        attempts_per_minute: over the last five minutes.
+        p95_ms: of those requests, what 95 % did not exceed; None when there was none.
+        trouble: why it claims nothing; None: it does.
+        clock: what time it is on its machine, in seconds since the epoch.
+        key_checks: check values of its keys, from ``Keyring.checks``; None: it may have any.
+    """
+
+    worker_id: str
+    node: str
+    version: str
+    transport: str
+    concurrency: int
+    in_flight: int
+    state: str
+    attempts_per_minute: float
+    p95_ms: float | None
+    trouble: str | None
+    clock: float
+    key_checks: Sequence[str] | None = None
+
+
+def beat(conn: Connection[Any], what: Beat) -> None:
+    """Say that a worker is alive, or has stopped."""
+    conn.execute(_SQL.beat, asdict(what))
+
+
+def forget_workers(conn: Connection[Any], *, after: timedelta = timedelta(days=7)) -> None:
+    """Drop the workers that have been silent for long."""
+    conn.execute(_SQL.forget_workers, {"after": after})
+
+
+# Compares keys with those of the workers, which must open what is sealed here.
+
+
+def keyring_for_workers(conn: Connection[Any], keyring: Keyring, purpose: Purpose) -> Keyring:
+    """Return the same keys, sealing with the first that workers have.
+
+    Raises:
+        KeyUnavailableError: the workers have none of them.
+    """
+    return keyring.for_workers(conn.execute(_SQL.read_worker_keys).fetchall(), purpose)

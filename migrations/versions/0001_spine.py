@@ -5,8 +5,8 @@ Revision ID: 0001
 
 from __future__ import annotations
 
-from fencepost.store import guards
-from fencepost.store.revisions import execute_sql
+from fencepost.store import schema
+from fencepost.store.schema import execute_sql
 
 revision = "0001"
 down_revision = None
@@ -17,7 +17,7 @@ depends_on = None
 def upgrade() -> None:
     """Make tables, guards, partitions, doors and rights."""
     conn = execute_sql("0001_tables.sql", "0001_guards.sql")
-    for statement in guards.statements():
+    for statement in schema.statements():
         conn.execute(statement)
     execute_sql("0001_partitions.sql", "0001_publish.sql", "0001_roles.sql")
     conn.execute("SELECT webhook_ensure_partitions()")

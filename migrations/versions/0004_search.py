@@ -8,7 +8,7 @@ Revision ID: 0004
 
 from __future__ import annotations
 
-from fencepost.store.revisions import execute_sql
+from fencepost.store.schema import execute_sql
 
 revision = "0004"
 down_revision = "0003"

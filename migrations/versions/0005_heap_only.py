@@ -10,8 +10,8 @@ Revision ID: 0005
 
 from __future__ import annotations
 
-from fencepost.store import guards
-from fencepost.store.revisions import execute_sql
+from fencepost.store import schema
+from fencepost.store.schema import execute_sql
 
 revision = "0005"
 down_revision = "0004"
@@ -22,5 +22,5 @@ depends_on = None
 def upgrade() -> None:
     """Build the indexes anew and let the guards say what they rest on."""
     conn = execute_sql("0005_heap_only.sql")
-    for statement in guards.statements():
+    for statement in schema.statements():
         conn.execute(statement)

@@ -10,7 +10,7 @@ Revision ID: 0007
 
 from __future__ import annotations
 
-from fencepost.store.revisions import execute_sql
+from fencepost.store.schema import execute_sql
 
 revision = "0007"
 down_revision = "0006"

@@ -9,7 +9,7 @@ Revision ID: 0008
 
 from __future__ import annotations
 
-from fencepost.store.revisions import execute_sql
+from fencepost.store.schema import execute_sql
 
 revision = "0008"
 down_revision = "0007"

@@ -9,7 +9,7 @@ Revision ID: 0011
 
 from __future__ import annotations
 
-from fencepost.store.revisions import execute_sql
+from fencepost.store.schema import execute_sql
 
 revision = "0011"
 down_revision = "0010"

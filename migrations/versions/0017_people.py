@@ -8,7 +8,7 @@ Revision ID: 0017
 
 from __future__ import annotations
 
-from fencepost.store.revisions import execute_sql
+from fencepost.store.schema import execute_sql
 
 revision = "0017"
 down_revision = "0016"

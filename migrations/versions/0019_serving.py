@@ -7,7 +7,7 @@ Revision ID: 0019
 
 from __future__ import annotations
 
-from fencepost.store.revisions import execute_sql
+from fencepost.store.schema import execute_sql
 
 revision = "0019"
 down_revision = "0018"

@@ -7,7 +7,7 @@ Revision ID: 0024
 
 from __future__ import annotations
 
-from fencepost.store.revisions import execute_sql
+from fencepost.store.schema import execute_sql
 
 revision = "0024"
 down_revision = "0023"

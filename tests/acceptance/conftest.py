@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from installation import Fencepost
+from support.installation import Fencepost
 
 
 @pytest.fixture

@@ -25,18 +25,16 @@ from psycopg import errors
 from rich.console import Console
 from rich.table import Table
 
-from doors import DOORS
-from fencepost.cli.schema import prepare
-from fencepost.embedded import Embedded
+from fencepost.cli.migrate import prepare
+from fencepost.local.postgres import Embedded
 from fencepost.publish import _producer_of_this_process
 from fencepost.settings import Settings
 from fencepost.store.logins import make_login_link
-from installation import Fencepost
-from marks import STEM, find, mark
-from publishing import HttpApi
-from remains import look, read_docs, read_dump
-from serving import free_port
-from waiting import eventually
+from support.dashboard import free_port
+from support.doors import DOORS
+from support.installation import Fencepost, HttpApi
+from support.leaks import STEM, find, look, mark, read_docs, read_dump
+from support.waiting import eventually
 
 PASSWORD = mark("password")
 NDJSON = {"Content-Type": "application/x-ndjson"}

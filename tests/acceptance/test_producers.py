@@ -9,10 +9,10 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from doors import DOORS, Door
 from fencepost.publish import _producer_of_this_process
-from installation import Fencepost
-from waiting import eventually
+from support.doors import DOORS, Door
+from support.installation import Fencepost
+from support.waiting import eventually
 
 
 @pytest.fixture

@@ -12,12 +12,11 @@ from typing import Any
 import psycopg
 import pytest
 
-from doors import django_at
-from example_receivers import COMMANDS, ExampleReceiver
 from fencepost.publish import _producer_of_this_process
-from installation import Fencepost
-from node import node_environ
-from waiting import eventually
+from support.doors import django_at
+from support.example_receivers import COMMANDS, ExampleReceiver, node_environ
+from support.installation import Fencepost
+from support.waiting import eventually
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "publishing.md"
 BLOCKS = re.findall(r"```(\w+)\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)

@@ -19,15 +19,14 @@ from playwright.sync_api import Browser, Page, expect
 from rich.console import Console
 from rich.table import Table
 
-import samples
-from chromium import Watched
-from installation import PASSWORD, Fencepost
-from programs import ReceiverProgram
-from publishing import DOORS, HttpApi
-from receiver import Received
-from samples import Sample
-from verifying import REFUSALS, VERIFIERS
-from waiting import eventually
+from support import samples
+from support.browser import Watched
+from support.installation import DOORS, PASSWORD, Fencepost, HttpApi
+from support.programs import ReceiverProgram
+from support.receiver import Received
+from support.samples import Sample
+from support.signatures import REFUSALS, VERIFIERS
+from support.waiting import eventually
 
 GENERATED = 36
 PATIENCE = 300.0

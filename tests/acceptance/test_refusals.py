@@ -10,9 +10,9 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.store.pool import connect
-from installation import Fencepost
-from waiting import eventually
+from fencepost.store.connections import connect
+from support.installation import Fencepost
+from support.waiting import eventually
 
 ILLEGAL = {
     "an illegal move": (

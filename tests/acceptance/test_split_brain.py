@@ -6,8 +6,8 @@ import json
 import re
 import signal
 
-from installation import Fencepost
-from waiting import eventually
+from support.installation import Fencepost
+from support.waiting import eventually
 
 STORY = r"""
 delivery  {id}

@@ -19,16 +19,15 @@ import pytest
 from flask import Flask
 from psycopg import Connection, sql
 
-from api_client import Api, Role
-from dashboard import create_app
-from dashboard.models import db
-from fencepost.embedded import Embedded
-from fencepost.keyring import Keyring
+from fencepost.dashboard import create_app
+from fencepost.dashboard.models import db
+from fencepost.encryption.keyring import Keyring
+from fencepost.local.postgres import Embedded
 from fencepost.settings import Settings
-from fencepost.store import outbox, tokens
-from fencepost.store.pool import connect
-from serving import free_port, start, stop
-from stage import Stage
+from fencepost.store import fanout, people
+from fencepost.store.connections import connect
+from support.dashboard import Api, Role, free_port, start, stop
+from support.stage import Stage
 
 
 @pytest.fixture(scope="module")
@@ -93,7 +92,7 @@ def role_tokens(database: str) -> Mapping[Role, str]:
     roles: tuple[Role, ...] = ("viewer", "operator", "admin")
     with connect(database, role="dashboard") as conn, conn.transaction():
         for role in roles:
-            made[role] = tokens.create_token(conn, f"the {role}", role=role, actor="test")[1]
+            made[role] = people.create_token(conn, f"the {role}", role=role, actor="test")[1]
     return made
 
 
@@ -119,7 +118,9 @@ def make_site(
     def make(*program: str) -> str:
         address = f"127.0.0.1:{free_port()}"
         environ = {**os.environ, **environment, "FENCEPOST_BIND": address}
-        started.append(start(environ, log, f"http://{address}", program or ("-m", "dashboard")))
+        started.append(
+            start(environ, log, f"http://{address}", program or ("-m", "fencepost.dashboard"))
+        )
         return f"http://{address}"
 
     yield make
@@ -150,10 +151,10 @@ def fan_out(worker_connection: Connection[Any]) -> Callable[[], int]:
 
     def run() -> int:
         with worker_connection.transaction():
-            rows = outbox.lock_outbox(worker_connection, 1000)
+            rows = fanout.lock_outbox(worker_connection, 1000)
             assert all(row.payload is None for row in rows), "it came in clear"
             sealed_already = [(row, None) for row in rows]
-            return outbox.fan_out(worker_connection, sealed_already, worker_id="fan-out")
+            return fanout.fan_out(worker_connection, sealed_already, worker_id="fan-out")
 
     return run
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from psycopg import Connection
 
-from api_client import Api
+from support.dashboard import Api
 
 JSON = "application/json"
 ROUTE = "/events/invoice.paid"

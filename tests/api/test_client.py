@@ -15,14 +15,14 @@ import requests
 from flask import Flask
 from requests.adapters import HTTPAdapter
 
-import dying_dashboard
-from api_client import Role
-from dashboard.api.openapi import describe_api
 from fencepost import client as errors
 from fencepost.client import Fencepost, NewEvent
+from fencepost.dashboard.api.openapi import describe_api
 from fencepost.errors import InvalidInputError
-from receiver import Answer, Receiver, in_turn
-from stage import Stage
+from support import dying_dashboard
+from support.dashboard import Role
+from support.receiver import Answer, Receiver, in_turn
+from support.stage import Stage
 
 
 @pytest.fixture(name="fencepost", scope="module")

@@ -8,9 +8,9 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from api_client import Role
-from stage import Stage
-from tour import tour
+from support.dashboard import Role
+from support.stage import Stage
+from support.tour import tour
 
 TESTS = Path(__file__).parent.parent
 SHORT = (
@@ -35,7 +35,7 @@ def test_the_api_is_as_its_document_says(
         "--checks", "all", "--no-color",
         *(LONG if LONG[1] else SHORT),
     ]  # fmt: skip
-    environ = {**os.environ, "PYTHONPATH": str(TESTS), "SCHEMATHESIS_HOOKS": "conformance"}
+    environ = {**os.environ, "PYTHONPATH": str(TESTS), "SCHEMATHESIS_HOOKS": "support.conformance"}
     done = subprocess.run(
         command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False
     )

@@ -10,10 +10,10 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from api_client import Api
-from dashboard.api.parameters import parameters_of
-from factories import make_deliveries, make_subscription, trail
-from fencepost.filters import NAMES
+from fencepost.dashboard.api.requests import parameters_of
+from fencepost.deliveries.filters import NAMES
+from support.dashboard import Api
+from support.factories import make_deliveries, make_subscription, trail
 
 DELIVERY = {
     "id", "event_id", "event_type", "subscription_id", "state", "attempt_count", "max_attempts",

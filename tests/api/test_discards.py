@@ -8,9 +8,9 @@ from uuid import UUID, uuid4
 import pytest
 from psycopg import Connection
 
-from api_client import Api
-from factories import make_deliveries, make_subscription
-from fencepost.store import giving_up
+from fencepost.store import bulk
+from support.dashboard import Api
+from support.factories import make_deliveries, make_subscription
 
 
 @pytest.fixture
@@ -32,9 +32,9 @@ def test_a_discard_is_drafted_started_and_done(api: Api, owner: Connection[Any],
     api.post(f"{path}/start", role="operator", json={}, status=422)
     body = {"reason": "obsolete", "confirm": 3}
     assert api.post(f"{path}/start", role="operator", json=body)["state"] == "RUNNING"
-    run = giving_up.take_running(owner)
+    run = bulk.take_running(owner)
     assert run is not None
-    giving_up.discard_batch(owner, run)
+    bulk.discard_batch(owner, run)
     done = api.get(path)
     assert (done["state"], done["discarded"], done["reason"]) == ("DONE", 3, "obsolete")
     api.post(f"{path}/cancel", role="operator", json={}, status=409)

@@ -12,10 +12,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from psycopg import Connection
 
-from api_client import Api
-from factories import make_deliveries, make_subscription
-from fencepost.filters import NAMES
-from fencepost.subscription_spec import FIELDS
+from fencepost.deliveries.filters import NAMES
+from fencepost.subscriptions.spec import FIELDS
+from support.dashboard import Api
+from support.factories import make_deliveries, make_subscription
 
 # The fixtures hold nothing that one example could spoil for the next.
 unhurried = settings(

@@ -9,9 +9,9 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from api_client import Role
-from programs import Running
-from receiver import Receiver
+from support.dashboard import Role
+from support.programs import Running
+from support.receiver import Receiver
 
 GUIDE = Path(__file__).parents[2] / "docs" / "api.md"
 
@@ -29,7 +29,9 @@ def test_the_guide_can_be_followed(
 ) -> None:
     with (
         Receiver(400) as endpoint,
-        Running([sys.executable, "-P", "-m", "worker"], environment, tmp_path / "worker.log"),
+        Running(
+            [sys.executable, "-P", "-m", "fencepost.worker"], environment, tmp_path / "worker.log"
+        ),
     ):
         environ = {
             **os.environ,

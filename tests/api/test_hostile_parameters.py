@@ -11,8 +11,8 @@ from urllib.parse import quote
 import pytest
 from psycopg import Connection
 
-from api_client import Api
-from factories import make_deliveries, make_subscription
+from support.dashboard import Api
+from support.factories import make_deliveries, make_subscription
 
 REFUSED: list[tuple[int, str, str]] = [
     *((73, "limit", text) for text in ("-1", "0", "1e9", "abc", "1000000", "٣", "1.5", "")),

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from psycopg import Connection
 
-from api_client import Api
+from support.dashboard import Api
 
 HOSTS = {
     34: "127.1 2130706433 0x7f000001 0x7f.1 0177.0.0.1 017700000001 127.000.000.001 1.1",

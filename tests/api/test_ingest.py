@@ -11,10 +11,10 @@ from uuid import UUID
 import pytest
 from psycopg import Connection
 
-from api_client import Api
 from fencepost.settings import Settings
 from fencepost.store.events import read_payload
-from traceparents import INVALID, VALID
+from support.dashboard import Api
+from support.samples import INVALID, VALID
 
 PAYLOADS = [
     b'{"b":1,  "a":1.10}\n',

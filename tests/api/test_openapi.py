@@ -10,8 +10,8 @@ import pytest
 from flask import Flask
 from openapi_spec_validator import validate
 
-from api_client import Api
-from dashboard.api.openapi import describe_api, is_for_programs
+from fencepost.dashboard.api.openapi import describe_api, is_for_programs
+from support.dashboard import Api
 
 METHODS = {"get", "post", "patch", "delete"}
 

@@ -13,12 +13,12 @@ import pytest
 from psycopg import Connection, sql
 from psycopg.conninfo import conninfo_to_dict
 
-from api_client import Api, Role
-from dashboard import create_app
-from dashboard.models import db
-from fencepost.embedded import Embedded
+from fencepost.dashboard import create_app
+from fencepost.dashboard.models import db
+from fencepost.local.postgres import Embedded
 from fencepost.settings import Settings
-from waiting import eventually
+from support.dashboard import Api, Role
+from support.waiting import eventually
 
 WEB = "fencepost web"
 

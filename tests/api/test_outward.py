@@ -9,9 +9,9 @@ from uuid import UUID
 import pytest
 from psycopg import Connection
 
-from api_client import Api
-from dashboard.access import routes
-from factories import make_deliveries, make_subscription
+from fencepost.dashboard.access import routes
+from support.dashboard import Api
+from support.factories import make_deliveries, make_subscription
 
 
 @pytest.mark.bad_input(61)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from api_client import Api
+from support.dashboard import Api
 
 NOBODY = "01a22de9-dad9-7ef9-8482-d27f8cea0835"
 

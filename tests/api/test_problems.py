@@ -14,12 +14,16 @@ from flask.testing import FlaskClient
 from psycopg_pool import PoolTimeout
 from werkzeug.exceptions import BadRequest, MethodNotAllowed, TooManyRequests, Unauthorized
 
-from dashboard.api.faults import describe
-from dashboard.api.handlers import install
-from dashboard.api.ndjson import LineError, TooManyLinesError
-from dashboard.api.problem import ProblemError, tame
-from dashboard.database import TooSlowError
 from fencepost import errors
+from fencepost.dashboard.api.errors import (
+    LineError,
+    ProblemError,
+    TooManyLinesError,
+    describe,
+    install,
+    tame,
+)
+from fencepost.dashboard.database import TooSlowError
 
 
 def wrapped(error: BaseException) -> sqlalchemy.exc.DBAPIError:

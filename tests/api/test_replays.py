@@ -8,10 +8,10 @@ from uuid import UUID
 import pytest
 from psycopg import Connection
 
-from api_client import Api
-from factories import make_deliveries, make_subscription
-from fencepost.records import Replay
-from fencepost.store import bulk, requeue
+from fencepost.deliveries.models import Replay
+from fencepost.store import bulk
+from support.dashboard import Api
+from support.factories import make_deliveries, make_subscription
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ def run_to_the_end(conn: Connection[Any], replay_id: UUID) -> None:
             replay = bulk.get(conn, Replay, replay_id)
             if replay.state != "RUNNING":
                 return
-            requeue.requeue_batch(conn, replay, 100)
+            bulk.requeue_batch(conn, replay, 100)
     pytest.fail("the replay does not end")
 
 

@@ -11,10 +11,15 @@ from flask import Blueprint, Flask, jsonify
 from flask.testing import FlaskClient
 from msgspec import Meta
 
-from dashboard.api import bodies
-from dashboard.api.fields import accepts, parse_object
-from dashboard.api.handlers import install
-from dashboard.api.parameters import read_window, refuse_unknown, takes
+from fencepost.dashboard.api import requests
+from fencepost.dashboard.api.errors import install
+from fencepost.dashboard.api.requests import (
+    accepts,
+    parse_object,
+    read_window,
+    refuse_unknown,
+    takes,
+)
 from fencepost.shapes import Window
 
 LIMIT = 10
@@ -43,7 +48,7 @@ def _client() -> Iterator[FlaskClient]:
 
     @blueprint.post("/raw")
     def _raw() -> bytes:
-        return bodies.read_body(LIMIT)
+        return requests.read_body(LIMIT)
 
     @blueprint.post("/fields")
     @accepts(Order)
@@ -140,13 +145,13 @@ def test_a_silent_client_is_given_up(client: FlaskClient) -> None:
     environ = {"CONTENT_LENGTH": "9", "gunicorn.socket": connection}
     response = post_stream(client, Silent(), **environ)
     assert (response.status_code, document(response)["code"]) == (408, "request_timeout")
-    assert connection.limits == [bodies.SILENCE_SECONDS, None]
+    assert connection.limits == [requests.SILENCE_SECONDS, None]
 
 
 def test_a_body_that_drips_for_too_long_is_given_up(
     client: FlaskClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bodies, "TOTAL_SECONDS", -1)
+    monkeypatch.setattr(requests, "TOTAL_SECONDS", -1)
     assert client.post("/api/v1/raw", data=b"x").status_code == 408
 
 

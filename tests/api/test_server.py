@@ -19,9 +19,9 @@ from typing import Any
 import pytest
 from psycopg import Connection
 
-from api_client import Role
-from dashboard.api.bodies import SILENCE_SECONDS
-from waiting import eventually
+from fencepost.dashboard.api.requests import SILENCE_SECONDS
+from support.dashboard import Role
+from support.waiting import eventually
 
 LIMIT = 262_144
 
@@ -87,7 +87,7 @@ def web(
     env = {**os.environ, **environment, "FENCEPOST_BIND": f"127.0.0.1:{port}"}
     with log.open("wb") as out:
         process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "dashboard"], env=env, stdout=out, stderr=out
+            [sys.executable, "-P", "-m", "fencepost.dashboard"], env=env, stdout=out, stderr=out
         )
         server = Server(port, role_tokens["operator"])
 

@@ -8,9 +8,9 @@ from uuid import UUID, uuid4
 import pytest
 from psycopg import Connection
 
-from api_client import Api
-from factories import make_deliveries, make_subscription
-from rolling import roll
+from support.dashboard import Api
+from support.factories import make_deliveries, make_subscription
+from support.moves import roll
 
 
 def test_the_figures_are_those_of_the_window(api: Api, owner: Connection[Any]) -> None:

@@ -9,9 +9,9 @@ from uuid import UUID
 import pytest
 from psycopg import Connection
 
-from api_client import Api
 from fencepost.settings import Settings
 from fencepost.store.events import read_payload
+from support.dashboard import Api
 
 FIELDS = {
     "id", "name", "url", "event_types", "signature_scheme", "signature_header", "headers",

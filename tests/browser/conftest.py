@@ -13,18 +13,17 @@ from flask import Flask
 from playwright.sync_api import Browser, BrowserContext, Page
 from psycopg import sql
 
-from checks import CHECKS
-from chromium import ELSEWHERE, TELL_VIOLATIONS, Watched
-from dashboard import create_app
-from fencepost.embedded import Embedded
-from fencepost.keyring import Keyring
+from fencepost.dashboard import create_app
+from fencepost.encryption.keyring import Keyring
+from fencepost.local.postgres import Embedded
 from fencepost.settings import Settings
-from lively import Lively
-from programs import Program, wait_for_workers
-from receiver import Receiver, in_turn
-from serving import Site, free_port, start, stop
-from stage import Stage
-from tour import Tour, tour
+from support.browser import CHECKS, ELSEWHERE, TELL_VIOLATIONS, Watched
+from support.dashboard import Site, free_port, start, stop
+from support.lively import Lively
+from support.programs import Program, wait_for_workers
+from support.receiver import Receiver, in_turn
+from support.stage import Stage
+from support.tour import Tour, tour
 
 _CHECK = "check"
 

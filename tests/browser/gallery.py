@@ -11,10 +11,9 @@ import pytest
 from flask import Flask
 from playwright.sync_api import Page
 
-from serving import Site
-from tour import FOR_STRANGERS, Tour, beginnings
-from trails import Trail, at
-from written import refuse, write
+from support.dashboard import Site
+from support.tour import FOR_STRANGERS, Tour, beginnings
+from support.trails import Trail, at, refuse, write
 
 FOLDER = Path(os.environ.get("SCREENSHOTS", "screenshots"))
 SHOP = "https://hooks.example.test/in"

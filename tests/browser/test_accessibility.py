@@ -10,9 +10,9 @@ import pytest
 from flask import Flask
 from playwright.sync_api import Page, expect
 
-from axe import violations
-from serving import Site
-from tour import FOR_STRANGERS, Tour, beginnings, faults
+from support.browser import violations
+from support.dashboard import Site
+from support.tour import FOR_STRANGERS, Tour, beginnings, faults
 
 pytestmark = pytest.mark.check(14)
 

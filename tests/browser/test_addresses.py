@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, expect
 
-from serving import Site
+from support.dashboard import Site
 
 pytestmark = pytest.mark.check(8)
 

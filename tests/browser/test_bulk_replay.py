@@ -8,10 +8,10 @@ from uuid import UUID
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
-from lively import Lively, is_live
-from serving import Site
-from stage import Stage
-from waiting import eventually
+from support.dashboard import Site
+from support.lively import Lively, is_live
+from support.stage import Stage
+from support.waiting import eventually
 
 TRAIL = "webhook_delivery_attempts a JOIN webhook_deliveries d ON d.id = a.delivery_id"
 SEND_TWICE = """form => {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from checks import CHECKS
+from support.browser import CHECKS
 
 MARK = re.compile(r"^(?:@|pytestmark = )pytest\.mark\.check\((\d+)\)$", re.MULTILINE)
 

@@ -9,10 +9,10 @@ from uuid import UUID
 import pytest
 from playwright.sync_api import Page, expect
 
-from chromium import ELSEWHERE
-from receiver import Receiver
-from serving import Site
-from verifying import VERIFIERS
+from support.browser import ELSEWHERE
+from support.dashboard import Site
+from support.receiver import Receiver
+from support.signatures import VERIFIERS
 
 pytestmark = pytest.mark.check(15)
 

@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 from playwright.sync_api import Page, expect
 
-from serving import Site
+from support.dashboard import Site
 
 pytestmark = pytest.mark.check(13)
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, Route, expect
 
-from serving import Site, start, stop
-from waiting import eventually
+from support.dashboard import Site, start, stop
+from support.waiting import eventually
 
 
 def live(page: Page) -> None:

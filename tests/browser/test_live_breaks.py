@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, Route, expect
 
-from lively import NOISE, Lively, is_calm, is_live, watch
-from serving import start, stop
+from support.dashboard import start, stop
+from support.lively import NOISE, Lively, is_calm, is_live, watch
 
 STATES = """() => {
   const root = document.documentElement;

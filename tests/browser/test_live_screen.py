@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, expect
 
-from lively import Lively, is_live, watch
-from waiting import eventually
+from support.lively import Lively, is_live, watch
+from support.waiting import eventually
 
 TRIES = 20
 SECONDS = 2.0

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from playwright.sync_api import Page, expect
 
-from serving import Site
-from stage import PASSWORD
+from support.dashboard import Site
+from support.stage import PASSWORD
 
 
 def test_a_person_logs_in_and_comes_back_to_where_they_were_going(

@@ -8,8 +8,8 @@ from uuid import UUID
 import pytest
 from playwright.sync_api import Page, expect
 
-from serving import Site
-from stage import Stage
+from support.dashboard import Site
+from support.stage import Stage
 
 pytestmark = pytest.mark.check(9)
 

@@ -8,8 +8,8 @@ from itertools import chain
 import pytest
 from playwright.sync_api import Page, expect
 
-from dashboard.headers import CONTENT_SECURITY_POLICY
-from tour import FOR_STRANGERS, Tour
+from fencepost.dashboard.security import CONTENT_SECURITY_POLICY
+from support.tour import FOR_STRANGERS, Tour
 
 INLINE = "document.querySelectorAll('[style], style, script:not([src])').length"
 OVERFLOW = "document.documentElement.scrollWidth > document.documentElement.clientWidth"

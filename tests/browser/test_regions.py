@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, expect
 
-from serving import Site
-from stage import PASSWORD
+from support.dashboard import Site
+from support.stage import PASSWORD
 
 
 @pytest.mark.parametrize("status", [500, 503, 404])

@@ -12,10 +12,10 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import Page, expect
 
-from dashboard.__main__ import PROCESSES, STREAMS
-from lively import NOISE, Lively, is_live
-from serving import Site, start
-from waiting import eventually
+from fencepost.dashboard.__main__ import PROCESSES, STREAMS
+from support.dashboard import Site, start
+from support.lively import NOISE, Lively, is_live
+from support.waiting import eventually
 
 pytestmark = pytest.mark.check(6)
 

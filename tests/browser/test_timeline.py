@@ -9,10 +9,9 @@ from uuid import UUID
 import pytest
 from playwright.sync_api import Page, expect
 
-from serving import Site
-from stage import Stage
-from trails import at, taken_in
-from written import refuse, write
+from support.dashboard import Site
+from support.stage import Stage
+from support.trails import at, refuse, taken_in, write
 
 pytestmark = pytest.mark.check(7)
 

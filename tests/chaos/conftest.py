@@ -11,12 +11,12 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from books import Books, Payments
-from fencepost.embedded import Embedded
-from fencepost.keyring import Keyring
-from fencepost.store.migrate import migrate
-from programs import Program
-from standby import Standby, following
+from fencepost.encryption.keyring import Keyring
+from fencepost.local.postgres import Embedded
+from fencepost.store.schema import migrate
+from support.invariants import Books, Payments
+from support.postgres import Standby, following
+from support.programs import Program
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

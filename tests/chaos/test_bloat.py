@@ -11,14 +11,14 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import publish, subscribe
-from fencepost.embedded import Embedded
-from fencepost.keyring import Keyring
-from fencepost.store.migrate import migrate
-from invariants import check
-from programs import Program
-from receiver import Receiver
-from waiting import eventually
+from fencepost.encryption.keyring import Keyring
+from fencepost.local.postgres import Embedded
+from fencepost.store.schema import migrate
+from support.factories import publish, subscribe
+from support.invariants import check
+from support.programs import Program
+from support.receiver import Receiver
+from support.waiting import eventually
 
 DELIVERIES = int(os.environ.get("TEST_BLOAT", "1500"))
 """In each of three parts: before the snapshot, and twice beside it."""

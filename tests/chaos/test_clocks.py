@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from psycopg import Connection
 
-from books import Books
-from factories import pass_time
-from programs import Program
-from receiver import Answer, in_turn
-from waiting import eventually
+from support.factories import pass_time
+from support.invariants import Books
+from support.programs import Program
+from support.receiver import Answer, in_turn
+from support.waiting import eventually
 
 Start = Callable[..., Program]
 

@@ -14,14 +14,14 @@ import pytest
 import requests
 from psycopg import Connection
 
-from example_receivers import COMMANDS, ExampleReceiver
-from factories import subscribe
-from fencepost.keyring import Keyring
-from fencepost.store.operators import replay_delivery
-from invariants import check
-from programs import Program
-from receiver import Answer, Received, Receiver
-from waiting import eventually
+from fencepost.encryption.keyring import Keyring
+from fencepost.store.deliveries import replay_delivery
+from support.example_receivers import COMMANDS, ExampleReceiver
+from support.factories import subscribe
+from support.invariants import check
+from support.programs import Program
+from support.receiver import Answer, Received, Receiver
+from support.waiting import eventually
 
 Start = Callable[..., Program]
 

@@ -12,19 +12,18 @@ import psycopg
 from psycopg import Connection
 from sqlalchemy import create_engine, text
 
-from dashboard import create_app
-from dashboard.models import db
-from factories import subscribe
-from fencepost.cli.surroundings import check_replication
-from fencepost.embedded import Embedded
-from fencepost.keyring import Keyring
-from fencepost.store.migrate import migrate
-from invariants import check
-from outages import Producer, halt
-from programs import Program
-from receiver import Answer, Receiver, in_turn
-from standby import NAME, Standby
-from waiting import eventually
+from fencepost.cli.doctor import check_replication
+from fencepost.dashboard import create_app
+from fencepost.dashboard.models import db
+from fencepost.encryption.keyring import Keyring
+from fencepost.local.postgres import Embedded
+from fencepost.store.schema import migrate
+from support.factories import subscribe
+from support.invariants import check
+from support.postgres import NAME, Producer, Standby, halt
+from support.programs import Program
+from support.receiver import Answer, Receiver, in_turn
+from support.waiting import eventually
 
 RESUME = "UPDATE webhook_subscriptions SET state = 'active', paused_reason = NULL"
 PUBLISH = text("SELECT webhook_publish('a.b', '{}')")

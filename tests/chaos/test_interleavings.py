@@ -11,11 +11,11 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from books import Books
-from factories import trail
-from programs import STOP, Program
-from receiver import Answer, in_turn
-from waiting import eventually
+from support.factories import trail
+from support.invariants import Books
+from support.programs import STOP, Program
+from support.receiver import Answer, in_turn
+from support.waiting import eventually
 
 Start = Callable[..., Program]
 

@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 from psycopg import Connection
 
-from factories import publish, subscribe
-from fencepost.keyring import Keyring
-from invariants import check
-from programs import Program, wait_for_workers
-from receiver import Answer, Received, Receiver
-from waiting import eventually
+from fencepost.encryption.keyring import Keyring
+from support.factories import publish, subscribe
+from support.invariants import check
+from support.programs import Program, wait_for_workers
+from support.receiver import Answer, Received, Receiver
+from support.waiting import eventually
 
 EVERY = [(rate, workers) for rate in (5, 50, 500) for workers in (1, 2, 4)]
 TRIED = EVERY if os.environ.get("TEST_LIMITS") == "all" else [(50, 4)]

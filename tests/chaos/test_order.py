@@ -11,13 +11,13 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from factories import publish, subscribe
-from fencepost.keyring import Keyring
-from fencepost.store.operators import replay_delivery
-from invariants import check
-from programs import Program
-from receiver import Answer, Received, Receiver
-from waiting import eventually
+from fencepost.encryption.keyring import Keyring
+from fencepost.store.deliveries import replay_delivery
+from support.factories import publish, subscribe
+from support.invariants import check
+from support.programs import Program
+from support.receiver import Answer, Received, Receiver
+from support.waiting import eventually
 
 FAILS, DIES, KILLS, STOPS, WAITS, LAST = 3, 6, 9, 12, 15, 18
 

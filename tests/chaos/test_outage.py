@@ -13,15 +13,14 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from books import Payer, Payments
-from factories import subscribe
-from fencepost.embedded import Embedded
-from fencepost.keyring import Keyring
-from invariants import check
-from outages import Producer, halt
-from programs import Program
-from receiver import Answer, Receiver
-from waiting import eventually
+from fencepost.encryption.keyring import Keyring
+from fencepost.local.postgres import Embedded
+from support.factories import subscribe
+from support.invariants import Payer, Payments, check
+from support.postgres import Producer, halt
+from support.programs import Program
+from support.receiver import Answer, Receiver
+from support.waiting import eventually
 
 OUTAGE_SECONDS = float(os.environ.get("TEST_OUTAGE_SECONDS", "10"))
 

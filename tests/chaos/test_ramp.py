@@ -15,13 +15,13 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import publish, subscribe
-from fencepost.keyring import Keyring
-from invariants import check
-from programs import Program, wait_for_workers
-from receiver import Answer, Received, Receiver
-from waiting import eventually
-from worker.shares import FIRST_SHARE
+from fencepost.encryption.keyring import Keyring
+from fencepost.worker.in_flight import FIRST_SHARE
+from support.factories import publish, subscribe
+from support.invariants import check
+from support.programs import Program, wait_for_workers
+from support.receiver import Answer, Received, Receiver
+from support.waiting import eventually
 
 BACKLOG = int(os.environ.get("TEST_RAMP", "3000"))
 WORKERS = 2

@@ -9,14 +9,14 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from commands import Commands, Environ
-from dashboard import create_app
-from dashboard.models import db
-from fencepost.embedded import Embedded
-from fencepost.keyring import Keyring
-from stage import Stage
-from standby import Standby
-from waiting import eventually
+from fencepost.dashboard import create_app
+from fencepost.dashboard.models import db
+from fencepost.encryption.keyring import Keyring
+from fencepost.local.postgres import Embedded
+from support.commands import Commands, Environ
+from support.postgres import Standby
+from support.stage import Stage
+from support.waiting import eventually
 
 END_SESSIONS = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'fencepost web'

@@ -14,21 +14,20 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-import replaying
-from books import Books, Payments
-from commands import Commands, Environ
-from factories import publish, subscribe
-from fencepost.embedded import Embedded
-from fencepost.keyring import Keyring
-from fencepost.records import Replay
+from fencepost.deliveries.models import Replay
+from fencepost.encryption.keyring import Keyring
+from fencepost.local.postgres import Embedded
 from fencepost.store import bulk, changes
 from fencepost.store.figures import read_totals
-from moving import restore_dump, use_transactions
-from outages import data_folder, halt
-from programs import Program
-from receiver import Answer, Receiver, in_turn
-from waiting import eventually
-from worker.link import Link
+from fencepost.worker.loop import StepConnection
+from support import moves
+from support.commands import Commands, Environ
+from support.factories import publish, subscribe
+from support.invariants import Books, Payments
+from support.postgres import data_folder, halt, restore_dump, use_transactions
+from support.programs import Program
+from support.receiver import Answer, Receiver, in_turn
+from support.waiting import eventually
 
 DELIVERIES = "SELECT event_id, current_state, last_status FROM webhook_deliveries ORDER BY id"
 PAUSE = "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'a backup'"
@@ -108,10 +107,10 @@ def test_a_dump_restored_in_another_cluster_is_finished_there(
                 worker.send(signal.SIGTERM)
                 worker.wait()
             dead = [str(id_) for (id_,) in db.execute("SELECT id FROM webhook_deliveries")]
-            started = replaying.start(db, replaying.draft(db, id=dead[:3]), rate=1.0)
-            drafted = replaying.draft(db, id=dead[3:6])
-            link = Link(db_url, name="before the move")
-            replaying.make_step(link)()
+            started = moves.start(db, moves.draft(db, id=dead[:3]), rate=1.0)
+            drafted = moves.draft(db, id=dead[3:6])
+            link = StepConnection(db_url, name="before the move")
+            moves.make_step(link)()
             link.close()
             assert bulk.get(db, Replay, started.id).requeued == 1
         restore_dump(superuser_url, other)
@@ -119,8 +118,8 @@ def test_a_dump_restored_in_another_cluster_is_finished_there(
         receiver.script = in_turn(200)
         with psycopg.connect(other.superuser_url()) as db:
             there.run("delivery", "replay", dead[3])
-            replaying.start(db, drafted)
-            new = replaying.start(db, replaying.draft(db, id=dead[6:8]))
+            moves.start(db, drafted)
+            new = moves.start(db, moves.draft(db, id=dead[6:8]))
             with Program(environ(other.url()), tmp_path / "there.log", name="there"):
                 for found, requeued, skipped in ((started, 3, 0), (drafted, 2, 1), (new, 2, 0)):
                     assert eventually(partial(_read_done, db, found)) == (requeued, skipped)

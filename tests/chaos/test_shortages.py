@@ -12,11 +12,11 @@ from typing import Any
 
 from psycopg import Connection, sql
 
-from books import Books
-from factories import pass_time
-from programs import Program
-from serving import answers, free_port
-from waiting import eventually
+from support.dashboard import answers, free_port
+from support.factories import pass_time
+from support.invariants import Books
+from support.programs import Program
+from support.waiting import eventually
 
 Start = Callable[..., Program]
 
@@ -88,7 +88,7 @@ def test_a_log_that_takes_nothing_more_stops_no_delivery(books: Books, start: St
 
 def test_a_dashboard_whose_log_is_full_serves_and_ends_well(db_url: str, environ: Any) -> None:
     bind = f"127.0.0.1:{free_port()}"
-    command = [sys.executable, "-P", "-m", "dashboard"]
+    command = [sys.executable, "-P", "-m", "fencepost.dashboard"]
     with Path("/dev/full").open("ab") as full:
         process = subprocess.Popen(
             command, env=environ(db_url, bind=bind), stdout=full, stderr=full

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from psycopg import Connection
 
-from books import Books
-from programs import Program, wait_for_workers
-from receiver import Answer, in_turn
-from waiting import eventually
+from support.invariants import Books
+from support.programs import Program, wait_for_workers
+from support.receiver import Answer, in_turn
+from support.waiting import eventually
 
 Start = Callable[..., Program]
 

@@ -11,11 +11,10 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from books import Books
-from invariants import check
-from programs import Program
-from receiver import Answer
-from waiting import eventually
+from support.invariants import Books, check
+from support.programs import Program
+from support.receiver import Answer
+from support.waiting import eventually
 
 ORDERS: Final = 6
 

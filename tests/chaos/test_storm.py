@@ -18,12 +18,12 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection
 
-from books import Books
 from fencepost.errors import ConflictError, NotFoundError
-from fencepost.store import operators, subscriptions
-from programs import Program
-from receiver import Answer, Received, in_turn
-from waiting import eventually
+from fencepost.store import deliveries, subscriptions
+from support.invariants import Books
+from support.programs import Program
+from support.receiver import Answer, Received, in_turn
+from support.waiting import eventually
 
 Start = Callable[..., Program]
 
@@ -90,10 +90,10 @@ class Storm:
                 act(self._people, id_, actor="storm")
 
     def _replay(self) -> None:
-        self._act(operators.replay_delivery, self._some())
+        self._act(deliveries.replay_delivery, self._some())
 
     def _discard(self) -> None:
-        self._act(operators.discard_delivery, self._some())
+        self._act(deliveries.discard_delivery, self._some())
 
     def _pause(self) -> None:
         self._act(subscriptions.pause_subscription, self._sub)

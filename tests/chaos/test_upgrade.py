@@ -17,18 +17,17 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from commands import Commands
-from factories import subscribe
-from fencepost.embedded import Embedded
-from fencepost.keyring import Keyring
+from fencepost.encryption.keyring import Keyring
+from fencepost.local.postgres import Embedded
 from fencepost.receiver import verify
-from fencepost.store.migrate import migrate
-from invariants import check
-from outages import Producer
-from programs import Program, Running
-from receiver import Answer, Receiver, in_turn
-from released import RELEASES, migrate_as, of_release
-from waiting import eventually
+from fencepost.store.schema import migrate
+from support.commands import Commands
+from support.factories import subscribe
+from support.invariants import check
+from support.postgres import Producer
+from support.programs import RELEASES, Program, Running, migrate_as, of_release
+from support.receiver import Answer, Receiver, in_turn
+from support.waiting import eventually
 
 
 def count(db: Connection[Any], state: str, worker: str) -> int:

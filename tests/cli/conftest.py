@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from commands import Commands, Environ
+from support.commands import Commands, Environ
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import json
 import psycopg
 import pytest
 
-from commands import Commands, Environ
+from support.commands import Commands, Environ
 
 
 @pytest.fixture

@@ -7,9 +7,9 @@ import uuid
 
 import pytest
 
-from commands import Commands
-from rolling import roll
-from stage import Stage
+from support.commands import Commands
+from support.moves import roll
+from support.stage import Stage
 
 NOBODY = uuid.UUID(int=7)
 

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from commands import Commands
-from fencepost.store.pool import connect
-from fencepost.store.requeue import requeue_batch, take_due
-from stage import Stage
-from waiting import eventually
+from fencepost.store.bulk import requeue_batch, take_due
+from fencepost.store.connections import connect
+from support.commands import Commands
+from support.stage import Stage
+from support.waiting import eventually
 
 
 @pytest.fixture

@@ -11,12 +11,11 @@ import psycopg
 import pytest
 from psycopg import Connection, sql
 
-from checkups import WORKER, findings, make_healthy
-from commands import Commands
-from factories import make_deliveries, make_subscription
 from fencepost import __version__
-from fencepost.cli import checks
+from fencepost.cli import doctor
 from fencepost.store.refused import note_refused
+from support.commands import WORKER, Commands, findings, make_healthy
+from support.factories import make_deliveries, make_subscription
 
 
 @pytest.fixture
@@ -137,10 +136,10 @@ def test_secrets_that_others_can_read(tmp_path: Path) -> None:
     for name, mode in (("keys", 0o644), ("secret_key", 0o600)):
         (tmp_path / name).touch(mode)
         (tmp_path / name).chmod(mode)
-    (found,) = checks.check_home(tmp_path)
+    (found,) = doctor.check_home(tmp_path)
     assert (found.level, found.mend) == ("problem", f"chmod 600 {tmp_path / 'keys'}")
     (tmp_path / "keys").chmod(0o600)
-    assert [finding.level for finding in checks.check_home(tmp_path)] == ["ok"]
+    assert [finding.level for finding in doctor.check_home(tmp_path)] == ["ok"]
 
 
 @pytest.mark.usefixtures("healthy")
@@ -155,7 +154,7 @@ def test_doors_that_go_by_other_settings(fencepost: Commands) -> None:
 def test_a_transaction_that_stays_open(
     fencepost: Commands, owner: Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(checks, "_LONG", 0)
+    monkeypatch.setattr(doctor, "_LONG", 0)
     with owner.transaction():
         (found,) = findings(fencepost, allow_networks=None)
     assert "a transaction has been open" in found

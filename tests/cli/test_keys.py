@@ -11,11 +11,11 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from commands import Commands
-from factories import refuse, report_worker, subscribe
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError
-from fencepost.keyring import Keyring
-from fencepost.store.wrapping import KINDS, count_by_key, rewrap
+from fencepost.store.keys import KINDS, count_by_key, rewrap
+from support.commands import Commands
+from support.factories import refuse, report_worker, subscribe
 
 OLD, NEW = Keyring.generate(), Keyring.generate()
 OLD_ENDPOINT, NEW_ENDPOINT = Keyring.generate(), Keyring.generate()

@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from fencepost.logs import LineFormatter, Lines
-from waiting import eventually
+from support.waiting import eventually
 
 PAIR = r'(\w+)=("(?:[^"\\]|\\.)*"|[^\s="]+)'
 

@@ -15,9 +15,9 @@ import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 
-from checkups import findings, make_healthy
-from doors import engine_url
-from receiver import Receiver
+from support.commands import findings, make_healthy
+from support.doors import engine_url
+from support.receiver import Receiver
 
 PAGE = (Path(__file__).parents[2] / "docs/operating.md").read_text(encoding="utf-8")
 

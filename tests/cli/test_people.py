@@ -11,9 +11,9 @@ from typing import Any
 import psycopg
 import pytest
 
-from accounts import HERE, log_in
-from commands import Commands
-from fencepost.store.tokens import read_token
+from fencepost.store.people import read_token
+from support.commands import Commands
+from support.factories import HERE, log_in
 
 PASSWORD = "correct horse battery"
 

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.processes import Program, StopSignal, Supervisor, describe_exit, module_argv
-from programs import is_alive
-from waiting import eventually
+from fencepost.local.processes import Program, StopSignal, Supervisor, describe_exit, module_argv
+from support.programs import is_alive
+from support.waiting import eventually
 
 SAYS_ITS_ID = "import os, sys, signal; print(os.getpid(), flush=True); "
 
@@ -126,7 +126,7 @@ def test_programs_end_when_their_supervisor_is_killed(tmp_path: Path) -> None:
     log = tmp_path / "child.log"
     code = (
         "import os, signal, sys; from pathlib import Path\n"
-        "from fencepost.processes import Program, Supervisor\n"
+        "from fencepost.local.processes import Program, Supervisor\n"
         f"argv = [sys.executable, '-c', {SAYS_ITS_ID + 'signal.pause()'!r}]\n"
         f"program = Program('child', argv, dict(os.environ), Path({str(log)!r}))\n"
         "Supervisor([program], say=print).start()\nsignal.pause()"
@@ -157,5 +157,5 @@ def test_exits_in_words() -> None:
 
 def test_our_programs_are_not_shadowed_by_the_current_folder(tmp_path: Path) -> None:
     (tmp_path / "worker.py").write_text("raise SystemExit(77)")
-    argv = module_argv("worker", "--help")
+    argv = module_argv("fencepost.worker", "--help")
     assert subprocess.run(argv, cwd=tmp_path, check=False, capture_output=True).returncode != 77

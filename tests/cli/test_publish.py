@@ -9,10 +9,10 @@ import psycopg
 import pytest
 from click.testing import CliRunner
 
-from commands import Commands
 from fencepost.cli.root import cli
-from fencepost.keyring import Keyring
-from fencepost.store.migrate import head
+from fencepost.encryption.keyring import Keyring
+from fencepost.store.schema import head
+from support.commands import Commands
 
 
 def payload_of(db_url: str, keyring: Keyring, event_id: str) -> bytes:

@@ -11,9 +11,9 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from commands import Commands, Environ
 from fencepost import __version__
 from fencepost.cli.root import COMMANDS, cli
+from support.commands import Commands, Environ
 
 NAMED = (
     "demo up migrate worker dashboard publish subscription delivery dlq event user token doctor"

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from programs import Running
+from support.programs import Running
 
 COMMAND = [sys.executable, "-P", "-m", "fencepost", "worker"]
 

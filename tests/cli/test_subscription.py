@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from commands import Commands
-from fencepost.store.pool import connect
+from fencepost.store.connections import connect
 from fencepost.store.subscriptions import add_subscription, find_duplicate
-from fencepost.subscription_spec import read_spec
-from waiting import eventually
+from fencepost.subscriptions.spec import read_spec
+from support.commands import Commands
+from support.waiting import eventually
 
 URL = "http://127.0.0.1:8999/hooks?token=secret"
 

@@ -20,7 +20,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from waiting import eventually
+from support.waiting import eventually
 
 
 def free_port() -> int:

@@ -12,12 +12,12 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from commands import Commands
-from factories import fan_out, make_subscription, pass_time, publish
-from fencepost.store import invariants, verification
-from fencepost.store.claims import Room, claim_due
-from fencepost.store.invariants import RULES
-from fencepost.store.verification import verify
+from fencepost.store import verify as invariants
+from fencepost.store import verify as verification
+from fencepost.store.leases import Room, claim_due
+from fencepost.store.verify import RULES, verify
+from support.commands import Commands
+from support.factories import fan_out, make_subscription, pass_time, publish
 
 
 @pytest.fixture

@@ -14,13 +14,13 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import publish, subscribe
-from fencepost.bench.usage import children
-from fencepost.keyring import Keyring
-from invariants import check
-from programs import Running, is_alive
-from receiver import Answer, Receiver
-from waiting import eventually
+from fencepost.bench.figures import children
+from fencepost.encryption.keyring import Keyring
+from support.factories import publish, subscribe
+from support.invariants import check
+from support.programs import Running, is_alive
+from support.receiver import Answer, Receiver
+from support.waiting import eventually
 
 PROCESSES = 2
 FIRST_SHARE = 2

@@ -10,10 +10,10 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from dashboard import create_app
-from dashboard.live_source import DatabaseSource
-from dashboard.models import db
-from stage import Stage
+from fencepost.dashboard import create_app
+from fencepost.dashboard.live import DatabaseSource
+from fencepost.dashboard.models import db
+from support.stage import Stage
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from uuid import UUID
 import pytest
 from flask.testing import FlaskClient
 
-from factories import trail
-from stage import Stage
+from support.factories import trail
+from support.stage import Stage
 
 Post = Callable[..., Any]
 MODAL = {"HX-Request": "true", "HX-Target": "div#modal-body"}

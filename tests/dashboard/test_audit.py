@@ -8,7 +8,7 @@ from typing import Any
 from flask import Flask
 from flask.testing import FlaskClient
 
-from stage import Stage
+from support.stage import Stage
 
 
 def test_what_people_did_is_listed_with_who_and_why(

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dashboard import charts, scales
-from dashboard.charts import Bars, Lines
+from fencepost.dashboard.charts import lines_and_bars
+from fencepost.dashboard.charts.lines_and_bars import Bars, Lines
 
 AT = datetime(2026, 11, 30, 16, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)
@@ -20,17 +20,17 @@ MARKS = {1.0: "1 ms", 10.0: "10 ms", 100.0: "100 ms", 1000.0: "1 s"}
 
 def stack(*pairs: tuple[int, int], step: timedelta = MINUTE) -> Bars:
     slots = [(AT + n * step, {"good": a, "bad": b}) for n, (a, b) in enumerate(pairs)]
-    return charts.stack(slots, keys=KEYS, step=step, until=AT + len(pairs) * step)
+    return lines_and_bars.stack(slots, keys=KEYS, step=step, until=AT + len(pairs) * step)
 
 
 def trace(*values: float | None) -> Lines:
     slots = [(AT + n * MINUTE, {"p50": value}, 3) for n, value in enumerate(values)]
     known = [value for value in values if value is not None]
-    return charts.trace(
+    return lines_and_bars.trace(
         slots,
         keys={"p50": "p50"},
         step=MINUTE,
-        scale=scales.logarithmic(known, named=MARKS),
+        scale=lines_and_bars.logarithmic(known, named=MARKS),
         write=lambda ms: f"{ms:g} ms",
     )
 
@@ -57,7 +57,7 @@ def test_bars_stand_on_each_other_as_high_as_their_numbers(pairs: list[tuple[int
 def test_the_step_that_has_not_ended_says_so() -> None:
     slots = [(AT, {"good": 1, "bad": 0}), (AT + MINUTE, {"good": 1, "bad": 0})]
     until = AT + timedelta(seconds=90)
-    first, last = charts.stack(slots, keys=KEYS, step=MINUTE, until=until).bars
+    first, last = lines_and_bars.stack(slots, keys=KEYS, step=MINUTE, until=until).bars
     assert (first.is_growing, last.is_growing) == (False, True)
     assert last.title == "16:01Z: 1 delivered, 0 failed so far"
 
@@ -99,7 +99,7 @@ def test_a_line_goes_through_its_values_and_breaks_where_there_is_none(
 
 
 def test_a_logarithmic_scale_begins_and_ends_at_what_is_named() -> None:
-    scale = scales.logarithmic([12, 80], named=MARKS)
+    scale = lines_and_bars.logarithmic([12, 80], named=MARKS)
     assert [(tick.label, tick.at) for tick in scale.ticks] == [("10 ms", 100.0), ("100 ms", 0.0)]
     assert scale.y(10**0.5 * 10) == 50
     assert scale.y(0) == 100
@@ -119,5 +119,5 @@ def test_round_moments_are_named(steps: int, step: timedelta, labels: list[str])
 
 
 def test_a_spark_goes_from_edge_to_edge() -> None:
-    assert charts.spark([0, 2, 1]) == "M0.00 100.00L50.00 0.00L100.00 50.00"
-    assert charts.spark([]) == charts.spark([5]) == ""
+    assert lines_and_bars.spark([0, 2, 1]) == "M0.00 100.00L50.00 0.00L100.00 50.00"
+    assert lines_and_bars.spark([]) == lines_and_bars.spark([5]) == ""

@@ -11,9 +11,8 @@ from typing import Any
 import pytest
 from flask.testing import FlaskClient
 
-from dashboard.content import quote, read_content
-from dashboard.decoding import MOST_UNPACKED, Encoding
-from stage import Stage
+from fencepost.dashboard.exchange import MOST_UNPACKED, Encoding, quote, read_content
+from support.stage import Stage
 
 WORLDLY = (
     "全角\u3000空白, 1\u00a0234\u202f€, 👩\u200d👩\u200d👧,"

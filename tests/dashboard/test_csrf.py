@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from flask.testing import FlaskClient
 
-from stage import Stage
+from support.stage import Stage
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from flask import Flask
 from flask.testing import FlaskClient
 from psycopg import sql
 
-from fencepost.embedded import Embedded
-from stage import Stage
+from fencepost.local.postgres import Embedded
+from support.stage import Stage
 
 PAGES = (
     "/overview",

@@ -10,11 +10,10 @@ from uuid import UUID
 import pytest
 from flask.testing import FlaskClient
 
-from dashboard import curl
-from dashboard.content import quote
-from stage import Stage
-from trails import taken_in
-from written import write
+from fencepost.dashboard.exchange import quote
+from fencepost.dashboard.views import delivery as curl
+from support.stage import Stage
+from support.trails import taken_in, write
 
 
 @pytest.fixture

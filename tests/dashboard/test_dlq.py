@@ -11,9 +11,9 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 from flask.testing import FlaskClient
 
-from dashboard import export
-from fencepost.store import dead_groups
-from stage import Stage
+from fencepost.dashboard import lists
+from fencepost.store import backlog
+from support.stage import Stage
 
 Post = Callable[..., Any]
 DEAD = "SELECT count(*) FROM webhook_deliveries WHERE dead_at IS NOT NULL AND discarded_at IS NULL"
@@ -85,11 +85,11 @@ def test_a_refresh_never_moves_a_group(viewer: FlaskClient, stage: Stage) -> Non
 def test_many_say_as_of_when_they_were_counted(
     operator: FlaskClient, stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dead_groups, "FEW", 1)
+    monkeypatch.setattr(backlog, "FEW", 1)
     stage.dead(stage.subscription("shop").id, 120)
     assert "Only the latest 1 are counted." in operator.get("/dlq").text
     with stage.conn.transaction():
-        dead_groups.recount(stage.conn)
+        backlog.recount(stage.conn)
     page = operator.get("/dlq").text
     assert "Counted <time" in page
     assert "about 120" in rows_of(page)[0]
@@ -209,7 +209,7 @@ def read_csv(text: str) -> list[dict[str, str]]:
 def test_the_list_is_handed_out_as_a_file(
     viewer: FlaskClient, stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(export, "BATCH", 2)
+    monkeypatch.setattr(lists, "BATCH", 2)
     formula = stage.subscription("=cmd|'/c calc'!A1")
     dead = stage.dead(formula.id, 5)
     stage.dead(stage.subscription("other").id, 1)
@@ -226,8 +226,8 @@ def test_the_list_is_handed_out_as_a_file(
 def test_a_file_that_was_cut_says_so_in_its_name(
     viewer: FlaskClient, stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(export, "BATCH", 2)
-    monkeypatch.setattr(export, "MOST_ROWS", 3)
+    monkeypatch.setattr(lists, "BATCH", 2)
+    monkeypatch.setattr(lists, "MOST_ROWS", 3)
     stage.dead(stage.subscription().id, 5)
     answer = viewer.get("/dlq/export.csv")
     assert 'filename="dead-letters-first-3-of-5.csv"' in answer.headers["Content-Disposition"]
@@ -237,13 +237,13 @@ def test_a_file_that_was_cut_says_so_in_its_name(
 @pytest.mark.bad_input(89)
 @pytest.mark.parametrize("text", ["=1", "+1", "-1", "@x", "\tx", "\rx", "＝1"])  # noqa: RUF001
 def test_no_cell_is_a_formula(text: str) -> None:
-    assert export.cell(text) == f"'{text}"
+    assert lists.cell(text) == f"'{text}"
 
 
 @pytest.mark.parametrize("value", ["a=1", "", None, 503, -1, "Käse 👩‍👩‍👧"])
 def test_other_cells_are_as_they_are(value: object) -> None:
-    assert export.cell(value) == ("" if value is None else str(value))
+    assert lists.cell(value) == ("" if value is None else str(value))
 
 
 def test_no_cell_drives_a_terminal() -> None:
-    assert export.cell("\x1b[31mred \u202ea\nb") == "\\u001b[31mred \\u202ea\nb"
+    assert lists.cell("\x1b[31mred \u202ea\nb") == "\\u001b[31mred \\u202ea\nb"

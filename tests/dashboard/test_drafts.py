@@ -12,7 +12,7 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from stage import Stage
+from support.stage import Stage
 
 Post = Callable[..., Any]
 Draft = Callable[..., str]

@@ -13,9 +13,9 @@ from flask import Flask
 from flask.testing import FlaskClient
 from werkzeug.test import TestResponse
 
-from fencepost.traces import carry_on
-from stage import Stage
-from traceparents import TRACE, VALID
+from fencepost.events import carry_on
+from support.samples import TRACE, VALID
+from support.stage import Stage
 
 Ask = Callable[..., TestResponse]
 

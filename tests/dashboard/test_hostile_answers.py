@@ -13,14 +13,14 @@ from flask.testing import FlaskClient
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from fencepost.keyring import Keyring
-from fencepost.model import Lease, Outgoing, Reply
-from fencepost.outcomes import classify
-from fencepost.states import Cause, State
+from fencepost.deliveries.models import Lease, Outgoing, Reply
+from fencepost.deliveries.retry import classify
+from fencepost.deliveries.states import Cause, State
+from fencepost.encryption.keyring import Keyring
 from fencepost.store.settlements import Settlement, settle_many
-from stage import Stage
-from worker.transport.answers import Answer
-from worker.transport.calls import Call
+from fencepost.worker.transport.answers import Answer
+from fencepost.worker.transport.calls import Call
+from support.stage import Stage
 
 HOSTILE = b"<script>alert(1)</script>"
 LINE = st.binary(max_size=60).map(lambda line: line.replace(b"\n", b"").replace(b"\r", b""))

@@ -11,11 +11,10 @@ from uuid import UUID
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.keyring import Keyring
-from fencepost.states import Cause, State
-from fencepost.store.keyless import note_keyless, read_keyless
-from fencepost.store.settlements import Settlement, settle_many
-from stage import Stage
+from fencepost.deliveries.states import Cause, State
+from fencepost.encryption.keyring import Keyring
+from fencepost.store.settlements import Settlement, note_keyless, read_keyless, settle_many
+from support.stage import Stage
 
 WHY = "key k1 sealed this and is not in the keyring: put it back"
 

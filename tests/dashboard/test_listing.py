@@ -11,11 +11,11 @@ from uuid import UUID
 import pytest
 from flask.testing import FlaskClient
 
-from dashboard import list_count
-from factories import pass_time
-from fencepost.store import reach
-from rolling import roll
-from stage import Stage
+from fencepost.dashboard import lists
+from fencepost.store import deliveries
+from support.factories import pass_time
+from support.moves import roll
+from support.stage import Stage
 
 HX = {"HX-Request": "true"}
 
@@ -123,7 +123,7 @@ def test_many_are_told_by_the_figures(
     stage.deliveries(other, 4)
     assert "12 match." in viewer.get("/deliveries").text
     roll(stage.conn)
-    monkeypatch.setattr(list_count, "CAP", 5)
+    monkeypatch.setattr(lists, "CAP", 5)
     assert "About 12 match." in viewer.get("/deliveries").text
     assert "About 8 match." in viewer.get(f"/deliveries?from=-1h&sub={one}").text
     assert "About 12 match." in viewer.get(f"/deliveries?from=-1h&sub={one}&sub={other}").text
@@ -139,7 +139,7 @@ def test_a_list_that_is_looked_through_says_how_far_and_goes_on(
     old = stage.deliveries(sub.id, 2, event_type="rare.thing")
     pass_time(stage.conn, 1)
     stage.deliveries(sub.id, 8)
-    monkeypatch.setattr(reach, "LOOKED_AT", 6)
+    monkeypatch.setattr(deliveries, "LOOKED_AT", 6)
     first = viewer.get("/deliveries?type=rare.*").text
     assert first.count("None found yet.") == 2
     assert "Looked back to" in first
@@ -158,7 +158,7 @@ def test_dead_letters_that_are_looked_through_lead_to_their_list(
 ) -> None:
     stage.dead(stage.subscription().id, 9)
     assert "No dead letters match." in viewer.get("/dlq?type=nothing").text
-    monkeypatch.setattr(reach, "APART_LOOKED_AT", 6)
+    monkeypatch.setattr(deliveries, "APART_LOOKED_AT", 6)
     groups = viewer.get("/dlq?type=nothing").text
     assert "None found yet." in groups
     assert "Looked through the latest 6." in groups

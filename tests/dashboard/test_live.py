@@ -12,12 +12,10 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from dashboard.live import Hub
-from dashboard.live_source import DatabaseSource
-from dashboard.signals import Viewer
-from fencepost.store import sessions
-from stage import Stage
-from waiting import eventually
+from fencepost.dashboard.live import DatabaseSource, Hub, Viewer
+from fencepost.store import logins
+from support.stage import Stage
+from support.waiting import eventually
 
 
 @pytest.fixture
@@ -60,22 +58,22 @@ def test_who_resumes_is_told_what_came_since(hub: Hub, stage: Stage) -> None:
 def test_a_login_that_ends_takes_its_streams_along(hub: Hub, stage: Stage) -> None:
     cookies = [stage.user(name) for name in ("leaves", "is disabled", "idles", "stays")]
     viewers = [
-        hub.join(frozenset({"overview"}), session=sessions.session_key(cookie))
+        hub.join(frozenset({"overview"}), session=logins.session_key(cookie))
         for cookie in cookies[:3]
     ]
     assert not any(hub.wait(viewer, seconds=0.2).is_over for viewer in viewers if viewer)
     with stage.conn.transaction():
-        sessions.log_out(stage.conn, cookies[0])
+        logins.log_out(stage.conn, cookies[0])
     stage.conn.execute("UPDATE webhook_users SET disabled_at = now() WHERE name = 'is disabled'")
     stage.conn.execute(
         "UPDATE webhook_sessions SET last_seen_at = last_seen_at - %s WHERE token_hash = %s",
-        (sessions.IDLE + timedelta(seconds=1), sessions.session_key(cookies[2])),
+        (logins.IDLE + timedelta(seconds=1), logins.session_key(cookies[2])),
     )
     for viewer in viewers:
         assert viewer is not None
         assert eventually(lambda one=viewer: hub.wait(one, seconds=1).is_over)  # type: ignore[misc]
         hub.leave(viewer)
-    stays = hub.join(frozenset({"overview"}), session=sessions.session_key(cookies[3]))
+    stays = hub.join(frozenset({"overview"}), session=logins.session_key(cookies[3]))
     assert stays is not None
     told(hub, stays)
     assert not hub.wait(stays, seconds=0.2).is_over

@@ -5,12 +5,11 @@ from __future__ import annotations
 import psycopg
 from flask import Flask
 
-from dashboard.live_source import DatabaseSource
-from dashboard.models import db
-from dashboard.signals import Trail, Wanted
-from fencepost.filters import DeliveryFilter
-from fencepost.store import changes, replays
-from stage import Stage
+from fencepost.dashboard.live import DatabaseSource, Trail, Wanted
+from fencepost.dashboard.models import db
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.store import bulk, changes
+from support.stage import Stage
 
 
 def test_a_look_finds_what_is_new_once(source: DatabaseSource, stage: Stage) -> None:
@@ -83,8 +82,8 @@ def test_what_became_of_a_replays_deliveries_is_news_when_it_is_counted(
 ) -> None:
     (dead,) = stage.dead(stage.subscription().id, 1)
     with stage.conn.transaction():
-        replay = replays.draft_replay(stage.conn, DeliveryFilter(), reason="mended", actor="test")
-        replays.start_replay(stage.conn, replay.id, actor="test")
+        replay = bulk.draft_replay(stage.conn, DeliveryFilter(), reason="mended", actor="test")
+        bulk.start_replay(stage.conn, replay.id, actor="test")
     stage.requeue()
     stage.send(dead, 200)
     wanted = Wanted(replays=frozenset({replay.id}))

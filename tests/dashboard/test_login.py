@@ -10,10 +10,10 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from dashboard.next_url import safe_next
-from factories import stop_time
-from fencepost import passwords
-from stage import PASSWORD, Stage
+from fencepost import accounts
+from fencepost.dashboard.errors import safe_next
+from support.factories import stop_time
+from support.stage import PASSWORD, Stage
 
 Post = Callable[..., Any]
 
@@ -111,8 +111,8 @@ def test_a_login_ends_the_session_that_was_open_in_the_browser(
 def test_a_flood_of_logins_is_turned_away_and_says_when_to_come_back(
     app: Flask, post: Post, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(passwords, "_ADMITTED", threading.BoundedSemaphore(1))
-    with passwords._place():  # noqa: SLF001 - somebody else's login takes its time
+    monkeypatch.setattr(accounts, "_ADMITTED", threading.BoundedSemaphore(1))
+    with accounts._place():  # noqa: SLF001 - somebody else's login takes its time
         answer = post(app.test_client(), "/login", name="dana", password=PASSWORD)
     assert answer.status_code == 503
     assert int(answer.headers["Retry-After"]) > 0

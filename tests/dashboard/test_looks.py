@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from dashboard import looks
-from fencepost.segments import SegmentKind
-from fencepost.states import Fact, State
+from fencepost.dashboard import presentation
+from fencepost.deliveries.states import Fact, State
+from fencepost.deliveries.timeline import SegmentKind
 
 
 @pytest.mark.parametrize("name", [*State, *Fact])
 def test_everything_in_a_trail_has_a_look(name: str) -> None:
-    assert looks.STATES[name].label
+    assert presentation.STATES[name].label
 
 
 def test_every_segment_and_state_has_words() -> None:
-    assert set(looks.SEGMENTS) == set(SegmentKind)
-    assert set(looks.STATE_MEANING) == set(State)
+    assert set(presentation.SEGMENTS) == set(SegmentKind)
+    assert set(presentation.STATE_MEANING) == set(State)

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from flask.testing import FlaskClient
 
-from factories import pass_time
 from fencepost.store.rollups import fold, read_progress
-from rolling import roll
-from stage import Stage
+from support.factories import pass_time
+from support.moves import roll
+from support.stage import Stage
 
 ROOT = Path(__file__).resolve().parents[2]
 RULES = (ROOT / "deploy/prometheus/fencepost.rules.yml").read_text(encoding="utf-8")

@@ -12,16 +12,15 @@ from uuid import UUID
 import pytest
 from flask.testing import FlaskClient
 
-from dashboard.presenters import measured
-from factories import stop_time
-from fencepost.cells import WIDTH, Measure
-from fencepost.histograms import bucket_of, value_of
-from fencepost.store import failing
+from fencepost.dashboard.presentation import measured
+from fencepost.stats.figures import WIDTH, Measure
+from fencepost.stats.histograms import bucket_of, value_of
+from fencepost.store import backlog
 from fencepost.store.rollups import EVERYTHING
-from minutes import add_minute
-from readings import matches, rows_of, tiles
-from rolling import roll
-from stage import Stage
+from support.dashboard import matches, rows_of, tiles
+from support.factories import stop_time
+from support.moves import roll
+from support.stage import Stage, add_minute
 
 HX = {"HX-Request": "true"}
 MINUTE = timedelta(minutes=1)
@@ -280,7 +279,7 @@ def test_a_subscription_fails_by_the_rule_that_stands_beside_it(
     assert ("1 of 2 subscriptions are failing" in page) is fails
     first = page.split('class="table subs"')[1].split('<tr id="row-')[1]
     assert ("failing</span>" in first) is fails
-    assert f"{failing.LEAST_ATTEMPTS} attempts" in page
+    assert f"{backlog.LEAST_ATTEMPTS} attempts" in page
 
 
 def test_whose_dead_letters_are_gone_fails_no_more(viewer: FlaskClient, stage: Stage) -> None:

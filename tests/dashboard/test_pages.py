@@ -11,11 +11,11 @@ import pytest
 from flask import Flask, request
 from flask.testing import FlaskClient
 
-from dashboard.headers import CONTENT_SECURITY_POLICY
-from factories import stop_time
-from fencepost.store import dead_groups
-from stage import Stage
-from tour import FOR_STRANGERS, Tour, pages, tour
+from fencepost.dashboard.security import CONTENT_SECURITY_POLICY
+from fencepost.store import backlog
+from support.factories import stop_time
+from support.stage import Stage
+from support.tour import FOR_STRANGERS, Tour, pages, tour
 
 HX = {"HX-Request": "true"}
 
@@ -335,12 +335,12 @@ def test_many_dead_letters_are_counted_by_a_worker_for_metrics(
         assert found is not None
         return float(found[1])
 
-    monkeypatch.setattr(dead_groups, "FEW", 2)
+    monkeypatch.setattr(backlog, "FEW", 2)
     sub = stage.subscription()
     stage.dead(sub.id, 4)
     assert told() == 4
     with stage.conn.transaction():
-        dead_groups.recount(stage.conn)
+        backlog.recount(stage.conn)
     stage.dead(sub.id, 1)
     assert told() == 4
 

@@ -11,8 +11,8 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from factories import stop_time
-from stage import PASSWORD, Stage
+from support.factories import stop_time
+from support.stage import PASSWORD, Stage
 
 Post = Callable[..., Any]
 NEW = "another correct horse"

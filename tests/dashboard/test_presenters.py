@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from dashboard import presenters
+from fencepost.dashboard import presentation
 
 START = datetime(2026, 11, 30, 16, 53, 20, tzinfo=UTC)
 
@@ -20,7 +20,7 @@ START = datetime(2026, 11, 30, 16, 53, 20, tzinfo=UTC)
     ],
 )  # fmt: skip
 def test_a_length_of_time(seconds: float, text: str) -> None:
-    assert presenters.duration(seconds) == text
+    assert presentation.duration(seconds) == text
 
 
 @pytest.mark.parametrize(
@@ -31,13 +31,13 @@ def test_a_length_of_time(seconds: float, text: str) -> None:
     ],
 )  # fmt: skip
 def test_a_moment_as_seen_from_now(ago: float, text: str) -> None:
-    assert presenters.relative(START - timedelta(seconds=ago), START) == text
+    assert presentation.relative(START - timedelta(seconds=ago), START) == text
 
 
 def test_a_moment_is_exact_to_the_millisecond_and_names_its_zone() -> None:
     elsewhere = START.astimezone() + timedelta(microseconds=123_999)
-    assert presenters.exact(elsewhere) == "2026-11-30 16:53:20.123Z"
-    assert presenters.rfc3339(elsewhere) == "2026-11-30T16:53:20.123Z"
+    assert presentation.exact(elsewhere) == "2026-11-30 16:53:20.123Z"
+    assert presentation.rfc3339(elsewhere) == "2026-11-30T16:53:20.123Z"
 
 
 @pytest.mark.parametrize(
@@ -48,4 +48,4 @@ def test_a_moment_is_exact_to_the_millisecond_and_names_its_zone() -> None:
     ],
 )  # fmt: skip
 def test_a_moment_on_an_axis_is_short(ms: int, text: str) -> None:
-    assert presenters.offset(ms) == text
+    assert presentation.offset(ms) == text

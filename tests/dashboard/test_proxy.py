@@ -9,11 +9,11 @@ import pytest
 from werkzeug.serving import make_server
 from werkzeug.test import Client
 
-from dashboard.__main__ import Server
-from dashboard.next_url import safe_next
 from fencepost.client import Fencepost
-from stage import PASSWORD
-from tour import FOR_STRANGERS, faults, tour
+from fencepost.dashboard.__main__ import Server
+from fencepost.dashboard.errors import safe_next
+from support.stage import PASSWORD
+from support.tour import FOR_STRANGERS, faults, tour
 
 ROOT = Path(__file__).parents[2]
 PREFIX = {"X-Forwarded-Prefix": "/webhooks"}

@@ -7,7 +7,7 @@ from typing import Any
 
 from flask.testing import FlaskClient
 
-from stage import Stage
+from support.stage import Stage
 
 
 def test_a_change_that_comes_too_late_is_logged_as_refused(

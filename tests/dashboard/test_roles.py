@@ -13,10 +13,9 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 import fencepost.store
-from dashboard.access import Route, as_markdown, routes
-from dashboard.acts import name_act
-from dashboard.roles import PUBLIC, Role, requires
-from stage import Stage
+from fencepost.dashboard.access import Route, as_markdown, routes
+from fencepost.dashboard.auth import PUBLIC, Role, name_act, requires
+from support.stage import Stage
 
 ID = str(UUID(int=7))
 API = "/api/"

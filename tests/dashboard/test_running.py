@@ -8,9 +8,9 @@ from typing import Any
 
 from flask.testing import FlaskClient
 
-from factories import trail
-from fencepost.store import giving_up
-from stage import Stage
+from fencepost.store import bulk
+from support.factories import trail
+from support.stage import Stage
 
 Post = Callable[..., Any]
 Draft = Callable[..., str]
@@ -119,9 +119,9 @@ def test_a_discard_gives_up_what_was_counted_and_shows_how_far_it_is(
     assert "A discard of 3 is running" in operator.get("/dlq").text
     assert trail(stage.conn, dead[0])[-1] == "DLQ", "nothing is done while somebody waits"
     with stage.conn.transaction():
-        run = giving_up.take_running(stage.conn)
+        run = bulk.take_running(stage.conn)
         assert run is not None
-        giving_up.discard_batch(stage.conn, run)
+        bulk.discard_batch(stage.conn, run)
     assert trail(stage.conn, dead[0])[-2:] == ["DISCARDED", "DLQ"]
     assert "DISCARDED" not in trail(stage.conn, late[0])
     assert '<b data-testid="discard-done">3</b> of 3 discarded' in operator.get(url).text

@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 from flask.testing import FlaskClient
 
-from stage import Stage
+from support.stage import Stage
 
 
 @pytest.fixture

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from stage import Stage
-from waiting import eventually
+from support.stage import Stage
+from support.waiting import eventually
 
-COMMAND = [sys.executable, "-P", "-m", "dashboard"]
+COMMAND = [sys.executable, "-P", "-m", "fencepost.dashboard"]
 
 
 @pytest.fixture

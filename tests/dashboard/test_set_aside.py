@@ -5,8 +5,8 @@ from __future__ import annotations
 import psycopg
 import pytest
 
-from factories import publish
 from fencepost.store.refused import note_refused
+from support.factories import publish
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from flask.testing import FlaskClient
 
-from dashboard.preferences import PREFERENCES
-from stage import Stage
+from fencepost.dashboard.layout import PREFERENCES
+from support.stage import Stage
 
 
 def test_what_is_saved_holds_on_every_page(

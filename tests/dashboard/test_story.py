@@ -6,13 +6,19 @@ from itertools import pairwise
 
 import pytest
 
-from dashboard.axis import Axis, without
-from dashboard.story import Folded, shares, stages
-from dashboard.trail import lines
-from dashboard.waterfall import Bar, Group, Waterfall, draw
-from fencepost.segments import SegmentKind
-from fencepost.timeline import Timeline
-from trails import Trail, failed_once, fenced_out, late, taken_in
+from fencepost.dashboard.charts.axis import Axis, without
+from fencepost.dashboard.charts.waterfall import (
+    Bar,
+    Folded,
+    Group,
+    Waterfall,
+    draw,
+    lines,
+    shares,
+    stages,
+)
+from fencepost.deliveries.timeline import SegmentKind, Timeline
+from support.trails import Trail, failed_once, fenced_out, late, taken_in
 
 
 def told(timeline: Timeline) -> list[tuple[str, str, int]]:

@@ -12,10 +12,10 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from dashboard.strips import draw
-from fencepost.timeline import Timeline
-from stage import Stage
-from trails import Trail, failed_once, fenced_out, taken_in
+from fencepost.dashboard.charts.strips import draw
+from fencepost.deliveries.timeline import Timeline
+from support.stage import Stage
+from support.trails import Trail, failed_once, fenced_out, taken_in
 
 ONE, OTHER = uuid4(), uuid4()
 
@@ -116,7 +116,7 @@ def test_the_page_draws_what_the_timelines_of_the_api_say(
 def test_a_wide_event_shows_the_first_and_leads_to_the_rest(
     viewer: FlaskClient, monkeypatch: pytest.MonkeyPatch, event: UUID
 ) -> None:
-    monkeypatch.setattr("dashboard.views.events.MOST_SHOWN", 2)
+    monkeypatch.setattr("fencepost.dashboard.views.events.MOST_SHOWN", 2)
     page = viewer.get(f"/events/{event}?scale=compressed").text
     assert page.count('<tbody id="delivery-') == 2
     assert "2 of them are shown." in page

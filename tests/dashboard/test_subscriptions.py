@@ -11,14 +11,13 @@ from typing import Any
 import pytest
 from flask.testing import FlaskClient
 
-from dashboard.retry_strip import draw_strip
-from factories import stop_time
-from fencepost.cells import WIDTH, Measure
-from fencepost.histograms import bucket_of
-from minutes import add_minute
-from readings import matches, rows_of, tiles
-from rolling import roll
-from stage import Stage
+from fencepost.dashboard.views.subscriptions import draw_strip
+from fencepost.stats.figures import WIDTH, Measure
+from fencepost.stats.histograms import bucket_of
+from support.dashboard import matches, rows_of, tiles
+from support.factories import stop_time
+from support.moves import roll
+from support.stage import Stage, add_minute
 
 MINUTE = timedelta(minutes=1)
 ROW = re.compile(r'<tr id="row-([^"]*)" data-testid')

@@ -9,8 +9,8 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from fencepost.keyring import Keyring
-from stage import Stage
+from fencepost.encryption.keyring import Keyring
+from support.stage import Stage
 
 TOKEN = "T0kenInThePath123"
 URL = f"https://hooks.example.test/in/{TOKEN}?key={TOKEN}"

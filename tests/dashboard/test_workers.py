@@ -7,7 +7,7 @@ import re
 from flask import Flask
 from flask.testing import FlaskClient
 
-from stage import Stage
+from support.stage import Stage
 
 
 def test_a_newcomer_is_told_how_to_start_one(viewer: FlaskClient) -> None:

@@ -13,15 +13,14 @@ import psycopg
 import pytest
 import trustme
 
-from commands import Commands
-from dashboard import create_app
-from dashboard.models import db
-from factories import subscribe
-from fencepost.embedded import LOGIN, Embedded
-from fencepost.keyring import Keyring
-from fencepost.system_user import open_the_way, server_user
-from programs import Program
-from receiver import Receiver
+from fencepost.dashboard import create_app
+from fencepost.dashboard.models import db
+from fencepost.encryption.keyring import Keyring
+from fencepost.local.postgres import LOGIN, Embedded, open_the_way, server_user
+from support.commands import Commands
+from support.factories import subscribe
+from support.programs import Program
+from support.receiver import Receiver
 
 pytestmark = pytest.mark.postgres
 

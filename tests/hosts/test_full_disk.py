@@ -11,16 +11,16 @@ from typing import Any
 import psycopg
 import pytest
 
-from factories import subscribe
-from fencepost.embedded import Embedded
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.keyring import Keyring
-from fencepost.store.migrate import migrate
-from invariants import check
-from outages import Producer
-from programs import Program
-from receiver import Receiver
-from waiting import eventually
+from fencepost.local.postgres import Embedded
+from fencepost.store.schema import migrate
+from support.factories import subscribe
+from support.invariants import check
+from support.postgres import Producer
+from support.programs import Program
+from support.receiver import Receiver
+from support.waiting import eventually
 
 WAL = {"min_wal_size": "32MB", "max_wal_size": "32MB"}
 """The least that it can do with, so that it soon wants more of the disk."""

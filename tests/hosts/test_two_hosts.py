@@ -18,15 +18,15 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import publish, subscribe
-from fencepost.embedded import Embedded
-from fencepost.keyring import Keyring
-from fencepost.store.migrate import migrate
-from invariants import check
-from network import Cable, Host
-from programs import Program, wait_for_workers
-from receiver import Answer, Received, Receiver
-from waiting import eventually
+from fencepost.encryption.keyring import Keyring
+from fencepost.local.postgres import Embedded
+from fencepost.store.schema import migrate
+from support.factories import publish, subscribe
+from support.invariants import check
+from support.network import Cable, Host
+from support.programs import Program, wait_for_workers
+from support.receiver import Answer, Received, Receiver
+from support.waiting import eventually
 
 CUT_SECONDS = float(os.environ.get("TEST_CUT_SECONDS", "0"))
 LEASE_SECONDS = 2

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from kms_server import AwsKms
+from support.kms import AwsKms
 
 
 @pytest.fixture(scope="session")

@@ -10,10 +10,10 @@ from typing import Any
 
 from psycopg import Connection
 
-from commands import Commands
-from installation import Fencepost
-from kms_server import AwsKms
-from waiting import eventually
+from support.commands import Commands
+from support.installation import Fencepost
+from support.kms import AwsKms
+from support.waiting import eventually
 
 KEYS: dict[str, Any] = {"keys": "aws-kms:alias/one", "endpoint_keys": "aws-kms:alias/two"}
 

@@ -10,12 +10,11 @@ from uuid import uuid4
 import pytest
 from psycopg import Connection
 
-from commands import Commands
-from factories import subscribe
-from fencepost.keyring import Keyring
-from fencepost.store.wrapped_keys import KeyShelf
-from fencepost.store.wrapping import KINDS, rewrap
-from kms_server import AwsKms
+from fencepost.encryption.keyring import Keyring
+from fencepost.store.keys import KINDS, KeyShelf, rewrap
+from support.commands import Commands
+from support.factories import subscribe
+from support.kms import AwsKms
 
 ONE: dict[str, Any] = {"keys": "aws-kms:alias/one", "endpoint_keys": "aws-kms:alias/one"}
 TWO = {"keys": "aws-kms:alias/two", "endpoint_keys": "aws-kms:alias/two"}

@@ -12,13 +12,11 @@ import psycopg
 import pytest
 from psycopg import Connection
 
+from fencepost.encryption.kms import Kms, WrappedKeys
 from fencepost.errors import KeyUnavailableError
-from fencepost.kms import Kms
-from fencepost.producer import Producer
-from fencepost.publish import apublish, publish
-from fencepost.store.wrapped_keys import KeyShelf
-from fencepost.wrapped_keys import WrappedKeys
-from kms_server import AwsKms
+from fencepost.publish import Producer, apublish, publish
+from fencepost.store.keys import KeyShelf
+from support.kms import AwsKms
 
 PLACE = ("endpoint", "1")
 

@@ -18,8 +18,8 @@ from typing import Final
 
 import psycopg
 
-from fencepost.embedded import Embedded
-from fencepost.store.migrate import head, migrate
+from fencepost.local.postgres import Embedded
+from fencepost.store.schema import head, migrate
 from mutants import faults, guards
 from mutants.mutant import Mutant
 from mutants.tree import Told, Tree

@@ -15,19 +15,20 @@ _GUARD: Final = re.compile(r"^ *AND .*-- guard: (.+)$")
 _MOVE: Final = re.compile(r"^ +\(State\.(\w+), Cause\.(\w+)\): _move\(.*\n", re.MULTILINE)
 _NOTICE: Final = {
     "leases.sql": (LEASES, INTERLEAVINGS, "tests/postgres/test_flow.py", PATHS, MODEL),
-    "claims.sql": (LEASES, INTERLEAVINGS, "tests/postgres/test_flow.py", PATHS, MODEL),
     "settlements.sql": (LEASES, "tests/postgres/test_settlements.py", INTERLEAVINGS),
     "subscriptions.sql": ("tests/postgres/test_subscriptions.py",),
     "events.sql": ("tests/postgres/test_erasure.py",),
-    "bulk.sql": ("tests/postgres/test_replay_step.py", "tests/postgres/test_discards.py"),
-    "discards.sql": ("tests/postgres/test_discards.py",),
-    "requeue.sql": ("tests/postgres/test_requeue.py", "tests/postgres/test_replay_step.py"),
+    "bulk.sql": (
+        "tests/postgres/test_requeue.py",
+        "tests/postgres/test_replay_step.py",
+        "tests/postgres/test_discards.py",
+    ),
 }
 
 
 def of_statements(root: Path) -> Iterator[Mutant]:
     """Leave out each condition that is marked as a guard: ``AND … -- guard: why``."""
-    for path in sorted((root / "fencepost/store/sql").glob("*.sql")):
+    for path in sorted((root / "fencepost/store").glob("*.sql")):
         lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
         seen: dict[str, int] = {}
         statement = ""
@@ -47,7 +48,7 @@ def of_statements(root: Path) -> Iterator[Mutant]:
 
 def of_moves(root: Path) -> Iterator[Mutant]:
     """Take each move out of the table."""
-    file = "fencepost/states.py"
+    file = "fencepost/deliveries/states.py"
     text = (root / file).read_text(encoding="utf-8")
     for found in _MOVE.finditer(text):
         name = f"nothing leads on from {found[1]} by {found[2]}"

@@ -54,7 +54,7 @@ class Tree:
         for name in filter(None, listed.split("\0")):
             if (root / name).exists():
                 (folder / name).parent.mkdir(parents=True, exist_ok=True)
-                shutil.copy2(root / name, folder / name)
+                shutil.copy2(root / name, folder / name, follow_symlinks=False)
         place = folder / ".venv"
         venv.create(place, symlinks=True)
         packages = Path(sysconfig.get_path("purelib", vars={"base": str(place)}))

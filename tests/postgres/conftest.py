@@ -8,11 +8,10 @@ from typing import Any
 import pytest
 from psycopg import Connection
 
-from fencepost.store.pool import connect
-from journeys import acting_as
-from replaying import make_step
-from worker.link import Link
-from worker.replay import ReplayStep
+from fencepost.store.connections import connect
+from fencepost.worker.bulk import ReplayStep
+from fencepost.worker.loop import StepConnection
+from support.moves import acting_as, make_step
 
 
 @pytest.fixture
@@ -39,6 +38,6 @@ def people(db_url: str) -> Iterator[Connection[Any]]:
 @pytest.fixture
 def replay_step(db_url: str) -> Iterator[ReplayStep]:
     """What a worker does for bulk replays: each call makes a batch."""
-    link = Link(db_url, name="test replay")
+    link = StepConnection(db_url, name="test replay")
     yield make_step(link)
     link.close()

@@ -15,20 +15,19 @@ import pytest
 from psycopg import Connection
 
 from conftest import MakeSettings
-from factories import make_deliveries, make_subscription, pass_time, subscribe
-from fencepost.alerts import RULES, AlertKind
-from fencepost.keyring import Keyring
-from fencepost.producer import Producer
-from fencepost.store import alerts, outbox
-from fencepost.store.registry import Beat, beat
-from journeys import bury, deliver, fail
-from receiver import Receiver
-from rolling import roll
-from waiting import eventually
-from worker.alerts import Alerts
-from worker.build import Worker
-from worker.link import Link
-from workers import WorkerThread
+from fencepost.encryption.keyring import Keyring
+from fencepost.publish import Producer
+from fencepost.stats.alerts import RULES, AlertKind
+from fencepost.store import alerts, fanout
+from fencepost.store.workers import Beat, beat
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.upkeep import Alerts
+from fencepost.worker.worker import Worker
+from support.factories import make_deliveries, make_subscription, pass_time, subscribe
+from support.moves import bury, deliver, fail, roll
+from support.receiver import Receiver
+from support.waiting import eventually
+from support.workers import WorkerThread
 
 OURS = "fencepost.dlq.growing"
 Trouble = Generator[None]
@@ -40,7 +39,7 @@ class Watch:
     def __init__(self, conn: Connection[Any], url: str, keyring: Keyring) -> None:
         self.conn = conn
         self.seconds = 0.0
-        self.link = Link(url, name="test alerts")
+        self.link = StepConnection(url, name="test alerts")
         self.step = Alerts(self.link, producer=Producer(keyring), keep=timedelta(days=30))
         self._keyring = keyring
 
@@ -59,14 +58,14 @@ class Watch:
         pass_time(self.conn, self.seconds)
 
     def told(self) -> list[dict[str, Any]]:
-        rows = outbox.lock_outbox(self.conn, 100)
+        rows = fanout.lock_outbox(self.conn, 100)
         told = [json.loads(self._open(row)) for row in rows]
         assert [f"fencepost.{one['kind']}" for one in told] == [row.event_type for row in rows]
         if rows:
-            outbox.fan_out(self.conn, [(row, None) for row in rows], worker_id="a")
+            fanout.fan_out(self.conn, [(row, None) for row in rows], worker_id="a")
         return told
 
-    def _open(self, row: outbox.OutboxRow) -> bytes:
+    def _open(self, row: fanout.OutboxRow) -> bytes:
         found = self.conn.execute(
             "SELECT sealed FROM webhook_payloads WHERE event_id = %s", (row.event_id,)
         ).fetchone()
@@ -246,7 +245,7 @@ def test_who_wants_everything_is_not_told_and_who_asks_is(watch: Watch) -> None:
 def test_of_workers_that_look_at_once_one_tells(
     watch: Watch, db_url: str, keyring: Keyring
 ) -> None:
-    links = [Link(db_url, name="another") for _ in range(4)]
+    links = [StepConnection(db_url, name="another") for _ in range(4)]
     steps = [Alerts(link, producer=Producer(keyring), keep=timedelta(1)) for link in links]
     for n in range(5):
         pause(watch.conn, make_subscription(watch.conn, name=f"s{n}"))

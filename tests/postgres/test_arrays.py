@@ -11,8 +11,8 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.model import ErrorClass
-from fencepost.store.arrays import bigints, bools, byteas, floats, jsonbs, moments, texts, uuids
+from fencepost.deliveries.models import ErrorClass
+from fencepost.store.queries import bigints, bools, byteas, floats, jsonbs, moments, texts, uuids
 
 
 @pytest.mark.parametrize(

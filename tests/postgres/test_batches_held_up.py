@@ -7,7 +7,16 @@ from contextlib import closing
 import psycopg
 import pytest
 
-from factories import (
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.models import Discard
+from fencepost.store import bulk, deliveries
+from fencepost.store.refused import forget_refused, read_refused
+from fencepost.store.settlements import note_keyless, read_keyless
+from fencepost.worker.bulk import DiscardStep
+from fencepost.worker.fanout import IDLE_SECONDS, FanOut, IdleWait
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.upkeep import Upkeep
+from support.factories import (
     make_deliveries,
     make_subscription,
     pass_time,
@@ -16,19 +25,8 @@ from factories import (
     report_worker,
     trail,
 )
-from fencepost.filters import DeliveryFilter
-from fencepost.records import Discard
-from fencepost.store import bulk, discards, giving_up, operators, replays, requeue
-from fencepost.store.keyless import note_keyless, read_keyless
-from fencepost.store.refused import forget_refused, read_refused
-from invariants import check
-from journeys import acting_as, bury
-from replaying import DANA, make_step
-from worker.discard import DiscardStep
-from worker.doze import IDLE_SECONDS, Doze
-from worker.fanout import FanOut
-from worker.link import Link
-from worker.upkeep import Upkeep
+from support.invariants import check
+from support.moves import DANA, acting_as, bury, make_step
 
 MOVES = {"replay": "REPLAYED", "discard": "DISCARDED"}
 
@@ -47,7 +45,7 @@ def other(superuser_url):
 
 @pytest.fixture
 def link(db_url):
-    with closing(Link(db_url, name="test")) as found:
+    with closing(StepConnection(db_url, name="test")) as found:
         with found.use() as conn:
             conn.execute("SET lock_timeout = '50ms'")
         yield found
@@ -55,8 +53,8 @@ def link(db_url):
 
 @pytest.fixture(params=MOVES)
 def kind(request, monkeypatch):
-    monkeypatch.setattr(requeue, "LARGEST_BATCH", 3)
-    monkeypatch.setattr(giving_up.discard_batch, "__defaults__", (3,))
+    monkeypatch.setattr(bulk, "LARGEST_BATCH", 3)
+    monkeypatch.setattr(bulk.discard_batch, "__defaults__", (3,))
     return request.param
 
 
@@ -68,9 +66,9 @@ def start(db, kind, count):
     scope = DeliveryFilter.from_params({"sub": [str(sub)]})
     with db.transaction():
         if kind == "replay":
-            draft = replays.draft_replay(db, scope, reason="r", rate=None, actor=DANA)
-            return replays.start_replay(db, draft.id, actor=DANA), sorted(dead)
-        draft = discards.draft_discard(db, scope, reason="r", actor=DANA)
+            draft = bulk.draft_replay(db, scope, reason="r", rate=None, actor=DANA)
+            return bulk.start_replay(db, draft.id, actor=DANA), sorted(dead)
+        draft = bulk.draft_discard(db, scope, reason="r", actor=DANA)
         return bulk.start(db, Discard, draft.id, actor=DANA), sorted(dead)
 
 
@@ -100,7 +98,7 @@ def test_an_event_that_cannot_be_fanned_out_waits_alone(db, other, link, keyring
         db.execute(f"ALTER TABLE webhook_payloads ADD CONSTRAINT odd CHECK (event_id <> '{bad}')")
     else:
         other.execute("SELECT FROM webhook_events WHERE id = %s FOR UPDATE", (bad,))
-    doze = Doze(bell_works=lambda: False, clock=lambda: 0.0)
+    doze = IdleWait(bell_works=lambda: False, clock=lambda: 0.0)
     step = FanOut(link, keyring=keyring, worker_id="w", on_new=lambda: None, doze=doze)
     for seconds in (0, 1000):
         pass_time(db, seconds)
@@ -130,7 +128,7 @@ def test_a_bulk_action_skips_a_refused_delivery_and_keeps_the_reason(db, link, k
     assert noted(db) == [(kind, "not this one", 2, dead[1])]
     db.execute("DROP FUNCTION refuse CASCADE")
     with db.transaction():
-        operators.replay_delivery(db, dead[1], actor=DANA)
+        deliveries.replay_delivery(db, dead[1], actor=DANA)
     forget_refused(db)
     assert noted(db) == [(kind, "not this one", 1, dead[6])]
 
@@ -160,7 +158,7 @@ def test_the_role_of_the_command_line_can_set_a_delivery_aside(db):
     run, dead = start(db, "discard", 3)
     refuse(db, "INSERT ON webhook_delivery_attempts", f"NEW.delivery_id = '{dead[0]}'")
     with db.transaction(), acting_as(db, "dashboard"):
-        run = giving_up.discard_batch(db, giving_up.discard_batch(db, run))
+        run = bulk.discard_batch(db, bulk.discard_batch(db, run))
     assert (run.state, run.discarded, run.skipped) == ("DONE", 2, 1)
 
 

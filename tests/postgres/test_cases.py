@@ -15,19 +15,18 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import fan_out, make_subscription, pass_time, subscribe, trail
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, SettingsError
-from fencepost.keyring import Keyring
 from fencepost.store import subscriptions
-from fencepost.store.claims import Room, claim_due
-from fencepost.store.leases import reap_expired
-from fencepost.store.operators import discard_delivery, replay_delivery
-from invariants import check
-from receiver import Answer, Receiver
-from waiting import eventually
-from worker import hooks
-from worker.build import Worker
-from workers import WorkerThread
+from fencepost.store.deliveries import discard_delivery, replay_delivery
+from fencepost.store.leases import Room, claim_due, reap_expired
+from fencepost.worker import hooks
+from fencepost.worker.worker import Worker
+from support.factories import fan_out, make_subscription, pass_time, subscribe, trail
+from support.invariants import check
+from support.receiver import Answer, Receiver
+from support.waiting import eventually
+from support.workers import WorkerThread
 
 Start = Callable[..., WorkerThread]
 

@@ -11,18 +11,18 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import pass_time, subscribe, trail
-from fencepost.keyring import Keyring
+from fencepost.encryption.keyring import Keyring
 from fencepost.receiver import verify
-from fencepost.signing import SCHEMES
-from fencepost.store.keyless import read_keyless
-from fencepost.store.secrets import revoke_secret, rotate_secret
-from fencepost.store.wrapping import KINDS, rewrap
-from receiver import Receiver, in_turn
-from verifying import REFUSALS, VERIFIERS
-from waiting import eventually
-from worker.build import Worker
-from workers import WorkerThread
+from fencepost.store.keys import KINDS, rewrap
+from fencepost.store.settlements import read_keyless
+from fencepost.store.subscriptions import revoke_secret, rotate_secret
+from fencepost.subscriptions.signing import SCHEMES
+from fencepost.worker.worker import Worker
+from support.factories import pass_time, subscribe, trail
+from support.receiver import Receiver, in_turn
+from support.signatures import REFUSALS, VERIFIERS
+from support.waiting import eventually
+from support.workers import WorkerThread
 
 pytestmark = pytest.mark.postgres
 

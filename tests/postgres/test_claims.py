@@ -10,10 +10,10 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription, trail
-from fencepost.model import Lease
-from fencepost.store.claims import FIRST, Room, claim_due
-from holding import LEASE, claim
+from fencepost.deliveries.models import Lease
+from fencepost.store.leases import FIRST, Room, claim_due
+from support.factories import make_deliveries, make_subscription, trail
+from support.moves import LEASE, claim
 
 
 def test_a_claim_takes_what_is_due_once_and_raises_the_token(db: Connection[Any]) -> None:

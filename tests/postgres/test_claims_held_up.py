@@ -5,12 +5,12 @@ from datetime import timedelta
 import psycopg
 import pytest
 
-from factories import make_deliveries, make_subscription, pass_time, publish
-from fencepost.states import Cause
-from fencepost.store.claims import FIRST, Room, claim_due
+from fencepost.deliveries.states import Cause
+from fencepost.store.leases import FIRST, Room, claim_due
 from fencepost.store.refused import read_refused
-from holding import LEASE, attempt, claim, settle
-from worker.claim import Backlogs
+from fencepost.worker.claim import Backlogs
+from support.factories import make_deliveries, make_subscription, pass_time, publish
+from support.moves import LEASE, attempt_claimed, claim, settle
 
 IN_TURN = "fencepost_now() - interval '1 hour' + n * interval '1 second'"
 LIMITS = [{}, {"max_in_flight": 10}, {"rate_limit_per_second": 20}]
@@ -110,7 +110,7 @@ class Worker:
         found = claim_due(self.db, worker_id="a", lease=LEASE, room=Room(64, 10), live=live)
         self.backlogs.note_claim(found)
         if cause is Cause.RETRY:
-            attempt(self.db, *found.claimed)
+            attempt_claimed(self.db, *found.claimed)
         for one in found.claimed:
             settle(self.db, one.lease, cause, **more)
         return ids(found.claimed)

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription
+from support.factories import make_deliveries, make_subscription
 
 SUBSCRIPTION: Final = "UPDATE webhook_subscriptions SET {}"
 DELIVERY: Final = "UPDATE webhook_deliveries SET {}"

@@ -10,22 +10,21 @@ import pytest
 from psycopg import sql
 from psycopg.rows import dict_row
 
-import doors
-from commands import Commands
 from conftest import MakeSettings
-from factories import subscribe
-from fencepost.keyring import Keyring
-from fencepost.producer import NewEvent, Producer
-from fencepost.publish import publish, publish_sealed_many
+from fencepost.encryption.keyring import Keyring
+from fencepost.publish import NewEvent, Producer, publish, publish_sealed_many
 from fencepost.receiver import Inbox
-from fencepost.store import arrays
-from fencepost.store.migrate import head, migrate
-from fencepost.store.pool import connect
+from fencepost.store import queries
+from fencepost.store.connections import connect
+from fencepost.store.schema import head, migrate
 from fencepost.testing import published
-from receiver import Answer, Receiver, in_turn
-from waiting import eventually
-from worker.build import Worker
-from workers import WorkerThread
+from fencepost.worker.worker import Worker
+from support import doors
+from support.commands import Commands
+from support.factories import subscribe
+from support.receiver import Answer, Receiver, in_turn
+from support.waiting import eventually
+from support.workers import WorkerThread
 
 UNUSUAL = {
     "standard_conforming_strings": "off",
@@ -123,7 +122,7 @@ def test_a_database_of_another_encoding_is_migrated_and_delivers(empty_url, envi
                 producer = Producer.of(settings(empty_url))
                 transaction.publish("a.b", payload, producer=producer, idempotency_key="once")
         assert [request.body for request in receiver.wait_for(2)] == [payload, payload]
-        assert owner.execute("SELECT %s", [arrays.jsonbs(["Käse"])]).fetchone() == (["Käse"],)
+        assert owner.execute("SELECT %s", [queries.jsonbs(["Käse"])]).fetchone() == (["Käse"],)
     assert fencepost.json("subscription", "show", "Käse")["name"] == "Käse"
 
 

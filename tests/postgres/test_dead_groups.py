@@ -13,16 +13,16 @@ from psycopg import Connection
 from psycopg.types.numeric import Int8Dumper
 
 from conftest import _create
-from factories import make_deliveries, make_subscription, pass_time
-from fencepost.alerts import MOST_COUNTED, AlertKind
-from fencepost.filters import DeliveryFilter
-from fencepost.store import alerts, dead_groups, operators
-from fencepost.store.dead_groups import read_groups, recount
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.stats.alerts import MOST_COUNTED, AlertKind
+from fencepost.store import alerts, backlog, deliveries
+from fencepost.store.backlog import read_groups, recount
 from fencepost.store.deliveries import get_delivery, list_deliveries
-from journeys import acting_as, bury
-from plans import Explained
-from worker.dead_groups import CountDead
-from worker.link import Link
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.upkeep import CountDead
+from support.factories import make_deliveries, make_subscription, pass_time
+from support.moves import acting_as, bury
+from support.postgres import Explained
 
 COUNTED = """
     SELECT subscription_id, coalesce(last_error, ''), coalesce(last_status, 0), count(*)
@@ -41,7 +41,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 @pytest.fixture
 def few(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two are many already."""
-    monkeypatch.setattr(dead_groups, "FEW", 1)
+    monkeypatch.setattr(backlog, "FEW", 1)
 
 
 def counted(conn: Connection[Any], **params: list[str]) -> list[tuple[object, ...]]:
@@ -64,7 +64,7 @@ def make_some(conn: Connection[Any]) -> tuple[UUID, UUID, list[UUID]]:
 
 def test_few_are_counted_now_by_any_filter(conn: Connection[Any]) -> None:
     shop, gone, first = make_some(conn)
-    operators.discard_delivery(conn, first[0], actor="a")
+    deliveries.discard_delivery(conn, first[0], actor="a")
     assert counted(conn) == actually(conn)
     assert [row[3] for row in actually(conn)] == [2, 2, 1]
     found = read_groups(conn, DeliveryFilter(sub=(shop,)))
@@ -110,7 +110,7 @@ def test_a_group_that_is_empty_since_the_count_is_left_out(conn: Connection[Any]
     shop, gone, first = make_some(conn)
     recount(conn)
     for one in first:
-        operators.replay_delivery(conn, one, actor="a")
+        deliveries.replay_delivery(conn, one, actor="a")
     assert counted(conn) == [(shop, "http_5xx", 503, 2), (gone, "http_4xx", 404, 1)]
 
 
@@ -140,7 +140,7 @@ def test_a_recount_forgets_what_is_gone_and_writes_only_what_changed(
     written = "SELECT error, status, xmin::text FROM webhook_dead_groups WHERE subscription_id = %s"
     assert len(conn.execute(written, (shop,)).fetchall()) == 2
     for one in first:
-        operators.discard_delivery(conn, one, actor="a")
+        deliveries.discard_delivery(conn, one, actor="a")
     pass_time(conn, 3600)
     recount(conn)
     assert [row[:2] for row in conn.execute(written, (shop,))] == [("http_5xx", 503)]
@@ -149,8 +149,8 @@ def test_a_recount_forgets_what_is_gone_and_writes_only_what_changed(
 def test_it_is_counted_every_ten_seconds_over_all_workers(
     db: Connection[Any], db_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dead_groups, "FEW", 0)
-    link = Link(db_url, name="test")
+    monkeypatch.setattr(backlog, "FEW", 0)
+    link = StepConnection(db_url, name="test")
     one, other = CountDead(link), CountDead(link)
     shop = make_subscription(db)
     with db.transaction():

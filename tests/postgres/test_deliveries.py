@@ -9,17 +9,16 @@ from uuid import UUID, uuid4
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription, pass_time
-from fencepost.cursors import Position
+from fencepost.deliveries.filters import DeliveryFilter, Position
+from fencepost.deliveries.models import Delivery, ErrorClass
+from fencepost.deliveries.states import State
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError
-from fencepost.filters import DeliveryFilter
-from fencepost.keyring import Keyring
-from fencepost.model import Delivery, ErrorClass
-from fencepost.states import State
 from fencepost.store import deliveries
-from fencepost.store.conditions import read_clock
 from fencepost.store.deliveries import count_capped, get_delivery, list_deliveries
-from journeys import attempt, bury, deliver, fail, lease
+from fencepost.store.lists import read_clock
+from support.factories import make_deliveries, make_subscription, pass_time
+from support.moves import attempt, bury, deliver, fail, lease
 
 
 @pytest.fixture

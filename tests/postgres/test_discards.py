@@ -11,19 +11,17 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription, pass_time, trail
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.models import Discard
+from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
-from fencepost.filters import DeliveryFilter
-from fencepost.records import Discard
-from fencepost.states import State
-from fencepost.store import bulk, discards, giving_up, operators
-from fencepost.store.actions import list_actions
+from fencepost.store import bulk, deliveries
+from fencepost.store.audit import list_actions
 from fencepost.store.deliveries import get_delivery, read_trail
-from journeys import acting_as, bury, deliver, fail
-from replaying import replay_during
-from worker.bulk import IDLE_SECONDS
-from worker.discard import DiscardStep
-from worker.link import Link
+from fencepost.worker.bulk import IDLE_SECONDS, DiscardStep
+from fencepost.worker.loop import StepConnection
+from support.factories import make_deliveries, make_subscription, pass_time, trail
+from support.moves import acting_as, bury, deliver, fail, replay_during
 
 DANA, EVE = "user dana", "user eve"
 
@@ -36,7 +34,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 @pytest.fixture
 def step(db_url: str) -> Iterator[DiscardStep]:
-    link = Link(db_url, name="test discard")
+    link = StepConnection(db_url, name="test discard")
     yield DiscardStep(link)
     link.close()
 
@@ -44,7 +42,7 @@ def step(db_url: str) -> Iterator[DiscardStep]:
 def draft(db: Connection[Any], **params: list[str]) -> Discard:
     db.commit()
     with acting_as(db, "dashboard"):
-        found = discards.draft_discard(
+        found = bulk.draft_discard(
             db, DeliveryFilter.from_params(params), reason="obsolete", actor=DANA
         )
     db.commit()
@@ -73,7 +71,7 @@ def test_a_draft_counts_exactly_and_touches_nothing(db: Connection[Any]) -> None
     sub = make_subscription(db)
     bury(db, dead := make_deliveries(db, sub, 4))
     deliver(db, done := make_deliveries(db, sub, 2))
-    operators.discard_delivery(db, dead[0], actor=DANA)
+    deliveries.discard_delivery(db, dead[0], actor=DANA)
     before = {one: trail(db, one) for one in [*dead, *done]}
     found = draft(db)
     assert (found.state, found.matched, found.eligible, found.remaining) == ("DRAFT", 4, 3, 3)
@@ -88,7 +86,7 @@ def test_a_draft_counts_exactly_and_touches_nothing(db: Connection[Any]) -> None
 def test_what_was_counted_is_given_up_and_nothing_else(
     db: Connection[Any], step: DiscardStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(giving_up.discard_batch, "__defaults__", (2,))
+    monkeypatch.setattr(bulk.discard_batch, "__defaults__", (2,))
     other, sub = make_subscription(db), make_subscription(db)
     bury(db, others := make_deliveries(db, other, 3))
     bury(db, mine := make_deliveries(db, sub, 5))
@@ -116,7 +114,7 @@ def test_what_was_counted_is_given_up_and_nothing_else(
 def test_it_passes_over_what_moved_since_the_draft(db: Connection[Any], step: DiscardStep) -> None:
     bury(db, made := make_deliveries(db, make_subscription(db), 3))
     found = draft(db)
-    operators.replay_delivery(db, made[0], actor=DANA)
+    deliveries.replay_delivery(db, made[0], actor=DANA)
     db.commit()
     bury(db, [made[0]])  # dead again, for another reason than the one that was seen
     db.commit()
@@ -153,7 +151,7 @@ def test_a_start_needs_a_reason_the_number_and_a_young_draft(db: Connection[Any]
     bury(db, make_deliveries(db, make_subscription(db), 2))
     db.commit()
     with db.transaction():
-        found = discards.draft_discard(db, DeliveryFilter(), actor=DANA)
+        found = bulk.draft_discard(db, DeliveryFilter(), actor=DANA)
     with pytest.raises(InvalidInputError) as caught:
         bulk.start(db, Discard, found.id, actor=EVE)
     assert caught.value.field == "reason"
@@ -183,7 +181,7 @@ def test_started_twice_it_is_one_discard(db: Connection[Any], step: DiscardStep)
 def test_a_cancel_ends_it_between_two_batches(
     db: Connection[Any], step: DiscardStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(giving_up.discard_batch, "__defaults__", (2,))
+    monkeypatch.setattr(bulk.discard_batch, "__defaults__", (2,))
     bury(db, dead := make_deliveries(db, make_subscription(db), 6))
     found = draft(db)
     start(db, found)
@@ -195,7 +193,7 @@ def test_a_cancel_ends_it_between_two_batches(
     now = bulk.move(db, Discard, found.id, "cancel", actor=DANA)
     assert (now.state, now.discarded, now.remaining) == ("CANCELLED", 2, 4)
     with pytest.raises(ConflictError, match="not running"), db.transaction():
-        giving_up.discard_batch(db, found)
+        bulk.discard_batch(db, found)
     assert [get_delivery(db, one).discarded_at is None for one in sorted(dead)].count(True) == 4
     with pytest.raises(ConflictError, match="CANCELLED"):
         bulk.start(db, Discard, found.id, actor=EVE)
@@ -224,7 +222,7 @@ def test_two_workers_never_make_the_same_batch(
     found = draft(db)
     start(db, found)
     with psycopg.connect(superuser_url) as other:
-        assert giving_up.take_running(other) is not None
+        assert bulk.take_running(other) is not None
         assert step() == IDLE_SECONDS
         other.rollback()
     assert finish(db, step, found).discarded == 3

@@ -10,19 +10,26 @@ import pytest
 from psycopg import Connection, IsolationLevel
 
 from conftest import MakeSettings
-from factories import subscribe
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.keyring import Keyring
-from fencepost.store import doorbell
-from fencepost.store.migrate import migrate
-from receiver import Receiver
-from waiting import eventually
-from worker.bell import PROOF_SECONDS, Bell
-from worker.build import Worker
-from worker.doze import IDLE_SECONDS, MARK_SECONDS, SLEEPING_SECONDS, Doze
-from worker.fanout import BREATH_SECONDS, FanOut
-from worker.link import Link
-from workers import WorkerThread
+from fencepost.store import fanout
+from fencepost.store.schema import migrate
+from fencepost.worker.fanout import (
+    BREATH_SECONDS,
+    IDLE_SECONDS,
+    MARK_SECONDS,
+    PROOF_SECONDS,
+    SLEEPING_SECONDS,
+    FanOut,
+    IdleWait,
+    NotifyListener,
+)
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.worker import Worker
+from support.factories import subscribe
+from support.receiver import Receiver
+from support.waiting import eventually
+from support.workers import WorkerThread
 
 Connect = Callable[..., Connection[Any]]
 
@@ -50,16 +57,16 @@ def db(connect: Connect) -> Connection[Any]:
 def ear(connect: Connect) -> Connection[Any]:
     """It listens all the time, as the bell's connection does."""
     conn = connect()
-    doorbell.listen(conn)
+    fanout.listen(conn)
     return conn
 
 
 @pytest.fixture
-def links(db_url: str) -> Iterator[Callable[[str], Link]]:
-    made: list[Link] = []
+def links(db_url: str) -> Iterator[Callable[[str], StepConnection]]:
+    made: list[StepConnection] = []
 
-    def make(name: str) -> Link:
-        made.append(Link(db_url, name=name))
+    def make(name: str) -> StepConnection:
+        made.append(StepConnection(db_url, name=name))
         return made[-1]
 
     yield make
@@ -73,11 +80,11 @@ class Sleeper:
     def __init__(self, conn: Connection[Any]) -> None:
         self._conn = conn
         self.now, self.hears = 100.0, True
-        self._doze = Doze(bell_works=lambda: self.hears, clock=lambda: self.now)
+        self._doze = IdleWait(bell_works=lambda: self.hears, clock=lambda: self.now)
 
     def look(self) -> float | None:
         """Look once: None, something was there, or the seconds until the next look."""
-        seen = doorbell.look(self._conn)
+        seen = fanout.look(self._conn)
         if not seen.is_waiting:
             return self._doze.rest(self._conn, seen)
         self._doze.rouse(self._conn, seen)
@@ -111,19 +118,19 @@ def empty(db: Connection[Any]) -> None:
 def test_it_rings_only_while_somebody_sleeps(db: Connection[Any], ear: Connection[Any]) -> None:
     publish(db)
     assert rings(ear) == 0
-    doorbell.fall_asleep(db, seconds=60)
+    fanout.fall_asleep(db, seconds=60)
     publish(db)
     assert rings(ear) == 1
     with db.transaction(force_rollback=True):
         publish(db)
     assert rings(ear) == 0
-    doorbell.wake_up(db)
+    fanout.wake_up(db)
     publish(db)
     assert rings(ear) == 0
 
 
 def test_nobody_rings_for_a_worker_that_has_died(db: Connection[Any], ear: Connection[Any]) -> None:
-    doorbell.fall_asleep(db, seconds=-1)
+    fanout.fall_asleep(db, seconds=-1)
     publish(db)
     assert rings(ear) == 0
 
@@ -135,8 +142,8 @@ def test_the_longest_name_of_a_schema_has_a_bell(
     migrate(db_url, schema)
     place = {"options": f"-c search_path={schema}"}
     ear, producer = connect(**place), connect(**place)
-    doorbell.listen(ear)
-    doorbell.fall_asleep(producer, seconds=60)
+    fanout.listen(ear)
+    fanout.fall_asleep(producer, seconds=60)
     publish(producer)
     assert rings(ear) == 1
     publish(db)  # the schema beside it has a bell of its own
@@ -254,7 +261,7 @@ def test_a_transaction_open_for_hours_costs_no_more_than_sleep(
 
 
 def test_the_fan_out_falls_asleep_where_the_bell_works(
-    db: Connection[Any], links: Callable[[str], Link], keyring: Keyring
+    db: Connection[Any], links: Callable[[str], StepConnection], keyring: Keyring
 ) -> None:
     hears = [False]
     link = links("fanout")
@@ -263,36 +270,36 @@ def test_the_fan_out_falls_asleep_where_the_bell_works(
         keyring=keyring,
         worker_id="w",
         on_new=lambda: None,
-        doze=Doze(bell_works=lambda: hears[0], clock=lambda: 100),
+        doze=IdleWait(bell_works=lambda: hears[0], clock=lambda: 100),
     )
     assert step() == IDLE_SECONDS
-    assert not doorbell.look(db).is_marked
+    assert not fanout.look(db).is_marked
     hears[0] = True
     assert step() == 0
     assert step() == SLEEPING_SECONDS
-    assert doorbell.look(db).is_marked
+    assert fanout.look(db).is_marked
     publish(db)
     assert step() == BREATH_SECONDS
-    assert not doorbell.look(db).is_marked
-    assert not doorbell.look(db).is_waiting
+    assert not fanout.look(db).is_marked
+    assert not fanout.look(db).is_waiting
     assert step() == 0
     assert step() == SLEEPING_SECONDS
     # A server that crashed has lost the mark, and the connection.
-    doorbell.wake_up(db)
+    fanout.wake_up(db)
     link.close()
     assert step() == 0
-    assert doorbell.look(db).is_marked
+    assert fanout.look(db).is_marked
 
 
 def test_who_cannot_fan_out_leaves_the_mark_to_who_does(
-    db: Connection[Any], connect: Connect, links: Callable[[str], Link], keyring: Keyring
+    db: Connection[Any], connect: Connect, links: Callable[[str], StepConnection], keyring: Keyring
 ) -> None:
     step = FanOut(
         links("fanout"),
         keyring=keyring,
         worker_id="w",
         on_new=lambda: None,
-        doze=Doze(bell_works=lambda: True, clock=lambda: 100),
+        doze=IdleWait(bell_works=lambda: True, clock=lambda: 100),
     )
     step()
     publish(db)
@@ -300,14 +307,14 @@ def test_who_cannot_fan_out_leaves_the_mark_to_who_does(
     with other.transaction():
         other.execute("SELECT pg_advisory_xact_lock(hashtextextended('webhook_fan_out', 0))")
         assert step() == IDLE_SECONDS
-        assert doorbell.look(db).is_marked
+        assert fanout.look(db).is_marked
 
 
 def test_the_bell_is_trusted_while_its_own_ring_is_heard(
-    db: Connection[Any], links: Callable[[str], Link]
+    db: Connection[Any], links: Callable[[str], StepConnection]
 ) -> None:
     now, rung = [0.0], []
-    bell = Bell(
+    bell = NotifyListener(
         links("bell"), links("ringer"), on_ring=lambda: rung.append(1), clock=lambda: now[0]
     )
     assert not bell.works
@@ -316,16 +323,16 @@ def test_the_bell_is_trusted_while_its_own_ring_is_heard(
     assert rung == [1]  # from now on it listens: one look for what came before
     now[0] = 3 * PROOF_SECONDS
     assert not bell.works
-    doorbell.fall_asleep(db, seconds=MARK_SECONDS)
+    fanout.fall_asleep(db, seconds=MARK_SECONDS)
     publish(db)
     eventually(lambda: bell() == 0 and len(rung) > 1 and bell.works)
 
 
 def test_a_bell_that_breaks_is_not_trusted_and_nobody_sleeps_on(
-    db: Connection[Any], links: Callable[[str], Link]
+    db: Connection[Any], links: Callable[[str], StepConnection]
 ) -> None:
     link, rung = links("bell"), []
-    bell = Bell(link, links("ringer"), on_ring=lambda: rung.append(1), clock=lambda: 0.0)
+    bell = NotifyListener(link, links("ringer"), on_ring=lambda: rung.append(1), clock=lambda: 0.0)
     bell()
     with link.use() as listening:
         db.execute("SELECT pg_terminate_backend(%s, 30000)", (listening.info.backend_pid,))
@@ -340,10 +347,10 @@ def test_a_bell_that_breaks_is_not_trusted_and_nobody_sleeps_on(
 
 
 def test_a_bell_that_is_not_heard_is_not_trusted(
-    links: Callable[[str], Link], conn: Connection[Any]
+    links: Callable[[str], StepConnection], conn: Connection[Any]
 ) -> None:
-    elsewhere = Link(conn.info.dsn, name="ringer")  # in another database nobody hears it
-    bell = Bell(links("bell"), elsewhere, on_ring=lambda: None, clock=lambda: 0.0)
+    elsewhere = StepConnection(conn.info.dsn, name="ringer")  # in another database nobody hears it
+    bell = NotifyListener(links("bell"), elsewhere, on_ring=lambda: None, clock=lambda: 0.0)
     bell()
     assert not bell.works
     elsewhere.close()
@@ -359,10 +366,10 @@ def test_without_a_doorbell_nobody_listens_and_nobody_is_asked_to_ring(
         subscribe(db, endpoint_keyring, receiver.url)
         publish(db)
         eventually(lambda: len(receiver.requests) == 1)
-        assert not doorbell.look(db).is_marked
+        assert not fanout.look(db).is_marked
         publish(db)
         eventually(lambda: len(receiver.requests) == 2)
-        assert not doorbell.look(db).is_marked
+        assert not fanout.look(db).is_marked
         assert db.execute(
             "SELECT count(*) FROM pg_stat_activity"
             " WHERE datname = current_database() AND application_name = 'fencepost worker bell'"

@@ -17,12 +17,11 @@ from typing import Any
 import psycopg
 import pytest
 
-from fencepost import system_user
-from fencepost.embedded import Embedded, database
-from fencepost.embedded_cluster import Cluster
 from fencepost.errors import DatabaseUnavailableError, SettingsError
+from fencepost.local import postgres
+from fencepost.local.postgres import Cluster, Embedded, database
 from fencepost.settings import Settings
-from waiting import eventually
+from support.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
@@ -150,8 +149,8 @@ def test_as_root_the_folders_above_are_opened_for_passing_and_no_more(tmp_path: 
     folder = tmp_path / "above" / "home"
     folder.mkdir(parents=True)
     folder.parent.chmod(0o700)
-    stranger = system_user.ServerUser("stranger", os.geteuid() + 1, os.getegid() + 1)
-    system_user.open_the_way(folder, stranger)
+    stranger = postgres.ServerUser("stranger", os.geteuid() + 1, os.getegid() + 1)
+    postgres.open_the_way(folder, stranger)
     assert mode(folder.parent) == 0o701
 
 
@@ -336,7 +335,7 @@ def test_data_of_another_user_are_refused(
     stranger = (home / "postgres").stat().st_uid + 4321
     monkeypatch.setattr(os, "geteuid", lambda: stranger)
     with pytest.raises(SettingsError, match="belongs to the user"):
-        system_user.server_user(home / "postgres")
+        postgres.server_user(home / "postgres")
 
 
 def test_a_folder_that_others_can_write_to_is_refused(home: Path, make: MakeServer) -> None:

@@ -10,15 +10,14 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import fan_out, make_subscription, publish, trail
-from fencepost.action_filter import ActionFilter
+from fencepost.deliveries.filters import ActionFilter
+from fencepost.deliveries.models import Event
 from fencepost.errors import ConflictError, NotFoundError
-from fencepost.records import Event
-from fencepost.store import operators
-from fencepost.store.actions import list_actions
-from fencepost.store.erasure import erase_event
-from fencepost.store.events import get_event
-from journeys import acting_as, attempt, bury
+from fencepost.store import deliveries
+from fencepost.store.audit import list_actions
+from fencepost.store.events import erase_event, get_event
+from support.factories import fan_out, make_subscription, publish, trail
+from support.moves import acting_as, attempt, bury
 
 
 @pytest.fixture
@@ -66,7 +65,7 @@ def test_payload_and_answers_go_and_the_trail_stays(db: Connection[Any], event: 
     assert count(db, "payloads") == count(db, "responses") == 0
     assert trail(db, delivery) == before
     with pytest.raises(ConflictError, match="erased"):
-        operators.replay_delivery(db, delivery, actor="user dana")
+        deliveries.replay_delivery(db, delivery, actor="user dana")
     erase(db, event)
     assert get_event(db, event) == erased, "nothing more is changed"
     (logged,) = list_actions(db, ActionFilter(action="event.erase")).rows

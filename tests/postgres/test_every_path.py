@@ -19,16 +19,15 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import fan_out, make_subscription, publish
-from fencepost.embedded import Embedded
+from fencepost.deliveries.models import Lease
+from fencepost.deliveries.states import FINISHED, TRANSITIONS, Cause, State
 from fencepost.errors import ConflictError
-from fencepost.model import Lease
-from fencepost.states import FINISHED, TRANSITIONS, Cause, State
-from fencepost.store.claims import Room, claim_due
-from fencepost.store.leases import attempt_many, reap_expired, renew_many
-from fencepost.store.operators import discard_delivery, replay_delivery
+from fencepost.local.postgres import Embedded
+from fencepost.store.deliveries import discard_delivery, replay_delivery
+from fencepost.store.leases import Room, attempt_many, claim_due, reap_expired, renew_many
 from fencepost.store.settlements import Settlement, settle_many
-from invariants import check
+from support.factories import fan_out, make_subscription, publish
+from support.invariants import check
 
 LEASE: Final = timedelta(seconds=30)
 MOST: Final = 2

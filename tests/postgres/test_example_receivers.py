@@ -13,8 +13,8 @@ import psycopg
 import pytest
 import requests
 
-from example_receivers import COMMANDS, FOLDER, ExampleReceiver
-from fencepost import signing
+from fencepost.subscriptions import signing
+from support.example_receivers import COMMANDS, FOLDER, ExampleReceiver
 
 pytestmark = pytest.mark.postgres
 

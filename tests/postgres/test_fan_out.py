@@ -10,9 +10,9 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import make_subscription
-from fencepost.globs import to_like
-from fencepost.store import outbox
+from fencepost.events import to_like
+from fencepost.store import fanout
+from support.factories import make_subscription
 
 
 @pytest.fixture
@@ -37,8 +37,8 @@ def publish(conn: Connection[Any], event_type: str, *, only: UUID | None = None)
 def fan_out(conn: Connection[Any], *, most: int = 100) -> int:
     """Fan one batch out; give how many events it was."""
     with conn.transaction():
-        rows = outbox.within(conn, outbox.lock_outbox(conn, 200), most=most)
-        outbox.fan_out(conn, [(row, None) for row in rows], worker_id="w")
+        rows = fanout.within(conn, fanout.lock_outbox(conn, 200), most=most)
+        fanout.fan_out(conn, [(row, None) for row in rows], worker_id="w")
     return len(rows)
 
 

@@ -13,14 +13,26 @@ import psycopg
 import pytest
 from psycopg import Connection, sql
 
-from factories import make_deliveries, make_subscription, pass_time
-from fencepost.cells import BY_KIND, BY_WAIT, OTHER_REASON, REASONS, WIDTH, Measure
-from fencepost.figures import MEASURES, Figures, Window
-from fencepost.histograms import LAST, LOG_GAMMA, SMALLEST_MS, Histogram, bucket_of, value_of
-from fencepost.model import ErrorClass
-from fencepost.segments import SegmentKind, WaitedFor
+from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.timeline import SegmentKind, WaitedFor
+from fencepost.stats.figures import (
+    BY_KIND,
+    BY_WAIT,
+    DAY,
+    HOUR,
+    MEASURES,
+    MINUTE,
+    OTHER_REASON,
+    REASONS,
+    WEEK,
+    WIDTH,
+    Figures,
+    Measure,
+    Window,
+    floor,
+)
+from fencepost.stats.histograms import LAST, LOG_GAMMA, SMALLEST_MS, Histogram, bucket_of, value_of
 from fencepost.store import rollups
-from fencepost.store.conditions import read_clock
 from fencepost.store.figures import (
     read_as_of,
     read_course,
@@ -28,9 +40,9 @@ from fencepost.store.figures import (
     read_figures_of_each,
     read_pulse,
 )
-from fencepost.stretches import DAY, HOUR, MINUTE, WEEK, floor
-from journeys import acting_as, deliver
-from rolling import roll
+from fencepost.store.lists import read_clock
+from support.factories import make_deliveries, make_subscription, pass_time
+from support.moves import acting_as, deliver, roll
 
 NOON = datetime(2026, 11, 30, 12, tzinfo=UTC)
 KEEP = timedelta(days=30)

@@ -12,13 +12,12 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription, pass_time, stop_time
-from fencepost.states import Cause, State
-from fencepost.store.claims import Claimed, Claims, Room, claim_due
-from fencepost.store.leases import attempt_many, reap_expired
-from fencepost.store.operators import replay_delivery
+from fencepost.deliveries.states import Cause, State
+from fencepost.store.deliveries import replay_delivery
+from fencepost.store.leases import Claimed, Claims, Room, attempt_many, claim_due, reap_expired
 from fencepost.store.settlements import Settlement, settle_many
-from waiting import eventually
+from support.factories import make_deliveries, make_subscription, pass_time, stop_time
+from support.waiting import eventually
 
 LEASE = timedelta(seconds=30)
 

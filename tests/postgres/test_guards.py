@@ -13,8 +13,8 @@ import pytest
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
-from fencepost.states import FINISHED, HELD, WAITING, Fact, State, legal_moves
-from fencepost.store import guards
+from fencepost.deliveries.states import FINISHED, HELD, WAITING, Fact, State, legal_moves
+from fencepost.store import schema
 
 DELIVERY = """
 INSERT INTO webhook_deliveries
@@ -271,7 +271,7 @@ def test_the_catalog_holds_the_table_of_moves(owner: Connection[Any]) -> None:
         " WHERE tgname = 'webhook_deliveries_legal_move'"
     ).fetchone()
     assert row is not None
-    assert sorted(re.findall(r"'([A-Z]+>[A-Z]+\+\d)'", row[0])) == guards.moves_in_sql()
+    assert sorted(re.findall(r"'([A-Z]+>[A-Z]+\+\d)'", row[0])) == schema.moves_in_sql()
     checks = dict(
         owner.execute(
             "SELECT conname, pg_get_constraintdef(oid) FROM pg_constraint"

@@ -14,15 +14,15 @@ from pages_addresses import addresses, regions_of
 from pages_samples import read_samples
 from psycopg import Connection
 
-import invariants
 from conftest import MakeSettings
-from dashboard import create_app
-from dashboard.models import db
-from fencepost.cells import WIDTH
-from fencepost.states import State
-from fencepost.store import people, rollups, sessions, tokens
-from fencepost.store.pool import connect
-from fencepost.store.stories import read_story
+from fencepost.dashboard import create_app
+from fencepost.dashboard.models import db
+from fencepost.deliveries.states import State
+from fencepost.stats.figures import WIDTH
+from fencepost.store import logins, people, rollups
+from fencepost.store.connections import connect
+from fencepost.store.timelines import read_story
+from support import invariants
 
 pytestmark = pytest.mark.postgres
 
@@ -82,8 +82,8 @@ def test_every_page_and_region_opens_on_it(
     app = create_app(settings(db_url))
     with history.transaction():
         user = people.add_user(history, "dana", password_hash="-", role="admin", actor="test")
-        session = sessions.open_session(history, user.id)
-        token = tokens.create_token(history, "ci", role="admin", actor="test")[1]
+        session = logins.open_session(history, user.id)
+        token = people.create_token(history, "ci", role="admin", actor="test")[1]
     samples = read_samples(history)
     client = app.test_client()
     client.set_cookie("fencepost_session", session)

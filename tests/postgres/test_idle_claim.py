@@ -13,15 +13,14 @@ import pytest
 from psycopg import Connection
 
 from conftest import MakeSettings
-from factories import DUE, make_deliveries, make_subscription
-from fencepost.store.claims import Room, claim_due
-from worker.attempt import Sender
-from worker.claim import LOOK_SECONDS, SOONEST_SECONDS, Claim
-from worker.link import Link
-from worker.prepare import Preparer
-from worker.roster import Roster
-from worker.transport.choice import make_transport
-from worker.trickle import Trickle
+from fencepost.store.leases import Room, claim_due
+from fencepost.worker.claim import LOOK_SECONDS, SOONEST_SECONDS, Claim, ReplayThrottle
+from fencepost.worker.in_flight import InFlight
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.prepare import Preparer
+from fencepost.worker.send import Sender
+from fencepost.worker.transport.choice import make_transport
+from support.factories import DUE, make_deliveries, make_subscription
 
 
 @pytest.fixture
@@ -37,9 +36,9 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 @pytest.fixture
 def claim(db_url: str, settings: MakeSettings) -> Iterator[Claim]:
     """A claim step; its clock stands still, and so does the database's."""
-    link, chosen = Link(db_url, name="claim"), settings(db_url)
+    link, chosen = StepConnection(db_url, name="claim"), settings(db_url)
     endpoint_keyring = chosen.endpoint_keyring()
-    roster = Roster(concurrency=8, share=8, backlog=8, clock=lambda: 0.0)
+    roster = InFlight(concurrency=8, share=8, backlog=8, clock=lambda: 0.0)
     transport = make_transport(chosen)
     yield Claim(
         link,
@@ -63,7 +62,7 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[Claim]:
             on_free=lambda: None,
         ),
         settle=lambda _: None,
-        trickle=Trickle(lambda: 0.0),
+        trickle=ReplayThrottle(lambda: 0.0),
         may_claim=lambda: True,
         is_stopping=lambda: False,
         patience=30,

@@ -14,10 +14,10 @@ import sqlalchemy
 from django.db import connection as django_connection  # type: ignore[import-untyped]
 from sqlalchemy.orm import Session
 
-import doors
 from fencepost import NotInTransactionError
 from fencepost.receiver import Inbox, MalformedHeaderError, MissingHeaderError
-from waiting import eventually
+from support import doors
+from support.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 

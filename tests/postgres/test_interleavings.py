@@ -13,21 +13,14 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription, pass_time, trail
-from fencepost.model import ErrorClass, Lease
-from fencepost.states import Cause, State
-from fencepost.store.claims import FIRST, Claimed, Claims, Room, claim_due
-from fencepost.store.leases import reap_expired, renew_many
-from fencepost.store.settlements import (
-    Settled,
-    Settlement,
-    note_health,
-    pause_gone,
-    settle_many,
-)
+from fencepost.deliveries.models import ErrorClass, Lease
+from fencepost.deliveries.states import Cause, State
+from fencepost.store.leases import FIRST, Claimed, Claims, Room, claim_due, reap_expired, renew_many
+from fencepost.store.settlements import Settled, Settlement, note_health, pause_gone, settle_many
 from fencepost.store.subscriptions import resume_subscription
-from holding import LEASE, attempt, claim, fenced
-from worker.roster import Roster
+from fencepost.worker.in_flight import InFlight
+from support.factories import make_deliveries, make_subscription, pass_time, trail
+from support.moves import LEASE, attempt_claimed, claim, fenced
 
 
 def failed(lease: Lease, **more: Any) -> Settlement:
@@ -110,11 +103,11 @@ def twice(db: Connection[Any]) -> tuple[Lease, Lease]:
     """One process holds a delivery under two tokens: it slept, and reaped itself."""
     make_deliveries(db, make_subscription(db))
     (old,) = claim(db)
-    attempt(db, old)
+    attempt_claimed(db, old)
     pass_time(db, 31)
     reap_expired(db, worker_id="a")
     (new,) = claim(db)
-    attempt(db, new)
+    attempt_claimed(db, new)
     return old.lease, new.lease
 
 
@@ -124,7 +117,7 @@ def test_a_heartbeat_tells_the_lost_lease_from_the_one_that_followed(db: Connect
 
 
 def test_a_lease_found_lost_leaves_its_successor_alone() -> None:
-    board = Roster(concurrency=4, share=4, backlog=4, clock=lambda: 0.0)
+    board = InFlight(concurrency=4, share=4, backlog=4, clock=lambda: 0.0)
     id_, sub = uuid4(), uuid4()
     old, new = (
         Claimed(Lease(id_, "a", token), uuid4(), "x", sub, 0, 0, 5, None, is_suspect=False)
@@ -155,7 +148,7 @@ def test_what_its_own_reaper_wrote_is_no_outcome_of_a_worker(
         db, make_subscription(db), max_attempts=1 if cause is Cause.EXHAUST else 5
     )
     (old,) = claim(db)
-    attempt(db, old)
+    attempt_claimed(db, old)
     pass_time(db, 31)
     reap_expired(db, worker_id="a")
     late = (
@@ -177,7 +170,7 @@ def test_c22_the_same_outcome_twice_in_one_batch_costs_no_other(db: Connection[A
     sub = make_subscription(db)
     ids = make_deliveries(db, sub, 3)
     claims = claim(db)
-    attempt(db, *claims)
+    attempt_claimed(db, *claims)
     some = [delivered(one.lease) for one in claims]
     rows = settle(db, some[0], *some)
     assert all(row.settled for row in rows)
@@ -208,7 +201,7 @@ def test_a_locked_subscription_holds_up_no_outcome_and_is_paused_afterwards(db_u
         make_deliveries(conn, gone)
         make_deliveries(conn, well)
         claims = claim(conn)
-        attempt(conn, *claims)
+        attempt_claimed(conn, *claims)
         operator.execute("SELECT FROM webhook_subscriptions WHERE id = %s FOR UPDATE", (gone,))
         rows = settle(
             conn,
@@ -244,7 +237,7 @@ def test_two_workers_that_hear_410_from_the_same_two_never_wait_for_each_other(
             conn.execute("SET lock_timeout = '2s'")
         for conn, name in ((a, "a"), (b, "b")):
             claims = claim(conn, name, share=1)
-            attempt(conn, *claims)
+            attempt_claimed(conn, *claims)
             conn.commit()
             gone = [
                 Settlement(

@@ -11,16 +11,15 @@ from uuid import UUID
 import pytest
 from psycopg import Connection
 
-from factories import fan_out, make_subscription, pass_time, publish
-from fencepost.model import ErrorClass
-from fencepost.states import Cause, State
-from fencepost.store.claims import Room, claim_due
-from fencepost.store.invariants import RULES
-from fencepost.store.leases import attempt_many, reap_expired
-from fencepost.store.operators import discard_delivery, replay_delivery
+from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.states import Cause, State
+from fencepost.store.deliveries import discard_delivery, replay_delivery
+from fencepost.store.leases import Room, attempt_many, claim_due, reap_expired
 from fencepost.store.settlements import Settlement, settle_many
-from invariants import RULES_OF_THE_WIRE, broken, check
-from receiver import Received
+from fencepost.store.verify import RULES
+from support.factories import fan_out, make_subscription, pass_time, publish
+from support.invariants import RULES_OF_THE_WIRE, broken, check
+from support.receiver import Received
 
 LEASE = timedelta(seconds=30)
 

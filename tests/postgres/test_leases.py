@@ -9,11 +9,11 @@ from uuid import uuid4
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription, pass_time, trail
-from fencepost.model import Lease
-from fencepost.states import Cause
+from fencepost.deliveries.models import Lease
+from fencepost.deliveries.states import Cause
 from fencepost.store.leases import attempt_many, reap_expired, renew_many
-from holding import LEASE, attempt, claim, fenced, row_of, settle
+from support.factories import make_deliveries, make_subscription, pass_time, trail
+from support.moves import LEASE, attempt_claimed, claim, fenced, row_of, settle
 
 
 def test_an_attempt_is_counted_renewed_and_written_before_its_request(
@@ -21,7 +21,7 @@ def test_an_attempt_is_counted_renewed_and_written_before_its_request(
 ) -> None:
     (id_,) = make_deliveries(db, make_subscription(db))
     (claimed,) = claim(db)
-    row = attempt(db, claimed)[id_]
+    row = attempt_claimed(db, claimed)[id_]
     assert row.attempt_count == 1
     after = row_of(db, id_)
     assert after["current_state"] == "ATTEMPTED"
@@ -35,8 +35,8 @@ def test_a_repeated_attempt_is_neither_counted_again_nor_called_fenced(
 ) -> None:
     make_deliveries(db, make_subscription(db))
     (claimed,) = claim(db)
-    assert len(attempt(db, claimed)) == 1
-    (again,) = attempt(db, claimed).values()
+    assert len(attempt_claimed(db, claimed)) == 1
+    (again,) = attempt_claimed(db, claimed).values()
     assert again.is_repeat
     assert row_of(db, again.id)["attempt_count"] == 1
     assert fenced(db) == []
@@ -59,15 +59,15 @@ def test_a_stale_worker_writes_nothing_and_is_noted(
     (id_,) = make_deliveries(db, make_subscription(db))
     (old,) = claim(db, "a")
     if cause not in (Cause.RELEASE, Cause.REFUSE):
-        attempt(db, old)
+        attempt_claimed(db, old)
     pass_time(db, 31)
     reap_expired(db, worker_id="b")
     (new,) = claim(db, "b")
     if has_moved_on:
-        attempt(db, new)
+        attempt_claimed(db, new)
     before, told = row_of(db, id_), trail(db, id_)
     assert settle(db, old.lease, cause) == (False, True)
-    assert all(row.is_repeat for row in attempt(db, old).values())  # nothing may be sent
+    assert all(row.is_repeat for row in attempt_claimed(db, old).values())  # nothing may be sent
     assert renew_many(db, [old.lease], worker_id="a", lease=LEASE) == {old.lease}
     assert row_of(db, id_) == before
     assert trail(db, id_) == told
@@ -78,11 +78,11 @@ def test_a_stale_worker_writes_nothing_and_is_noted(
 def test_the_same_worker_with_an_older_token_is_as_stale_as_another(db: Connection[Any]) -> None:
     (id_,) = make_deliveries(db, make_subscription(db))
     (old,) = claim(db, "a")
-    attempt(db, old)
+    attempt_claimed(db, old)
     pass_time(db, 31)
     reap_expired(db, worker_id="a")
     (new,) = claim(db, "a")
-    attempt(db, new)
+    attempt_claimed(db, new)
     assert settle(db, old.lease, Cause.SUCCEED) == (False, True)
     assert row_of(db, id_)["current_state"] == "ATTEMPTED"
 
@@ -98,7 +98,7 @@ def test_each_part_of_a_lease_is_asked_for(
     (held,) = claim(db, "a")
     assert held.lease.fencing_token == 2
     if attempted:
-        attempt(db, held)
+        attempt_claimed(db, held)
     before = row_of(db, id_)
     wrong = Lease(id_, worker, token)
     assert attempt_many(db, [(wrong, "u", 1)], worker_id=worker, lease=LEASE) == {}
@@ -113,7 +113,7 @@ def test_a_holder_that_mistakes_its_state_writes_nothing(db: Connection[Any]) ->
     (id_,) = make_deliveries(db, make_subscription(db))
     (held,) = claim(db)
     assert settle(db, held.lease, Cause.SUCCEED) == (False, True)
-    attempt(db, held)
+    attempt_claimed(db, held)
     assert settle(db, held.lease, Cause.RELEASE)[0] is False
     assert trail(db, id_)[-1] == "ATTEMPTED"
 
@@ -123,7 +123,7 @@ def test_a_heartbeat_extends_both_held_states_and_finds_what_is_lost(
 ) -> None:
     make_deliveries(db, make_subscription(db), 2)
     first, second = claim(db)
-    attempt(db, second)
+    attempt_claimed(db, second)
     leases = [first.lease, second.lease]
     pass_time(db, 20)
     assert renew_many(db, leases, worker_id="a", lease=LEASE) == frozenset()
@@ -137,7 +137,7 @@ def test_a_heartbeat_extends_both_held_states_and_finds_what_is_lost(
 def test_an_expired_lease_still_counts_until_a_reaper_has_taken_it(db: Connection[Any]) -> None:
     (id_,) = make_deliveries(db, make_subscription(db))
     (claimed,) = claim(db)
-    attempt(db, claimed)
+    attempt_claimed(db, claimed)
     pass_time(db, 300)
     assert settle(db, claimed.lease, Cause.SUCCEED) == (True, False)
     assert row_of(db, id_)["current_state"] == "DELIVERED"
@@ -146,7 +146,7 @@ def test_an_expired_lease_still_counts_until_a_reaper_has_taken_it(db: Connectio
 def test_an_expiry_names_the_old_holder_and_the_reaper(db: Connection[Any]) -> None:
     (id_,) = make_deliveries(db, make_subscription(db))
     (claimed,) = claim(db, "a")
-    attempt(db, claimed)
+    attempt_claimed(db, claimed)
     pass_time(db, 31)
     (row,) = reap_expired(db, worker_id="b")
     assert (row.id, row.holder, row.from_state, row.current_state) == (
@@ -165,7 +165,7 @@ def test_an_expiry_names_the_old_holder_and_the_reaper(db: Connection[Any]) -> N
 def expire(db: Connection[Any], seconds: float, *, attempted: bool) -> str:
     (claimed,) = claim(db)
     if attempted:
-        attempt(db, claimed)
+        attempt_claimed(db, claimed)
     pass_time(db, seconds)
     (row,) = reap_expired(db, worker_id="r")
     return row.current_state
@@ -202,7 +202,7 @@ def test_an_outcome_clears_the_suspicion(db: Connection[Any]) -> None:
     assert row_of(db, id_)["lane"] == 2
     (claimed,) = claim(db)
     assert claimed.is_suspect
-    attempt(db, claimed)
+    attempt_claimed(db, claimed)
     settle(db, claimed.lease, Cause.RETRY)
     after = row_of(db, id_)
     assert (after["lane"], after["expiries"]) == (0, 0)

@@ -17,26 +17,16 @@ from flask import g
 from psycopg.types.numeric import Int8Dumper
 
 from conftest import MakeSettings, _create
-from dashboard import create_app, metrics
-from factories import make_subscription, stop_time
-from fencepost.figures import Window
-from fencepost.filters import DeliveryFilter
-from fencepost.records import Discard
-from fencepost.store import (
-    bulk,
-    dead_groups,
-    deliveries,
-    discards,
-    failing,
-    giving_up,
-    reach,
-    replays,
-    requeue,
-    standing,
-)
-from fencepost.store.conditions import read_clock
+from fencepost.dashboard import create_app
+from fencepost.dashboard.views import health
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.models import Discard
+from fencepost.stats.figures import Window
+from fencepost.store import backlog, bulk, deliveries
+from fencepost.store.lists import read_clock
 from fencepost.store.timelines import read_timelines
-from plans import Explained
+from support.factories import make_subscription, stop_time
+from support.postgres import Explained
 
 ROWS = 300_000
 FILL = """
@@ -181,9 +171,9 @@ JUDGED: dict[str, dict[str, str | list[str]]] = {
 def test_what_nobody_matches_is_looked_for_no_further_than_said(
     explained: Explained, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reach, "LOOKED_AT", 2_000)
-    monkeypatch.setattr(reach, "APART_LOOKED_AT", 400)
-    monkeypatch.setattr(reach, "TRAILS_LOOKED_AT", 200)
+    monkeypatch.setattr(deliveries, "LOOKED_AT", 2_000)
+    monkeypatch.setattr(deliveries, "APART_LOOKED_AT", 400)
+    monkeypatch.setattr(deliveries, "TRAILS_LOOKED_AT", 200)
     params = dict(JUDGED[name])
     if "sub" in params:
         params["sub"] = [str(explained.subs[int(n)]) for n in params["sub"]]
@@ -217,7 +207,7 @@ def test_the_trails_of_some_are_looked_for_in_their_own_partitions_alone(
     found = page(explained, state="dlq")(limit=3).rows
     explained.plans.clear()
     assert len(read_timelines(conn, found, read_clock(conn))) == 3
-    assert dead_groups.read_groups(conn, DeliveryFilter(id=(found[0].id,))).rows
+    assert backlog.read_groups(conn, DeliveryFilter(id=(found[0].id,))).rows
     conn.execute("SELECT 1")  # a plan is told with the statement after
     named = {str(node.get("Relation Name")) for node in explained.nodes()}
     days = {f"webhook_delivery_attempts_{row.created_at:%Y%m%d}" for row in found}
@@ -228,7 +218,7 @@ def test_the_trails_of_some_are_looked_for_in_their_own_partitions_alone(
 def test_what_stands_open_is_counted_by_index(explained: Explained, sub: int | None) -> None:
     conn, of = explained.conn, None if sub is None else explained.subs[sub]
     stop_time(conn, read_clock(conn))
-    found = standing.read_standing(conn, of)
+    found = backlog.read_standing(conn, of)
     conn.execute("SELECT 1")  # a plan is told with the statement after
     assert explained.whole_tables() == []
     condition = "TRUE" if of is None else "subscription_id = %(of)s"
@@ -253,9 +243,9 @@ def test_many_subscriptions_are_counted_by_index(explained: Explained) -> None:
     ).fetchall()
     conn.execute("SELECT 1")  # a plan is told with the statement after
     explained.plans.clear()
-    found = standing.read_standing_of_each(conn, explained.subs[:50])
-    failures = standing.read_last_failures(conn, explained.subs[:50])
-    cap = standing.CAP_OF_EACH + 1
+    found = backlog.read_standing_of_each(conn, explained.subs[:50])
+    failures = backlog.read_last_failures(conn, explained.subs[:50])
+    cap = backlog.CAP_OF_EACH + 1
     expected = {sub: (min(sleeping, cap), min(dead, cap)) for sub, sleeping, dead in counted}
     assert {sub: (one.sleeping, one.dead) for sub, one in found.items()} == {
         sub: expected[sub] for sub in explained.subs[:50]
@@ -263,9 +253,9 @@ def test_many_subscriptions_are_counted_by_index(explained: Explained) -> None:
     assert len(failures) == 50
     now = read_clock(conn)
     hour = Window(now - timedelta(hours=1), now)
-    standing.count_answers(conn, explained.subs[0], hour)
-    standing.count_fenced(conn)
-    failing.read_failing(conn)
+    backlog.count_answers(conn, explained.subs[0], hour)
+    backlog.count_fenced(conn)
+    backlog.read_failing(conn)
     conn.execute("SELECT 1")
     assert explained.whole_tables() == []
 
@@ -274,13 +264,13 @@ def test_c127_a_scrape_reads_neither_a_table_nor_all_that_is_dead(
     explained: Explained, db_url: str, settings: MakeSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     conn = explained.conn
-    dead_groups.recount(conn)  # as a worker does by itself
-    monkeypatch.setattr(metrics, "connection", lambda: conn)
+    backlog.recount(conn)  # as a worker does by itself
+    monkeypatch.setattr(health, "connection", lambda: conn)
     conn.execute("SELECT 1")  # a plan is told with the statement after
     explained.plans.clear()
     with create_app(settings(db_url)).app_context():
         g.now = read_clock(conn)
-        told = {sample.name for one in metrics.Numbers().collect() for sample in one.samples}
+        told = {sample.name for one in health.Numbers().collect() for sample in one.samples}
     conn.execute("SELECT 1")
     assert "fencepost_dead_letters" in told
     assert explained.whole_tables() == []
@@ -298,13 +288,13 @@ def test_batches_of_a_replay_do_not_grow_with_what_is_done(
     explained: Explained, sub: int | None
 ) -> None:
     conn, of = explained.conn, {} if sub is None else {"sub": [str(explained.subs[sub])]}
-    draft = replays.draft_replay(conn, DeliveryFilter.from_params(of), reason="r", actor="a")
-    run = replays.start_replay(conn, draft.id, actor="a")
+    draft = bulk.draft_replay(conn, DeliveryFilter.from_params(of), reason="r", actor="a")
+    run = bulk.start_replay(conn, draft.id, actor="a")
     explained.plans.clear()
     costs = []
     while run.state == "RUNNING":
         before = explained.blocks()
-        run = requeue.requeue_batch(conn, run)
+        run = bulk.requeue_batch(conn, run)
         costs.append(explained.blocks() - before)
     assert run.requeued == draft.eligible > 0
     assert explained.whole_tables() == []
@@ -314,11 +304,11 @@ def test_batches_of_a_replay_do_not_grow_with_what_is_done(
 
 def test_batches_of_a_discard_do_not_read_the_table(explained: Explained) -> None:
     conn = explained.conn
-    draft = discards.draft_discard(conn, DeliveryFilter(), reason="r", actor="a")
+    draft = bulk.draft_discard(conn, DeliveryFilter(), reason="r", actor="a")
     run = bulk.start(conn, Discard, draft.id, actor="a")
     explained.plans.clear()
     for batch in range(1, 8):
-        run = giving_up.discard_batch(conn, run)
+        run = bulk.discard_batch(conn, run)
         assert run.discarded == 500 * batch
     assert explained.whole_tables() == []
 
@@ -326,7 +316,7 @@ def test_batches_of_a_discard_do_not_read_the_table(explained: Explained) -> Non
 def test_an_events_deliveries_and_a_replay_are_found_by_index(explained: Explained) -> None:
     conn = explained.conn
     assert deliveries.list_of_event(conn, uuid4()) == []
-    draft = discards.draft_discard(conn, DeliveryFilter(replay=uuid4()), actor="a")
+    draft = bulk.draft_discard(conn, DeliveryFilter(replay=uuid4()), actor="a")
     assert draft.matched == 0
     now = read_clock(conn)
     scope = DeliveryFilter(since=now - timedelta(minutes=5), until=now)

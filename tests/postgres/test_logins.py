@@ -13,12 +13,11 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from accounts import ACTOR, HASH, HERE, PASSWORD, add, log_in, wait
 from fencepost.errors import NotFoundError, NotInTransactionError
-from fencepost.store import logins, people, sessions
-from fencepost.store.actions import list_actions
-from fencepost.store.logins import Device
-from fencepost.store.sessions import Client
+from fencepost.store import logins, people
+from fencepost.store.audit import list_actions
+from fencepost.store.logins import Client, Device
+from support.factories import ACTOR, HASH, HERE, PASSWORD, add, log_in, wait
 
 pytestmark = pytest.mark.usefixtures("dashboards_rights")
 
@@ -28,7 +27,7 @@ def test_the_right_password_opens_a_session(db: Connection[Any]) -> None:
     login = log_in(db, "DANA")
     assert (login.user, login.wait_seconds) == (user, 0)
     assert login.session is not None
-    assert sessions.read_session(db, login.session) == user
+    assert logins.read_session(db, login.session) == user
     assert login.session not in repr(login)
     stored = db.execute("SELECT token_hash FROM webhook_sessions").fetchall()
     assert stored == [(hashlib.sha256(login.session.encode()).digest(),)]
@@ -178,61 +177,61 @@ def test_failures_are_forgotten_after_an_hour(db: Connection[Any]) -> None:
 
 def test_a_session_ends_when_it_idles_and_after_half_a_day(db: Connection[Any]) -> None:
     user = add(db)
-    session = sessions.open_session(db, user.id)
+    session = logins.open_session(db, user.id)
     wait(db, 29 * 60)
-    assert sessions.read_session(db, session) == user
+    assert logins.read_session(db, session) == user
     wait(db, 58 * 60)
-    assert sessions.read_session(db, session) == user
+    assert logins.read_session(db, session) == user
     wait(db, 89 * 60)
-    assert sessions.read_session(db, session) is None
-    session = sessions.open_session(db, user.id)
+    assert logins.read_session(db, session) is None
+    session = logins.open_session(db, user.id)
     for minutes in range(110, 89 + 12 * 60, 20):
         wait(db, minutes * 60)
-        assert sessions.read_session(db, session) == user
+        assert logins.read_session(db, session) == user
     wait(db, (89 + 12 * 60 + 1) * 60)
-    assert sessions.read_session(db, session) is None
-    assert sessions.list_sessions(db, user.id) == []
+    assert logins.read_session(db, session) is None
+    assert logins.list_sessions(db, user.id) == []
 
 
 def test_a_user_sees_where_they_are_logged_in_and_ends_it(db: Connection[Any]) -> None:
     user, other = add(db), add(db, "eve")
-    here = sessions.open_session(db, user.id, client=Client(HERE, "Firefox\0/" + "x" * 500))
-    there = sessions.open_session(db, user.id)
+    here = logins.open_session(db, user.id, client=Client(HERE, "Firefox\0/" + "x" * 500))
+    there = logins.open_session(db, user.id)
     wait(db, 61)
-    assert sessions.read_session(db, here) == user
-    first, second = sessions.list_sessions(db, user.id, current=sessions.session_key(here))
+    assert logins.read_session(db, here) == user
+    first, second = logins.list_sessions(db, user.id, current=logins.session_key(here))
     assert (first.address, first.is_current, second.is_current) == (HERE, True, False)
     assert first.agent is not None
     assert first.agent.startswith(r"Firefox\x00/")
     assert len(first.agent) == 200
     for mistaken in (user.id, uuid4()):
         with pytest.raises(NotFoundError):
-            sessions.end_session(db, user.id, mistaken, actor=ACTOR)
+            logins.end_session(db, user.id, mistaken, actor=ACTOR)
     with pytest.raises(NotFoundError):  # not of this user
-        sessions.end_session(db, other.id, second.id, actor=ACTOR)
-    sessions.end_session(db, user.id, second.id, actor=ACTOR)
-    assert sessions.read_session(db, there) is None
-    again = [sessions.open_session(db, user.id) for _ in range(3)]
-    assert sessions.end_sessions(db, user.id, actor=ACTOR, but=sessions.session_key(here)) == 3
-    assert sessions.read_session(db, here) == user
-    assert [sessions.read_session(db, each) for each in again] == [None] * 3
-    assert sessions.end_sessions(db, user.id, actor=ACTOR) == 1
-    assert sessions.read_session(db, here) is None
+        logins.end_session(db, other.id, second.id, actor=ACTOR)
+    logins.end_session(db, user.id, second.id, actor=ACTOR)
+    assert logins.read_session(db, there) is None
+    again = [logins.open_session(db, user.id) for _ in range(3)]
+    assert logins.end_sessions(db, user.id, actor=ACTOR, but=logins.session_key(here)) == 3
+    assert logins.read_session(db, here) == user
+    assert [logins.read_session(db, each) for each in again] == [None] * 3
+    assert logins.end_sessions(db, user.id, actor=ACTOR) == 1
+    assert logins.read_session(db, here) is None
 
 
 def test_logging_out_ends_one_session_and_is_logged_once(db: Connection[Any]) -> None:
     user = add(db)
-    one, other = sessions.open_session(db, user.id), sessions.open_session(db, user.id)
+    one, other = logins.open_session(db, user.id), logins.open_session(db, user.id)
     for _ in range(2):
-        sessions.log_out(db, one)
-    assert sessions.read_session(db, one) is None
-    assert sessions.read_session(db, other) == user
+        logins.log_out(db, one)
+    assert logins.read_session(db, one) is None
+    assert logins.read_session(db, other) == user
     assert [row.action for row in list_actions(db).rows] == ["user.logout", "user.add"]
 
 
 @pytest.mark.parametrize("token", ["", "garbage", "\0", "\ud800", "x" * 5000])
 def test_a_made_up_session_is_nobodys(db: Connection[Any], token: str) -> None:
-    assert sessions.read_session(db, token) is None
+    assert logins.read_session(db, token) is None
     assert logins.use_login_link(db, token) == logins.Login()
 
 
@@ -249,7 +248,7 @@ def test_a_login_link_is_good_once_and_not_for_long(db: Connection[Any]) -> None
 
 def test_what_has_expired_is_dropped_at_the_next_login(db: Connection[Any]) -> None:
     user = add(db)
-    sessions.open_session(db, user.id)
+    logins.open_session(db, user.id)
     logins.make_login_link(db, user.id)
     log_in(db, "ghost", "x")
     wait(db, 13 * 3600)

@@ -10,14 +10,14 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import subscribe, trail
-from fencepost.keyring import Keyring
-from invariants import check
-from line import Line
-from receiver import Answer, Receiver
-from waiting import eventually
-from worker.build import Worker
-from workers import WorkerThread
+from fencepost.encryption.keyring import Keyring
+from fencepost.worker.worker import Worker
+from support.factories import subscribe, trail
+from support.invariants import check
+from support.network import Line
+from support.receiver import Answer, Receiver
+from support.waiting import eventually
+from support.workers import WorkerThread
 
 EVENTS = 5
 

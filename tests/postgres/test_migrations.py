@@ -16,8 +16,8 @@ from psycopg import Connection
 
 from fencepost.errors import SchemaError
 from fencepost.resources import resource
-from fencepost.store.migrate import check_revision, head, migrate, revision
-from released import RELEASES, migrate_as, of_release
+from fencepost.store.schema import check_revision, head, migrate, revision
+from support.programs import RELEASES, migrate_as, of_release
 
 Fresh = Callable[..., AbstractContextManager[str]]
 

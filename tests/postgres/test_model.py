@@ -19,12 +19,12 @@ from hypothesis import HealthCheck, Phase
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
-import acts
 from conftest import MakeSettings
-from fencepost.keyring import Keyring
-from fencepost.model import ErrorClass, Reply
-from fencepost.states import Fact, State
-from world import FAULTS, LEASE, STATEMENTS, Fault, World
+from fencepost.deliveries.models import ErrorClass, Reply
+from fencepost.deliveries.states import Fact, State
+from fencepost.encryption.keyring import Keyring
+from support import world as acts
+from support.world import FAULTS, LEASE, STATEMENTS, Fault, World
 
 STORIES = int(os.environ.get("TEST_MODEL", "0"))
 
@@ -125,7 +125,7 @@ def test_every_rule_holds_whatever_follows_what(
     endpoint_keyring: Keyring,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("worker.settle.IDLE_SECONDS", 0)  # nobody else lays anything down
+    monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)  # nobody else lays anything down
 
     @contextmanager
     def begin() -> Iterator[World]:

@@ -10,21 +10,16 @@ import pytest
 from psycopg import Connection
 from psycopg.rows import dict_row
 
-from factories import make_deliveries, make_subscription, pass_time, trail
-from fencepost.action_filter import ActionFilter
-from fencepost.errors import (
-    ConflictError,
-    InvalidInputError,
-    NotFoundError,
-    NotInTransactionError,
-)
-from fencepost.model import Delivery
-from fencepost.states import State
-from fencepost.store import operators
-from fencepost.store.actions import list_actions
+from fencepost.deliveries.filters import ActionFilter
+from fencepost.deliveries.models import Delivery
+from fencepost.deliveries.states import State
+from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, NotInTransactionError
+from fencepost.store import deliveries
+from fencepost.store.audit import list_actions
 from fencepost.store.deliveries import get_delivery, read_trail
-from journeys import acting_as, attempt, bury, deliver, fail, lease
-from waiting import eventually
+from support.factories import make_deliveries, make_subscription, pass_time, trail
+from support.moves import acting_as, attempt, bury, deliver, fail, lease
+from support.waiting import eventually
 
 ACTOR = "user dana"
 ERASE = """
@@ -40,12 +35,12 @@ def sub(db: Connection[Any]) -> UUID:
 
 def replay(db: Connection[Any], delivery_id: UUID, reason: str | None = None) -> Delivery:
     with acting_as(db, "dashboard"):
-        return operators.replay_delivery(db, delivery_id, actor=ACTOR, reason=reason)
+        return deliveries.replay_delivery(db, delivery_id, actor=ACTOR, reason=reason)
 
 
 def discard(db: Connection[Any], delivery_id: UUID, reason: str | None = None) -> Delivery:
     with acting_as(db, "dashboard"):
-        return operators.discard_delivery(db, delivery_id, actor=ACTOR, reason=reason)
+        return deliveries.discard_delivery(db, delivery_id, actor=ACTOR, reason=reason)
 
 
 def row_of(db: Connection[Any], delivery_id: UUID) -> dict[str, Any]:
@@ -204,7 +199,7 @@ def test_it_is_discarded_once_and_can_be_replayed_after_all(db: Connection[Any],
     assert found.discarded_at is found.dead_at is None
 
 
-@pytest.mark.parametrize("act", [operators.replay_delivery, operators.discard_delivery])
+@pytest.mark.parametrize("act", [deliveries.replay_delivery, deliveries.discard_delivery])
 def test_an_unknown_delivery_is_not_found(db: Connection[Any], act: Callable[..., object]) -> None:
     with pytest.raises(NotFoundError):
         act(db, uuid4(), actor=ACTOR)
@@ -214,9 +209,9 @@ def test_an_unknown_delivery_is_not_found(db: Connection[Any], act: Callable[...
 def test_a_reason_is_one_line(db: Connection[Any], sub: UUID, reason: Any) -> None:
     (made,) = make_deliveries(db, sub)
     with pytest.raises(InvalidInputError) as caught:
-        operators.discard_delivery(db, made, actor=ACTOR, reason=reason)
+        deliveries.discard_delivery(db, made, actor=ACTOR, reason=reason)
     assert caught.value.field == "reason"
-    found = operators.discard_delivery(db, made, actor=ACTOR, reason="two\n lines ")
+    found = deliveries.discard_delivery(db, made, actor=ACTOR, reason="two\n lines ")
     assert found.dead_reason == "discarded: two lines"
 
 
@@ -235,7 +230,7 @@ def test_every_action_is_logged_once_and_none_that_was_refused(
     assert (newest.action, newest.affected, newest.outcome) == ("delivery.replay", 1, "done")
     assert list_actions(db, ActionFilter(actor="user eve")).rows == []
     assert len(list_actions(db, ActionFilter(target=str(made)), limit=1).rows) == 1
-    operators.log_action(
+    deliveries.log_action(
         db, actor="user eve", action="delivery.replay", target=str(made), outcome="denied"
     )
     page = list_actions(db, limit=2)
@@ -247,7 +242,7 @@ def test_every_action_is_logged_once_and_none_that_was_refused(
 
 def test_a_change_and_its_log_need_one_transaction(db_url: str) -> None:
     with psycopg.connect(db_url, autocommit=True) as conn:
-        for act in (operators.replay_delivery, operators.discard_delivery):
+        for act in (deliveries.replay_delivery, deliveries.discard_delivery):
             with pytest.raises(NotInTransactionError):
                 act(conn, uuid4(), actor=ACTOR)
 
@@ -260,13 +255,13 @@ def test_two_operators_at_once_replay_a_delivery_once(superuser_url: str) -> Non
 
     def press(conn: Connection[Any], name: str) -> None:
         try:
-            outcomes.append(operators.replay_delivery(conn, made, actor=name))
+            outcomes.append(deliveries.replay_delivery(conn, made, actor=name))
             conn.commit()
         except ConflictError as error:
             outcomes.append(error)
 
     with psycopg.connect(superuser_url) as one, psycopg.connect(superuser_url) as other:
-        operators.replay_delivery(one, made, actor="user one")
+        deliveries.replay_delivery(one, made, actor="user one")
         second = threading.Thread(target=press, args=(other, "user other"))
         second.start()
         waits = "SELECT FROM pg_locks WHERE NOT granted"

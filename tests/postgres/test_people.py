@@ -10,17 +10,12 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from accounts import ACTOR, HASH, add, log_in
-from fencepost.errors import (
-    ConflictError,
-    InvalidInputError,
-    NotFoundError,
-    NotInTransactionError,
-)
-from fencepost.passwords import hash_password
-from fencepost.records import User
-from fencepost.store import logins, people, sessions
-from fencepost.store.actions import list_actions
+from fencepost.accounts import hash_password
+from fencepost.deliveries.models import User
+from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, NotInTransactionError
+from fencepost.store import logins, people
+from fencepost.store.audit import list_actions
+from support.factories import ACTOR, HASH, add, log_in
 
 pytestmark = pytest.mark.usefixtures("dashboards_rights")
 
@@ -103,11 +98,11 @@ CHANGES: dict[str, Change] = {
 def test_a_change_of_a_user_logs_them_out_and_is_logged(db: Connection[Any], action: str) -> None:
     other = add(db, "root")
     user = add(db)
-    theirs, not_theirs = sessions.open_session(db, user.id), sessions.open_session(db, other.id)
+    theirs, not_theirs = logins.open_session(db, user.id), logins.open_session(db, other.id)
     link = logins.make_login_link(db, user.id)
     CHANGES[action](db, user)
-    assert sessions.read_session(db, theirs) is None
-    assert sessions.read_session(db, not_theirs) == other
+    assert logins.read_session(db, theirs) is None
+    assert logins.read_session(db, not_theirs) == other
     assert logins.use_login_link(db, link) == logins.Login()
     logged = next(row for row in list_actions(db).rows if row.action == action)
     assert (logged.actor, logged.target) == (ACTOR, str(user.id))
@@ -124,9 +119,9 @@ def test_an_unknown_user_is_not_found(db: Connection[Any], action: str) -> None:
 
 def test_the_same_role_again_changes_nothing(db: Connection[Any]) -> None:
     user = add(db)
-    session = sessions.open_session(db, user.id)
+    session = logins.open_session(db, user.id)
     assert people.set_role(db, user.id, "admin", actor=ACTOR) == user
-    assert sessions.read_session(db, session) == user
+    assert logins.read_session(db, session) == user
 
 
 def test_a_reset_password_is_chosen_anew_by_a_link(db: Connection[Any]) -> None:
@@ -135,7 +130,7 @@ def test_a_reset_password_is_chosen_anew_by_a_link(db: Connection[Any]) -> None:
     assert log_in(db, "dana").user is None
     entered = logins.use_login_link(db, link)
     assert entered.user == user
-    assert [one.by_link for one in sessions.list_sessions(db, user.id)] == [True]
+    assert [one.by_link for one in logins.list_sessions(db, user.id)] == [True]
     add(db, "root")
     people.disable_user(db, user.id, actor=ACTOR)
     with pytest.raises(ConflictError, match="disabled"):

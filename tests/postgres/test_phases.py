@@ -6,12 +6,12 @@ from uuid import UUID
 
 import pytest
 
-from fencepost.filters import DeliveryFilter
-from fencepost.phases import phase_of
-from fencepost.states import Phase
-from fencepost.store.conditions import read_clock
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.models import phase_of
+from fencepost.deliveries.states import Phase
 from fencepost.store.deliveries import get_delivery, list_deliveries, refresh_deliveries
-from stage import Stage
+from fencepost.store.lists import read_clock
+from support.stage import Stage
 
 
 @pytest.fixture

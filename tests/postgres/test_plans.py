@@ -18,10 +18,9 @@ from psycopg.types.json import Jsonb
 from psycopg.types.numeric import Int8Dumper
 
 from conftest import _create
-from factories import make_deliveries, make_subscription
-from fencepost.store.claims import FIRST, Room, claim_due
-from fencepost.store.leases import attempt_many
+from fencepost.store.leases import FIRST, Room, attempt_many, claim_due
 from fencepost.store.queries import load
+from support.factories import make_deliveries, make_subscription
 
 WAITING = 300_000
 BATCH = 200
@@ -139,8 +138,8 @@ def nodes(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
 @pytest.mark.parametrize(
     ("file", "name"),
     [
-        ("claims.sql", "claim_due"),
-        ("claims.sql", "find_live"),
+        ("leases.sql", "claim_due"),
+        ("leases.sql", "find_live"),
         ("leases.sql", "attempt_many"),
         ("leases.sql", "renew_many"),
         ("leases.sql", "list_lost"),

@@ -17,30 +17,29 @@ from psycopg import Connection, sql
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-import doors
 from conftest import MakeSettings
-from dashboard import create_app
-from dashboard.models import db as models
-from factories import subscribe
 from fencepost import apublish, publish
-from fencepost.cli import checks
+from fencepost.cli import doctor
+from fencepost.dashboard import create_app
+from fencepost.dashboard.models import db as models
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import SchemaError, SettingsError
-from fencepost.keyring import Keyring
-from fencepost.producer import Producer
+from fencepost.publish import Producer
 from fencepost.receiver import Inbox
-from fencepost.store import doorbell
-from fencepost.store.migrate import migrate
-from fencepost.store.pool import connect
-from fencepost.store.session import Role
-from invariants import check
-from pooler import Pooler, pooling
-from receiver import Receiver
-from stage import Stage
-from waiting import eventually
-from worker.bell import Bell
-from worker.build import Worker
-from worker.link import Link
-from workers import WorkerThread
+from fencepost.store import fanout
+from fencepost.store.connections import Role, connect
+from fencepost.store.schema import migrate
+from fencepost.worker.fanout import NotifyListener
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.worker import Worker
+from support import doors
+from support.factories import subscribe
+from support.invariants import check
+from support.postgres import Pooler, pooling
+from support.receiver import Receiver
+from support.stage import Stage
+from support.waiting import eventually
+from support.workers import WorkerThread
 
 MakeLogin = Callable[..., str]
 
@@ -294,8 +293,8 @@ def test_a_migration_is_refused(pooler: Pooler, db_url: str) -> None:
 
 def test_the_bell_does_not_listen_through_a_pooler(pooler: Pooler, login: MakeLogin) -> None:
     name = login("worker")
-    link, ringer = (Link(pooler.url(name), name=part) for part in ("bell", "ringer"))
-    bell = Bell(link, ringer, on_ring=lambda: None, clock=lambda: 0.0)
+    link, ringer = (StepConnection(pooler.url(name), name=part) for part in ("bell", "ringer"))
+    bell = NotifyListener(link, ringer, on_ring=lambda: None, clock=lambda: 0.0)
     assert bell() > 0
     assert bell() > 0
     assert not bell.works
@@ -306,10 +305,10 @@ def test_the_bell_does_not_listen_through_a_pooler(pooler: Pooler, login: MakeLo
 
 def test_the_doctor_says_what_a_pooler_costs(pooler: Pooler, db_url: str, login: MakeLogin) -> None:
     with connect(pooler.url(login("dashboard")), role="dashboard") as conn:
-        (found,) = checks.check_bell(conn)
+        (found,) = doctor.check_bell(conn)
         assert (found.level, found.subject) == ("warning", "doorbell")
     with connect(db_url, role="dashboard") as conn:
-        assert list(checks.check_bell(conn)) == []
+        assert list(doctor.check_bell(conn)) == []
 
 
 def test_everything_works_through_it_and_leaves_nothing_behind(
@@ -349,7 +348,7 @@ def test_everything_works_through_it_and_leaves_nothing_behind(
                 == (40,)
             )
         )
-        assert not doorbell.look(db).is_marked  # nobody would hear a ring
+        assert not fanout.look(db).is_marked  # nobody would hear a ring
     for role, name in names.items():
         assert left_behind(pooler, name) == [], role
     check(db)

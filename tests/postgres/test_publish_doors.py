@@ -19,8 +19,6 @@ from psycopg.rows import dict_row
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
-import doors
-from factories import report_worker, subscribe
 from fencepost import (
     IdempotencyConflictError,
     InvalidInputError,
@@ -30,13 +28,13 @@ from fencepost import (
     apublish,
     publish,
 )
-from fencepost.globs import check_globs, to_like
-from fencepost.keyring import Keyring
-from fencepost.producer import Producer
-from fencepost.publish import _producer_of_this_process
-from programs import Program
-from receiver import Receiver
-from released import of_release
+from fencepost.encryption.keyring import Keyring
+from fencepost.events import check_globs, to_like
+from fencepost.publish import Producer, _producer_of_this_process
+from support import doors
+from support.factories import report_worker, subscribe
+from support.programs import Program, of_release
+from support.receiver import Receiver
 
 pytestmark = pytest.mark.postgres
 

@@ -9,7 +9,6 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import report_worker
 from fencepost import (
     IdempotencyConflictError,
     InvalidInputError,
@@ -17,12 +16,12 @@ from fencepost import (
     NotInTransactionError,
     publish,
 )
-from fencepost.keyring import Keyring
-from fencepost.payloads import InvalidJsonError
-from fencepost.producer import NewEvent, Producer
-from fencepost.publish import publish_sealed_many, publish_test
-from fencepost.store.migrate import migrate
-from journeys import acting_as
+from fencepost.encryption.keyring import Keyring
+from fencepost.events import InvalidJsonError
+from fencepost.publish import NewEvent, Producer, publish_sealed_many, publish_test
+from fencepost.store.schema import migrate
+from support.factories import report_worker
+from support.moves import acting_as
 
 pytestmark = pytest.mark.postgres
 

@@ -13,10 +13,9 @@ import psycopg
 import pytest
 
 from fencepost import IdempotencyConflictError, publish
-from fencepost.keyring import Keyring
-from fencepost.producer import NewEvent, Producer
-from fencepost.publish import publish_sealed_many
-from waiting import eventually
+from fencepost.encryption.keyring import Keyring
+from fencepost.publish import NewEvent, Producer, publish_sealed_many
+from support.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 

@@ -10,9 +10,9 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.keyring import Keyring
+from fencepost.encryption.keyring import Keyring
 from fencepost.store import publishing
-from fencepost.store.migrate import migrate
+from fencepost.store.schema import migrate
 
 pytestmark = pytest.mark.postgres
 

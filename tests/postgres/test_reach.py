@@ -11,14 +11,13 @@ from uuid import UUID
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription
-from fencepost.cursors import Page, Position
-from fencepost.filters import DeliveryFilter
-from fencepost.model import Delivery
-from fencepost.store import deliveries, operators, reach
-from fencepost.store.dead_groups import read_groups
+from fencepost.deliveries.filters import DeliveryFilter, Page, Position
+from fencepost.deliveries.models import Delivery
+from fencepost.store import deliveries
+from fencepost.store.backlog import read_groups
 from fencepost.store.deliveries import Matches, count_in_reach, list_deliveries
-from journeys import bury, deliver, fail
+from support.factories import make_deliveries, make_subscription
+from support.moves import bury, deliver, fail
 
 JUDGED: list[Mapping[str, list[str]]] = [
     {"type": ["rare.*"]},
@@ -45,7 +44,7 @@ def subs(db: Connection[Any]) -> list[UUID]:
     for sub, kind in product(found, ("common.thing", "rare.thing", "common.thing")):
         make = partial(make_deliveries, db, sub, event_type=kind)
         bury(db, dead := make(count=3))
-        operators.discard_delivery(db, dead[1], actor="test")
+        deliveries.discard_delivery(db, dead[1], actor="test")
         deliver(db, make(count=3))
         fail(db, make(count=2))
     for sub, kind in product(found, ("rare.thing", "common.thing")):
@@ -79,9 +78,9 @@ def test_short_pages_lead_through_the_whole_list(
     expected = [row.id for row in list_deliveries(db, scope, limit=200).rows]
     assert count_in_reach(db, scope) == Matches(len(expected), is_whole=True)
     assert expected or params == {"worker": ["worker-a"]}
-    monkeypatch.setattr(reach, "LOOKED_AT", 3)
-    monkeypatch.setattr(reach, "APART_LOOKED_AT", 3)
-    monkeypatch.setattr(reach, "TRAILS_LOOKED_AT", 2)
+    monkeypatch.setattr(deliveries, "LOOKED_AT", 3)
+    monkeypatch.setattr(deliveries, "APART_LOOKED_AT", 3)
+    monkeypatch.setattr(deliveries, "TRAILS_LOOKED_AT", 2)
     forth = walk(db, scope, back=False)
     assert [row.id for page in forth for row in page.rows] == expected
     back = walk(db, scope, back=True)
@@ -95,7 +94,7 @@ def test_a_count_says_whether_it_is_whole(
 ) -> None:
     made = make_deliveries(db, subs[0], 4)
     scope = DeliveryFilter.from_params({"max_attempts": ["0"]})
-    monkeypatch.setattr(reach, "LOOKED_AT", 3)
+    monkeypatch.setattr(deliveries, "LOOKED_AT", 3)
     assert count_in_reach(db, scope) == Matches(3, is_whole=False)
     # What is more than the limit is known to be.
     assert count_in_reach(db, scope, cap=2) == Matches(3, is_whole=True)
@@ -110,7 +109,7 @@ def test_groups_say_how_many_were_looked_at(
     scope = DeliveryFilter.from_params({"type": ["rare.*"]})
     found = read_groups(db, scope)
     assert (found.newest, [group.count for group in found.rows]) == (None, [2, 2])
-    monkeypatch.setattr(reach, "APART_LOOKED_AT", 7)
+    monkeypatch.setattr(deliveries, "APART_LOOKED_AT", 7)
     found = read_groups(db, scope)
     assert (found.newest, [group.count for group in found.rows]) == (7, [2])
     nothing = read_groups(db, DeliveryFilter.from_params({"type": ["nothing.*"]}))

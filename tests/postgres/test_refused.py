@@ -10,13 +10,8 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import pass_time
-from fencepost.store.refused import (
-    forget_refused,
-    note_refused,
-    read_refused,
-    write_batch,
-)
+from fencepost.store.refused import forget_refused, note_refused, read_refused, write_batch
+from support.factories import pass_time
 
 
 @pytest.fixture

@@ -10,17 +10,16 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription, stop_time
+from fencepost.deliveries.models import Replay
+from fencepost.deliveries.states import Cause, State
 from fencepost.objects import replay_json
-from fencepost.records import Replay
-from fencepost.states import Cause, State
-from fencepost.store import bulk, operators
-from fencepost.store.actions import list_actions
+from fencepost.store import bulk, deliveries
+from fencepost.store.audit import list_actions
 from fencepost.store.leases import reap_expired
 from fencepost.store.settlements import Settlement, settle_many
-from journeys import attempt, bury, deliver, fail, lease
-from replaying import DANA, draft, finish, make_due, start
-from worker.replay import ReplayStep
+from fencepost.worker.bulk import ReplayStep
+from support.factories import make_deliveries, make_subscription, stop_time
+from support.moves import DANA, attempt, bury, deliver, draft, fail, finish, lease, make_due, start
 
 
 @pytest.fixture
@@ -50,9 +49,9 @@ def test_outcomes_are_counted_as_they_come(db: Connection[Any], replay_step: Rep
     assert counts() == (3, 0, 0, 3)
     bury(db, make_due(db, dead[3:5]))
     assert counts() == (3, 2, 0, 1)
-    operators.discard_delivery(db, dead[3], actor=DANA)  # it failed before
+    deliveries.discard_delivery(db, dead[3], actor=DANA)  # it failed before
     assert counts() == (3, 2, 0, 1)
-    operators.replay_delivery(db, dead[0], actor=DANA)
+    deliveries.replay_delivery(db, dead[0], actor=DANA)
     assert counts() == (2, 2, 0, 2)
     bury(db, make_due(db, [dead[0]]))
     assert counts() == (2, 3, 0, 1)

@@ -10,17 +10,15 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription, stop_time, trail
+from fencepost.deliveries.models import Replay
+from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError
-from fencepost.records import Replay
-from fencepost.states import State
-from fencepost.store import bulk, operators, replays, requeue
-from fencepost.store.actions import list_actions
-from journeys import acting_as, bury
-from replaying import DANA, EVE, draft, finish, make_step, start, states
-from worker.bulk import IDLE_SECONDS
-from worker.link import Link
-from worker.replay import ReplayStep
+from fencepost.store import bulk, deliveries
+from fencepost.store.audit import list_actions
+from fencepost.worker.bulk import IDLE_SECONDS, ReplayStep
+from fencepost.worker.loop import StepConnection
+from support.factories import make_deliveries, make_subscription, stop_time, trail
+from support.moves import DANA, EVE, acting_as, bury, draft, finish, make_step, start, states
 
 
 @pytest.fixture
@@ -37,7 +35,7 @@ def test_started_twice_it_is_one_replay(db: Connection[Any], replay_step: Replay
     assert start(db, found) == first
     for other in ({"reason": "another"}, {"rate": 6.0}, {"newest_first": True}):
         with pytest.raises(ConflictError, match="RUNNING"):
-            replays.start_replay(db, found.id, actor=EVE, **other)
+            bulk.start_replay(db, found.id, actor=EVE, **other)
         db.rollback()
     finish(db, replay_step, found)
     assert start(db, found).state == "DONE"
@@ -57,7 +55,7 @@ def test_it_keeps_its_pace_across_workers_and_pauses(
     )
     found = draft(db, rate=2.0)
     start(db, found)
-    link = Link(db_url, name="another worker")
+    link = StepConnection(db_url, name="another worker")
     another = make_step(link)
 
     def requeued() -> int:
@@ -66,7 +64,7 @@ def test_it_keeps_its_pace_across_workers_and_pauses(
         return count
 
     def tick(seconds: int) -> None:
-        operators.log_action(db, actor="clock", action="tick", target="-", affected=seconds)
+        deliveries.log_action(db, actor="clock", action="tick", target="-", affected=seconds)
         db.commit()
 
     assert replay_step() == 0
@@ -100,15 +98,15 @@ def test_the_rate_is_that_of_each_subscription(
     db.commit()
     while replay_step() == 0:
         pass
-    parts = replays.list_parts(db, found.id)
+    parts = bulk.list_parts(db, found.id)
     assert [(part.requeued, part.is_done) for part in parts] == [(2, False)] * 3
-    assert replays.measure_parts(db, found.id) == replays.Parts(3, 5, 3)
+    assert bulk.measure_parts(db, found.id) == bulk.Parts(3, 5, 3)
 
 
 def test_it_pauses_resumes_and_is_cancelled(
     db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requeue, "LARGEST_BATCH", 2)
+    monkeypatch.setattr(bulk, "LARGEST_BATCH", 2)
     bury(db, dead := make_deliveries(db, make_subscription(db), 6))
     found = draft(db)
     start(db, found)
@@ -127,13 +125,13 @@ def test_it_pauses_resumes_and_is_cancelled(
     assert cancelled.finished_at is not None
     replay_step()
     with pytest.raises(ConflictError, match="not running"), db.transaction():
-        requeue.requeue_batch(db, found)
+        bulk.requeue_batch(db, found)
     assert states(db, sorted(dead)) == [State.RETRIED] * 4 + [State.DLQ] * 2
     for verb in ("pause", "resume"):
         with pytest.raises(ConflictError, match="CANCELLED"):
             bulk.move(db, Replay, found.id, verb, actor=DANA)
     with pytest.raises(ConflictError, match="CANCELLED"):
-        replays.start_replay(db, found.id, actor=DANA)
+        bulk.start_replay(db, found.id, actor=DANA)
     assert [action.action for action in list_actions(db).rows] == [
         "replay.cancel", "replay.resume", "replay.pause", "replay.start", "replay.draft",
     ]  # fmt: skip
@@ -142,7 +140,7 @@ def test_it_pauses_resumes_and_is_cancelled(
 def test_several_take_turns(
     db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requeue, "LARGEST_BATCH", 1)
+    monkeypatch.setattr(bulk, "LARGEST_BATCH", 1)
     subs = [make_subscription(db), make_subscription(db)]
     for sub in subs:
         bury(db, make_deliveries(db, sub, 3))
@@ -158,10 +156,10 @@ def test_two_workers_never_make_the_same_batch(db: Connection[Any], superuser_ur
     bury(db, make_deliveries(db, make_subscription(db)))
     start(db, draft(db))
     with psycopg.connect(superuser_url) as one, psycopg.connect(superuser_url) as other:
-        assert requeue.take_due(one) is not None
-        assert requeue.take_due(other) is None
+        assert bulk.take_due(one) is not None
+        assert bulk.take_due(other) is None
         one.rollback()
-        assert requeue.take_due(other) is not None
+        assert bulk.take_due(other) is not None
 
 
 def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(

@@ -11,14 +11,13 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription, pass_time, trail
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.models import Replay
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
-from fencepost.filters import DeliveryFilter
 from fencepost.objects import detailed_replay_json
-from fencepost.records import Replay
-from fencepost.store import bulk, operators, replays
-from journeys import bury, deliver, lease
-from replaying import DANA, EVE, draft, start
+from fencepost.store import bulk, deliveries
+from support.factories import make_deliveries, make_subscription, pass_time, trail
+from support.moves import DANA, EVE, bury, deliver, draft, lease, start
 
 
 @pytest.fixture
@@ -42,7 +41,7 @@ def test_a_draft_counts_exactly_and_touches_nothing(db: Connection[Any]) -> None
         " SELECT event_id, 'a', 'text/plain', 1, 'n', now() FROM webhook_deliveries WHERE id = %s",
         (dead[0],),
     )
-    operators.discard_delivery(db, dead[1], actor=DANA)
+    deliveries.discard_delivery(db, dead[1], actor=DANA)
     before = {one: trail(db, one) for one in [*dead, *lost, *done]}
     found = draft(db)
     assert (found.state, found.matched, found.eligible) == ("DRAFT", 8, 4)
@@ -71,19 +70,19 @@ def test_a_draft_says_why_the_others_cannot_be_sent_and_who_gets_how_many(
         " SELECT event_id, 'a', 'text/plain', 1, 'n', now() FROM webhook_deliveries WHERE id = %s",
         (dead[0],),
     )
-    operators.discard_delivery(db, dead[1], actor=DANA)
-    operators.replay_delivery(db, dead[2], actor=DANA)
+    deliveries.discard_delivery(db, dead[1], actor=DANA)
+    deliveries.replay_delivery(db, dead[2], actor=DANA)
     lease(db, [dead[2]])
-    operators.replay_delivery(db, dead[3], actor=DANA)
+    deliveries.replay_delivery(db, dead[3], actor=DANA)
     make_deliveries(db, sub)
     found = draft(db, state=["dlq", "delivered", "retried", "encrypted", "leased"])
     assert found.not_eligible == {
         "removed": 3, "erased": 1, "discarded": 1, "held": 1, "replayed": 1, "waiting": 1,
     }  # fmt: skip
     assert (found.matched, found.eligible, found.already_delivered) == (15, 7, 2)
-    parts = replays.list_parts(db, found.id)
+    parts = bulk.list_parts(db, found.id)
     assert [(part.subscription_id, part.eligible) for part in parts] == [(sub, 4), (other, 3)]
-    assert replays.measure_parts(db, found.id) == replays.Parts(2, 4, 4)
+    assert bulk.measure_parts(db, found.id) == bulk.Parts(2, 4, 4)
     shown = detailed_replay_json(found, parts)
     assert shown["not_eligible"] == found.not_eligible
     assert shown["subscriptions"][0] == {
@@ -103,7 +102,7 @@ def test_relative_bounds_are_fixed_when_drafted(db: Connection[Any]) -> None:
 @pytest.mark.parametrize("rate", [0, -1, float("nan"), float("inf"), 1e9, "5", True])
 def test_a_bad_rate_is_refused(db: Connection[Any], rate: Any) -> None:
     with pytest.raises(InvalidInputError) as caught:
-        replays.draft_replay(db, DeliveryFilter(), rate=rate, actor=DANA)
+        bulk.draft_replay(db, DeliveryFilter(), rate=rate, actor=DANA)
     assert caught.value.field == "rate_per_second"
 
 
@@ -121,11 +120,11 @@ def test_a_start_needs_a_reason_given_there_or_in_the_draft(db: Connection[Any])
     bury(db, make_deliveries(db, make_subscription(db)))
     db.commit()
     with db.transaction():
-        found = replays.draft_replay(db, DeliveryFilter(), actor=DANA)
+        found = bulk.draft_replay(db, DeliveryFilter(), actor=DANA)
     with pytest.raises(InvalidInputError) as caught:
-        replays.start_replay(db, found.id, actor=EVE)
+        bulk.start_replay(db, found.id, actor=EVE)
     assert caught.value.field == "reason"
-    started = replays.start_replay(db, found.id, actor=EVE, reason="now I know")
+    started = bulk.start_replay(db, found.id, actor=EVE, reason="now I know")
     assert (started.state, started.reason, started.started_by) == ("RUNNING", "now I know", EVE)
 
 
@@ -134,14 +133,14 @@ def test_a_confirmation_must_be_the_eligible_number(db: Connection[Any]) -> None
     found = draft(db)
     for wrong in (0, 1, 3):
         with pytest.raises(InvalidInputError) as caught:
-            replays.start_replay(db, found.id, actor=EVE, confirm=wrong)
+            bulk.start_replay(db, found.id, actor=EVE, confirm=wrong)
         assert caught.value.field == "confirm"
     assert start(db, found, confirm=2).state == "RUNNING"
 
 
 def test_a_draft_with_nothing_to_send_again_is_not_started(db: Connection[Any]) -> None:
     bury(db, dead := make_deliveries(db, make_subscription(db)))
-    operators.discard_delivery(db, dead[0], actor=DANA)
+    deliveries.discard_delivery(db, dead[0], actor=DANA)
     found = draft(db)
     with pytest.raises(ConflictError, match="of 1 deliveries that match its filter none"):
         start(db, found)
@@ -154,7 +153,7 @@ def test_an_unknown_replay_is_not_found(db: Connection[Any]) -> None:
     with pytest.raises(NotFoundError):
         bulk.get(db, Replay, uuid4())
     with pytest.raises(NotFoundError):
-        replays.start_replay(db, uuid4(), actor=DANA)
+        bulk.start_replay(db, uuid4(), actor=DANA)
     with pytest.raises(NotFoundError):
         bulk.move(db, Replay, uuid4(), "cancel", actor=DANA)
 

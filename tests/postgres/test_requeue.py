@@ -9,15 +9,26 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription, trail
-from fencepost.filters import DeliveryFilter
-from fencepost.records import Replay
-from fencepost.states import State
-from fencepost.store import bulk, operators, requeue
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.models import Replay
+from fencepost.deliveries.states import State
+from fencepost.store import bulk, deliveries
 from fencepost.store.deliveries import get_delivery, list_deliveries, read_trail
-from journeys import bury, deliver, fail
-from replaying import DANA, EVE, draft, finish, make_due, replay_during, start, states
-from worker.replay import ReplayStep
+from fencepost.worker.bulk import ReplayStep
+from support.factories import make_deliveries, make_subscription, trail
+from support.moves import (
+    DANA,
+    EVE,
+    bury,
+    deliver,
+    draft,
+    fail,
+    finish,
+    make_due,
+    replay_during,
+    start,
+    states,
+)
 
 
 @pytest.fixture
@@ -29,7 +40,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 def test_all_that_match_are_sent_again_and_nothing_else(
     db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requeue, "LARGEST_BATCH", 3)
+    monkeypatch.setattr(bulk, "LARGEST_BATCH", 3)
     sub, other = make_subscription(db), make_subscription(db)
     dead = make_deliveries(db, sub, 10)
     bury(db, dead)
@@ -63,7 +74,7 @@ def test_it_goes_in_order(
     state: str,
     newest_first: bool,  # noqa: FBT001
 ) -> None:
-    monkeypatch.setattr(requeue, "LARGEST_BATCH", 4)
+    monkeypatch.setattr(bulk, "LARGEST_BATCH", 4)
     made = sorted(make_deliveries(db, make_subscription(db), 10))
     if state == "delivered":
         deliver(db, made)
@@ -84,8 +95,8 @@ def test_rows_that_left_their_state_are_skipped_and_later_ones_left_alone(
     sub = make_subscription(db)
     bury(db, dead := make_deliveries(db, sub, 5))
     found = draft(db)
-    operators.replay_delivery(db, dead[0], actor=DANA)
-    operators.discard_delivery(db, dead[1], actor=DANA)
+    deliveries.replay_delivery(db, dead[0], actor=DANA)
+    deliveries.discard_delivery(db, dead[1], actor=DANA)
     db.commit()
     bury(db, [dead[0]])  # in the DLQ again: not what was counted
     bury(db, late := make_deliveries(db, sub))
@@ -167,7 +178,7 @@ def test_waiting_and_delivered_ones_are_sent_when_asked_for(
 def test_a_stretch_where_few_are_meant_is_looked_at_in_bounded_batches(
     db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requeue, "LARGEST_BATCH", 4)
+    monkeypatch.setattr(bulk, "LARGEST_BATCH", 4)
     made = sorted(make_deliveries(db, make_subscription(db), 11))
     bury(db, made)
     db.execute("UPDATE webhook_deliveries SET last_status = 500 WHERE id = %s", (made[9],))

@@ -12,14 +12,14 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import fan_out, make_subscription, pass_time, publish, trail
-from fencepost.store import operators, outbox
+from fencepost.store import deliveries, fanout
 from fencepost.store.refused import read_refused
 from fencepost.store.retention import Expired, expire_events, expire_trail
-from invariants import check
-from journeys import acting_as, bury, deliver
-from worker.link import Link
-from worker.retention import IDLE_SECONDS, Retention
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.upkeep import IDLE_SECONDS, Retention
+from support.factories import fan_out, make_subscription, pass_time, publish, trail
+from support.invariants import check
+from support.moves import acting_as, bury, deliver
 
 KEEP = timedelta(days=30)
 DAYS = 24 * 3600.0
@@ -60,7 +60,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 
 def make_event(db: Connection[Any], key: str | None = None) -> UUID:
-    outbox.ensure_partitions(db)
+    fanout.ensure_partitions(db)
     row = db.execute("SELECT webhook_publish('a.b', '{}', 'application/json', %s)", (key,))
     event = row.fetchone()
     assert event is not None
@@ -71,7 +71,7 @@ def make_event(db: Connection[Any], key: str | None = None) -> UUID:
 
 def replay(db: Connection[Any], delivery: UUID) -> None:
     with db.transaction():
-        operators.replay_delivery(db, delivery, actor="user dana")
+        deliveries.replay_delivery(db, delivery, actor="user dana")
 
 
 def test_what_is_finished_and_old_goes_with_all_that_belongs_to_it(db: Connection[Any]) -> None:
@@ -99,7 +99,7 @@ def test_one_dead_letter_keeps_the_whole_story_until_it_is_given_up(db: Connecti
     assert expire(db) == NOTHING
     assert deliveries_of(db, event) == [delivered, dead]
     with db.transaction():
-        operators.discard_delivery(db, dead, actor="user dana")
+        deliveries.discard_delivery(db, dead, actor="user dana")
     pass_time(db, 62 * DAYS)
     assert expire(db) == Expired(1, 2, is_over=True)
 
@@ -183,7 +183,7 @@ def test_the_step_goes_on_until_nothing_is_left(db: Connection[Any], db_url: str
     make_subscription(db)
     deliver(db, deliveries_of(db, make_event(db)))
     pass_time(db, 31 * DAYS)
-    link = Link(db_url, name="test retention")
+    link = StepConnection(db_url, name="test retention")
     step = Retention(link, keep=KEEP, clock=lambda: 0.0)
     waits = list(itertools.takewhile(lambda wait: wait < IDLE_SECONDS, iter(step, None)))
     link.close()

@@ -13,18 +13,18 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import pass_time, publish, subscribe, trail
-from fencepost.keyring import Keyring
+from fencepost.encryption.keyring import Keyring
 from fencepost.store import subscriptions
-from fencepost.store.operators import replay_delivery
-from fencepost.subscription_spec import read_change
-from invariants import check
-from receiver import Answer, Receiver
-from serving import free_port
-from stage import RULES
-from waiting import eventually
-from worker.build import Worker
-from workers import WorkerThread
+from fencepost.store.deliveries import replay_delivery
+from fencepost.subscriptions.spec import read_change
+from fencepost.worker.worker import Worker
+from support.dashboard import free_port
+from support.factories import pass_time, publish, subscribe, trail
+from support.invariants import check
+from support.receiver import Answer, Receiver
+from support.stage import RULES
+from support.waiting import eventually
+from support.workers import WorkerThread
 
 HOUR = {"backoff_base_seconds": 3600, "backoff_cap_seconds": 3600}
 

@@ -10,8 +10,8 @@ import psycopg
 import pytest
 from psycopg import Connection, sql
 
-from fencepost.embedded import Embedded
-from fencepost.store.migrate import migrate
+from fencepost.local.postgres import Embedded
+from fencepost.store.schema import migrate
 
 WORKER = {
     "DELETE": {

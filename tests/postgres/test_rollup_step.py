@@ -11,20 +11,20 @@ import pytest
 from psycopg import Connection
 
 from conftest import MakeSettings
-from factories import make_deliveries, make_subscription, pass_time, subscribe
-from fencepost.figures import Window
-from fencepost.keyring import Keyring
+from fencepost.encryption.keyring import Keyring
+from fencepost.stats.figures import Window
 from fencepost.store import rollups
-from fencepost.store.conditions import read_clock
 from fencepost.store.figures import read_as_of, read_figures
-from journeys import deliver
-from receiver import Receiver
-from waiting import eventually
-from worker import rollup
-from worker.build import Worker
-from worker.link import Link
-from worker.rollup import INTERVAL, RollupStep
-from workers import WorkerThread
+from fencepost.store.lists import read_clock
+from fencepost.worker import upkeep
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.upkeep import INTERVAL, RollupStep
+from fencepost.worker.worker import Worker
+from support.factories import make_deliveries, make_subscription, pass_time, subscribe
+from support.moves import deliver
+from support.receiver import Receiver
+from support.waiting import eventually
+from support.workers import WorkerThread
 
 MakeStep = Callable[[], RollupStep]
 
@@ -37,10 +37,10 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 @pytest.fixture
 def make_step(db_url: str) -> Iterator[MakeStep]:
-    links: list[Link] = []
+    links: list[StepConnection] = []
 
     def make() -> RollupStep:
-        links.append(Link(db_url, name="rollup"))
+        links.append(StepConnection(db_url, name="rollup"))
         return RollupStep(links[-1], keep=timedelta(days=30))
 
     yield make
@@ -84,7 +84,7 @@ def test_who_comes_second_leaves_it_to_the_first(db: Connection[Any], make_step:
 def test_a_backlog_is_worked_off_at_once_and_in_larger_parts(
     db: Connection[Any], make_step: MakeStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rollup, "FIRST", 4)
+    monkeypatch.setattr(upkeep, "FIRST", 4)
     sub = make_subscription(db)
     step, as_of = make_step(), read_as_of(db)
     for _ in range(20):
@@ -120,8 +120,8 @@ def test_days_that_are_over_are_added_up(db: Connection[Any], make_step: MakeSte
 def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
     db: Connection[Any], make_step: MakeStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rollup, "FIRST", 64)
-    monkeypatch.setattr(rollup, "ENOUGH", 40)
+    monkeypatch.setattr(upkeep, "FIRST", 64)
+    monkeypatch.setattr(upkeep, "ENOUGH", 40)
     asked: list[int] = []
     limit = 0
     roll_up = rollups.roll_up
@@ -152,7 +152,7 @@ def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
         step()
     limit = 0
     step()
-    assert asked[-1] == max(rollup.FEWEST, small // 4)
+    assert asked[-1] == max(upkeep.FEWEST, small // 4)
 
 
 def test_a_worker_keeps_the_figures(

@@ -12,20 +12,17 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription, pass_time
-from fencepost.cells import Measure
-from fencepost.figures import MEASURES, Figures, Window
-from fencepost.histograms import RELATIVE_ERROR, SMALLEST_MS, Histogram
-from fencepost.segments import WaitedFor
-from fencepost.store.conditions import read_clock
-from fencepost.store.failing import read_failing
-from fencepost.store.figures import read_figures, read_figures_of_each
+from fencepost.deliveries.timeline import WaitedFor
+from fencepost.stats.figures import MEASURES, Figures, Measure, Window
+from fencepost.stats.histograms import RELATIVE_ERROR, SMALLEST_MS, Histogram
+from fencepost.store.backlog import read_failing
+from fencepost.store.figures import read_figures, read_figures_of_each, read_stats
 from fencepost.store.leases import reap_expired
+from fencepost.store.lists import read_clock
 from fencepost.store.rollups import Rolled, read_progress, roll_up, take_rollup
-from fencepost.store.stats import read_stats
-from journeys import attempt, bury, deliver, fail
-from random_trails import Told, Walker, insert, tell
-from rolling import ALL_TRANSACTIONS, roll
+from support.factories import make_deliveries, make_subscription, pass_time
+from support.moves import ALL_TRANSACTIONS, attempt, bury, deliver, fail, roll
+from support.trails import Told, Walker, insert, tell
 
 SHARES = (0.5, 0.95, 0.99, 1.0)
 Connect = Callable[[], Connection[Any]]

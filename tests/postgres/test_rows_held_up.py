@@ -12,10 +12,10 @@ import pytest
 from psycopg import Connection
 
 from conftest import MakeSettings
-from fencepost.keyring import Keyring
-from fencepost.model import Reply
+from fencepost.deliveries.models import Reply
+from fencepost.encryption.keyring import Keyring
 from fencepost.store.refused import read_refused
-from world import LEASE, World
+from support.world import LEASE, World
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def world(
     endpoint_keyring: Keyring,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[World]:
-    monkeypatch.setattr("worker.settle.IDLE_SECONDS", 0)  # nobody else lays anything down
+    monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)  # nobody else lays anything down
     with closing(World(db_url, settings, endpoint_keyring)) as found:
         for worker in found.workers:  # what waits for a lock gives up sooner
             with worker.link.use() as conn:

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription, pass_time, trail
-from fencepost.model import ErrorClass
-from fencepost.states import Cause, State
+from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.states import Cause, State
 from fencepost.store.settlements import Settlement, note_health, pause_failing, settle_many
-from holding import attempt, claim, fenced, row_of, settle
+from support.factories import make_deliveries, make_subscription, pass_time, trail
+from support.moves import attempt_claimed, claim, fenced, row_of, settle
 
 
 @pytest.mark.parametrize(
@@ -29,7 +29,7 @@ def test_an_outcome_moves_and_is_told(
 ) -> None:
     (id_,) = make_deliveries(db, make_subscription(db))
     (claimed,) = claim(db)
-    attempt(db, claimed)
+    attempt_claimed(db, claimed)
     assert settle(db, claimed.lease, cause, **more) == (True, False)
     assert trail(db, id_)[4:] == rows
     after = row_of(db, id_)
@@ -51,7 +51,7 @@ def test_a_release_uses_no_attempt_and_a_fault_of_ours_is_given_back(
     assert row_of(db, id_)["attempt_count"] == 0
     (claimed,) = claim(db)
     assert claimed.lease.fencing_token == 2
-    attempt(db, claimed)
+    attempt_claimed(db, claimed)
     settle(db, claimed.lease, Cause.RETRY, is_ours=True, error=ErrorClass.LOCAL_ERROR)
     after = row_of(db, id_)
     assert (after["attempt_count"], after["budget_start"]) == (1, 1)
@@ -61,7 +61,7 @@ def test_a_410_pauses_its_subscription_once_and_says_why(db: Connection[Any]) ->
     sub = make_subscription(db)
     make_deliveries(db, sub, 3)
     claims = claim(db)
-    attempt(db, *claims)
+    attempt_claimed(db, *claims)
     rows = settle_many(
         db,
         [
@@ -98,7 +98,7 @@ def test_a_410_changes_no_subscription_that_was_removed_or_paused(
     sub = make_subscription(db)
     make_deliveries(db, sub)
     (held,) = claim(db)
-    attempt(db, held)
+    attempt_claimed(db, held)
     db.execute(f"UPDATE webhook_subscriptions SET {change}")
     settle(db, held.lease, Cause.REJECT, status=410, pauses=True)
     query = "SELECT state, paused_reason FROM webhook_subscriptions WHERE id = %s"

@@ -10,15 +10,15 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import subscribe
-from fencepost.keyring import Keyring
+from fencepost.encryption.keyring import Keyring
 from fencepost.receiver import NoMatchError, TooOldError, verify
-from fencepost.signing import SCHEMES
-from fencepost.store.secrets import revoke_secret, rotate_secret
-from receiver import Received, Receiver
-from verifying import VERIFIERS
-from worker.build import Worker
-from workers import WorkerThread
+from fencepost.store.subscriptions import revoke_secret, rotate_secret
+from fencepost.subscriptions.signing import SCHEMES
+from fencepost.worker.worker import Worker
+from support.factories import subscribe
+from support.receiver import Received, Receiver
+from support.signatures import VERIFIERS
+from support.workers import WorkerThread
 
 pytestmark = pytest.mark.postgres
 

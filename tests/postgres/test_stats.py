@@ -12,19 +12,18 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription, pass_time
-from fencepost.figures import Figures
-from fencepost.filters import DeliveryFilter
-from fencepost.histograms import RELATIVE_ERROR
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.states import State
+from fencepost.deliveries.timeline import build
 from fencepost.objects import stats_json
-from fencepost.states import State
-from fencepost.store import operators
-from fencepost.store.conditions import read_clock
+from fencepost.stats.figures import Figures
+from fencepost.stats.histograms import RELATIVE_ERROR
+from fencepost.store import deliveries
 from fencepost.store.deliveries import list_deliveries, read_trail
-from fencepost.store.stats import read_stats
-from fencepost.timeline import build
-from journeys import acting_as, bury, deliver, fail
-from rolling import roll
+from fencepost.store.figures import read_stats
+from fencepost.store.lists import read_clock
+from support.factories import make_deliveries, make_subscription, pass_time
+from support.moves import acting_as, bury, deliver, fail, roll
 
 ACTOR = "user dana"
 
@@ -47,7 +46,7 @@ def sub(db: Connection[Any]) -> UUID:
     bury(db, make_deliveries(db, sub))
     (given_up,) = make_deliveries(db, sub)
     with db.transaction():
-        operators.discard_delivery(db, given_up, actor=ACTOR)
+        deliveries.discard_delivery(db, given_up, actor=ACTOR)
     roll(db)
     return sub
 

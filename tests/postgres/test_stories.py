@@ -9,10 +9,10 @@ from uuid import uuid4
 import pytest
 from psycopg import Connection
 
-from factories import make_deliveries, make_subscription
 from fencepost.errors import NotFoundError
-from fencepost.store.stories import ROWS_AT_ONCE, read_story
-from journeys import deliver, fail
+from fencepost.store.timelines import ROWS_AT_ONCE, read_story
+from support.factories import make_deliveries, make_subscription
+from support.moves import deliver, fail
 
 
 def test_a_story_holds_the_whole_trail_and_explains_it(db: Connection[Any]) -> None:

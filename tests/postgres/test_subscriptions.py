@@ -11,26 +11,21 @@ import pytest
 from psycopg import Connection
 from psycopg.rows import dict_row
 
-from factories import make_subscription, pass_time
-from fencepost import signing
-from fencepost.endpoint_rules import EndpointRules
-from fencepost.errors import (
-    ConflictError,
-    InvalidInputError,
-    NotFoundError,
-    NotInTransactionError,
-)
-from fencepost.keyring import Keyring
-from fencepost.model import Subscription
+from fencepost.deliveries.models import Subscription
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, NotInTransactionError
 from fencepost.objects import subscription_json
-from fencepost.producer import Producer
-from fencepost.store import events, secrets, subscriptions
-from fencepost.store.actions import list_actions
-from fencepost.store.outbox import fan_out, lock_outbox
-from fencepost.store.sending import SealedEndpoint, read_endpoints
-from fencepost.store.testing import publish_test
-from fencepost.subscription_spec import MASK, read_change, read_spec
-from journeys import acting_as
+from fencepost.publish import Producer
+from fencepost.store import events, subscriptions
+from fencepost.store.audit import list_actions
+from fencepost.store.fanout import fan_out, lock_outbox
+from fencepost.store.leases import SealedEndpoint, read_endpoints
+from fencepost.store.publishing import publish_test
+from fencepost.subscriptions import signing
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.spec import MASK, read_change, read_spec
+from support.factories import make_subscription, pass_time
+from support.moves import acting_as
 
 ACTOR = "user dana"
 URL = "https://example.com/hooks/9f8e7d6c5b4a39281706?token=very-secret"
@@ -198,8 +193,8 @@ def test_a_scheme_that_the_secret_cannot_sign_in_is_refused(
     with pytest.raises(InvalidInputError) as caught:
         patch(db, endpoint_keyring, found.id, signature_scheme="standard")
     assert caught.value.field == "signature_scheme"
-    secrets.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
-    secrets.revoke_secret(db, found.id, actor=ACTOR)
+    subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
+    subscriptions.revoke_secret(db, found.id, actor=ACTOR)
     changed = patch(db, endpoint_keyring, found.id, signature_scheme="standard")
     assert changed.signature_scheme == "standard"
 
@@ -247,8 +242,8 @@ def test_a_removed_subscription_is_gone_but_for_its_history(
         lambda: subscriptions.pause_subscription(db, found.id, actor=ACTOR),
         lambda: subscriptions.resume_subscription(db, found.id, actor=ACTOR),
         lambda: subscriptions.remove_subscription(db, found.id, actor=ACTOR),
-        lambda: secrets.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR),
-        lambda: secrets.revoke_secret(db, found.id, actor=ACTOR),
+        lambda: subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR),
+        lambda: subscriptions.revoke_secret(db, found.id, actor=ACTOR),
         lambda: patch(db, endpoint_keyring, found.id, name="x"),
     ]
     for act in acts:
@@ -289,7 +284,7 @@ def test_rotation_keeps_the_old_secret_signing_for_the_overlap(
 ) -> None:
     found, first = add()
     version = sealed(db, found.id).config_version
-    _, second = secrets.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
+    _, second = subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
     assert valid_secrets(db, endpoint_keyring, found.id) == [second, first]
     assert sealed(db, found.id).config_version == version + 1
     db.execute("RESET ROLE")
@@ -305,7 +300,7 @@ def test_at_most_three_secrets_are_valid(
     found, first = add()
     made = [first]
     for _ in range(4):
-        made.insert(0, secrets.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)[1])
+        made.insert(0, subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)[1])
         assert valid_secrets(db, endpoint_keyring, found.id) == made[:3]
 
 
@@ -313,7 +308,7 @@ def test_a_shorter_overlap_stays_when_it_is_rotated_again(
     db: Connection[Any], add: Callable[..., Any], endpoint_keyring: Keyring
 ) -> None:
     found, first = add()
-    rotate = secrets.rotate_secret
+    rotate = subscriptions.rotate_secret
     rotate(db, endpoint_keyring, found.id, overlap=timedelta(minutes=5), actor=ACTOR)
     rotate(db, endpoint_keyring, found.id, actor=ACTOR)
     db.execute("RESET ROLE")
@@ -327,10 +322,10 @@ def test_revoking_ends_the_old_ones_at_once_and_never_the_current(
     db: Connection[Any], add: Callable[..., Any], endpoint_keyring: Keyring
 ) -> None:
     found, _ = add()
-    assert secrets.revoke_secret(db, found.id, actor=ACTOR) == 0
-    secrets.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
-    _, last = secrets.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
-    assert secrets.revoke_secret(db, found.id, actor=ACTOR) == 2
+    assert subscriptions.revoke_secret(db, found.id, actor=ACTOR) == 0
+    subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
+    _, last = subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
+    assert subscriptions.revoke_secret(db, found.id, actor=ACTOR) == 2
     assert valid_secrets(db, endpoint_keyring, found.id) == [last]
 
 
@@ -338,7 +333,7 @@ def test_no_overlap_ends_the_old_one_at_once(
     db: Connection[Any], add: Callable[..., Any], endpoint_keyring: Keyring
 ) -> None:
     found, _ = add()
-    _, new = secrets.rotate_secret(
+    _, new = subscriptions.rotate_secret(
         db, endpoint_keyring, found.id, overlap=timedelta(0), actor=ACTOR
     )
     assert valid_secrets(db, endpoint_keyring, found.id) == [new]
@@ -353,7 +348,7 @@ def test_an_overlap_has_limits(
 ) -> None:
     found, _ = add()
     with pytest.raises(InvalidInputError) as caught:
-        secrets.rotate_secret(db, endpoint_keyring, found.id, overlap=overlap, actor=ACTOR)
+        subscriptions.rotate_secret(db, endpoint_keyring, found.id, overlap=overlap, actor=ACTOR)
     assert caught.value.field == "overlap_seconds"
 
 
@@ -363,13 +358,13 @@ def test_rotations_at_once_leave_one_current_secret(
     with psycopg.connect(superuser_url) as one, psycopg.connect(superuser_url) as other:
         sub = make_subscription(one)
         one.commit()
-        secrets.rotate_secret(one, endpoint_keyring, sub, actor=ACTOR)
+        subscriptions.rotate_secret(one, endpoint_keyring, sub, actor=ACTOR)
         other.execute("SET lock_timeout = '50ms'")
         with pytest.raises(psycopg.errors.LockNotAvailable):
-            secrets.rotate_secret(other, endpoint_keyring, sub, actor=ACTOR)
+            subscriptions.rotate_secret(other, endpoint_keyring, sub, actor=ACTOR)
         other.rollback()
         one.commit()
-        secrets.rotate_secret(other, endpoint_keyring, sub, actor=ACTOR)
+        subscriptions.rotate_secret(other, endpoint_keyring, sub, actor=ACTOR)
         other.commit()
         current = one.execute(
             "SELECT count(*) FILTER (WHERE expires_at IS NULL), count(*)"

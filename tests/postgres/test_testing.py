@@ -15,11 +15,11 @@ import psycopg
 import pytest
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-import doors
 from conftest import Environ
 from fencepost import testing
-from fencepost.embedded import Embedded
+from fencepost.local.postgres import Embedded
 from fencepost.publish import _producer_of_this_process
+from support import doors
 
 PAGE = Path(__file__).parents[2] / "docs" / "testing.md"
 SHOP = """

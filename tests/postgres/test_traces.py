@@ -13,17 +13,17 @@ import pytest
 from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, use_span
 from psycopg import Connection
 
-import doors
-from factories import subscribe
 from fencepost import publish
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
-from fencepost.keyring import Keyring
-from fencepost.producer import Producer
-from receiver import Answer, Receiver, in_turn
-from released import RELEASES, migrate_as, of_release
-from traceparents import INVALID, TRACE, VALID
-from worker.build import Worker
-from workers import WorkerThread
+from fencepost.publish import Producer
+from fencepost.worker.worker import Worker
+from support import doors
+from support.factories import subscribe
+from support.programs import RELEASES, migrate_as, of_release
+from support.receiver import Answer, Receiver, in_turn
+from support.samples import INVALID, TRACE, VALID
+from support.workers import WorkerThread
 
 pytestmark = pytest.mark.postgres
 
@@ -105,7 +105,7 @@ def test_each_attempt_carries_it_on(
     caplog: pytest.LogCaptureFixture,
     transport: str,
 ) -> None:
-    caplog.set_level(logging.INFO, "worker.attempt_log")
+    caplog.set_level(logging.INFO, "fencepost.worker.send")
     answers = in_turn(Answer(500), Answer(204), Answer(204))
     with (
         Receiver(answers) as receiver,

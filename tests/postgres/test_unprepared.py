@@ -8,10 +8,10 @@ from contextlib import AbstractContextManager
 import psycopg
 import pytest
 
-import doors
 from fencepost import SchemaError, SettingsError
-from fencepost.keyring import Keyring
-from fencepost.producer import Producer
+from fencepost.encryption.keyring import Keyring
+from fencepost.publish import Producer
+from support import doors
 
 PYTHON = sorted(doors.DOORS.keys() - {"sql"})
 

@@ -13,17 +13,16 @@ import pytest
 import standardwebhooks
 from psycopg import Connection
 
-from factories import subscribe, trail
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError
-from fencepost.keyring import Keyring
-from fencepost.payloads import matches_fingerprint
-from fencepost.producer import NewEvent, Producer
-from fencepost.publish import publish_sealed_many
+from fencepost.events import matches_fingerprint
+from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.store.leases import reap_expired
-from peers import OK, Peer, PeerServer
-from receiver import Answer, Receiver, in_turn
-from waiting import eventually
-from worker.build import Worker
+from fencepost.worker.worker import Worker
+from support.factories import subscribe, trail
+from support.receiver import Answer, Receiver, in_turn
+from support.transports import OK, Peer, PeerServer
+from support.waiting import eventually
 
 
 @pytest.fixture

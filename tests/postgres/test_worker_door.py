@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from fencepost.errors import SettingsError
-from waiting import eventually
-from worker import metrics
-from worker.build import Worker
+from fencepost.worker import metrics
+from fencepost.worker.worker import Worker
+from support.waiting import eventually
 
 
 def free_port() -> int:
@@ -58,7 +58,7 @@ def test_metrics_and_health_are_served(db_url: str, settings: Any) -> None:
 def test_connections_that_send_nothing_keep_no_probe_waiting(
     host: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("worker.metrics._Quiet.timeout", 0.2)
+    monkeypatch.setattr("fencepost.worker.metrics._Quiet.timeout", 0.2)
     server = metrics.serve(host, 0, is_healthy=lambda: True)
     port = server.server_port
     try:

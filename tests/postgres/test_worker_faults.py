@@ -14,21 +14,20 @@ import pytest
 from psycopg import Connection, sql
 
 from conftest import MakeSettings
-from factories import make_subscription, pass_time, subscribe, trail
-from fencepost.keyring import Keyring
-from fencepost.model import Reply
-from fencepost.store.pool import connect
-from invariants import check
-from line import Line
-from receiver import Answer, Receiver
-from waiting import eventually
-from worker import hooks
-from worker.build import Worker
-from worker.doze import Doze
-from worker.fanout import FanOut
-from worker.link import Link
-from workers import WorkerThread
-from world import LEASE, World
+from fencepost.deliveries.models import Reply
+from fencepost.encryption.keyring import Keyring
+from fencepost.store.connections import connect
+from fencepost.worker import hooks
+from fencepost.worker.fanout import FanOut, IdleWait
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.worker import Worker
+from support.factories import make_subscription, pass_time, subscribe, trail
+from support.invariants import check
+from support.network import Line
+from support.receiver import Answer, Receiver
+from support.waiting import eventually
+from support.workers import WorkerThread
+from support.world import LEASE, World
 
 Start = Callable[..., WorkerThread]
 
@@ -182,7 +181,7 @@ def test_after_an_outage_nobody_reaps_before_answers_could_be_written(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Else each answer that came during the outage would be asked for again."""
-    monkeypatch.setattr("worker.settle.IDLE_SECONDS", 0)  # nobody else lays anything down
+    monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)  # nobody else lays anything down
     with closing(World(db_url, settings, endpoint_keyring)) as world:
         other, holder = world.workers
         world.publish(1)
@@ -278,13 +277,13 @@ def test_a_day_without_a_partition_is_given_one_on_the_spot(
     pass_time(db, days * 86_400)
     db.execute("UPDATE webhook_subscriptions SET created_at = fencepost_now()")
     publish(db)
-    link = Link(db_url, name="test")
+    link = StepConnection(db_url, name="test")
     fan_out = FanOut(
         link,
         keyring=keyring,
         worker_id="w",
         on_new=lambda: None,
-        doze=Doze(bell_works=lambda: False, clock=lambda: 0.0),
+        doze=IdleWait(bell_works=lambda: False, clock=lambda: 0.0),
     )
     assert fan_out() == 0  # made the partition, and asks to be called again
     fan_out()

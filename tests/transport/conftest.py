@@ -10,19 +10,20 @@ from pathlib import Path
 import pytest
 import trustme
 
-from fencepost.endpoint_rules import EndpointRules
-from peers import Peer, PeerServer
-from trials import (
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.worker.transport.resolver import Resolver
+from support.transports import (
     RULES,
     TRANSPORTS,
     Client,
     MakeClient,
     Names,
+    Peer,
+    PeerServer,
     Serve,
     resolving,
     server_context,
 )
-from worker.resolver import Resolver
 
 
 @pytest.fixture(params=TRANSPORTS)

@@ -8,9 +8,8 @@ import tracemalloc
 
 import pytest
 
-from fencepost.model import ErrorClass, Reply
-from peers import OK, Peer, answering, answering_once
-from trials import Client, Serve
+from fencepost.deliveries.models import ErrorClass, Reply
+from support.transports import OK, Client, Peer, Serve, answering, answering_once
 
 
 def answer_of(client: Client, serve: Serve, answer: bytes) -> Reply:

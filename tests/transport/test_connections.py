@@ -10,10 +10,20 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.model import ErrorClass
-from peers import OK, Peer, PeerServer, answering, answering_once, refusing
-from trials import RULES, Client, MakeClient, Serve
-from waiting import eventually
+from fencepost.deliveries.models import ErrorClass
+from support.transports import (
+    OK,
+    RULES,
+    Client,
+    MakeClient,
+    Peer,
+    PeerServer,
+    Serve,
+    answering,
+    answering_once,
+    refusing,
+)
+from support.waiting import eventually
 
 # what is sent
 

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from fencepost.model import Lease, Outgoing
-from waiting import eventually
-from worker.transport.crew import FEW, Crew, change_of
-from worker.transport.deadlines import SocketCall
+from fencepost.deliveries.models import Lease, Outgoing
+from fencepost.worker.transport.crew import FEW, Crew, change_of
+from fencepost.worker.transport.deadlines import SocketCall
+from support.waiting import eventually
 
 
 class Performing:

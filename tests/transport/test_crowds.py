@@ -11,10 +11,9 @@ import threading
 import time
 from collections import Counter
 
-from fencepost.model import ErrorClass
-from peers import OK, Peer, answering
-from trials import MakeClient, Serve, resolving
-from waiting import eventually
+from fencepost.deliveries.models import ErrorClass
+from support.transports import OK, MakeClient, Peer, Serve, answering, resolving
+from support.waiting import eventually
 
 
 def test_two_hundred_dead_names_leave_a_healthy_one_alone(
@@ -108,10 +107,10 @@ def test_no_request_arrives_twice_however_its_connection_dies(
 THOUSAND = """
     import resource, socket, threading, uuid
     from ipaddress import ip_network
-    from fencepost.endpoint_rules import EndpointRules
-    from fencepost.model import Lease, Outgoing
-    from worker.resolver import Resolver
-    from worker.transport.curl import CurlTransport
+    from fencepost.subscriptions.urls import EndpointRules
+    from fencepost.deliveries.models import Lease, Outgoing
+    from fencepost.worker.transport.resolver import Resolver
+    from fencepost.worker.transport.curl import CurlTransport
 
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

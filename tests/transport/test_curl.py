@@ -12,15 +12,24 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.endpoint_rules import EndpointRules
-from fencepost.model import ErrorClass, Lease, Outgoing, Reply
-from peers import OK, Peer, PeerServer, answering, answering_once
-from trials import RULES, Client, Serve, resolving
-from waiting import eventually
-from worker.resolver import Resolver
-from worker.transport import curl
-from worker.transport.authorities import Authorities
-from worker.transport.curl import CurlTransport
+from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.worker.transport import curl
+from fencepost.worker.transport.authorities import Authorities
+from fencepost.worker.transport.curl import CurlTransport
+from fencepost.worker.transport.resolver import Resolver
+from support.transports import (
+    OK,
+    RULES,
+    Client,
+    Peer,
+    PeerServer,
+    Serve,
+    answering,
+    answering_once,
+    resolving,
+)
+from support.waiting import eventually
 
 
 def made(resolver: Resolver, rules: EndpointRules = RULES, **options: object) -> Client:

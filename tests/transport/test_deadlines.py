@@ -9,10 +9,9 @@ import uuid
 
 import pytest
 
-from fencepost.model import ErrorClass, Lease, Outgoing, Reply
-from peers import OK, Peer, answering
-from trials import Client, MakeClient, Serve, resolving
-from waiting import eventually
+from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
+from support.transports import OK, Client, MakeClient, Peer, Serve, answering, resolving
+from support.waiting import eventually
 
 LIMIT = 0.5
 

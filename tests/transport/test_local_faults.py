@@ -11,9 +11,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from fencepost.model import ErrorClass
-from peers import OK, answering
-from trials import MakeClient, Serve
+from fencepost.deliveries.models import ErrorClass
+from support.transports import OK, MakeClient, Serve, answering
 
 
 @contextmanager

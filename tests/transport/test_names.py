@@ -10,10 +10,18 @@ from ipaddress import ip_network
 
 import pytest
 
-from fencepost.model import ErrorClass
-from peers import OK, PeerServer, answering, refusing
-from trials import RULES, MakeClient, Serve, resolving
-from waiting import eventually
+from fencepost.deliveries.models import ErrorClass
+from support.transports import (
+    OK,
+    RULES,
+    MakeClient,
+    PeerServer,
+    Serve,
+    answering,
+    refusing,
+    resolving,
+)
+from support.waiting import eventually
 
 ALONE = replace(RULES, allow_networks=(ip_network("127.0.0.1"),))
 """Allows one address, so that 127.0.0.2 plays the part of a network that is forbidden."""

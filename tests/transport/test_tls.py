@@ -14,9 +14,17 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from fencepost.model import ErrorClass, Reply
-from peers import OK, Peer, answering, answering_once
-from trials import Client, MakeClient, Serve, server_context
+from fencepost.deliveries.models import ErrorClass, Reply
+from support.transports import (
+    OK,
+    Client,
+    MakeClient,
+    Peer,
+    Serve,
+    answering,
+    answering_once,
+    server_context,
+)
 
 PAST = datetime(2020, 1, 1, tzinfo=UTC)
 SECRET = b'{"payload":"secret"}'

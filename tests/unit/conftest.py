@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clocks import Clock
+from support.waiting import Clock
 
 
 @pytest.fixture

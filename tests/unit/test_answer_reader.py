@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from worker.transport.answer_reader import AnswerReader
+from fencepost.worker.transport.answer_reader import AnswerReader
 
 ANSWERS = [
     b"HTTP/1.1 204 No Content\r\n\r\n",

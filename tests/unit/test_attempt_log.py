@@ -11,15 +11,13 @@ from uuid import uuid4
 
 import pytest
 
+from fencepost.deliveries.models import ErrorClass, Lease
+from fencepost.deliveries.states import Cause, State
 from fencepost.logs import LineFormatter
-from fencepost.model import ErrorClass, Lease
-from fencepost.states import Cause, State
-from fencepost.store.claims import Claimed
-from fencepost.store.leases import Attempted
+from fencepost.store.leases import Attempted, Claimed
 from fencepost.store.settlements import Settlement
-from worker.attempt_log import AttemptLog
-from worker.judge import InFlight
-from worker.prepare import Prepared
+from fencepost.worker.prepare import Prepared
+from fencepost.worker.send import AttemptLog, SentRequest
 
 
 @pytest.fixture
@@ -28,7 +26,7 @@ def written() -> Iterator[io.StringIO]:
     stream = io.StringIO()
     handler = logging.StreamHandler(stream)
     handler.setFormatter(LineFormatter())
-    log = logging.getLogger("worker.attempt_log")
+    log = logging.getLogger("fencepost.worker.send")
     log.addHandler(handler)
     log.setLevel(logging.INFO)
     yield stream
@@ -36,11 +34,13 @@ def written() -> Iterator[io.StringIO]:
     log.setLevel(logging.NOTSET)
 
 
-def ended(token: int, cause: Cause, error: ErrorClass | None = None) -> tuple[InFlight, Settlement]:
+def ended(
+    token: int, cause: Cause, error: ErrorClass | None = None
+) -> tuple[SentRequest, Settlement]:
     lease = Lease(uuid4(), "w", token)
     claimed = Claimed(lease, uuid4(), "invoice.paid", uuid4(), 0, 0, 5, None, is_suspect=False)
     now = datetime(2026, 1, 1, tzinfo=UTC)
-    flight = InFlight(
+    flight = SentRequest(
         Prepared(claimed, mock.sentinel.endpoint, "application/json", b"secret"),
         Attempted(lease.delivery_id, 1, now, now, is_repeat=False),
     )
@@ -74,5 +74,5 @@ def test_nothing_is_written_before_it_is_asked_for_nor_twice(written: io.StringI
 
 
 def test_other_records_are_formatted_as_they_come(written: io.StringIO) -> None:
-    logging.getLogger("worker.attempt_log").warning("worker.odd reason=%s", "none")
+    logging.getLogger("fencepost.worker.send").warning("worker.odd reason=%s", "none")
     assert written.getvalue().endswith(" level=warning msg=worker.odd reason=none\n")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bad_inputs import BAD_INPUTS, table
+from support.bad_inputs import BAD_INPUTS, table
 
 
 def test_every_bad_input_is_tried() -> None:

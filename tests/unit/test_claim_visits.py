@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fencepost.store.claims import FIRST, Claims
-from worker.claim import FEWEST_VISITS, VISITS, visits_after
+from fencepost.store.leases import FIRST, Claims
+from fencepost.worker.claim import FEWEST_VISITS, VISITS, visits_after
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from dashboard.coalescing import Coalescer
-from waiting import LIMIT, eventually
+from fencepost.dashboard.runtime import Coalescer
+from support.waiting import LIMIT, eventually
 
 CROWD = 20
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from worker.transport.curl_loop import CurlLoop
+from fencepost.worker.transport.curl_loop import CurlLoop
 
 LIMIT = 5.0
 

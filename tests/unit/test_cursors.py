@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.cursors import Cursors, Position
+from fencepost.deliveries.filters import Cursors, Position
 from fencepost.errors import InvalidInputError
 
 CURSORS = Cursors(b"a secret of tests")

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from fencepost.custom_headers import check_headers, check_signature_header
 from fencepost.errors import InvalidInputError
+from fencepost.subscriptions.spec import check_headers, check_signature_header
 
 
 def refused(headers: object, **options: str) -> str:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.egress import read_address, refusal
+from fencepost.subscriptions.egress import read_address, refusal
 
 FORBIDDEN_RANGES = [
     "0.0.0.0/8",

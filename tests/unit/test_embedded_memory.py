@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.embedded_memory import shared_buffers
+from fencepost.local.postgres import shared_buffers
 
 
 @pytest.mark.parametrize(

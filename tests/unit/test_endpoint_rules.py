@@ -6,8 +6,8 @@ from ipaddress import ip_network
 
 import pytest
 
-from fencepost.endpoint_rules import EndpointRules
 from fencepost.settings import Settings
+from fencepost.subscriptions.egress import EndpointRules
 
 LOOPBACK = (ip_network("127.0.0.0/8"), ip_network("::1/128"))
 HERE = "127.0.0.1"

@@ -7,9 +7,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from fencepost.endpoint_rules import EndpointRules
-from fencepost.endpoints import Endpoint, check_url, known_addresses, mask_path, mask_url
 from fencepost.errors import InvalidInputError
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.urls import Endpoint, check_url, known_addresses
+from fencepost.text import mask_path, mask_url
 
 LOOPBACK = (ip_network("127.0.0.0/8"),)
 

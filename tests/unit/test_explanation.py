@@ -8,10 +8,9 @@ from uuid import UUID
 
 import pytest
 
-from fencepost.explanation import Explanation, explain, is_held, obstacle
-from fencepost.states import State
-from fencepost.timeline_causes import causes
-from trails import (
+from fencepost.deliveries.explanation import Explanation, causes, explain, is_held, why_not_sendable
+from fencepost.deliveries.states import State
+from support.trails import (
     ORIGIN,
     Trail,
     at,
@@ -101,7 +100,7 @@ def test_what_cannot_be_sent_any_more_says_so(more: dict[str, Any], says: str) -
     assert says in waiting.next
     ended = failed_once().add(60_000, "FAILED", "a", 2).add(60_000, "DLQ", "a", 2)
     assert says in explained(ended, 90_000, of=dead("x"), **more).next
-    assert obstacle(circumstances(0, **more)) is not None
+    assert why_not_sendable(circumstances(0, **more)) is not None
 
 
 def test_one_in_a_workers_hands_says_whose_and_for_how_long() -> None:

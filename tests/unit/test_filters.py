@@ -7,11 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fencepost.deliveries.filters import MOST_VALUES, NAMES, DeliveryFilter
+from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
-from fencepost.filter_values import MOST_VALUES
-from fencepost.filters import NAMES, DeliveryFilter
-from fencepost.model import ErrorClass
-from fencepost.states import State
 
 SUB = "0198c9e4-3c5e-7b3a-9d2f-0a1b2c3d4e5f"
 OTHER = "0198c9e4-3c5e-7b3a-9d2f-0a1b2c3d4e60"

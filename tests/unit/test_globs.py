@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost.errors import InvalidInputError
-from fencepost.globs import check_globs, to_like
+from fencepost.events import check_globs, to_like
 
 
 @pytest.mark.parametrize("glob", ["*", "invoice.paid", "invoice.*", "*.paid", "a_b.*c", "A9"])

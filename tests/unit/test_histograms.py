@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.histograms import (
+from fencepost.stats.histograms import (
     LAST,
     RELATIVE_ERROR,
     SMALLEST_MS,

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from worker.transport.keepalive import IdleConnections, idle_seconds
+from fencepost.worker.transport.keepalive import IdleConnections, idle_seconds
 
 HERE, THERE = ("http", "here.test", 80), ("https", "there.test", 443)
 

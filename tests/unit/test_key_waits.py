@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from worker.key_waits import LONGEST, SHORTEST, KeyWaits
+from fencepost.worker.prepare import LONGEST, SHORTEST, KeyWaits
 
 
 class Clock:

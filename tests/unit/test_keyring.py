@@ -6,9 +6,9 @@ import base64
 
 import pytest
 
-from fencepost import sealing
+from fencepost.encryption import sealing
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableError
-from fencepost.keyring import Keyring
 
 KEY = base64.b64encode(bytes(range(32))).decode()
 OTHER_KEY = base64.b64encode(bytes(range(32, 64))).decode()
@@ -133,7 +133,7 @@ def test_a_cut_fingerprint_does_not_verify() -> None:
 def test_the_head_alone_is_enough_to_wrap_anew(lengths: tuple[int, int]) -> None:
     old, new = (letter * length for letter, length in zip("on", lengths, strict=True))
     sealed = Keyring.parse(f"{old}:{KEY}").seal(b"x" * 100, context=("a",))
-    assert sealing.HEAD_MAX == 98, "as in wrapping.sql"
+    assert sealing.HEAD_MAX == 98, "as in keys.sql"
     both = Keyring.parse(f"{new}:{OTHER_KEY},{old}:{KEY}")
     anew = both.rewrap(sealed[:98], context=("a",)) + sealed[98:]
     assert Keyring.parse(f"{new}:{OTHER_KEY}").open(anew, context=("a",)) == b"x" * 100

@@ -13,7 +13,7 @@ import pytest
 from botocore.exceptions import ConnectTimeoutError, NoRegionError, ReadTimeoutError
 from botocore.stub import Stubber
 
-from fencepost.kms import Kms, KmsAwayError, KmsRefusedError
+from fencepost.encryption.kms import Kms, KmsAwayError, KmsRefusedError
 
 ALIAS = "alias/fencepost"
 ARN = "arn:aws:kms:eu-west-1:123456789012:key/1234abcd-12ab-34cd-56ef-1234567890ab"

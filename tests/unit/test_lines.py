@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost.errors import InvalidInputError
-from fencepost.lines import check_line
+from fencepost.text import check_line
 
 
 def test_white_space_of_any_kind_becomes_one_space() -> None:

@@ -6,7 +6,7 @@ import random
 import threading
 
 from fencepost.errors import DatabaseUnavailableError
-from worker.loop import LONGEST_PAUSE, Loop, pause_after
+from fencepost.worker.loop import LONGEST_PAUSE, Loop, pause_after
 
 LIMIT = 10.0
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta, timezone
 
-from fencepost.moments import format_moment
+from fencepost.text import format_moment
 
 
 def test_a_moment_is_written_in_utc_wherever_it_was_read() -> None:

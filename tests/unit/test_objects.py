@@ -7,10 +7,17 @@ from datetime import UTC, datetime, timedelta, timezone
 from uuid import UUID
 
 from fencepost import objects
-from fencepost.model import Delivery, FencedWrite, Subscription, TrailRow
-from fencepost.records import Event, Replay, ReplayPart
-from fencepost.states import State
-from fencepost.timeline import build
+from fencepost.deliveries.models import (
+    Delivery,
+    Event,
+    FencedWrite,
+    Replay,
+    ReplayPart,
+    Subscription,
+    TrailRow,
+)
+from fencepost.deliveries.states import State
+from fencepost.deliveries.timeline import build
 
 AT = datetime(2026, 11, 30, 18, 55, 1, 123457, tzinfo=timezone(timedelta(hours=2)))
 ID = UUID("0198c9e4-3c5e-7b3a-9d2f-0a1b2c3d4e5f")

@@ -9,8 +9,8 @@ from contextlib import closing
 import pytest
 
 from fencepost import apublish, publish
-from fencepost.keyring import Keyring
-from fencepost.producer import Producer
+from fencepost.encryption.keyring import Keyring
+from fencepost.publish import Producer
 
 
 def test_a_connection_of_another_driver_is_told_of_the_sql_function(keyring: Keyring) -> None:

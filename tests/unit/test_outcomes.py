@@ -4,8 +4,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from fencepost.model import ErrorClass, Reply
-from fencepost.outcomes import Outcome, Verdict, classify, clean_bytes, clean_text
+from fencepost.deliveries.models import ErrorClass, Reply
+from fencepost.deliveries.retry import Outcome, Verdict, classify, clean_bytes, clean_text
 
 DELIVERED, RETRY, REJECT = Verdict.DELIVERED, Verdict.RETRY, Verdict.REJECT
 

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import pytest
 
-from clocks import Clock
-from worker.pace import SPAN_SECONDS, Pace
+from fencepost.worker.in_flight import SPAN_SECONDS, Throughput
+from support.waiting import Clock
 
 
 def test_nothing_has_no_percentile(clock: Clock) -> None:
-    assert Pace(clock).read() == (0.0, None)
+    assert Throughput(clock).read() == (0.0, None)
 
 
 def test_a_young_worker_is_measured_by_the_time_it_has_had(clock: Clock) -> None:
-    pace = Pace(clock)
+    pace = Throughput(clock)
     clock.now += 30
     pace.note([10.0] * 20)
     assert pace.read()[0] == pytest.approx(40)
 
 
 def test_what_is_older_than_five_minutes_counts_no_more(clock: Clock) -> None:
-    pace = Pace(clock)
+    pace = Throughput(clock)
     pace.note([1_000.0] * 100)
     clock.now += SPAN_SECONDS - 1
     pace.note([10.0] * 50)
@@ -34,7 +34,7 @@ def test_what_is_older_than_five_minutes_counts_no_more(clock: Clock) -> None:
 
 
 def test_the_percentile_is_over_all_that_was_noted(clock: Clock) -> None:
-    pace = Pace(clock)
+    pace = Throughput(clock)
     for ms in range(1, 1_001):
         pace.note([float(ms)])
         clock.now += 0.25

@@ -7,19 +7,19 @@ import threading
 import pytest
 from argon2 import Type
 
-from accounts import HASH, PASSWORD
-from cheap_hashes import DEAR
-from fencepost import passwords
+from fencepost import accounts
 from fencepost.errors import InvalidInputError, OverloadedError
+from support.cheap_hashes import DEAR
+from support.factories import HASH, PASSWORD
 
 
 def test_a_password_is_kept_as_an_argon2id_hash_and_nothing_else() -> None:
     assert HASH.startswith("$argon2id$")
-    assert passwords.is_password(PASSWORD, HASH)
-    assert not passwords.is_password(PASSWORD + " ", HASH)
-    assert not passwords.is_password(PASSWORD, None)
-    assert not passwords.is_password("", None)
-    assert not passwords.is_password(PASSWORD, "not a hash")
+    assert accounts.is_password(PASSWORD, HASH)
+    assert not accounts.is_password(PASSWORD + " ", HASH)
+    assert not accounts.is_password(PASSWORD, None)
+    assert not accounts.is_password("", None)
+    assert not accounts.is_password(PASSWORD, "not a hash")
 
 
 def test_a_hash_costs_what_rfc_9106_asks_for_where_memory_is_scarce() -> None:
@@ -30,17 +30,17 @@ def test_a_hash_costs_what_rfc_9106_asks_for_where_memory_is_scarce() -> None:
 @pytest.mark.parametrize("password", ["", "short", "x" * 1025, "é" * 513])
 def test_a_new_password_has_limits(password: str) -> None:
     with pytest.raises(InvalidInputError) as caught:
-        passwords.hash_password(password)
+        accounts.hash_password(password)
     assert caught.value.field == "password"
 
 
 def test_a_huge_or_odd_password_is_merely_wrong() -> None:
-    assert not passwords.is_password("x" * 1_000_000, HASH)
-    assert not passwords.is_password("\ud800" * 20, HASH)
+    assert not accounts.is_password("x" * 1_000_000, HASH)
+    assert not accounts.is_password("\ud800" * 20, HASH)
 
 
 def test_nobody_knows_the_password_of_an_account_entered_by_link() -> None:
-    assert passwords.hash_nothing() != passwords.hash_nothing()
+    assert accounts.hash_nothing() != accounts.hash_nothing()
 
 
 def test_few_passwords_are_hashed_at_once_and_few_more_wait(
@@ -60,13 +60,13 @@ def test_few_passwords_are_hashed_at_once_and_few_more_wait(
                 at_once[0] -= 1
             return True
 
-    assert passwords.is_password(PASSWORD, HASH)  # the decoy is made by now
-    monkeypatch.setattr(passwords, "_HASHER", Slow())
+    assert accounts.is_password(PASSWORD, HASH)  # the decoy is made by now
+    monkeypatch.setattr(accounts, "_HASHER", Slow())
     refused: list[str] = []
 
     def check() -> None:
         try:
-            passwords.is_password(PASSWORD, HASH)
+            accounts.is_password(PASSWORD, HASH)
         except OverloadedError as error:
             with lock:
                 refused.append(str(error))
@@ -82,4 +82,4 @@ def test_few_passwords_are_hashed_at_once_and_few_more_wait(
         thread.join(30)
     assert most == [2]
     assert len(refused) == 40 - 16
-    assert passwords.is_password(PASSWORD, HASH)  # all places are free again
+    assert accounts.is_password(PASSWORD, HASH)  # all places are free again

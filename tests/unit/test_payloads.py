@@ -14,16 +14,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost import payloads
+from fencepost import events
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError
-from fencepost.keyring import Keyring
-from fencepost.payloads import InvalidJsonError, PayloadTooLargeError
+from fencepost.events import InvalidJsonError, PayloadTooLargeError
 
 LIMIT = 262_144
 
 
 def check(payload: bytes, content_type: str = "application/json") -> None:
-    payloads.check_payload(payload, content_type, max_bytes=LIMIT)
+    events.check_payload(payload, content_type, max_bytes=LIMIT)
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ def test_hostile_payloads_are_judged_in_no_time(payload: bytes) -> None:
     )
 )
 def test_whatever_is_encoded_passes_and_means_the_same(value: object) -> None:
-    encoded = payloads.encode(value, "application/json")
+    encoded = events.encode(value, "application/json")
     check(encoded)
     assert json.loads(encoded) == value
 
@@ -133,25 +133,25 @@ def test_opaque_payloads_may_be_anything() -> None:
 
 
 def test_the_limit_is_exact() -> None:
-    payloads.check_payload(b"x" * 10, "text/plain", max_bytes=10)
+    events.check_payload(b"x" * 10, "text/plain", max_bytes=10)
     with pytest.raises(PayloadTooLargeError, match="11 bytes, the limit is 10"):
-        payloads.check_payload(b"x" * 11, "text/plain", max_bytes=10)
+        events.check_payload(b"x" * 11, "text/plain", max_bytes=10)
 
 
 def test_values_become_compact_utf8() -> None:
-    assert payloads.encode({"b": 1, "a": "é/"}, "application/json") == '{"b":1,"a":"é/"}'.encode()
-    assert payloads.encode("text", "application/json") == b'"text"'
-    assert payloads.encode(None, "application/json") == b"null"
+    assert events.encode({"b": 1, "a": "é/"}, "application/json") == '{"b":1,"a":"é/"}'.encode()
+    assert events.encode("text", "application/json") == b'"text"'
+    assert events.encode(None, "application/json") == b"null"
 
 
 def test_half_a_surrogate_pair_stays_an_escape() -> None:
     value = json.loads('{"\\ud800": "\\udfff"}')
-    assert payloads.encode(value, "application/json") == b'{"\\ud800":"\\udfff"}'
+    assert events.encode(value, "application/json") == b'{"\\ud800":"\\udfff"}'
 
 
 def test_bytes_stay_as_they_are() -> None:
     for payload in (b"\x00\xff", bytearray(b"\x00\xff"), memoryview(b"\x00\xff")):
-        assert payloads.encode(payload, "application/octet-stream") == b"\x00\xff"
+        assert events.encode(payload, "application/octet-stream") == b"\x00\xff"
 
 
 def test_what_cannot_be_written_is_refused_without_quoting_it() -> None:
@@ -162,18 +162,18 @@ def test_what_cannot_be_written_is_refused_without_quoting_it() -> None:
         deep = [deep]
     for value in (float("nan"), float("-inf"), {"secret"}, object(), endless, deep):
         with pytest.raises(InvalidInputError) as caught:
-            payloads.encode(value, "application/json")
+            events.encode(value, "application/json")
         assert caught.value.field == "payload"
         assert "secret" not in str(caught.value)
     with pytest.raises(InvalidInputError, match="must be bytes"):
-        payloads.encode("text", "text/plain")
+        events.encode("text", "text/plain")
 
 
 @pytest.mark.parametrize(
     "event_type", ["a", "invoice.paid", "A_1.b.C", "_", "x" * 128, "fencepost"]
 )
 def test_event_types_pass(event_type: str) -> None:
-    payloads.check_event_type(event_type)
+    events.check_event_type(event_type)
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ def test_event_types_pass(event_type: str) -> None:
 )
 def test_other_event_types_are_refused(event_type: str) -> None:
     with pytest.raises(InvalidInputError) as caught:
-        payloads.check_event_type(event_type)
+        events.check_event_type(event_type)
     assert caught.value.field == "event_type"
 
 
@@ -212,7 +212,7 @@ def test_other_event_types_are_refused(event_type: str) -> None:
     ],
 )
 def test_content_types_pass(content_type: str) -> None:
-    payloads.check_content_type(content_type)
+    events.check_content_type(content_type)
 
 
 @pytest.mark.parametrize(
@@ -235,16 +235,16 @@ def test_content_types_pass(content_type: str) -> None:
 )
 def test_other_content_types_are_refused(content_type: str) -> None:
     with pytest.raises(InvalidInputError) as caught:
-        payloads.check_content_type(content_type)
+        events.check_content_type(content_type)
     assert caught.value.field == "content_type"
 
 
 def test_idempotency_keys_are_visible_ascii() -> None:
     for key in ("a", "~" * 255, "order-1/2:3"):
-        payloads.check_idempotency_key(key)
+        events.check_idempotency_key(key)
     for key in ("", "x" * 256, "a b", "a\n", "é", "\x00", "\x7f"):
         with pytest.raises(InvalidInputError) as caught:
-            payloads.check_idempotency_key(key)
+            events.check_idempotency_key(key)
         assert caught.value.field == "idempotency_key"
 
 
@@ -252,7 +252,7 @@ def test_a_fingerprint_tells_events_apart() -> None:
     text = Keyring.generate()
     keyring = Keyring.parse(text)
     event = {"event_type": "a.b", "content_type": "text/plain", "payload": b"c"}
-    mac = payloads.fingerprint(keyring, event_type="a.b", content_type="text/plain", payload=b"c")
+    mac = events.fingerprint(keyring, event_type="a.b", content_type="text/plain", payload=b"c")
     assert _matches(keyring, mac, **event)
     assert not _matches(keyring, mac, **{**event, "event_type": "a.c"})
     assert not _matches(keyring, mac, **{**event, "content_type": "text/html"})
@@ -262,7 +262,7 @@ def test_a_fingerprint_tells_events_apart() -> None:
 
 
 def _matches(keyring: Keyring, mac: bytes, **event: object) -> bool:
-    return payloads.matches_fingerprint(
+    return events.matches_fingerprint(
         keyring,
         mac,
         event_type=str(event["event_type"]),
@@ -285,4 +285,4 @@ def _matches(keyring: Keyring, mac: bytes, **event: object) -> bool:
     ],
 )
 def test_common_python_values_become_json(value, written):
-    assert payloads.encode([value], payloads.JSON) == b"[%s]" % written
+    assert events.encode([value], events.JSON) == b"[%s]" % written

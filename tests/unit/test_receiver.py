@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 import trustme
 
-import receiver
-from receiver import Answer, Receiver, in_turn, read_script
+from support import receiver
+from support.receiver import Answer, Receiver, in_turn, read_script
 
 
 def post(url: str, body: bytes = b"x", **headers: str) -> int:

@@ -9,12 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from fencepost.endpoint_rules import EndpointRules
 from fencepost.errors import FencepostError
-from waiting import eventually
-from worker.local_faults import LocalFaultError
-from worker.resolver import AddressForbiddenError, Resolver
-from worker.system_lookup import LookupFailedError
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.worker.transport.local_faults import LocalFaultError
+from fencepost.worker.transport.resolver import AddressForbiddenError, LookupFailedError, Resolver
+from support.waiting import eventually
 
 RULES = EndpointRules()
 PUBLIC = ["1.1.1.1", "2606:4700::1111"]

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from fencepost.retry import PRESETS, RetryPolicy, parse_retry_after
+from fencepost.deliveries.retry import PRESETS, RetryPolicy, parse_retry_after
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
 HOUR = timedelta(hours=1)

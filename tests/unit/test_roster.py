@@ -8,9 +8,9 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from fencepost.model import Lease
-from fencepost.store.claims import FIRST, Claimed, Claims
-from worker.roster import BUSY, PRESSED_SECONDS, Roster
+from fencepost.deliveries.models import Lease
+from fencepost.store.leases import FIRST, Claimed, Claims
+from fencepost.worker.in_flight import BUSY, PRESSED_SECONDS, InFlight
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)
 
@@ -24,8 +24,8 @@ def claims(*claimed: Claimed, now: datetime = NOW) -> Claims:
     return Claims(claimed, now, visited=1, cursor=FIRST, kept_back={}, ready_in=None, due_in=None)
 
 
-def roster(now: float = 0.0) -> Roster:
-    return Roster(concurrency=4, share=2, backlog=3, clock=lambda: now)
+def roster(now: float = 0.0) -> InFlight:
+    return InFlight(concurrency=4, share=2, backlog=3, clock=lambda: now)
 
 
 def test_a_new_roster_has_all_its_slots() -> None:
@@ -125,7 +125,7 @@ def test_it_forgets_who_was_full_long_ago() -> None:
     ("concurrency", "share", "at_most"), [(1, 32, 1), (4, 32, 3), (16, 32, 12), (64, 32, 32)]
 )
 def test_no_subscription_may_hold_all_slots(concurrency: int, share: int, at_most: int) -> None:
-    board = Roster(concurrency=concurrency, share=share, backlog=9, clock=lambda: 0.0)
+    board = InFlight(concurrency=concurrency, share=share, backlog=9, clock=lambda: 0.0)
     sub = uuid4()
     for _ in range(100):
         board.learn(sub, failed=False, timed_out=False)
@@ -133,8 +133,8 @@ def test_no_subscription_may_hold_all_slots(concurrency: int, share: int, at_mos
     assert room.shares.get(sub, room.share) == at_most
 
 
-def busy_roster(now: list[float]) -> tuple[Roster, list[Claimed]]:
-    board = Roster(concurrency=100, share=100, backlog=100, clock=lambda: now[0])
+def busy_roster(now: list[float]) -> tuple[InFlight, list[Claimed]]:
+    board = InFlight(concurrency=100, share=100, backlog=100, clock=lambda: now[0])
     held = [make() for _ in range(BUSY)]
     board.take(claims(*held), until=9)
     return board, held

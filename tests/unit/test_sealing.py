@@ -12,9 +12,9 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost import sealing
+from fencepost.encryption import sealing
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, UndecryptableError
-from fencepost.keyring import Keyring
 
 EVENT = UUID("0190b2f0-0000-7000-8000-000000000001")
 OTHER_EVENT = UUID("0190b2f0-0000-7000-8000-000000000002")

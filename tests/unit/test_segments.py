@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.segments import RULES, Part, Rule, SegmentKind, WaitedFor, divide
-from fencepost.states import WAITING, State
+from fencepost.deliveries.states import WAITING, State
+from fencepost.deliveries.timeline import RULES, Part, Rule, SegmentKind, WaitedFor, divide
 
 BEGIN = datetime(2026, 11, 30, 16, 53, 20, tzinfo=UTC)
 MOMENTS = st.integers(0, 10**9).map(lambda us: BEGIN + timedelta(microseconds=us))

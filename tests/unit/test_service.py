@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from worker.loop import Loop
-from worker.service import Service, Watchdog
+from fencepost.worker.loop import Loop
+from fencepost.worker.worker import Service, Watchdog
 
 
 @pytest.fixture

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import SettingsError
-from fencepost.home import DATA_FOLDER, read_or_create
-from fencepost.keyring import Keyring
-from fencepost.setting_values import Address
 from fencepost.settings import SETTINGS, Settings, as_markdown
+from fencepost.settings.secrets import DATA_FOLDER, read_or_create
+from fencepost.settings.values import Address
 
 URL = "postgresql://fencepost:s3cret-word@db.example/fencepost"
 

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from uuid import UUID, uuid4
 
-from worker import shares
-from worker.shares import Shares
+from fencepost.worker import in_flight
+from fencepost.worker.in_flight import AdaptiveLimits
 
 
 def test_a_stranger_begins_with_two() -> None:
-    board = Shares(most=32, concurrency=64)
+    board = AdaptiveLimits(most=32, concurrency=64)
     assert board.first == 2
     assert board.of(uuid4()) == 2
     assert board.all({}) == {}
 
 
 def test_each_success_adds_one_up_to_the_most() -> None:
-    board, sub = Shares(most=5, concurrency=64), uuid4()
+    board, sub = AdaptiveLimits(most=5, concurrency=64), uuid4()
     seen = []
     for _ in range(5):
         board.succeeded(sub)
@@ -25,7 +25,7 @@ def test_each_success_adds_one_up_to_the_most() -> None:
 
 
 def test_each_failure_halves_but_leaves_one() -> None:
-    board, sub = Shares(most=32, concurrency=64), uuid4()
+    board, sub = AdaptiveLimits(most=32, concurrency=64), uuid4()
     for _ in range(14):
         board.succeeded(sub)
     seen = []
@@ -36,7 +36,7 @@ def test_each_failure_halves_but_leaves_one() -> None:
 
 
 def test_those_that_hang_hold_half_of_the_slots_together() -> None:
-    board = Shares(most=32, concurrency=16)
+    board = AdaptiveLimits(most=32, concurrency=16)
     slow = [uuid4() for _ in range(4)]
     for sub in slow:
         for _ in range(30):
@@ -50,7 +50,7 @@ def test_those_that_hang_hold_half_of_the_slots_together() -> None:
 
 
 def test_one_success_ends_the_suspicion_of_hanging() -> None:
-    board, sub = Shares(most=32, concurrency=2), uuid4()
+    board, sub = AdaptiveLimits(most=32, concurrency=2), uuid4()
     for _ in range(10):
         board.succeeded(sub)
     board.failed(sub, timed_out=True)
@@ -60,9 +60,9 @@ def test_one_success_ends_the_suspicion_of_hanging() -> None:
 
 
 def test_memory_is_bounded() -> None:
-    board, first = Shares(most=32, concurrency=64), uuid4()
+    board, first = AdaptiveLimits(most=32, concurrency=64), uuid4()
     board.succeeded(first)
-    for _ in range(shares.MOST_REMEMBERED):
+    for _ in range(in_flight.MOST_REMEMBERED):
         board.succeeded(uuid4())
     assert board.of(first) == 2
-    assert len(board.all({})) == shares.MOST_REMEMBERED
+    assert len(board.all({})) == in_flight.MOST_REMEMBERED

@@ -16,8 +16,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from standardwebhooks.exceptions import WebhookVerificationError
 
-from fencepost import signing
 from fencepost.errors import InvalidInputError
+from fencepost.subscriptions import signing
 
 BODY = (
     '{"type":"invoice.paid","timestamp":"2023-11-14T22:13:20Z",'

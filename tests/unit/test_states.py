@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from fencepost.states import (
+from fencepost.deliveries.states import (
     CAUSES,
     FINISHED,
     HELD,

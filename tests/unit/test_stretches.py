@@ -8,7 +8,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.stretches import DAY, HOUR, LENGTHS, ORIGIN, WEEK, Run, cover, floor
+from fencepost.stats.figures import DAY, HOUR, LENGTHS, ORIGIN, WEEK, Run, cover, floor
 
 HOURS = st.integers(0, 20 * 365 * 24).map(
     lambda hours: datetime(2020, 1, 1, tzinfo=UTC) + hours * HOUR

@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost import signing
-from fencepost.endpoint_rules import EndpointRules
+from fencepost.deliveries.models import Subscription
 from fencepost.errors import InvalidInputError
-from fencepost.model import Subscription
 from fencepost.objects import subscription_json
-from fencepost.subscription_spec import (
+from fencepost.subscriptions import signing
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.spec import (
     FIELDS,
     MASK,
     SubscriptionChange,

@@ -9,10 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.segments import SegmentKind
-from fencepost.states import FINISHED, TRANSITIONS, Fact, State, causes_from
-from fencepost.timeline import Excerpt, Segment, Timeline, build
-from trails import ORIGIN, Trail, at, delivery, fenced_out, late, taken_in
+from fencepost.deliveries.states import FINISHED, TRANSITIONS, Fact, State, causes_from
+from fencepost.deliveries.timeline import Excerpt, Segment, SegmentKind, Timeline, build
+from support.trails import ORIGIN, Trail, at, delivery, fenced_out, late, taken_in
 
 
 def told(timeline: Timeline) -> list[tuple[Any, ...]]:

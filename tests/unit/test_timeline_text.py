@@ -9,9 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.model import FencedWrite, TrailRow
-from fencepost.states import Fact, State
-from fencepost.timeline_text import as_text, describe, format_duration, format_line, format_offset
+from fencepost.deliveries.explanation import (
+    as_text,
+    describe,
+    format_duration,
+    format_line,
+    format_offset,
+)
+from fencepost.deliveries.models import FencedWrite, TrailRow
+from fencepost.deliveries.states import Fact, State
 
 ORIGIN = datetime(2026, 11, 30, 16, 53, 20, tzinfo=UTC)
 

@@ -7,8 +7,8 @@ from uuid import UUID
 import pytest
 
 from fencepost.errors import InvalidInputError
-from fencepost.traces import carry_on, check_traceparent, trace_id
-from traceparents import INVALID, TRACE, VALID
+from fencepost.events import carry_on, check_traceparent, trace_id
+from support.samples import INVALID, TRACE, VALID
 
 DELIVERY = UUID("01936b2c-7a10-7000-8000-5f0c1f2a9b3d")
 

@@ -23,7 +23,6 @@ from starlette.datastructures import Headers as StarletteHeaders
 from svix.webhooks import WebhookVerificationError as SvixVerificationError
 from werkzeug.datastructures import EnvironHeaders
 
-from fencepost import signing
 from fencepost.receiver import (
     MalformedHeaderError,
     MissingHeaderError,
@@ -34,6 +33,7 @@ from fencepost.receiver import (
     signatures,
     verify,
 )
+from fencepost.subscriptions import signing
 
 BODY = '{"amount":1999,"note":"café"}'.encode()
 ID = "0193b6f2-7c1e-7000-8000-000000000001"

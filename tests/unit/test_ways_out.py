@@ -12,25 +12,22 @@ ABLE = {
     "socket", "telnetlib", "urllib.request", "urllib3", "xmlrpc.client",
 }  # fmt: skip
 """Modules with which a program can open connections. psycopg is not among them: it goes to the
-database, by the one function of ``fencepost.store.pool``."""
+database, by the one function of ``fencepost.store.connections``."""
 
 GUARDED = "worker/transport/"
 """All that is in here goes to users' endpoints, through the resolver that judges addresses."""
 OTHERS = {
-    "dashboard/api/bodies.py": "gives up on a client that keeps silent",
+    "dashboard/api/requests.py": "gives up on a client that keeps silent",
     "dashboard/views/live.py": "notices that a client has left",
-    "fencepost/bench/pressure.py": "asks a receiver of its own",
     "fencepost/bench/receivers.py": "asks receivers of its own",
     "fencepost/bench/responder.py": "is a receiver",
     "fencepost/cli/demo.py": "looks for a free port",
-    "fencepost/cli/running.py": "waits for the dashboard that it started",
+    "fencepost/cli/run.py": "waits for the dashboard that it started",
     "fencepost/client/connection.py": "programs of others use it to ask a dashboard",
-    "fencepost/client/problems.py": "likewise",
-    "fencepost/endpoint_rules.py": "looks up where Fencepost itself listens",
+    "fencepost/subscriptions/egress.py": "looks up where Fencepost itself listens",
     "fencepost/publish.py": "seals in a thread of a producer's own loop",
-    "fencepost/setting_defaults.py": "reads this machine's name",
-    "worker/service.py": "talks to systemd",
-    "worker/system_lookup.py": "looks names up for that resolver",
+    "fencepost/settings/__init__.py": "reads this machine's name",
+    "worker/worker.py": "talks to systemd",
 }
 
 

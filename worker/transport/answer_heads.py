@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from worker.transport.bodies import Body, Chunked, Measured, Unmeasured
-from worker.transport.heads import (
+from fencepost.worker.transport.bodies import Body, Chunked, Measured, Unmeasured
+from fencepost.worker.transport.heads import (
     BODYLESS,
     HEADER_LINE,
     MAX_LINE_BYTES,

@@ -7,9 +7,9 @@ import http.client
 import re
 from typing import Final
 
-from worker.transport.answer_heads import Head, read_head, read_status_line
-from worker.transport.base import MAX_BODY_KEPT, MAX_BODY_READ
-from worker.transport.heads import MAX_HEAD_BYTES, MAX_LINE_BYTES
+from fencepost.worker.transport.answer_heads import Head, read_head, read_status_line
+from fencepost.worker.transport.base import MAX_BODY_KEPT, MAX_BODY_READ
+from fencepost.worker.transport.heads import MAX_HEAD_BYTES, MAX_LINE_BYTES
 
 _HEAD_END: Final = re.compile(rb"\n\r?\n")
 _EMPTY_LINE: Final = re.compile(rb"\r?\n")

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from fencepost.model import Reply
-from worker.transport.answer_reader import AnswerReader
-from worker.transport.base import MAX_BODY_READ
-from worker.transport.calls import Call, Phase
-from worker.transport.deadlines import CutShortError
-from worker.transport.faults import judge, say_cut
-from worker.transport.heads import MAX_HEADERS_KEPT
-from worker.transport.keepalive import idle_seconds
+from fencepost.deliveries.models import Reply
+from fencepost.worker.transport.answer_reader import AnswerReader
+from fencepost.worker.transport.base import MAX_BODY_READ
+from fencepost.worker.transport.calls import Call, Phase
+from fencepost.worker.transport.deadlines import CutShortError
+from fencepost.worker.transport.faults import judge, say_cut
+from fencepost.worker.transport.heads import MAX_HEADERS_KEPT
+from fencepost.worker.transport.keepalive import idle_seconds
 
 _PIECE: Final = 16 * 1024
 

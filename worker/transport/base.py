@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from fencepost.model import Lease, Outgoing, Reply
+from fencepost.deliveries.models import Lease, Outgoing, Reply
 
 Done = Callable[[Outgoing, Reply], None]
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from typing import Final, Protocol
 
-from worker.transport.heads import MAX_HEAD_BYTES, MAX_LINE_BYTES
+from fencepost.worker.transport.heads import MAX_HEAD_BYTES, MAX_LINE_BYTES
 
 _CHUNK_SIZE: Final = re.compile(rb"[ \t]*([0-9A-Fa-f]{1,16})[ \t]*(?:;[^\n]*)?\r?")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from enum import StrEnum
 
-from fencepost.model import Outgoing
-from worker.transport.base import Done
+from fencepost.deliveries.models import Outgoing
+from fencepost.worker.transport.base import Done
 
 
 class Phase(StrEnum):

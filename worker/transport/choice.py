@@ -7,9 +7,9 @@ import sys
 
 from fencepost.errors import SettingsError
 from fencepost.settings import Settings
-from worker.resolver import Resolver
-from worker.transport.base import Transport
-from worker.transport.requests import RequestsTransport
+from fencepost.worker.transport.base import Transport
+from fencepost.worker.transport.requests import RequestsTransport
+from fencepost.worker.transport.resolver import Resolver
 
 SWITCH_SECONDS = 0.0005
 """One thread carries all requests of the curl transport: it must not wait 5 ms for each turn."""
@@ -35,7 +35,7 @@ def make_transport(settings: Settings) -> Transport:
 
 def _curl(settings: Settings, resolver: Resolver) -> Transport:
     try:
-        from worker.transport.curl import CurlTransport  # noqa: PLC0415 - pycurl is an extra
+        from fencepost.worker.transport.curl import CurlTransport  # noqa: PLC0415 - pycurl is an extra
     except ImportError as error:
         raise SettingsError(
             "FENCEPOST_TRANSPORT: curl needs pycurl; pip install 'fencepost[server,curl]'"

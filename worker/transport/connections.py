@@ -8,12 +8,12 @@ import ssl
 import time
 from typing import cast
 
-from fencepost.endpoints import Endpoint
-from worker.transport.answers import Answer
-from worker.transport.calls import Phase
-from worker.transport.deadlines import Cutoff, SocketCall
-from worker.transport.dialling import Dialler
-from worker.transport.keepalive import Origin
+from fencepost.subscriptions.urls import Endpoint
+from fencepost.worker.transport.answers import Answer
+from fencepost.worker.transport.calls import Phase
+from fencepost.worker.transport.deadlines import Cutoff, SocketCall
+from fencepost.worker.transport.dialling import Dialler
+from fencepost.worker.transport.keepalive import Origin
 
 
 class GuardedConnection:

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from worker.transport.deadlines import SocketCall
+from fencepost.worker.transport.deadlines import SocketCall
 
 FEW: Final = 3
 """Threads that are let in at once; each more makes all wait for the interpreter's lock."""

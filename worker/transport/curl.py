@@ -10,20 +10,20 @@ from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
-from fencepost.endpoint_rules import EndpointRules
-from fencepost.model import ErrorClass, Lease, Outgoing, Reply
-from worker.resolver import Resolver
-from worker.transport.answers import failed
-from worker.transport.authorities import Authorities
-from worker.transport.base import Done
-from worker.transport.calls import Call, Cut
-from worker.transport.curl_connection import CurlConnection, Means
-from worker.transport.curl_dialling import CurlDialler, Dial
-from worker.transport.curl_handles import CurlHandles
-from worker.transport.curl_loop import CurlLoop
-from worker.transport.exchange import Exchange
-from worker.transport.keepalive import IdleConnections
-from worker.transport.request_bytes import RequestWriter
+from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.worker.transport.answers import failed
+from fencepost.worker.transport.authorities import Authorities
+from fencepost.worker.transport.base import Done
+from fencepost.worker.transport.calls import Call, Cut
+from fencepost.worker.transport.curl_connection import CurlConnection, Means
+from fencepost.worker.transport.curl_dialling import CurlDialler, Dial
+from fencepost.worker.transport.curl_handles import CurlHandles
+from fencepost.worker.transport.curl_loop import CurlLoop
+from fencepost.worker.transport.exchange import Exchange
+from fencepost.worker.transport.keepalive import IdleConnections
+from fencepost.worker.transport.request_bytes import RequestWriter
+from fencepost.worker.transport.resolver import Resolver
 
 log = logging.getLogger(__name__)
 

@@ -13,14 +13,14 @@ from typing import Any, Final
 
 import pycurl
 
-from fencepost.endpoint_rules import EndpointRules
-from fencepost.endpoints import Endpoint
-from worker.local_faults import LocalFaultError, is_local_fault
-from worker.resolver import AddressForbiddenError
-from worker.transport.curl_faults import exchange_fault, opening_fault
-from worker.transport.curl_handles import CurlHandles
-from worker.transport.curl_loop import Act, CurlLoop
-from worker.transport.keepalive import Origin
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.urls import Endpoint
+from fencepost.worker.transport.curl_faults import exchange_fault, opening_fault
+from fencepost.worker.transport.curl_handles import CurlHandles
+from fencepost.worker.transport.curl_loop import Act, CurlLoop
+from fencepost.worker.transport.keepalive import Origin
+from fencepost.worker.transport.local_faults import LocalFaultError, is_local_fault
+from fencepost.worker.transport.resolver import AddressForbiddenError
 
 _BACKSTOP_MS: Final = 1000
 _NO_SOCKET: Final[int] = pycurl.SOCKET_BAD

@@ -5,14 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from fencepost.endpoints import Endpoint
 from fencepost.errors import FencepostError
-from worker.resolver import Lookup, Resolver
-from worker.transport.calls import Call, Cut, Phase
-from worker.transport.curl_connection import CurlConnection, Means
-from worker.transport.curl_loop import Timer
-from worker.transport.deadlines import CutShortError
-from worker.transport.dialling import connect_failed, in_turn
+from fencepost.subscriptions.urls import Endpoint
+from fencepost.worker.transport.calls import Call, Cut, Phase
+from fencepost.worker.transport.curl_connection import CurlConnection, Means
+from fencepost.worker.transport.curl_loop import Timer
+from fencepost.worker.transport.deadlines import CutShortError
+from fencepost.worker.transport.dialling import connect_failed, in_turn
+from fencepost.worker.transport.resolver import Lookup, Resolver
 
 Dialled = Callable[[CurlConnection | None, Exception | None], None]
 

@@ -10,7 +10,7 @@ from typing import Final
 
 import pycurl
 
-from worker.local_faults import LocalFaultError, is_local_fault
+from fencepost.worker.transport.local_faults import LocalFaultError, is_local_fault
 
 _LOCAL: Final = frozenset(
     {pycurl.E_FAILED_INIT, pycurl.E_OUT_OF_MEMORY, pycurl.E_SSL_CACERT_BADFILE}

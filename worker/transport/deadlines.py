@@ -9,9 +9,9 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from fencepost.model import Lease, Outgoing
-from worker.transport.base import Done
-from worker.transport.calls import Call, Cut
+from fencepost.deliveries.models import Lease, Outgoing
+from fencepost.worker.transport.base import Done
+from fencepost.worker.transport.calls import Call, Cut
 
 log = logging.getLogger(__name__)
 

@@ -8,10 +8,10 @@ from contextlib import ExitStack, closing
 from itertools import zip_longest
 from typing import Final
 
-from worker.local_faults import LocalFaultError, is_local_fault
-from worker.resolver import Resolver
-from worker.transport.calls import Phase
-from worker.transport.deadlines import Cutoff, SocketCall
+from fencepost.worker.transport.calls import Phase
+from fencepost.worker.transport.deadlines import Cutoff, SocketCall
+from fencepost.worker.transport.local_faults import LocalFaultError, is_local_fault
+from fencepost.worker.transport.resolver import Resolver
 
 MAX_DIALLED: Final = 4
 """Addresses of one name that are tried."""

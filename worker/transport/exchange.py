@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from fencepost.model import Reply
-from worker.transport.answers import Answer
-from worker.transport.calls import Call, Phase
-from worker.transport.curl_connection import CurlConnection
+from fencepost.deliveries.models import Reply
+from fencepost.worker.transport.answers import Answer
+from fencepost.worker.transport.calls import Call, Phase
+from fencepost.worker.transport.curl_connection import CurlConnection
 
 
 class Exchange:

@@ -10,14 +10,13 @@ import traceback
 from requests.exceptions import RequestException
 from urllib3.exceptions import InvalidHeader
 
+from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.retry import clean_text
 from fencepost.errors import InvalidInputError
-from fencepost.model import ErrorClass
-from fencepost.outcomes import clean_text
-from worker.local_faults import LocalFaultError, is_local_fault
-from worker.resolver import AddressForbiddenError
-from worker.system_lookup import LookupFailedError
-from worker.transport.calls import Call, Cut, Phase
-from worker.transport.dialling import ConnectFailedError
+from fencepost.worker.transport.calls import Call, Cut, Phase
+from fencepost.worker.transport.dialling import ConnectFailedError
+from fencepost.worker.transport.local_faults import LocalFaultError, is_local_fault
+from fencepost.worker.transport.resolver import AddressForbiddenError, LookupFailedError
 
 log = logging.getLogger(__name__)
 

@@ -11,13 +11,13 @@ import requests
 from requests.adapters import BaseAdapter
 from urllib3 import HTTPResponse
 
-from fencepost.endpoints import Endpoint
-from worker.transport.answers import Answer
-from worker.transport.connections import GuardedConnection
-from worker.transport.deadlines import CutShortError, SocketCall
-from worker.transport.dialling import Dialler
-from worker.transport.keepalive import IdleConnections
-from worker.transport.request_bytes import RequestWriter
+from fencepost.subscriptions.urls import Endpoint
+from fencepost.worker.transport.answers import Answer
+from fencepost.worker.transport.connections import GuardedConnection
+from fencepost.worker.transport.deadlines import CutShortError, SocketCall
+from fencepost.worker.transport.dialling import Dialler
+from fencepost.worker.transport.keepalive import IdleConnections
+from fencepost.worker.transport.request_bytes import RequestWriter
 
 
 class GuardedRequest(requests.PreparedRequest):

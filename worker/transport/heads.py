@@ -6,7 +6,7 @@ import re
 from http import HTTPStatus
 from typing import Final
 
-from fencepost.outcomes import clean_bytes
+from fencepost.deliveries.retry import clean_bytes
 
 MAX_HEAD_BYTES: Final = 256 * 1024
 """Of all heads of one answer together, interim ones included."""

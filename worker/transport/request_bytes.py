@@ -6,10 +6,10 @@ from collections.abc import Collection
 from functools import lru_cache
 from urllib.parse import urlsplit
 
-from fencepost.endpoint_rules import EndpointRules
-from fencepost.endpoints import Endpoint
-from fencepost.model import Outgoing
-from worker.transport.sendable import check_sendable, url_judge
+from fencepost.deliveries.models import Outgoing
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.urls import Endpoint
+from fencepost.worker.transport.sendable import check_sendable, url_judge
 
 
 class RequestWriter:

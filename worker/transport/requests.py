@@ -10,24 +10,24 @@ from typing import cast
 import requests
 from requests.structures import CaseInsensitiveDict
 
-from fencepost.endpoint_rules import EndpointRules
-from fencepost.model import ErrorClass, Lease, Outgoing, Reply
-from worker.resolver import Resolver
-from worker.transport.answers import failed
-from worker.transport.base import Done
-from worker.transport.calls import Cut
-from worker.transport.crew import Crew
-from worker.transport.deadlines import SocketCall, Watch
-from worker.transport.dialling import Dialler
-from worker.transport.guard import (
+from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.worker.transport.answers import failed
+from fencepost.worker.transport.base import Done
+from fencepost.worker.transport.calls import Cut
+from fencepost.worker.transport.crew import Crew
+from fencepost.worker.transport.deadlines import SocketCall, Watch
+from fencepost.worker.transport.dialling import Dialler
+from fencepost.worker.transport.guard import (
     GuardedAdapter,
     GuardedRequest,
     GuardedResponse,
     verifying_context,
 )
-from worker.transport.keepalive import IdleConnections
-from worker.transport.request_bytes import RequestWriter
-from worker.transport.sendable import check_sendable
+from fencepost.worker.transport.keepalive import IdleConnections
+from fencepost.worker.transport.request_bytes import RequestWriter
+from fencepost.worker.transport.resolver import Resolver
+from fencepost.worker.transport.sendable import check_sendable
 
 log = logging.getLogger(__name__)
 

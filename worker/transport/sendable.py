@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import lru_cache
 
-from fencepost.custom_headers import is_name, is_value
-from fencepost.endpoint_rules import EndpointRules
-from fencepost.endpoints import Endpoint, check_url
 from fencepost.errors import InvalidInputError
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.spec import is_name, is_value
+from fencepost.subscriptions.urls import Endpoint, check_url
 
 # The same few in every request.
 _is_known_name = lru_cache(maxsize=4096)(is_name)

@@ -1,0 +1,1 @@
+"""Rules for deliveries: states, retries, timelines and filters. No I/O."""

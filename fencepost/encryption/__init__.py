@@ -1,0 +1,1 @@
+"""Envelope encryption of payloads and endpoints, and its keys."""

@@ -1,0 +1,1 @@
+"""Figures, histograms and alerts. No I/O."""

@@ -1,0 +1,342 @@
+-- The dead letters that nobody gave up, by what they died of: subscription, error class and status together.
+-- Which subscriptions fail, by the figures of the last minutes.
+-- How deliveries stand now: counted by index and no further than a limit, so that a backlog costs no page more.
+-- Every count is of what an index gives in its own order: unordered, it may become a scan of the table.
+
+-- name: is_due
+SELECT due_at <= fencepost_now() FROM webhook_dead_groups_counted
+
+-- name: take_count
+SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_dead_groups', 0))
+
+-- name: pin_plan
+-- The index has all of it, a third of the time even where every second row is dead; and it is nothing urgent: the
+-- other processors have deliveries to send.
+SELECT set_config('enable_seqscan', 'off', true), set_config('max_parallel_workers_per_gather', '0', true)
+
+-- name: recount
+-- Rows whose number is what it was are not written again.
+WITH
+counted AS MATERIALIZED (
+    SELECT d.subscription_id, coalesce(d.last_error, '') AS error, coalesce(d.last_status, 0) AS status,
+           count(*) AS count
+      FROM webhook_deliveries d
+     WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL
+     GROUP BY d.subscription_id, coalesce(d.last_error, ''), coalesce(d.last_status, 0)
+),
+forgotten AS (
+    DELETE FROM webhook_dead_groups c
+     WHERE NOT EXISTS (SELECT FROM counted n
+                        WHERE n.subscription_id = c.subscription_id AND n.error = c.error AND n.status = c.status)
+)
+INSERT INTO webhook_dead_groups AS c (subscription_id, error, status, count)
+SELECT n.subscription_id, n.error, n.status, n.count FROM counted n
+ON CONFLICT (subscription_id, error, status) DO UPDATE SET count = excluded.count
+ WHERE c.count <> excluded.count
+
+-- name: note_counted
+-- A fiftieth of the time at most is spent on it, and it is not more often than every ten seconds.
+UPDATE webhook_dead_groups_counted
+   SET as_of = %(as_of)s,
+       due_at = fencepost_now() + greatest(interval '10 seconds', 50 * (clock_timestamp() - transaction_timestamp()))
+
+-- name: read_counted
+SELECT t.as_of
+  FROM webhook_dead_groups_counted t
+ WHERE (SELECT sum(c.count) FROM webhook_dead_groups c WHERE {conditions}) > %(few)s
+
+-- name: count_counted
+SELECT sum(count) FROM webhook_dead_groups
+
+-- name: read_last_entry
+-- The newest minute, or long ago hour, in which any delivery entered the DLQ.
+SELECT max(r.starts_at)
+  FROM unnest('{1,60}'::integer[]) AS l(minutes)
+ CROSS JOIN LATERAL (
+       SELECT r.starts_at FROM webhook_rollups r
+        WHERE r.subscription_id = %(everything)s AND r.minutes = l.minutes AND r.dead > 0
+        ORDER BY r.starts_at DESC
+        LIMIT 1) r
+
+-- name: everything
+true
+
+-- name: of_sub
+c.subscription_id = ANY (%(f_sub)s)
+
+-- name: of_err
+c.error = ANY (%(f_err)s)
+
+-- name: of_code
+EXISTS (SELECT FROM unnest(%(f_code_low)s::bigint[], %(f_code_high)s::bigint[]) AS r(low, high)
+         WHERE c.status BETWEEN r.low AND r.high)
+
+-- name: of_tally
+-- As counted last, those that still have a dead letter. Its first and its last are found in the index.
+SELECT c.subscription_id, c.error, c.status, c.count, f.dead_at AS first_at, l.dead_at AS last_at, l.id AS sample_id,
+       true AS is_all
+  FROM (SELECT c.* FROM webhook_dead_groups c
+         WHERE {conditions}
+         ORDER BY c.count DESC, c.subscription_id, c.error, c.status
+         LIMIT %(most)s) c
+ CROSS JOIN LATERAL (
+       SELECT d.dead_at FROM webhook_deliveries d
+        WHERE d.subscription_id = c.subscription_id AND coalesce(d.last_error, '') = c.error
+          AND coalesce(d.last_status, 0) = c.status AND d.dead_at IS NOT NULL AND d.discarded_at IS NULL
+        ORDER BY d.dead_at, d.id
+        LIMIT 1) f
+ CROSS JOIN LATERAL (
+       SELECT d.dead_at, d.id FROM webhook_deliveries d
+        WHERE d.subscription_id = c.subscription_id AND coalesce(d.last_error, '') = c.error
+          AND coalesce(d.last_status, 0) = c.status AND d.dead_at IS NOT NULL AND d.discarded_at IS NULL
+        ORDER BY d.dead_at DESC, d.id DESC
+        LIMIT 1) l
+
+-- name: of_latest
+-- The latest of them, as many as can be counted while somebody waits.
+SELECT d.subscription_id, d.error, d.status, count(*) AS count, min(d.dead_at) AS first_at, max(d.dead_at) AS last_at,
+       (array_agg(d.id ORDER BY d.dead_at DESC, d.id DESC))[1] AS sample_id,
+       sum(count(*)) OVER () < %(newest)s AS is_all
+  FROM (SELECT d.id, d.dead_at, d.subscription_id, coalesce(d.last_error, '') AS error,
+               coalesce(d.last_status, 0) AS status
+          FROM webhook_deliveries d
+         WHERE {conditions}
+         ORDER BY d.dead_at DESC, d.id DESC
+         LIMIT %(newest)s) d
+ GROUP BY d.subscription_id, d.error, d.status
+ ORDER BY count DESC, d.subscription_id, d.error, d.status
+ LIMIT %(most)s
+
+-- name: describe
+-- What was said at the last failure of each sample, and whether anything of its cause could be sent. The ids are said
+-- twice: from them alone the planner knows which days' trails to open, and need not look at those of a year.
+SELECT d.id, s.name AS subscription, s.removed_at IS NOT NULL OR s.id IS NULL AS is_removed, f.error_message AS said
+  FROM webhook_deliveries d
+  LEFT JOIN webhook_subscriptions s ON s.id = d.subscription_id
+  LEFT JOIN LATERAL (
+       SELECT a.error_message
+         FROM webhook_delivery_attempts a
+        WHERE a.delivery_id = d.id AND a.delivery_id = ANY (%(ids)s) AND a.state IN ('FAILED', 'LEASE_EXPIRED')
+        ORDER BY a.seq DESC
+        LIMIT 1) f ON true
+ WHERE d.id = ANY (%(ids)s)
+
+-- name: read_failing
+-- The minutes are found by their time, so that thousands of subscriptions at rest cost nothing.
+WITH t AS MATERIALIZED (
+    SELECT date_bin('1 minute', fencepost_now() - %(first_try_window)s, 'epoch') AS tried_since,
+           date_bin('1 minute', fencepost_now() - %(death_window)s, 'epoch') AS died_since
+)
+SELECT s.id
+  FROM (
+       SELECT r.subscription_id, sum(r.ended) FILTER (WHERE r.starts_at >= t.tried_since) AS ended,
+              sum(r.ended - r.retries) FILTER (WHERE r.starts_at >= t.tried_since) AS first,
+              sum(r.first_delivered) FILTER (WHERE r.starts_at >= t.tried_since) AS first_delivered,
+              sum(r.dead) FILTER (WHERE r.starts_at >= t.died_since) AS dead
+         FROM webhook_rollups r
+        CROSS JOIN t
+        WHERE r.minutes = 1 AND r.starts_at >= (SELECT least(t.tried_since, t.died_since) FROM t)
+        GROUP BY r.subscription_id) f
+  JOIN webhook_subscriptions s ON s.id = f.subscription_id
+ CROSS JOIN t
+ WHERE s.removed_at IS NULL
+   AND (f.dead > 0
+        -- Whose dead letters were all replayed or given up is well again; behind very many of these it is taken for so.
+        AND EXISTS (SELECT
+                      FROM (SELECT d.discarded_at, d.event_type
+                              FROM webhook_deliveries d
+                             WHERE d.subscription_id = s.id AND d.dead_at >= t.died_since
+                             ORDER BY d.dead_at DESC
+                             LIMIT %(few)s) d
+                     WHERE d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.%%')
+        OR (f.ended >= %(least_attempts)s AND f.first_delivered < %(least_share)s * f.first))
+ ORDER BY f.dead DESC, s.name, s.id
+
+-- name: of_all
+true
+
+-- name: of_one
+d.subscription_id = %(sub)s
+
+-- name: read_standing
+-- A skip scan visits the lanes that something waits in. In each the due ones stand first, whatever sleeps behind them.
+WITH RECURSIVE
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+lane AS (
+    (SELECT d.subscription_id, d.lane
+       FROM webhook_deliveries d
+      WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
+      ORDER BY d.subscription_id, d.lane, d.next_attempt_at
+      LIMIT 1)
+    UNION ALL
+    SELECT following.subscription_id, following.lane
+      FROM lane l
+     CROSS JOIN LATERAL (
+           SELECT d.subscription_id, d.lane
+             FROM webhook_deliveries d
+            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
+              AND (d.subscription_id, d.lane) > (l.subscription_id, l.lane)
+            ORDER BY d.subscription_id, d.lane, d.next_attempt_at
+            LIMIT 1) following
+),
+place AS MATERIALIZED (
+    SELECT l.subscription_id, l.lane, t.now, coalesce(s.state = 'paused' AND s.removed_at IS NULL, false) AS is_paused
+      FROM lane l
+     CROSS JOIN t
+      LEFT JOIN webhook_subscriptions s ON s.id = l.subscription_id
+),
+due AS MATERIALIZED (
+    SELECT p.is_paused, d.next_attempt_at AS at
+      FROM place p
+     CROSS JOIN LATERAL (
+           SELECT d.next_attempt_at
+             FROM webhook_deliveries d
+            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+              AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at <= p.now
+            ORDER BY d.next_attempt_at
+            LIMIT %(most)s) d
+     LIMIT %(most)s
+)
+SELECT (SELECT count(*) FROM due) AS waiting,
+       (SELECT count(*) FROM due WHERE is_paused) AS held,
+       (SELECT min(first.at)
+          FROM place p
+         CROSS JOIN LATERAL (
+               SELECT d.next_attempt_at AS at
+                 FROM webhook_deliveries d
+                WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+                  AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at <= p.now
+                ORDER BY d.next_attempt_at
+                LIMIT 1) first
+         WHERE NOT p.is_paused) AS oldest_due_at,
+       (SELECT count(*)
+          FROM (SELECT
+                  FROM place p
+                 CROSS JOIN LATERAL (
+                       SELECT
+                         FROM webhook_deliveries d
+                        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+                          AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at > p.now
+                        ORDER BY d.next_attempt_at
+                        LIMIT %(most)s) d
+                 LIMIT %(most)s) c) AS sleeping,
+       (SELECT min(first.at)
+          FROM place p
+         CROSS JOIN LATERAL (
+               SELECT d.next_attempt_at AS at
+                 FROM webhook_deliveries d
+                WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+                  AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at > p.now
+                ORDER BY d.next_attempt_at
+                LIMIT 1) first) AS next_due_at,
+       (SELECT count(*)
+          FROM (SELECT
+                  FROM webhook_deliveries d
+                 WHERE d.worker_id IS NOT NULL AND {scope}
+                 ORDER BY d.subscription_id, d.id
+                 LIMIT %(most)s) c) AS in_flight,
+       (SELECT count(*)
+          FROM (SELECT
+                  FROM webhook_deliveries d
+                 WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL AND {scope}
+                 -- As the index of groups has them, which needs no look at the table.
+                 ORDER BY d.subscription_id, coalesce(d.last_error, ''), coalesce(d.last_status, 0)
+                 LIMIT %(most)s) c) AS dead,
+       (SELECT count(*)
+          FROM (SELECT
+                  FROM webhook_deliveries d
+                 WHERE d.dead_at >= t.now - %(lately)s AND d.discarded_at IS NULL AND {scope}
+                 ORDER BY d.dead_at DESC
+                 LIMIT %(most)s) c) AS dead_lately,
+       -- Behind some that were given up; behind very many it is not looked for.
+       (SELECT min(d.dead_at) FILTER (WHERE d.discarded_at IS NULL)
+          FROM (SELECT d.dead_at, d.discarded_at
+                  FROM webhook_deliveries d
+                 WHERE d.dead_at IS NOT NULL AND {scope}
+                 ORDER BY d.dead_at
+                 LIMIT %(few)s) d) AS oldest_dead_at
+  FROM t
+
+-- name: read_standing_of_each
+WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
+SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS dead
+  FROM unnest(%(subs)s::uuid[]) AS o(id)
+ CROSS JOIN t
+ CROSS JOIN LATERAL (
+       SELECT count(*)
+         FROM (SELECT
+                 FROM unnest('{{0,1,2}}'::smallint[]) AS l(lane)
+                CROSS JOIN LATERAL (
+                      SELECT
+                        FROM webhook_deliveries d
+                       WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+                         AND d.subscription_id = o.id AND d.lane = l.lane AND d.next_attempt_at <= t.now
+                       ORDER BY d.next_attempt_at
+                       LIMIT %(most)s) d
+                LIMIT %(most)s) c) waiting
+ CROSS JOIN LATERAL (
+       SELECT count(*)
+         FROM (SELECT
+                 FROM unnest('{{0,1,2}}'::smallint[]) AS l(lane)
+                CROSS JOIN LATERAL (
+                      SELECT
+                        FROM webhook_deliveries d
+                       WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+                         AND d.subscription_id = o.id AND d.lane = l.lane AND d.next_attempt_at > t.now
+                       ORDER BY d.next_attempt_at
+                       LIMIT %(most)s) d
+                LIMIT %(most)s) c) sleeping
+ CROSS JOIN LATERAL (
+       SELECT count(*)
+         FROM (SELECT
+                 FROM webhook_deliveries d
+                WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL AND d.subscription_id = o.id
+                ORDER BY coalesce(d.last_error, ''), coalesce(d.last_status, 0)
+                LIMIT %(most)s) c) dead
+
+-- name: read_last_failures
+-- Among a subscription's newest that failed and its newest dead letter: nothing is kept by the time of its failure.
+SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
+  FROM unnest(%(subs)s::uuid[]) AS o(id)
+ CROSS JOIN LATERAL (
+       SELECT d.id AS delivery_id, d.attempt_count AS attempt, d.last_status AS status, d.last_error AS error,
+              coalesce(d.dead_at, d.updated_at) AS at
+         FROM ((SELECT d.*
+                  FROM webhook_deliveries d
+                 WHERE d.last_error IS NOT NULL AND d.subscription_id = o.id
+                 ORDER BY d.id DESC
+                 LIMIT %(newest)s)
+               UNION ALL
+               (SELECT d.*
+                  FROM webhook_deliveries d
+                 WHERE d.dead_at IS NOT NULL AND d.subscription_id = o.id
+                 ORDER BY d.dead_at DESC
+                 LIMIT 1)) d
+        WHERE d.last_error IS NOT NULL AND d.current_state IN ('RETRIED', 'DLQ')
+          AND d.attempt_count > d.budget_start      -- since a replay it has failed again
+        ORDER BY coalesce(d.dead_at, d.updated_at) DESC
+        LIMIT 1) f
+
+-- name: count_answers
+-- Of what was made in the window; the newest, where that is too many.
+SELECT d.last_status AS status, count(*)
+  FROM (SELECT d.last_status
+          FROM webhook_deliveries d
+         WHERE d.subscription_id = %(sub)s
+           AND d.id >= fencepost_uuid7_floor(%(since)s) AND d.created_at >= %(since)s
+           AND d.id < fencepost_uuid7_floor(%(until)s + interval '1 millisecond') AND d.created_at < %(until)s
+         ORDER BY d.id DESC
+         LIMIT %(most)s) d
+ GROUP BY d.last_status
+ ORDER BY count(*) DESC, 1
+
+-- name: count_fenced
+-- Ids and times go together: the newest are the last.
+SELECT count(*) AS count, max(f.noted_at) AS last_at
+  FROM (SELECT f.noted_at, f.delivery_id
+          FROM webhook_fenced_writes f
+         ORDER BY f.id DESC
+         LIMIT %(most)s) f
+ WHERE f.noted_at > fencepost_now() - %(lately)s
+   AND (%(sub)s::uuid IS NULL
+        OR (SELECT d.subscription_id FROM webhook_deliveries d WHERE d.id = f.delivery_id) = %(sub)s)

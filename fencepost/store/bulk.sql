@@ -1,0 +1,385 @@
+-- Bulk actions: what the tables of replays and of discards have in common. How a draft counts, and what a batch
+-- does, stands in the file of each.
+-- Bulk discards: a draft fixes scope and number, then the deliveries are given up in batches.
+-- Bulk replays: a draft fixes scope and numbers, a worker requeues in batches, part by part.
+-- The work of a bulk replay. The lock on its row is the claim: other workers pass over it, and pause and cancel
+-- wait for the end of the batch.
+
+-- name: get_one
+SELECT {columns} FROM {table} WHERE id = %(id)s
+
+-- name: list_started
+SELECT {columns}
+  FROM {table}
+ WHERE started_at IS NOT NULL AND {keyset}   -- neither drafts nor those that were dropped as such
+ ORDER BY {order}
+ LIMIT %(limit)s
+
+-- name: lock_one
+-- Two who press at once, or one and the worker's batch, follow each other.
+SELECT {columns} FROM {table} WHERE id = %(id)s FOR NO KEY UPDATE
+
+-- name: start
+UPDATE {table}
+   SET {values}, started_by = %(actor)s, started_at = fencepost_now()
+ WHERE id = %(id)s
+   AND state = 'DRAFT'                                 -- guard: started once
+RETURNING {columns}
+
+-- name: move
+UPDATE {table}
+   SET {values}, finished_at = CASE WHEN %(state)s = 'CANCELLED' THEN fencepost_now() END
+ WHERE id = %(id)s
+   AND state = ANY (%(from_states)s)                   -- guard: not finished meanwhile
+RETURNING {columns}
+
+-- name: fail
+UPDATE {table}
+   SET state = 'FAILED', failure = %(failure)s, finished_at = fencepost_now()
+ WHERE id = %(id)s AND state = 'RUNNING'
+
+-- name: unmoved_since_draft
+-- The last move is in the draft's snapshot: never more than was counted and confirmed. Transaction ids are those of one
+-- cluster, and a dump brings them into another, where the count may be lower:
+-- - A restored row then has a higher id than the transaction that restored it, its xmin. A later draft includes it.
+-- - Moves that are made there may have ids that an earlier draft's snapshot includes. They are later than the draft; the
+--   minute is for clocks that were set back.
+(CASE WHEN pg_visible_in_snapshot(d.moved_in, (SELECT r.snapshot FROM {table} r WHERE r.id = {id}))
+      THEN d.updated_at < (SELECT r.created_at + interval '1 minute' FROM {table} r WHERE r.id = {id})
+      ELSE d.updated_at < (SELECT r.created_at FROM {table} r WHERE r.id = {id})
+       -- Both as ages: xmin is the lower half of an id.
+       AND (SELECT n.id - d.moved_in::text::bigint < ((n.id - d.xmin::text::bigint) & 4294967295)
+              FROM (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS id) n) END)
+
+-- name: lock_free
+SELECT d.id FROM webhook_deliveries d WHERE d.id = ANY (%(ids)s::uuid[]) FOR NO KEY UPDATE SKIP LOCKED
+
+-- name: read_picked
+WITH {picked} SELECT id FROM picked
+
+-- name: try_moves
+WITH
+picked AS MATERIALIZED (SELECT d.id, d.seq, 0 AS place FROM webhook_deliveries d WHERE d.id = ANY (%(ids)s::uuid[])),
+{moves}
+SELECT id FROM moved
+
+-- name: count_set_aside
+SELECT count(*) FROM webhook_refused_rows WHERE %(id)s = ANY (bulk_ids)
+
+-- name: pass_over
+UPDATE webhook_refused_rows
+   SET bulk_ids = bulk_ids || %(id)s::uuid, is_locked = id = ANY (%(locked)s::uuid[])
+ WHERE step = %(step)s AND id = ANY (%(ids)s::uuid[])
+
+-- name: draft_discard
+-- Snapshot and counts are of the same moment: what moves later is not in it, whoever committed first.
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+counted AS MATERIALIZED (
+    SELECT count(*) AS matched,
+           count(*) FILTER (WHERE d.current_state IN ('ENCRYPTED', 'RETRIED', 'DLQ')
+                              AND d.discarded_at IS NULL) AS eligible
+      FROM webhook_deliveries d
+     WHERE {conditions}
+)
+INSERT INTO webhook_discards
+       (id, filter, snapshot, reason, matched, eligible, created_by, created_at, expires_at)
+SELECT fencepost_uuid7(t.now), %(filter)s, pg_current_snapshot(), %(reason)s, c.matched, c.eligible, %(actor)s, t.now,
+       t.now + %(life)s
+  FROM counted c CROSS JOIN t
+RETURNING {columns}
+
+-- name: list_running
+SELECT {columns} FROM webhook_discards WHERE state = 'RUNNING' ORDER BY id LIMIT %(most)s
+
+-- name: is_any_running
+SELECT EXISTS (SELECT FROM webhook_discards WHERE state = 'RUNNING')
+
+-- name: take_running
+-- The lock is the claim: other workers pass over it, and a cancel waits for the end of the batch.
+SELECT {columns}
+  FROM webhook_discards r
+ WHERE state = 'RUNNING'
+ -- Those that wait for a locked delivery come last, and take turns.
+ ORDER BY CASE WHEN EXISTS (SELECT FROM webhook_refused_rows n WHERE n.is_locked AND r.id = ANY (n.bulk_ids))
+               THEN random() END NULLS FIRST, id
+ LIMIT 1
+   FOR NO KEY UPDATE SKIP LOCKED
+
+-- name: rewind_discard
+-- When deliveries that were locked are free, start from the beginning. What has moved since the draft is not picked again.
+WITH freed AS (
+    DELETE FROM webhook_refused_rows n
+     WHERE n.is_locked AND %(discard_id)s = ANY (n.bulk_ids)
+       AND EXISTS (SELECT FROM webhook_deliveries d WHERE d.id = n.id
+                      FOR NO KEY UPDATE SKIP LOCKED)
+    RETURNING n.id
+)
+UPDATE webhook_discards SET last_id = NULL WHERE id = %(discard_id)s AND EXISTS (SELECT FROM freed)
+
+-- name: pick_to_discard
+picked AS MATERIALIZED (
+    SELECT d.id
+      FROM webhook_deliveries d
+     WHERE {conditions}
+       AND {guard}
+       AND d.current_state IN ('ENCRYPTED', 'RETRIED', 'DLQ') AND d.discarded_at IS NULL
+       AND d.id NOT IN (SELECT n.id FROM webhook_refused_rows n WHERE %(discard_id)s = ANY (n.bulk_ids))
+       AND d.id > coalesce((SELECT r.last_id FROM webhook_discards r WHERE r.id = %(discard_id)s),
+                           '00000000-0000-0000-0000-000000000000')
+     ORDER BY d.id
+     LIMIT %(limit)s
+)
+
+-- name: discard_batch
+-- Deliveries, trail, counters and the place to go on from: one statement.
+WITH
+{picked},
+{moves},
+-- It does not end while a delivery that it passed over is still locked.
+locked AS MATERIALIZED (
+    SELECT FROM webhook_refused_rows n
+     WHERE n.is_locked AND %(discard_id)s = ANY (n.bulk_ids)
+       AND EXISTS (SELECT FROM webhook_deliveries d WHERE d.id = n.id OFFSET 0)
+     LIMIT 1
+),
+done AS MATERIALIZED (
+    SELECT (SELECT count(*) FROM moved) AS discarded,
+           (SELECT count(*) FROM picked) < %(limit)s AND NOT EXISTS (SELECT FROM locked) AS is_last,
+           (SELECT id FROM picked ORDER BY id DESC LIMIT 1) AS last_id
+)
+UPDATE webhook_discards r
+   SET discarded = r.discarded + b.discarded,
+       last_id = coalesce(b.last_id, r.last_id),
+       state = CASE WHEN b.is_last THEN 'DONE' ELSE r.state END,
+       finished_at = CASE WHEN b.is_last THEN t.now END,
+       -- Who left their state since the draft are not met any more: what is left over at the end.
+       skipped = CASE WHEN b.is_last THEN r.eligible - r.discarded - b.discarded ELSE r.skipped END
+  FROM done b CROSS JOIN t
+ WHERE r.id = %(discard_id)s
+   AND r.state = 'RUNNING'                             -- guard: not cancelled
+RETURNING {columns}
+
+-- name: draft_replay
+-- Snapshot and counts are of the same moment: what moves later is not in it, whoever committed first.
+-- Why one is not eligible is what its turn would say: replay_moves in deliveries.sql.
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+counted AS MATERIALIZED (
+    SELECT d.subscription_id, o.obstacle, d.current_state = 'DELIVERED' AS was_delivered, count(*) AS n
+      FROM webhook_deliveries d
+      LEFT JOIN webhook_subscriptions s ON s.id = d.subscription_id AND s.removed_at IS NULL
+      LEFT JOIN webhook_events e ON e.id = d.event_id AND e.erased_at IS NOT NULL
+     CROSS JOIN LATERAL (
+           SELECT CASE WHEN d.discarded_at IS NOT NULL AND NOT %(with_discarded)s THEN 'discarded'
+                       WHEN d.worker_id IS NOT NULL THEN 'held'
+                       WHEN d.current_state IN ('RECEIVED', 'ENCRYPTED') THEN 'waiting'
+                       WHEN s.id IS NULL THEN 'removed'
+                       WHEN e.id IS NOT NULL THEN 'erased'
+                       WHEN d.current_state = 'RETRIED' AND d.next_attempt_at <= (SELECT now FROM t)
+                            AND (SELECT a.state FROM webhook_delivery_attempts a
+                                  WHERE a.delivery_id = d.id AND a.seq = d.seq - 1) = 'REPLAYED' THEN 'replayed'
+                  END AS obstacle) o
+     WHERE {conditions}
+     GROUP BY d.subscription_id, o.obstacle, d.current_state = 'DELIVERED'
+),
+drafted AS (
+    INSERT INTO webhook_replays
+           (id, filter, is_newest_first, snapshot, reason, rate_per_second, matched, eligible, already_delivered,
+            not_eligible, created_by, created_at, expires_at)
+    SELECT fencepost_uuid7(t.now), %(filter)s, %(is_newest_first)s, pg_current_snapshot(), %(reason)s, %(rate)s,
+           c.matched, c.eligible, c.already_delivered, c.not_eligible, %(actor)s, t.now, t.now + %(life)s
+      FROM t
+     CROSS JOIN (SELECT coalesce(sum(n), 0) AS matched,
+                        coalesce(sum(n) FILTER (WHERE obstacle IS NULL), 0) AS eligible,
+                        coalesce(sum(n) FILTER (WHERE obstacle IS NULL AND was_delivered), 0) AS already_delivered,
+                        (SELECT coalesce(jsonb_object_agg(o.obstacle, o.n), '{{}}')
+                           FROM (SELECT obstacle, sum(n) AS n FROM counted WHERE obstacle IS NOT NULL
+                                  GROUP BY obstacle) o) AS not_eligible
+                   FROM counted) c
+    RETURNING {columns}
+),
+parts AS (
+    INSERT INTO webhook_replay_parts (replay_id, subscription_id, eligible)
+    SELECT r.id, c.subscription_id, sum(c.n)
+      FROM counted c CROSS JOIN drafted r
+     WHERE c.obstacle IS NULL
+     GROUP BY r.id, c.subscription_id
+)
+SELECT {columns} FROM drafted
+
+-- name: list_parts
+SELECT p.subscription_id, s.name, p.eligible, p.requeued, p.next_batch_at IS NULL AS is_done
+  FROM webhook_replay_parts p
+  LEFT JOIN webhook_subscriptions s ON s.id = p.subscription_id
+ WHERE p.replay_id = %(id)s
+ ORDER BY p.eligible DESC, p.subscription_id
+ LIMIT %(limit)s
+
+-- name: measure_parts
+SELECT count(*) AS count, coalesce(max(p.eligible), 0) AS largest,
+       coalesce(max(p.eligible - p.requeued) FILTER (WHERE p.next_batch_at IS NOT NULL), 0) AS longest
+  FROM webhook_replay_parts p
+ WHERE p.replay_id = %(id)s
+
+-- name: take_due
+SELECT {columns}
+  FROM webhook_replays r
+ CROSS JOIN LATERAL (
+       SELECT p.next_batch_at
+         FROM webhook_replay_parts p
+        WHERE p.replay_id = r.id AND p.next_batch_at <= fencepost_now()
+        ORDER BY p.next_batch_at
+        LIMIT 1) p
+ WHERE r.state = 'RUNNING'
+ ORDER BY p.next_batch_at
+ LIMIT 1
+   FOR NO KEY UPDATE OF r SKIP LOCKED
+
+-- name: read_work
+-- Seconds until the next batch of any, NULL when none is running; and whether there are outcomes to count.
+-- A part that was never begun is due since -infinity, from which PostgreSQL before 17 subtracts nothing.
+SELECT (SELECT extract(epoch FROM min(p.due_at) - fencepost_now())
+          FROM webhook_replays r
+         CROSS JOIN LATERAL (
+               SELECT greatest(p.next_batch_at, fencepost_now()) AS due_at
+                 FROM webhook_replay_parts p
+                WHERE p.replay_id = r.id AND p.next_batch_at IS NOT NULL
+                ORDER BY p.next_batch_at
+                LIMIT 1) p
+         WHERE r.state = 'RUNNING')::double precision AS due_in,
+       EXISTS (SELECT FROM webhook_replay_outcomes) AS has_outcomes
+
+-- name: next_part
+SELECT p.subscription_id, p.last_at, p.last_id
+  FROM webhook_replay_parts p
+ WHERE p.replay_id = %(replay_id)s AND p.next_batch_at <= fencepost_now()
+ ORDER BY p.next_batch_at
+ LIMIT 1
+
+-- name: rewind_replay
+-- When deliveries that were locked are free, start from the beginning. What has moved since the draft is not picked again.
+WITH freed AS (
+    DELETE FROM webhook_refused_rows n
+     WHERE n.is_locked AND %(replay_id)s = ANY (n.bulk_ids)
+       AND EXISTS (SELECT FROM webhook_deliveries d WHERE d.id = n.id AND d.subscription_id = %(subscription_id)s
+                      FOR NO KEY UPDATE SKIP LOCKED)
+    RETURNING n.id
+)
+UPDATE webhook_replay_parts SET last_at = NULL, last_id = NULL
+ WHERE replay_id = %(replay_id)s AND subscription_id = %(subscription_id)s AND EXISTS (SELECT FROM freed)
+
+-- name: pick_to_replay
+looked AS MATERIALIZED (
+    SELECT d.id, d.dead_at, d.seq, row_number() OVER (ORDER BY {order}) AS place,
+           ({conditions}) AND {guard} AND d.current_state IN ('RETRIED', 'DLQ', 'DELIVERED')
+           AND d.id NOT IN (SELECT n.id FROM webhook_refused_rows n WHERE %(replay_id)s = ANY (n.bulk_ids))
+           AND (d.discarded_at IS NULL OR %(with_discarded)s) AS is_meant
+      FROM webhook_deliveries d
+     WHERE d.subscription_id = %(subscription_id)s AND {stretch} AND {keyset}
+     ORDER BY {order}
+     LIMIT %(looks)s
+),
+picked AS MATERIALIZED (
+    SELECT l.id, l.seq, l.place FROM looked l WHERE l.is_meant ORDER BY l.place LIMIT %(limit)s
+)
+
+-- name: requeue_batch
+-- Deliveries, trail, counters and the place to go on from: one statement. A stretch of the part's own index is looked
+-- at, so many rows and no more: where few of them are meant, it is the place that moves on.
+WITH
+{picked},
+{moves},
+reached AS MATERIALIZED (
+    SELECT CASE WHEN count(*) = %(limit)s THEN max(p.place) ELSE (SELECT max(l.place) FROM looked l) END AS place,
+           count(*) < %(limit)s AND (SELECT count(*) FROM looked) < %(looks)s AS is_at_end
+      FROM picked p
+),
+-- It does not end while a delivery that it passed over is still locked.
+locked AS MATERIALIZED (
+    SELECT FROM webhook_refused_rows n
+     WHERE n.is_locked AND %(replay_id)s = ANY (n.bulk_ids)
+       AND EXISTS (SELECT FROM webhook_deliveries d WHERE d.id = n.id AND d.subscription_id = %(subscription_id)s OFFSET 0)
+     LIMIT 1
+),
+done AS MATERIALIZED (
+    SELECT (SELECT count(*) FROM moved) AS requeued, l.dead_at AS last_at, l.id AS last_id,
+           b.is_at_end, b.is_at_end AND NOT EXISTS (SELECT FROM locked) AS is_last
+      FROM reached b LEFT JOIN looked l ON l.place = b.place
+),
+part AS (
+    UPDATE webhook_replay_parts p
+       SET requeued = p.requeued + b.requeued,
+           last_at = coalesce(b.last_at, p.last_at), last_id = coalesce(b.last_id, p.last_id),
+           -- A second is caught up on, a pause or an outage is not. Without a rate, whose last batch is longest ago
+           -- goes first.
+           next_batch_at = CASE WHEN b.is_last THEN NULL
+                                WHEN b.is_at_end THEN t.now + interval '1 second'
+                                WHEN r.rate_per_second IS NULL THEN t.now
+                                ELSE CASE WHEN p.next_batch_at > t.now - interval '1 second' THEN p.next_batch_at
+                                          ELSE t.now END
+                                     + make_interval(secs => b.requeued / r.rate_per_second) END
+      FROM done b
+     CROSS JOIN t
+     CROSS JOIN webhook_replays r
+     WHERE p.replay_id = %(replay_id)s AND p.subscription_id = %(subscription_id)s AND r.id = p.replay_id
+    -- Who left their state since the draft are not met any more: what is left over at the end.
+    RETURNING CASE WHEN b.is_last THEN p.eligible - p.requeued ELSE 0 END AS skipped
+),
+ended AS MATERIALIZED (
+    SELECT b.is_last AND NOT EXISTS (
+                SELECT FROM webhook_replay_parts p
+                 WHERE p.replay_id = %(replay_id)s AND p.subscription_id <> %(subscription_id)s
+                   AND p.next_batch_at IS NOT NULL) AS all_done
+      FROM done b
+)
+UPDATE webhook_replays r
+   SET requeued = r.requeued + b.requeued, skipped = r.skipped + p.skipped,
+       state = CASE WHEN e.all_done THEN 'DONE' ELSE r.state END,
+       finished_at = CASE WHEN e.all_done THEN t.now END
+  FROM done b CROSS JOIN part p CROSS JOIN ended e CROSS JOIN t
+ WHERE r.id = %(replay_id)s
+   AND r.state = 'RUNNING'                             -- guard: neither paused nor cancelled
+RETURNING {columns}
+
+-- name: fold_outcomes
+-- Two workers at once: the second finds nothing left of what the first has taken.
+WITH
+taken AS (DELETE FROM webhook_replay_outcomes RETURNING id, replay_id, delivery_id, delivered, failed, passed_on, is_failure),
+summed AS MATERIALIZED (
+    SELECT o.replay_id, sum(o.delivered) AS delivered, sum(o.failed) AS failed, sum(o.passed_on) AS passed_on,
+           coalesce((array_agg(o.is_failure ORDER BY o.id DESC) FILTER (WHERE o.is_failure IS NOT NULL))[:%(recent)s],
+                    '{}') AS recent,
+           coalesce((array_agg(o.delivery_id ORDER BY o.id) FILTER (WHERE o.is_failure))[:%(shown)s], '{}') AS failures
+      FROM taken o
+     GROUP BY o.replay_id
+),
+locked AS MATERIALIZED (
+    SELECT r.id FROM webhook_replays r WHERE r.id IN (SELECT s.replay_id FROM summed s) ORDER BY r.id FOR NO KEY UPDATE
+)
+UPDATE webhook_replays r
+   SET delivered = r.delivered + s.delivered, failed = r.failed + s.failed, passed_on = r.passed_on + s.passed_on,
+       recent = (s.recent || r.recent)[:%(recent)s],
+       first_failures = CASE WHEN cardinality(r.first_failures) >= %(shown)s THEN r.first_failures ELSE ARRAY(
+           SELECT f.id FROM unnest(r.first_failures || s.failures) WITH ORDINALITY AS f(id, place)
+            GROUP BY f.id ORDER BY min(f.place) LIMIT %(shown)s) END
+  FROM locked l JOIN summed s ON s.replay_id = l.id
+ WHERE r.id = l.id
+
+-- name: pause_failing
+-- A receiver that is not mended yet is not what anybody meant to send all these to.
+WITH paused AS (
+    UPDATE webhook_replays r
+       SET state = 'PAUSED', paused_reason = f.failures || ' of its last ' || f.attempts || ' attempts failed'
+      FROM (SELECT r.id, cardinality(r.recent) AS attempts, (SELECT count(*) FROM unnest(r.recent) AS u(failed) WHERE u.failed) AS failures
+              FROM webhook_replays r
+             WHERE r.state = 'RUNNING' AND cardinality(r.recent) = %(recent)s
+               FOR NO KEY UPDATE SKIP LOCKED) f
+     WHERE r.id = f.id AND r.state = 'RUNNING'
+       AND f.failures > %(most)s
+    RETURNING r.id, r.paused_reason, r.requeued
+)
+INSERT INTO webhook_operator_actions (actor, action, target, params, affected, outcome)
+SELECT 'worker ' || %(worker_id)s, 'replay.pause', p.id::text, jsonb_build_object('reason', p.paused_reason), NULL, 'done'
+  FROM paused p
+RETURNING target AS id, params ->> 'reason' AS reason

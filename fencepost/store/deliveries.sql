@@ -1,0 +1,220 @@
+-- Deliveries as people look at them. Lists go by keyset in both directions and never by OFFSET:
+-- a page costs the same at any depth. They can be sorted by what an index has in order: by time. An index
+-- on how long a delivery took, or on its attempts, would have to be written anew with every attempt.
+-- Search: what has this id, this name or this key. Each part is a range of one index.
+-- What people do to deliveries. Each move and its trail rows are one statement; no worker holds these
+-- rows, so what guards them is the state that is read under the row lock.
+
+-- name: columns
+d.id, d.event_id, d.event_type, d.subscription_id, d.current_state, d.seq, d.attempt_count, d.max_attempts,
+d.budget_start, d.next_attempt_at, d.worker_id, d.fencing_token, d.lease_expires_at, d.last_status, d.last_error,
+d.dead_reason, d.dead_at, d.discarded_at, d.replay_id, d.created_at, d.updated_at
+
+-- name: list_deliveries
+SELECT {columns}
+  FROM webhook_deliveries d
+ WHERE {conditions} AND {keyset}
+ ORDER BY {order}
+ LIMIT %(limit)s
+
+-- name: list_deliveries_of_many
+-- Each subscription's own newest, then the newest of those: its index serves the order, whatever the others hold.
+SELECT d.*
+  FROM unnest(%(f_sub)s::uuid[]) AS of(subscription_id)
+ CROSS JOIN LATERAL (
+       SELECT {columns}
+         FROM webhook_deliveries d
+        WHERE d.subscription_id = of.subscription_id AND {conditions} AND {keyset}
+        ORDER BY {order}
+        LIMIT %(limit)s) d
+ ORDER BY {order}
+ LIMIT %(limit)s
+
+-- name: find_reach
+-- The last row that is looked at, where no index tells whether rows match: so many from where the page begins.
+SELECT d.id, {at} AS at
+  FROM webhook_deliveries d
+ WHERE {found} AND {keyset}
+ ORDER BY {order}
+OFFSET %(reach)s LIMIT 1
+
+-- name: refresh_deliveries
+SELECT {columns}, ({conditions}) IS TRUE AS matches
+  FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS shown(id, place)
+  JOIN webhook_deliveries d ON d.id = shown.id
+ ORDER BY shown.place
+
+-- name: get_delivery
+SELECT {columns} FROM webhook_deliveries d WHERE d.id = %(id)s
+
+-- name: list_of_event
+SELECT {columns} FROM webhook_deliveries d WHERE d.event_id = %(event_id)s ORDER BY d.id LIMIT %(limit)s
+
+-- name: read_trail
+SELECT a.seq, a.state, a.created_at, a.worker_id, a.fencing_token, a.http_status_code, a.latency_ms,
+       a.error_message, a.detail
+  FROM webhook_delivery_attempts a
+ WHERE a.delivery_id = %(id)s
+ ORDER BY a.seq
+
+-- name: read_fenced
+SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, f.noted_at, f.detail
+  FROM webhook_fenced_writes f
+ WHERE f.delivery_id = %(id)s
+ ORDER BY f.noted_at, f.id
+
+-- name: read_response
+SELECT r.sealed FROM webhook_responses r WHERE r.delivery_id = %(id)s AND r.attempt = %(attempt)s
+
+-- name: count_by_state
+SELECT d.current_state, count(*) FROM webhook_deliveries d GROUP BY d.current_state
+
+-- name: count_by_state_of
+SELECT d.current_state, count(*)
+  FROM webhook_deliveries d
+ WHERE d.subscription_id = %(sub)s
+ GROUP BY d.current_state
+
+-- name: count_capped
+SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} LIMIT %(most)s) c
+
+-- name: count_within
+SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} AND {bound} ORDER BY {order} LIMIT %(most)s) c
+
+-- name: by_id
+(SELECT 'delivery' AS kind, d.id::text AS id, d.event_type AS label, d.created_at AS at
+   FROM webhook_deliveries d WHERE d.id BETWEEN %(low)s AND %(high)s ORDER BY d.id DESC LIMIT %(limit)s)
+UNION ALL
+(SELECT 'event', e.id::text, e.event_type, e.created_at
+   FROM webhook_events e WHERE e.id BETWEEN %(low)s AND %(high)s ORDER BY e.id DESC LIMIT %(limit)s)
+UNION ALL
+(SELECT 'replay', r.id::text, coalesce(r.reason, ''), r.created_at
+   FROM webhook_replays r WHERE r.id BETWEEN %(low)s AND %(high)s ORDER BY r.id DESC LIMIT %(limit)s)
+UNION ALL
+(SELECT 'subscription', s.id::text, s.name, s.created_at
+   FROM webhook_subscriptions s WHERE s.id BETWEEN %(low)s AND %(high)s ORDER BY s.id DESC LIMIT %(limit)s)
+
+-- name: by_key
+-- Keys are visible ASCII in the order of their bytes, so a beginning is a range, whatever the plan knows of it.
+SELECT 'event' AS kind, k.event_id::text AS id, k.key AS label, NULL::timestamptz AS at
+  FROM webhook_idempotency_keys k
+ WHERE k.key >= %(text)s AND k.key < %(text)s || chr(127)
+ ORDER BY k.key
+ LIMIT %(limit)s
+
+-- name: by_name
+(SELECT 'subscription' AS kind, s.id::text AS id, s.name AS label, s.created_at AS at
+   FROM webhook_subscriptions s
+  WHERE starts_with(lower(s.name), lower(%(text)s)) AND s.removed_at IS NULL
+  ORDER BY s.name LIMIT %(limit)s)
+UNION ALL
+(SELECT 'worker', w.worker_id, w.node, w.started_at
+   FROM webhook_workers w WHERE starts_with(w.worker_id, %(text)s)
+  ORDER BY w.started_at DESC LIMIT %(limit)s)
+
+-- name: replay_moves
+-- Of the rows in "picked", each with its place: those that can be sent again are, and every row comes back in "judged".
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+found AS MATERIALIZED (
+    SELECT l.*, p.place, l.seq <> p.seq AS has_moved
+      FROM (SELECT * FROM picked ORDER BY id) p        -- locked in id order: batches never deadlock
+     CROSS JOIN LATERAL (
+           SELECT d.id, d.current_state AS from_state, d.seq, d.subscription_id, d.event_id, d.next_attempt_at
+             FROM webhook_deliveries d
+            WHERE d.id = p.id AND {guard}
+              FOR NO KEY UPDATE OF d) l
+),
+judged AS MATERIALIZED (
+    SELECT f.id, f.from_state, f.place, s.max_attempts, s.ordered, r.detail ->> 'operator' AS replayed_by, r.created_at AS replayed_at,
+           -- The lock was waited for: the row is new, but all else here is as it was before.
+           CASE WHEN f.has_moved THEN 'moved'
+                WHEN f.from_state NOT IN ('RETRIED', 'DLQ', 'DELIVERED') THEN 'state'
+                WHEN s.removed_at IS NOT NULL OR s.id IS NULL THEN 'removed'
+                WHEN e.erased_at IS NOT NULL THEN 'erased'
+                WHEN r.seq IS NOT NULL THEN 'replayed' END AS obstacle
+      FROM found f
+     CROSS JOIN t
+      LEFT JOIN webhook_subscriptions s ON s.id = f.subscription_id
+      LEFT JOIN webhook_events e ON e.id = f.event_id AND e.erased_at IS NOT NULL
+      -- Pressed twice: it waits for a worker already, because an operator wanted it to.
+      LEFT JOIN LATERAL (
+           SELECT a.seq, a.detail, a.created_at
+             FROM webhook_delivery_attempts a
+            WHERE f.from_state = 'RETRIED' AND f.next_attempt_at <= t.now
+              AND a.delivery_id = f.id AND a.seq = f.seq - 1 AND a.state = 'REPLAYED'
+           OFFSET 0) r ON true                         -- one probe of the trail's key for each
+),
+moved AS (
+    UPDATE webhook_deliveries d
+       SET current_state = 'RETRIED', seq = d.seq + 2,
+           next_attempt_at = t.now + j.place * interval '1 microsecond',   -- sent in the order in which they were picked
+           -- Send now keeps budget and lane; a replay begins anew, behind what is live.
+           budget_start = CASE WHEN j.from_state = 'RETRIED' THEN d.budget_start ELSE d.attempt_count END,
+           first_attempt_at = CASE WHEN j.from_state = 'RETRIED' THEN d.first_attempt_at END,
+           max_attempts = CASE WHEN j.from_state = 'RETRIED' THEN d.max_attempts ELSE j.max_attempts END,
+           expiries = CASE WHEN j.from_state = 'RETRIED' THEN d.expiries ELSE 0 END,
+           lane = CASE WHEN j.from_state = 'RETRIED' THEN d.lane ELSE 1 END,
+           is_ordered = d.is_ordered OR j.ordered,     -- re-enters at its old place
+           dead_at = NULL, dead_reason = NULL, discarded_at = NULL,
+           replay_id = coalesce(%(replay_id)s, d.replay_id),
+           moved_in = pg_current_xact_id(), updated_at = t.now
+      FROM judged j CROSS JOIN t
+     WHERE d.id = j.id AND j.obstacle IS NULL
+    RETURNING d.id, d.seq, d.fencing_token, j.from_state
+),
+trail AS (
+    INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, fencing_token, detail, created_at)
+    SELECT m.id, m.seq - 1, 'REPLAYED', m.fencing_token,
+           jsonb_strip_nulls(jsonb_build_object('operator', %(actor)s::text, 'reason', %(reason)s::text,
+                                                'replay_id', %(replay_id)s::uuid)), t.now
+      FROM moved m CROSS JOIN t
+    UNION ALL
+    SELECT m.id, m.seq, 'RETRIED', m.fencing_token,
+           jsonb_build_object('delay_ms', 0, 'due_at', t.now,
+                              'reason', CASE WHEN m.from_state = 'RETRIED' THEN 'send_now' ELSE 'replay' END), t.now
+      FROM moved m CROSS JOIN t
+)
+
+-- name: replay_delivery
+WITH picked AS MATERIALIZED (SELECT d.id, d.seq, 0 AS place FROM webhook_deliveries d WHERE d.id = %(id)s), {moves}
+SELECT j.from_state, j.obstacle, j.replayed_by, j.replayed_at FROM judged j
+
+-- name: discard_moves
+-- Of the rows in "picked": those that nobody holds and nobody received are given up.
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+judged AS MATERIALIZED (
+    SELECT l.*
+      FROM (SELECT id FROM picked ORDER BY id) p       -- locked in id order: batches never deadlock
+     CROSS JOIN LATERAL (
+           SELECT d.id, d.current_state AS from_state,
+                  CASE WHEN d.current_state NOT IN ('ENCRYPTED', 'RETRIED', 'DLQ') THEN 'state'
+                       WHEN d.discarded_at IS NOT NULL THEN 'discarded' END AS obstacle
+             FROM webhook_deliveries d
+            WHERE d.id = p.id AND {guard}
+              FOR NO KEY UPDATE OF d) l
+),
+moved AS (
+    UPDATE webhook_deliveries d
+       SET current_state = 'DLQ', seq = d.seq + 2, next_attempt_at = NULL, discarded_at = t.now,
+           dead_at = coalesce(d.dead_at, t.now), dead_reason = %(dead_reason)s,
+           moved_in = pg_current_xact_id(), updated_at = t.now
+      FROM judged j CROSS JOIN t
+     WHERE d.id = j.id AND j.obstacle IS NULL
+    RETURNING d.id, d.seq, d.fencing_token
+),
+trail AS (
+    INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, fencing_token, detail, created_at)
+    SELECT m.id, m.seq - 1, 'DISCARDED', m.fencing_token,
+           jsonb_strip_nulls(jsonb_build_object('operator', %(actor)s::text, 'reason', %(reason)s::text)), t.now
+      FROM moved m CROSS JOIN t
+    UNION ALL
+    SELECT m.id, m.seq, 'DLQ', m.fencing_token, jsonb_build_object('reason', %(dead_reason)s::text), t.now
+      FROM moved m CROSS JOIN t
+)
+
+-- name: discard_delivery
+WITH picked AS MATERIALIZED (SELECT %(id)s::uuid AS id), {moves}
+SELECT j.from_state, j.obstacle FROM judged j
+
+-- name: any_row
+true

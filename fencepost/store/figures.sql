@@ -1,0 +1,128 @@
+-- What the rollups tell of a window of time: of minutes, hours, days and weeks, as fencepost/stats/figures.py puts it together.
+-- Deliveries of a window of time; of everything, or of one subscription. Like the rollups, without test events and alerts.
+
+-- name: read_as_of
+SELECT as_of FROM webhook_rollup_progress
+
+-- name: read_reach
+SELECT p.begun_at, p.summed_upto, p.as_of,
+       (SELECT r.starts_at FROM webhook_rollups r
+         WHERE r.subscription_id = %(everything)s AND r.minutes = 60
+         ORDER BY r.starts_at
+         LIMIT 1) AS kept_from
+  FROM webhook_rollup_progress p
+
+-- name: read_pulse
+-- Whatever is counted writes a row anew, in a transaction of a higher number: nothing has to be added up.
+SELECT coalesce(sum(r.written_in), 0)::bigint FROM {runs} CROSS JOIN LATERAL ({rows}) r
+
+-- name: written_in
+r.xmin::text::bigint AS written_in
+
+-- name: runs
+unnest(%(subs)s::uuid[]) AS o(id)
+ CROSS JOIN unnest(%(minutes)s::integer[], %(since)s::timestamptz[], %(until)s::timestamptz[]) AS s(minutes, since, until)
+
+-- name: by_subscription
+r.subscription_id
+
+-- name: by_time
+-- Steps begin with the first one's beginning; what is in that one but before the window stands a step earlier.
+CASE WHEN r.starts_at >= date_bin(r.minutes * interval '1 minute', %(within)s, {origin})
+     THEN greatest(date_bin(%(step)s, r.starts_at, %(begins_at)s), %(begins_at)s) ELSE %(begins_at)s - %(step)s END
+
+-- name: all_cells
+SELECT unnest(r.cells) AS cell, unnest(r.counts) AS count
+
+-- name: some_cells
+-- Cells ascend, so that a binary search finds where the reasons end and where the measures that are wanted begin and end.
+SELECT u.cell, u.count
+  FROM (SELECT unnest(r.cells[:c.reasons] || r.cells[c.first:c.last]) AS cell,
+               unnest(r.counts[:c.reasons] || r.counts[c.first:c.last]) AS count
+          FROM (SELECT width_bucket({width} - 1, r.cells) AS reasons, width_bucket({low} * {width} - 1, r.cells) + 1 AS first,
+                       width_bucket({high} * {width} + {width} - 1, r.cells) AS last) c) u
+ WHERE u.cell < {width} OR u.cell / {width} = ANY (%(measures)s::integer[])
+
+-- name: reasons_alone
+-- They come first, and are few.
+SELECT u.cell, u.count
+  FROM (SELECT unnest(r.cells[:{reasons}]) AS cell, unnest(r.counts[:{reasons}]) AS count) u
+ WHERE u.cell < {width}
+
+-- name: read_figures
+-- Two unnest() in a SELECT cost half of one in FROM.
+WITH
+r AS MATERIALIZED (
+    SELECT {key} AS key, r.*
+      FROM {runs}
+     CROSS JOIN LATERAL ({rows}) r
+),
+packed AS (
+    SELECT c.key, array_agg(c.cell) AS cells, array_agg(c.count) AS counts
+      FROM (SELECT r.key, u.cell, sum(u.count)::bigint AS count
+              FROM r
+             CROSS JOIN LATERAL ({cells}) u
+             GROUP BY r.key, u.cell) c
+     GROUP BY c.key
+)
+SELECT t.*, coalesce(p.cells, '{{}}') AS cells, coalesce(p.counts, '{{}}') AS counts
+  FROM (SELECT r.key, sum(r.received)::bigint AS received, sum(r.attempts)::bigint AS attempts,
+               sum(r.ended)::bigint AS ended, sum(r.retries)::bigint AS retries, sum(r.delivered)::bigint AS delivered,
+               sum(r.first_delivered)::bigint AS first_delivered, sum(r.failed)::bigint AS failed,
+               sum(r.lease_expiries)::bigint AS lease_expiries, sum(r.dead)::bigint AS dead,
+               sum(r.replayed)::bigint AS replayed, sum(r.discarded)::bigint AS discarded, sum(r.fenced)::bigint AS fenced
+          FROM r
+         GROUP BY r.key) t
+  LEFT JOIN packed p ON p.key = t.key
+
+-- name: read_totals
+-- Minutes become hours, hours are forgotten and kept in sum: each moment is in one of the three.
+SELECT f.received + coalesce(r.received, 0) AS received, f.attempts + coalesce(r.attempts, 0) AS attempts,
+       f.ended + coalesce(r.ended, 0) AS ended, f.retries + coalesce(r.retries, 0) AS retries,
+       f.delivered + coalesce(r.delivered, 0) AS delivered,
+       f.first_delivered + coalesce(r.first_delivered, 0) AS first_delivered,
+       f.failed + coalesce(r.failed, 0) AS failed, f.lease_expiries + coalesce(r.lease_expiries, 0) AS lease_expiries,
+       f.dead + coalesce(r.dead, 0) AS dead, f.replayed + coalesce(r.replayed, 0) AS replayed,
+       f.discarded + coalesce(r.discarded, 0) AS discarded, f.fenced + coalesce(r.fenced, 0) AS fenced
+  FROM webhook_forgotten_figures f
+ CROSS JOIN (
+       SELECT sum(r.received) AS received, sum(r.attempts) AS attempts, sum(r.ended) AS ended,
+              sum(r.retries) AS retries, sum(r.delivered) AS delivered, sum(r.first_delivered) AS first_delivered,
+              sum(r.failed) AS failed, sum(r.lease_expiries) AS lease_expiries, sum(r.dead) AS dead,
+              sum(r.replayed) AS replayed, sum(r.discarded) AS discarded, sum(r.fenced) AS fenced
+         FROM webhook_rollups r
+        WHERE r.subscription_id = %(everything)s AND r.minutes = ANY ('{1,60}')) r
+
+-- name: of_all
+d.event_type NOT LIKE 'fencepost.%%'
+
+-- name: of_one
+d.subscription_id = %(sub)s AND d.event_type NOT LIKE 'fencepost.%%'
+
+-- name: count_made
+-- Those that were made in the window, as they stand now. Ids carry the time: an index range.
+SELECT d.current_state, count(*)
+  FROM webhook_deliveries d
+ WHERE d.id >= fencepost_uuid7_floor(%(since)s) AND d.created_at >= %(since)s
+   AND d.id < fencepost_uuid7_floor(%(until)s + interval '1 millisecond') AND d.created_at < %(until)s
+   AND {scope}
+ GROUP BY d.current_state
+
+-- name: count_undelivered
+-- The same of whole hours, without those that were delivered, which are most: the others have indexes of their own.
+SELECT d.current_state, count(*)
+  FROM (SELECT 'DLQ' AS current_state
+          FROM webhook_deliveries d
+         WHERE d.dead_at >= %(since)s
+           AND d.id >= fencepost_uuid7_floor(%(since)s) AND d.id < fencepost_uuid7_floor(%(until)s) AND {scope}
+        UNION ALL
+        SELECT d.current_state
+          FROM webhook_deliveries d
+         WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+           AND d.id >= fencepost_uuid7_floor(%(since)s) AND d.id < fencepost_uuid7_floor(%(until)s) AND {scope}
+        UNION ALL
+        SELECT d.current_state
+          FROM webhook_deliveries d
+         WHERE d.worker_id IS NOT NULL
+           AND d.id >= fencepost_uuid7_floor(%(since)s) AND d.id < fencepost_uuid7_floor(%(until)s) AND {scope}) d
+ GROUP BY d.current_state

@@ -1,0 +1,141 @@
+-- What `fencepost doctor` looks at. Each is cheap on a database of any size.
+-- Whether a standby has all that was committed before a read was asked for.
+-- What `fencepost doctor` sees around Fencepost: how PostgreSQL is kept, and the way out. Cheap on a database of any size.
+
+-- Names are for a statement that somebody types, whose search_path is not ours.
+
+-- name: read_server
+SELECT current_setting('server_version_num')::int AS version,
+       extract(epoch FROM clock_timestamp())::float8 AS clock,
+       current_setting('synchronous_commit') AS synchronous_commit,
+       current_setting('fsync') AS fsync,
+       current_setting('autovacuum') AS autovacuum;
+
+-- name: sleeping_guards
+-- A trigger that is not ALWAYS is passed over by a replication role; one that is off, by everybody.
+SELECT t.tgrelid::regclass || '.' || t.tgname
+  FROM pg_trigger t
+ WHERE NOT t.tgisinternal AND t.tgenabled <> 'A'
+   AND (t.tgrelid IN ('webhook_deliveries'::regclass, 'webhook_delivery_attempts'::regclass)
+        OR t.tgrelid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = 'webhook_delivery_attempts'::regclass))
+ ORDER BY 1;
+
+-- name: has_partition_of_tomorrow
+SELECT to_regclass('webhook_delivery_attempts_'
+                   || to_char((fencepost_now() AT TIME ZONE 'UTC')::date + 1, 'YYYYMMDD')) IS NOT NULL;
+
+-- name: read_workers
+SELECT worker_id, version, extract(epoch FROM fencepost_now() - beat_at)::float8 AS silent_seconds, clock_ahead
+  FROM webhook_workers
+ WHERE state <> 'stopped'
+ ORDER BY beat_at DESC;
+
+-- name: oldest_in_outbox
+-- The primary key's first row: the oldest but for transactions that commit out of order.
+SELECT extract(epoch FROM fencepost_now() - created_at)::float8
+  FROM webhook_outbox
+ ORDER BY id
+ LIMIT 1;
+
+-- name: oldest_expired_lease
+SELECT extract(epoch FROM fencepost_now() - min(lease_expires_at))::float8
+  FROM webhook_deliveries
+ WHERE worker_id IS NOT NULL AND lease_expires_at < fencepost_now();
+
+-- name: read_sealed_endpoints
+SELECT id, name, endpoint_sealed
+  FROM webhook_subscriptions
+ WHERE removed_at IS NULL
+ ORDER BY id
+ LIMIT %(most)s;
+
+-- name: waiting_key_ids
+-- Of a sample: one missing key holds back everything it sealed, so a few rows tell.
+SELECT DISTINCT p.key_id
+  FROM (SELECT event_id FROM webhook_deliveries
+         WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL
+         LIMIT %(most)s) d
+  JOIN webhook_payloads p ON p.event_id = d.event_id
+ ORDER BY 1;
+
+-- name: is_worker_alive
+SELECT EXISTS (SELECT FROM webhook_workers
+                WHERE state <> 'stopped' AND beat_at > fencepost_now() - %(silence)s::interval);
+
+-- name: sees_transactions
+SELECT pg_has_role('pg_read_all_stats', 'USAGE');
+
+-- name: oldest_transaction
+-- Vacuum holds nobody up. A prepared transaction does, with nobody connected.
+SELECT coalesce(extract(epoch FROM clock_timestamp() - min(x.begun_at)), 0)::float8
+  FROM (SELECT a.xact_start AS begun_at
+          FROM pg_stat_activity a
+         WHERE a.datname = current_database() AND a.pid <> pg_backend_pid() AND a.backend_type = 'client backend'
+        UNION ALL
+        SELECT p.prepared FROM pg_prepared_xacts p WHERE p.database = current_database()) x;
+
+-- name: read_position
+SELECT pg_current_wal_flush_lsn()::text;
+
+-- name: has_reached
+-- One that was promoted has a history of its own, and no say.
+SELECT pg_is_in_recovery() AND pg_last_wal_replay_lsn() >= %(position)s::pg_lsn;
+
+-- name: other_tables
+-- Those of extensions, such as PostGIS, are not the application's.
+SELECT format('%I.%I', n.nspname, c.relname)
+  FROM pg_class c
+  JOIN pg_namespace n ON n.oid = c.relnamespace
+ WHERE n.nspname = current_schema() AND c.relkind IN ('r', 'p') AND c.relname !~ '^(webhook|fencepost)_'
+   AND NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = c.tableoid AND d.objid = c.oid AND d.deptype = 'e')
+ ORDER BY c.relname
+ LIMIT 3;
+
+-- name: crowded_tables
+-- Autovacuum begins with a hundredth of the deliveries, and a fifth of most others: half is far behind.
+SELECT format('%%I.%%I', s.schemaname, s.relname) AS name, s.n_dead_tup AS dead, s.n_live_tup AS live
+  FROM pg_stat_user_tables s
+ WHERE s.schemaname = current_schema() AND s.relname LIKE 'webhook%%'
+   AND s.n_dead_tup > %(most)s + s.n_live_tup / 2
+ ORDER BY s.n_dead_tup DESC;
+
+-- name: swollen_indexes
+-- An entry of ours has some 60 bytes. What a vacuum empties is used again, and never given back. How many there are
+-- is known of a partial index since the last vacuum alone.
+SELECT format('%%I.%%I', current_schema(), i.relname) AS name, s.bytes
+  FROM pg_index x
+  JOIN pg_class i ON i.oid = x.indexrelid
+  JOIN pg_class t ON t.oid = x.indrelid
+  JOIN pg_am a ON a.oid = i.relam AND a.amname = 'btree'
+  JOIN pg_stat_user_tables u ON u.relid = t.oid
+ CROSS JOIN LATERAL (SELECT pg_relation_size(i.oid) AS bytes) s
+ WHERE t.relnamespace = current_schema()::regnamespace AND t.relname LIKE 'webhook%%' AND i.relkind = 'i'
+   AND s.bytes > %(most)s + 5 * 60 * greatest(i.reltuples, CASE WHEN x.indpred IS NULL THEN u.n_live_tup END)
+ ORDER BY s.bytes DESC;
+
+-- name: read_replication
+-- Who are there is shown to everybody, what they do is not.
+SELECT pg_is_in_recovery() AS is_standby,
+       current_setting('synchronous_standby_names') AS waits_for,
+       (SELECT count(*) FROM pg_stat_replication) AS standbys;
+
+-- name: greedy_slots
+SELECT r.slot_name::text AS name, k.bytes
+  FROM pg_replication_slots r
+ CROSS JOIN LATERAL (SELECT pg_wal_lsn_diff(CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn() END,
+                                            r.restart_lsn)::bigint AS bytes) k
+ WHERE NOT r.active AND k.bytes > %(most)s
+ ORDER BY k.bytes DESC;
+
+-- name: read_ways_out
+-- Of the last hour's deliveries: what kept the request or its answer from arriving; NULL: nothing did.
+SELECT CASE WHEN d.last_status IS NULL THEN d.last_error END AS error, count(*) AS deliveries, min(s.name) AS subscription
+  FROM (SELECT d.subscription_id, d.last_error, d.last_status
+          FROM webhook_deliveries d
+         WHERE d.id >= fencepost_uuid7_floor(fencepost_now() - interval '1 hour')
+         ORDER BY d.id DESC
+         LIMIT 1000) d
+  JOIN webhook_subscriptions s ON s.id = d.subscription_id
+ WHERE d.last_status IS NOT NULL OR d.last_error IN ('dns', 'connect', 'tls', 'timeout', 'address_forbidden')
+ GROUP BY 1
+ ORDER BY 2 DESC;

@@ -1,0 +1,65 @@
+-- Users. Passwords are here as argon2id hashes.
+-- Tokens for programs. The random part is here as a hash.
+
+-- name: user_columns
+u.id, u.name, u.role, u.disabled_at, u.created_at
+
+-- name: add_user
+INSERT INTO webhook_users AS u (id, name, name_key, password_hash, role)
+VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(name_key)s, %(password_hash)s, %(role)s)
+ON CONFLICT (name_key) DO NOTHING
+RETURNING {columns}
+
+-- name: list_users
+SELECT {columns} FROM webhook_users u ORDER BY u.name_key
+
+-- name: find_user
+SELECT {columns} FROM webhook_users u WHERE u.name_key = %(name_key)s
+
+-- name: get_user
+SELECT {columns} FROM webhook_users u WHERE u.id = %(id)s
+
+-- name: lock_user
+SELECT {columns} FROM webhook_users u WHERE u.id = %(id)s FOR NO KEY UPDATE
+
+-- name: lock_admins
+-- Two who demote each other follow each other here: the second sees that one admin is left.
+SELECT u.id FROM webhook_users u WHERE u.role = 'admin' AND u.disabled_at IS NULL ORDER BY u.id FOR UPDATE
+
+-- name: change_user
+-- NULL keeps what there is.
+UPDATE webhook_users u
+   SET role = coalesce(%(role)s, u.role), password_hash = coalesce(%(password_hash)s, u.password_hash),
+       disabled_at = CASE WHEN %(disabled)s::boolean IS NULL THEN u.disabled_at
+                          WHEN %(disabled)s THEN coalesce(u.disabled_at, fencepost_now()) END
+ WHERE u.id = %(id)s
+RETURNING {columns}
+
+-- name: add_token
+INSERT INTO webhook_api_tokens (id, name, secret_hash, role, scopes, expires_at)
+VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, %(role)s, %(scopes)s, fencepost_now() + %(life)s)
+RETURNING id, name, role, scopes, created_at, expires_at, revoked_at, last_used_at
+
+-- name: read_token
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+found AS MATERIALIZED (
+    SELECT k.id, k.name, k.role, k.scopes, k.created_at, k.expires_at, k.revoked_at, k.last_used_at
+      FROM webhook_api_tokens k CROSS JOIN t
+     WHERE k.secret_hash = %(secret_hash)s AND k.id = %(id)s
+       AND k.revoked_at IS NULL AND (k.expires_at IS NULL OR k.expires_at > t.now)
+),
+used AS (
+    UPDATE webhook_api_tokens k SET last_used_at = t.now
+      FROM found f CROSS JOIN t
+     WHERE k.id = f.id AND (f.last_used_at IS NULL OR f.last_used_at < t.now - interval '1 minute')
+)
+SELECT * FROM found
+
+-- name: list_tokens
+SELECT id, name, role, scopes, created_at, expires_at, revoked_at, last_used_at FROM webhook_api_tokens ORDER BY id DESC
+
+-- name: revoke_token
+UPDATE webhook_api_tokens SET revoked_at = fencepost_now()
+ WHERE id = %(id)s AND revoked_at IS NULL
+RETURNING id, name, role, scopes, created_at, expires_at, revoked_at, last_used_at

@@ -1,0 +1,59 @@
+-- The one row of settings that the publishing functions obey.
+-- What producers call. {schema} is where the tables live: a producer's search_path is its own.
+
+-- name: write_publish_settings
+UPDATE webhook_publish_settings
+   SET require_sealed = %(require_sealed)s, max_payload_bytes = %(max_payload_bytes)s
+ WHERE (require_sealed, max_payload_bytes) IS DISTINCT FROM (%(require_sealed)s, %(max_payload_bytes)s::integer);
+
+-- name: read_publish_settings
+SELECT require_sealed, max_payload_bytes FROM webhook_publish_settings;
+
+-- name: read_payload_keys
+SELECT id, number, kms_key, wrapped FROM {schema}.webhook_payload_keys();
+
+-- name: can_read_worker_keys
+-- An older schema has no such function, and some logins may do nothing but publish.
+SELECT coalesce(has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_worker_keys'), 'EXECUTE'), false);
+
+-- name: read_worker_keys
+SELECT key_checks FROM {schema}.webhook_worker_keys();
+
+-- name: publish_sealed
+-- The trace is a setting of the transaction, for every door alike. It is there before the event, whose node hangs on it.
+SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac
+  FROM (SELECT set_config('fencepost.traceparent',
+                          coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
+ CROSS JOIN LATERAL {schema}.webhook_publish_sealed(
+           %(event_id)s::uuid, %(event_type)s::text, %(content_type)s::text, %(idempotency_key)s::text,
+           %(payload_bytes)s::integer, %(key_id)s::text, %(sealed)s::bytea, %(mac)s::bytea,
+           CASE WHEN t.set IS NOT NULL THEN %(node)s::text END) p;
+
+-- name: publish_sealed_many
+-- Missing keys and macs come as empty values: with array_nulls off, a NULL in an array's text would be the word.
+SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac
+  FROM (SELECT set_config('fencepost.traceparent',
+                          coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
+ CROSS JOIN LATERAL {schema}.webhook_publish_sealed_many(
+           %(event_ids)s::uuid[], %(event_types)s::text[], %(content_types)s::text[],
+           array_replace(%(idempotency_keys)s::text[], '', NULL), %(payload_bytes)s::integer[],
+           %(key_ids)s::text[], %(sealed)b::bytea[], array_replace(%(macs)b::bytea[], '', NULL),
+           CASE WHEN t.set IS NOT NULL THEN %(node)s::text END) p;
+
+-- name: publish_test
+SELECT {schema}.webhook_publish_test(
+           %(event_id)s::uuid, %(event_type)s::text, %(content_type)s::text, %(payload_bytes)s::integer,
+           %(key_id)s::text, %(sealed)s::bytea, %(node)s::text, %(subscription_id)s::uuid);
+
+-- name: publish_own
+SELECT {schema}.webhook_publish_own(
+           %(event_ids)s::uuid[], %(event_types)s::text[], %(payload_bytes)s::integer[], %(key_ids)s::text[],
+           %(sealed)b::bytea[], %(node)s::text);
+
+-- name: read_published
+-- For tests. Rows of the outbox are in the order of publishing; a worker may have taken some already.
+SELECT e.event_type, e.content_type, e.id, o.payload, p.sealed
+  FROM {schema}.webhook_events e
+  LEFT JOIN {schema}.webhook_outbox o ON o.event_id = e.id
+  LEFT JOIN {schema}.webhook_payloads p ON p.event_id = e.id
+ ORDER BY o.id NULLS FIRST, e.id;

@@ -1,4 +1,0 @@
--- The only clock.
-
--- name: read_clock
-SELECT fencepost_now();

@@ -1,0 +1,52 @@
+-- The workers as people look at them; what workers themselves write is in workers.sql.
+-- The workers page. Nothing depends on it: leases alone decide who may write.
+
+-- name: list_workers
+-- The held index has few rows: no more than all workers together hold.
+WITH held AS MATERIALIZED (
+    SELECT d.worker_id, count(*) AS leases, min(d.updated_at) AS oldest_at,
+           count(*) FILTER (WHERE d.lease_expires_at < fencepost_now()) AS overdue
+      FROM webhook_deliveries d
+     WHERE d.worker_id IS NOT NULL
+     GROUP BY d.worker_id
+),
+fenced AS MATERIALIZED (
+    SELECT f.worker_id, count(*) FILTER (WHERE f.noted_at > fencepost_now() - interval '1 hour') AS last_hour, count(*) AS last_day
+      FROM webhook_fenced_writes f
+     WHERE f.noted_at > fencepost_now() - interval '24 hours'
+     GROUP BY f.worker_id
+)
+SELECT coalesce(w.worker_id, h.worker_id) AS worker_id, w.node, w.version, w.transport, w.concurrency, w.state, w.started_at,
+       w.beat_at, w.attempts_per_minute, w.p95_ms, w.trouble, w.trouble_since, coalesce(h.leases, 0) AS leases, h.oldest_at, coalesce(h.overdue, 0) AS overdue,
+       coalesce(f.last_hour, 0) AS fenced_last_hour, coalesce(f.last_day, 0) AS fenced_last_day
+  FROM webhook_workers w
+  FULL JOIN held h ON h.worker_id = w.worker_id
+  LEFT JOIN fenced f ON f.worker_id = coalesce(w.worker_id, h.worker_id)
+ ORDER BY coalesce(w.state, 'running') = 'stopped', w.beat_at DESC NULLS FIRST, 1
+ LIMIT %(limit)s
+
+-- name: list_fenced
+SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, f.detail, f.noted_at
+  FROM webhook_fenced_writes f
+ ORDER BY f.id DESC
+ LIMIT %(limit)s
+
+-- name: beat
+INSERT INTO webhook_workers AS w (worker_id, node, version, transport, concurrency, in_flight, state, attempts_per_minute, p95_ms,
+                                  trouble, trouble_since, clock_ahead, key_checks, started_at, beat_at)
+VALUES (%(worker_id)s, %(node)s, %(version)s, %(transport)s, %(concurrency)s, %(in_flight)s, %(state)s, %(attempts_per_minute)s, %(p95_ms)s,
+        %(trouble)s, CASE WHEN %(trouble)s::text IS NOT NULL THEN fencepost_now() END,
+        %(clock)s - extract(epoch FROM clock_timestamp()), %(key_checks)s, fencepost_now(), fencepost_now())
+ON CONFLICT (worker_id) DO UPDATE
+   SET in_flight = excluded.in_flight, state = excluded.state, beat_at = excluded.beat_at,
+       attempts_per_minute = excluded.attempts_per_minute, p95_ms = excluded.p95_ms, trouble = excluded.trouble,
+       clock_ahead = excluded.clock_ahead,
+       trouble_since = CASE WHEN excluded.trouble IS NOT NULL THEN coalesce(w.trouble_since, excluded.trouble_since) END;
+
+-- name: forget_workers
+DELETE FROM webhook_workers
+ WHERE worker_id IN (SELECT w.worker_id FROM webhook_workers w
+                      WHERE w.beat_at < fencepost_now() - %(after)s::interval FOR UPDATE SKIP LOCKED);
+
+-- name: read_worker_keys
+SELECT key_checks FROM webhook_worker_keys();

@@ -1,0 +1,1 @@
+"""Rules for subscriptions: their fields, URLs and signatures."""

@@ -1,0 +1,202 @@
+"""Which addresses may be called: pure rules over numeric addresses (SSRF)."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cache
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
+from typing import Final
+
+Address = IPv4Address | IPv6Address
+Network = IPv4Network | IPv6Network
+
+# ``ipaddress.is_global`` is not used: its answer for NAT64, 6to4, site-local and multicast
+# addresses differs between patch releases of Python, and is the unsafe one in older ones.
+_FORBIDDEN_V4: Final = tuple(
+    (IPv4Network(network), why)
+    for network, why in (
+        ("0.0.0.0/8", "a this-network address"),
+        ("10.0.0.0/8", "a private address"),
+        ("100.64.0.0/10", "a carrier-grade NAT address"),
+        ("127.0.0.0/8", "a loopback address"),
+        ("169.254.0.0/16", "a link-local address"),
+        ("172.16.0.0/12", "a private address"),
+        ("192.0.0.0/24", "a protocol assignment"),
+        ("192.0.2.0/24", "a documentation address"),
+        ("192.31.196.0/24", "an AS112 address"),
+        ("192.52.193.0/24", "an AMT address"),
+        ("192.88.99.0/24", "a 6to4 relay address"),
+        ("192.168.0.0/16", "a private address"),
+        ("192.175.48.0/24", "an AS112 address"),
+        ("198.18.0.0/15", "a benchmarking address"),
+        ("198.51.100.0/24", "a documentation address"),
+        ("203.0.113.0/24", "a documentation address"),
+        ("224.0.0.0/4", "a multicast address"),
+        ("240.0.0.0/4", "a reserved address"),
+    )
+)
+
+# Of IPv6 only what IANA hands out for global unicast is allowed. That one rule removes NAT64,
+# IPv4-compatible, unique-local, link-local, site-local, SRv6, discard-only and multicast.
+_ALLOWED_V6: Final = IPv6Network("2000::/3")
+_FORBIDDEN_V6: Final = tuple(
+    (IPv6Network(network), why)
+    for network, why in (
+        ("2001::/23", "a protocol assignment"),  # Teredo is in here
+        ("2001:db8::/32", "a documentation address"),
+        ("2002::/16", "a 6to4 address"),
+        ("2620:4f:8000::/48", "an AS112 address"),
+        ("3fff::/20", "a documentation address"),
+    )
+)
+_NAMED_V6: Final = (
+    (IPv6Network("::1/128"), "a loopback address"),
+    (IPv6Network("::/128"), "the unspecified address"),
+    (IPv6Network("fc00::/7"), "a private address"),
+    (IPv6Network("fe80::/10"), "a link-local address"),
+    (IPv6Network("ff00::/8"), "a multicast address"),
+)
+
+_METADATA: Final = frozenset(
+    ip_address(text)
+    for text in (
+        "169.254.169.254",  # nearly every cloud
+        "169.254.170.2",  # Amazon ECS
+        "169.254.170.23",  # Amazon EKS
+        "100.100.100.200",  # Alibaba
+        "192.0.0.192",  # Oracle
+        "168.63.129.16",  # Azure: a public address that only its machines can reach
+        "fd00:ec2::254",
+        "fd00:ec2::23",
+        "fd20:ce::254",
+    )
+)
+
+
+def read_address(text: str) -> Address | None:
+    """Read a numeric address; an IPv4 address mapped into IPv6 becomes what it stands for.
+
+    None for everything else: names, zones (``fe80::1%eth0``), and the short, octal or
+    hexadecimal spellings that ``getaddrinfo`` would accept.
+    """
+    if "%" in text:
+        return None
+    try:
+        address = ip_address(text)
+    except ValueError:
+        return None
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+        return address.ipv4_mapped
+    return address
+
+
+def refusal(address: str, *, allow_networks: Iterable[Network] = ()) -> str | None:
+    """Say why an address must not be called; None when it may be.
+
+    Args:
+        address: numeric, as the resolver or a URL gave it.
+        allow_networks: the operator's exemptions (``FENCEPOST_ALLOW_NETWORKS``). A cloud's
+            metadata service is exempt only where a network names it alone (/32 or /128), so
+            that ``10.0.0.0/8,169.254.0.0/16`` or ``0.0.0.0/0`` does not hand out credentials.
+
+    Returns:
+        A noun phrase that completes "… is", such as ``a private address``.
+    """
+    found = read_address(address)
+    if found is None:
+        return "not an address"
+    networks = tuple(allow_networks)
+    if found in _METADATA:
+        return None if names_alone(networks, address) else "a cloud metadata service"
+    if any(_contains(network, found) for network in networks):
+        return None
+    if isinstance(found, IPv4Address):
+        return next((why for network, why in _FORBIDDEN_V4 if found in network), None)
+    if found not in _ALLOWED_V6:
+        return next((why for network, why in _NAMED_V6 if found in network), "a reserved address")
+    return next((why for network, why in _FORBIDDEN_V6 if found in network), None)
+
+
+def names_alone(networks: Iterable[Network], address: str) -> bool:
+    """Tell whether one of the networks is this address and nothing else: then it is meant."""
+    found = read_address(address)
+    return found is not None and any(
+        network.num_addresses == 1 and _contains(network, found) for network in networks
+    )
+
+
+def _contains(network: Network, address: Address) -> bool:
+    if isinstance(network, IPv4Network):
+        return isinstance(address, IPv4Address) and address in network
+    return isinstance(address, IPv6Address) and address in network
+
+
+# What subscriptions may be sent to: the bans, an operator's exemptions, and our own doors.
+
+_ANYWHERE: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - it is compared, not bound to
+
+
+@dataclass(frozen=True, slots=True)
+class EndpointRules:
+    """The rules, the same when a subscription is written and at every connection.
+
+    Attributes:
+        allow_http: whether plain ``http`` is accepted (``FENCEPOST_ALLOW_HTTP``).
+        allow_networks: exemptions from the ban of addresses (``FENCEPOST_ALLOW_NETWORKS``).
+        own: hosts and ports at which Fencepost itself and its database answer. An allowed network
+            does not open them, unless it names the address alone.
+    """
+
+    allow_http: bool = False
+    allow_networks: tuple[Network, ...] = ()
+    own: frozenset[tuple[str, int]] = frozenset()
+
+    def refusal(self, address: str, port: int) -> str | None:
+        """Say why an address must not be called at a port; None when it may be.
+
+        Args:
+            address: numeric, as the resolver or a URL gave it.
+            port: to be connected to.
+
+        Returns:
+            A noun phrase that completes "… is", such as ``a private address``.
+        """
+        why = refusal(address, allow_networks=self.allow_networks)
+        if why is not None or names_alone(self.allow_networks, address):
+            return why
+        ours = (host for host, listening in self.own if listening == port)
+        return "Fencepost's own" if any(_leads_to(host, address) for host in ours) else None
+
+
+def _leads_to(host: str, address: str) -> bool:
+    """Tell whether who listens at a host is reached by an address."""
+    found = read_address(address)
+    if found is None:
+        return False
+    if host in _ANYWHERE:
+        return _is_of_this_machine(str(found))
+    return str(found) in _addresses(host)
+
+
+@cache
+def _is_of_this_machine(address: str) -> bool:
+    """Ask the system: to no other address can a socket be bound."""
+    family = socket.AF_INET if isinstance(ip_address(address), IPv4Address) else socket.AF_INET6
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((address, 0))
+    except OSError:
+        return False
+    return True
+
+
+@cache
+def _addresses(host: str) -> frozenset[str]:
+    """Look a host of ours up, once; nothing when nobody knows it: then nobody reaches it."""
+    try:
+        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except OSError:
+        return frozenset()
+    return frozenset(str(each[4][0]) for each in found)

@@ -1,0 +1,181 @@
+"""How tests run commands: in this process, in an environment of the test's own."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, LiteralString, Protocol, Self
+
+from click.testing import CliRunner, Result
+from psycopg import Connection
+
+from fencepost import __version__
+from fencepost.cli.root import cli
+from support.waiting import eventually
+
+
+class Environ(Protocol):
+    """Makes the environment of a program; see ``environ`` in the tests' conftest."""
+
+    def __call__(self, database_url: str | None = None, **settings: object) -> dict[str, str]: ...
+
+
+@dataclass(frozen=True)
+class Commands:
+    """``fencepost …`` against one database."""
+
+    environ: Environ
+    db_url: str | None
+
+    def run(self, *args: object, status: int = 0, one_line: bool = True, **options: Any) -> Result:
+        """Run a command that must exit with ``status``; an error must be one clear line."""
+        result = self.run_quietly(*args, status=status, **options)
+        if status and one_line:
+            assert result.stderr.startswith("fencepost: "), result.stderr
+            assert result.stderr.count("\n") == 1, result.stderr
+        return result
+
+    def run_quietly(
+        self, *args: object, status: int = 0, stdin: str | bytes | None = None, **settings: object
+    ) -> Result:
+        """Run one that may fail without a word on stderr; ``settings`` are its environment."""
+        env: dict[str, str | None] = {**self.environ(self.db_url, **settings)}
+        result = CliRunner().invoke(cli, [str(arg) for arg in args], input=stdin, env=env)
+        assert result.exit_code == status, (result.output, result.exception)
+        return result
+
+    def json(self, *args: object) -> Any:
+        """Run a command with ``--json`` and parse what it printed."""
+        return json.loads(self.run(*args, "--json").stdout)
+
+
+# What ``fencepost doctor`` finds wrong, in a database that is well otherwise.
+
+WORKER: Final[LiteralString] = (
+    "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency, beat_at)"
+    " VALUES (%s, 'n', %s, 'requests', 64, fencepost_now() - make_interval(secs => %s))"
+)
+"""A worker's id and version, and the seconds since it was heard."""
+
+
+def make_healthy(conn: Connection[Any]) -> None:
+    """Give a new database what a running worker gives it."""
+    conn.execute("SELECT webhook_ensure_partitions(3)")
+    conn.execute(WORKER, ("w-1", __version__, 0))
+
+
+def findings(fencepost: Commands, **settings: Any) -> list[str]:
+    """What a doctor finds, besides good news and the missing fsync of the tests' server."""
+    printed = fencepost.run_quietly("doctor", status=1, **settings).stdout
+    return [
+        line for line in printed.splitlines() if line[:3] != "ok " and "fsync is off" not in line
+    ]
+
+
+# A terminal in which a document is followed: its commands are typed, and what it shows is seen.
+
+PATIENCE = 600
+"""Seconds for one block of commands: an installation may come from a slow mirror."""
+
+_COLOURS = re.compile(r"\x1b\[[0-9;]*m")
+_BLOCKS = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+
+
+def steps(document: str) -> Iterator[tuple[str, str]]:
+    """Give each block of commands with what its reader sees then, where that is told, or ""."""
+    blocks = _BLOCKS.findall(document)
+    for number, (language, commands) in enumerate(blocks):
+        if language == "sh":
+            following, shown = blocks[number + 1] if number + 1 < len(blocks) else ("", "")
+            yield commands, shown if following == "text" else ""
+
+
+class Terminal:
+    """A shell in a folder; a command that fails ends it, and the test.
+
+    Args:
+        folder: where it starts; its output goes to a file there.
+        environ: all that it and its programs see.
+    """
+
+    def __init__(self, folder: Path, environ: Mapping[str, str], *, name: str) -> None:
+        self._log = folder / f"{name}.log"
+        with self._log.open("wb") as output:
+            self._shell = subprocess.Popen(
+                ["/bin/sh", "-e"],
+                cwd=folder,
+                env=dict(environ),
+                stdin=subprocess.PIPE,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+        self._typed = 0
+        self.type_ahead("trap : INT")  # Ctrl-C is for what runs in it
+
+    @property
+    def output(self) -> str:
+        """All that stands there, without colours."""
+        return _COLOURS.sub("", self._log.read_text())
+
+    def type(self, commands: str) -> None:
+        """Type lines, and wait until the prompt is back."""
+        self._typed += 1
+        prompt = f"prompt {self._typed}\n"
+        self.type_ahead(f"{commands}\necho {prompt}")
+        eventually(lambda: prompt in self.output or self._has_ended(), within=PATIENCE)
+        assert prompt in self.output, f"{commands}\n{self.output}"
+
+    def type_ahead(self, commands: str) -> None:
+        """Type lines of which the last one goes on."""
+        assert self._shell.stdin is not None
+        self._shell.stdin.write(f"{commands}\n".encode())
+        self._shell.stdin.flush()
+
+    def follow(self, commands: str, shown: str) -> None:
+        """Type what a document says, and wait for what it shows; a look is taken again."""
+        self.type(commands)
+        is_look = commands.startswith("fencepost delivery show")
+
+        def is_shown() -> bool:
+            if self.shows(shown):
+                return True
+            if is_look:
+                self.type(commands)
+            return False
+
+        eventually(is_shown)
+
+    def shows(self, text: str) -> bool:
+        """Tell whether these lines stand there one below the other; "…" is for anything."""
+        lines = (".*?".join(map(re.escape, line.split("…"))) for line in text.splitlines())
+        return re.search(r".*\n".join(lines), self.output) is not None
+
+    def end(self) -> int:
+        """Press Ctrl-C, and leave when the prompt is back; give the status of what ran."""
+        assert self._shell.stdin is not None
+        os.killpg(self._shell.pid, signal.SIGINT)
+        self._shell.stdin.close()
+        return self._shell.wait(120)
+
+    def _has_ended(self) -> bool:
+        return self._shell.poll() is not None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        if not self._has_ended():
+            os.killpg(self._shell.pid, signal.SIGKILL)
+        assert self._shell.stdin is not None
+        self._shell.stdin.close()
+        self._shell.wait()
+        if kind is not None:
+            sys.stderr.write(self.output[-4000:])

@@ -1,0 +1,154 @@
+"""A dashboard in processes of its own, as it is shipped."""
+
+from __future__ import annotations
+
+import html
+import re
+import signal
+import socket
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from flask.testing import FlaskClient
+from werkzeug.test import TestResponse
+
+from support.stage import Stage
+from support.waiting import eventually
+
+
+@dataclass
+class Site:
+    """A dashboard that answers, and the database behind it."""
+
+    url: str
+    stage: Stage
+    environ: dict[str, str]
+    process: subprocess.Popen[bytes]
+    log: Path
+
+
+def start(
+    environ: dict[str, str],
+    log: Path,
+    url: str,
+    program: tuple[str, ...] = ("-m", "fencepost.dashboard"),
+) -> subprocess.Popen[bytes]:
+    with log.open("ab") as output:
+        process = subprocess.Popen(
+            [sys.executable, "-P", *program], env=environ, stdout=output, stderr=output
+        )
+    try:
+        eventually(lambda: process.poll() is not None or answers(url))
+        assert process.poll() is None, log.read_text()
+    except BaseException:
+        process.kill()
+        process.wait(30)
+        raise
+    return process
+
+
+def stop(process: subprocess.Popen[bytes]) -> None:
+    process.send_signal(signal.SIGTERM)
+    process.wait(30)
+
+
+def answers(url: str) -> bool:
+    try:
+        with urllib.request.urlopen(f"{url}/readyz", timeout=2) as response:  # noqa: S310  # ours
+            return bool(response.status == 200)
+    except OSError:
+        return False
+
+
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
+
+
+# A program that uses the API, and insists that no answer is a 500.
+
+Role = Literal["viewer", "operator", "admin"]
+BASE = "/api/v1"
+
+
+@dataclass(frozen=True, slots=True)
+class Api:
+    """A client with a token of each role; answers are JSON, and never a 500."""
+
+    client: FlaskClient
+    tokens: Mapping[Role, str]
+
+    def call(
+        self,
+        method: str,
+        path: str,
+        *,
+        role: Role | None = "admin",
+        status: int | None = None,
+        headers: Mapping[str, str] | None = None,
+        **options: Any,
+    ) -> TestResponse:
+        """Send a request; with ``status``, insist on it."""
+        given = dict(headers or {})
+        if role is not None:
+            given.setdefault("Authorization", f"Bearer {self.tokens[role]}")
+        response = self.client.open(BASE + path, method=method, headers=given, **options)
+        assert response.status_code < 500 or response.status_code == 503, response.text
+        if status is not None:
+            assert response.status_code == status, response.text
+        if response.status_code >= 400:
+            assert response.content_type == "application/problem+json"
+        return response
+
+    def get(self, path: str, **options: Any) -> Any:
+        """Read; give the document."""
+        return self.call("GET", path, **{"status": 200, **options}).json
+
+    def post(self, path: str, **options: Any) -> Any:
+        """Act; give the document."""
+        return self.call("POST", path, **{"status": 200, **options}).json
+
+    def publish(self, event_type: str, body: bytes, **options: Any) -> Any:
+        """Publish one event; give the answer's document."""
+        options = {"status": 202, "content_type": "application/json", **options}
+        return self.post(f"/events/{event_type}", data=body, **options)
+
+    def subscribe(self, **fields: Any) -> Any:
+        """Add a subscription to an endpoint that nobody listens at; give the document."""
+        fields = {"name": "orders", "url": "http://127.0.0.1:9009/hook", **fields}
+        return self.post("/subscriptions", json=fields, status=201)
+
+
+# Pages of figures, read for what they say.
+
+_TILE = re.compile(
+    r'data-testid="tile-([a-z-]+)">.*?<a class="value" href="([^"]*)">(.*?)</a>', re.DOTALL
+)
+
+
+def tiles(page: str) -> dict[str, tuple[str, str]]:
+    """Each tile's value and where it leads to."""
+    return {
+        name: (re.sub(r"<[^>]*>", "", value).split()[0], html.unescape(url))
+        for name, url, value in _TILE.findall(page)
+    }
+
+
+def rows_of(page: str, id_: str) -> list[list[str]]:
+    """The cells of a chart's table."""
+    table = page.split(f'id="{id_}"', 1)[1].split("</table>", 1)[0]
+    rows = re.findall(r"<tr>(.*?)</tr>", table, re.DOTALL)[1:]
+    return [re.findall(r"<t[dh][^>]*>([^<]*)</t[dh]>", row) for row in rows]
+
+
+def matches(client: FlaskClient, url: str) -> str:
+    """How many a list says that it has."""
+    found = re.search(r"([\d,]+) match", client.get(url).text)
+    assert found is not None, url
+    return found[1]

@@ -1,0 +1,118 @@
+"""The receivers of ``examples/``, as real servers on loopback that can be killed whole."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from types import MappingProxyType
+from typing import Final, Self
+
+import psycopg
+import pytest
+
+from support.dashboard import free_port
+from support.waiting import eventually
+
+FOLDER: Final = Path(__file__).resolve().parents[2] / "examples" / "receivers"
+
+_PYTHON: Final = (sys.executable, "-m")
+_GUNICORN: Final = (
+    *_PYTHON, "gunicorn", "--threads=8", "--access-logfile=-", "--no-control-socket",
+)  # fmt: skip
+COMMANDS: Final[Mapping[str, Sequence[str]]] = MappingProxyType(
+    {
+        "flask": (*_GUNICORN, "flask_receiver:app", "--bind=127.0.0.1:{port}"),
+        "fastapi": (*_PYTHON, "uvicorn", "fastapi_receiver:app", "--port={port}"),
+        "django": (*_GUNICORN, "django_receiver:app", "--bind=127.0.0.1:{port}"),
+        "node": ("node", "node_receiver.js", "{port}"),
+    }
+)
+
+
+class ExampleReceiver:
+    """One example, with its tables in a database of its own.
+
+    ``start`` it when ``secrets`` has what its subscriptions sign with.
+    """
+
+    def __init__(self, name: str, database_url: str, log: Path) -> None:
+        self.secrets: list[str] = []
+        self._port = free_port()
+        self.url = f"http://127.0.0.1:{self._port}/webhooks"
+        self.log = log
+        self._command = [word.format(port=self._port) for word in COMMANDS[name]]
+        self.database_url = database_url
+        self._environ = {"PATH": os.environ["PATH"], "DATABASE_URL": database_url}
+        if name == "node":
+            self._environ |= node_environ()
+        self._process: subprocess.Popen[bytes] | None = None
+        tables = subprocess.run(
+            [sys.executable, FOLDER / "tables.py"], check=True, capture_output=True
+        ).stdout
+        with psycopg.connect(database_url) as conn:
+            conn.execute(tables)
+
+    def start(self) -> None:
+        """Start it, in a process group of its own, and wait until it listens."""
+        with self.log.open("ab") as output:
+            self._process = subprocess.Popen(
+                self._command,
+                cwd=FOLDER,
+                env=self._environ | {"WEBHOOK_SECRETS": " ".join(self.secrets)},
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+        eventually(self._listens)
+
+    def kill(self) -> None:
+        """End all of its processes at once, as a machine that fails does."""
+        if self._process is not None:
+            os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.wait()
+            self._process = None
+
+    def _listens(self) -> bool:
+        assert self._process is not None
+        assert self._process.poll() is None, self.log.read_text()
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", self._port)) == 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        self.kill()
+        if kind is not None and self.log.exists():
+            sys.stderr.write(self.log.read_text()[-4000:])
+
+
+# Node for the tests: what the documents and examples have in JavaScript runs as it stands.
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+_PACKAGES: Final = Path(sys.prefix) / "node"
+
+
+def node_environ() -> Mapping[str, str]:
+    """Give an environment in which ``node`` finds its packages; who comes first fetches them.
+
+    Where they cannot be had, the test is skipped, and says so.
+    """
+    _PACKAGES.mkdir(exist_ok=True)
+    with (_PACKAGES / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (_PACKAGES / "node_modules" / ".package-lock.json").exists():  # npm writes it last
+            fetch = ["/bin/sh", str(ROOT / "scripts" / "node.sh"), str(_PACKAGES)]
+            if status := subprocess.run(fetch, check=False).returncode:
+                pytest.skip(f"no packages for Node: scripts/node.sh ended with {status}")
+    own = Path(sys.prefix) / "bin"  # there is one where the machine has none
+    return {
+        "PATH": f"{os.environ['PATH']}{os.pathsep}{own}",
+        "NODE_PATH": str(_PACKAGES / "node_modules"),
+    }

@@ -1,0 +1,94 @@
+"""A receiver that is not always well: it writes each request down, then answers by chance.
+
+``python tests/support/flaky_receiver.py --log FILE --seed 7`` prints its URL.
+On SIGUSR1 it is well from then on.
+The log has a line for each request, written before its answer: delivery, ``webhook-id``, attempt,
+token and what it answered, 0 for nothing.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import re
+import signal
+from pathlib import Path
+from typing import IO, Final, cast
+
+MEAN_SECONDS: Final = 0.02
+"""How long it thinks, so that there is always something in flight."""
+
+_END: Final = b"\r\n\r\n"
+_HEADER: Final = re.compile(rb"^([\w-]+): *([^\r]*)", re.MULTILINE)
+_NAMES: Final = (b"fencepost-delivery", b"webhook-id", b"fencepost-attempt", b"fencepost-token")
+_ANSWERS: Final = {
+    204: b"HTTP/1.1 204 No Content\r\n\r\n",
+    503: b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n",
+}
+
+
+class Fickle(asyncio.Protocol):
+    """One connection.
+
+    Args:
+        log: where requests are written down.
+        chance: decides each answer; None: it is well.
+    """
+
+    chance: random.Random | None = None
+
+    def __init__(self, log: IO[bytes]) -> None:
+        self._log = log
+        self._unread = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Keep the transport."""
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        """Answer every request that is whole by now."""
+        self._unread += data
+        while (head := self._unread.find(_END)) >= 0:
+            found = {name.lower(): value for name, value in _HEADER.findall(self._unread[:head])}
+            end = head + len(_END) + int(found[b"content-length"])
+            if len(self._unread) < end:
+                return
+            self._unread = self._unread[end:]
+            self._answer([found[name] for name in _NAMES])
+
+    def _answer(self, told: list[bytes]) -> None:
+        """Most are accepted, some refused; some are accepted, and the answer is lost."""
+        status, is_lost, after = 204, False, 0.0
+        if self.chance is not None:
+            drawn = self.chance.random()
+            status, is_lost = (503 if drawn < 0.03 else 204), 0.03 <= drawn < 0.04
+            after = self.chance.expovariate(1 / MEAN_SECONDS)
+        self._log.write(b" ".join([*told, b"%d" % (0 if is_lost else status)]) + b"\n")
+        self._log.flush()
+        asyncio.get_running_loop().call_later(after, self._end, None if is_lost else status)
+
+    def _end(self, status: int | None) -> None:
+        if status is None:
+            self._transport.abort()
+        else:
+            self._transport.write(_ANSWERS[status])
+
+
+async def serve(log: Path, seed: int) -> None:
+    """Listen until killed."""
+    Fickle.chance = random.Random(seed)
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGUSR1, lambda: setattr(Fickle, "chance", None))
+    with log.open("ab") as file:
+        server = await loop.create_server(lambda: Fickle(file), "127.0.0.1", 0, backlog=1024)
+        print(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", flush=True)
+        await server.serve_forever()
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--log", type=Path, required=True)
+    parser.add_argument("--seed", type=int, required=True)
+    chosen = parser.parse_args()
+    asyncio.run(serve(chosen.log, chosen.seed))

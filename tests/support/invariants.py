@@ -1,0 +1,210 @@
+"""What must hold whatever happened, with what receivers saw: ``fencepost.store.verify``.
+
+``check(conn, receiver.requests)`` at the end of a trial; without requests, what concerns the
+wire is left out.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import timedelta
+from types import MappingProxyType
+from typing import Any, Final, LiteralString
+from uuid import UUID
+
+import psycopg
+from psycopg import Connection
+
+from fencepost.encryption.keyring import Keyring
+from fencepost.receiver import Inbox
+from fencepost.store.verify import RULES, verify
+from support.factories import subscribe
+from support.receiver import Answer, Received, Receiver, Script
+
+RULES_OF_THE_WIRE: Final[Mapping[str, LiteralString]] = MappingProxyType({
+    "intent: every request has a committed ATTEMPTED row": """
+        SELECT r.* FROM recv r
+         WHERE NOT EXISTS (SELECT FROM webhook_delivery_attempts a
+                            WHERE a.delivery_id = r.delivery_id AND a.state = 'ATTEMPTED'
+                              AND a.fencing_token = r.token
+                              AND (a.detail ->> 'attempt')::int = r.attempt)""",
+    "single: an ATTEMPTED row sends one request at most": """
+        SELECT delivery_id, attempt, count(*) FROM recv GROUP BY 1, 2 HAVING count(*) > 1""",
+    "received: what is DELIVERED was received": """
+        SELECT d.id FROM webhook_deliveries d
+         WHERE d.current_state = 'DELIVERED'
+           AND NOT EXISTS (SELECT FROM recv r WHERE r.delivery_id = d.id)""",
+    "explained: the trail has a reason for every duplicate": """
+        SELECT r.delivery_id, r.requests, t.reasons
+          FROM (SELECT delivery_id, count(*) AS requests FROM recv GROUP BY 1) r
+          JOIN (SELECT a.delivery_id, count(*) AS reasons
+                  FROM webhook_delivery_attempts a
+                  JOIN webhook_delivery_attempts b
+                    ON b.delivery_id = a.delivery_id AND b.seq = a.seq - 1
+                 WHERE a.state = 'REPLAYED'
+                    OR (a.state IN ('LEASE_EXPIRED', 'FAILED') AND b.state = 'ATTEMPTED')
+                 GROUP BY 1) t ON t.delivery_id = r.delivery_id
+         WHERE r.requests - 1 > t.reasons""",
+    "same: webhook-id is the event's, always": """
+        SELECT r.*, d.event_id FROM recv r
+          LEFT JOIN webhook_deliveries d ON d.id = r.delivery_id
+         WHERE d.event_id IS DISTINCT FROM r.webhook_id""",
+})  # fmt: skip
+
+
+def broken(
+    conn: Connection[Any], requests: Iterable[Received | Sequence[object]] | None = None
+) -> dict[str, list[Any]]:
+    """Give the rules that do not hold, each with the rows that break it.
+
+    Args:
+        conn: one that may read everything and make temporary tables.
+        requests: all that any receiver has seen, or of each the delivery, the ``webhook-id``, the
+            attempt and the token; None: not known.
+    """
+    found: dict[str, list[Any]] = {
+        f"{name}: {RULES[name].says}": rows
+        for name, rows in verify(conn, grace=timedelta()).rows.items()
+    }
+    if requests is None:
+        return found
+    with conn.transaction(force_rollback=True):
+        conn.execute(
+            "CREATE TEMP TABLE recv (delivery_id uuid, webhook_id uuid, attempt int, token bigint)"
+        )
+        with conn.cursor().copy("COPY recv FROM STDIN") as copy:
+            for request in requests:
+                copy.write_row(_row(request) if isinstance(request, Received) else request)
+        conn.execute("ANALYZE recv")
+        wire = {rule: conn.execute(text).fetchall() for rule, text in RULES_OF_THE_WIRE.items()}
+    return found | {rule: rows for rule, rows in wire.items() if rows}
+
+
+def check(conn: Connection[Any], requests: Iterable[Received] | None = None) -> None:
+    """Fail when a rule does not hold, and say which, and where."""
+    found = broken(conn, requests)
+    told = "\n".join(f"{name}:\n  {rows[:5]}" for name, rows in found.items())
+    assert not found, f"\n{told}"
+
+
+def _row(received: Received) -> tuple[str, str, int, int]:
+    return (
+        received.header("fencepost-delivery"),
+        received.header("webhook-id"),
+        int(received.header("fencepost-attempt")),
+        int(received.header("fencepost-token")),
+    )
+
+
+# What a producer ordered and a receiver paid: after any fault, both lists are one.
+#
+# Each order is committed with its event, and has a twin that is rolled back. The receiver pays in
+# the
+# transaction of its inbox. ``books.check()`` joins the orders, the trail, what receivers saw, and
+# the
+# payments.
+
+
+class Payments:
+    """What receivers with an inbox have paid, in a database of their own.
+
+    Args:
+        url: of that database, which is empty.
+    """
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+        with psycopg.connect(url) as conn:
+            conn.execute(Inbox.ddl)
+            conn.execute("CREATE TABLE payments (event_id uuid)")
+
+    def pay_once(self, received: Received) -> None:
+        """Pay for an event unless that was done."""
+        with psycopg.connect(self._url) as conn:
+            if Inbox(conn).once(received.headers):
+                event_id = received.header("webhook-id")
+                conn.execute("INSERT INTO payments VALUES (%s)", (event_id,))
+
+    def count(self) -> Counter[UUID]:
+        """Count the payments for each event."""
+        with psycopg.connect(self._url) as conn:
+            return Counter(row[0] for row in conn.execute("SELECT event_id FROM payments"))
+
+
+class Payer(Receiver):
+    """Pays for each event that it answers with a 2xx, once; then does as its script says."""
+
+    def __init__(self, payments: Payments, script: Script | Answer | int = 200) -> None:
+        self._payments = payments
+        super().__init__(script)
+
+    def answer(self, received: Received) -> Answer:
+        """Pay, unless this is an answer that says that nothing was done."""
+        answer = super().answer(received)
+        if answer.status // 100 == 2:
+            self._payments.pay_once(received)
+        return answer
+
+
+class Books:
+    """Orders, their events, and what came of them.
+
+    Args:
+        db: the producers' database and Fencepost's, as superuser, in autocommit.
+        payments: what its receivers have paid.
+        endpoint_keyring: seals what subscriptions know.
+    """
+
+    def __init__(self, db: Connection[Any], payments: Payments, endpoint_keyring: Keyring) -> None:
+        self._db, self._payments, self._keyring = db, payments, endpoint_keyring
+        self._receivers: list[Receiver] = []
+        db.execute("CREATE TABLE orders (event_id uuid)")
+
+    def receiver(self, script: Script | Answer | int = 200, **subscription: Any) -> Receiver:
+        """Make a receiver and subscribe it; ``with books.receiver(503) as receiver: …``."""
+        receiver = Payer(self._payments, script)
+        self._receivers.append(receiver)
+        self.subscribe(receiver, **subscription)
+        return receiver
+
+    def subscribe(self, receiver: Receiver, path: str = "/", **subscription: Any) -> UUID:
+        """Subscribe one more of a receiver's paths."""
+        url = f"{receiver.url}{path}"
+        return subscribe(self._db, self._keyring, url, **subscription)[0]
+
+    def order(self, event_type: str = "order.placed") -> UUID:
+        """Place an order, and give its event's id; and one more, that is rolled back."""
+        ids = []
+        for is_rolled_back in (True, False):
+            with self._db.transaction(force_rollback=is_rolled_back):
+                row = self._db.execute(
+                    "INSERT INTO orders SELECT webhook_publish(%s, '{}') RETURNING event_id",
+                    (event_type,),
+                ).fetchone()
+                assert row is not None
+                ids.append(row[0])
+        return UUID(str(ids[1]))
+
+    def are_settled(self) -> bool:
+        """Tell whether every event was fanned out, and every delivery is finished."""
+        row = self._db.execute(
+            "SELECT NOT EXISTS (SELECT FROM webhook_outbox) AND NOT EXISTS"
+            " (SELECT FROM webhook_deliveries WHERE current_state NOT IN ('DELIVERED', 'DLQ'))"
+        ).fetchone()
+        return row == (True,)
+
+    def check(self) -> None:
+        """Fail when a rule does not hold, or an order was not paid exactly once.
+
+        What lies in the DLQ may be unpaid: there, an operator sees it.
+        """
+        check(self._db, [got for receiver in self._receivers for got in receiver.requests])
+        ordered = {row[0] for row in self._db.execute("SELECT event_id FROM orders")}
+        paid = self._payments.count()
+        dead = self._db.execute(
+            "SELECT event_id FROM webhook_deliveries WHERE current_state = 'DLQ'"
+        )
+        assert [event_id for event_id, count in paid.items() if count > 1] == []
+        assert paid.keys() - ordered == set(), "nobody ordered these"
+        assert ordered - paid.keys() <= {row[0] for row in dead}, "these were never paid"

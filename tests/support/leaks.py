@@ -1,0 +1,108 @@
+"""Marks: texts that are put where a secret would be, and are then looked for where none may be."""
+
+from __future__ import annotations
+
+import base64
+import re
+import subprocess
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Final
+
+import requests
+
+from fencepost.local.postgres import Embedded, _packaged
+from fencepost.settings.secrets import DATA_FOLDER
+from support.installation import Fencepost, HttpApi
+
+STEM = "Xq7marked9Zk"
+"""Of every mark. No word, and with digits and both cases, as a token has."""
+
+
+def mark(name: str) -> str:
+    """Make the mark of one secret; ``name`` is of small letters."""
+    return f"{STEM}{name}0"
+
+
+def find(data: bytes, *secrets: str) -> set[str]:
+    """Name those of ``secrets`` that are in ``data``; ``STEM`` stands for every mark.
+
+    They are found as they are, in hexadecimal (as a dump has bytes) and in base64.
+    """
+    found = set()
+    for secret in secrets:
+        for form, pattern in _forms(secret.encode()):
+            for hit in re.finditer(re.escape(pattern) + rb"([a-z]*)", data):
+                found.add(f"{secret[:12]}{hit[1].decode()} ({form})")
+    return found
+
+
+def _forms(text: bytes) -> Iterator[tuple[str, bytes]]:
+    yield "plain", text
+    yield "hex", text.hex().encode()
+    yield "hex", text.hex().upper().encode()
+    for before in range(3):
+        # Wherever it begins in a group; without the letters that its neighbours change, too.
+        encoded = base64.b64encode(b"\0" * before + text)
+        yield "base64", encoded[-(-before * 4 // 3) : (before + len(text)) * 4 // 3]
+
+
+# Everything that an installation leaves behind: in its database, its server's files, its logs.
+
+DOCS: Final = Path(__file__).parents[2] / "docs/security.md"
+
+CLEAR: Final[Mapping[str, tuple[str, ...]]] = {
+    "event types and idempotency keys": ("cleartype", "clearkey"),
+    "names of subscriptions, users, API tokens and custom headers": (
+        "clearname", "clearuser", "the admin", "X-Clearheader",
+    ),
+    "origin and plain words of an endpoint's URL": ("clear.localhost", "clearpath"),
+    "reasons of replays and discards": ("clearreason",),
+}  # fmt: skip
+"""What a dump shows, with an example of each."""
+
+
+def look(
+    server: Embedded, home: Path, fencepost: Fencepost, api: HttpApi
+) -> Iterator[tuple[str, tuple[bytes, bytes]]]:
+    """Read every place where something may be left, each with a text that must be in it.
+
+    Args:
+        server: that the installation has for itself.
+        home: of the server.
+        fencepost: has published events of the type ``cleartype``, has a worker and a dashboard,
+            and has been refused a statement with ``clearliteral`` in its text.
+        api: of the dashboard.
+    """
+    dump = [str(_packaged() / "pg_dump"), "--data-only", f"--dbname={server.superuser_url()}"]
+    yield "pg_dump", (subprocess.check_output(dump), b"cleartype")
+    data = home / DATA_FOLDER
+    files = [path for path in data.rglob("*") if path.is_file()]
+    for name, control in (("pg_wal", b"cleartype"), ("log", b"clearliteral"), ("", b"cleartype")):
+        here = [path for path in files if path.is_relative_to(data / name)]
+        files = [path for path in files if path not in here]
+        yield f"files of the server: {name or 'all others'}", (_read(here), control)
+    activity = fencepost.rows("SELECT query FROM pg_stat_activity")
+    yield "pg_stat_activity", (repr(activity).encode(), b"SELECT")
+    for name, control in (("worker", b"cleartype"), ("dashboard", b"Listening at")):
+        yield f"log of the {name}", (_read([fencepost.folder / f"{name}.log"]), control)
+    bind = fencepost.environ["FENCEPOST_WORKER_BIND"]
+    metrics = requests.get(f"http://{bind}/metrics", timeout=10).content
+    metrics += api.session.get(f"{api.url}/metrics", timeout=10).content
+    yield "/metrics", (metrics, b"fencepost_settled_total")
+
+
+def _read(paths: Iterable[Path]) -> bytes:
+    return b"\n".join(path.read_bytes() for path in paths)
+
+
+def read_dump(dump: bytes, sealed: Mapping[str, Collection[str]]) -> dict[str, bool]:
+    """Say of each kind of thing whether a dump shows it; ``sealed`` has the secrets by kind."""
+    told = {kind: all(text.encode() in dump for text in texts) for kind, texts in CLEAR.items()}
+    return told | {kind: bool(find(dump, *texts)) for kind, texts in sealed.items()}
+
+
+def read_docs() -> dict[str, bool]:
+    """Read the same in the documentation."""
+    rows = re.findall(r"^\| ([^|]+) \| (yes|no)\b", DOCS.read_text(), re.MULTILINE)
+    return {kind: answer == "yes" for kind, answer in rows}

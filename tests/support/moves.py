@@ -1,0 +1,223 @@
+"""Deliveries brought to any state, by the worker's own statements."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any
+from uuid import UUID
+
+import psycopg
+from psycopg import Connection, sql
+from psycopg.rows import dict_row
+
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.models import ErrorClass, Lease, Replay
+from fencepost.deliveries.states import Cause, State
+from fencepost.store import bulk, deliveries
+from fencepost.store.deliveries import get_delivery
+from fencepost.store.leases import Claimed, Room, attempt_many, claim_due
+from fencepost.store.rollups import Rolled, roll_up, take_rollup
+from fencepost.store.settlements import Settlement, settle_many
+from fencepost.worker.bulk import ReplayStep
+from fencepost.worker.claim import ReplayThrottle
+from fencepost.worker.loop import StepConnection
+from support.waiting import eventually
+
+WORKER = "a-1"
+LEASE = timedelta(seconds=30)
+
+
+@contextmanager
+def acting_as(conn: Connection[Any], role: str) -> Iterator[None]:
+    """Take the rights of ``fencepost_<role>`` for a while, in a superuser's transaction."""
+    conn.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"fencepost_{role}")))
+    yield
+    conn.execute("RESET ROLE")
+
+
+def lease(conn: Connection[Any], ids: Sequence[UUID]) -> list[Lease]:
+    """Claim deliveries; no other may be due."""
+    room = Room(slots=1000, share=1000)
+    claimed = claim_due(conn, worker_id=WORKER, lease=LEASE, room=room).claimed
+    assert {one.lease.delivery_id for one in claimed} == set(ids)
+    return [one.lease for one in claimed]
+
+
+def attempt(conn: Connection[Any], ids: Sequence[UUID]) -> list[Lease]:
+    """Claim deliveries and send their requests off."""
+    leases = lease(conn, ids)
+    attempt_many(conn, [(one, "http://r/", 1) for one in leases], worker_id=WORKER, lease=LEASE)
+    return leases
+
+
+def deliver(conn: Connection[Any], ids: Sequence[UUID]) -> None:
+    """Deliver at the first attempt from now."""
+    _settle(conn, attempt(conn, ids), Cause.SUCCEED, status=200, latency_ms=80)
+
+
+def fail(conn: Connection[Any], ids: Sequence[UUID], *, delay: float = 3600) -> None:
+    """Fail one attempt each: RETRIED, due in ``delay`` seconds."""
+    wait = timedelta(seconds=delay)
+    _settle(conn, attempt(conn, ids), Cause.RETRY, **_FAILED, delay=wait)
+
+
+def bury(conn: Connection[Any], ids: Sequence[UUID], *, status: int = 404) -> None:
+    """Fail for good: into the DLQ."""
+    error = ErrorClass.HTTP_4XX if status < 500 else ErrorClass.HTTP_5XX
+    outcome = {**_FAILED, "status": status, "error": error, "reason": "http_4xx"}
+    _settle(conn, attempt(conn, ids), Cause.REJECT, **outcome)
+
+
+_FAILED: dict[str, Any] = {
+    "status": 503,
+    "latency_ms": 105,
+    "error": ErrorClass.HTTP_5XX,
+    "message": "HTTP 503",
+}
+
+
+def _settle(conn: Connection[Any], leases: Sequence[Lease], cause: Cause, **more: Any) -> None:
+    settlements = [Settlement(one, State.ATTEMPTED, cause, **more) for one in leases]
+    settled = settle_many(conn, settlements, worker_id=WORKER)
+    assert all(one.settled for one in settled)
+
+
+# What a worker does with a lease, one statement at a time.
+
+
+def claim(
+    db: Connection[Any], worker: str = "a", *, slots: int = 100, share: int = 100, **more: Any
+) -> tuple[Claimed, ...]:
+    room = Room(slots=slots, share=share, **more)
+    return claim_due(db, worker_id=worker, lease=LEASE, room=room).claimed
+
+
+def attempt_claimed(db: Connection[Any], *claims: Claimed) -> dict[UUID, Any]:
+    worker = claims[0].lease.worker_id
+    return attempt_many(
+        db, [(one.lease, "http://r/…", 1) for one in claims], worker_id=worker, lease=LEASE
+    )
+
+
+def settle(db: Connection[Any], lease: Lease, cause: Cause, **more: Any) -> tuple[bool, bool]:
+    state = State.LEASED if cause in (Cause.REFUSE, Cause.RELEASE) else State.ATTEMPTED
+    if cause in (Cause.RETRY, Cause.RELEASE):
+        more.setdefault("delay", timedelta(seconds=15))
+    if cause in (Cause.EXHAUST, Cause.REJECT, Cause.REFUSE):
+        more.setdefault("reason", "test")
+    (row,) = settle_many(db, [Settlement(lease, state, cause, **more)], worker_id=lease.worker_id)
+    return row.settled, row.fenced
+
+
+def row_of(db: Connection[Any], id_: UUID) -> dict[str, Any]:
+    with db.cursor(row_factory=dict_row) as cur:
+        row = cur.execute("SELECT * FROM webhook_deliveries WHERE id = %s", (id_,)).fetchone()
+    assert row is not None
+    return row
+
+
+def fenced(db: Connection[Any]) -> list[tuple[str, int, str]]:
+    return db.execute(
+        "SELECT worker_id, fencing_token, would_write FROM webhook_fenced_writes ORDER BY id"
+    ).fetchall()
+
+
+# Bulk replays on their way, as operators order them and workers make them.
+
+DANA, EVE = "user dana", "user eve"
+
+
+def make_step(link: StepConnection) -> ReplayStep:
+    """A step whose clock runs a minute at each look: outcomes are counted at once."""
+    minutes = itertools.count()
+    return ReplayStep(
+        link,
+        worker_id="w-1",
+        trickle=ReplayThrottle(lambda: 0.0),
+        on_new=lambda: None,
+        clock=lambda: 60.0 * next(minutes),
+    )
+
+
+def draft(
+    db: Connection[Any],
+    *,
+    rate: float | None = None,
+    newest_first: bool = False,
+    **params: list[str],
+) -> Replay:
+    db.commit()
+    with acting_as(db, "dashboard"):
+        found = bulk.draft_replay(
+            db, DeliveryFilter.from_params(params), reason="mended", rate=rate,
+            newest_first=newest_first, actor=DANA,
+        )  # fmt: skip
+    db.commit()
+    return found
+
+
+def start(db: Connection[Any], found: Replay, **more: Any) -> Replay:
+    with acting_as(db, "dashboard"):
+        started = bulk.start_replay(db, found.id, actor=EVE, **more)
+    db.commit()
+    return started
+
+
+def finish(db: Connection[Any], step: ReplayStep, found: Replay) -> Replay:
+    now = found
+    for _ in range(50):
+        step()
+        now = bulk.get(db, Replay, found.id)
+        if now.state == "DONE":
+            return now
+    raise AssertionError(now)
+
+
+def make_due(db: Connection[Any], ids: list[UUID]) -> list[UUID]:
+    """Let these be due, and no others."""
+    db.execute(
+        "UPDATE webhook_deliveries"
+        " SET next_attempt_at"
+        "   = now() + CASE WHEN id = ANY (%s) THEN '-1 h'::interval ELSE '1 h' END"
+        " WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL",
+        (ids,),
+    )
+    return ids
+
+
+def states(db: Connection[Any], ids: list[UUID]) -> list[State]:
+    return [get_delivery(db, one).current_state for one in ids]
+
+
+def replay_during(step: Callable[[], object], superuser_url: str, delivery_id: UUID) -> None:
+    """Send one delivery again while a step waits for the lock on it."""
+    with psycopg.connect(superuser_url) as conn:
+        deliveries.replay_delivery(conn, delivery_id, actor=DANA)
+        batch = threading.Thread(target=step)
+        batch.start()
+        waits = "SELECT FROM pg_locks WHERE NOT granted"
+        eventually(lambda: conn.execute(waits).fetchone() is not None)
+        conn.commit()
+        batch.join()
+
+
+# Rolling up as a worker does; what is to be counted must have been committed.
+
+ALL_TRANSACTIONS = 1 << 40
+
+
+def roll(conn: Connection[Any], transactions: int = ALL_TRANSACTIONS) -> Rolled:
+    """Make one run, with a worker's rights.
+
+    Args:
+        conn: a superuser's or the owner's, in autocommit.
+        transactions: as for ``roll_up``.
+    """
+    with conn.transaction():
+        conn.execute("SET LOCAL ROLE fencepost_worker")
+        assert take_rollup(conn)
+        return roll_up(conn, transactions=transactions)

@@ -1,0 +1,359 @@
+"""Servers that go away, and producers that go on."""
+
+from __future__ import annotations
+
+import json
+import os
+import pwd
+import shlex
+import shutil
+import signal
+import subprocess
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final, Self
+from urllib.parse import quote
+from uuid import UUID
+
+import psycopg
+import pytest
+from psycopg import Connection
+
+from fencepost.local.postgres import (
+    LOGIN,
+    Cluster,
+    Embedded,
+    SocketFolder,
+    open_the_way,
+    server_user,
+)
+from fencepost.local.postgres_watch import run_as
+from support.waiting import eventually
+
+
+class Producer:
+    """Publishes until it is stopped; remembers what it was told is committed."""
+
+    def __init__(self, url: str) -> None:
+        self.acknowledged: list[str] = []
+        self.refused = 0
+        """How often it had to connect anew."""
+        self._url = url
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, daemon=True)
+
+    def _run(self) -> None:
+        while not self._stop.wait(0.01):
+            try:
+                with psycopg.connect(self._url, autocommit=True) as conn:
+                    while not self._stop.wait(0.01):
+                        row = conn.execute("SELECT webhook_publish('a.b', '{}')").fetchone()
+                        assert row is not None
+                        self.acknowledged.append(str(row[0]))
+            except psycopg.OperationalError:
+                self.refused += 1
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def stop(self) -> None:
+        self._stop.set()
+        self._thread.join(30)
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+
+def data_folder(server: Embedded) -> Path:
+    """Give the folder of the server's files."""
+    with psycopg.connect(server.superuser_url()) as conn:
+        row = conn.execute("SHOW data_directory").fetchone()
+    assert row is not None
+    return Path(row[0])
+
+
+def halt(server: Embedded, mode: signal.Signals) -> None:
+    """End the server, and wait until it is gone; ``server.start()`` brings it back.
+
+    Args:
+        server: one that runs.
+        mode: SIGINT: in good order; SIGQUIT: as a loss of power does, but for the disk's cache.
+    """
+    pid = int((data_folder(server) / "postmaster.pid").read_text().split()[0])
+    os.kill(pid, mode)
+    eventually(lambda: not Path(f"/proc/{pid}").exists())
+
+
+# A streaming standby of an embedded server, such as Patroni or an operator would promote.
+
+NAME: Final = "second"
+
+
+class Standby:
+    """A standby that follows its primary until it is promoted.
+
+    Args:
+        cluster: its files and programs.
+        primary: whom it follows.
+    """
+
+    def __init__(self, cluster: Cluster, primary: Embedded) -> None:
+        self._cluster = cluster
+        self._primary = primary
+
+    def superuser(self) -> Connection[Any]:
+        """Connect to it, whatever it is by now."""
+        return psycopg.connect(
+            host=str(self._cluster.socket.path),
+            user="postgres",
+            dbname="fencepost",
+            autocommit=True,
+        )
+
+    def url(self) -> str:
+        """Give its own URL, as a program that only reads is told it."""
+        host = quote(str(self._cluster.socket.path), safe="")
+        return f"postgresql://{LOGIN}@/fencepost?host={host}"
+
+    def url_of_both(self) -> str:
+        """Give the URL of whichever of the two takes writes, as programs are told it."""
+        first = psycopg.conninfo.conninfo_to_dict(self._primary.url())["host"]
+        hosts = quote(f"{first},{self._cluster.socket.path}", safe="")
+        return f"postgresql://{LOGIN}@/fencepost?host={hosts}&target_session_attrs=read-write"
+
+    def fall_behind(self) -> None:
+        """Let it catch up, and then get nothing more."""
+        with psycopg.connect(self._primary.superuser_url(), autocommit=True) as conn:
+            eventually(
+                lambda: (
+                    conn.execute(
+                        "SELECT FROM pg_stat_replication WHERE replay_lsn = pg_current_wal_lsn()"
+                    ).rowcount
+                )
+            )
+            with self.superuser() as ours:
+                ours.execute("ALTER SYSTEM SET primary_conninfo = ''")
+                ours.execute("SELECT pg_reload_conf()")
+            eventually(lambda: not conn.execute("SELECT FROM pg_stat_replication").rowcount)
+
+    def stop(self) -> None:
+        """Stop it, unless it was stopped already."""
+        run_as(self._cluster.stop_command, self._cluster.user.uid, self._cluster.user.gid)
+
+    def promote(self) -> None:
+        """Make it the primary; the other must be gone."""
+        with self.superuser() as conn:
+            assert conn.execute("SELECT pg_promote()").fetchone() == (True,)
+
+
+@contextmanager
+def following(primary: Embedded, folder: Path) -> Iterator[Standby]:
+    """Copy a server that runs, and let the copy follow it."""
+    host = str(psycopg.conninfo.conninfo_to_dict(primary.superuser_url())["host"])
+    data = data_folder(primary)
+    pid = (data / "postmaster.pid").read_text().split()[0]
+    programs = Path(f"/proc/{pid}/exe").readlink().parent
+    folder.mkdir(mode=0o711)
+    copy, user = folder / "data", server_user(data)
+    os.chown(folder, user.uid, user.gid)
+    open_the_way(copy, user)
+    command = [str(programs / "pg_basebackup"), "-D", str(copy), "-h", host, "-U", "postgres"]
+    done = run_as([*command, "--checkpoint=fast"], user.uid, user.gid)
+    assert done.returncode == 0, done.stdout
+    (copy / "standby.signal").touch()
+    cluster = Cluster(
+        data=copy,
+        socket=SocketFolder(folder / "run", user),
+        bin_dir=programs,
+        user=user,
+        configuration={
+            "primary_conninfo": f"host={host} user=postgres application_name={NAME}",
+            "synchronous_standby_names": "",  # once it is promoted nobody follows it
+        },
+    )
+    cluster.prepare(cluster.program_version())
+    cluster.start()
+    standby = Standby(cluster, primary)
+    try:
+        yield standby
+    finally:
+        standby.stop()
+        cluster.socket.remove()
+
+
+# A database that is dumped and restored in another cluster, as people move theirs.
+
+
+def restore_dump(url: str, server: Embedded) -> None:
+    """Restore a dump of a database, and of the roles beside it, in an empty database of a server.
+
+    Args:
+        url: of the superuser of the database to dump.
+        server: where to, into the database that it was made with.
+    """
+    source = psycopg.conninfo.conninfo_to_dict(url)
+    data = data_folder(server)
+    pid = (data / "postmaster.pid").read_text().split()[0]
+    programs = Path(f"/proc/{pid}/exe").readlink().parent
+    of = ["-h", str(source["host"]), "-U", "postgres"]
+    into = shlex.join([
+        str(programs / "psql"), "-q", "-h", _host(server), "-U", "postgres", "-d", "fencepost"
+    ])  # fmt: skip
+    roles = shlex.join([str(programs / "pg_dumpall"), *of, "--roles-only"])
+    dump = shlex.join([str(programs / "pg_dump"), *of, str(source["dbname"])])
+    user = server_user(data)
+    # The two roles that every embedded server has are refused a second time.
+    command = f"set -o pipefail; {roles} | {into}; {dump} | {into} -v ON_ERROR_STOP=1"
+    done = run_as(["bash", "-c", command], user.uid, user.gid)
+    assert done.returncode == 0, done.stdout
+
+
+def use_transactions(server: Embedded, count: int) -> None:
+    """Let the ids of a server's transactions rise."""
+    with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as conn:
+        conn.execute(
+            f"DO $$ BEGIN FOR i IN 1..{count} LOOP"
+            " PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$"
+        )
+
+
+def _host(server: Embedded) -> str:
+    return str(psycopg.conninfo.conninfo_to_dict(server.superuser_url())["host"])
+
+
+# A real PgBouncer that lends connections by the transaction, few of them to many clients.
+
+_PORT = 6432
+
+
+class Pooler:
+    """Clients are trusted; whoever connects is the login of the same name at the server.
+
+    Args:
+        folder: of its socket.
+        target: the database's address.
+    """
+
+    def __init__(self, folder: Path, target: str) -> None:
+        self._folder = folder
+        self._name = str(psycopg.conninfo.conninfo_to_dict(target)["dbname"])
+
+    def url(self, login: str) -> str:
+        """Give the database's address, through the pooler."""
+        return f"postgresql://{login}@/{self._name}?host={self._folder}&port={_PORT}"
+
+    def reconnect(self) -> None:
+        """Close the server's connections, so that new ones bring what was changed for the login."""
+        self.tell("RECONNECT")
+
+    def tell(self, command: str) -> None:
+        """Give a command at the pooler's console."""
+        with psycopg.connect(
+            host=str(self._folder), port=_PORT, user="console", dbname="pgbouncer", autocommit=True
+        ) as console:
+            psycopg.ClientCursor(console).execute(command.encode())
+
+
+@contextmanager
+def pooling(target: str, *, connections: int) -> Iterator[Pooler]:
+    """Run a pooler in front of a database.
+
+    Args:
+        target: the database's address, on a socket.
+        connections: to the server, for each login.
+    """
+    program = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
+    if program is None:
+        pytest.fail("There is no PgBouncer on this machine: apt-get install pgbouncer")
+    server = psycopg.conninfo.conninfo_to_dict(target)
+    folder = Path(tempfile.mkdtemp(prefix="fencepost-pooler-"))
+    user = pwd.getpwuid(Path(str(server["host"])).stat().st_uid)
+    (folder / "users").write_text('"console" ""\n')
+    (folder / "ini").write_text(
+        f"""
+[databases]
+* = host={server["host"]} port={server.get("port", 5432)}
+[pgbouncer]
+unix_socket_dir = {folder}
+listen_port = {_PORT}
+auth_type = trust
+auth_file = {folder}/users
+auth_query = SELECT rolname, '' FROM pg_roles WHERE rolname = $1
+auth_user = postgres
+admin_users = console
+pool_mode = transaction
+default_pool_size = {connections}
+max_client_conn = 200
+logfile = {folder}/log
+"""
+    )
+    for path in (folder, *folder.iterdir()):
+        os.chown(path, user.pw_uid, user.pw_gid)
+    as_root = ["-u", user.pw_name] if os.getuid() == 0 else []  # the server's own user, as it wants
+    process = subprocess.Popen(
+        [program, "-q", *as_root, str(folder / "ini")],
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
+    try:
+        eventually(lambda: process.poll() is not None or list(folder.glob(".s.PGSQL.*")))
+        assert process.poll() is None, (folder / "log").read_text()
+        yield Pooler(folder, target)
+    finally:
+        process.terminate()
+        process.wait(30)
+        shutil.rmtree(folder)
+
+
+# The plans of the real calls, as auto_explain reports them.
+
+_SETTINGS = {
+    "auto_explain.log_min_duration": "0",
+    "auto_explain.log_format": "json",
+    "auto_explain.log_analyze": "on",
+    "auto_explain.log_buffers": "on",
+    "auto_explain.log_level": "notice",
+    "max_parallel_workers_per_gather": "0",
+}
+
+
+class Explained:
+    """The plans of everything that runs on a connection."""
+
+    def __init__(self, conn: Connection[Any], subs: list[UUID]) -> None:
+        self.conn, self.subs = conn, subs
+        self.plans: list[dict[str, Any]] = []
+        conn.execute("LOAD 'auto_explain'")
+        for name, value in _SETTINGS.items():
+            conn.execute("SELECT set_config(%s, %s, false)", (name, value))
+        conn.add_notice_handler(self._note)
+
+    def _note(self, diagnostic: psycopg.errors.Diagnostic) -> None:
+        _, brace, text = (diagnostic.message_primary or "").partition("{")
+        self.plans.append(json.loads(brace + text))
+
+    def nodes(self) -> Iterator[dict[str, Any]]:
+        waiting = [plan["Plan"] for plan in self.plans]
+        while waiting:
+            node = waiting.pop()
+            yield node
+            waiting += node.get("Plans", ())
+
+    def whole_tables(self) -> list[str]:
+        """Tables that were read from one end to the other, but for those that are empty still."""
+        return [
+            node["Relation Name"]
+            for node in self.nodes()
+            if node["Node Type"] == "Seq Scan"
+            and node["Relation Name"].startswith(("webhook_deliver", "webhook_events"))
+            and node["Shared Hit Blocks"] + node["Shared Read Blocks"] > 0
+        ]
+
+    def blocks(self) -> int:
+        """Pages of 8 kB that were touched."""
+        tops = [plan["Plan"] for plan in self.plans]
+        return sum(top["Shared Hit Blocks"] + top["Shared Read Blocks"] for top in tops)

@@ -1,0 +1,303 @@
+"""Sending and waiting, for trials that run against every transport named here."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import struct
+import threading
+import uuid
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import lru_cache
+from ipaddress import ip_network
+from pathlib import Path
+from typing import Protocol, Self
+
+import trustme
+
+from fencepost.deliveries.models import Lease, Outgoing, Reply
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.worker.transport.base import Transport
+from fencepost.worker.transport.curl import CurlTransport
+from fencepost.worker.transport.guard import verifying_context
+from fencepost.worker.transport.requests import RequestsTransport
+from fencepost.worker.transport.resolver import Resolver
+
+RULES = EndpointRules(allow_http=True, allow_networks=(ip_network("127.0.0.0/8"),))
+PATIENCE = 20.0
+"""Seconds after which an answer that should have come long ago fails its test."""
+
+Names = Mapping[str, Sequence[str] | Callable[[], Sequence[str]]]
+
+
+@lru_cache
+def _tls(trust: Path | None) -> ssl.SSLContext:
+    return verifying_context(trust)
+
+
+def requests_transport(
+    resolver: Resolver, rules: EndpointRules, *, trust: Path | None = None, **options: object
+) -> Transport:
+    return RequestsTransport(resolver, rules, tls=_tls(trust), **options)  # type: ignore[arg-type]
+
+
+TRANSPORTS: Mapping[str, Callable[..., Transport]] = {
+    "requests": requests_transport,
+    "curl": CurlTransport,
+}
+
+
+class Sent:
+    """A request on its way, and its reply when it is there."""
+
+    def __init__(self, outgoing: Outgoing) -> None:
+        self.outgoing = outgoing
+        self._replies: list[Reply] = []
+        self._is_done = threading.Event()
+
+    def done(self, outgoing: Outgoing, reply: Reply) -> None:
+        assert outgoing is self.outgoing
+        self._replies.append(reply)
+        self._is_done.set()
+
+    @property
+    def is_done(self) -> bool:
+        return self._is_done.is_set()
+
+    def reply(self) -> Reply:
+        assert self._is_done.wait(PATIENCE), "no reply"
+        (reply,) = self._replies
+        return reply
+
+
+class Client:
+    """Sends through a transport and waits."""
+
+    def __init__(self, transport: Transport) -> None:
+        self.transport = transport
+        self._sent: list[Sent] = []
+
+    def start(
+        self, url: str, *, headers: Mapping[str, str] | None = None, body: bytes = b'{"a":1}'
+    ) -> Sent:
+        lease = Lease(uuid.uuid4(), "worker", 1)
+        ours = {"User-Agent": "Fencepost/test", "Content-Type": "application/json"}
+        sent = Sent(Outgoing(lease, url, tuple((ours | dict(headers or {})).items()), body))
+        self._sent.append(sent)
+        self.transport.send(sent.outgoing, sent.done)
+        return sent
+
+    def post(
+        self, url: str, *, headers: Mapping[str, str] | None = None, body: bytes = b'{"a":1}'
+    ) -> Reply:
+        return self.start(url, headers=headers, body=body).reply()
+
+    def close(self) -> None:
+        self.transport.close(wait=0)
+        for sent in self._sent:
+            sent.reply()
+
+
+class MakeClient(Protocol):
+    """Makes a client; what is left out allows loopback and plain http.
+
+    ``trust`` is a file with the certificate of the authority to trust instead of the world's.
+    """
+
+    def __call__(
+        self,
+        *,
+        names: Names | None = None,
+        resolver: Resolver | None = None,
+        rules: EndpointRules = RULES,
+        **options: object,
+    ) -> Client: ...
+
+
+class Serve(Protocol):
+    """Starts a raw server that lives as long as the test."""
+
+    def __call__(
+        self,
+        play: Callable[[Peer], None],
+        *,
+        tls: ssl.SSLContext | None = None,
+        address: str = "127.0.0.1",
+        port: int = 0,
+    ) -> PeerServer: ...
+
+
+def resolving(names: Names, rules: EndpointRules = RULES, **options: float) -> Resolver:
+    """Make a resolver that knows these names and no other."""
+
+    def answer(host: str) -> Sequence[str]:
+        if host not in names:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        found = names[host]
+        return found() if callable(found) else found
+
+    return Resolver(rules, look_up=answer, **options)  # type: ignore[arg-type]
+
+
+def server_context(certificate: trustme.LeafCert) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    certificate.configure_cert(context)
+    return context
+
+
+# Raw servers that do to a client whatever a test says, byte by byte.
+
+OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+
+
+class Peer:
+    """One connection, seen from the server."""
+
+    def __init__(self, server: PeerServer, connection: socket.socket, number: int) -> None:
+        self.number = number
+        self._server = server
+        self._socket = connection
+        self._stream = connection.makefile("rb")
+
+    def read_request(self) -> bytes:
+        """Read one whole request; empty when the client has closed the connection."""
+        head = b""
+        while not head.endswith(b"\r\n\r\n"):
+            line = self._stream.readline()
+            if not line:
+                return b""
+            head += line
+        length = next(
+            int(line.partition(b":")[2])
+            for line in head.lower().split(b"\r\n")
+            if line.startswith(b"content-length:")
+        )
+        request = head + self._stream.read(length)
+        self._server.requests.append(request)
+        return request
+
+    def read_some(self, size: int) -> bytes:
+        return self._socket.recv(size)
+
+    def send(self, data: bytes) -> None:
+        self._socket.sendall(data)
+
+    def drip(self, data: bytes, *, every: float = 0.02) -> None:
+        """Send one byte after the other until the client has had enough."""
+        for byte in data:
+            self.send(bytes([byte]))
+            if self.pause(every):
+                return
+
+    def pause(self, seconds: float = 30) -> bool:
+        """Wait; true when the test is over."""
+        return self._server.is_over.wait(seconds)
+
+    def reset(self) -> None:
+        """Close with RST."""
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self.close()
+
+    def close(self) -> None:
+        self._stream.close()
+        self._socket.close()
+
+
+class PeerServer:
+    """Listens on loopback and plays ``play`` on every connection, each in its own thread."""
+
+    def __init__(
+        self,
+        play: Callable[[Peer], None],
+        *,
+        tls: ssl.SSLContext | None = None,
+        address: str = "127.0.0.1",
+        port: int = 0,
+    ) -> None:
+        self.requests: list[bytes] = []
+        self.connections = 0
+        self.ended = 0
+        self.is_over = threading.Event()
+        self._open: list[socket.socket] = []
+        self._play = play
+        self._tls = tls
+        is_v6 = ":" in address
+        family = socket.AF_INET6 if is_v6 else socket.AF_INET
+        self._listener = socket.create_server((address, port), family=family, backlog=128)
+        self.port: int = self._listener.getsockname()[1]
+        shown = f"[{address}]" if is_v6 else address
+        self.url = f"{'https' if tls else 'http'}://{shown}:{self.port}"
+        self._threads = [threading.Thread(target=self._accept, daemon=True)]
+        self._threads[0].start()
+
+    def _accept(self) -> None:
+        while True:
+            try:
+                connection, _ = self._listener.accept()
+            except OSError:
+                return
+            self.connections += 1
+            thread = threading.Thread(
+                target=self._serve, args=(connection, self.connections), daemon=True
+            )
+            self._threads.append(thread)
+            thread.start()
+
+    def _serve(self, connection: socket.socket, number: int) -> None:
+        connection.settimeout(30)
+        with suppress(OSError), connection:
+            if self._tls is None:
+                served = connection
+            else:
+                served = self._tls.wrap_socket(connection, server_side=True)
+            self._open.append(served)
+            with served:
+                peer = Peer(self, served, number)
+                with suppress(OSError):
+                    self._play(peer)
+                peer.close()
+        self.ended += 1
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.is_over.set()
+        with suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
+        self._listener.close()
+        for connection in self._open:
+            with suppress(OSError):
+                socket.socket.shutdown(connection, socket.SHUT_RDWR)
+        for thread in self._threads:
+            thread.join(10)
+
+
+@contextmanager
+def refusing(port: int, *addresses: str) -> Iterator[None]:
+    """Hold a port at IPv4 addresses of this machine so that each refuses connections."""
+    with ExitStack() as stack:
+        for address in addresses:
+            stack.enter_context(socket.socket()).bind((address, port))
+        yield
+
+
+def answering(answer: bytes) -> Callable[[Peer], None]:
+    """Give every request the same answer, and keep the connection."""
+
+    def play(peer: Peer) -> None:
+        while peer.read_request():
+            peer.send(answer)
+
+    return play
+
+
+def answering_once(answer: bytes) -> Callable[[Peer], None]:
+    """Give one answer, then close."""
+
+    def play(peer: Peer) -> None:
+        peer.read_request()
+        peer.send(answer)
+
+    return play

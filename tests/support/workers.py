@@ -1,0 +1,139 @@
+"""A whole worker in a thread of the test's own process."""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Self
+from unittest.mock import patch
+
+from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.settings import Settings
+from fencepost.store.workers import beat
+from fencepost.worker.loop import Loop, Step, StepConnection
+from fencepost.worker.transport.base import Done
+from fencepost.worker.worker import Worker
+
+
+class WorkerThread:
+    """Runs from ``with`` on; what it was asked to do is over when it is left."""
+
+    def __init__(self, worker: Worker) -> None:
+        self.worker = worker
+        self.stop = threading.Event()
+        self.status: int | None = None
+        self.error: Exception | None = None
+        self._thread = threading.Thread(target=self._run, daemon=True)
+
+    def _run(self) -> None:
+        try:
+            self.status = self.worker.run(self.stop)
+        except Exception as error:  # noqa: BLE001 - told to the test
+            self.error = error
+
+    def end(self) -> int | None:
+        """Stop it, and give its exit status."""
+        self.stop.set()
+        self._thread.join(60)
+        assert not self._thread.is_alive()
+        if self.error is not None:
+            raise self.error
+        return self.status
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+
+
+# A whole worker without its threads: a test calls its steps one by one, on the test's own clock.
+#
+# ``SteppedWorker(settings, link, …).steps["claim"]()`` does what the claim's loop would do next.
+# What
+# is sent lies on its desk until the test answers.
+
+
+class Desk:
+    """A transport whose receivers are the test.
+
+    Args:
+        on_request: sees each request as it leaves.
+    """
+
+    capacity = 1000
+
+    def __init__(self, on_request: Callable[[Outgoing], None]) -> None:
+        self._on_request = on_request
+        self.open: dict[Lease, tuple[Outgoing, Done]] = {}
+
+    def send(self, outgoing: Outgoing, done: Done) -> None:
+        self._on_request(outgoing)
+        self.open[outgoing.lease] = outgoing, done
+
+    def answer(self, lease: Lease, reply: Reply) -> None:
+        outgoing, done = self.open.pop(lease)
+        done(outgoing, reply)
+
+    def abort(self, lease: Lease) -> None:
+        if lease in self.open:
+            self.answer(lease, Reply(None, ErrorClass.RESET, "lease lost"))
+
+    def close(self, *, wait: float) -> None:
+        del wait
+        for lease in list(self.open):
+            self.abort(lease)
+
+
+class SteppedWorker(Worker):
+    """A worker as ``fencepost.worker.worker`` makes it, but for what it is given here.
+
+    Args:
+        settings: with a database URL.
+        link: of all its steps.
+        clock: seconds that only rise.
+        chance: its jitter and its turns.
+        on_request: as for ``Desk``.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        link: StepConnection,
+        *,
+        name: str,
+        clock: Callable[[], float],
+        chance: random.Random,
+        on_request: Callable[[Outgoing], None],
+    ) -> None:
+        self.steps: dict[str, Step] = {}
+        self.desk = Desk(on_request)
+        self.link = link
+        with (
+            patch("fencepost.worker.worker.elapsed", clock),
+            patch("fencepost.worker.worker.random.SystemRandom", lambda: chance),
+        ):
+            super().__init__(settings, name=name, transport=self.desk)
+
+    def begin_to_drain(self) -> None:
+        """Claim nothing more, and give back what has not left."""
+        self._state = "draining"
+        self._is_stopping.set()
+        self._claim.finish()
+
+    def say_goodbye(self) -> None:
+        """Tell the registry that it holds nothing any more."""
+        self._state = "stopped"
+        with self.link.use() as conn:
+            beat(conn, self._describe())
+
+    def _loop(self, name: str, step: Step) -> Loop:
+        self.steps[name] = step
+        return super()._loop(name, step)
+
+    def _link(self, name: str, *, statement_limit: timedelta = timedelta()) -> StepConnection:
+        del name, statement_limit
+        return self.link

@@ -1,0 +1,438 @@
+"""A small world on its own time: workers taken step by step, receivers, and what goes wrong.
+
+Database, statements and steps are the real ones. What a receiver must never see is looked at as
+each request leaves, everything else by ``World.check``.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pkgutil import resolve_name
+from typing import Any, Final, Literal, Protocol, get_args
+from unittest.mock import patch
+from uuid import UUID
+
+import psycopg
+from psycopg import Connection
+
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.models import Discard, Outgoing, Replay, Reply
+from fencepost.deliveries.states import State
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import ConflictError, DatabaseUnavailableError
+from fencepost.receiver import verify
+from fencepost.settings import Settings
+from fencepost.store import bulk, deliveries, keys, subscriptions
+from fencepost.store.bulk import draft_discard, draft_replay
+from fencepost.store.connections import connect
+from fencepost.store.subscriptions import revoke_secret, rotate_secret
+from fencepost.worker.loop import StepConnection
+from support.factories import subscribe
+from support.invariants import check
+from support.receiver import Received
+from support.workers import SteppedWorker
+
+Fault = Literal["away", "lost", "crash"]
+FAULTS: Final[tuple[Fault, ...]] = get_args(Fault)
+"""What becomes of a step's statement: it does not arrive; its answer is lost; its worker dies right
+after it has committed."""
+
+STATEMENTS: Final = {
+    "heartbeat": "fencepost.worker.heartbeat.renew_many",
+    "reaper": "fencepost.worker.heartbeat.reap_expired",
+    "fanout": "fencepost.worker.fanout.fanout.fan_out",
+    "claim": "fencepost.worker.claim.claim_due",
+    "attempt": "fencepost.worker.claim.attempt_many",
+    "settle": "fencepost.worker.settle.settle_many",
+}
+"""The statements of the steps, where these find them; an attempt is part of the claim's step."""
+
+LEASE: Final = 30.0
+DEADLINES: Final = 15.0, 90.0
+"""Of every other worker: heartbeats carry requests that may take longer than a lease."""
+
+
+class MakeSettings(Protocol):
+    def __call__(self, database_url: str | None = None, **settings: object) -> Settings: ...
+
+
+class CrashError(BaseException):
+    """The process is gone: nothing of it handles this."""
+
+
+class World:
+    """Everything is committed at once, to a database of its own.
+
+    Args:
+        url: of the database, empty.
+        settings: makes those of workers.
+        endpoint_keyring: theirs.
+    """
+
+    def __init__(self, url: str, settings: MakeSettings, endpoint_keyring: Keyring) -> None:
+        self.endpoint_keyring = endpoint_keyring
+        self._url, self._settings = url, settings
+        self._chance = random.Random(2026)
+        self.root = connect(url, role="owner")
+        self.people = connect(url, role="dashboard")
+        # Later than any start of a server: a reaper waits for one lease after that.
+        self._start = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
+        self._seconds = 0.0
+        self.root.execute("CREATE TABLE world_clock (at timestamptz)")
+        self.root.execute("GRANT SELECT ON world_clock TO PUBLIC")
+        self.root.execute("INSERT INTO world_clock VALUES (%s)", (self._start,))
+        self.root.execute(
+            "CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE sql STABLE"
+            " AS 'SELECT at FROM world_clock'"
+        )
+        self.root.execute("SELECT webhook_ensure_partitions()")
+        self.keys = [Keyring.generate(), Keyring.generate()]
+        self.witness = Witness(self.root, lambda: self.now)
+        self._links: list[StepConnection] = []
+        for terms in ({"max_attempts": 2}, {"ordered": True}):
+            self.subscribe(**terms)
+        self.workers = [self._worker(), self._worker()]
+
+    def close(self) -> None:
+        """Give all connections back."""
+        for link in self._links:
+            link.close()
+        self.people.close()
+        self.root.close()
+
+    def subscribe(self, **terms: object) -> None:
+        """Add a subscription to everything that is published from now on."""
+        self.wait(0.001)
+        id_, secret = subscribe(
+            self.root,
+            self.endpoint_keyring,
+            "http://127.0.0.1/",
+            backoff_base_seconds=15,
+            backoff_cap_seconds=3600,
+            **terms,
+        )
+        self.witness.secrets[id_].append(secret)
+
+    # time
+
+    @property
+    def now(self) -> datetime:
+        return self._start + timedelta(seconds=self._seconds)
+
+    def wait(self, seconds: float) -> None:
+        """Let time pass, for the database and for every process."""
+        self._seconds += seconds
+        self.root.execute("UPDATE world_clock SET at = %s", (self.now,))
+
+    # producers and receivers
+
+    def publish(self, count: int) -> None:
+        """Publish events, whose payloads differ."""
+        self.wait(0.001)
+        for _ in range(count):
+            payload = b'{"n": %d }' % len(self.witness.payloads)
+            row = self.root.execute("SELECT webhook_publish('a.b', %s)", (payload,)).fetchone()
+            assert row is not None
+            self.witness.payloads[row[0]] = payload
+
+    def answer(self, which: int, reply: Reply) -> bool:
+        """Answer one of the requests that are open; False: there is none."""
+        there = [(worker.desk, lease) for worker in self.workers for lease in worker.desk.open]
+        if there:
+            desk, lease = there[which % len(there)]
+            desk.answer(lease, reply)
+        return bool(there)
+
+    # workers
+
+    def _worker(self) -> SteppedWorker:
+        number = len(self._links)
+        name = f"w{number}"
+        self._links.append(StepConnection(self._url, name=name))
+        worker = SteppedWorker(
+            self._settings(
+                self._url,
+                keys=",".join(self.keys),
+                lease_seconds=LEASE,
+                deadline_seconds=DEADLINES[number % 2],
+            ),
+            self._links[-1],
+            name=name,
+            clock=lambda: self._seconds,
+            chance=self._chance,
+            on_request=lambda request: self.witness.see(worker.worker_id, request),
+        )
+        return worker
+
+    def work(self, worker: SteppedWorker) -> None:
+        """Let each of a worker's loops turn once."""
+        for name in ("heartbeat", "reaper", "fanout", "background", "claim", "settle"):
+            worker.steps[name]()
+
+    def fail(self, who: int, name: str, fault: Fault) -> bool:
+        """Let a worker's loops turn, one of whose statements meets with a fault.
+
+        Returns:
+            False: there was no such statement to execute.
+        """
+        self._give_work(name)
+
+        def meet(execute: Callable[[], Any]) -> Any:
+            if fault == "away":
+                raise psycopg.OperationalError("the server is away")
+            execute()
+            if fault == "lost":
+                raise psycopg.OperationalError("the answer was lost")
+            raise CrashError
+
+        return self._meet(who, name, meet)
+
+    def stall(self, who: int, name: str, meanwhile: Callable[[], object]) -> bool:
+        """Let a worker's loops turn, and other things happen right after one of its statements.
+
+        Returns:
+            False: there was no such statement to execute.
+        """
+        self._give_work(name)
+
+        def meet(execute: Callable[[], Any]) -> Any:
+            found = execute()
+            meanwhile()
+            return found
+
+        return self._meet(who, name, meet)
+
+    def _give_work(self, name: str) -> None:
+        if name == "fanout":
+            self.publish(1)
+        elif name == "settle":
+            self.answer(0, Reply(200))
+
+    def _meet(self, who: int, name: str, meet: Callable[[Callable[[], Any]], Any]) -> bool:
+        worker, statement = self.workers[who], STATEMENTS[name]
+        real, pending = resolve_name(statement), [name]
+
+        def execute(*args: object, **options: object) -> Any:
+            if not pending:
+                return real(*args, **options)
+            pending.clear()
+            return meet(partial(real, *args, **options))
+
+        with patch(statement, execute), suppress(DatabaseUnavailableError):
+            try:
+                self.work(worker)
+            except CrashError:
+                self.crash(worker)
+        return not pending
+
+    def crash(self, worker: SteppedWorker) -> None:
+        """End a process at once, and start another in its place; done twice it is done once."""
+        worker.link.close()
+        if worker in self.workers:
+            self.workers[self.workers.index(worker)] = self._worker()
+
+    def drain(self, worker: SteppedWorker) -> None:
+        """Stop a process in good order, its receivers answering, and start another in its place."""
+        worker.begin_to_drain()
+        for lease in list(worker.desk.open):
+            worker.desk.answer(lease, Reply(200))
+        while not worker.roster.wait_empty(0):
+            worker.steps["settle"]()
+        worker.say_goodbye()
+        self.crash(worker)
+
+    # everything
+
+    def check(self) -> None:
+        """Fail when something does not hold at this moment."""
+        assert self.witness.wrong == []
+        check(self.root, self.witness.requests)
+
+    def told(self) -> Counter[str]:
+        """Count what the trails tell, refused writes, and what dead letters died of."""
+        rows = self.root.execute(
+            "SELECT state, count(*) FROM webhook_delivery_attempts GROUP BY 1"
+            " UNION ALL SELECT 'refused: ' || would_write, count(*) FROM webhook_fenced_writes"
+            " GROUP BY 1 UNION ALL SELECT 'dead: ' || split_part(detail ->> 'reason', ':', 1),"
+            " count(*) FROM webhook_delivery_attempts WHERE state = 'DLQ' GROUP BY 1"
+        ).fetchall()
+        return Counter(dict(rows))
+
+    def calm_down(self) -> None:
+        """Let receivers answer and workers work until nothing is left to do.
+
+        Fails when something is left that nobody will ever do.
+        """
+        left: list[Any] = []
+        for _ in range(30):
+            # Each time: an answer that was not written yet may pause one.
+            self.root.execute(
+                "UPDATE webhook_subscriptions SET state = 'active', paused_reason = NULL"
+            )
+            for worker in self.workers:
+                self.work(worker)
+            while any(self.answer(0, Reply(200)) for _ in range(4)):
+                for worker in self.workers:
+                    worker.steps["settle"]()
+                    worker.steps["claim"]()
+            left = self.root.execute(
+                "SELECT id, current_state, next_attempt_at FROM webhook_deliveries"
+                " WHERE next_attempt_at IS NOT NULL UNION ALL"
+                " SELECT event_id, 'in the outbox', created_at FROM webhook_outbox"
+            ).fetchall()
+            if not left:
+                return
+            self.wait(3600)
+        raise AssertionError(f"these are left for ever: {left}")
+
+
+# What people do in a ``World``, each to one of the deliveries or subscriptions there are.
+
+Act = Callable[[World, int], object]
+
+
+def do(world: World, act: Act, which: int) -> bool:
+    """Let somebody act; False: it is refused as things stand, or there is nothing to do it to."""
+    with suppress(ConflictError, ZeroDivisionError), world.people.transaction():
+        act(world, which)
+        return True
+    return False
+
+
+def replay(world: World, which: int) -> None:
+    deliveries.replay_delivery(world.people, _delivery(world, which), actor="dana")
+
+
+def discard(world: World, which: int) -> None:
+    deliveries.discard_delivery(world.people, _delivery(world, which), actor="dana")
+
+
+def replay_many(world: World, which: int) -> None:
+    states = (State.DLQ, State.RETRIED, State.DELIVERED)[: 1 + which % 3]
+    draft = draft_replay(world.people, DeliveryFilter(state=states), reason="x", actor="dana")
+    bulk.start(world.people, Replay, draft.id, actor="dana")
+
+
+def discard_many(world: World, which: int) -> None:
+    states = (State.DLQ, State.RETRIED)[: 1 + which % 2]
+    draft = draft_discard(world.people, DeliveryFilter(state=states), reason="x", actor="dana")
+    bulk.start(world.people, Discard, draft.id, actor="dana")
+
+
+def pause(world: World, which: int) -> None:
+    subscriptions.pause_subscription(world.people, _subscription(world, which), actor="dana")
+
+
+def resume(world: World, which: int) -> None:
+    subscriptions.resume_subscription(world.people, _subscription(world, which), actor="dana")
+
+
+def remove(world: World, which: int) -> None:
+    subscriptions.remove_subscription(world.people, _subscription(world, which), actor="dana")
+    world.subscribe(max_in_flight=1 + which)
+
+
+def rotate(world: World, which: int) -> None:
+    id_ = _subscription(world, which)
+    _, secret = rotate_secret(world.people, world.endpoint_keyring, id_, actor="dana")
+    world.witness.secrets[id_].append(secret)
+
+
+def revoke(world: World, which: int) -> None:
+    revoke_secret(world.people, _subscription(world, which), actor="dana")
+
+
+def change_keys(world: World, which: int) -> None:
+    """Seal with the other key from now on, and wrap anew what the first has sealed."""
+    del which
+    world.keys.reverse()
+    ring = Keyring.parse(",".join(world.keys))
+    (payloads, *_) = keys.KINDS
+    for _ in keys.rewrap(world.root, ring, payloads):
+        pass
+
+
+def restart(world: World, which: int) -> None:
+    world.drain(world.workers[which % 2])
+
+
+def kill(world: World, which: int) -> None:
+    world.crash(world.workers[which % 2])
+
+
+ACTS: Final[Sequence[Act]] = (
+    *[replay] * 4, *[discard] * 2, *[replay_many] * 3, *[discard_many] * 2, pause, resume, resume,
+    remove, rotate, revoke, change_keys, restart, kill,
+)  # fmt: skip
+
+
+def _delivery(world: World, which: int) -> UUID:
+    return _one_of(world, which, "SELECT id FROM webhook_deliveries ORDER BY position, id")
+
+
+def _subscription(world: World, which: int) -> UUID:
+    return _one_of(
+        world,
+        which,
+        "SELECT id FROM webhook_subscriptions WHERE removed_at IS NULL ORDER BY created_at, name",
+    )
+
+
+def _one_of(world: World, which: int, query: str) -> UUID:
+    found: list[tuple[Any, ...]] = world.people.execute(query.encode()).fetchall()
+    return UUID(str(found[which % len(found)][0]))
+
+
+# A receiver that knows what it may see: it compares each request with the database.
+
+
+class Witness:
+    """Sees the requests of all workers, and remembers what was wrong with them.
+
+    Args:
+        conn: in autocommit, and no worker's: what it sees is committed.
+        now: the database's time.
+    """
+
+    def __init__(self, conn: Connection[Any], now: Callable[[], datetime]) -> None:
+        self._conn, self._now = conn, now
+        self.secrets: defaultdict[UUID, list[str]] = defaultdict(list)
+        """Of each subscription, all that ever signed."""
+        self.payloads: dict[UUID, bytes] = {}
+        """What was published, by event."""
+        self.requests: list[Received] = []
+        self.wrong: list[str] = []
+
+    def see(self, worker_id: str, request: Outgoing) -> None:
+        """Look at a request that a worker lets leave at this moment."""
+        now = self._now().timestamp()
+        self.requests.append(Received(now, "POST", "/", request.headers, request.body))
+        try:
+            self._judge(worker_id, request, now)
+        except Exception as error:  # noqa: BLE001 - a worker would take it for a fault of its own
+            self.wrong.append(f"{error!r}: {request}")
+
+    def _judge(self, worker_id: str, request: Outgoing, now: float) -> None:
+        headers, lease = dict(request.headers), request.lease
+        event_id, attempt = UUID(headers["webhook-id"]), int(headers["Fencepost-Attempt"])
+        found = self._conn.execute(
+            "SELECT subscription_id, position, current_state, worker_id, fencing_token,"
+            " attempt_count, event_id FROM webhook_deliveries WHERE id = %s",
+            (lease.delivery_id,),
+        ).fetchone()
+        assert found is not None
+        assert found[2:] == ("ATTEMPTED", worker_id, lease.fencing_token, attempt, event_id)
+        assert request.body == self.payloads[event_id]
+        verify(request.body, headers, self.secrets[found[0]], now=now)
+        overtaken = self._conn.execute(
+            "SELECT d.id FROM webhook_deliveries d"
+            " JOIN webhook_subscriptions s ON s.id = d.subscription_id AND s.ordered"
+            " WHERE s.id = %s AND d.position < %s AND d.next_attempt_at IS NOT NULL AND d.lane = 0",
+            found[:2],
+        ).fetchall()
+        assert overtaken == []
