@@ -34,12 +34,12 @@ from fencepost.dashboard.filters import dead_letters
 from fencepost.dashboard.models import Replay, db
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import DeliveryFilter, moment
+from fencepost.deliveries.models import COUNT_CAP
 from fencepost.errors import InvalidInputError
 from fencepost.resources import resource
 from fencepost.store.deliveries import count_capped
 from fencepost.text import keep_lines
 
-_MOST_DEAD: Final = 10_000
 _MOST_RUNNING: Final = 3
 _BELONGS_TO: Final = {"events": "deliveries", "discards": "dlq"}
 """Pages that no link of the frame leads to, and whose section they are part of."""
@@ -51,7 +51,7 @@ class Navigation:
     @cached_property
     def dead(self) -> int:
         """How many dead letters there are, up to a limit."""
-        return count_capped(connection(), dead_letters(DeliveryFilter()), _MOST_DEAD)
+        return count_capped(connection(), dead_letters(DeliveryFilter()), COUNT_CAP)
 
     @cached_property
     def running(self) -> Sequence[Replay]:

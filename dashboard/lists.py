@@ -22,7 +22,7 @@ from fencepost.dashboard.models import db
 from fencepost.dashboard.names import names_of
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import Cursors, DeliveryFilter, Page, Position
-from fencepost.deliveries.models import Delivery
+from fencepost.deliveries.models import COUNT_CAP, Delivery
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
 from fencepost.publish import time_of
@@ -220,7 +220,6 @@ def _limit() -> int:
 
 # How many rows a list has: exact as far as it counts, and about so many beyond.
 
-CAP: Final = 10_000
 _DIGITS: Final = 3
 """Of an estimate: what follows them changes while it is read."""
 
@@ -230,9 +229,9 @@ class ListCount:
     """How many rows match.
 
     Attributes:
-        count: up to ``CAP``; one more stands for "more than that".
+        count: up to ``COUNT_CAP``; one more stands for "more than that".
         is_whole: False: so many were found as far as was looked; there may be more.
-        about: how many, where they are more than ``CAP`` and the figures tell; else None.
+        about: how many, where they are more than ``COUNT_CAP`` and the figures tell; else None.
     """
 
     count: int
@@ -244,8 +243,8 @@ class ListCount:
         """Say how many there are."""
         if self.about is not None:
             return f"About {self.about:,} match."
-        if self.count > CAP:
-            return f"More than {CAP:,} match."
+        if self.count > COUNT_CAP:
+            return f"More than {COUNT_CAP:,} match."
         if not (self.count or self.is_whole):
             return "None found yet."
         found = f"{self.count:,} {'matches' if self.count == 1 else 'match'}."
@@ -254,14 +253,14 @@ class ListCount:
     @property
     def in_short(self) -> str:
         """Say it in a button: with a plus where there may be more."""
-        written = presentation.capped(self.count, CAP)
+        written = presentation.capped(self.count, COUNT_CAP)
         return written if self.is_whole else f"{written}+"
 
 
 def count_list(conn: Connection[Any], scope: DeliveryFilter) -> ListCount:
     """Count what a list's filter matches."""
-    found = count_in_reach(conn, scope, CAP)
-    about = _received(conn, scope) if found.count > CAP else None
+    found = count_in_reach(conn, scope, COUNT_CAP)
+    about = _received(conn, scope) if found.count > COUNT_CAP else None
     return ListCount(found.count, found.is_whole, about)
 
 
@@ -276,7 +275,7 @@ def _received(conn: Connection[Any], scope: DeliveryFilter) -> int | None:
     window = Window(pinned.since, pinned.until or g.now)  # type: ignore[arg-type]  # pinned
     parts = read_figures_of_each(conn, window, scope.sub or (EVERYTHING,), of=())
     count = sum(each.received for each in parts.values())
-    return round(count, _DIGITS - len(str(count))) if count > CAP else None
+    return round(count, _DIGITS - len(str(count))) if count > COUNT_CAP else None
 
 
 # CSV files for spreadsheets; lists of deliveries are streamed page by page.

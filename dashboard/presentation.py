@@ -9,7 +9,7 @@ from types import MappingProxyType
 from typing import Final
 
 from fencepost.deliveries.explanation import FENCED_OUT
-from fencepost.deliveries.models import Delivery, phase_of
+from fencepost.deliveries.models import COUNT_CAP, Delivery, phase_of
 from fencepost.deliveries.states import Fact, Phase, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
 from fencepost.text import format_moment
@@ -105,7 +105,7 @@ def _coarse(seconds: float) -> str:
     return f"{seconds // _HOUR:.0f} h"
 
 
-def capped(number: int, cap: int = 10_000) -> str:
+def capped(number: int, cap: int = COUNT_CAP) -> str:
     """Write a number that was counted up to a limit only."""
     return f"{cap:,}+" if number > cap else f"{number:,}"
 

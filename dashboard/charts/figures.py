@@ -13,6 +13,7 @@ from fencepost.dashboard.charts import lines_and_bars
 from fencepost.dashboard.charts.lines_and_bars import Bars, Lines
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.periods import Period
+from fencepost.deliveries.models import SILENT_AFTER
 from fencepost.deliveries.timeline import SegmentKind
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Percentiles, TimeSeries
 from fencepost.stats.histograms import RELATIVE_ERROR
@@ -24,7 +25,7 @@ from fencepost.store.backlog import (
     NEWEST,
 )
 from fencepost.store.figures import read_course, read_figures
-from fencepost.store.workers import LATE_AFTER, SILENT_AFTER
+from fencepost.store.workers import LATE_AFTER
 
 ENOUGH: Final = 20
 """Of fewer durations, the 95th and the 99th percentile are the longest one, whatever it was."""

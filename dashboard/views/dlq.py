@@ -18,12 +18,12 @@ from fencepost.dashboard.auth import requires
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.filters import chips, dead_letters, pinned_url, read_filter
 from fencepost.dashboard.htmx import render_list, render_region, shared
-from fencepost.dashboard.lists import CAP, as_csv, read_listing, read_news
+from fencepost.dashboard.lists import as_csv, read_listing, read_news
 from fencepost.dashboard.models import Event, Subscription, db
 from fencepost.dashboard.names import names_of
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.models import Delivery
+from fencepost.deliveries.models import COUNT_CAP, Delivery
 from fencepost.errors import InvalidInputError
 from fencepost.stats.figures import Window
 from fencepost.store import bulk
@@ -162,7 +162,7 @@ class Totals:
     """How many there are, and how many of them have come lately.
 
     Attributes:
-        count: exact up to ``CAP``; more than that is as of then.
+        count: exact up to ``COUNT_CAP``; more than that is as of then.
         as_of: when they were counted; None: just now.
         latest: of those that entered within the last hour.
     """
@@ -176,14 +176,14 @@ class Totals:
         """Say how many, and how exact that is."""
         if self.as_of is not None:
             return f"about {self.count:,}"
-        return f"more than {CAP:,}" if self.count > CAP else f"{self.count:,}"
+        return f"more than {COUNT_CAP:,}" if self.count > COUNT_CAP else f"{self.count:,}"
 
 
 def read_totals(conn: Connection[Any]) -> Totals:
     """Count them all, whatever the filter."""
     count, as_of = count_dead(conn)
     recent = dead_letters(DeliveryFilter(since=HOUR))
-    return Totals(count, as_of, count_capped(conn, recent, CAP) if count else 0)
+    return Totals(count, as_of, count_capped(conn, recent, COUNT_CAP) if count else 0)
 
 
 @dataclass(frozen=True, slots=True)

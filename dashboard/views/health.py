@@ -16,6 +16,7 @@ from fencepost.dashboard.auth import public, requires
 from fencepost.dashboard.database import connection, errors_as_ours
 from fencepost.dashboard.models import Delivery, db, is_in
 from fencepost.dashboard.runtime import runtime
+from fencepost.deliveries.models import SILENT_AFTER
 from fencepost.deliveries.states import State
 from fencepost.errors import FencepostError
 from fencepost.stats.figures import Window
@@ -135,7 +136,7 @@ def _standing() -> Iterator[Metric]:
         "deliveries_without_key", "Deliveries that wait for a key which no worker has.",
         sum(each.count for each in read_keyless(conn)),
     )  # fmt: skip
-    silence = health.SILENT.total_seconds()
+    silence = SILENT_AFTER.total_seconds()
     alive = [each for each in health.read_workers(conn) if each.silent_seconds < silence]
     yield _gauge("workers", "Workers that were heard within a minute.", len(alive))
     yield _gauge(

@@ -19,7 +19,7 @@ from fencepost.cli.root import FAILED, Command
 from fencepost.cli.session import open_connection
 from fencepost.cli.terminal import json_option, print_json
 from fencepost.deliveries.explanation import format_duration
-from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.models import SILENT_AFTER, ErrorClass
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import Purpose
 from fencepost.errors import (
@@ -289,7 +289,7 @@ def check_refused(conn: Connection[Any]) -> Iterator[Finding]:
 def check_work(conn: Connection[Any]) -> Iterator[Finding]:
     """See whether workers live, and whether something waits that should not."""
     workers = health.read_workers(conn)
-    alive = [worker for worker in workers if worker.silent_seconds < health.SILENT.total_seconds()]
+    alive = [worker for worker in workers if worker.silent_seconds < SILENT_AFTER.total_seconds()]
     if alive:
         yield Finding("ok", "workers", f"{len(alive)} alive")
     else:

@@ -12,13 +12,16 @@ from types import MappingProxyType
 from typing import Final
 from uuid import UUID
 
-from fencepost.deliveries.models import Delivery, ErrorClass, FencedWrite, Subscription, TrailRow
+from fencepost.deliveries.models import (
+    Delivery,
+    ErrorClass,
+    FencedWrite,
+    Subscription,
+    TrailRow,
+)
 from fencepost.deliveries.states import WAITING, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
 from fencepost.text import format_moment, one_line
-
-SILENT_AFTER: Final = timedelta(seconds=30)
-"""A worker that has said nothing for so long counts as gone."""
 
 
 @dataclass(frozen=True, slots=True)

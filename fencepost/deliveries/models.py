@@ -5,12 +5,18 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import ClassVar, Final, Literal, LiteralString
 from uuid import UUID
 
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
+
+COUNT_CAP: Final = 10_000
+"""Counting stops here, to keep pages fast. A higher count means "more than this"."""
+
+SILENT_AFTER: Final = timedelta(seconds=30)
+"""A worker whose last heartbeat is older counts as gone."""
 
 
 class ErrorClass(StrEnum):

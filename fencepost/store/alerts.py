@@ -10,6 +10,7 @@ from typing import Any, Final, LiteralString
 from psycopg import Connection, sql
 from psycopg.rows import kwargs_row, scalar_row
 
+from fencepost.deliveries.models import SILENT_AFTER
 from fencepost.stats.alerts import (
     DEATH_WINDOW,
     FIGURES_WINDOW,
@@ -118,7 +119,7 @@ def _params(kind: AlertKind) -> dict[str, object]:
         "figures_window": FIGURES_WINDOW,
         "death_window": DEATH_WINDOW,
         "most": MOST_COUNTED,
-        "silence": health.SILENT,
+        "silence": SILENT_AFTER,
     }
 
 

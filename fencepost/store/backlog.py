@@ -13,6 +13,7 @@ from psycopg.rows import class_row, dict_row, scalar_row
 
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.models import COUNT_CAP
 from fencepost.deliveries.states import State
 from fencepost.stats.figures import Window
 from fencepost.store.deliveries import count_capped, find_reach, rows_looked_at
@@ -22,8 +23,6 @@ from fencepost.store.rollups import EVERYTHING
 
 _SQL = load("backlog.sql")
 
-CAP: Final = 10_000
-"""Where counting stops, as the lists' own counts do: a number above it means "more"."""
 
 CAP_OF_EACH: Final = 1_000
 """Likewise, where many subscriptions are counted one by one."""
@@ -108,14 +107,14 @@ class Answers:
 
 
 def read_standing(conn: Connection[Any], sub: UUID | None = None) -> Backlog:
-    """Count what is not delivered, each kind up to ``CAP``.
+    """Count what is not delivered, each kind up to ``COUNT_CAP``.
 
     Args:
         conn: reads only.
         sub: of one subscription; None: of all.
     """
     scope = sql.SQL(_SQL.of_all if sub is None else _SQL.of_one)
-    params = {"sub": sub, "most": CAP + 1, "lately": LATELY, "few": _FEW}
+    params = {"sub": sub, "most": COUNT_CAP + 1, "lately": LATELY, "few": _FEW}
     with conn.cursor(row_factory=class_row(Backlog)) as cur:
         found = cur.execute(sql.SQL(_SQL.read_standing).format(scope=scope), params).fetchone()
     return cast("Backlog", found)

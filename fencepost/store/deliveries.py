@@ -15,7 +15,7 @@ from psycopg import Connection, sql
 from psycopg.rows import class_row, dict_row, kwargs_row, scalar_row
 
 from fencepost.deliveries.filters import DeliveryFilter, Page, Position
-from fencepost.deliveries.models import Delivery, FencedWrite, TrailRow
+from fencepost.deliveries.models import COUNT_CAP, Delivery, FencedWrite, TrailRow
 from fencepost.deliveries.states import Phase, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
@@ -181,7 +181,7 @@ def count_by_state(conn: Connection[Any], sub: UUID | None = None) -> dict[State
     return counts
 
 
-def count_capped(conn: Connection[Any], scope: DeliveryFilter, cap: int = 10_000) -> int:
+def count_capped(conn: Connection[Any], scope: DeliveryFilter, cap: int = COUNT_CAP) -> int:
     """Count what a filter matches, up to a limit.
 
     Returns:
@@ -206,7 +206,7 @@ class Matches:
     is_whole: bool
 
 
-def count_in_reach(conn: Connection[Any], scope: DeliveryFilter, cap: int = 10_000) -> Matches:
+def count_in_reach(conn: Connection[Any], scope: DeliveryFilter, cap: int = COUNT_CAP) -> Matches:
     """Count what a filter matches, up to a limit, and as far as the first page of its list looks.
 
     Args:

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from datetime import timedelta
 from typing import Any, Final, cast
 from uuid import UUID
 
 from psycopg import Connection
 from psycopg.rows import class_row, scalar_row
 
+from fencepost.deliveries.models import SILENT_AFTER
 from fencepost.store.queries import load
 
 _SQL = load("health.sql")
-
-SILENT: Final = timedelta(seconds=60)
-"""After so long without a sign a worker counts as gone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +74,7 @@ def read_workers(conn: Connection[Any]) -> list[WorkerSign]:
 def is_worker_alive(conn: Connection[Any]) -> bool:
     """Say whether any worker has given a sign lately."""
     with conn.cursor(row_factory=scalar_row) as cur:
-        return bool(cur.execute(_SQL.is_worker_alive, {"silence": SILENT}).fetchone())
+        return bool(cur.execute(_SQL.is_worker_alive, {"silence": SILENT_AFTER}).fetchone())
 
 
 def oldest_in_outbox(conn: Connection[Any]) -> float | None:

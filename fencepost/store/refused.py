@@ -21,6 +21,7 @@ from psycopg import Connection
 from psycopg.pq import TransactionStatus
 from psycopg.rows import class_row
 
+from fencepost.deliveries.models import COUNT_CAP
 from fencepost.store.connections import is_outage
 from fencepost.store.queries import load
 
@@ -56,8 +57,6 @@ _MEMORY: Final = timedelta(minutes=2)
 _LOCK_LIMIT: Final = "100ms"
 """How long a part of a refused batch waits for locks."""
 
-_CAP: Final = 10_000
-"""Counting stops here. A higher number means "more"."""
 
 _FEW: Final = 5
 
@@ -194,7 +193,7 @@ def note_refused(conn: Connection[Any], step: Step, errors: Mapping[UUID, psycop
 def read_refused(conn: Connection[Any]) -> Sequence[Refused]:
     """Read what is set aside, by step and reason, the most frequent reasons first."""
     with conn.cursor(row_factory=class_row(Refused)) as cur:
-        return cur.execute(_SQL.read_refused, {"most": _CAP, "few": _FEW}).fetchall()
+        return cur.execute(_SQL.read_refused, {"most": COUNT_CAP, "few": _FEW}).fetchall()
 
 
 def read_refusals(conn: Connection[Any], id_: UUID) -> Sequence[Refused]:

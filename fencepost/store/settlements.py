@@ -11,7 +11,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import class_row, scalar_row
 
-from fencepost.deliveries.models import ErrorClass, Keyless, Lease
+from fencepost.deliveries.models import COUNT_CAP, ErrorClass, Keyless, Lease
 from fencepost.deliveries.states import Cause, Fact, State, move
 from fencepost.store.queries import bigints, bools, byteas, floats, jsonbs, load, texts, uuids
 from fencepost.store.refused import write_batch
@@ -181,8 +181,6 @@ def pause_failing(
 
 # Deliveries that wait for a key which no worker has: why, how many, and since when.
 
-CAP: Final = 10_000
-"""Where counting stops, as lists do: a number above it means "more"."""
 
 _FEW: Final = 5
 _MEMORY: Final = timedelta(hours=1)
@@ -203,7 +201,7 @@ def note_keyless(conn: Connection[Any], whys: Mapping[UUID, str]) -> None:
 def read_keyless(conn: Connection[Any]) -> Sequence[Keyless]:
     """Read what waits, most first; a few reasons at most."""
     with conn.cursor(row_factory=class_row(Keyless)) as cur:
-        return cur.execute(_SQL.read_keyless, {"most": CAP + 1, "few": _FEW}).fetchall()
+        return cur.execute(_SQL.read_keyless, {"most": COUNT_CAP + 1, "few": _FEW}).fetchall()
 
 
 def forget_keyless(conn: Connection[Any]) -> None:

@@ -16,8 +16,8 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import class_row, dict_row, scalar_row
 
-from fencepost.deliveries.explanation import SILENT_AFTER, DeliveryContext, Explanation, explain
-from fencepost.deliveries.models import Delivery, Event, FencedWrite, TrailRow
+from fencepost.deliveries.explanation import DeliveryContext, Explanation, explain
+from fencepost.deliveries.models import SILENT_AFTER, Delivery, Event, FencedWrite, TrailRow
 from fencepost.deliveries.timeline import Excerpt, Timeline, build
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError

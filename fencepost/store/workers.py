@@ -10,7 +10,7 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from fencepost.deliveries.models import FencedWrite, Worker
+from fencepost.deliveries.models import SILENT_AFTER, FencedWrite, Worker
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import Purpose
 from fencepost.store.queries import load
@@ -19,8 +19,6 @@ _SQL = load("workers.sql")
 
 LATE_AFTER: Final = timedelta(seconds=15)
 """A beat comes every third of a lease, ten seconds by default, and may take a while."""
-SILENT_AFTER: Final = timedelta(seconds=30)
-"""A worker that has said nothing for so long counts as gone."""
 _MOST: Final = 500
 
 

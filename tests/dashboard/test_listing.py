@@ -123,7 +123,7 @@ def test_many_are_told_by_the_figures(
     stage.deliveries(other, 4)
     assert "12 match." in viewer.get("/deliveries").text
     roll(stage.conn)
-    monkeypatch.setattr(lists, "CAP", 5)
+    monkeypatch.setattr(lists, "COUNT_CAP", 5)
     assert "About 12 match." in viewer.get("/deliveries").text
     assert "About 8 match." in viewer.get(f"/deliveries?from=-1h&sub={one}").text
     assert "About 12 match." in viewer.get(f"/deliveries?from=-1h&sub={one}&sub={other}").text

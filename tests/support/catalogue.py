@@ -331,7 +331,7 @@ CASES: Final = read("""
 32 a Retry-After that is a date is not understood | eth-cscs/pyfirecrest#118
   unit/retry: readable values are read and clamped
 33 Retry-After is read on 429 and not on 503 | hook0/hook0, main.rs
-  unit/outcomes: retry after counts on 429 and 503 only
+  unit/outcomes: retry after counts on every status that is retried
   postgres/worker: retry after is a floor
 35 a 410 is tried again for days | Standard Webhooks, status codes
   postgres/worker: what no retry mends is dead at once and 410 pauses

@@ -17,7 +17,7 @@ database, by the one function of ``fencepost.store.connections``."""
 GUARDED = "worker/transport/"
 """All that is in here goes to users' endpoints, through the resolver that judges addresses."""
 OTHERS = {
-    "dashboard/api/requests.py": "gives up on a client that keeps silent",
+    "dashboard/security.py": "gives up on a client that keeps silent",
     "dashboard/views/live.py": "notices that a client has left",
     "fencepost/bench/receivers.py": "asks receivers of its own",
     "fencepost/bench/responder.py": "is a receiver",
@@ -27,6 +27,7 @@ OTHERS = {
     "fencepost/subscriptions/egress.py": "looks up where Fencepost itself listens",
     "fencepost/publish.py": "seals in a thread of a producer's own loop",
     "fencepost/settings/__init__.py": "reads this machine's name",
+    "worker/metrics.py": "listens for probes",
     "worker/worker.py": "talks to systemd",
 }
 
