@@ -1,5 +1,5 @@
 #!/bin/sh
-# Write the newest versions of everything that Fencepost needs into $1, tried in an empty environment.
+# Install the newest dependencies in an empty environment and write their versions to $1.
 set -eu
 cd "$(dirname "$0")/.."
 . scripts/python.sh

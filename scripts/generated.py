@@ -1,64 +1,85 @@
-"""Write the generated parts of the documents anew: diagrams and tables that the code has.
+"""Regenerate the tables and diagrams in docs/ from the code.
 
-``--check`` writes nothing and exits 1 when they are not current.
+With ``--check``, write nothing and exit with 1 if any is out of date.
 """
 
 from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
-import figures
-import reference
+from flask import g
+from prometheus_client import Counter, Gauge
+from prometheus_client.core import Metric
 
 from fencepost import settings
+from fencepost.cli.migrate import prepare
 from fencepost.dashboard import create_app
-from fencepost.dashboard.access import as_markdown as access_as_markdown
+from fencepost.dashboard.database import connection
+from fencepost.dashboard.models import db
+from fencepost.dashboard.views.health import Numbers
 from fencepost.deliveries import states
-from fencepost.encryption.keyring import Keyring
+from fencepost.local.postgres import database
 from fencepost.receiver import Inbox
 from fencepost.settings import Settings
-from support import catalogue  # type: ignore[import-not-found]  # of tests/
+from fencepost.store.lists import read_clock
+from fencepost.worker import metrics as worker_metrics
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 
 
-def _access() -> str:
-    """Ask the application for its routes; it opens no connection, and the keys are for nothing."""
-    environ = {
-        "FENCEPOST_DATABASE_URL": "postgresql://nobody@localhost/nothing",
-        "FENCEPOST_KEYS": Keyring.generate(),
-        "FENCEPOST_ENDPOINT_KEYS": Keyring.generate(),
-        "FENCEPOST_SECRET_KEY": Keyring.generate(),
-    }
-    return access_as_markdown(create_app(Settings.load(environ)))
+def _metrics() -> str:
+    """List both programs' metrics. Collecting the dashboard's needs a temporary database."""
+    with (
+        TemporaryDirectory(prefix="fencepost-") as home,
+        database(Settings.load({"FENCEPOST_HOME": f"{home}/home"})) as config,
+    ):
+        prepare(config)
+        with create_app(config).test_request_context():
+            g.now = read_clock(connection())
+            dashboard = list(Numbers().collect())
+            db.session.remove()
+            db.engine.dispose()
+    worker = [
+        metric
+        for collector in vars(worker_metrics).values()
+        if isinstance(collector, Counter | Gauge)
+        for metric in collector.collect()
+    ]
+    return f"{_metric_table('Dashboard', dashboard)}\n\n{_metric_table('Worker', worker)}"
+
+
+def _metric_table(program: str, metrics: Iterable[Metric]) -> str:
+    lines = [f"| {program} metric | Meaning |", "|---|---|"]
+    for metric in metrics:
+        name = f"{metric.name}_total" if metric.type == "counter" else metric.name
+        if labels := ", ".join(getattr(metric, "_labelnames", ())):
+            name += f"{{{labels}}}"
+        lines.append(f"| `{name}` | {metric.documentation} |")
+    return "\n".join(lines)
 
 
 PARTS: Final[Mapping[str, Mapping[str, Callable[[], str]]]] = {
-    "README.md": {"figures": figures.quoted},
-    "docs/access.md": {"access": _access},
     "docs/architecture.md": {
         "states": lambda: f"```mermaid\n{states.as_mermaid()}\n```",
         "causes": states.causes_as_markdown,
     },
-    "docs/commands.md": {"commands": reference.commands},
     "docs/receiving.md": {"inbox": lambda: f"```sql\n{Inbox.ddl}\n```"},
     "docs/reference.md": {
         "settings": settings.as_markdown,
         "states": states.states_as_markdown,
-        "metrics": reference.metrics,
+        "metrics": _metrics,
     },
-    "docs/scaling.md": {"sizes": figures.sizes},
-    "docs/reliability.md": {"faults": catalogue.as_markdown},
 }
-"""By document: what stands between ``<!-- name -->`` and ``<!-- /name -->``."""
+"""For each document, what goes between ``<!-- name -->`` and ``<!-- /name -->``."""
 
 
 def rewritten(text: str, document: str) -> str:
-    """Give ``text`` with each part of the document replaced by its source of today.
+    """Return ``text`` with its generated parts brought up to date.
 
     Raises:
         ValueError: a part's markers are missing.
@@ -67,9 +88,9 @@ def rewritten(text: str, document: str) -> str:
         begin, end = f"<!-- {name} -->", f"<!-- /{name} -->"
         pattern = re.compile(f"(?<={re.escape(begin)}\n).*?(?={re.escape(end)})", re.DOTALL)
         part = f"\n{source()}\n\n"
-        text, found = pattern.subn(part.replace("\\", r"\\"), text)
-        if found != 1:
-            raise ValueError(f"{document} has {found} places between {begin} and {end}, not one")
+        text, count = pattern.subn(part.replace("\\", r"\\"), text)
+        if count != 1:
+            raise ValueError(f"{document} has {count} places between {begin} and {end}, not one")
     return text
 
 

@@ -1,11 +1,11 @@
 #!/bin/sh
-# Put the packages of the receiver in Node into the folder $1 of a virtual environment; Node comes along where there is none.
+# Install the Node receiver's packages in $1, a directory in a virtual environment. Install Node too if it is missing.
 set -eu
 cd "$(dirname "$0")/.."
 into=$1
 bin=$into/../bin
 
-# Node has a list of authorities of its own; what the machine trusts besides, pip and curl trust as well.
+# Node has its own CA list. Add the system's, which pip and curl trust.
 trusted=/etc/ssl/certs/ca-certificates.crt
 [ ! -r "$trusted" ] || export NODE_EXTRA_CA_CERTS="${NODE_EXTRA_CA_CERTS:-$trusted}"
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Make sure that there is a program that the tests need; print where: program.sh PACKAGE [OTHER NAMES…]
+# Find or install a program that the tests need, and print its path: program.sh PACKAGE [OTHER NAMES…]
 set -eu
 package=$1
 PATH=$PATH:/usr/sbin

@@ -1,4 +1,4 @@
-# Sourced: sets PYTHON to a Python 3.11 or later that can make virtual environments.
+# Sourced: sets PYTHON to a Python 3.11 or later that can create virtual environments.
 
 if [ -z "${PYTHON:-}" ]; then
     for PYTHON in python3 python3.14 python3.13 python3.12 python3.11 none; do
@@ -10,7 +10,7 @@ if ! "$PYTHON" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
     exit 1
 fi
 
-# Debian keeps the parts that make environments in a package of their own.
+# Debian ships venv support as a separate package.
 if ! "$PYTHON" -c 'import ensurepip, venv' 2>/dev/null; then
     package="python$("$PYTHON" -c 'import sys; print("%d.%d" % sys.version_info[:2])')-venv"
     if [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then

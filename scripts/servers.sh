@@ -1,5 +1,5 @@
 #!/bin/sh
-# Put servers that Debian 12 does not have into the folder $1: PostgreSQL 16 and 17 from conda-forge, and the
+# Install servers that Debian 12 lacks in $1: PostgreSQL 16 and 17 from conda-forge, and the
 # PgBouncer of Debian 13 with the libraries that it was built for.
 set -eu
 mkdir -p "$1"

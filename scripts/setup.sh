@@ -1,5 +1,5 @@
 #!/bin/sh
-# Make or complete the virtual environment $1: Fencepost, editable, with the extras $2, at the versions of $3.
+# Create or update the virtual environment $1 with an editable Fencepost, the extras $2 and the constraints in $3.
 set -eu
 cd "$(dirname "$0")/.."
 venv=$1 extras=$2 versions=${3:-constraints.txt}
@@ -10,12 +10,12 @@ if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
     "$PYTHON" -m venv --clear "$venv"
 fi
 
-# On a terminal pip shows what it downloads; a log gets its errors alone.
+# Show pip's progress on a terminal, and only its errors in a log.
 [ -t 1 ] && quiet= || quiet=--quiet
 pip() {
     PIP_DISABLE_PIP_VERSION_CHECK=1 "$venv/bin/python" -m pip install $quiet -c "$versions" "$@"
 }
 echo "Installing fencepost[$extras] into $venv; the first time takes about a minute"
-# The build's own tools first: they are pinned too, so the build needs no environment of its own.
+# Install the pinned build tools first, so the build needs no isolated environment.
 pip hatchling editables
 pip --no-build-isolation --editable ".[$extras]"

@@ -1,9 +1,8 @@
-"""Deliveries under random faults, and the account of them: ``make soak``.
+"""Deliver events under random faults and print an account of them: ``make soak``.
 
-Producers publish in transactions, some of which they roll back; workers are killed and frozen, the
-database is cut off and crashes, receivers refuse, and lose their answers. One subscription's
-receiver has the inbox, and pays what it is told to. At the end everything is compared: what was
-acknowledged, what the trail says, what receivers wrote down, what was paid.
+Producers roll back some transactions. Workers are killed and frozen, the database drops connections
+and crashes, and receivers fail requests and lose responses. One receiver uses the inbox to record
+payments. At the end, acknowledged events, trails, received requests and payments are compared.
 """
 
 from __future__ import annotations
@@ -38,20 +37,21 @@ from support.waiting import eventually
 BATCH: Final = 50
 """Events in a transaction; the first of them is a payment."""
 AHEAD: Final = 20_000
-"""Events that a shop may be ahead of the workers, those that sleep after a failure included; of few
-a tenth: faults must have something to meet."""
+"""How many events the shop may be ahead of the workers, scheduled retries included.
+
+Short runs use a tenth of their events, so that publishing lasts long enough to meet faults.
+"""
 SUBSCRIPTIONS: Final = 16
-"""Who fails now and then is sent little at a time: one alone would leave the workers idle."""
-PAGE: Final = Path(__file__).resolve().parents[1] / "docs" / "reliability.md"
+"""A flaky subscription gets little concurrency, so a single one would leave workers idle."""
 
 
 @dataclass(frozen=True)
 class Account:
-    """What a soak came to; ``rows`` in the order in which they are shown."""
+    """The result of a soak test, with ``rows`` in display order."""
 
     rows: Sequence[tuple[str, int]]
     faults: Sequence[str] = field(default_factory=tuple)
-    """What must not have happened, and did."""
+    """The guarantees that were violated."""
 
 
 def _event(number: int, place: int) -> NewEvent:
@@ -63,26 +63,19 @@ def _event(number: int, place: int) -> NewEvent:
 
 
 class Shop:
-    """Publishes until so many events are acknowledged, whatever happens to its connection.
+    """A producer that publishes until ``count`` events are acknowledged, despite outages."""
 
-    Args:
-        url: of the database.
-        sealing: with the keys of payloads.
-        count: events to get acknowledged.
-        chance: which transactions are rolled back.
-    """
-
-    def __init__(self, url: str, sealing: Producer, count: int, chance: random.Random) -> None:
+    def __init__(self, url: str, sealing: Producer, count: int, rng: random.Random) -> None:
         self.committed: list[int] = []
         self.rolled_back: list[int] = []
         self._url = url
         self._sealing = sealing
         self._count = count
         self._ahead = min(AHEAD, count // 10)
-        self._chance = chance
+        self._rng = rng
 
     def run(self) -> None:
-        """Publish batch after batch; one whose answer was lost is published again, by its keys."""
+        """Publish batches, repeating unacknowledged ones with the same idempotency keys."""
         number = 0
         while len(self.committed) * BATCH < self._count:
             try:
@@ -109,7 +102,7 @@ class Shop:
 
     def _publish(self, conn: Connection[Any], number: int) -> None:
         publish_sealed_many(conn, [_event(number, n) for n in range(BATCH)], producer=self._sealing)
-        if self._chance.random() < 0.1:
+        if self._rng.random() < 0.1:
             conn.rollback()
             self.rolled_back.append(number)
         else:
@@ -118,15 +111,11 @@ class Shop:
 
 
 def soak(
-    count: int, seed: int, folder: Path, *, tell: Callable[[str], object] = lambda _: None
+    count: int, seed: int, folder: Path, *, report: Callable[[str], object] = lambda _: None
 ) -> Account:
     """Deliver ``count`` events under faults, and account for them.
 
-    Args:
-        count: of events.
-        seed: the same one draws the same chances.
-        folder: for everything that is written; the system user of PostgreSQL must get into it.
-        tell: hears what is done, for who waits.
+    PostgreSQL's system user must be able to enter ``folder``.
     """
     keys, endpoint_keys = Keyring.generate(), Keyring.generate()
     with ExitStack() as stack:
@@ -142,13 +131,13 @@ def soak(
             "FENCEPOST_LEASE_SECONDS": str(LEASE_SECONDS),
             "FENCEPOST_TRANSPORT": "curl",
         }
-        fickle = stack.enter_context(_fickle(folder, seed))
+        flaky = stack.enter_context(_flaky(folder, seed))
         payer = stack.enter_context(_payer(server, folder))
         with psycopg.connect(server.superuser_url(), autocommit=True) as conn:
             keyring = Keyring.parse(endpoint_keys)
             for n in range(SUBSCRIPTIONS):
                 subscribe(
-                    conn, keyring, fickle[0], event_type_patterns=[f"soak.{n}"], max_attempts=50
+                    conn, keyring, flaky[0], event_type_patterns=[f"soak.{n}"], max_attempts=50
                 )
             _, secret = subscribe(
                 conn, keyring, payer.url, event_type_patterns=["invoice.paid"], max_attempts=50
@@ -158,20 +147,20 @@ def soak(
         trouble = stack.enter_context(Trouble(environ, server, folder, seed=seed))
         shop = Shop(server.url(), Producer(Keyring.parse(keys)), count, random.Random(seed))
         shop.run()
-        tell("all are published")
+        report("all are published")
         trouble.end()
-        fickle[1].send(signal.SIGUSR1)
+        flaky[1].send(signal.SIGUSR1)
         with psycopg.connect(server.superuser_url(), autocommit=True) as conn:
             _wait_until_done(conn)
-            tell("all are delivered")
+            report("all are delivered")
             return _account(conn, shop, trouble, folder / "requests", payer)
 
 
 @contextmanager
-def _fickle(folder: Path, seed: int) -> Iterator[tuple[str, Running]]:
+def _flaky(folder: Path, seed: int) -> Iterator[tuple[str, Running]]:
     script = Path(__file__).parent / "support/flaky_receiver.py"
     command = [sys.executable, str(script), "--log", str(folder / "requests"), "--seed", str(seed)]
-    log = folder / "fickle.log"
+    log = folder / "flaky.log"
     with Running(command, {"PATH": "/usr/bin:/bin"}, log) as process:
         yield eventually(lambda: log.read_text().strip()), process
 
@@ -248,7 +237,7 @@ def _account(
 
 
 def _paid_for(conn: Connection[Any], payer: ExampleReceiver) -> list[tuple[object, ...]]:
-    """Give the last request for each event that the receiver's inbox has."""
+    """Return the last request for each event that the receiver's inbox has."""
     with psycopg.connect(payer.database_url) as own:
         inbox = [id_ for (id_,) in own.execute("SELECT webhook_id FROM webhook_inbox")]
     return conn.execute(
@@ -263,33 +252,26 @@ def _paid_for(conn: Connection[Any], payer: ExampleReceiver) -> list[tuple[objec
 
 
 def main() -> int:
-    """Soak, print the account, and write it into the documentation."""
+    """Run the soak test and print its account."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--deliveries", type=int, default=1_000_000)
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))
-    chosen = parser.parse_args()
-    print(f"seed {chosen.seed}", flush=True)
+    options = parser.parse_args()
+    print(f"seed {options.seed}", flush=True)
     began = time.monotonic()
 
-    def tell(what: str) -> None:
+    def report(what: str) -> None:
         print(f"{time.monotonic() - began:.0f} s: {what}", flush=True)
 
     with tempfile.TemporaryDirectory(prefix="fencepost-soak-") as folder:
         Path(folder).chmod(0o711)
-        account = soak(chosen.deliveries, chosen.seed, Path(folder), tell=tell)
+        account = soak(options.deliveries, options.seed, Path(folder), report=report)
     minutes = (time.monotonic() - began) / 60
-    table = "\n".join(f"| {name} | {count:,} |" for name, count in account.rows)
-    text = (
-        f"`python tests/soak.py --deliveries {chosen.deliveries} --seed {chosen.seed}`,"
-        f" {minutes:.0f} minutes:\n\n| | |\n| --- | --- |\n{table}\n"
-    )
-    print(text)
+    print(f"{options.deliveries:,} deliveries with seed {options.seed} in {minutes:.0f} minutes")
+    for name, count in account.rows:
+        print(f"{count:>12,}  {name}")
     for fault in account.faults:
         print(f"FAULT {fault}")
-    if not account.faults and PAGE.exists():
-        before, _, rest = PAGE.read_text(encoding="utf-8").partition("<!-- soak -->\n")
-        after = rest.partition("<!-- /soak -->")[2]
-        PAGE.write_text(f"{before}<!-- soak -->\n\n{text}\n<!-- /soak -->{after}", encoding="utf-8")
     return bool(account.faults)
 
 

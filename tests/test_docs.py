@@ -1,4 +1,4 @@
-"""What the documents tell people to type exists."""
+"""The commands and settings that the documents mention exist."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SETTINGS = {f"FENCEPOST_{name.upper()}" for name in Settings.__dataclass_fields_
 
 
 def commands(text: str) -> list[str]:
-    """Give each ``fencepost …`` that stands in a line of shell or in the text."""
+    """Return every ``fencepost`` command in a shell block or in inline code."""
     shell = re.findall(r"^(?:\w+=\S+ )*(fencepost [a-z].*)$", text, re.MULTILINE)
     return shell + re.findall(r"`(fencepost [a-z][^`]*)`", text)
 
@@ -44,7 +44,7 @@ def test_every_command_and_option_exists(document: Path) -> None:
 def test_every_setting_exists(document: Path) -> None:
     text = document.read_text(encoding="utf-8")
     named = {name.removesuffix("_FILE") for name in re.findall(r"FENCEPOST_[A-Z_]*[A-Z]", text)}
-    clients = {"FENCEPOST_URL", "FENCEPOST_TOKEN"}  # of whoever asks the API
+    clients = {"FENCEPOST_URL", "FENCEPOST_TOKEN"}  # used by the API examples
     assert named <= SETTINGS | clients | {"FENCEPOST_CONFIG"}
 
 

@@ -1,4 +1,4 @@
-"""The wheel works alone: whole with the server extra, small without it."""
+"""The wheel works without the checkout, with and without the server extra."""
 
 from __future__ import annotations
 
@@ -44,8 +44,10 @@ print(json.dumps([str(resource(name)) for name in ("templates", "static", "migra
 
 @pytest.fixture(scope="session")
 def place() -> Iterator[Path]:
-    """A folder of our own: each start of pytest closes the one that it makes to other users,
-    and as root the embedded PostgreSQL is one."""
+    """A directory that the embedded PostgreSQL can enter when the tests run as root.
+
+    Every pytest run closes pytest's own temporary directory to other users.
+    """
     folder = Path(tempfile.mkdtemp(prefix="fencepost-wheel-"))
     yield folder
     shutil.rmtree(folder)
@@ -78,7 +80,7 @@ def producer_env(place: Path, wheel: Path) -> Path:
 
 
 def installed(folder: Path, what: str) -> Path:
-    """Make an environment, install there at our pinned versions, and give its ``bin``."""
+    """Install into a new environment at the pinned versions, and return its ``bin``."""
     venv.create(folder, with_pip=True)
     bin_dir = folder / "bin"
     pip = [str(bin_dir / "python"), "-m", "pip", "--disable-pip-version-check", "install", "-q"]
@@ -124,8 +126,8 @@ def test_the_wheel_holds_every_page_asset_migration_and_statement(wheel: Path) -
 
 
 def test_the_server_runs_from_the_wheel_alone(server_env: Path, tmp_path: Path) -> None:
-    told = run([str(server_env / "fencepost"), "--help"], cwd=tmp_path).stdout
-    assert "demo" in told
+    output = run([str(server_env / "fencepost"), "--help"], cwd=tmp_path).stdout
+    assert "demo" in output
     places = json.loads(run([str(server_env / "python"), "-c", RESOURCES], cwd=tmp_path).stdout)
     for place in places:
         assert Path(place).is_relative_to(server_env.parent)
@@ -182,7 +184,7 @@ def test_the_tutorial_can_be_followed(server_env: Path) -> None:
 
 
 def fetch(url: str) -> str:
-    """Give a page's text; a status of 400 or more is an error."""
+    """Return a page's text; a status of 400 or more is an error."""
     with urllib.request.urlopen(url, timeout=30) as answer:  # noqa: S310  # http, and ours
         return str(answer.read().decode())
 

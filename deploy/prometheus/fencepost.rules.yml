@@ -1,4 +1,4 @@
-# Alerts on what lasts, not on single failures. Each has a line in docs/operating.md: what it means and what to do.
+# These alerts fire on sustained problems, not single failures. docs/operating.md has what to check for each.
 groups:
   - name: fencepost
     rules:
@@ -19,7 +19,7 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: An event has waited for {{ $value | humanizeDuration }} to meet its subscriptions.
+          summary: An event has waited for {{ $value | humanizeDuration }} for fan-out.
       - alert: FencepostKeyMissing
         expr: max(fencepost_deliveries_without_key) > 0
         for: 2m
@@ -37,19 +37,19 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value | humanize }} deliveries died within an hour."
+          summary: "{{ $value | humanize }} deliveries entered the DLQ in the last hour."
       - alert: FencepostLeaseExpiries
         expr: max(increase(fencepost_lease_expiries_total[15m])) > 10
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: Workers die, freeze or lose the database; their receivers may see requests twice.
+          summary: Workers are dying, freezing or losing the database. Receivers may see requests twice.
       - alert: FencepostOldTransaction
         expr: max(fencepost_oldest_transaction_seconds) > 1800
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: A transaction has been open for {{ $value | humanizeDuration }}, and the tables grow meanwhile.
+          summary: A transaction has been open for {{ $value | humanizeDuration }}, which blocks vacuum.
       - alert: FencepostClockWrong
         expr: max(fencepost_clock_skew_seconds) > 30
         for: 5m
@@ -61,4 +61,4 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: The workers do not keep up with counting; figures are {{ $value | humanizeDuration }} old.
+          summary: Workers are behind on statistics, which are {{ $value | humanizeDuration }} old.

@@ -1,7 +1,7 @@
 """A receiver in Django, in one file: ``gunicorn django_receiver:app`` in this folder.
 
-``DATABASE_URL`` names a database with the tables of ``tables.py``, ``WEBHOOK_SECRETS`` the
-endpoint's signing secrets, with spaces between. In a project of yours ``Inbox.ddl`` is for a
+Set ``DATABASE_URL`` to a database with the tables from ``tables.py``, and ``WEBHOOK_SECRETS`` to
+the signing secrets, separated by spaces. In your own project, create the inbox in a
 migration: ``migrations.RunSQL(Inbox.ddl)``.
 """
 
@@ -23,22 +23,22 @@ from fencepost.receiver import Inbox, RefusedError, verify
 SECRETS = os.environ["WEBHOOK_SECRETS"].split()
 
 
-@csrf_exempt  # the signature says who sent it
+@csrf_exempt  # the signature authenticates the sender
 @require_POST
 def receive(request: HttpRequest) -> HttpResponse:
-    """Act on an event, once."""
+    """Handle an event exactly once."""
     try:
         verify(request.body, request.headers, SECRETS)
         with transaction.atomic():
             if Inbox(connection).once(request.headers):
                 act(json.loads(request.body))
-    except RefusedError as error:  # say why; the timeline of the delivery shows it
+    except RefusedError as error:  # the reason appears on the delivery's timeline
         return HttpResponse(str(error), status=error.status, content_type="text/plain")
     return HttpResponse(status=204)
 
 
 def act(event: dict[str, Any]) -> None:
-    """Do what the event is about, in the transaction that the inbox is in."""
+    """Apply the event, in the same transaction as its inbox record."""
     if event["type"] == "invoice.paid":
         with connection.cursor() as cursor:
             cursor.execute("INSERT INTO payments VALUES (%(invoice)s, %(amount)s)", event)

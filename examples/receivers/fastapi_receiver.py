@@ -1,7 +1,7 @@
 """A receiver in FastAPI, with psycopg: ``uvicorn fastapi_receiver:app`` in this folder.
 
-``DATABASE_URL`` names a database with the tables of ``tables.py``, ``WEBHOOK_SECRETS`` the
-endpoint's signing secrets, with spaces between.
+Set ``DATABASE_URL`` to a database with the tables from ``tables.py``, and ``WEBHOOK_SECRETS`` to
+the signing secrets, separated by spaces.
 """
 
 import json
@@ -34,7 +34,7 @@ app = FastAPI(lifespan=lifespan)
 
 @app.post("/webhooks", status_code=204)
 async def receive(request: Request) -> None:
-    """Act on an event, once."""
+    """Handle an event exactly once."""
     body = await request.body()
     verify(body, request.headers, SECRETS)
     async with pool.connection() as conn:
@@ -44,11 +44,11 @@ async def receive(request: Request) -> None:
 
 @app.exception_handler(RefusedError)
 async def refuse(_: Request, error: RefusedError) -> PlainTextResponse:
-    """Say why; the timeline of the delivery shows it."""
+    """Respond with the reason, which appears on the delivery's timeline."""
     return PlainTextResponse(str(error), error.status)
 
 
 async def act(conn: AsyncConnection, event: dict[str, Any]) -> None:
-    """Do what the event is about, in the transaction that the inbox is in."""
+    """Apply the event, in the same transaction as its inbox record."""
     if event["type"] == "invoice.paid":
         await conn.execute("INSERT INTO payments VALUES (%(invoice)s, %(amount)s)", event)

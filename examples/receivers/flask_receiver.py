@@ -1,7 +1,7 @@
 """A receiver in Flask, with SQLAlchemy: ``gunicorn flask_receiver:app`` in this folder.
 
-``DATABASE_URL`` names a database with the tables of ``tables.py``, ``WEBHOOK_SECRETS`` the
-endpoint's signing secrets, with spaces between.
+Set ``DATABASE_URL`` to a database with the tables from ``tables.py``, and ``WEBHOOK_SECRETS`` to
+the signing secrets, separated by spaces.
 """
 
 import json
@@ -25,7 +25,7 @@ app.config["MAX_CONTENT_LENGTH"] = 1 << 20
 
 @app.post("/webhooks")
 def receive() -> tuple[str, int]:
-    """Act on an event, once."""
+    """Handle an event exactly once."""
     body = request.get_data()
     verify(body, request.headers, SECRETS)
     with Session(engine) as session, session.begin():
@@ -36,11 +36,11 @@ def receive() -> tuple[str, int]:
 
 @app.errorhandler(RefusedError)
 def refuse(error: RefusedError) -> tuple[str, int]:
-    """Say why; the timeline of the delivery shows it."""
+    """Respond with the reason, which appears on the delivery's timeline."""
     return str(error), error.status
 
 
 def act(session: Session, event: dict[str, Any]) -> None:
-    """Do what the event is about, in the transaction that the inbox is in."""
+    """Apply the event, in the same transaction as its inbox record."""
     if event["type"] == "invoice.paid":
         session.execute(text("INSERT INTO payments VALUES (:invoice, :amount)"), event)

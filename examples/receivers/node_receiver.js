@@ -1,7 +1,7 @@
 // A receiver in Node: `npm install`, then `node node_receiver.js 8000` in this folder.
 //
-// DATABASE_URL names a database with the tables of tables.py, WEBHOOK_SECRETS the endpoint's
-// signing secrets, with spaces between.
+// Set DATABASE_URL to a database with the tables from tables.py, and WEBHOOK_SECRETS to the
+// signing secrets, separated by spaces.
 "use strict";
 
 const { createServer } = require("node:http");
@@ -13,25 +13,25 @@ const webhooks = process.env.WEBHOOK_SECRETS.split(" ").map((secret) => new Webh
 const pool = new Pool({ connectionString: process.env.DATABASE_URL });
 pool.on("error", (error) => console.error("a connection ended:", error.message));
 
-// Waits for a transaction that has the same event in hand: to its commit, or to its rollback.
+// If another transaction is handling the same event, this waits for it to commit or roll back.
 const ONCE = `
   INSERT INTO webhook_inbox AS inbox (endpoint, webhook_id) VALUES ('', $1)
       ON CONFLICT (endpoint, webhook_id) DO UPDATE
      SET requests = inbox.requests + 1, last_at = clock_timestamp()
   RETURNING inbox.requests = 1 AS is_first`;
 
-// Give the event, if one of our secrets signed it. The body is what came, not what was parsed and
-// written again; in Express, express.raw({ type: "*/*" }) keeps it.
+// Return the event if one of our secrets signed it. This needs the raw body; in Express, use
+// express.raw({ type: "*/*" }).
 function verify(body, headers) {
   for (const webhook of webhooks.slice(1)) {
     try {
       return webhook.verify(body, headers);
-    } catch {} // perhaps another secret
+    } catch {} // try the next secret
   }
   return webhooks[0].verify(body, headers);
 }
 
-// Act on an event, once: record and effect are one transaction.
+// Handle an event exactly once: the inbox record and the effect commit together.
 async function receive(id, event) {
   const client = await pool.connect();
   try {
@@ -41,12 +41,12 @@ async function receive(id, event) {
     await client.query("COMMIT");
     client.release();
   } catch (error) {
-    client.release(true); // closed, and so rolled back
+    client.release(true); // closing the connection rolls back
     throw error;
   }
 }
 
-// Do what the event is about, in the transaction that the record is in.
+// Apply the event, in the same transaction as its inbox record.
 async function act(client, event) {
   if (!event.type) throw new Error("the event does not name its type");
   if (event.type === "invoice.paid")

@@ -83,7 +83,7 @@ def start_receiver(fencepost: Fencepost, name: str, database_url: str) -> None:
 
 
 def after(diff: str) -> str:
-    """Give the text that a diff leads to."""
+    """Return the new side of a diff."""
     return "\n".join(line[1:] for line in diff.splitlines() if not line.startswith("-"))
 
 

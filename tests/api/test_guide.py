@@ -17,7 +17,7 @@ GUIDE = Path(__file__).parents[2] / "docs" / "api.md"
 
 
 def blocks(language: str) -> list[str]:
-    """Give the code of one language."""
+    """Return the code blocks in one language."""
     text = GUIDE.read_text(encoding="utf-8")
     found = re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert found, language
@@ -54,8 +54,8 @@ def test_the_guide_can_be_followed(
         died = (
             "while next(fencepost.deliveries.list(state='dlq', sub=shop['id']), None) is None: pass"
         )
-        told = run(sys.executable, "-c", "\n".join([first, died, *others]))
-    assert "1 can be sent again" in told
-    assert "1 are on their way" in told
-    assert "event_type 422 invalid" in told
+        output = run(sys.executable, "-c", "\n".join([first, died, *others]))
+    assert "1 can be sent again" in output
+    assert "1 are on their way" in output
+    assert "event_type 422 invalid" in output
     assert endpoint.requests[0].target == "/hook"

@@ -57,7 +57,7 @@ def test_the_first_steps_lead_to_a_delivered_event(
             {steps.replace("https://example.com", receiver.url)}
             until fencepost delivery list | grep DELIVERED; do sleep 0.1; done"""
         script = script.replace("--role admin", "--role admin --password-stdin <secret-key")
-        # It finds that the tests' server does without fsync.
+        # It reports that the test server runs without fsync.
         script = script.replace("fencepost doctor", "fencepost doctor || true")
         done = subprocess.run(
             ["sh", "-c", script.replace("/etc/fencepost", str(tmp_path))],
@@ -65,7 +65,9 @@ def test_the_first_steps_lead_to_a_delivered_event(
             capture_output=True, text=True, check=False, timeout=60,
         )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
-    assert [request.body for request in receiver.requests] == [b'{"invoice": 1}']
+    assert [request.body for request in receiver.requests] == [
+        b'{"type": "invoice.paid", "invoice": 1, "amount": 4200}'
+    ]
     modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.iterdir()}
     assert modes.pop("fencepost.conf") == 0o644
     assert set(modes.values()) == {0o600}

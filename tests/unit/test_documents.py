@@ -42,7 +42,7 @@ def test_make_alone_lists_every_target() -> None:
 
 
 def prose(document: Path) -> str:
-    """Give the text without its code, in which nothing is a link or a heading."""
+    """Return the text without code, which could be mistaken for links or headings."""
     text = document.read_text(encoding="utf-8")
     return re.sub(r"^```.*?^```$|`[^`\n]+`", _words, text, flags=re.MULTILINE | re.DOTALL)
 
@@ -52,7 +52,7 @@ def _words(code: re.Match[str]) -> str:
 
 
 def anchors(document: Path) -> set[str]:
-    """Give what GitHub lets link to: each heading in lower case, with hyphens for spaces."""
+    """Return GitHub's anchors: each heading in lower case, with hyphens for spaces."""
     seen: Counter[str] = Counter()
     found = set()
     for heading in re.findall(r"^#+ (.+)$", prose(document), re.MULTILINE):
