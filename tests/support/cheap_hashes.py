@@ -1,4 +1,4 @@
-"""Passwords of tests cost a millisecond, not a fifth of a second; programs hash as ever."""
+"""Make password hashing take 1 ms instead of 200 ms in tests. Subprocesses are unaffected."""
 
 from __future__ import annotations
 

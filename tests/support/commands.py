@@ -1,4 +1,4 @@
-"""How tests run commands: in this process, in an environment of the test's own."""
+"""Helpers for running commands, in this process or in a shell."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from support.waiting import eventually
 
 
 class Environ(Protocol):
-    """Makes the environment of a program; see ``environ`` in the tests' conftest."""
+    """Builds a program's environment. See the ``environ`` fixture."""
 
     def __call__(self, database_url: str | None = None, **settings: object) -> dict[str, str]: ...
 
 
 @dataclass(frozen=True)
 class Commands:
-    """``fencepost …`` against one database."""
+    """Runs ``fencepost`` commands against one database."""
 
     environ: Environ
     db_url: str | None
@@ -45,7 +45,7 @@ class Commands:
     def run_quietly(
         self, *args: object, status: int = 0, stdin: str | bytes | None = None, **settings: object
     ) -> Result:
-        """Run one that may fail without a word on stderr; ``settings`` are its environment."""
+        """Run a command that may fail with an empty stderr. ``settings`` go in its environment."""
         env: dict[str, str | None] = {**self.environ(self.db_url, **settings)}
         result = CliRunner().invoke(cli, [str(arg) for arg in args], input=stdin, env=env)
         assert result.exit_code == status, (result.output, result.exception)
@@ -56,30 +56,30 @@ class Commands:
         return json.loads(self.run(*args, "--json").stdout)
 
 
-# What ``fencepost doctor`` finds wrong, in a database that is well otherwise.
+# Findings of ``fencepost doctor``
 
 WORKER: Final[LiteralString] = (
     "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency, beat_at)"
     " VALUES (%s, 'n', %s, 'requests', 64, fencepost_now() - make_interval(secs => %s))"
 )
-"""A worker's id and version, and the seconds since it was heard."""
+"""Takes a worker's id, its version and the seconds since its last heartbeat."""
 
 
 def make_healthy(conn: Connection[Any]) -> None:
-    """Give a new database what a running worker gives it."""
+    """Make a new database look as if a worker were running."""
     conn.execute("SELECT webhook_ensure_partitions(3)")
     conn.execute(WORKER, ("w-1", __version__, 0))
 
 
 def findings(fencepost: Commands, **settings: Any) -> list[str]:
-    """What a doctor finds, besides good news and the missing fsync of the tests' server."""
+    """Return the doctor's warnings and problems, except the one about fsync being off."""
     printed = fencepost.run_quietly("doctor", status=1, **settings).stdout
     return [
         line for line in printed.splitlines() if line[:3] != "ok " and "fsync is off" not in line
     ]
 
 
-# A terminal in which a document is followed: its commands are typed, and what it shows is seen.
+# Following a document in a terminal
 
 PATIENCE = 600
 """Seconds for one block of commands: an installation may come from a slow mirror."""
@@ -89,7 +89,7 @@ _BLOCKS = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 def steps(document: str) -> Iterator[tuple[str, str]]:
-    """Give each block of commands with what its reader sees then, where that is told, or ""."""
+    """Yield each block of commands with the output shown after it, or "" if there is none."""
     blocks = _BLOCKS.findall(document)
     for number, (language, commands) in enumerate(blocks):
         if language == "sh":
@@ -98,12 +98,7 @@ def steps(document: str) -> Iterator[tuple[str, str]]:
 
 
 class Terminal:
-    """A shell in a folder; a command that fails ends it, and the test.
-
-    Args:
-        folder: where it starts; its output goes to a file there.
-        environ: all that it and its programs see.
-    """
+    """A shell that starts in ``folder`` and logs there. A failing command fails the test."""
 
     def __init__(self, folder: Path, environ: Mapping[str, str], *, name: str) -> None:
         self._log = folder / f"{name}.log"
@@ -118,11 +113,11 @@ class Terminal:
                 start_new_session=True,
             )
         self._typed = 0
-        self.type_ahead("trap : INT")  # Ctrl-C is for what runs in it
+        self.type_ahead("trap : INT")  # Ctrl-C stops the command, not the shell
 
     @property
     def output(self) -> str:
-        """All that stands there, without colours."""
+        """The output so far, without colours."""
         return _COLOURS.sub("", self._log.read_text())
 
     def type(self, commands: str) -> None:
@@ -134,13 +129,13 @@ class Terminal:
         assert prompt in self.output, f"{commands}\n{self.output}"
 
     def type_ahead(self, commands: str) -> None:
-        """Type lines of which the last one goes on."""
+        """Type lines without waiting for the last one to finish."""
         assert self._shell.stdin is not None
         self._shell.stdin.write(f"{commands}\n".encode())
         self._shell.stdin.flush()
 
     def follow(self, commands: str, shown: str) -> None:
-        """Type what a document says, and wait for what it shows; a look is taken again."""
+        """Type commands and wait for the expected output, repeating read-only ones if needed."""
         self.type(commands)
         is_look = commands.startswith("fencepost delivery show")
 
@@ -154,12 +149,12 @@ class Terminal:
         eventually(is_shown)
 
     def shows(self, text: str) -> bool:
-        """Tell whether these lines stand there one below the other; "…" is for anything."""
+        """Return whether the output has these consecutive lines. "…" matches anything."""
         lines = (".*?".join(map(re.escape, line.split("…"))) for line in text.splitlines())
         return re.search(r".*\n".join(lines), self.output) is not None
 
     def end(self) -> int:
-        """Press Ctrl-C, and leave when the prompt is back; give the status of what ran."""
+        """Press Ctrl-C, exit the shell and return the interrupted command's status."""
         assert self._shell.stdin is not None
         os.killpg(self._shell.pid, signal.SIGINT)
         self._shell.stdin.close()

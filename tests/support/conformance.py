@@ -1,6 +1,6 @@
-"""What Schemathesis cannot read from the document: our formats, and what no schema can say.
+"""Schemathesis hooks for formats and rules that the OpenAPI document cannot express.
 
-Its command line loads this module by the name in ``SCHEMATHESIS_HOOKS``.
+Schemathesis loads this module through ``SCHEMATHESIS_HOOKS``.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from schemathesis.openapi.checks import RejectedPositiveData
 
 RELATED: Final = frozenset(
     {
-        "code", "from", "min_attempts",  # the other end may lie before them
+        "code", "from", "min_attempts",  # the range may be reversed
         "backoff_cap_seconds", "max_attempts", "no_retry_statuses", "retry_statuses",
         "headers", "secret", "signature_header",  # the scheme and the preset decide
-        "url",  # which hosts may be called is the operator's choice
-        "confirm", "reason",  # as the draft has it
-        "event_type",  # in whose place Schemathesis also tries ids from other answers
+        "url",  # the operator decides which hosts are allowed
+        "confirm", "reason",  # must match the draft
+        "event_type",  # Schemathesis also tries ids from other responses here
     }
 )  # fmt: skip
-"""Fields whose values may be refused although they are of the right form."""
+"""Fields whose values can be rejected even when well-formed."""
 
 CURSORS: Final = frozenset({"after", "before"})
 
@@ -57,7 +57,7 @@ schemathesis.openapi.media_type(
 
 @schemathesis.hook
 def before_load_schema(_context: Any, raw_schema: dict[str, Any]) -> None:
-    """Leave out what cannot be made up, cursors, and examples where ``media_type`` has better."""
+    """Drop cursors, which cannot be generated, and examples that ``media_type`` replaces."""
     for path in raw_schema["paths"].values():
         for operation in path.values():
             kept = [each for each in operation["parameters"] if each["name"] not in CURSORS]
@@ -69,7 +69,7 @@ def before_load_schema(_context: Any, raw_schema: dict[str, Any]) -> None:
 @schemathesis.hook
 def filter_failure(_context: Any, failure: Any, _case: Any, response: Any) -> bool:
     """Keep a failure, unless the API was right."""
-    if response.status_code == 414:  # gunicorn's own answer: the address is too long
+    if response.status_code == 414:  # from gunicorn: the URL is too long
         return False
     is_refusal = isinstance(failure, RejectedPositiveData)
     return not (is_refusal and response.json().get("field") in RELATED)

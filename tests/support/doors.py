@@ -1,7 +1,7 @@
-"""Every way to publish, or to record in an inbox, with the real library behind each.
+"""Publishing and inbox calls through each supported database library.
 
-Run as a program, ``doors.py NAME``, it publishes one event to ``DATABASE_URL`` in an open
-transaction, says so, and waits to be killed.
+As a program, ``doors.py NAME`` publishes one event to ``DATABASE_URL`` without committing, prints
+"published" and waits to be killed.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ from fencepost.receiver.signatures import Headers
 
 @dataclass(frozen=True, slots=True)
 class Transaction:
-    """An open transaction of some library; leaving its door commits, an error rolls back."""
+    """An open transaction in one library. It commits on exit, or rolls back on an error."""
 
     publish: Callable[..., UUID]
-    """``publish`` without its first argument, and with nothing to await."""
+    """A synchronous ``publish`` bound to this connection."""
     execute: Callable[[str], object]
-    """Does something else in the same transaction."""
+    """Runs a statement in the same transaction."""
     once: Callable[..., bool]
-    """``Inbox(connection).once``, with nothing to await; ``endpoint`` is the inbox's."""
+    """A synchronous ``Inbox(connection).once``. ``endpoint`` is passed to the inbox."""
 
 
 Door = Callable[[str], AbstractContextManager[Transaction]]
@@ -48,7 +48,7 @@ Door = Callable[[str], AbstractContextManager[Transaction]]
 
 @contextmanager
 def through_sql(url: str) -> Iterator[Transaction]:
-    """As in any other language; the payload goes in clear."""
+    """Publish an unencrypted payload with the SQL function, as other languages do."""
 
     def call(
         event_type: str,
@@ -104,7 +104,7 @@ def through_session(url: str) -> Iterator[Transaction]:
 
 @contextmanager
 def through_scoped_session(url: str) -> Iterator[Transaction]:
-    """What Flask-SQLAlchemy's ``db.session`` is."""
+    """Use a scoped session, like Flask-SQLAlchemy's ``db.session``."""
     with _engine(url) as engine:
         session = scoped_session(sessionmaker(engine))
         try:
@@ -171,7 +171,7 @@ DOORS: Mapping[str, Door] = {
 
 
 def engine_url(url: str) -> sqlalchemy.URL:
-    """Give a libpq URL to SQLAlchemy, on psycopg."""
+    """Convert a libpq URL for SQLAlchemy's psycopg dialect."""
     return sqlalchemy.make_url(url).set(drivername="postgresql+psycopg")
 
 
@@ -208,7 +208,7 @@ def django_at(url: str, **options: object) -> Iterator[None]:
 
 
 def _of_session(session: Any) -> Transaction:
-    """Of a Session, a scoped_session or a Connection."""
+    """Wrap a Session, scoped_session or Connection."""
     return Transaction(
         partial(publish, session),
         lambda text: session.execute(sqlalchemy.text(text)),
@@ -236,7 +236,7 @@ def _awaited(runner: asyncio.Runner, connection: Any, execute: Callable[[str], A
 
 
 async def _started(waiting: Any) -> Any:
-    """An awaitable that is no coroutine, as one."""
+    """Wrap an awaitable in a coroutine."""
     return await waiting
 
 
@@ -244,7 +244,7 @@ def _main(name: str) -> None:
     with DOORS[name](os.environ["DATABASE_URL"]) as transaction:
         transaction.execute("INSERT INTO orders VALUES ('order-1')")
         transaction.publish("order.paid", b'{"order":1}')
-        print("published", flush=True)  # what the test waits for
+        print("published", flush=True)  # the test waits for this
         sys.stdin.read()
 
 

@@ -1,4 +1,4 @@
-"""A dashboard whose first process to publish dies between its commit and the answer."""
+"""A dashboard that dies once, between committing an event and responding."""
 
 from __future__ import annotations
 
@@ -13,12 +13,7 @@ from fencepost.settings import Settings
 
 
 class DyingServer(Server):
-    """gunicorn puts a new process in the place of the one that dies.
-
-    Args:
-        settings: of the dashboard.
-        grave: a file that is there once a process has died.
-    """
+    """Creates the file ``grave`` when a process dies, so that its replacement survives."""
 
     def __init__(self, settings: Settings, grave: Path) -> None:
         self._grave = grave

@@ -1,4 +1,4 @@
-"""The receivers of ``examples/``, as real servers on loopback that can be killed whole."""
+"""Runs the receivers in ``examples/`` as real servers on loopback."""
 
 from __future__ import annotations
 
@@ -36,10 +36,7 @@ COMMANDS: Final[Mapping[str, Sequence[str]]] = MappingProxyType(
 
 
 class ExampleReceiver:
-    """One example, with its tables in a database of its own.
-
-    ``start`` it when ``secrets`` has what its subscriptions sign with.
-    """
+    """An example receiver with its own database. Fill ``secrets`` before calling ``start``."""
 
     def __init__(self, name: str, database_url: str, log: Path) -> None:
         self.secrets: list[str] = []
@@ -59,7 +56,7 @@ class ExampleReceiver:
             conn.execute(tables)
 
     def start(self) -> None:
-        """Start it, in a process group of its own, and wait until it listens."""
+        """Start the server in a new process group and wait until it listens."""
         with self.log.open("ab") as output:
             self._process = subprocess.Popen(
                 self._command,
@@ -72,7 +69,7 @@ class ExampleReceiver:
         eventually(self._listens)
 
     def kill(self) -> None:
-        """End all of its processes at once, as a machine that fails does."""
+        """Kill all of its processes, as a machine failure would."""
         if self._process is not None:
             os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait()
@@ -93,16 +90,16 @@ class ExampleReceiver:
             sys.stderr.write(self.log.read_text()[-4000:])
 
 
-# Node for the tests: what the documents and examples have in JavaScript runs as it stands.
+# Node, for the JavaScript in the documents and examples
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 _PACKAGES: Final = Path(sys.prefix) / "node"
 
 
 def node_environ() -> Mapping[str, str]:
-    """Give an environment in which ``node`` finds its packages; who comes first fetches them.
+    """Return an environment in which ``node`` finds its packages, installing them on first use.
 
-    Where they cannot be had, the test is skipped, and says so.
+    Skips the test if they are unavailable.
     """
     _PACKAGES.mkdir(exist_ok=True)
     with (_PACKAGES / "lock").open("w") as lock:
@@ -111,7 +108,7 @@ def node_environ() -> Mapping[str, str]:
             fetch = ["/bin/sh", str(ROOT / "scripts" / "node.sh"), str(_PACKAGES)]
             if status := subprocess.run(fetch, check=False).returncode:
                 pytest.skip(f"no packages for Node: scripts/node.sh ended with {status}")
-    own = Path(sys.prefix) / "bin"  # there is one where the machine has none
+    own = Path(sys.prefix) / "bin"  # has Node if the system does not
     return {
         "PATH": f"{os.environ['PATH']}{os.pathsep}{own}",
         "NODE_PATH": str(_PACKAGES / "node_modules"),

@@ -1,4 +1,4 @@
-"""Rows that tests need, made with as little as each test says."""
+"""Factories for database rows, with defaults for everything a test leaves out."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ DUE = "fencepost_now()"
 def report_worker(
     conn: Connection[Any], keyring: Keyring, endpoint_keyring: Keyring | None = None
 ) -> None:
-    """Let a worker report itself, and which keys it has."""
+    """Record a heartbeat for a worker with these keys."""
     checks = [*keyring.checks("payloads")]
     if endpoint_keyring is not None:
         checks += endpoint_keyring.checks("endpoints")
@@ -63,12 +63,11 @@ def make_deliveries(
     event_id: UUID | None = None,
     event_type: str = "invoice.paid",
 ) -> list[UUID]:
-    """Insert ENCRYPTED deliveries with the first two rows of their trails.
+    """Insert ENCRYPTED deliveries with their first two trail rows.
 
-    Args:
-        due: an SQL expression; ``n`` counts from 1.
-        lane: 0 live, 1 replay, 2 suspect.
-        event_id: of this event, which a subscription meets once; None: each of its own.
+    ``due`` is an SQL expression in which ``n`` counts from 1. ``lane`` is 0 for live, 1 for replay
+    and 2 for suspect. Each delivery gets its own event unless ``event_id`` is passed; an event can
+    have only one delivery per subscription.
     """
     rows = conn.execute(
         f"""
@@ -99,7 +98,7 @@ def make_deliveries(
 
 
 def publish(conn: Connection[Any], event_type: str, count: int = 1) -> list[UUID]:
-    """Publish events with empty payloads through the SQL door, in one statement."""
+    """Publish events with empty payloads in one SQL statement."""
     rows = conn.execute(
         "SELECT webhook_publish(%s, '{}') FROM generate_series(1, %s)", (event_type, count)
     ).fetchall()
@@ -107,14 +106,14 @@ def publish(conn: Connection[Any], event_type: str, count: int = 1) -> list[UUID
 
 
 def fan_out(conn: Connection[Any], *, worker: str = "a") -> None:
-    """Turn all that was published into deliveries; nobody can open their payloads."""
+    """Fan out all published events. Their payloads cannot be decrypted."""
     sealed = fanout.Sealed("k", b"sealed", None)
     while rows := fanout.lock_outbox(conn, 1000):
         fanout.fan_out(conn, [(row, sealed) for row in rows], worker_id=worker)
 
 
 def pass_time(conn: Connection[Any], seconds: float) -> None:
-    """Let the database's clock run ahead, from now on, in this database or transaction."""
+    """Shift the clock forward in this database or transaction."""
     conn.execute(
         "CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE sql STABLE"
         f" PARALLEL SAFE AS 'SELECT clock_timestamp() + interval ''{float(seconds)} s'''"
@@ -122,7 +121,7 @@ def pass_time(conn: Connection[Any], seconds: float) -> None:
 
 
 def stop_time(conn: Connection[Any], at: datetime) -> None:
-    """Let the database's clock stand still, likewise: then no test depends on how fast it is."""
+    """Freeze the clock in this database or transaction, so the test's speed doesn't matter."""
     conn.execute(
         "CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE sql STABLE"
         f" PARALLEL SAFE AS 'SELECT timestamptz ''{at.isoformat()}'''"
@@ -130,7 +129,7 @@ def stop_time(conn: Connection[Any], at: datetime) -> None:
 
 
 def trail(conn: Connection[Any], delivery_id: UUID) -> list[str]:
-    """Give the states of a delivery's trail, checking that seq has no gap."""
+    """Return the states in a delivery's trail, checking that seq has no gaps."""
     rows = conn.execute(
         "SELECT seq, state FROM webhook_delivery_attempts WHERE delivery_id = %s ORDER BY seq",
         (delivery_id,),
@@ -142,9 +141,9 @@ def trail(conn: Connection[Any], delivery_id: UUID) -> list[str]:
 def subscribe(
     conn: Connection[Any], keyring: Keyring, url: str, *, headers: Any = None, **columns: object
 ) -> tuple[UUID, str]:
-    """Insert a subscription that can be sent to; give its id and its signing secret.
+    """Insert a working subscription and return its id and signing secret.
 
-    Retries come after 50 ms at most, unless ``backoff_…_seconds`` say otherwise.
+    Retry delays are at most 50 ms unless ``backoff_…_seconds`` is passed.
     """
     id_, secret_id, secret = uuid4(), uuid4(), generate_secret()
     values = {
@@ -187,7 +186,7 @@ def refuse(conn, write, when):
     )
 
 
-# Users and time, for tests of who gets in and who does not.
+# Users and logins
 
 ACTOR = "cli root"
 PASSWORD = "correct horse battery"
@@ -201,9 +200,9 @@ def add(db: Connection[Any], name: str = "Dana", role: str = "admin") -> User:
 
 
 def wait(db: Connection[Any], seconds: float) -> None:
-    """Let the clock stand so long after the test began, for a connection that is the dashboard's.
+    """Freeze a dashboard connection's clock this long after the start of the test.
 
-    Hashing a password takes as long as it takes: no test of the throttle may depend on it.
+    This keeps throttling tests independent of how long password hashing takes.
     """
     db.execute("RESET ROLE")
     row = db.execute("SELECT now() + make_interval(secs => %s)", (seconds,)).fetchone()

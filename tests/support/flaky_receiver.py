@@ -1,9 +1,8 @@
-"""A receiver that is not always well: it writes each request down, then answers by chance.
+"""A receiver that logs each request and then fails at random.
 
-``python tests/support/flaky_receiver.py --log FILE --seed 7`` prints its URL.
-On SIGUSR1 it is well from then on.
-The log has a line for each request, written before its answer: delivery, ``webhook-id``, attempt,
-token and what it answered, 0 for nothing.
+``python tests/support/flaky_receiver.py --log FILE --seed 7`` prints its URL. SIGUSR1 stops the
+failures. Before responding it logs the delivery, ``webhook-id``, attempt, token and status (0 for
+no response).
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from pathlib import Path
 from typing import IO, Final, cast
 
 MEAN_SECONDS: Final = 0.02
-"""How long it thinks, so that there is always something in flight."""
+"""Mean response delay, which keeps some requests in flight at all times."""
 
 _END: Final = b"\r\n\r\n"
 _HEADER: Final = re.compile(rb"^([\w-]+): *([^\r]*)", re.MULTILINE)
@@ -29,12 +28,7 @@ _ANSWERS: Final = {
 
 
 class Fickle(asyncio.Protocol):
-    """One connection.
-
-    Args:
-        log: where requests are written down.
-        chance: decides each answer; None: it is well.
-    """
+    """One connection to the receiver."""
 
     chance: random.Random | None = None
 
@@ -47,7 +41,7 @@ class Fickle(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        """Answer every request that is whole by now."""
+        """Respond to every complete request in the buffer."""
         self._unread += data
         while (head := self._unread.find(_END)) >= 0:
             found = {name.lower(): value for name, value in _HEADER.findall(self._unread[:head])}
@@ -58,7 +52,7 @@ class Fickle(asyncio.Protocol):
             self._answer([found[name] for name in _NAMES])
 
     def _answer(self, told: list[bytes]) -> None:
-        """Most are accepted, some refused; some are accepted, and the answer is lost."""
+        """Accept most requests, reject some, and drop the response to a few."""
         status, is_lost, after = 204, False, 0.0
         if self.chance is not None:
             drawn = self.chance.random()

@@ -1,4 +1,4 @@
-"""Fencepost as its users have it: programs on a database, and receivers, all real."""
+"""A complete installation: real processes, a database and receivers."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ PASSWORD = "correct horse battery staple"
 
 @dataclass(frozen=True)
 class Fencepost:
-    """One installation: what is started here ends with the test."""
+    """One installation. Everything it starts is stopped when the test ends."""
 
     environ: Mapping[str, str]
     folder: Path
     db: Connection[Any]
-    """As superuser, in autocommit: for looking."""
+    """An autocommit superuser connection for inspecting the database."""
     stack: ExitStack
 
     def run(self, *arguments: object, stdin: str = "") -> str:
-        """Run ``fencepost …`` as a program, which must succeed; give what it printed."""
+        """Run ``fencepost`` in a subprocess, check that it succeeds and return its output."""
         done = subprocess.run(
             [sys.executable, "-P", "-m", "fencepost", *map(str, arguments)],
             env=dict(self.environ),
@@ -57,7 +57,7 @@ class Fencepost:
         return self.stack.enter_context(Program({**self.environ, **chosen}, log, name=name))
 
     def start_dashboard(self) -> str:
-        """Give its URL; it answers already."""
+        """Start the dashboard and return its URL once it responds."""
         port = free_port()
         url = f"http://127.0.0.1:{port}"
         environ = {**self.environ, "FENCEPOST_BIND": f"127.0.0.1:{port}"}
@@ -69,7 +69,7 @@ class Fencepost:
         return self.stack.enter_context(receiver)
 
     def open_api(self, url: str, role: str = "admin") -> HttpApi:
-        """Make a token and use it."""
+        """Return an API client with a new token."""
         token = json.loads(self.run("token", "create", f"the {role}", "--role", role, "--json"))
         api = open_api(url, token["token"])
         self.stack.callback(api.session.close)
@@ -82,7 +82,7 @@ class Fencepost:
         return self.db.execute(query.encode(), params).fetchall()
 
     def is_settled(self) -> bool:
-        """Tell whether there is nothing left to do: all fanned out, and every delivery finished."""
+        """Return whether every event is fanned out and every delivery is finished."""
         ((found,),) = self.rows(
             "SELECT NOT EXISTS (SELECT FROM webhook_outbox) AND NOT EXISTS"
             " (SELECT FROM webhook_deliveries WHERE current_state NOT IN ('DELIVERED', 'DLQ'))"
@@ -90,21 +90,21 @@ class Fencepost:
         return bool(found)
 
 
-# The four doors that an event can come in by, each opened as its users open it.
+# The four ways to publish
 
 LINES = 50
-"""Events in a batch; fewer than a request may carry, so that there are several."""
+"""Events per batch, small enough that tests send several batches."""
 
 
 @dataclass(frozen=True, slots=True)
 class HttpApi:
-    """The API with a token, over one connection that is kept."""
+    """An authenticated API client on one keep-alive connection."""
 
     url: str
     session: requests.Session
 
     def call(self, method: str, path: str, *, status: int = 200, **options: Any) -> Any:
-        """Send a request that must be answered with ``status``; give the answer's document."""
+        """Send a request, check its ``status`` and return the JSON response."""
         answer = self.session.request(
             method, f"{self.url}/api/v1{path}", timeout=30, allow_redirects=False, **options
         )
@@ -112,7 +112,7 @@ class HttpApi:
         return answer.json() if answer.content else None
 
     def pages(self, path: str, **params: Any) -> list[Any]:
-        """Read a listing to its end."""
+        """Read every page of a list."""
         rows: list[Any] = []
         page = self.call("GET", path, params=params)
         while True:
@@ -142,7 +142,7 @@ class Place:
 
 
 def publish_in_sql(place: Place, samples: Sequence[Sample]) -> list[UUID]:
-    """Text as ``convert_to``, the rest as bytes; all in one transaction."""
+    """Publish in one transaction, passing text through ``convert_to`` and the rest as bytes."""
     text = "SELECT webhook_publish(%s, convert_to(%s, 'UTF8'), %s)"
     binary = "SELECT webhook_publish(%s, %s::bytea, %s)"
     ids = []
@@ -207,7 +207,7 @@ def publish_as_ndjson(place: Place, samples: Sequence[Sample]) -> list[UUID]:
 
 
 def as_line(sample: Sample) -> bytes:
-    """Put the payload into its line as it is, or in base64 where a line would change it."""
+    """Build an NDJSON line, using base64 if inlining would alter the payload."""
     head = json.dumps({"event_type": sample.event_type, "content_type": sample.content_type})
     if sample.is_inline:
         assert sample.content_type == JSON

@@ -1,7 +1,7 @@
-"""What must hold whatever happened, with what receivers saw: ``fencepost.store.verify``.
+"""Checks the invariants of ``fencepost.store.verify``, including what receivers saw.
 
-``check(conn, receiver.requests)`` at the end of a trial; without requests, what concerns the
-wire is left out.
+Call ``check(conn, receiver.requests)`` at the end of a test. Without requests, the rules about them
+are skipped.
 """
 
 from __future__ import annotations
@@ -56,12 +56,11 @@ RULES_OF_THE_WIRE: Final[Mapping[str, LiteralString]] = MappingProxyType({
 def broken(
     conn: Connection[Any], requests: Iterable[Received | Sequence[object]] | None = None
 ) -> dict[str, list[Any]]:
-    """Give the rules that do not hold, each with the rows that break it.
+    """Return the violated rules, each with the offending rows.
 
-    Args:
-        conn: one that may read everything and make temporary tables.
-        requests: all that any receiver has seen, or of each the delivery, the ``webhook-id``, the
-            attempt and the token; None: not known.
+    ``conn`` must be able to read everything and create temporary tables. ``requests`` is everything
+    the receivers saw, as requests or (delivery, ``webhook-id``, attempt, token) tuples, or None if
+    unknown.
     """
     found: dict[str, list[Any]] = {
         f"{name}: {RULES[name].says}": rows
@@ -82,7 +81,7 @@ def broken(
 
 
 def check(conn: Connection[Any], requests: Iterable[Received] | None = None) -> None:
-    """Fail when a rule does not hold, and say which, and where."""
+    """Fail with the rule and the rows if any invariant is violated."""
     found = broken(conn, requests)
     told = "\n".join(f"{name}:\n  {rows[:5]}" for name, rows in found.items())
     assert not found, f"\n{told}"
@@ -97,21 +96,13 @@ def _row(received: Received) -> tuple[str, str, int, int]:
     )
 
 
-# What a producer ordered and a receiver paid: after any fault, both lists are one.
-#
-# Each order is committed with its event, and has a twin that is rolled back. The receiver pays in
-# the
-# transaction of its inbox. ``books.check()`` joins the orders, the trail, what receivers saw, and
-# the
-# payments.
+# Orders and payments, which must match after any fault. Each order commits with its event and has a
+# twin that is rolled back. The receiver pays in its inbox transaction. ``books.check()`` compares
+# orders, trails, received requests and payments.
 
 
 class Payments:
-    """What receivers with an inbox have paid, in a database of their own.
-
-    Args:
-        url: of that database, which is empty.
-    """
+    """Payments made by receivers, kept in the initially empty database at ``url``."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -120,7 +111,7 @@ class Payments:
             conn.execute("CREATE TABLE payments (event_id uuid)")
 
     def pay_once(self, received: Received) -> None:
-        """Pay for an event unless that was done."""
+        """Pay for an event unless it is already paid."""
         with psycopg.connect(self._url) as conn:
             if Inbox(conn).once(received.headers):
                 event_id = received.header("webhook-id")
@@ -133,14 +124,14 @@ class Payments:
 
 
 class Payer(Receiver):
-    """Pays for each event that it answers with a 2xx, once; then does as its script says."""
+    """A scripted receiver that pays once for each event it accepts."""
 
     def __init__(self, payments: Payments, script: Script | Answer | int = 200) -> None:
         self._payments = payments
         super().__init__(script)
 
     def answer(self, received: Received) -> Answer:
-        """Pay, unless this is an answer that says that nothing was done."""
+        """Pay, unless the scripted response reports a failure."""
         answer = super().answer(received)
         if answer.status // 100 == 2:
             self._payments.pay_once(received)
@@ -148,12 +139,9 @@ class Payer(Receiver):
 
 
 class Books:
-    """Orders, their events, and what came of them.
+    """Orders, their events and their payments.
 
-    Args:
-        db: the producers' database and Fencepost's, as superuser, in autocommit.
-        payments: what its receivers have paid.
-        endpoint_keyring: seals what subscriptions know.
+    ``db`` is an autocommit superuser connection to the database that producers and Fencepost share.
     """
 
     def __init__(self, db: Connection[Any], payments: Payments, endpoint_keyring: Keyring) -> None:
@@ -169,12 +157,12 @@ class Books:
         return receiver
 
     def subscribe(self, receiver: Receiver, path: str = "/", **subscription: Any) -> UUID:
-        """Subscribe one more of a receiver's paths."""
+        """Subscribe another path of a receiver."""
         url = f"{receiver.url}{path}"
         return subscribe(self._db, self._keyring, url, **subscription)[0]
 
     def order(self, event_type: str = "order.placed") -> UUID:
-        """Place an order, and give its event's id; and one more, that is rolled back."""
+        """Commit one order, roll back another, and return the committed event's id."""
         ids = []
         for is_rolled_back in (True, False):
             with self._db.transaction(force_rollback=is_rolled_back):
@@ -187,7 +175,7 @@ class Books:
         return UUID(str(ids[1]))
 
     def are_settled(self) -> bool:
-        """Tell whether every event was fanned out, and every delivery is finished."""
+        """Return whether every event is fanned out and every delivery is finished."""
         row = self._db.execute(
             "SELECT NOT EXISTS (SELECT FROM webhook_outbox) AND NOT EXISTS"
             " (SELECT FROM webhook_deliveries WHERE current_state NOT IN ('DELIVERED', 'DLQ'))"
@@ -195,9 +183,9 @@ class Books:
         return row == (True,)
 
     def check(self) -> None:
-        """Fail when a rule does not hold, or an order was not paid exactly once.
+        """Fail if an invariant is violated or an order was not paid exactly once.
 
-        What lies in the DLQ may be unpaid: there, an operator sees it.
+        Orders in the DLQ may be unpaid, because an operator will see them there.
         """
         check(self._db, [got for receiver in self._receivers for got in receiver.requests])
         ordered = {row[0] for row in self._db.execute("SELECT event_id FROM orders")}

@@ -1,4 +1,4 @@
-"""AWS KMS on this machine, for real programs: moto's, with a switch and a count."""
+"""A local AWS KMS (moto) that counts calls and can be made to fail."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ REGION: Final = "eu-west-1"
 
 
 class AwsKms:
-    """Listens inside of ``with``; keys outlive ``stop``, as the real ones outlive an outage."""
+    """Listens inside a ``with`` block. Keys survive ``stop``, as they would a real outage."""
 
     def __init__(self) -> None:
         self.asked: Counter[str] = Counter()
-        """How often each action was asked for."""
+        """The number of calls to each action."""
         self.fault: str | None = None
-        """What it answers to everything: a code such as ``ThrottlingException``; None: it works."""
-        # Kept while nobody listens: another program could be given the port for a connection.
+        """If set, every call fails with this code, such as ``ThrottlingException``."""
+        # Reserve the port while stopped, or another program's connection could take it.
         self._place = socket.socket()
         self._place.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self._place.bind(("127.0.0.1", 0))
@@ -37,7 +37,7 @@ class AwsKms:
             "AWS_ACCESS_KEY_ID": "testing",
             "AWS_SECRET_ACCESS_KEY": "testing",
         }
-        """What a program needs to find it."""
+        """The environment that points a program at this server."""
 
     def start(self) -> None:
         self._server = make_server("127.0.0.1", self._port, self._answer, threaded=True)
@@ -51,14 +51,14 @@ class AwsKms:
             self._server = None
 
     def mend(self) -> None:
-        """Listen, work, and count from the beginning."""
+        """Listen again, clear the fault and reset the counts."""
         if self._server is None:
             self.start()
         self.fault = None
         self.asked.clear()
 
     def create_key(self, alias: str | None = None) -> str:
-        """Make a key, or let an alias stand for a new one; give its ARN."""
+        """Create a key, optionally under an alias, and return its ARN."""
         client = self.client()
         arn: str = client.create_key()["KeyMetadata"]["Arn"]
         if alias is not None:
@@ -66,7 +66,7 @@ class AwsKms:
         return arn
 
     def client(self) -> Any:
-        """What the administrator of the keys works with."""
+        """A client for administering the keys."""
         session = boto3.session.Session("testing", "testing", region_name=REGION)
         return session.client("kms", endpoint_url=self.environ["AWS_ENDPOINT_URL_KMS"])
 

@@ -1,4 +1,4 @@
-"""Marks: texts that are put where a secret would be, and are then looked for where none may be."""
+"""Detects leaks by using marker strings as secrets and then searching for them."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from fencepost.settings.secrets import DATA_FOLDER
 from support.installation import Fencepost, HttpApi
 
 STEM = "Xq7marked9Zk"
-"""Of every mark. No word, and with digits and both cases, as a token has."""
+"""The prefix of every marker. It mixes digits and cases to look like a token."""
 
 
 def mark(name: str) -> str:
-    """Make the mark of one secret; ``name`` is of small letters."""
+    """Return the marker for a secret. ``name`` must be lowercase letters."""
     return f"{STEM}{name}0"
 
 
 def find(data: bytes, *secrets: str) -> set[str]:
-    """Name those of ``secrets`` that are in ``data``; ``STEM`` stands for every mark.
+    """Return the ``secrets`` found in ``data`` as plain text, hex (as in dumps) or base64.
 
-    They are found as they are, in hexadecimal (as a dump has bytes) and in base64.
+    ``STEM`` matches every marker.
     """
     found = set()
     for secret in secrets:
@@ -42,12 +42,12 @@ def _forms(text: bytes) -> Iterator[tuple[str, bytes]]:
     yield "hex", text.hex().encode()
     yield "hex", text.hex().upper().encode()
     for before in range(3):
-        # Wherever it begins in a group; without the letters that its neighbours change, too.
+        # Try each base64 alignment, without the characters that depend on adjacent bytes.
         encoded = base64.b64encode(b"\0" * before + text)
         yield "base64", encoded[-(-before * 4 // 3) : (before + len(text)) * 4 // 3]
 
 
-# Everything that an installation leaves behind: in its database, its server's files, its logs.
+# What an installation leaves in its database, files and logs
 
 DOCS: Final = Path(__file__).parents[2] / "docs/security.md"
 
@@ -65,14 +65,10 @@ CLEAR: Final[Mapping[str, tuple[str, ...]]] = {
 def look(
     server: Embedded, home: Path, fencepost: Fencepost, api: HttpApi
 ) -> Iterator[tuple[str, tuple[bytes, bytes]]]:
-    """Read every place where something may be left, each with a text that must be in it.
+    """Yield the contents of each place a secret could leak to, with a control string it must have.
 
-    Args:
-        server: that the installation has for itself.
-        home: of the server.
-        fencepost: has published events of the type ``cleartype``, has a worker and a dashboard,
-            and has been refused a statement with ``clearliteral`` in its text.
-        api: of the dashboard.
+    The installation needs its own ``server``, a worker and a dashboard. It must have published
+    events of type ``cleartype`` and run a failing statement containing ``clearliteral``.
     """
     dump = [str(_packaged() / "pg_dump"), "--data-only", f"--dbname={server.superuser_url()}"]
     yield "pg_dump", (subprocess.check_output(dump), b"cleartype")
@@ -97,12 +93,12 @@ def _read(paths: Iterable[Path]) -> bytes:
 
 
 def read_dump(dump: bytes, sealed: Mapping[str, Collection[str]]) -> dict[str, bool]:
-    """Say of each kind of thing whether a dump shows it; ``sealed`` has the secrets by kind."""
+    """Return whether the dump reveals each kind of data. ``sealed`` lists the secrets by kind."""
     told = {kind: all(text.encode() in dump for text in texts) for kind, texts in CLEAR.items()}
     return told | {kind: bool(find(dump, *texts)) for kind, texts in sealed.items()}
 
 
 def read_docs() -> dict[str, bool]:
-    """Read the same in the documentation."""
+    """Return whether docs/security.md lists each kind of data as readable."""
     rows = re.findall(r"^\| ([^|]+) \| (yes|no)\b", DOCS.read_text(), re.MULTILINE)
     return {kind: answer == "yes" for kind, answer in rows}

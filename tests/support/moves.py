@@ -1,4 +1,4 @@
-"""Deliveries brought to any state, by the worker's own statements."""
+"""Moves deliveries to any state using the worker's own statements."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ LEASE = timedelta(seconds=30)
 
 @contextmanager
 def acting_as(conn: Connection[Any], role: str) -> Iterator[None]:
-    """Take the rights of ``fencepost_<role>`` for a while, in a superuser's transaction."""
+    """Temporarily switch a superuser's transaction to ``fencepost_<role>``."""
     conn.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"fencepost_{role}")))
     yield
     conn.execute("RESET ROLE")
 
 
 def lease(conn: Connection[Any], ids: Sequence[UUID]) -> list[Lease]:
-    """Claim deliveries; no other may be due."""
+    """Claim these deliveries, which must be the only ones due."""
     room = Room(slots=1000, share=1000)
     claimed = claim_due(conn, worker_id=WORKER, lease=LEASE, room=room).claimed
     assert {one.lease.delivery_id for one in claimed} == set(ids)
@@ -48,14 +48,14 @@ def lease(conn: Connection[Any], ids: Sequence[UUID]) -> list[Lease]:
 
 
 def attempt(conn: Connection[Any], ids: Sequence[UUID]) -> list[Lease]:
-    """Claim deliveries and send their requests off."""
+    """Claim deliveries and mark them ATTEMPTED."""
     leases = lease(conn, ids)
     attempt_many(conn, [(one, "http://r/", 1) for one in leases], worker_id=WORKER, lease=LEASE)
     return leases
 
 
 def deliver(conn: Connection[Any], ids: Sequence[UUID]) -> None:
-    """Deliver at the first attempt from now."""
+    """Make the next attempt succeed."""
     _settle(conn, attempt(conn, ids), Cause.SUCCEED, status=200, latency_ms=80)
 
 
@@ -66,7 +66,7 @@ def fail(conn: Connection[Any], ids: Sequence[UUID], *, delay: float = 3600) -> 
 
 
 def bury(conn: Connection[Any], ids: Sequence[UUID], *, status: int = 404) -> None:
-    """Fail for good: into the DLQ."""
+    """Fail deliveries permanently, moving them to the DLQ."""
     error = ErrorClass.HTTP_4XX if status < 500 else ErrorClass.HTTP_5XX
     outcome = {**_FAILED, "status": status, "error": error, "reason": "http_4xx"}
     _settle(conn, attempt(conn, ids), Cause.REJECT, **outcome)
@@ -86,7 +86,7 @@ def _settle(conn: Connection[Any], leases: Sequence[Lease], cause: Cause, **more
     assert all(one.settled for one in settled)
 
 
-# What a worker does with a lease, one statement at a time.
+# Single statements on a lease
 
 
 def claim(
@@ -126,13 +126,13 @@ def fenced(db: Connection[Any]) -> list[tuple[str, int, str]]:
     ).fetchall()
 
 
-# Bulk replays on their way, as operators order them and workers make them.
+# Bulk replays
 
 DANA, EVE = "user dana", "user eve"
 
 
 def make_step(link: StepConnection) -> ReplayStep:
-    """A step whose clock runs a minute at each look: outcomes are counted at once."""
+    """Build a step whose clock advances a minute per reading, so it always counts outcomes."""
     minutes = itertools.count()
     return ReplayStep(
         link,
@@ -178,7 +178,7 @@ def finish(db: Connection[Any], step: ReplayStep, found: Replay) -> Replay:
 
 
 def make_due(db: Connection[Any], ids: list[UUID]) -> list[UUID]:
-    """Let these be due, and no others."""
+    """Make these the only due deliveries."""
     db.execute(
         "UPDATE webhook_deliveries"
         " SET next_attempt_at"
@@ -194,7 +194,7 @@ def states(db: Connection[Any], ids: list[UUID]) -> list[State]:
 
 
 def replay_during(step: Callable[[], object], superuser_url: str, delivery_id: UUID) -> None:
-    """Send one delivery again while a step waits for the lock on it."""
+    """Replay a delivery while a step is waiting for its lock."""
     with psycopg.connect(superuser_url) as conn:
         deliveries.replay_delivery(conn, delivery_id, actor=DANA)
         batch = threading.Thread(target=step)
@@ -205,18 +205,13 @@ def replay_during(step: Callable[[], object], superuser_url: str, delivery_id: U
         batch.join()
 
 
-# Rolling up as a worker does; what is to be counted must have been committed.
+# Rollups, which count only committed rows
 
 ALL_TRANSACTIONS = 1 << 40
 
 
 def roll(conn: Connection[Any], transactions: int = ALL_TRANSACTIONS) -> Rolled:
-    """Make one run, with a worker's rights.
-
-    Args:
-        conn: a superuser's or the owner's, in autocommit.
-        transactions: as for ``roll_up``.
-    """
+    """Run ``roll_up`` as a worker, on an autocommit connection of a superuser or the owner."""
     with conn.transaction():
         conn.execute("SET LOCAL ROLE fencepost_worker")
         assert take_rollup(conn)

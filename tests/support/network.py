@@ -1,7 +1,7 @@
-"""Hosts of their own on this machine: network namespaces, and cables that a test can cut.
+"""Network faults: simulated hosts with cables to cut, and a proxy in front of PostgreSQL.
 
-A namespace lasts as long as its keeper, which ends with the test's process however that ends;
-its interfaces, addresses and routes go with it. It needs root.
+Hosts are network namespaces and need root. Each is held by a process that exits with the test
+process, which also removes its interfaces, addresses and routes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class Host:
-    """A host with nothing but its loopback, until cables are laid."""
+    """A host that has only loopback until a cable is attached."""
 
     def __init__(self) -> None:
         if os.geteuid() != 0:
@@ -43,14 +43,14 @@ class Host:
         with suppress(BrokenPipeError):
             self._keeper.stdin.write(b"there\n")
             self._keeper.stdin.flush()
-        if not self._keeper.stdout.readline():  # it echoes from inside, once there is an inside
+        if not self._keeper.stdout.readline():  # it echoes once the namespace exists
             _, told = self._keeper.communicate()
             pytest.fail(f"this system lets root make no network namespace: {told.decode().strip()}")
         self.ip("link", "set", "lo", "up")
 
     @property
     def pid(self) -> int:
-        """The process in whose namespace it is."""
+        """The process that holds the namespace."""
         return self._keeper.pid
 
     def ip(self, *arguments: str) -> None:
@@ -61,7 +61,7 @@ class Host:
 
     @contextmanager
     def inside(self) -> Iterator[None]:
-        """Let programs and threads that this thread starts, and sockets it opens, be here."""
+        """Put the processes, threads and sockets that this thread creates on this host."""
         with (
             Path("/proc/thread-self/ns/net").open() as home,
             Path(f"/proc/{self.pid}/ns/net").open() as here,
@@ -80,14 +80,10 @@ class Host:
 
 
 class Cable:
-    """Leads from a host to an address of the centre's.
+    """A link from ``host`` to the address ``to`` on ``centre``.
 
-    Args:
-        centre: has the address, and one end of the cable.
-        host: has the other end.
-        name: of the centre's end.
-        to: the address that the host reaches by it.
-        net: three numbers of four, for the two ends: ``198.18.1``.
+    ``name`` is the interface on ``centre``. ``net`` is the first three octets of both ends'
+    addresses, such as ``198.18.1``.
     """
 
     def __init__(self, centre: Host, host: Host, *, name: str, to: str, net: str) -> None:
@@ -102,11 +98,11 @@ class Cable:
         host.ip("route", "add", to, "via", f"{net}.1")
 
     def cut(self) -> None:
-        """Lose whatever is sent, without a word to either end's programs."""
+        """Silently drop all packets."""
         self._centre.ip("link", "set", self._name, "down")
 
     def mend(self) -> None:
-        """Let it through again."""
+        """Restore the link."""
         self._centre.ip("link", "set", self._name, "up")
 
 
@@ -116,20 +112,14 @@ def _enter(namespace: IO[str]) -> None:
         raise OSError(error, os.strerror(error))
 
 
-# The line between a program and PostgreSQL, which a test cuts where it wants.
-#
-# ``with Line(url) as line: … line.url …``. Everything passes until the test says otherwise.
+# A proxy between a program and PostgreSQL
 
 _READY = b"Z\x00\x00\x00\x05I"
-"""ReadyForQuery, outside a transaction: what came before it is committed."""
+"""ReadyForQuery outside a transaction, which means everything before it is committed."""
 
 
 class Line:
-    """Stands between a program and the server's socket.
-
-    Args:
-        url: of the database, by a Unix socket.
-    """
+    """Forwards connections to a database's Unix socket until cut. Connect to ``line.url``."""
 
     def __init__(self, url: str) -> None:
         parts = conninfo_to_dict(url)
@@ -150,11 +140,9 @@ class Line:
         threading.Thread(target=self._accept, daemon=True).start()
 
     def lose_the_answer_to(self, phrase: str, *, then_cut: bool = False) -> None:
-        """Let the next statement with this text commit, and end its connection before its answer.
+        """Drop the connection after the next statement with ``phrase`` commits, before its result.
 
-        Args:
-            phrase: words that no other statement has.
-            then_cut: refuse new connections from then on.
+        The phrase must be unique to that statement. ``then_cut`` also refuses new connections.
         """
         self._phrases.append(phrase.encode())
         self._then_cut = then_cut
@@ -165,7 +153,7 @@ class Line:
         self._end_all()
 
     def mend(self) -> None:
-        """Let new connections through again."""
+        """Accept connections again."""
         self.is_cut = False
 
     def _accept(self) -> None:

@@ -1,4 +1,4 @@
-"""Servers that go away, and producers that go on."""
+"""PostgreSQL helpers: crashes, standbys, dumps, PgBouncer and query plans."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ from support.waiting import eventually
 
 
 class Producer:
-    """Publishes until it is stopped; remembers what it was told is committed."""
+    """Publishes until stopped, and records which commits were acknowledged."""
 
     def __init__(self, url: str) -> None:
         self.acknowledged: list[str] = []
         self.refused = 0
-        """How often it had to connect anew."""
+        """The number of reconnections."""
         self._url = url
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -69,7 +69,7 @@ class Producer:
 
 
 def data_folder(server: Embedded) -> Path:
-    """Give the folder of the server's files."""
+    """Return the server's data directory."""
     with psycopg.connect(server.superuser_url()) as conn:
         row = conn.execute("SHOW data_directory").fetchone()
     assert row is not None
@@ -77,36 +77,30 @@ def data_folder(server: Embedded) -> Path:
 
 
 def halt(server: Embedded, mode: signal.Signals) -> None:
-    """End the server, and wait until it is gone; ``server.start()`` brings it back.
+    """Stop the server and wait for it to exit. ``server.start()`` restarts it.
 
-    Args:
-        server: one that runs.
-        mode: SIGINT: in good order; SIGQUIT: as a loss of power does, but for the disk's cache.
+    SIGINT is a clean shutdown. SIGQUIT is like a power failure, except that the disk cache
+    survives.
     """
     pid = int((data_folder(server) / "postmaster.pid").read_text().split()[0])
     os.kill(pid, mode)
     eventually(lambda: not Path(f"/proc/{pid}").exists())
 
 
-# A streaming standby of an embedded server, such as Patroni or an operator would promote.
+# Streaming standbys
 
 NAME: Final = "second"
 
 
 class Standby:
-    """A standby that follows its primary until it is promoted.
-
-    Args:
-        cluster: its files and programs.
-        primary: whom it follows.
-    """
+    """A standby that follows its primary until it is promoted."""
 
     def __init__(self, cluster: Cluster, primary: Embedded) -> None:
         self._cluster = cluster
         self._primary = primary
 
     def superuser(self) -> Connection[Any]:
-        """Connect to it, whatever it is by now."""
+        """Connect as superuser, before or after promotion."""
         return psycopg.connect(
             host=str(self._cluster.socket.path),
             user="postgres",
@@ -115,18 +109,18 @@ class Standby:
         )
 
     def url(self) -> str:
-        """Give its own URL, as a program that only reads is told it."""
+        """Return the standby's URL, for read-only use."""
         host = quote(str(self._cluster.socket.path), safe="")
         return f"postgresql://{LOGIN}@/fencepost?host={host}"
 
     def url_of_both(self) -> str:
-        """Give the URL of whichever of the two takes writes, as programs are told it."""
+        """Return a URL that selects whichever server accepts writes."""
         first = psycopg.conninfo.conninfo_to_dict(self._primary.url())["host"]
         hosts = quote(f"{first},{self._cluster.socket.path}", safe="")
         return f"postgresql://{LOGIN}@/fencepost?host={hosts}&target_session_attrs=read-write"
 
     def fall_behind(self) -> None:
-        """Let it catch up, and then get nothing more."""
+        """Catch up, then stop replicating."""
         with psycopg.connect(self._primary.superuser_url(), autocommit=True) as conn:
             eventually(
                 lambda: (
@@ -141,18 +135,18 @@ class Standby:
             eventually(lambda: not conn.execute("SELECT FROM pg_stat_replication").rowcount)
 
     def stop(self) -> None:
-        """Stop it, unless it was stopped already."""
+        """Stop the server if it is running."""
         run_as(self._cluster.stop_command, self._cluster.user.uid, self._cluster.user.gid)
 
     def promote(self) -> None:
-        """Make it the primary; the other must be gone."""
+        """Promote the standby. The old primary must be stopped."""
         with self.superuser() as conn:
             assert conn.execute("SELECT pg_promote()").fetchone() == (True,)
 
 
 @contextmanager
 def following(primary: Embedded, folder: Path) -> Iterator[Standby]:
-    """Copy a server that runs, and let the copy follow it."""
+    """Start a standby from a copy of a running server."""
     host = str(psycopg.conninfo.conninfo_to_dict(primary.superuser_url())["host"])
     data = data_folder(primary)
     pid = (data / "postmaster.pid").read_text().split()[0]
@@ -172,7 +166,7 @@ def following(primary: Embedded, folder: Path) -> Iterator[Standby]:
         user=user,
         configuration={
             "primary_conninfo": f"host={host} user=postgres application_name={NAME}",
-            "synchronous_standby_names": "",  # once it is promoted nobody follows it
+            "synchronous_standby_names": "",  # it has no standby after promotion
         },
     )
     cluster.prepare(cluster.program_version())
@@ -185,16 +179,11 @@ def following(primary: Embedded, folder: Path) -> Iterator[Standby]:
         cluster.socket.remove()
 
 
-# A database that is dumped and restored in another cluster, as people move theirs.
+# Dump and restore
 
 
 def restore_dump(url: str, server: Embedded) -> None:
-    """Restore a dump of a database, and of the roles beside it, in an empty database of a server.
-
-    Args:
-        url: of the superuser of the database to dump.
-        server: where to, into the database that it was made with.
-    """
+    """Copy the database and roles at the superuser ``url`` into ``server``'s empty database."""
     source = psycopg.conninfo.conninfo_to_dict(url)
     data = data_folder(server)
     pid = (data / "postmaster.pid").read_text().split()[0]
@@ -206,14 +195,14 @@ def restore_dump(url: str, server: Embedded) -> None:
     roles = shlex.join([str(programs / "pg_dumpall"), *of, "--roles-only"])
     dump = shlex.join([str(programs / "pg_dump"), *of, str(source["dbname"])])
     user = server_user(data)
-    # The two roles that every embedded server has are refused a second time.
+    # Creating the two roles that every embedded server already has will fail.
     command = f"set -o pipefail; {roles} | {into}; {dump} | {into} -v ON_ERROR_STOP=1"
     done = run_as(["bash", "-c", command], user.uid, user.gid)
     assert done.returncode == 0, done.stdout
 
 
 def use_transactions(server: Embedded, count: int) -> None:
-    """Let the ids of a server's transactions rise."""
+    """Advance a server's transaction ids."""
     with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as conn:
         conn.execute(
             f"DO $$ BEGIN FOR i IN 1..{count} LOOP"
@@ -225,33 +214,28 @@ def _host(server: Embedded) -> str:
     return str(psycopg.conninfo.conninfo_to_dict(server.superuser_url())["host"])
 
 
-# A real PgBouncer that lends connections by the transaction, few of them to many clients.
+# PgBouncer in transaction mode
 
 _PORT = 6432
 
 
 class Pooler:
-    """Clients are trusted; whoever connects is the login of the same name at the server.
-
-    Args:
-        folder: of its socket.
-        target: the database's address.
-    """
+    """A PgBouncer with its socket in ``folder``. It trusts clients and passes their login on."""
 
     def __init__(self, folder: Path, target: str) -> None:
         self._folder = folder
         self._name = str(psycopg.conninfo.conninfo_to_dict(target)["dbname"])
 
     def url(self, login: str) -> str:
-        """Give the database's address, through the pooler."""
+        """Return the database's URL through the pooler."""
         return f"postgresql://{login}@/{self._name}?host={self._folder}&port={_PORT}"
 
     def reconnect(self) -> None:
-        """Close the server's connections, so that new ones bring what was changed for the login."""
+        """Close the server connections, so that changed login settings take effect."""
         self.tell("RECONNECT")
 
     def tell(self, command: str) -> None:
-        """Give a command at the pooler's console."""
+        """Run a command on the admin console."""
         with psycopg.connect(
             host=str(self._folder), port=_PORT, user="console", dbname="pgbouncer", autocommit=True
         ) as console:
@@ -260,12 +244,7 @@ class Pooler:
 
 @contextmanager
 def pooling(target: str, *, connections: int) -> Iterator[Pooler]:
-    """Run a pooler in front of a database.
-
-    Args:
-        target: the database's address, on a socket.
-        connections: to the server, for each login.
-    """
+    """Run a pooler in front of ``target``'s Unix socket, with ``connections`` for each login."""
     program = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
     if program is None:
         pytest.fail("There is no PgBouncer on this machine: apt-get install pgbouncer")
@@ -293,7 +272,7 @@ logfile = {folder}/log
     )
     for path in (folder, *folder.iterdir()):
         os.chown(path, user.pw_uid, user.pw_gid)
-    as_root = ["-u", user.pw_name] if os.getuid() == 0 else []  # the server's own user, as it wants
+    as_root = ["-u", user.pw_name] if os.getuid() == 0 else []  # it refuses to run as root
     process = subprocess.Popen(
         [program, "-q", *as_root, str(folder / "ini")],
         stdout=subprocess.DEVNULL,
@@ -309,7 +288,7 @@ logfile = {folder}/log
         shutil.rmtree(folder)
 
 
-# The plans of the real calls, as auto_explain reports them.
+# Query plans from auto_explain
 
 _SETTINGS = {
     "auto_explain.log_min_duration": "0",
@@ -344,7 +323,7 @@ class Explained:
             waiting += node.get("Plans", ())
 
     def whole_tables(self) -> list[str]:
-        """Tables that were read from one end to the other, but for those that are empty still."""
+        """Return the non-empty tables that were scanned in full."""
         return [
             node["Relation Name"]
             for node in self.nodes()
@@ -354,6 +333,6 @@ class Explained:
         ]
 
     def blocks(self) -> int:
-        """Pages of 8 kB that were touched."""
+        """The number of 8 kB pages touched."""
         tops = [plan["Plan"] for plan in self.plans]
         return sum(top["Shared Hit Blocks"] + top["Shared Read Blocks"] for top in tops)

@@ -1,9 +1,10 @@
-"""A webhook receiver for tests: it writes every request down, then answers by script.
+"""A webhook receiver that records every request and responds from a script.
 
 In a test: ``with Receiver(in_turn(503, 503, 200)) as receiver: … receiver.url``.
-As a program: ``python tests/support/receiver.py --port 0 --log FILE --script 503,503,200``.
-It prints
-its URL, takes a new script at ``POST /-/script`` and lets go what it holds at ``POST /-/release``.
+
+As a program: ``python tests/support/receiver.py --port 0 --log FILE --script 503,503,200``. It
+prints its URL. ``POST /-/script`` replaces the script, and ``POST /-/release`` releases held
+requests.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from typing import Any, Literal, Self
 
 @dataclass(frozen=True)
 class Received:
-    """A request as it came in."""
+    """A recorded request."""
 
     at: float
     method: str
@@ -45,7 +46,7 @@ class Received:
 
 @dataclass(frozen=True)
 class Answer:
-    """What to do with a request; ``end`` breaks the exchange off at a stage instead."""
+    """A scripted response. ``end`` aborts the exchange at that stage."""
 
     status: int = 200
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -60,7 +61,7 @@ Script = Callable[[Received], Answer]
 
 
 def in_turn(*answers: Answer | int) -> Script:
-    """Give each event (``webhook-id``) and target these answers in turn, and the last for ever."""
+    """Use these responses in order for each ``webhook-id`` and target, then repeat the last."""
     counts: Counter[tuple[str, str]] = Counter()
     guard = threading.Lock()
 
@@ -76,7 +77,7 @@ def in_turn(*answers: Answer | int) -> Script:
 
 
 def read_script(text: str) -> Script:
-    """Read ``503,drop,reset,hold,200``, or a JSON list of ``Answer``'s fields for more."""
+    """Parse ``503,drop,reset,hold,200``, or a JSON list of objects with ``Answer``'s fields."""
     if text.lstrip().startswith("["):
         return in_turn(*(_from_json(item) for item in json.loads(text)))
     words = {
@@ -92,7 +93,7 @@ def _from_json(fields: Mapping[str, Any]) -> Answer:
 
 
 class Receiver(socketserver.ThreadingTCPServer):
-    """Listens until it is closed, on loopback by default; ``requests`` grows before each answer."""
+    """Listens until closed, on loopback by default. Records each request before responding."""
 
     daemon_threads = True
     block_on_close = False
@@ -139,19 +140,19 @@ class Receiver(socketserver.ThreadingTCPServer):
         return self.script(received)
 
     def leave(self, received: Received) -> None:
-        """Count it out; before its answer, which lets the next request come."""
+        """Count a request as closed. Call this before responding, which triggers the next one."""
         with self._arrived:
             self._crowds[received.target] -= 1
 
     def wait_for(self, count: int, timeout: float = 10) -> list[Received]:
-        """Wait until that many requests have arrived, and give them."""
+        """Wait for this many requests and return them."""
         with self._arrived:
             arrived = self._arrived.wait_for(lambda: len(self.requests) >= count, timeout)
             assert arrived, f"{len(self.requests)} of {count} requests arrived in {timeout} s"
             return list(self.requests)
 
     def release(self) -> None:
-        """Let every held request have its answer, and hold none from now on."""
+        """Respond to all held requests and stop holding new ones."""
         self._released.set()
 
     def hold(self, answer: Answer) -> None:
@@ -174,7 +175,7 @@ class Receiver(socketserver.ThreadingTCPServer):
         super().shutdown_request(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Say nothing: clients of tests go away in the middle of things."""
+        """Ignore errors: test clients often disconnect mid-request."""
 
     def __exit__(self, *_: object) -> None:
         self.release()

@@ -1,4 +1,4 @@
-"""Payloads to publish: hostile ones, generated ones, and those of a file of real ones."""
+"""Sample payloads (hostile, generated and real) and trace headers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ JSON = "application/json"
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """What is published, byte for byte."""
+    """An event to publish, with its exact bytes."""
 
     event_type: str
     body: bytes = field(repr=False)
@@ -29,7 +29,7 @@ class Sample:
 
     @property
     def is_inline(self) -> bool:
-        """Whether it can stand in a line of JSON as it is, with nothing lost around it."""
+        """Whether the payload can be embedded in an NDJSON line unchanged."""
         return (
             self.content_type == JSON and b"\n" not in self.body and self.body == self.body.strip()
         )
@@ -59,7 +59,7 @@ _WORDS = ("true", "false", "null")
 
 
 def generate(count: int, *, seed: int = 2026) -> list[Sample]:
-    """Make JSON of 0.9 to 28 kB that no serialiser would write in just this way."""
+    """Generate 0.9 to 28 kB of JSON that would change if it were re-serialised."""
     chance = random.Random(seed)
     smallest, largest = 900, 28_000
     step = (largest - smallest) // max(1, count - 1)
@@ -113,7 +113,7 @@ def read(file: Path) -> Iterator[Sample]:
             yield Sample(head[1], line[head.end() : end].encode())
 
 
-# Values of the header ``traceparent``, after the examples and rules of W3C Trace Context.
+# ``traceparent`` values, based on the examples and rules of W3C Trace Context
 
 TRACE: Final = "0af7651916cd43dd8448eb211c80319c"
 _PARENT: Final = "b7ad6b7169203331"

@@ -1,4 +1,4 @@
-"""Signatures, judged as a receiver judges them: by the library of its scheme, and by ours."""
+"""Verifies signatures with both the scheme's own library and ours."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fencepost.receiver import RefusedError, verify
 from support.receiver import Received
 
 TOLERANCE = 300
-"""Seconds that a signature's time may be off, as the libraries have it."""
+"""The libraries' timestamp tolerance, in seconds."""
 
 
 def verify_standard(received: Received, secret: str) -> None:
@@ -27,7 +27,7 @@ def verify_standard(received: Received, secret: str) -> None:
         standardwebhooks.Webhook(secret).verify(received.body, headers, json_parse=False)
         svix.webhooks.Webhook(secret).verify(received.body, headers)
         return
-    # Both libraries take text alone; of other bodies the specification says what is signed.
+    # Both libraries accept only text, so check other bodies against the specification.
     id_, timestamp, signature = headers.values()
     key = base64.b64decode(secret.removeprefix("whsec_"))
     digest = hmac.digest(key, f"{id_}.{timestamp}.".encode() + received.body, "sha256")
@@ -61,7 +61,7 @@ REFUSALS = (
     WebhookVerificationError,
     stripe.SignatureVerificationError,
 )
-"""What they raise."""
+"""The exceptions that the verifiers raise."""
 
 
 def is_text(body: bytes) -> bool:

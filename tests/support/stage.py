@@ -1,4 +1,4 @@
-"""A worker's moves, played by hand on a real database, for tests of what people look at."""
+"""Sets up data for dashboard tests by running a worker's steps one at a time."""
 
 from __future__ import annotations
 
@@ -37,12 +37,10 @@ _OUTCOMES = {200: Cause.SUCCEED, 503: Cause.RETRY, 404: Cause.REJECT}
 
 
 class Stage:
-    """A database with people, subscriptions and deliveries; everything is committed at once.
+    """Creates users, subscriptions and deliveries, committing each immediately.
 
-    Args:
-        url: of its superuser.
-        endpoint_keyring: that of the dashboard under test.
-        keyring: likewise, of its payloads; without it nobody can open them.
+    ``url`` is a superuser's. The keyrings must match the dashboard under test. Without ``keyring``,
+    payloads cannot be decrypted.
     """
 
     def __init__(self, url: str, endpoint_keyring: Keyring, keyring: Keyring | None = None) -> None:
@@ -52,11 +50,11 @@ class Stage:
         self._keyring = keyring
 
     def close(self) -> None:
-        """Give the connection back."""
+        """Close the connection."""
         self.conn.close()
 
     def user(self, name: str = "dana", role: str = "operator") -> str:
-        """Add a user with the password ``PASSWORD``; give the session's cookie."""
+        """Add a user with the password ``PASSWORD`` and return a session cookie."""
         with self.conn.transaction():
             added = people.add_user(
                 self.conn, name, password_hash=_PASSWORD_HASH, role=role, actor="test"
@@ -64,7 +62,7 @@ class Stage:
             return logins.open_session(self.conn, added.id)
 
     def link(self, name: str = "root", role: str = "admin") -> str:
-        """Make a link for one login."""
+        """Create a single-use login link."""
         with self.conn.transaction():
             added = people.add_user(
                 self.conn, name, password_hash=_PASSWORD_HASH, role=role, actor="test"
@@ -72,7 +70,7 @@ class Stage:
             return logins.make_login_link(self.conn, added.id)
 
     def token(self, role: str = "viewer", *, scopes: Collection[str] = ()) -> str:
-        """Make an API token."""
+        """Create an API token."""
         with self.conn.transaction():
             return people.create_token(
                 self.conn, f"ci {role}", role=role, scopes=scopes or None, actor="test"
@@ -87,7 +85,7 @@ class Stage:
             )[0]
 
     def deliveries(self, subscription_id: UUID, count: int = 1, **more: Any) -> list[UUID]:
-        """Add deliveries that wait for a worker, each of an event with a sealed payload."""
+        """Add pending deliveries, each with its own event and sealed payload."""
         ids = factories.make_deliveries(self.conn, subscription_id, count, **more)
         self.conn.execute(
             """
@@ -105,7 +103,7 @@ class Stage:
         return ids
 
     def give_payload(self, delivery_id: UUID, payload: bytes) -> None:
-        """Give a delivery's event a payload that can be opened."""
+        """Attach a decryptable payload to a delivery's event."""
         assert self._keyring is not None
         row = self.conn.execute(
             "SELECT e.id, e.event_type, e.content_type FROM webhook_events e"
@@ -126,7 +124,7 @@ class Stage:
     def answer(
         self, delivery_id: UUID, attempt: int, body: bytes, *, status: int = 503, **headers: str
     ) -> None:
-        """Keep what a receiver answered to an attempt; a header's name has ``_`` for ``-``."""
+        """Store the response to an attempt. Write ``_`` for ``-`` in header names."""
         kept = {
             "status": status,
             "headers": [["Server", "x"], *((n.replace("_", "-"), v) for n, v in headers.items())],
@@ -154,7 +152,7 @@ class Stage:
 
     def _claim(self, ids: list[UUID], worker: str) -> list[Lease]:
         others = "SELECT id FROM webhook_deliveries WHERE id <> ALL(%s) FOR UPDATE"
-        with psycopg.connect(self.url) as blocker:  # what is locked is passed over
+        with psycopg.connect(self.url) as blocker:  # claims skip locked rows
             blocker.execute(others, (ids,))
             room = Room(slots=5 * len(ids), share=5 * len(ids))  # of which replays get a fifth
             claims = claim_due(self.conn, worker_id=worker, lease=_LEASE, room=room).claimed
@@ -162,7 +160,7 @@ class Stage:
         return [claimed.lease for claimed in claims]
 
     def attempt(self, lease: Lease) -> None:
-        """Record that its request leaves."""
+        """Record the start of an attempt."""
         attempt_many(
             self.conn,
             [(lease, "https://hooks.example.test/in", 1)],
@@ -171,7 +169,7 @@ class Stage:
         )
 
     def settle(self, lease: Lease, status: int, *, delay: float = 15) -> bool:
-        """Record an outcome; False when fencing refused it."""
+        """Record an outcome. Return False if fencing refused it."""
         cause = _OUTCOMES[status]
         (row,) = settle_many(
             self.conn,
@@ -192,13 +190,13 @@ class Stage:
         return row.settled
 
     def send(self, delivery_id: UUID, status: int, worker: str = "worker-a") -> None:
-        """Go through one whole attempt."""
+        """Run one complete attempt."""
         lease = self.claim(delivery_id, worker)
         self.attempt(lease)
         self.settle(lease, status)
 
     def expire(self, delivery_id: UUID, reaper: str = "worker-b") -> None:
-        """Let the lease run out and a reaper find it."""
+        """Expire the lease and reap it."""
         self.conn.execute(
             "UPDATE webhook_deliveries SET lease_expires_at = fencepost_now() - interval '1 s'"
             " WHERE id = %s",
@@ -207,7 +205,7 @@ class Stage:
         reap_expired(self.conn, worker_id=reaper)
 
     def dead(self, subscription_id: UUID, count: int) -> list[UUID]:
-        """Add dead letters, each with one refused attempt, all in one go."""
+        """Add a batch of dead letters, each with one rejected attempt."""
         ids = self.deliveries(subscription_id, count)
         leases = self._claim(ids, "worker-a")
         with self.conn.transaction():
@@ -231,29 +229,29 @@ class Stage:
         return ids
 
     def send_again(self, delivery_id: UUID) -> None:
-        """Replay one, as an operator does."""
+        """Replay a delivery as an operator."""
         with self.conn.transaction():
             deliveries.replay_delivery(self.conn, delivery_id, actor="test")
 
     def discard(self, delivery_id: UUID) -> None:
-        """Give one up, as an operator does."""
+        """Discard a delivery as an operator."""
         with self.conn.transaction():
             deliveries.discard_delivery(self.conn, delivery_id, actor="test")
 
     def requeue(self) -> None:
-        """Do the work of all running replays; of those with a rate, one second's."""
+        """Run all active replays. Rate-limited ones advance by one second."""
         with self.conn.transaction():
             while (found := bulk.take_due(self.conn)) is not None:
                 bulk.requeue_batch(self.conn, found)
 
     def count_outcomes(self) -> None:
-        """Add up what came of requeued deliveries, as a worker does; what fails is paused."""
+        """Count the outcomes of requeued deliveries, and pause replays that are failing."""
         with self.conn.transaction():
             bulk.fold_outcomes(self.conn)
             bulk.pause_failing(self.conn, worker_id="worker-a")
 
     def beat(self, worker: str = "worker-a") -> None:
-        """Let a worker report itself."""
+        """Record a worker's heartbeat."""
         self.conn.execute(
             "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency)"
             " VALUES (%s, 'node', '1', 'requests', 64)"
@@ -271,7 +269,7 @@ def _error(status: int) -> ErrorClass | None:
     return {503: ErrorClass.HTTP_5XX, 404: ErrorClass.HTTP_4XX}.get(status)
 
 
-# Figures by the minute, put there as the worker's rollup would have left them.
+# Per-minute statistics, as the worker's rollup writes them
 
 _NAMES = (
     "received", "attempts", "ended", "retries", "delivered", "first_delivered", "failed",
@@ -281,13 +279,13 @@ _TYPICAL = {
     Measure.INGEST: 9, Measure.WAITING_WORKER: 40, Measure.PREPARING: 6, Measure.IN_FLIGHT: 118,
     Measure.TOTAL: 260,
 }  # fmt: skip
-"""Milliseconds that half of all visits do not exceed."""
+"""Median durations in milliseconds."""
 
 
 def add_minute(
     stage: Stage, sub: UUID, at: datetime, *, cells: dict[int, int] | None = None, **counts: int
 ) -> None:
-    """Put a minute of figures there, for a subscription and for everything together."""
+    """Insert one minute of statistics for a subscription and for the total."""
     places = ", ".join(["%s"] * (len(_NAMES) + 5))
     for whose in (sub, EVERYTHING):
         stage.conn.execute(
@@ -300,7 +298,7 @@ def add_minute(
 
 
 def add_hour(stage: Stage, sub: UUID) -> None:
-    """Put an hour of busy minutes there, the last of them two minutes ago, one with an outage."""
+    """Insert a busy hour that ended two minutes ago and includes a one-minute outage."""
     now: datetime = stage.value("SELECT fencepost_now()")
     chance = random.Random(60)
     for minute in range(2, 60):

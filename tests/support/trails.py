@@ -1,4 +1,4 @@
-"""A delivery's trail, written by hand for tests of what is told of it."""
+"""Scripted and random delivery trails, for testing timelines and statistics."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Trail:
         )
 
     def part(self, first: int, last: int, *, attempts: int, now: float = 10**9) -> Timeline:
-        """Build from the rows ``first`` to ``last`` alone."""
+        """Build from only the rows ``first`` to ``last``."""
         rows = self.rows[first - 1 : last]
         excerpt = Excerpt(ORIGIN, attempts, is_last=last == len(self.rows))
         return build(rows, delivery=delivery(self.rows), fenced=(), now=at(now), excerpt=excerpt)
@@ -125,7 +125,7 @@ def failed_once(*, delay_ms: int = 15_000, status: int = 503) -> Trail:
 
 
 def fenced_out() -> Trail:
-    """The lease of attempt 1 runs out while its request is open; attempt 2 goes through."""
+    """Attempt 1 loses its lease mid-request, and attempt 2 succeeds."""
     trail = taken_in().add(380, "LEASED", "a1", 41).add(391, "ATTEMPTED", "a1", 41)
     trail.add(30_380, "LEASE_EXPIRED", "a1", 41)
     trail.add(30_380, "RETRIED", "b2", 41, delay_ms=0)
@@ -153,14 +153,14 @@ def circumstances(now: float, **more: Any) -> DeliveryContext:
     return replace(found, **more)
 
 
-# Trails as random as the table of moves allows, and what they tell when counted one by one.
+# Random trails and their expected statistics
 
 _ENDS_BY_FAILURE = frozenset({Cause.RETRY, Cause.EXHAUST, Cause.REJECT, Cause.REFUSE})
 
 
 @dataclass(slots=True)
 class Walker:
-    """A delivery that goes wherever the table of moves lets it."""
+    """A delivery that makes random legal transitions."""
 
     id: UUID
     at: datetime
@@ -170,7 +170,7 @@ class Walker:
     attempts: int = 0
 
     def step(self) -> list[tuple[Any, ...]]:
-        """Make the next move; give the rows that it writes, in the order of ``COLUMNS``."""
+        """Make one transition and return its trail rows, with values in ``COLUMNS`` order."""
         if self.seq == 0:
             return [self._row(State.RECEIVED, {})]
         cause = self.chance.choice([c for (origin, c) in TRANSITIONS if origin is self.state])
@@ -200,7 +200,7 @@ class Walker:
 
 
 def insert(conn: Connection[Any], rows: Iterable[tuple[Any, ...]]) -> None:
-    """Write rows of trails, as they are."""
+    """Insert trail rows unchanged."""
     with conn.cursor() as cur:
         cur.executemany(
             "INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, detail, created_at)"
@@ -211,9 +211,9 @@ def insert(conn: Connection[Any], rows: Iterable[tuple[Any, ...]]) -> None:
 
 @dataclass
 class Told:
-    """What trails tell when each pair of rows is looked at by itself.
+    """Expected statistics, computed from each pair of trail rows.
 
-    ``durations`` are in milliseconds; waits also stand under ``waiting_<reason>``.
+    ``durations`` are in milliseconds. Waits are also listed under ``waiting_<reason>``.
     """
 
     durations: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
@@ -221,7 +221,7 @@ class Told:
     dead: Counter[str] = field(default_factory=Counter)
 
     def add(self, trail: Sequence[TrailRow]) -> None:
-        """Look at one trail, from its beginning."""
+        """Count one complete trail."""
         for before, after in pairwise(trail):
             self._count(before, after)
             self._divide(before, after)
@@ -231,7 +231,7 @@ class Told:
                 self.durations["total"].append(took / timedelta(milliseconds=1))
 
     def nearest_rank(self, kind: str, share: float) -> float:
-        """Give the exact percentile."""
+        """Return the exact percentile."""
         durations = sorted(self.durations[kind])
         return durations[math.ceil(share * len(durations)) - 1]
 
@@ -271,14 +271,14 @@ class Told:
 
 
 def tell(conn: Connection[Any], ids: Iterable[UUID]) -> Told:
-    """Read the trails of deliveries, each row of them."""
+    """Compute the expected statistics from the deliveries' stored trails."""
     told = Told()
     for id_ in ids:
         told.add(read_trail(conn, id_))
     return told
 
 
-# Trails written by hand put into a real database, for tests of long or rare stories.
+# Storing scripted trails, for tests of long or rare histories
 
 _GUARD = "TRIGGER webhook_deliveries_legal_start"
 
@@ -291,17 +291,10 @@ def write(
     begins: datetime,
     **columns: object,
 ) -> UUID:
-    """Insert a delivery that has a past already, and its event with an empty payload.
+    """Insert a delivery with an existing trail and an empty payload, and return its id.
 
-    Args:
-        conn: of a superuser: the guard against exactly this is put aside for it.
-        subscription_id: where it goes.
-        trail: what happened to it, from its first row on.
-        begins: when the first row was written.
-        columns: of the delivery, where the trail does not tell.
-
-    Returns:
-        The delivery's id.
+    ``conn`` must be a superuser's, to disable the guard that forbids this. ``begins`` is the time
+    of the first row. ``columns`` sets delivery columns that the trail does not determine.
     """
     known = delivery(trail.rows)
     found = asdict(known) | {
@@ -356,7 +349,7 @@ def refuse(
     conn: Connection[Any], delivery_id: UUID, worker: str, token: int, at: datetime,
     would_write: str = "DELIVERED",
 ) -> None:  # fmt: skip
-    """Note a late write that was refused at that moment."""
+    """Record a fenced write at that time."""
     conn.execute(
         "INSERT INTO webhook_fenced_writes (delivery_id, worker_id, fencing_token, would_write,"
         " noted_at) VALUES (%s, %s, %s, %s, %s)",

@@ -1,4 +1,4 @@
-"""Faults by chance: workers die and freeze, the database goes away."""
+"""Random faults: killed and frozen workers, and database outages."""
 
 from __future__ import annotations
 
@@ -22,13 +22,10 @@ WORKERS: Final = 2
 
 
 class Trouble:
-    """Runs workers and does them harm; whoever died is started anew.
+    """Runs workers, injects faults and restarts the workers that die.
 
-    Args:
-        environ: of the workers; their leases last ``LEASE_SECONDS``.
-        server: their database.
-        folder: for their logs.
-        seed: the same one draws the same faults in the same order.
+    ``environ`` must set the lease to ``LEASE_SECONDS``. Logs go in ``folder``. The same ``seed``
+    produces the same faults in the same order.
     """
 
     def __init__(
@@ -52,7 +49,7 @@ class Trouble:
         }
 
     def end(self) -> None:
-        """Do no more harm; the workers go on."""
+        """Stop injecting faults and leave the workers running."""
         self._stop.set()
         self._thread.join()
         if self._failure is not None:
@@ -94,7 +91,7 @@ class Trouble:
             )
 
     def _crash(self) -> None:
-        """Stop the server as a loss of power does, but for the disk's cache; it recovers."""
+        """Crash and restart the server, like a power failure that spares the disk cache."""
         halt(self._server, signal.SIGQUIT)
         self._server.start()
 
