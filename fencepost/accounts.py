@@ -1,4 +1,4 @@
-"""What people and tokens can be allowed: names that the database, the pages and the API share."""
+"""Roles, token scopes, user names and argon2id password hashing."""
 
 from __future__ import annotations
 
@@ -17,85 +17,67 @@ from fencepost.errors import InvalidInputError, OverloadedError
 from fencepost.text import check_line
 
 ROLES: Final = ("viewer", "operator", "admin")
-"""Each may do all that those before it may."""
+"""Each role includes the permissions of those before it."""
 
 SCOPES: Final = (
     "events", "deliveries", "replays", "discards", "subscriptions", "stats", "workers", "audit",
     "users", "tokens", "metrics",
 )  # fmt: skip
-"""What a token can be narrowed to: the parts of the API by the first word of their paths."""
+"""The parts of the API that a token can be limited to, by first path segment."""
 
-LONGEST_NAME: Final = 64
-"""Characters of the name of a user or a token."""
-
+LONGEST_NAME: Final = 64  # characters in a user or token name
 LONGEST_TOKEN_DAYS: Final = 3650
-
-
-# Passwords as argon2id hashes, checked in the same time whether the account exists or not.
-
-SHORTEST: Final = 12
-"""Characters of a new password. Source: NIST SP 800-63B asks for eight at least."""
-LONGEST_BYTES: Final = 1024
-"""Of UTF-8: what is longer is refused before it costs anything."""
+SHORTEST: Final = 12  # characters in a new password; NIST SP 800-63B requires at least 8
+_MAX_PASSWORD_BYTES: Final = 1024  # longer passwords are rejected before hashing
 
 _HASHER: Final = PasswordHasher()
 
-# Each hash takes 64 MiB and a fifth of a second, on purpose: a flood of logins must take neither
-# all memory nor all threads of a server, so few are made at once and few more may wait for them.
-_AT_ONCE: Final = threading.BoundedSemaphore(2)
+# A hash deliberately takes 64 MiB and 0.2 s. Limit how many run and how many wait, so that a flood
+# of logins cannot exhaust the server's memory or threads.
+_HASHING: Final = threading.BoundedSemaphore(2)
 _ADMITTED: Final = threading.BoundedSemaphore(16)
 
 
 def check_name(name: object) -> str:
-    """Accept a user's name: one line, composed as NFKC. InvalidInputError names ``name``."""
+    """Validate a user name and return it as one NFKC-normalized line."""
     line = check_line(name, field="name", longest=LONGEST_NAME)
     return check_line(unicodedata.normalize("NFKC", line), field="name", longest=LONGEST_NAME)
 
 
 def fold_name(name: str) -> str:
-    """Give the form in which names are compared: those that look alike are one account."""
+    """Normalize a name for comparison, so that look-alike names are the same account."""
     folded = unicodedata.normalize("NFKC", " ".join(name.split())).casefold()
-    # What PostgreSQL cannot store is in nobody's name.
+    # Replace characters that PostgreSQL cannot store. No valid name contains them.
     storable = folded.replace("\0", "\N{REPLACEMENT CHARACTER}").encode(errors="replace").decode()
     return unicodedata.normalize("NFKC", storable)
 
 
 def hash_password(password: str) -> str:
-    """Hash a new password.
-
-    Raises:
-        InvalidInputError: ``password``; the message does not quote it.
-        OverloadedError: too many are being hashed.
-    """
+    """Validate and hash a new password. Raise OverloadedError if too many hashes are queued."""
     if len(password) < SHORTEST:
         raise InvalidInputError(
             "password", f"the password must be at least {SHORTEST} characters long"
         )
-    if len(_bytes(password)) > LONGEST_BYTES:
+    if len(_bytes(password)) > _MAX_PASSWORD_BYTES:
         raise InvalidInputError(
-            "password", f"the password must be at most {LONGEST_BYTES} bytes long"
+            "password", f"the password must be at most {_MAX_PASSWORD_BYTES} bytes long"
         )
     with _place():
         return _HASHER.hash(_bytes(password))
 
 
 def hash_nothing() -> str:
-    """Give the hash of a password that nobody knows, for an account entered by a link alone."""
+    """Return the hash of a random password, for an account that only logs in by link."""
     return hash_password(secrets.token_urlsafe(32))
 
 
 def is_password(password: str, password_hash: str | None) -> bool:
-    """Check a password.
+    """Check a password. Raise OverloadedError if too many hashes are queued.
 
-    Args:
-        password: as it was typed; what is too long is never right.
-        password_hash: of the account; None: there is no such account, which takes as long.
-
-    Raises:
-        OverloadedError: too many are being checked.
+    Pass None as the hash of an unknown account: the check then fails, but takes just as long.
     """
-    decoy = _decoy()  # also where it is not needed, so that making it betrays nothing
-    too_long = len(_bytes(password)) > LONGEST_BYTES
+    decoy = _decoy()  # always, so that the time it takes to create reveals nothing
+    too_long = len(_bytes(password)) > _MAX_PASSWORD_BYTES
     with _place():
         try:
             _HASHER.verify(password_hash or decoy, b"" if too_long else _bytes(password))
@@ -107,9 +89,9 @@ def is_password(password: str, password_hash: str | None) -> bool:
 @contextmanager
 def _place() -> Iterator[None]:
     if not _ADMITTED.acquire(blocking=False):
-        raise OverloadedError("Too many people log in at this moment; try again in a few seconds.")
+        raise OverloadedError("Too many logins right now; try again in a few seconds.")
     try:
-        with _AT_ONCE:
+        with _HASHING:
             yield
     finally:
         _ADMITTED.release()
@@ -117,7 +99,6 @@ def _place() -> Iterator[None]:
 
 @cache
 def _decoy() -> str:
-    """Give what is checked where there is no account: nobody knows its password."""
     return _HASHER.hash(secrets.token_hex(16))
 
 

@@ -1,7 +1,6 @@
-"""Run a statement in the transaction of whatever a producer or receiver works with.
+"""Runs statements in the caller's transaction, on psycopg, SQLAlchemy or Django.
 
-psycopg is known by its classes. SQLAlchemy and Django are known by what their objects offer, so
-that neither is imported, or needed, here.
+SQLAlchemy and Django are detected by duck typing, so neither has to be installed.
 """
 
 from __future__ import annotations
@@ -18,6 +17,7 @@ from psycopg.rows import tuple_row
 
 from fencepost.errors import NotInTransactionError
 
+AnyConnection: TypeAlias = Any  # may come from a library that we do not import
 Parameters: TypeAlias = Mapping[str, object]
 Rows: TypeAlias = Sequence[Sequence[Any]]
 Run: TypeAlias = Callable[[str, Parameters], Rows]
@@ -29,27 +29,15 @@ _ACCEPTED: Final = (
 )
 
 
-def join(
-    connection: Any,  # noqa: ANN401  # it may come from a library that is not here
-    *,
-    advice: str = "",
-    in_transaction: bool = True,
-) -> Run:
-    """Find out how to run statements in the caller's transaction.
+def join(connection: AnyConnection, *, advice: str = "", in_transaction: bool = True) -> Run:
+    """Return a function that runs statements in the caller's transaction and never commits.
 
-    Args:
-        connection: what the caller works with.
-        advice: what to do with the connection of another driver, for the message.
-        in_transaction: False: for statements that only read, there need not be one.
-
-    Returns:
-        A function of statement and named parameters; it never commits. Its statements are not
-        prepared on the server: behind a pooler, the next transaction may get another connection,
-        which does not have them.
+    Statements are not prepared, because behind a pooler the next transaction may get a different
+    server connection. Read-only callers can pass ``in_transaction=False``.
 
     Raises:
-        NotInTransactionError: there is no transaction to belong to.
-        TypeError: it is nothing that this knows, or is asynchronous.
+        NotInTransactionError: No transaction is open.
+        TypeError: The connection is asynchronous or unsupported. The latter includes ``advice``.
     """
     if isinstance(connection, psycopg.Connection):
         return _join_psycopg(connection, in_transaction=in_transaction)
@@ -57,19 +45,15 @@ def join(
         raise TypeError(
             "this connection is asynchronous: await apublish(…), or aonce(…) of an Inbox, instead"
         )
-    if _is_of("sqlalchemy", connection):
+    if _is_from("sqlalchemy", connection):
         return _join_sqlalchemy(connection, advice, in_transaction=in_transaction)
-    if _is_of("django", connection) and hasattr(connection, "in_atomic_block"):
+    if _is_from("django", connection) and hasattr(connection, "in_atomic_block"):
         return _join_django(connection, in_transaction=in_transaction)
-    raise TypeError(f"this takes {_ACCEPTED}, not {_name(connection)}{advice}")
+    raise TypeError(f"expected {_ACCEPTED}, not {_name(connection)}{advice}")
 
 
-async def join_async(
-    connection: Any,  # noqa: ANN401  # as for join
-    *,
-    advice: str = "",
-) -> AsyncRun:
-    """Do what ``join`` does for an asynchronous connection."""
+async def join_async(connection: AnyConnection, *, advice: str = "") -> AsyncRun:
+    """Like ``join``, for an asynchronous connection."""
     if _is_async_sqlalchemy(connection):
         run = await connection.run_sync(lambda sync: join(sync, advice=advice))
 
@@ -80,7 +64,7 @@ async def join_async(
         return run_bridged
     if not isinstance(connection, psycopg.AsyncConnection):
         raise TypeError(
-            "this takes an asynchronous psycopg connection, or an SQLAlchemy AsyncSession or"
+            "expected an asynchronous psycopg connection, or an SQLAlchemy AsyncSession or"
             f" AsyncConnection on psycopg, not {_name(connection)}{advice}"
         )
     _require_transaction(connection)
@@ -94,13 +78,13 @@ async def join_async(
     return run_here
 
 
-def address(connection: Any) -> str:  # noqa: ANN401  # as for join
-    """Return the connection string, with its password, of what ``join`` takes."""
+def address(connection: AnyConnection) -> str:
+    """Return a connection's connection string, including the password."""
     driver = connection
-    if _is_of("django", connection):
+    if _is_from("django", connection):
         connection.ensure_connection()
         driver = connection.connection
-    elif _is_of("sqlalchemy", connection):
+    elif _is_from("sqlalchemy", connection):
         bound = connection.connection() if callable(connection.connection) else connection
         driver = bound.connection.driver_connection
     info = driver.info
@@ -108,22 +92,22 @@ def address(connection: Any) -> str:  # noqa: ANN401  # as for join
 
 
 def sqlstate(error: Exception) -> str | None:
-    """Return the SQLSTATE below an error of the driver, SQLAlchemy or Django.
+    """Return the SQLSTATE behind a driver, SQLAlchemy or Django error.
 
-    None for other errors, and for those that a function in the database raised.
+    Return None for other errors, and for errors raised inside a database function.
     """
-    refusal = getattr(error, "orig", None) or error.__cause__ or error
-    if getattr(getattr(refusal, "diag", None), "context", None):
+    cause = getattr(error, "orig", None) or error.__cause__ or error
+    if getattr(getattr(cause, "diag", None), "context", None):
         return None
-    state = getattr(refusal, "sqlstate", None) or getattr(refusal, "pgcode", None)
+    state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
     return None if state is None else str(state)
 
 
-def database_of(connection: Any) -> object:  # noqa: ANN401  # as for join
-    """Return what tells a connection's database from others that this process works with."""
-    if _is_of("sqlalchemy", connection):
+def database_of(connection: AnyConnection) -> object:
+    """Return a hashable value that identifies a connection's database."""
+    if _is_from("sqlalchemy", connection):
         return getattr(connection, "get_bind", lambda: connection)().engine.url
-    if _is_of("django", connection):
+    if _is_from("django", connection):
         return connection.settings_dict["HOST"], connection.settings_dict["NAME"]
     return connection.info.host, connection.info.port, connection.info.dbname
 
@@ -133,7 +117,7 @@ def _join_psycopg(connection: psycopg.Connection[Any], *, in_transaction: bool) 
         _require_transaction(connection)
 
     def run(statement: str, parameters: Parameters) -> Rows:
-        # A cursor of our own: the connection may be set to make others, with other rows.
+        # Not connection.cursor(): the caller may have set other cursor and row factories.
         with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
             _decode_text(cursor)
             return cursor.execute(statement.encode(), parameters, prepare=False).fetchall()
@@ -155,19 +139,15 @@ def _decode_text(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None
 def _require_transaction(
     connection: psycopg.Connection[Any] | psycopg.AsyncConnection[Any],
 ) -> None:
-    """Without autocommit psycopg begins a transaction by itself; with it, somebody must have."""
+    # Without autocommit, psycopg begins a transaction implicitly.
     if connection.autocommit and connection.info.transaction_status is TransactionStatus.IDLE:
         raise NotInTransactionError(
             "the connection is in autocommit: call this inside `with conn.transaction():`"
         )
 
 
-def _join_sqlalchemy(
-    bound: Any,  # noqa: ANN401  # a Session, scoped_session or Connection
-    advice: str,
-    *,
-    in_transaction: bool,
-) -> Run:
+def _join_sqlalchemy(bound: AnyConnection, advice: str, *, in_transaction: bool) -> Run:
+    """Join a Session, scoped_session or Connection."""
     if hasattr(bound, "registry") and callable(bound):
         bound = bound()
     if hasattr(bound, "get_bind"):
@@ -175,7 +155,7 @@ def _join_sqlalchemy(
             raise NotInTransactionError("the session has no transaction: call session.begin()")
         bound = bound.connection()
     if not hasattr(bound, "exec_driver_sql"):
-        raise TypeError(f"this takes {_ACCEPTED}, not {_name(bound)}")
+        raise TypeError(f"expected {_ACCEPTED}, not {_name(bound)}")
     if (bound.dialect.name, bound.dialect.paramstyle) != ("postgresql", "pyformat"):
         raise TypeError(
             f"this needs SQLAlchemy on psycopg, not on {bound.dialect.name}+{bound.dialect.driver}"
@@ -194,11 +174,7 @@ def _join_sqlalchemy(
     return run
 
 
-def _join_django(
-    connection: Any,  # noqa: ANN401  # a database wrapper, or its proxy
-    *,
-    in_transaction: bool,
-) -> Run:
+def _join_django(connection: AnyConnection, *, in_transaction: bool) -> Run:
     if connection.vendor != "postgresql":
         raise TypeError(f"this needs Django on PostgreSQL, not on {connection.vendor}")
     if in_transaction and not connection.in_atomic_block and connection.get_autocommit():
@@ -216,8 +192,8 @@ def _join_django(
 
 
 @contextmanager
-def _nothing_prepared(driver: Any) -> Iterator[None]:  # noqa: ANN401  # psycopg's, or psycopg2's
-    """Do what ``prepare=False`` does, for a cursor of a library that has no such parameter."""
+def _nothing_prepared(driver: AnyConnection) -> Iterator[None]:
+    """Emulate ``prepare=False`` for cursors that lack it. Does nothing on psycopg2."""
     threshold = getattr(driver, "prepare_threshold", None)
     if threshold is None:
         yield
@@ -229,15 +205,14 @@ def _nothing_prepared(driver: Any) -> Iterator[None]:  # noqa: ANN401  # psycopg
         driver.prepare_threshold = threshold
 
 
-def _is_async_sqlalchemy(connection: Any) -> bool:  # noqa: ANN401  # likewise
-    """Tell an AsyncSession or AsyncConnection by its bridge to the synchronous one."""
-    return _is_of("sqlalchemy", connection) and hasattr(connection, "run_sync")
+def _is_async_sqlalchemy(connection: AnyConnection) -> bool:
+    return _is_from("sqlalchemy", connection) and hasattr(connection, "run_sync")
 
 
-def _is_of(library: str, thing: object) -> bool:
-    """Tell whether a class of ``thing``, or one that it derives from, is the library's."""
-    return any(kind.__module__.partition(".")[0] == library for kind in type(thing).__mro__)
+def _is_from(library: str, value: object) -> bool:
+    """Return whether the value's class, or one of its bases, belongs to the library."""
+    return any(kind.__module__.partition(".")[0] == library for kind in type(value).__mro__)
 
 
-def _name(thing: object) -> str:
-    return f"{type(thing).__module__}.{type(thing).__qualname__}"
+def _name(value: object) -> str:
+    return f"{type(value).__module__}.{type(value).__qualname__}"

@@ -1,36 +1,24 @@
-"""What Fencepost raises on purpose, grouped by where it happens."""
-
-from __future__ import annotations
+"""Fencepost's exceptions."""
 
 
 class FencepostError(Exception):
-    """The base of everything raised on purpose. ``str(error)`` is one line that says what to do."""
-
-
-# settings and keys
+    """Base class of Fencepost's errors. ``str(error)`` is one line that says what to do."""
 
 
 class SettingsError(FencepostError):
-    """Some settings cannot be used; the message has one line for each fault."""
+    """The settings are invalid. The message has one line per problem."""
 
 
 class KeyUnavailableError(FencepostError):
-    """The key that sealed this is not in the keyring: put it back and try again."""
+    """A required encryption key is not available. Restore it and try again."""
 
 
 class UndecryptableError(FencepostError):
-    """The ciphertext was changed, moved or cut: it must never be sent."""
-
-
-# input
+    """The ciphertext was modified, moved or truncated, and must never be sent."""
 
 
 class InvalidInputError(FencepostError):
-    """A value cannot be accepted as it stands.
-
-    Attributes:
-        field: the name of the field or parameter, as the user wrote it.
-    """
+    """A value is invalid. ``field`` is the name of the field or parameter, as the user wrote it."""
 
     def __init__(self, field: str, message: str) -> None:
         super().__init__(message)
@@ -38,36 +26,27 @@ class InvalidInputError(FencepostError):
 
 
 class NotFoundError(FencepostError):
-    """There is no such thing, or no longer."""
+    """The resource does not exist, or no longer exists."""
 
 
 class ConflictError(FencepostError):
-    """The thing is in a state that does not allow this; nothing was changed."""
-
-
-# publishing
+    """The resource's current state does not allow this operation. Nothing was changed."""
 
 
 class NotInTransactionError(FencepostError):
-    """There is no transaction that the event could belong to; begin one first."""
+    """The connection has no open transaction."""
 
 
 class IdempotencyConflictError(ConflictError):
-    """The idempotency key was used before, with another type, content type or payload."""
-
-
-# the dashboard
+    """The idempotency key was already used with a different type, content type or payload."""
 
 
 class OverloadedError(FencepostError):
-    """Too much of one kind is asked for at the same moment; try again in a few seconds."""
-
-
-# the database
+    """Too many requests of one kind are in progress. Try again in a few seconds."""
 
 
 class DatabaseUnavailableError(FencepostError):
-    """The database cannot be reached right now; what was not committed did not happen."""
+    """The database is unreachable. Uncommitted work was not applied."""
 
 
 class SchemaError(FencepostError):

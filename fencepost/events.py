@@ -1,4 +1,4 @@
-"""What may be published: event types, content types, keys, and payloads that nobody rewrites."""
+"""Validation and encoding of events: types, payloads, idempotency keys, globs and traces."""
 
 from __future__ import annotations
 
@@ -20,31 +20,43 @@ from fencepost.errors import InvalidInputError
 
 JSON: Final = "application/json"
 MAX_DEPTH: Final = 64
+_TOO_DEEP: Final = f"JSON may be nested {MAX_DEPTH} deep at most"
 
 EVENT_TYPE: Final = r"^[A-Za-z0-9_:-]+([./][A-Za-z0-9_:-]+)*$"
 MAX_EVENT_TYPE: Final = 128
 KEY: Final = r"^[!-~]{1,255}$"
+GLOB: Final = r"^[A-Za-z0-9_:*-]+([./][A-Za-z0-9_:*-]+)*$"
+LONGEST: Final = MAX_EVENT_TYPE  # characters in a glob
+HEADER: Final = "traceparent"
 
 _EVENT_TYPE: Final = re.compile(EVENT_TYPE)
-_OURS: Final = "fencepost."
+_KEY: Final = re.compile(KEY)
+_GLOB: Final = re.compile(GLOB)
+_RESERVED_PREFIX: Final = "fencepost."
 
 _TOKEN: Final = r"[A-Za-z0-9!#$&^_.+-]+"  # noqa: S105  # as in RFC 9110, not a secret
 _MEDIA_TYPE: Final = re.compile(
-    rf'{_TOKEN}/{_TOKEN}( *; *{_TOKEN}=({_TOKEN}|"[ !#-\[\]-~]*"))*'  # what the database checks too
+    rf'{_TOKEN}/{_TOKEN}( *; *{_TOKEN}=({_TOKEN}|"[ !#-\[\]-~]*"))*'  # also checked by the database
 )
 _MAX_CONTENT_TYPE: Final = 255
 _CHARSET: Final = re.compile(r'; *charset="?([^;"]*)', re.IGNORECASE)
 
-_KEY: Final = re.compile(KEY)
 
-# A string ends at its quote or, unfinished, at the end: so this never looks at a byte twice.
+# An unterminated string matches up to the end of the input, so no byte is scanned twice.
 _STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+(?:"|\\?\Z)', re.DOTALL)
 _NOT_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
 _STEP: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
 
+_TRACEPARENT_LENGTH: Final = 55
+_TRACEPARENT: Final = re.compile(
+    # Version 00 ends after the flags. Fields that later versions append are ignored.
+    r"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?=-|\Z)"
+)
+_LOWER_HALF: Final = 2**64 - 1
+
 
 class InvalidJsonError(InvalidInputError):
-    """The payload says it is JSON and is not."""
+    """The content type is JSON, but the payload is not valid JSON."""
 
 
 class PayloadTooLargeError(InvalidInputError):
@@ -52,37 +64,25 @@ class PayloadTooLargeError(InvalidInputError):
 
 
 def require_text(name: str, value: object) -> None:
-    """Refuse an argument that is not a string.
-
-    Raises:
-        InvalidInputError: field ``name``.
-    """
+    """Raise InvalidInputError unless the argument is a string."""
     if not isinstance(value, str):
         raise InvalidInputError(name, f"{name} must be a str, not {type(value).__name__}")
 
 
 def check_event_type(event_type: str) -> None:
-    """Accept words of letters, digits and ``_-:`` between dots or slashes, up to 128 characters.
-
-    Raises:
-        InvalidInputError: field ``event_type``.
-    """
+    """Raise InvalidInputError if the event type is malformed or reserved."""
     if len(event_type) > MAX_EVENT_TYPE or not _EVENT_TYPE.fullmatch(event_type):
         raise InvalidInputError(
             "event_type",
             "an event type must be words of letters, digits, _, - and : with dots or slashes"
             f" between, at most {MAX_EVENT_TYPE} characters",
         )
-    if event_type.startswith(_OURS):
-        raise InvalidInputError("event_type", f"event types under {_OURS} are Fencepost's own")
+    if event_type.startswith(_RESERVED_PREFIX):
+        raise InvalidInputError("event_type", f"event types under {_RESERVED_PREFIX} are reserved")
 
 
 def check_content_type(content_type: str) -> None:
-    """Accept a media type with parameters, as it will stand in the request's header.
-
-    Raises:
-        InvalidInputError: field ``content_type``.
-    """
+    """Raise InvalidInputError unless this is a media type, with optional parameters."""
     if len(content_type) > _MAX_CONTENT_TYPE or not _MEDIA_TYPE.fullmatch(content_type):
         raise InvalidInputError(
             "content_type",
@@ -95,11 +95,7 @@ def check_content_type(content_type: str) -> None:
 
 
 def check_idempotency_key(key: str) -> None:
-    """Accept 1 to 255 visible ASCII characters.
-
-    Raises:
-        InvalidInputError: field ``idempotency_key``.
-    """
+    """Raise InvalidInputError unless the key is 1 to 255 visible ASCII characters."""
     if not _KEY.fullmatch(key):
         raise InvalidInputError(
             "idempotency_key",
@@ -108,7 +104,7 @@ def check_idempotency_key(key: str) -> None:
 
 
 def is_json(content_type: str) -> bool:
-    """Tell whether a payload of this type is checked: only ``application/json`` is."""
+    """Return whether this is ``application/json``, the only type whose payloads are validated."""
     return content_type.partition(";")[0].strip().lower() == JSON
 
 
@@ -125,15 +121,10 @@ def looks_like_json(body: bytes) -> bool:
 
 
 def check_payload(payload: bytes, content_type: str, *, max_bytes: int) -> None:
-    """Accept a payload as it stands; it is stored, signed and sent byte for byte.
+    """Validate a payload, raising PayloadTooLargeError or InvalidJsonError.
 
-    JSON must be what RFC 8259 says, in UTF-8, at most 64 deep. What it means is the receivers'
-    business: duplicate keys, lone values and numbers of any size pass. All other content types
-    are opaque, and may be empty.
-
-    Raises:
-        PayloadTooLargeError: field ``payload``.
-        InvalidJsonError: field ``payload``.
+    JSON must follow RFC 8259, in UTF-8 and at most 64 levels deep. Duplicate keys, top-level
+    scalars and numbers of any size are allowed. Other content types are opaque and may be empty.
     """
     if len(payload) > max_bytes:
         raise PayloadTooLargeError(
@@ -144,16 +135,11 @@ def check_payload(payload: bytes, content_type: str, *, max_bytes: int) -> None:
 
 
 def encode(payload: object, content_type: str) -> bytes:
-    """Give a payload's bytes: its own, or compact JSON in UTF-8 of anything else.
+    """Return bytes unchanged and anything else as compact JSON, or raise InvalidInputError.
 
-    A ``str`` is a value like any other and becomes a JSON string; JSON text that is to go out as
-    it is must be given as bytes. Half a surrogate pair stays the escape that it came from.
-    UUIDs and decimals become strings; dates, times and durations, strings in ISO 8601; enum
-    members, their values; dataclasses, objects.
-
-    Raises:
-        InvalidInputError: field ``payload``: it cannot be written as JSON, or is no bytes where
-            the content type asks for something else.
+    A ``str`` becomes a JSON string, so pass serialized JSON as bytes. Lone surrogates are escaped.
+    UUIDs and decimals become strings, dates, times and durations become ISO 8601 strings, enum
+    members become their values, and dataclasses become objects.
     """
     if isinstance(payload, bytes | bytearray | memoryview):
         return bytes(payload)
@@ -167,9 +153,11 @@ def encode(payload: object, content_type: str) -> bytes:
     except RecursionError:
         raise InvalidInputError("payload", _TOO_DEEP) from None
     except (TypeError, ValueError) as error:
-        # Python's message names a type or says what is wrong with a number, but quotes no value.
+        # Keep the part of Python's message that does not quote the value.
         reason = str(error).partition(":")[0]
-        raise InvalidInputError("payload", f"the payload is not JSON-able: {reason}") from None
+        raise InvalidInputError(
+            "payload", f"the payload is not JSON serializable: {reason}"
+        ) from None
     return text.encode("utf-8", "backslashreplace")
 
 
@@ -185,31 +173,23 @@ def _json_value(value: object) -> object:
         return value.value
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {each.name: getattr(value, each.name) for each in dataclasses.fields(value)}
-    raise TypeError(f"JSON has no form for a value of type {type(value).__name__}")
+    raise TypeError(f"cannot encode a value of type {type(value).__name__}")
 
 
 def fingerprint(keyring: Keyring, *, event_type: str, content_type: str, payload: bytes) -> bytes:
-    """Make what tells, under one idempotency key, the same event from another one."""
+    """Return the MAC that detects reuse of an idempotency key for a different event."""
     return keyring.mac(*_parts(event_type, content_type, payload))
 
 
 def matches_fingerprint(
     keyring: Keyring, mac: bytes, *, event_type: str, content_type: str, payload: bytes
 ) -> bool:
-    """Tell whether ``mac`` is the fingerprint of this event.
-
-    Raises:
-        KeyUnavailableError: the key that made it is not in the keyring.
-        UndecryptableError: it is no fingerprint.
-    """
+    """Return whether ``mac`` is this event's fingerprint. Raises like ``Keyring.verify_mac``."""
     return keyring.verify_mac(mac, *_parts(event_type, content_type, payload))
 
 
 def _parts(event_type: str, content_type: str, payload: bytes) -> tuple[str | bytes, ...]:
     return "fencepost.idempotency.v1", event_type, content_type, payload
-
-
-_TOO_DEEP: Final = f"JSON may be nested {MAX_DEPTH} deep at most"
 
 
 def _check_json(payload: bytes) -> None:
@@ -223,13 +203,11 @@ def _check_json(payload: bytes) -> None:
         raise InvalidJsonError(
             "payload", "JSON must not begin with a byte order mark: save it as UTF-8 without one"
         )
-    # Before parsing, which recurses as deep as the text says.
+    # Check the depth first, because the parser is recursive.
     if _depth(payload) > MAX_DEPTH:
         raise InvalidJsonError("payload", _TOO_DEEP)
     try:
         _DECODER.decode(text)
-    except _ConstantError:
-        raise InvalidJsonError("payload", "NaN and Infinity are not JSON") from None
     except json.JSONDecodeError as error:
         raise InvalidJsonError(
             "payload", f"this is not JSON: {error.msg} at character {error.pos + 1}"
@@ -237,7 +215,7 @@ def _check_json(payload: bytes) -> None:
 
 
 def _depth(payload: bytes) -> int:
-    """Find how deep brackets are nested; where there are few, their number is answer enough."""
+    """Return the nesting depth, or a cheap upper bound if that is within the limit."""
     opened = payload.count(b"[") + payload.count(b"{")
     if opened <= MAX_DEPTH:
         return opened
@@ -245,38 +223,19 @@ def _depth(payload: bytes) -> int:
     return max(accumulate(map(_STEP.__getitem__, brackets)), default=0)
 
 
-class _ConstantError(Exception):
-    """Python's JSON knows NaN and Infinity, RFC 8259 does not."""
-
-
 def _refuse_constant(_name: str) -> NoReturn:
-    raise _ConstantError
+    # Python accepts these constants, but RFC 8259 does not.
+    raise InvalidJsonError("payload", "NaN and Infinity are not JSON")
 
 
 # ``float`` reads any number of digits; ``int`` refuses more than 4,300.
 _DECODER: Final = json.JSONDecoder(parse_constant=_refuse_constant, parse_int=float)
 
 
-# Globs over event types: the one wildcard is ``*``, and it crosses dots and slashes.
-
-LONGEST: Final = 128
-"""Characters: as long as an event type may be."""
-
-GLOB: Final = r"^[A-Za-z0-9_:*-]+([./][A-Za-z0-9_:*-]+)*$"
-
-_GLOB: Final = re.compile(GLOB)
-
-
 def check_globs(values: Sequence[object], *, field: str, most: int) -> tuple[str, ...]:
-    """Accept a list of globs, without its repetitions.
+    """Validate at most ``most`` event type globs and return them without duplicates.
 
-    Args:
-        values: an event type, in which any run of characters may be written as ``*``.
-        field: what the user calls the list.
-        most: how many are accepted.
-
-    Raises:
-        InvalidInputError: one is not a glob, or there are too many.
+    The only wildcard is ``*``, which also matches dots and slashes.
     """
     if len(values) > most:
         raise InvalidInputError(field, f"{field}: at most {most} event types")
@@ -291,51 +250,31 @@ def check_globs(values: Sequence[object], *, field: str, most: int) -> tuple[str
 
 
 def to_like(glob: str) -> str:
-    r"""Write a glob as a LIKE pattern: ``a_b.*`` becomes ``a\_b.%``.
+    r"""Convert a glob to a LIKE pattern: ``a_b.*`` becomes ``a\_b.%``.
 
-    That ``*`` never means our own ``fencepost.*`` events is the fan-out's rule, not the pattern's.
+    The fan-out query, not the pattern, stops ``*`` from matching ``fencepost.*`` events.
     """
     return re.sub(r"\*+", "%", glob.replace("_", r"\_"))
 
 
-# The trace that an event was published in, and how its requests carry it on.
-
-HEADER: Final = "traceparent"
-
-_LENGTH: Final = 55
-_FORM: Final = re.compile(
-    # Version 00 has nothing behind the flags; what a later one adds there is not for us.
-    r"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?=-|\Z)"
-)
-_LOWER_HALF: Final = 2**64 - 1
-
-
 def is_traceparent(value: str) -> bool:
-    """Say whether a value of the header names a trace.
-
-    Source: W3C Trace Context, level 1, section 3.2.
-    """
-    return _FORM.match(value) is not None
+    """Return whether a header value is valid (W3C Trace Context, level 1, section 3.2)."""
+    return _TRACEPARENT.match(value) is not None
 
 
 def check_traceparent(value: str) -> None:
-    """Accept what ``is_traceparent`` does.
-
-    Raises:
-        InvalidInputError: field ``traceparent``.
-    """
+    """Raise InvalidInputError unless the value is a valid ``traceparent``."""
     if not is_traceparent(value):
         raise InvalidInputError(
-            HEADER,
-            "traceparent must be 00-traceid-parentid-flags, as W3C Trace Context has it",
+            HEADER, "traceparent must be 00-traceid-parentid-flags (W3C Trace Context)"
         )
 
 
 def current_traceparent() -> str | None:
-    """Give the span that this thread or task is in, where the application uses OpenTelemetry."""
+    """Return the current OpenTelemetry span as a ``traceparent``, if there is one."""
     if "opentelemetry.trace" not in sys.modules:
-        return None  # nobody has begun a span
-    from opentelemetry.trace.propagation.tracecontext import (  # noqa: PLC0415 - only where it is
+        return None
+    from opentelemetry.trace.propagation.tracecontext import (  # noqa: PLC0415 - optional
         TraceContextTextMapPropagator,
     )
 
@@ -345,16 +284,16 @@ def current_traceparent() -> str | None:
 
 
 def trace_id(traceparent: str) -> str:
-    """Give the 32 digits that all parts of the trace have in common."""
+    """Return the 32-digit trace id."""
     return traceparent[3:35]
 
 
 def carry_on(traceparent: str, delivery_id: UUID, attempt: int) -> str:
-    """Give the header of one attempt: the same trace, and a parent-id of its own.
+    """Return the ``traceparent`` for one attempt: the same trace with a new parent-id.
 
-    That is the last 16 digits of the delivery's id, which begin with a 1 bit and are random, plus
-    the attempt's number: whoever sees it in a trace finds the delivery.
+    The parent-id is the last 16 digits of the delivery id (random, with the top bit set) plus the
+    attempt number, so a span can be traced back to its delivery.
     """
     parent_id = (delivery_id.int & _LOWER_HALF) + attempt
-    is_sampled = int(traceparent[_LENGTH - 1], 16) & 1  # the only flag that version 00 knows
+    is_sampled = int(traceparent[_TRACEPARENT_LENGTH - 1], 16) & 1  # the only flag in version 00
     return f"00-{trace_id(traceparent)}-{parent_id:016x}-0{is_sampled}"

@@ -10,7 +10,7 @@ import json
 import logging
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
@@ -41,7 +41,7 @@ class LineFormatter(logging.Formatter):
         """Return ``time``, ``level`` and ``msg``, followed by the record's own fields."""
         at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         head = {"time": at.replace("+00:00", "Z"), "level": record.levelname.lower()}
-        write = _json if self.log_format == "json" else _logfmt
+        write: Callable[..., str] = json.dumps if self.log_format == "json" else _logfmt
         message, args = record.msg, record.args
         if isinstance(message, Lines):
             if write is _logfmt:  # A busy worker logs thousands of these a second.
@@ -94,10 +94,6 @@ def _is_json_scalar(value: object) -> bool:
     if isinstance(value, float):
         return math.isfinite(value)
     return value is None or isinstance(value, str | int)
-
-
-def _json(fields: Mapping[str, object]) -> str:
-    return json.dumps(fields)
 
 
 def _logfmt(fields: Mapping[str, object]) -> str:

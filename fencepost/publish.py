@@ -1,4 +1,4 @@
-"""The producer's door: an event exists exactly when the caller's transaction commits."""
+"""Publishes events in the caller's transaction, so they exist only if it commits."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, Self
 from uuid import UUID
 
 from fencepost import connections, events
-from fencepost import events as payloads
+from fencepost.connections import AnyConnection
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import WrappedKey
 from fencepost.errors import (
@@ -24,7 +24,7 @@ from fencepost.errors import (
     SchemaError,
     SettingsError,
 )
-from fencepost.events import check_traceparent, current_traceparent
+from fencepost.events import JSON, encode
 from fencepost.settings import Settings
 from fencepost.store.queries import load
 
@@ -32,6 +32,8 @@ TEST_EVENT_TYPE: Final = "fencepost.test"
 
 _SQL: Final = load("publishing.sql")
 _LARGEST_BATCH: Final = 1000
+_KEY_CACHE_NANOSECONDS: Final = 60_000_000_000  # the workers' keys may change
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _OTHER_DRIVERS: Final = (
     ". With another driver, call the SQL function in your transaction instead:"
     " SELECT webhook_publish_json('invoice.paid', JSON), or for bytes"
@@ -40,47 +42,46 @@ _OTHER_DRIVERS: Final = (
 
 
 def publish(
-    connection: Any,  # noqa: ANN401  # it may come from a library that is not here
+    connection: AnyConnection,
     event_type: str,
     payload: object,
     *,
-    content_type: str = payloads.JSON,
+    content_type: str = JSON,
     idempotency_key: str | None = None,
     traceparent: str | None = None,
     producer: Producer | None = None,
 ) -> UUID:
-    """Publish an event: commit, and it exists; roll back, and it never did.
+    """Publish an event in the caller's transaction.
 
-    It belongs to the caller's transaction; nothing is committed here. The payload is sealed
-    before it leaves this process.
+    The event exists only if that transaction commits; this function never commits. The payload is
+    encrypted before it leaves this process.
 
     Args:
-        connection: a psycopg connection, an SQLAlchemy Session or Connection on psycopg, or a
-            Django connection to PostgreSQL, with a transaction to belong to.
-        event_type: such as ``invoice.paid``, ``orders/create`` or ``pod-created``.
-        payload: bytes, which arrive exactly as they are; anything else becomes compact JSON.
-        content_type: ``application/json`` is checked; all others are opaque and need bytes.
-        idempotency_key: publishing the same again under it gives the first event's id.
-        traceparent: the trace that its requests carry on, and those of what follows in the
-            transaction, as W3C Trace Context has it. None: OpenTelemetry's current span, or else
-            the transaction's setting ``fencepost.traceparent``.
-        producer: None: what this process's settings say, read once.
+        connection: A psycopg connection, an SQLAlchemy Session or Connection on psycopg, or a
+            Django connection to PostgreSQL, in a transaction.
+        event_type: For example ``invoice.paid``, ``orders/create`` or ``pod-created``.
+        payload: Bytes are delivered unchanged. Anything else is encoded as compact JSON.
+        content_type: ``application/json`` is validated. Other types are opaque and require bytes.
+        idempotency_key: Publishing the same event again with this key returns the original id.
+        traceparent: The W3C trace context to propagate, for this event and later ones in the
+            transaction. Defaults to the current OpenTelemetry span, then to the transaction's
+            ``fencepost.traceparent`` setting.
+        producer: Keys and limits. Defaults to this process's settings, which are read once.
 
     Returns:
-        The event's id, which receivers see as ``webhook-id``.
+        The event id, which receivers see as ``webhook-id``.
 
     Raises:
-        NotInTransactionError: autocommit, or Django outside ``atomic``.
-        IdempotencyConflictError: the key was used for another event; nothing was published, and
-            the transaction can go on.
-        InvalidInputError: type, content type, key, trace or payload cannot be accepted.
-        KeyUnavailableError: the workers have none of this process's keys and could not open the
-            payload, or AWS KMS does not return the key now. The transaction can go on.
-        SchemaError: the database has no Fencepost schema, or an older one. The transaction is
-            aborted.
-        SettingsError: the settings have faults, or no keys; or the login may not publish, and the
-            transaction is aborted.
-        TypeError: ``connection`` is none of these; names the SQL function, for other drivers.
+        NotInTransactionError: The connection is in autocommit, or Django is outside ``atomic``.
+        IdempotencyConflictError: The key was used for a different event. Nothing was published, and
+            the transaction is still usable.
+        InvalidInputError: The event type, content type, key, trace or payload is invalid.
+        KeyUnavailableError: The workers have none of this process's keys, or AWS KMS did not return
+            the key. The transaction is still usable.
+        SchemaError: The Fencepost schema is missing or outdated. The transaction is aborted.
+        SettingsError: The settings are invalid or have no keys, or the login is not allowed to
+            publish. In the last case the transaction is aborted.
+        TypeError: The connection is unsupported. The message names the SQL function to use instead.
     """
     producer = producer or _producer_of_this_process()
     run = _join(connection, producer)
@@ -88,178 +89,139 @@ def publish(
     trace = _trace(traceparent)
     producer = _find_keys(producer, run, connections.database_of(connection))
     statement = _in_schema(_SQL.publish_sealed, producer.schema)
-    (answer,) = run(statement, _parameters(producer.seal(event), producer, trace))
-    return producer.judge(event, answer).id
+    (row,) = run(statement, _parameters(producer.seal(event), producer, trace))
+    return producer.read_result(event, row).id
 
 
 async def apublish(
-    connection: Any,  # noqa: ANN401  # it may come from a library that is not here
+    connection: AnyConnection,
     event_type: str,
     payload: object,
     *,
-    content_type: str = payloads.JSON,
+    content_type: str = JSON,
     idempotency_key: str | None = None,
     traceparent: str | None = None,
     producer: Producer | None = None,
 ) -> UUID:
-    """Do what ``publish`` does, on an asynchronous connection.
+    """Publish an event in the caller's transaction, on an asynchronous connection.
 
-    Args:
-        connection: an asynchronous psycopg connection, or an SQLAlchemy AsyncSession or
-            AsyncConnection on psycopg.
-        event_type: as for ``publish``.
-        payload: as for ``publish``.
-        content_type: as for ``publish``.
-        idempotency_key: as for ``publish``.
-        traceparent: as for ``publish``.
-        producer: as for ``publish``.
+    ``connection`` is an asynchronous psycopg connection, or an SQLAlchemy AsyncSession or
+    AsyncConnection on psycopg. The other arguments and the errors are the same as for ``publish``.
 
     Returns:
-        The event's id.
+        The event id, which receivers see as ``webhook-id``.
     """
     producer = producer or _producer_of_this_process()
     run = await _join_async(connection, producer)
     event = _new_event(producer, event_type, payload, content_type, idempotency_key)
     trace = _trace(traceparent)
-    if producer.asks_for_keys:
+    if producer.needs_keys:
         rows = await run(_in_schema(_SQL.read_payload_keys, producer.schema), {})
-        await asyncio.to_thread(producer.take_keys, rows)
+        await asyncio.to_thread(producer.load_keys, rows)
     database = connections.database_of(connection)
-    if (checked := producer.checked_for(database)) is None:
-        schema = {"schema": producer.schema}
-        ((can_read,),) = await run(_SQL.can_read_worker_keys, schema)
+    if (cached := producer.cached_for(database)) is None:
+        ((can_read,),) = await run(_SQL.can_read_worker_keys, {"schema": producer.schema})
         statement = _in_schema(_SQL.read_worker_keys, producer.schema)
-        checked = producer.check_for(database, await run(statement, {}) if can_read else ())
-    producer = checked
+        cached = producer.cache_for(database, await run(statement, {}) if can_read else ())
+    producer = cached
     statement = _in_schema(_SQL.publish_sealed, producer.schema)
-    (answer,) = await run(statement, _parameters(producer.seal(event), producer, trace))
-    return producer.judge(event, answer).id
+    (row,) = await run(statement, _parameters(producer.seal(event), producer, trace))
+    return producer.read_result(event, row).id
 
 
 def publish_sealed_many(
-    connection: Any,  # noqa: ANN401  # as for publish
+    connection: AnyConnection,
     events: Sequence[NewEvent],
     *,
     traceparent: str | None = None,
     producer: Producer | None = None,
 ) -> list[Published]:
-    """Publish a batch in the caller's transaction, in few round trips.
+    """Publish a batch in few round trips, and return one result per event, in order.
 
-    Args:
-        connection: as for ``publish``.
-        events: what is published, in this order.
-        traceparent: as for ``publish``, but neither checked nor taken from OpenTelemetry.
-        producer: as for ``publish``.
+    Events that share an idempotency key are published once. ``traceparent`` is neither validated
+    nor taken from OpenTelemetry. With several events, errors include the 1-based position.
 
     Raises:
-        IdempotencyConflictError: one key was used for another event. Earlier events of the batch
-            may be in the transaction already: roll it back.
-        InvalidInputError: one event cannot be accepted; nothing was published. Both say which,
-            counting from 1, when there are several.
-
-    Returns:
-        What became of each, in their order. Two with one key in a batch are one event.
+        IdempotencyConflictError: Earlier events may already be in the transaction, so roll it back.
+        InvalidInputError: An event is invalid. Nothing was published.
     """
     producer = producer or _producer_of_this_process()
     run = _join(connection, producer)
-    for place, event in enumerate(events, start=1):
+    for position, event in enumerate(events, start=1):
         try:
             producer.check(event)
         except InvalidInputError as error:
-            raise type(error)(error.field, _placed(error, place, len(events))) from None
+            raise type(error)(error.field, _with_position(error, position, len(events))) from None
     producer = _find_keys(producer, run, connections.database_of(connection))
     statement = _in_schema(_SQL.publish_sealed_many, producer.schema)
     published: list[Published] = []
     for start in range(0, len(events), _LARGEST_BATCH):
         batch = [producer.seal(event) for event in events[start : start + _LARGEST_BATCH]]
-        answers = run(statement, _parameters_of_many(batch, producer, traceparent))
-        for sealed, answer in zip(batch, answers, strict=True):
+        results = run(statement, _parameters_of_many(batch, producer, traceparent))
+        for sealed, row in zip(batch, results, strict=True):
             try:
-                published.append(producer.judge(sealed.event, answer))
+                published.append(producer.read_result(sealed.event, row))
             except IdempotencyConflictError as error:
-                place = len(published) + 1
-                raise IdempotencyConflictError(_placed(error, place, len(events))) from None
+                position = len(published) + 1
+                raise IdempotencyConflictError(
+                    _with_position(error, position, len(events))
+                ) from None
     return published
 
 
 def publish_test(
-    connection: Any,  # noqa: ANN401  # as for publish
-    subscription_id: UUID,
-    payload: object,
-    *,
-    producer: Producer,
+    connection: AnyConnection, subscription_id: UUID, payload: object, *, producer: Producer
 ) -> UUID:
-    """Publish a ``fencepost.test`` that one subscription alone receives, whatever it listens to.
+    """Publish a ``fencepost.test`` event to one subscription, regardless of its event types.
 
-    Its login needs the rights of the dashboard; producers have no such door.
+    Requires the dashboard's database role.
     """
     run = _join(connection, producer)
-    event = NewEvent(TEST_EVENT_TYPE, payloads.encode(payload, payloads.JSON))
-    payloads.check_payload(event.payload, payloads.JSON, max_bytes=producer.max_payload_bytes)
+    event = NewEvent(TEST_EVENT_TYPE, encode(payload, JSON))
+    events.check_payload(event.payload, JSON, max_bytes=producer.max_payload_bytes)
     producer = _find_keys(producer, run, connections.database_of(connection))
-    parameters = {
-        **_parameters(producer.seal(event), producer),
-        "subscription_id": subscription_id,
-    }
+    parameters = dict(_parameters(producer.seal(event), producer), subscription_id=subscription_id)
     ((event_id,),) = run(_in_schema(_SQL.publish_test, producer.schema), parameters)
     return UUID(str(event_id))
 
 
 def publish_own(
-    connection: Any,  # noqa: ANN401  # as for publish
-    events: Sequence[tuple[str, object]],
-    *,
-    producer: Producer,
+    connection: AnyConnection, events: Sequence[tuple[str, object]], *, producer: Producer
 ) -> None:
-    """Publish events that Fencepost itself has to tell, in the caller's transaction.
+    """Publish Fencepost's own events, as (type, payload) pairs. Requires the worker's role.
 
-    Its login needs the rights of the worker. Subscriptions receive them that ask for
-    ``fencepost.*``, or a part of it, by name: ``*`` does not mean them.
-
-    Args:
-        connection: as for ``publish``.
-        events: type and payload of each.
-        producer: whose keys seal them.
+    Only subscriptions that explicitly list ``fencepost.`` types receive them; ``*`` does not match.
     """
-    new = [
-        NewEvent(event_type, payloads.encode(told, payloads.JSON)) for event_type, told in events
-    ]
+    new = [NewEvent(event_type, encode(payload, JSON)) for event_type, payload in events]
     parameters = _parameters_of_many([producer.seal(event) for event in new], producer)
     _join(connection, producer)(_in_schema(_SQL.publish_own, producer.schema), parameters)
 
 
-def _join(connection: Any, producer: Producer) -> connections.Run:  # noqa: ANN401  # as for publish
-    """Join the caller's transaction, with errors that say what to do."""
+def _join(connection: AnyConnection, producer: Producer) -> connections.Run:
     run = connections.join(connection, advice=_OTHER_DRIVERS)
 
-    def run_explained(statement: str, parameters: connections.Parameters) -> connections.Rows:
-        with _refusals_explained(producer.schema):
+    def run_translated(statement: str, parameters: connections.Parameters) -> connections.Rows:
+        with _translate_errors(producer.schema):
             return run(statement, parameters)
 
-    return run_explained
+    return run_translated
 
 
-async def _join_async(
-    connection: Any,  # noqa: ANN401  # as for apublish
-    producer: Producer,
-) -> connections.AsyncRun:
+async def _join_async(connection: AnyConnection, producer: Producer) -> connections.AsyncRun:
     run = await connections.join_async(connection, advice=_OTHER_DRIVERS)
 
-    async def run_explained(statement: str, parameters: connections.Parameters) -> connections.Rows:
-        with _refusals_explained(producer.schema):
+    async def run_translated(
+        statement: str, parameters: connections.Parameters
+    ) -> connections.Rows:
+        with _translate_errors(producer.schema):
             return await run(statement, parameters)
 
-    return run_explained
+    return run_translated
 
 
 @contextmanager
-def _refusals_explained(schema: str) -> Iterator[None]:
-    """Turn the errors of a database that was not prepared into ours.
-
-    Raises:
-        SchemaError: there is no such schema or function.
-        SettingsError: the login lacks the producers' role.
-    """
+def _translate_errors(schema: str) -> Iterator[None]:
+    """Turn the database's errors for a missing schema or role into actionable ones."""
     try:
         yield
     except Exception as error:
@@ -272,7 +234,7 @@ def _refusals_explained(schema: str) -> Iterator[None]:
                 ) from error
             case "42501":
                 raise SettingsError(
-                    "This login may not publish: run as an administrator GRANT fencepost_producer"
+                    "This login may not publish: as an administrator, run GRANT fencepost_producer"
                     " TO the login. The transaction is aborted: roll it back."
                 ) from error
             case _:
@@ -280,14 +242,14 @@ def _refusals_explained(schema: str) -> Iterator[None]:
 
 
 def _find_keys(producer: Producer, run: connections.Run, database: object) -> Producer:
-    """Read on the caller's connection, seldom, what is needed to seal for the workers."""
-    if producer.asks_for_keys:
-        producer.take_keys(run(_in_schema(_SQL.read_payload_keys, producer.schema), {}))
-    if (checked := producer.checked_for(database)) is not None:
-        return checked
+    """Return a producer whose key the workers have. Queries only when the cache has expired."""
+    if producer.needs_keys:
+        producer.load_keys(run(_in_schema(_SQL.read_payload_keys, producer.schema), {}))
+    if (cached := producer.cached_for(database)) is not None:
+        return cached
     ((can_read,),) = run(_SQL.can_read_worker_keys, {"schema": producer.schema})
     statement = _in_schema(_SQL.read_worker_keys, producer.schema)
-    return producer.check_for(database, run(statement, {}) if can_read else ())
+    return producer.cache_for(database, run(statement, {}) if can_read else ())
 
 
 @cache
@@ -308,17 +270,16 @@ def _new_event(
     content_type: str,
     idempotency_key: str | None,
 ) -> NewEvent:
-    encoded = payloads.encode(payload, content_type)
-    event = NewEvent(event_type, encoded, content_type, idempotency_key)
+    event = NewEvent(event_type, encode(payload, content_type), content_type, idempotency_key)
     producer.check(event)
     return event
 
 
 def _trace(traceparent: str | None) -> str | None:
     if traceparent is None:
-        return current_traceparent()
-    payloads.require_text("traceparent", traceparent)
-    check_traceparent(traceparent)
+        return events.current_traceparent()
+    events.require_text("traceparent", traceparent)
+    events.check_traceparent(traceparent)
     return traceparent
 
 
@@ -356,14 +317,8 @@ def _parameters_of_many(
     }
 
 
-def _placed(error: Exception, place: int, total: int) -> str:
-    return str(error) if total == 1 else f"event {place}: {error}"
-
-
-# What a producer's process knows, and how its events are made ready for the database.
-
-_CHECK_NANOSECONDS: Final = 60_000_000_000
-"""After a minute the workers may have other keys."""
+def _with_position(error: Exception, position: int, total: int) -> str:
+    return str(error) if total == 1 else f"event {position}: {error}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -372,7 +327,7 @@ class NewEvent:
 
     event_type: str
     payload: bytes = field(repr=False)
-    content_type: str = events.JSON
+    content_type: str = JSON
     idempotency_key: str | None = None
 
     def __post_init__(self) -> None:
@@ -385,7 +340,7 @@ class NewEvent:
 
 
 class Published(NamedTuple):
-    """What became of it: its id, or that of the first event under its idempotency key."""
+    """The new event's id or, for a duplicate, the id of the original."""
 
     id: UUID
     duplicate: bool
@@ -393,39 +348,35 @@ class Published(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Sealed:
-    """An event as the database takes it in."""
+    """An encrypted event, ready to insert."""
 
     event: NewEvent
     id: UUID
     key_id: str
     sealed: bytes = field(repr=False)
     mac: bytes | None = field(repr=False)
-    """Only with an idempotency key: what later tells this event from another."""
+    """The event's fingerprint, if it has an idempotency key."""
 
 
 @dataclass(frozen=True, slots=True)
 class Producer:
-    """Keys, place and limits of everything that this process publishes."""
+    """The keys, schema and limits that a process publishes with."""
 
     keyring: Keyring
     schema: str = "public"
     node: str = "producer"
-    """Where events are taken in, for their trail: 1 to 128 printable ASCII characters."""
+    """Recorded in the trail as the event's origin: 1 to 128 printable ASCII characters."""
     max_payload_bytes: int = 262_144
     clock: Callable[[], int] = time.time_ns
-    """For the time in an event's id, which nothing but its place in an index depends on."""
-    _checked: dict[object, tuple[int, Producer]] = field(
+    """Nanoseconds since 1970. The time in an event id only affects index locality."""
+    _by_database: dict[object, tuple[int, Producer]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
-    """By database: when its workers' keys are to be read again, and what seals for them."""
+    """For each database, an expiry time and the producer that matches its workers' keys."""
 
     @classmethod
     def of(cls, settings: Settings) -> Self:
-        """Take what settings say.
-
-        Raises:
-            SettingsError: they have no keys.
-        """
+        """Build a producer from settings. Raise SettingsError if they have no keys."""
         return cls(
             keyring=settings.keyring(),
             schema=settings.schema,
@@ -434,11 +385,7 @@ class Producer:
         )
 
     def check(self, event: NewEvent) -> None:
-        """Judge an event by the rules of ``fencepost.events``.
-
-        Raises:
-            InvalidInputError: names the field.
-        """
+        """Raise InvalidInputError if any field of the event is invalid."""
         events.check_event_type(event.event_type)
         events.check_content_type(event.content_type)
         if event.idempotency_key is not None:
@@ -446,72 +393,54 @@ class Producer:
         events.check_payload(event.payload, event.content_type, max_bytes=self.max_payload_bytes)
 
     @property
-    def asks_for_keys(self) -> bool:
-        """Whether ``take_keys`` is to be called before the next event is sealed."""
-        return self.keyring.wrapped is not None and self.keyring.wrapped.is_to_be_told
+    def needs_keys(self) -> bool:
+        """Whether ``load_keys`` must be called before sealing the next event."""
+        return self.keyring.wrapped is not None and self.keyring.wrapped.needs_load
 
-    def take_keys(self, rows: Sequence[Sequence[Any]]) -> None:
-        """Let AWS KMS unwrap what is new among the keys that the database has for producers."""
+    def load_keys(self, rows: Sequence[Sequence[Any]]) -> None:
+        """Unwrap any new payload keys with AWS KMS."""
         if self.keyring.wrapped is not None:
-            self.keyring.wrapped.take(
+            self.keyring.wrapped.load(
                 [WrappedKey(id_, number, kms_key, bytes(key)) for id_, number, kms_key, key in rows]
             )
 
-    def checked_for(self, database: object) -> Producer | None:
-        """Return the producer that seals for a database's workers; None: read their keys first."""
-        read_again_at, checked = self._checked.get(database, (0, None))
-        return checked if self.clock() < read_again_at else None
+    def cached_for(self, database: object) -> Producer | None:
+        """Return the cached producer for a database, or None if its workers' keys must be read."""
+        read_again_at, cached = self._by_database.get(database, (0, None))
+        return cached if self.clock() < read_again_at else None
 
-    def check_for(self, database: object, rows: Sequence[Sequence[Any]]) -> Producer:
-        """Do what ``checked_for`` does, with the keys that were read.
-
-        Raises:
-            KeyUnavailableError: the workers have none of ours, and could not open an event.
-        """
-        checked = replace(self, keyring=self.keyring.for_workers(rows, "payloads"))
-        self._checked[database] = self.clock() + _CHECK_NANOSECONDS, checked
-        return checked
+    def cache_for(self, database: object, rows: Sequence[Sequence[Any]]) -> Producer:
+        """Cache and return a producer whose key the workers have, or raise KeyUnavailableError."""
+        cached = replace(self, keyring=self.keyring.for_workers(rows, "payloads"))
+        self._by_database[database] = self.clock() + _KEY_CACHE_NANOSECONDS, cached
+        return cached
 
     def seal(self, event: NewEvent) -> Sealed:
-        """Give an event its id and seal its payload.
-
-        Raises:
-            KeyUnavailableError: AWS KMS has not given the key yet.
-        """
-        event_id = uuid7(self.clock() // 1_000_000, os.urandom(RANDOM_BYTES))
+        """Assign an id and encrypt the payload. Raise KeyUnavailableError if there is no key."""
+        event_id = uuid7(self.clock() // 1_000_000, os.urandom(10))
         key_id, sealed = self.keyring.seal_payload(
             event.payload,
             event_id=event_id,
             content_type=event.content_type,
             event_type=event.event_type,
         )
-        mac = (
-            None
-            if event.idempotency_key is None
-            else events.fingerprint(
+        mac = None
+        if event.idempotency_key is not None:
+            mac = events.fingerprint(
                 self.keyring,
                 event_type=event.event_type,
                 content_type=event.content_type,
                 payload=event.payload,
             )
-        )
         return Sealed(event, event_id, key_id, sealed, mac)
 
-    def judge(self, event: NewEvent, answer: Sequence[Any]) -> Published:
-        """Read the database's answer: the event is new, or the same as the first one.
+    def read_result(self, event: NewEvent, row: Sequence[Any]) -> Published:
+        """Interpret the database's result row. Raise IdempotencyConflictError for a reused key.
 
-        Where the first event has no fingerprint (it came through the SQL function and is not
-        fanned out yet), or its key is gone, type, content type and length decide.
-
-        Args:
-            event: the one that was sent.
-            answer: id, whether another event has the key, whether the two look alike, and the
-                other's fingerprint.
-
-        Raises:
-            IdempotencyConflictError: its key belongs to another event.
+        If the original event has no fingerprint (it came from the SQL function and is not fanned
+        out yet) or its key is gone, only the type, content type and length are compared.
         """
-        event_id, is_duplicate, is_alike, mac = answer
+        event_id, is_duplicate, is_alike, mac = row
         if is_duplicate and not (is_alike and self._is_same(event, mac)):
             raise IdempotencyConflictError(
                 "this idempotency key was used before, with another event type, content type or"
@@ -534,21 +463,8 @@ class Producer:
             return True
 
 
-# Ids that sort by the time they were made.
-
-RANDOM_BYTES: Final = 10
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-
-
 def uuid7(unix_ms: int, random: bytes) -> UUID:
-    """Make a UUIDv7: 48 bits of milliseconds, then chance.
-
-    Args:
-        unix_ms: milliseconds since 1970.
-        random: ten random bytes, of which six bits make room for version and variant.
-
-    Source: RFC 9562 section 5.7.
-    """
+    """Build a UUIDv7 from a timestamp and ten random bytes (RFC 9562, section 5.7)."""
     raw = bytearray(unix_ms.to_bytes(6, "big") + random)
     raw[6] = raw[6] & 0x0F | 0x70
     raw[8] = raw[8] & 0x3F | 0x80
@@ -556,5 +472,5 @@ def uuid7(unix_ms: int, random: bytes) -> UUID:
 
 
 def time_of(id_: UUID) -> datetime:
-    """Give the millisecond in which a UUIDv7 was made."""
+    """Return the creation time of a UUIDv7, to the millisecond."""
     return _EPOCH + timedelta(milliseconds=id_.int >> 80)

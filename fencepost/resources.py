@@ -1,6 +1,4 @@
-"""Where the files that are not code lie: in a wheel and in a checkout."""
-
-from __future__ import annotations
+"""Locates data files, which are inside the package in a wheel and beside it in a checkout."""
 
 from pathlib import Path
 
@@ -8,14 +6,8 @@ _ROOT = Path(__file__).resolve().parent.parent
 
 
 def resource(name: str) -> Path:
-    """Find ``migrations``, ``templates``, ``static`` or a folder of ``deploy``.
-
-    A wheel carries them inside the packages, a checkout at its top level.
-
-    Raises:
-        FileNotFoundError: the installation is not whole.
-    """
-    for place in (_ROOT / "fencepost" / name, _ROOT / name):
-        if place.is_dir():
-            return place
+    """Return the path of ``migrations``, ``templates``, ``static`` or a folder of ``deploy``."""
+    for path in (_ROOT / "fencepost" / name, _ROOT / name):
+        if path.is_dir():
+            return path
     raise FileNotFoundError(f"this installation of Fencepost lacks its {name}/ folder")

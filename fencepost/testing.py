@@ -1,6 +1,6 @@
-"""For the tests of an application: ``publish`` works in its test database, and what it did is read.
+"""Helpers for an application's tests: set up ``publish`` and inspect what was published.
 
-``install`` needs ``pip install 'fencepost[server]'``. Recipes: ``docs/testing.md``.
+``install`` requires ``pip install 'fencepost[server]'``.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ import os
 from typing import Any, Final, NamedTuple
 
 from fencepost import connections
-from fencepost import events as payloads
+from fencepost.events import is_json
 from fencepost.publish import Producer, _in_schema, _producer_of_this_process
 from fencepost.settings import Settings
 from fencepost.store.queries import load
 
 KEYS: Final = "tests:ZmVuY2Vwb3N0IHRlc3RzOiBub3QgYSBzZWNyZXQgLi4="
-"""What ``install`` sets ``FENCEPOST_KEYS`` to. Everybody knows this key."""
+"""The value that ``install`` sets ``FENCEPOST_KEYS`` to. This key is public."""
 
 _SQL: Final = load("publishing.sql")
 
@@ -26,22 +26,22 @@ class PublishedEvent(NamedTuple):
 
     event_type: str
     payload: Any
-    """JSON is decoded; what has another content type is bytes."""
+    """Decoded JSON, or bytes for any other content type."""
 
 
-def install(connection: Any) -> None:  # noqa: ANN401  # it may come from a library that is not here
-    """Let this process publish in a test database: make Fencepost's schema there, and set keys.
+def install(connection: connections.AnyConnection) -> None:
+    """Create Fencepost's schema in a test database and set test keys for this process.
 
-    The schema is made on a connection of its own, and stays. Call it before the first event, once
-    for each process; calling it again is harmless.
+    The schema is committed on a separate connection. Call this once per process, before publishing.
+    Calling it again is harmless.
 
     Args:
-        connection: as for ``publish``. Its login may create roles, or is a superuser.
+        connection: Any connection that ``publish`` accepts. Its login must be able to create roles.
 
     Raises:
-        SchemaError: the schema cannot be made; says why.
+        SchemaError: The schema could not be created.
     """
-    from fencepost.store.schema import migrate  # noqa: PLC0415  # a producer has no Alembic
+    from fencepost.store.schema import migrate  # noqa: PLC0415  # Alembic is optional
 
     os.environ.pop("FENCEPOST_KEYS_FILE", None)
     os.environ["FENCEPOST_KEYS"] = KEYS
@@ -50,18 +50,16 @@ def install(connection: Any) -> None:  # noqa: ANN401  # it may come from a libr
 
 
 def published(
-    connection: Any,  # noqa: ANN401  # likewise
-    *,
-    producer: Producer | None = None,
+    connection: connections.AnyConnection, *, producer: Producer | None = None
 ) -> list[PublishedEvent]:
-    """List what was published, as this connection sees it: what it has not committed is there, too.
+    """List the events visible to this connection, including those it has not committed.
 
     Args:
-        connection: as for ``publish``; it needs no transaction.
-        producer: what ``publish`` was given, if anything.
+        connection: Any connection that ``publish`` accepts. No transaction is required.
+        producer: The producer that was passed to ``publish``, if any.
 
     Returns:
-        Pairs of type and payload, in the order of publishing.
+        (event type, payload) pairs in publishing order.
     """
     producer = producer or _producer_of_this_process()
     run = connections.join(connection, in_transaction=False)
@@ -72,6 +70,6 @@ def published(
             payload = producer.keyring.open_payload(
                 sealed, event_id=event_id, content_type=content_type, event_type=event_type
             )
-        is_json = payloads.is_json(content_type)
-        events.append(PublishedEvent(event_type, json.loads(payload) if is_json else payload))
+        decoded = json.loads(payload) if is_json(content_type) else payload
+        events.append(PublishedEvent(event_type, decoded))
     return events

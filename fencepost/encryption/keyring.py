@@ -1,9 +1,8 @@
-"""The keys that seal and open: the first seals, all of them open."""
+"""Keyrings and their settings syntax. The first key encrypts, and any key can decrypt."""
 
 from __future__ import annotations
 
 import base64
-import binascii
 import hmac
 import re
 import secrets
@@ -14,23 +13,27 @@ from typing import Any, Final, Self, TypeVar, cast
 from uuid import UUID
 
 from fencepost.encryption import sealing
-from fencepost.encryption.kms import SETTINGS, Kms, Purpose, Shelf, WrappedKeys
+from fencepost.encryption.kms import SETTINGS, KeyStore, Kms, Purpose, WrappedKeys
 from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableError
 
+AWS_KMS: Final = "aws-kms:"
+_KMS_KEY: Final = re.compile(
+    r"arn:aws[a-z-]*:kms:[a-z0-9-]+:[0-9]{12}:(key/[A-Za-z0-9-]+|alias/[A-Za-z0-9/_-]+)"
+    r"|alias/[A-Za-z0-9/_-]+|(mrk-)?[0-9a-f-]{32,36}",
+    re.ASCII,
+)
+_SEPARATOR: Final = re.compile(r"\s*[,\n]\s*")
+_MIN_DISTINCT_BYTES: Final = 8
+"""Catches constants and typed words. For 32 random bytes, the odds of fewer are 1 in 10^37."""
 _ANOTHER: Final = " (another)"
 _T = TypeVar("_T")
 
 
 class Keyring:
-    """Keys by id. Made by ``Keyring.parse``.
+    """Encryption keys by id, usually built with ``Keyring.parse``.
 
-    Several keys may have the same id: each of them is tried.
-    It shows the ids of its keys, never the keys. Python cannot promise to wipe them from memory.
-
-    Args:
-        keys: ids and keys of the setting, in its order.
-        wrapped: those that AWS KMS wraps, where the setting names it.
-        is_kms_first: the newest of these seals, and not the first of ``keys``.
+    ``keys`` are the local keys in order, and ``wrapped`` those managed by AWS KMS. Keys that share
+    an id are each tried. The repr shows only ids, but Python cannot wipe keys from memory.
     """
 
     __slots__ = ("_first", "_keys", "_mac_keys", "wrapped")
@@ -54,73 +57,51 @@ class Keyring:
         *,
         name: str = "FENCEPOST_KEYS",
         purpose: Purpose = "payloads",
-        shelf: Shelf | None = None,
+        shelf: KeyStore | None = None,
     ) -> Self:
-        """Read ``id:base64key`` and ``aws-kms:<key id>``, with commas between.
+        """Build a keyring from the text of the setting ``name``. See ``Entries.parse``.
 
-        Args:
-            text: of the setting.
-            name: of the setting, for the message.
-            purpose: of the setting.
-            shelf: where the keys that KMS wraps lie; None for a producer.
-
-        Raises:
-            SettingsError: one line for each fault; keys are never quoted.
+        ``shelf`` stores the KMS-wrapped keys. Producers have none.
         """
-        found = Entries.parse(text, name=name)
+        entries = Entries.parse(text, name=name)
         wrapped = None
-        if found.kms_keys:
-            wrapped = WrappedKeys(found.kms_keys, purpose, kms=Kms(), shelf=shelf)
-        return cls(found.keys, wrapped, is_kms_first=found.is_kms_first)
+        if entries.kms_keys:
+            wrapped = WrappedKeys(entries.kms_keys, purpose, kms=Kms(), shelf=shelf)
+        return cls(entries.keys, wrapped, is_kms_first=entries.is_kms_first)
 
     @staticmethod
     def generate() -> str:
-        """Make the text of a keyring with one fresh key."""
+        """Return a setting value with one new random key."""
         key = base64.b64encode(secrets.token_bytes(sealing.KEY_BYTES)).decode("ascii")
         return f"k{secrets.token_hex(4)}:{key}"
 
     @property
     def key_ids(self) -> tuple[str, ...]:
-        """The ids of all keys that are here; of those of the setting, the first seals.
-
-        Of several keys with one id, the others than the first are all listed as "id (another)".
-        """
+        """All loaded key ids, sealing key first. A repeated id is listed as "id (another)"."""
         wrapped = () if self.wrapped is None else self.wrapped.ids
         firsts = dict(reversed(self._keys))
-        ours = tuple(
-            dict.fromkeys(
-                key_id if firsts[key_id] == key else key_id + _ANOTHER for key_id, key in self._keys
-            )
+        ours = dict.fromkeys(
+            id_ if firsts[id_] == key else id_ + _ANOTHER for id_, key in self._keys
         )
         return (*ours, *wrapped) if self._first else (*wrapped, *ours)
 
     @property
     def sealing_id(self) -> str:
-        """The id of the key that seals.
-
-        Raises:
-            KeyUnavailableError: AWS KMS has it, and does not give it; says why.
-        """
+        """The id of the sealing key. Raises KeyUnavailableError if AWS KMS cannot provide it."""
         return self._sealing_key()[0]
 
     def checks(self, purpose: Purpose) -> Sequence[str]:
-        """Return a check value for each key of the setting, which reveals nothing about it."""
+        """Return a check value for each local key. It reveals nothing about the key."""
         return [_check(purpose, *key) for key in self._keys]
 
     def for_workers(self, rows: Sequence[Sequence[Any]], purpose: Purpose) -> Self:
-        """Return the same keys, sealing with the first that workers have.
+        """Return a keyring that seals with the first key the workers also have.
 
-        While a new key is rolled out, other programs may have it before the workers do.
-
-        Args:
-            rows: the check values of each worker, or None where they are unknown.
-            purpose: of these keys.
-
-        Raises:
-            KeyUnavailableError: the workers have none of them.
+        During a rollout, other processes may get a new key before the workers do. ``rows`` holds
+        each worker's check values, or None if unknown. Raise KeyUnavailableError if no key matches.
         """
         if self._first is None or not rows or any(checks is None for (checks,) in rows):
-            return self  # workers find keys of AWS KMS in the database
+            return self  # workers load KMS-wrapped keys from the database
         known = {check for (checks,) in rows for check in checks}
         for first in self._keys:
             if _check(purpose, *first) in known:
@@ -128,26 +109,26 @@ class Keyring:
                 return type(self)([first, *others], self.wrapped)
         ours = self._first[0]
         theirs = sorted({check.split(":")[1] for check in known if check.startswith(purpose)})
-        what = (
+        problem = (
             f"the workers have another key that is also called {ours}"
             if ours in theirs
             else f"the workers do not have key {ours}, but {', '.join(theirs) or 'none like it'}"
         )
-        raise KeyUnavailableError(f"{SETTINGS[purpose]}: {what}: copy this setting from them")
+        raise KeyUnavailableError(f"{SETTINGS[purpose]}: {problem}: copy this setting from them")
 
     @property
     def is_kms_first(self) -> bool:
-        """Whether what seals is a key that AWS KMS wraps."""
+        """Whether the sealing key is wrapped by AWS KMS."""
         return self._first is None
 
     @property
     def trouble(self) -> str | None:
-        """Why AWS KMS has not given a key that was asked for; None: it gives what is asked."""
+        """The reason why AWS KMS keys are currently unavailable, or None."""
         return None if self.wrapped is None else self.wrapped.trouble
 
     @property
     def can_seal(self) -> bool:
-        """Whether the key that seals is to be had now."""
+        """Whether the sealing key is available."""
         try:
             return bool(self.sealing_id)
         except KeyUnavailableError:
@@ -159,94 +140,53 @@ class Keyring:
     def seal_payload(
         self, data: bytes, *, event_id: UUID, content_type: str, event_type: str
     ) -> tuple[str, bytes]:
-        """Seal an event's payload.
-
-        Args:
-            data: the payload as published.
-            event_id: with ``content_type`` and ``event_type``, what it is bound to.
-            content_type: as published.
-            event_type: as published.
-
-        Returns:
-            The id of the key that wraps, and the sealed form.
-        """
+        """Encrypt a payload, bound to its event's id and types. Return the key id and the blob."""
         key_id, key = self._sealing_key()
-        sealed = sealing.seal(
-            data,
-            key=key,
-            key_id=key_id,
-            place=_event(event_id),
-            aad=_payload(event_id, content_type, event_type),
-        )
-        return key_id, sealed
+        place, aad = _event(event_id), _payload(event_id, content_type, event_type)
+        return key_id, sealing.seal(data, key=key, key_id=key_id, place=place, aad=aad)
 
     def open_payload(
         self, blob: bytes, *, event_id: UUID, content_type: str, event_type: str
     ) -> bytes:
-        """Open an event's payload.
+        """Decrypt a payload.
 
         Raises:
-            KeyUnavailableError: its key, or a version that reads its form, is not here: wait.
-            UndecryptableError: it was changed, moved or cut: never send it.
+            KeyUnavailableError: The key is missing or the format is too new. Try again later.
+            UndecryptableError: The blob was modified, moved or truncated. Never send it.
         """
         place, aad = _event(event_id), _payload(event_id, content_type, event_type)
         return self._try(blob, lambda key: sealing.unseal(blob, key=key, place=place, aad=aad))
 
     def rewrap_payload(self, blob: bytes, *, event_id: UUID) -> tuple[str, bytes]:
-        """Wrap a payload's data key under the first key, without opening the payload.
+        """Rewrap a payload's data key with the sealing key. Raises like ``open_payload``.
 
-        Args:
-            blob: the sealed form, or its first ``sealing.HEAD_MAX`` bytes.
-            event_id: whose it is.
-
-        Raises:
-            KeyUnavailableError: its present key is not here.
-            UndecryptableError: its wrapped key was changed or moved.
+        The payload is not decrypted, so the first ``sealing.HEAD_MAX`` bytes are enough.
         """
         return self.sealing_id, self._rewrap(blob, _event(event_id))
 
     def seal(self, data: bytes, *, context: tuple[str, ...]) -> bytes:
-        """Seal a secret, a URL, headers or a response.
-
-        Args:
-            data: any bytes.
-            context: what it is and whose, e.g. ``("endpoint", subscription_id)``.
-        """
+        """Encrypt data, bound to a context such as ``("endpoint", subscription_id)``."""
         key_id, key = self._sealing_key()
         place = sealing.bind("fencepost.secret.v1", *context)
         return sealing.seal(data, key=key, key_id=key_id, place=place, aad=place)
 
     def open(self, blob: bytes, *, context: tuple[str, ...]) -> bytes:
-        """Open what ``seal`` made, with the same context.
-
-        Raises:
-            KeyUnavailableError: its key, or a version that reads its form, is not here: wait.
-            UndecryptableError: it was changed, moved or cut.
-        """
+        """Decrypt the result of ``seal``, given the same context. Raises like ``open_payload``."""
         place = sealing.bind("fencepost.secret.v1", *context)
         return self._try(blob, lambda key: sealing.unseal(blob, key=key, place=place, aad=place))
 
     def rewrap(self, blob: bytes, *, context: tuple[str, ...]) -> bytes:
-        """Wrap under the first key what ``seal`` made, as ``rewrap_payload`` does."""
+        """Like ``rewrap_payload``, for the result of ``seal``."""
         return self._rewrap(blob, sealing.bind("fencepost.secret.v1", *context))
 
     def mac(self, *parts: str | bytes) -> bytes:
-        """Make a keyed fingerprint of ``parts``: without the key nothing can be guessed from it.
-
-        Returns:
-            The id of the key, after its length, then 32 bytes.
-        """
+        """Return a keyed fingerprint: the key id's length, the key id and a 32-byte HMAC."""
         key_id, key = self._sealing_key()
         digest = hmac.digest(self._mac_key(key_id, key), sealing.bind(*parts), "sha256")
         return bytes((len(key_id),)) + key_id.encode("ascii") + digest
 
     def verify_mac(self, mac: bytes, *parts: str | bytes) -> bool:
-        """Tell whether ``mac`` was made of the same parts, under any key of this keyring.
-
-        Raises:
-            KeyUnavailableError: the key that made it is not here.
-            UndecryptableError: this is not what ``mac`` makes.
-        """
+        """Return whether ``mac`` is a fingerprint of ``parts``. Raises like ``open_payload``."""
         key_id = mac_key_id(mac)
         data, given = sealing.bind(*parts), mac[1 + len(key_id) :]
         return any(
@@ -255,13 +195,9 @@ class Keyring:
         )
 
     def key_id_of(self, blob: bytes) -> str:
-        """Return which key wraps ``blob``, as ``key_ids`` lists it.
+        """Return the id of the key that wraps ``blob``, as ``key_ids`` lists it.
 
-        Where several have its id, what releases up to 0.2.0 sealed counts as another's.
-
-        Raises:
-            KeyUnavailableError: a newer Fencepost sealed it.
-            UndecryptableError: this is no sealed form, or its head is damaged.
+        If several keys share the id, blobs from releases up to 0.2.0 count as "id (another)".
         """
         key_id = sealing.key_id_of(blob)
         keys = [key for other_id, key in self._keys if other_id == key_id]
@@ -269,7 +205,7 @@ class Keyring:
         return key_id if is_first else key_id + _ANOTHER
 
     def has(self, key_id: str) -> bool:
-        """Tell whether a key is to be had now."""
+        """Return whether a key is available."""
         try:
             self._named(key_id.removesuffix(_ANOTHER))
         except KeyUnavailableError:
@@ -279,8 +215,7 @@ class Keyring:
     def _rewrap(self, blob: bytes, place: bytes) -> bytes:
         key_id, key = self._sealing_key()
         return self._try(
-            blob,
-            lambda old: sealing.rewrap(blob, old_key=old, key=key, key_id=key_id, place=place),
+            blob, lambda old: sealing.rewrap(blob, old_key=old, key=key, key_id=key_id, place=place)
         )
 
     def _sealing_key(self) -> tuple[str, bytes]:
@@ -299,9 +234,9 @@ class Keyring:
         return use(last)
 
     def _named(self, key_id: str) -> Sequence[bytes]:
-        found = [key for other_id, key in self._keys if other_id == key_id]
-        if found:
-            return found
+        keys = [key for other_id, key in self._keys if other_id == key_id]
+        if keys:
+            return keys
         if self.wrapped is not None:
             return [self.wrapped.find(key_id)]
         raise KeyUnavailableError(
@@ -309,7 +244,6 @@ class Keyring:
         )
 
     def _mac_key(self, key_id: str, key: bytes) -> bytes:
-        """Derive the key of fingerprints, once."""
         if key not in self._mac_keys:
             info = sealing.bind("fencepost.mac.v1", key_id)
             self._mac_keys[key] = sealing.derive(key, info)
@@ -317,11 +251,7 @@ class Keyring:
 
 
 def mac_key_id(mac: bytes) -> str:
-    """Read which key made a fingerprint.
-
-    Raises:
-        UndecryptableError: this is not what ``Keyring.mac`` makes.
-    """
+    """Return the id of the key that made a fingerprint, or raise UndecryptableError."""
     key_id = mac[1 : 1 + mac[0]].decode("ascii", "replace") if mac else ""
     if not sealing.KEY_ID.fullmatch(key_id):
         raise UndecryptableError("this is not a fingerprint that Fencepost made")
@@ -340,31 +270,9 @@ def _payload(event_id: UUID, content_type: str, event_type: str) -> bytes:
     return sealing.bind("fencepost.payload.v1", event_id.bytes, content_type, event_type)
 
 
-# How a setting of keys is written: ``id:base64key`` and ``aws-kms:<key id>``.
-#
-# Between them are commas, or line ends in a file.
-
-AWS_KMS: Final = "aws-kms:"
-
-_KMS_KEY: Final = re.compile(
-    r"arn:aws[a-z-]*:kms:[a-z0-9-]+:[0-9]{12}:(key/[A-Za-z0-9-]+|alias/[A-Za-z0-9/_-]+)"
-    r"|alias/[A-Za-z0-9/_-]+|(mrk-)?[0-9a-f-]{32,36}",
-    re.ASCII,
-)
-_BETWEEN: Final = re.compile(r"\s*[,\n]\s*")
-_FEWEST_DIFFERENT_BYTES: Final = 8
-"""Of 32 random bytes fewer differ once in 10^37 times; a constant or a typed word has fewer."""
-
-
 @dataclass(frozen=True, slots=True)
 class Entries:
-    """What a setting of keys names, each kind in the order of the setting.
-
-    Attributes:
-        keys: ids and keys that are in the setting itself. Two keys may have the same id.
-        kms_keys: those in AWS KMS: an id, an alias or an ARN.
-        is_kms_first: one of these stands first, and so seals.
-    """
+    """A parsed key setting: local keys and AWS KMS keys (id, alias or ARN), each in order."""
 
     keys: Sequence[tuple[str, bytes]] = field(repr=False)
     kms_keys: tuple[str, ...]
@@ -372,67 +280,57 @@ class Entries:
 
     @classmethod
     def parse(cls, text: str, *, name: str) -> Self:
-        """Read a setting.
+        """Parse ``id:base64key`` and ``aws-kms:<key id>`` entries, separated by commas or newlines.
 
-        Args:
-            text: ids of 1 to 32 letters, digits, ``_`` and ``-``; keys of exactly 32 bytes.
-            name: of the setting, for the message.
-
-        Raises:
-            SettingsError: one line for each fault; keys are never quoted.
+        Raise SettingsError with one line per problem. Messages never include a key.
         """
         keys: list[tuple[str, bytes]] = []
-        kms_keys: dict[str, None] = {}
-        faults = []
-        entries = _BETWEEN.split(text.strip())
-        for place, entry in enumerate(entries, start=1):
+        kms_keys: list[str] = []
+        errors = []
+        entries = _SEPARATOR.split(text.strip())
+        for position, entry in enumerate(entries, start=1):
             try:
                 if entry.startswith(AWS_KMS):
-                    _take_kms_key(entry.removeprefix(AWS_KMS), place, kms_keys)
+                    _add_kms_key(entry.removeprefix(AWS_KMS), position, kms_keys)
                 else:
-                    _take_key(entry, place, keys)
+                    _add_key(entry, position, keys)
             except ValueError as error:
-                faults.append(f"{name}: {error}")
-        if faults:
-            raise SettingsError("\n".join(faults))
+                errors.append(f"{name}: {error}")
+        if errors:
+            raise SettingsError("\n".join(errors))
         return cls(keys, tuple(kms_keys), entries[0].startswith(AWS_KMS))
 
 
-def _take_kms_key(kms_key: str, place: int, known: dict[str, None]) -> None:
+def _add_kms_key(kms_key: str, position: int, known: list[str]) -> None:
     if not _KMS_KEY.fullmatch(kms_key):
         raise ValueError(
-            f"entry {place} must name a key in AWS KMS by its id, by its ARN or as alias/NAME"
+            f"entry {position} must name a key in AWS KMS by its id, by its ARN or as alias/NAME"
         )
     if kms_key in known:
-        raise ValueError(f"entry {place} names a key in AWS KMS that stands there already")
-    known[kms_key] = None
+        raise ValueError(f"entry {position} names a key in AWS KMS that is already listed")
+    known.append(kms_key)
 
 
-def _take_key(entry: str, place: int, known: list[tuple[str, bytes]]) -> None:
+def _add_key(entry: str, position: int, known: list[tuple[str, bytes]]) -> None:
     key_id, colon, encoded = entry.partition(":")
     if not colon or not sealing.KEY_ID.fullmatch(key_id):
         raise ValueError(
-            f"entry {place} must be id:base64key, the id made of 1 to"
+            f"entry {position} must be id:base64key, the id made of 1 to"
             f" {sealing.KEY_ID_MAX} letters, digits, _ and -"
         )
-    key = _decode(encoded)
-    if key is None:
-        fault = f"must be base64 of exactly {sealing.KEY_BYTES} bytes"
-    elif len(set(key)) < _FEWEST_DIFFERENT_BYTES:
-        fault = "is not random: make one with `openssl rand -base64 32`"
+    try:
+        key = base64.b64decode(encoded, validate=True)
+    except ValueError:
+        key = b""
+    if len(key) != sealing.KEY_BYTES:
+        problem = f"must be base64 of exactly {sealing.KEY_BYTES} bytes"
+    elif len(set(key)) < _MIN_DISTINCT_BYTES:
+        problem = "is not random: make one with `openssl rand -base64 32`"
     elif (key_id, key) in known:
-        fault = "is given twice"
+        problem = "is given twice"
     elif any(key == other for _, other in known):
-        fault = "has the key of another id: each needs its own"
+        problem = "has the key of another id: each needs its own"
     else:
         known.append((key_id, key))
         return
-    raise ValueError(f"key {key_id} {fault}")
-
-
-def _decode(encoded: str) -> bytes | None:
-    try:
-        key = base64.b64decode(encoded, validate=True)
-    except (binascii.Error, ValueError):
-        return None
-    return key if len(key) == sealing.KEY_BYTES else None
+    raise ValueError(f"key {key_id} {problem}")

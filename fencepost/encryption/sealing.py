@@ -1,4 +1,4 @@
-"""The sealed form of bytes: each has a data key of its own, which lies wrapped beside it.
+"""Envelope encryption: each blob has its own data key, stored wrapped in its header.
 
 ======================  ======================================================================
 1 byte                  version, now 1
@@ -11,15 +11,15 @@
 the rest                data and tag, AES-256-GCM
 ======================  ======================================================================
 
-Later versions keep everything up to the key id where it is. The CRC tells a damaged byte, which
-no waiting mends, from a key or a version that is not here yet; it protects nothing else.
+Future versions must keep the layout up to the key id. The CRC only distinguishes corruption,
+which is permanent, from a key or version that this process does not have yet.
 
-The key that wraps is never used itself: each place (an event, a secret) has its own, derived with
-HKDF-Expand, so that random nonces put no limit on how much one keyring seals. What binds the data
-to its place does not name the key: to wrap anew under another key leaves the data as it is.
+Keyring keys are never used directly. Each ``place`` (an event, a secret) derives its own with
+HKDF-Expand, so random nonces do not limit how much one keyring can encrypt. The data's AAD
+excludes the key id, so rewrapping leaves the encrypted data unchanged.
 
-Two keys can have the same id, since people call their first one ``key1`` everywhere. The check
-value tells them apart. Releases up to 0.2.0 wrote 12 random bytes as nonce, which match no key.
+The check value distinguishes keys with the same id, which is common with names like ``key1``.
+Releases up to 0.2.0 wrote a fully random nonce, which matches no check value.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ _NONCE_BYTES: Final = 12
 _TAG_BYTES: Final = 16
 _WRAPPED_BYTES: Final = KEY_BYTES + _TAG_BYTES
 HEAD_MAX: Final = 6 + KEY_ID_MAX + _NONCE_BYTES + _WRAPPED_BYTES
-"""So much of a sealed form, or all of a shorter one, is enough to wrap its data key anew."""
+"""The maximum header size. Rewrapping needs only this many bytes of a blob."""
 
 _CHECK_BYTES: Final = 4
 _MOST_FLIPPED_BITS: Final = 4
-"""Fewer than differ between two keys, but for once in 100,000 times."""
+"""The check values of two different keys are this close once in 100,000 times."""
 
 _DAMAGED: Final = "this ciphertext was changed, moved or cut"
 
@@ -58,38 +58,26 @@ class WrongKeyError(KeyUnavailableError):
 
 
 def bind(*parts: str | bytes) -> bytes:
-    """Join parts so that no two lists of parts give the same bytes: each after its length."""
+    """Concatenate parts unambiguously by prefixing each with its length."""
     raw = [part.encode() if isinstance(part, str) else part for part in parts]
     return b"".join([piece for part in raw for piece in (len(part).to_bytes(4, "big"), part)])
 
 
 def derive(key: bytes, info: bytes) -> bytes:
-    """Derive a key of 32 bytes: HKDF-Expand with SHA-256, one block.
+    """Derive a 32-byte key with one block of HKDF-Expand and SHA-256 (RFC 5869, section 2.3).
 
-    Args:
-        key: 32 uniformly random bytes, so that HKDF's extract step has nothing to do.
-        info: what the derived key is for, from ``bind``.
-
-    Source: RFC 5869 section 2.3.
+    ``key`` must be 32 uniformly random bytes, because the extract step is skipped.
     """
     return hmac.digest(key, info + b"\x01", "sha256")
 
 
 def check_value(key: bytes) -> bytes:
-    """Return 8 bytes that tell a key from others and reveal nothing about it."""
+    """Return 8 bytes that identify a key without revealing anything about it."""
     return derive(key, bind("fencepost.check-value.v1"))[:8]
 
 
 def seal(data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes) -> bytes:
-    """Seal ``data`` under a fresh data key.
-
-    Args:
-        data: any length.
-        key: the keyring's key, 32 bytes.
-        key_id: its name, 1 to 32 ASCII characters.
-        place: where it belongs, from ``bind``; the wrapped key opens nowhere else.
-        aad: what must not change around it, from ``bind``.
-    """
+    """Encrypt with a new data key. ``place`` binds the wrapped key, and ``aad`` binds the data."""
     random = os.urandom(KEY_BYTES + _NONCE_BYTES)
     data_key, nonce = random[:KEY_BYTES], random[KEY_BYTES:]
     head = _wrap(data_key, key=key, key_id=key_id, place=place)
@@ -97,18 +85,7 @@ def seal(data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes) -> b
 
 
 def unseal(blob: bytes, *, key: bytes, place: bytes, aad: bytes) -> bytes:
-    """Open what ``seal`` made.
-
-    Args:
-        blob: the sealed form.
-        key: the one that ``key_id_of(blob)`` names.
-        place: as it was sealed.
-        aad: as it was sealed.
-
-    Raises:
-        UndecryptableError: it is not what was sealed, or not where it was sealed.
-        WrongKeyError: another key of that name sealed it.
-    """
+    """Decrypt the result of ``seal``, or raise UndecryptableError or WrongKeyError."""
     start = _wrapped_at(blob) + _NONCE_BYTES + _WRAPPED_BYTES
     if len(blob) < start + _NONCE_BYTES + _TAG_BYTES:
         raise UndecryptableError(_DAMAGED)
@@ -121,31 +98,14 @@ def unseal(blob: bytes, *, key: bytes, place: bytes, aad: bytes) -> bytes:
 
 
 def rewrap(blob: bytes, *, old_key: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
-    """Wrap the data key of ``blob`` under another key; nonce and data stay byte for byte.
-
-    Args:
-        blob: the sealed form, or its first ``HEAD_MAX`` bytes: what follows them stays behind.
-        old_key: the one that ``key_id_of(blob)`` names.
-        key: the keyring's key, 32 bytes.
-        key_id: its name.
-        place: as it was sealed.
-
-    Raises:
-        UndecryptableError: the wrapped key is not what was sealed, or not where it was sealed.
-        WrongKeyError: another key of that name sealed it.
-    """
+    """Wrap a blob's data key with a different key, leaving the bytes after the header unchanged."""
     data_key = _unwrap(blob, key=old_key, place=place)
     rest = blob[_wrapped_at(blob) + _NONCE_BYTES + _WRAPPED_BYTES :]
     return _wrap(data_key, key=key, key_id=key_id, place=place) + rest
 
 
 def key_id_of(blob: bytes) -> str:
-    """Read which key opens ``blob``.
-
-    Raises:
-        UndecryptableError: this is no sealed form, or its head is damaged.
-        KeyUnavailableError: a newer Fencepost sealed it; that one can open it.
-    """
+    """Return the id of the key that wraps ``blob``, after checking the header and its version."""
     end = _wrapped_at(blob)
     if blob[0] > _VERSION:
         raise KeyUnavailableError(
@@ -159,7 +119,7 @@ def key_id_of(blob: bytes) -> str:
 
 
 def is_wrapped_by(key: bytes, blob: bytes) -> bool:
-    """Tell whether ``key`` wraps ``blob``, without opening it."""
+    """Return whether ``key`` wraps ``blob``, without decrypting it."""
     start = _wrapped_at(blob)
     return blob[start : start + _CHECK_BYTES] == check_value(key)[:_CHECK_BYTES]
 
@@ -183,21 +143,18 @@ def _unwrap(blob: bytes, *, key: bytes, place: bytes) -> bytes:
     try:
         return AESGCM(derive(key, aad)).decrypt(blob[start:middle], blob[middle:end], aad)
     except InvalidTag:
-        if _is_check_alike(key, blob[start:middle]):
+        # A few flipped bits in the check value mean corruption, not a different key.
+        ours = int.from_bytes(check_value(key)[:_CHECK_BYTES], "big")
+        theirs = int.from_bytes(blob[start : start + _CHECK_BYTES], "big")
+        if (ours ^ theirs).bit_count() <= _MOST_FLIPPED_BITS:
             raise UndecryptableError(_DAMAGED) from None
         raise WrongKeyError(
-            f"another key that is also called {key_id} sealed this: add that one behind the first"
+            f"another key that is also called {key_id} sealed this: add that one after the first"
         ) from None
 
 
-def _is_check_alike(key: bytes, nonce: bytes) -> bool:
-    """Compare check values. A few flipped bits are damage, not another key."""
-    ours = int.from_bytes(check_value(key)[:_CHECK_BYTES], "big")
-    return (ours ^ int.from_bytes(nonce[:_CHECK_BYTES], "big")).bit_count() <= _MOST_FLIPPED_BITS
-
-
 def _wrapped_at(blob: bytes) -> int:
-    """Find where the key id ends, once the head has proved to be whole."""
+    """Verify the header's CRC and return the offset just after the key id."""
     label = blob[5:6]
     if not label or not 1 <= label[0] <= KEY_ID_MAX or blob[0] < 1:
         raise UndecryptableError(_DAMAGED)

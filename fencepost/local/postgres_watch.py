@@ -1,8 +1,7 @@
-"""Stop the embedded PostgreSQL when its last user is gone, however that user went.
+"""Stops the embedded PostgreSQL when its last client process exits, even if that was killed.
 
-Run as a program it waits for the end of its standard input, which the user holds
-open: a user that is killed closes it too. It imports nothing of Fencepost, so that it
-stays small and starts at once.
+Run as a script, it waits for EOF on stdin, which the client holds open. It imports nothing from
+Fencepost, so it stays small and starts quickly.
 """
 
 from __future__ import annotations
@@ -16,25 +15,21 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
-IN_USE = "in-use.lock"
-"""Every user holds it shared for life; who gets it alone knows that nobody is left."""
-START = "start.lock"
-"""Held alone around every start and stop."""
+IN_USE = "in-use.lock"  # shared by all clients, so an exclusive lock means that none are left
+START = "start.lock"  # held exclusively during every start and stop
+NOT_NEEDED = b"stopped"  # sent by a client to its watcher after a clean stop
 
-NOT_NEEDED = b"stopped"
-"""What a user writes to its watch when it has stopped in order."""
-
-_LOOKS = 20
-_SECONDS_BETWEEN_LOOKS = 0.1
+_TRIES = 20
+_POLL_SECONDS = 0.1
 _SIGNAL_SECONDS = 60
 
 
 @contextmanager
 def starting_or_stopping(home: Path) -> Iterator[None]:
-    """Keep every other start and stop in ``home`` out."""
+    """Hold the lock that serializes starts and stops in ``home``."""
     handle = open_lock(home / START)
     try:
         fcntl.flock(handle, fcntl.LOCK_EX)
@@ -44,29 +39,17 @@ def starting_or_stopping(home: Path) -> Iterator[None]:
 
 
 def open_lock(path: Path) -> int:
-    """Open a lock's file; closing it gives the lock back."""
+    """Open a lock file. Closing it releases the lock."""
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
 def stop_unless_used(
     home: Path, command: Sequence[str], uid: int, gid: int, *, say: Callable[[str], object]
 ) -> bool:
-    """Stop the server by ``command``, run as ``uid``, when nobody uses it.
+    """Stop the server with the pg_ctl ``command``, or return False if it is still in use.
 
-    Should the command fail, the server is sent the signal that the command would have sent.
-
-    Args:
-        home: the folder that is in use or not.
-        command: pg_ctl's.
-        uid: of the server's user.
-        gid: of the server's user.
-        say: is told in a line when the command has failed.
-
-    Returns:
-        False when somebody uses it.
-
-    Raises:
-        OSError: it does not stop, or the folder is out of reach.
+    If the command fails, report that to ``say`` and signal the server directly. Raise OSError if it
+    does not stop or the folder is inaccessible.
     """
     with starting_or_stopping(home):
         handle = open_lock(home / IN_USE)
@@ -91,40 +74,31 @@ def _failure_of(command: Sequence[str], uid: int, gid: int) -> str | None:
 
 
 def _signal_server(data: Path, failure: str, say: Callable[[str], object]) -> None:
-    """Ask the server for a fast shutdown, and wait for its end."""
+    """Request a fast shutdown and wait for the server to exit."""
     pid = server_pid(data)
     if pid is None:
-        return  # it had ended, which is what the command complained of
-    say(f"PostgreSQL was not stopped by pg_ctl ({failure}); it is sent SIGINT")
+        return  # the command failed because the server had already exited
+    say(f"PostgreSQL was not stopped by pg_ctl ({failure}); sending SIGINT")
     os.kill(pid, signal.SIGINT)
-    until, pause = time.monotonic() + _SIGNAL_SECONDS, threading.Event()
+    deadline, pause = time.monotonic() + _SIGNAL_SECONDS, threading.Event()
     while server_pid(data) == pid:
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise TimeoutError(errno.ETIMEDOUT, "the server does not stop", str(data))
-        pause.wait(_SECONDS_BETWEEN_LOOKS)
+        pause.wait(_POLL_SECONDS)
 
 
 def server_pid(data: Path) -> int | None:
-    """Give the process of the server of ``data``; None when it does not run.
-
-    The process that a stale ``postmaster.pid`` names may be somebody else's by now: a
-    server's works in its data folder.
-    """
-    try:
+    """Return the server's PID, or None. Checks its working directory, as PIDs can be reused."""
+    with suppress(OSError, ValueError):
         pid = int((data / "postmaster.pid").read_text(encoding="utf-8").split("\n", 1)[0])
         os.kill(pid, 0)
         if not Path("/proc/self").exists() or Path(f"/proc/{pid}/cwd").samefile(data):
             return pid
-    except (OSError, ValueError):
-        pass
     return None
 
 
 def run_as(command: Sequence[str], uid: int, gid: int) -> subprocess.CompletedProcess[str]:
-    """Run one of PostgreSQL's programs as the server's user, apart from our terminal.
-
-    Nothing of the caller's ``PG…`` variables or locale reaches it.
-    """
+    """Run a program as the server's user, without our terminal, locale or ``PG*`` variables."""
     environ = {name: text for name, text in os.environ.items() if not name.startswith("PG")}
     foreign = uid != os.geteuid()
     return subprocess.run(  # noqa: S603  # PostgreSQL's programs, no shell
@@ -145,20 +119,20 @@ def run_as(command: Sequence[str], uid: int, gid: int) -> subprocess.CompletedPr
 
 
 def main() -> None:
-    """Wait until the user is gone, then stop the server if it was the last.
+    """Wait for the client to exit, then stop the server if it was the last one.
 
-    A few looks: the pipe of a dying process may close before its lock does. When
-    somebody else holds the lock, that user has a watch of its own.
+    Retry briefly, because a dying process may close its pipe before it releases its lock. Any other
+    client that holds the lock has its own watcher.
     """
     home, uid, gid, *command = sys.argv[1:]
     if sys.stdin.buffer.read() == NOT_NEEDED:
         return
     pause = threading.Event()
-    for _ in range(_LOOKS):
-        # Nobody is left who could be told more than the server's own log says.
+    for _ in range(_TRIES):
+        # There is no client left to report to.
         if stop_unless_used(Path(home), command, int(uid), int(gid), say=lambda _: None):
             return
-        pause.wait(_SECONDS_BETWEEN_LOOKS)
+        pause.wait(_POLL_SECONDS)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Worker and dashboard as programs: how they are started, kept running and stopped."""
+"""Starts, supervises and stops the worker and dashboard processes."""
 
 from __future__ import annotations
 
@@ -12,47 +12,31 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import FrameType, TracebackType
+from types import FrameType
 from typing import Final, Self
 
 from fencepost.local import tether
 
-LONGEST_PAUSE: Final = 30.0
-"""Seconds between two starts of a program that keeps dying."""
-
-_STEADY: Final = 60.0
-"""Seconds after which a program counts as running, and its next death as its first."""
-
-_URGENT: Final = 5.0
-"""Seconds that remain to a program which was asked twice."""
+LONGEST_PAUSE: Final = 30.0  # seconds between restarts of a program that keeps crashing
+_STABLE_SECONDS: Final = 60.0  # uptime after which the restart backoff resets
+_URGENT_SECONDS: Final = 5.0  # grace period after a second stop signal
 
 
 def module_argv(module: str, *arguments: str) -> list[str]:
-    """Give the command line that runs one of our programs, wherever it is started.
-
-    ``-P`` keeps the current folder out of the module path: a ``worker.py`` there would win.
-    """
+    """Return the command that runs a module. ``-P`` stops local files from shadowing it."""
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
 def tethered(argv: Sequence[str]) -> list[str]:
-    """Give the command line of a program that ends when the thread that starts it does.
-
-    Args:
-        argv: the program's own; the first is an absolute path.
-    """
+    """Wrap a command so that it exits with the thread that starts it. Needs an absolute path."""
     return [sys.executable, "-I", tether.__file__, str(os.getpid()), *argv]
 
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """A program to keep running.
+    """A program to keep running. Its output is appended to ``log``, or else goes to ours.
 
-    Attributes:
-        name: how messages call it.
-        argv: its command line; the first is an absolute path.
-        environ: its whole environment.
-        log: where its output is appended; None: to ours.
+    ``argv[0]`` must be an absolute path, and ``environ`` is the complete environment.
     """
 
     name: str
@@ -62,11 +46,11 @@ class Program:
 
 
 class StopSignal:
-    """SIGTERM and SIGINT as something to wait for, while the context is open."""
+    """Context manager that turns SIGTERM and SIGINT into an event to wait for."""
 
     def __init__(self) -> None:
-        self._asked = threading.Event()
-        self._again = threading.Event()
+        self._first = threading.Event()
+        self._second = threading.Event()
         self._exit = ExitStack()
 
     def __enter__(self) -> Self:
@@ -74,34 +58,29 @@ class StopSignal:
             self._exit.callback(signal.signal, number, signal.signal(number, self._on_signal))
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_exc_info: object) -> None:
         self._exit.close()
 
     def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
-        (self._again if self.is_set else self._asked).set()
+        (self._second if self.is_set else self._first).set()
 
     @property
     def is_set(self) -> bool:
-        """Somebody asked us to stop."""
-        return self._asked.is_set()
+        """Whether a stop was requested."""
+        return self._first.is_set()
 
     @property
     def is_urgent(self) -> bool:
-        """They asked twice."""
-        return self._again.is_set()
+        """Whether a stop was requested twice."""
+        return self._second.is_set()
 
     def set(self) -> None:
-        """Stop as if a signal had come."""
-        self._asked.set()
+        """Request a stop without a signal."""
+        self._first.set()
 
     def wait(self, seconds: float) -> bool:
-        """Wait for the first signal, at most so long; say whether it has come."""
-        return self._asked.wait(seconds)
+        """Wait up to ``seconds`` for a stop request, and return whether there was one."""
+        return self._first.wait(seconds)
 
 
 @dataclass(slots=True)
@@ -109,42 +88,34 @@ class _Running:
     program: Program
     process: subprocess.Popen[bytes] | None = None
     started_at: float = 0.0
-    deaths: int = 0
+    crashes: int = 0
     due_at: float = 0.0
 
-    def ask(self) -> None:
-        """Ask the program to finish; asked again, it leaves at once."""
+    def terminate(self) -> None:
+        """Request a graceful stop. A second call makes the program exit immediately."""
         if self.process is not None:
             self.process.terminate()
 
     def exit_status(self) -> int | None:
-        """Give how it ended, None while it runs; with it ends whatever it had started."""
+        """Return the exit status, or None while running. Kills any children left behind."""
         if self.process is None or self.process.poll() is None:
             return None
-        self._kill_group(self.process.pid)
+        self.kill()
         return self.process.returncode
 
     def kill(self) -> None:
-        """End it and whatever it has started, now."""
+        """Kill the program and its children."""
         if self.process is not None:
-            self._kill_group(self.process.pid)
+            with suppress(ProcessLookupError):  # the group is already empty
+                os.killpg(self.process.pid, signal.SIGKILL)
             self.process.wait()
-
-    @staticmethod
-    def _kill_group(leader: int) -> None:
-        with suppress(ProcessLookupError):  # nobody is left in it
-            os.killpg(leader, signal.SIGKILL)
 
 
 class Supervisor:
-    """Keeps programs running, each in a session of its own, and leaves none behind.
+    """Keeps programs running, and reports exits and restarts to ``say``.
 
-    A terminal's Ctrl-C reaches only us, and we pass it on once. Should the thread that started
-    them end, with or without the whole process, the kernel stops the programs: use the main one.
-
-    Args:
-        programs: what to run.
-        say: told of deaths and restarts, one line each.
+    Each runs in its own session, so Ctrl-C reaches only the supervisor, which forwards it once. Use
+    it from the main thread: the kernel stops the programs when their starting thread exits.
     """
 
     def __init__(self, programs: Sequence[Program], *, say: Callable[[str], None]) -> None:
@@ -159,19 +130,19 @@ class Supervisor:
 
     @property
     def dead(self) -> list[tuple[str, int]]:
-        """Names and exit statuses of those that have ended since they were started last."""
+        """The name and exit status of each program that has exited since its last start."""
         ended = ((running.program.name, running.exit_status()) for running in self._running)
         return [(name, status) for name, status in ended if status is not None]
 
     def mend(self) -> None:
-        """Start again what has died, each time after a longer pause; call it again and again."""
+        """Restart exited programs with exponential backoff. Call this periodically."""
         now = time.monotonic()
         for running in self._running:
             status = running.exit_status()
             if status is not None:
-                steady = now - running.started_at >= _STEADY
-                running.deaths = 1 if steady else running.deaths + 1
-                pause = min(LONGEST_PAUSE, 2.0 ** (running.deaths - 1))
+                steady = now - running.started_at >= _STABLE_SECONDS
+                running.crashes = 1 if steady else running.crashes + 1
+                pause = min(LONGEST_PAUSE, 2.0 ** (running.crashes - 1))
                 running.process, running.due_at = None, now + pause
                 how = describe_exit(status)
                 self._say(f"{running.program.name} {how}; starting it again in {pause:g} s")
@@ -179,22 +150,20 @@ class Supervisor:
                 self._launch(running)
 
     def stop(self, patience: float, *, is_urgent: Callable[[], bool] = lambda: False) -> None:
-        """Ask all to finish, and end those that do not.
+        """Stop all programs, killing any that remain after ``patience`` seconds.
 
-        Args:
-            patience: seconds until what still runs is killed.
-            is_urgent: asked again and again; once true, all are told to leave at once.
+        ``is_urgent`` is polled. Once it is true, they get a second signal to exit immediately.
         """
         live = [running for running in self._running if running.process is not None]
         for running in live:
-            running.ask()
-        until, pressed, tick = time.monotonic() + patience, False, threading.Event()
+            running.terminate()
+        deadline, escalated, tick = time.monotonic() + patience, False, threading.Event()
         while live := [running for running in live if running.exit_status() is None]:
-            if is_urgent() and not pressed:
-                pressed, until = True, min(until, time.monotonic() + _URGENT)
+            if is_urgent() and not escalated:
+                escalated, deadline = True, min(deadline, time.monotonic() + _URGENT_SECONDS)
                 for running in live:
-                    running.ask()
-            if time.monotonic() >= until:
+                    running.terminate()
+            if time.monotonic() >= deadline:
                 break
             tick.wait(0.05)
         for running in live:
@@ -217,20 +186,17 @@ class Supervisor:
 
 
 def describe_exit(status: int) -> str:
-    """Say how a process ended: ``ended with status 1``, ``was killed by SIGKILL``."""
+    """Describe an exit status: ``ended with status 1``, ``was killed by SIGKILL``."""
     if status < 0:
         return f"was killed by {signal.Signals(-status).name}"
     return f"ended with status {status}"
 
 
-# Standard error at a program's end.
-
-
 def leave() -> None:
-    """Let last lines that cannot be written be lost: that is no fault of what was done.
+    """Flush stderr before exiting, and discard output that cannot be written.
 
-    Python flushes once more at its own end, and exits with 120 when that fails, as it does on a
-    full disk: a service manager would take a worker that has finished for one that has failed.
+    Python exits with 120 if its final flush fails, for example on a full disk. A service manager
+    would then treat a clean shutdown as a failure.
     """
     try:
         sys.stderr.flush()

@@ -1,8 +1,6 @@
-"""Become another program that ends when its starter does, even by ``kill -9``.
+"""Executes a program so that it exits with its parent, even after ``kill -9``.
 
-Run by its path, so that nothing else of Fencepost is imported:
-``python -I tether.py STARTER_PID PROGRAM ARGUMENT…``. The program keeps this process's id and
-shows its own command line.
+Run by path to avoid importing Fencepost: ``python -I tether.py PARENT_PID PROGRAM ARGUMENT...``.
 """
 
 from __future__ import annotations
@@ -16,16 +14,13 @@ from typing import NoReturn
 _PR_SET_PDEATHSIG = 1
 
 
-def main(starter: int, argv: list[str]) -> NoReturn:
-    """Ask the kernel for a SIGTERM at the starter's death, then become the program.
-
-    Where the kernel has no such service (it is Linux's), the program runs untethered.
-    """
+def main(parent: int, argv: list[str]) -> NoReturn:
+    """Request SIGTERM on the parent's death (Linux only), then exec the program."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
-    if os.getppid() != starter:  # it died before the kernel was asked
+    if os.getppid() != parent:  # the parent died before prctl
         sys.exit(1)
-    os.execv(argv[0], argv)  # noqa: S606 - no shell is the point
+    os.execv(argv[0], argv)  # noqa: S606 - deliberately without a shell
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The receiver's half: know who sent a request, and act once however often it comes."""
+"""Tools for receivers: verify signatures and process each event only once."""
 
 from fencepost.receiver.inbox import Inbox
 from fencepost.receiver.signatures import (

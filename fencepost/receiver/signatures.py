@@ -1,13 +1,11 @@
-"""Tell whether a request is from the Fencepost that shares a secret with us, and is of now.
+"""Verifies the signature and timestamp of a webhook request.
 
-This file needs the standard library and nothing else, Fencepost included: who wants no other part
-of it may copy the file.
+This file only uses the standard library, so you can copy it into your project.
 """
 
 from __future__ import annotations
 
 import base64
-import binascii
 import hmac
 import re
 import time
@@ -23,56 +21,51 @@ _TEXT_SECRET: Final = re.compile(r"[!-~]{24,128}")
 _MESSAGE_ID: Final = re.compile(r"[A-Za-z0-9_-]{1,255}")
 _SECONDS: Final = re.compile(r"[0-9]{1,12}")
 
-
 _Text: TypeAlias = str | bytes
 _Pairs: TypeAlias = Iterable[tuple[_Text, _Text | Iterable[_Text]]]
 
 
 class _HasItems(Protocol):
-    """A mapping, and what is nearly one, such as the headers of Flask."""
+    """A mapping or similar object, such as Flask's headers."""
 
     def items(self) -> _Pairs: ...
 
 
 Headers: TypeAlias = _HasItems | _Pairs
-"""Whatever has ``items()``, or pairs: names in any letter case, with a value or a list of values.
+"""An object with ``items()``, or pairs of a case-insensitive name and one or more values.
 
-Both may be bytes, as in ASGI. AWS Lambda has ``headers`` and ``multiValueHeaders``.
+Names and values may be bytes, as in ASGI. AWS Lambda's ``headers`` and ``multiValueHeaders`` work.
 """
 
 
 class RefusedError(Exception):
-    """The base of every reason not to act on a request; the message may be answered.
-
-    Attributes:
-        status: the HTTP status to answer with.
-    """
+    """Base class for rejected requests. Respond with ``status``; the message is safe to include."""
 
     status: ClassVar[int] = 400
 
 
 class MissingHeaderError(RefusedError):
-    """A header is not there that every request of ours carries."""
+    """A required header is missing."""
 
 
 class MalformedHeaderError(RefusedError):
-    """A header is there, and cannot be read."""
+    """A header is invalid or repeated."""
 
 
 class NoMatchError(RefusedError):
-    """No signature was made with one of our secrets, over these bytes."""
+    """No signature matches the body and any of the secrets."""
 
     status = 401
 
 
 class TooOldError(RefusedError):
-    """It was signed with our secret, too long ago: replayed, or a clock is wrong."""
+    """The signature is valid but too old: the request was replayed, or a clock is wrong."""
 
     status = 401
 
 
 class TooNewError(RefusedError):
-    """It was signed with our secret, at a moment yet to come: a clock is wrong."""
+    """The signature is valid but dated in the future: a clock is wrong."""
 
     status = 401
 
@@ -87,27 +80,26 @@ def verify(
     tolerance: timedelta = timedelta(minutes=5),
     now: float | None = None,
 ) -> None:
-    """Return if a request is authentic and of now; raise if it is not.
+    """Raise an error unless a request is authentic and recent.
 
     Args:
-        body: as it came, before anything parsed it; text is taken for UTF-8.
-        headers: the request's.
-        secrets: the endpoint's secret, or all that are valid while one replaces another.
-        scheme: the subscription's.
-        header: where the signature is, if the subscription chose another header.
-        tolerance: how far the time of the signature may be off, in the past and in the future.
-        now: seconds since 1970; None: what the clock says.
+        body: The raw body, before any parsing. A string is encoded as UTF-8.
+        headers: The request headers.
+        secrets: The endpoint's secret, or all valid secrets during a rotation.
+        scheme: The subscription's signature scheme.
+        header: The signature header, if the subscription uses a custom one.
+        tolerance: How far the timestamp may be in the past or the future.
+        now: Seconds since 1970. Defaults to the current time.
 
     Raises:
-        MissingHeaderError: a header of the scheme is not there.
-        MalformedHeaderError: one cannot be read, or came twice.
-        NoMatchError: another secret, or other bytes.
-        TooOldError: the signature matches, and is older than ``tolerance``.
-        TooNewError: the signature matches, and is that much in the future.
-        ValueError: a secret of ours cannot be one of this scheme, or there is none: no fault of
-            the request.
+        MissingHeaderError: A header that the scheme requires is missing.
+        MalformedHeaderError: A header is invalid or repeated.
+        NoMatchError: The secret is wrong or the body was changed.
+        TooOldError: The signature matches but is older than ``tolerance``.
+        TooNewError: The signature matches but is more than ``tolerance`` in the future.
+        ValueError: ``secrets`` is empty or invalid for the scheme. This is a configuration error.
     """
-    keys = [_key(secret, scheme) for secret in _as_list(secrets)]
+    keys = [_key(secret, scheme) for secret in ([secrets] if isinstance(secrets, str) else secrets)]
     if not keys:
         raise ValueError("there is no secret to verify with")
     if scheme == "standard":
@@ -117,8 +109,8 @@ def verify(
         signed = f"{timestamp}." if scheme == "stripe" else f"t={timestamp}."
     if isinstance(body, str):
         body = body.encode(errors="surrogatepass")
-    if not _is_any(candidates, keys, signed.encode() + body, as_hex=scheme != "standard"):
-        raise NoMatchError("no signature matches: another secret, or other bytes than were signed")
+    if not _matches(candidates, keys, signed.encode() + body, as_hex=scheme != "standard"):
+        raise NoMatchError("no signature matches: the secret is wrong or the body was changed")
     age = (time.time() if now is None else now) - int(timestamp)
     if age > tolerance.total_seconds():
         raise TooOldError(f"signed {age:.0f} seconds ago")
@@ -127,23 +119,18 @@ def verify(
 
 
 def header_of(headers: Headers, name: str) -> str:
-    """Give the value of a header, whatever the letter case of its name.
-
-    Raises:
-        MissingHeaderError: it is not there.
-        MalformedHeaderError: it is there more than once, so that two readers might differ.
-    """
+    """Return a required header. Reject a repeated one, which two parsers could read differently."""
     pairs = headers.items() if hasattr(headers, "items") else headers
     values = [
         _text(value)
-        for key, found in pairs
+        for key, entry in pairs
         if _text(key).lower() == name.lower()
-        for value in ([found] if isinstance(found, _Text) else found)
+        for value in ([entry] if isinstance(entry, _Text) else entry)
     ]
     if not values:
         raise MissingHeaderError(f"there is no header {name}")
     if len(values) > 1:
-        raise MalformedHeaderError(f"the header {name} came {len(values)} times")
+        raise MalformedHeaderError(f"the header {name} appears {len(values)} times")
     return values[0]
 
 
@@ -152,23 +139,21 @@ def _text(value: _Text) -> str:
 
 
 def message_id_of(headers: Headers) -> str:
-    """Give ``webhook-id``, by which a receiver knows an event that it has met before.
+    """Return the validated ``webhook-id``.
 
-    A dot in it could be the one that ends it where it is signed: ``id.timestamp.body``. Part of a
-    body could then pass for a timestamp, and one signature would be good for two ids.
-
-    Raises:
-        MissingHeaderError: it is not there.
-        MalformedHeaderError: it is not made of letters, digits, ``_`` and ``-``.
+    Dots are rejected because they delimit the signed ``id.timestamp.body``. Otherwise part of a
+    body could pass as a timestamp, and one signature would be valid for two ids.
     """
     message_id = header_of(headers, "webhook-id")
     if not _MESSAGE_ID.fullmatch(message_id):
-        raise MalformedHeaderError("the header webhook-id is no id: letters, digits, _ and - alone")
+        raise MalformedHeaderError(
+            "the header webhook-id may only contain letters, digits, _ and -"
+        )
     return message_id
 
 
 def _read_standard(headers: Headers) -> tuple[str, str, list[str]]:
-    """Read the three headers of Standard Webhooks: when, what was signed before the body, how."""
+    """Parse Standard Webhooks headers into the timestamp, signed prefix and signatures."""
     message_id = message_id_of(headers)
     timestamp = _seconds(header_of(headers, "webhook-timestamp"), "webhook-timestamp")
     entries = header_of(headers, "webhook-signature").split(" ")
@@ -180,17 +165,17 @@ def _read_timestamped(headers: Headers, name: str) -> tuple[str, list[str]]:
     entries = header_of(headers, name).split(",")
     times = [entry.removeprefix("t=") for entry in entries if entry.startswith("t=")]
     if len(times) != 1:
-        raise MalformedHeaderError(f"the header {name} has {len(times)} times t=, not one")
+        raise MalformedHeaderError(f"the header {name} must have one t=, not {len(times)}")
     return _seconds(times[0], name), _versions(entries, "=", name)
 
 
 def _versions(entries: list[str], separator: str, name: str) -> list[str]:
-    """Give the signatures of version 1; those of others are for others."""
+    """Return the version 1 signatures, ignoring other versions."""
     mark = f"v1{separator}"
-    found = [entry.removeprefix(mark) for entry in entries if entry.startswith(mark)]
-    if not found:
+    signatures = [entry.removeprefix(mark) for entry in entries if entry.startswith(mark)]
+    if not signatures:
         raise MalformedHeaderError(f"the header {name} has no signature {mark}…")
-    return found
+    return signatures
 
 
 def _seconds(text: str, name: str) -> str:
@@ -199,27 +184,23 @@ def _seconds(text: str, name: str) -> str:
     return text
 
 
-def _is_any(candidates: list[str], keys: list[bytes], signed: bytes, *, as_hex: bool) -> bool:
-    """Compare each with each: how long it takes does not tell which, or how much, is right."""
-    found = False
+def _matches(candidates: list[str], keys: list[bytes], signed: bytes, *, as_hex: bool) -> bool:
+    """Compare every signature with every key in constant time, without stopping at a match."""
+    matched = False
     for key in keys:
         digest = hmac.digest(key, signed, "sha256")
         expected = digest.hex().encode() if as_hex else base64.b64encode(digest)
         for candidate in candidates:
-            found |= hmac.compare_digest(expected, candidate.encode("utf-8", "replace"))
-    return found
-
-
-def _as_list(secrets: str | Iterable[str]) -> list[str]:
-    return [secrets] if isinstance(secrets, str) else list(secrets)
+            matched |= hmac.compare_digest(expected, candidate.encode("utf-8", "replace"))
+    return matched
 
 
 def _key(secret: str, scheme: str) -> bytes:
-    """Give the bytes to sign with; a ValueError does not quote the secret."""
+    """Return the HMAC key for a secret. Errors never include the secret."""
     if scheme == "standard":
         try:
             key = base64.b64decode(secret.removeprefix(_PREFIX), validate=True)
-        except (binascii.Error, ValueError):
+        except ValueError:
             key = b""
         if not secret.startswith(_PREFIX) or len(key) not in _KEY_BYTES:
             raise ValueError(f"a secret of the scheme 'standard' is {_PREFIX} and base64")

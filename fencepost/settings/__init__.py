@@ -1,69 +1,70 @@
-"""The settings: one frozen object, whose fields are the one table of names, defaults and help.
+"""All settings, as one frozen dataclass whose fields define the names, defaults and help.
 
-Written by hand and not with pydantic: producers import this, and their install
-has nothing but psycopg and cryptography.
+This avoids pydantic because producers import it with only psycopg and cryptography installed.
 """
 
 from __future__ import annotations
 
-import base64
 import os
-import secrets as chance
+import re
 import socket
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from secrets import token_urlsafe
 from typing import Any, Final
 
 from fencepost.encryption.keyring import Entries, Keyring
-from fencepost.encryption.kms import Shelf
+from fencepost.encryption.kms import KeyStore
 from fencepost.errors import SettingsError
-from fencepost.settings import secrets as own
 from fencepost.settings import values as read
+from fencepost.settings.secrets import has_database, read_or_create
 from fencepost.settings.table import PREFIX, gather, setting, settings_of
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.egress import EndpointRules, Network
 
 _GENERATED: Final = "generated into `FENCEPOST_HOME`, only with the embedded database"
+
+_ORDERED: Final = (
+    ("connect_seconds", "deadline_seconds"),
+    ("max_payload_bytes", "max_batch_bytes"),
+)
+"""Pairs in which the first must not exceed the second."""
+
+_CONCURRENCY: Final = {"requests": 64, "curl": 1000}
+"""requests needs a thread per request, while curl runs them all in one."""
+
+_THIS_MACHINE: Final = frozenset({"127.0.0.1", "::1", "localhost", "0.0.0.0", "::"})  # noqa: S104  # compared, not bound
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """Everything that can be set, parsed.
-
-    Made by ``load``. Each field is the variable ``FENCEPOST_<FIELD>``; numbers carry
-    their unit in their name.
-    """
+    """Parsed settings, built by ``load``. Each field is the variable ``FENCEPOST_<FIELD>``."""
 
     database_url: str | None = setting(
         read.database_url,
-        "PostgreSQL 15 or later: the producers' own, so that they publish in their transactions",
+        "the PostgreSQL database (15 or later) that your application publishes from",
         shown="embedded PostgreSQL in `FENCEPOST_HOME`",
         secret=True,
     )
     replica_url: str | None = setting(
         read.database_url,
-        "a standby of that server, for the dashboard's exports and the API's figures; what it does "
-        "not have yet is read from the primary",
+        "standby for exports and API statistics; the primary covers replication lag",
         shown="none",
         secret=True,
     )
-    schema: str = setting(read.schema, "the schema that the tables live in", default="public")
+    schema: str = setting(read.schema, "schema for Fencepost's tables", default="public")
     home: Path = setting(
-        read.folder,
-        "folder of the embedded database and the generated keys",
-        default="./.fencepost",
+        read.folder, "folder for the embedded database and generated keys", default="./.fencepost"
     )
     keys: str | None = setting(
         read.keys("FENCEPOST_KEYS"),
-        "`id:base64key` or `aws-kms:<key id>`, with commas between; seal payloads: the first "
-        "seals, all open",
+        "payload keys, comma-separated `id:base64key` or `aws-kms:<key id>`; the first encrypts",
         shown=_GENERATED,
         secret=True,
     )
     endpoint_keys: str | None = setting(
         read.keys("FENCEPOST_ENDPOINT_KEYS"),
-        "same form; seal signing secrets, header values, endpoint URLs and kept responses: for "
-        "workers and the dashboard, never for producers",
+        "keys for secrets, headers, URLs and responses; same format; never share with producers",
         shown=_GENERATED,
         secret=True,
     )
@@ -71,52 +72,35 @@ class Settings:
         read.secret_key, "signs cookies and cursors", shown=_GENERATED, secret=True
     )
     require_sealed: bool = setting(
-        read.flag,
-        "`1`: only sealed payloads are accepted; the clear SQL door is closed",
-        default="0",
+        read.flag, "`1` rejects unencrypted payloads from the SQL functions", default="0"
     )
-    bind: read.Address = setting(
-        read.address, "where the dashboard listens", default="127.0.0.1:8080"
-    )
+    bind: read.Address = setting(read.address, "dashboard address", default="127.0.0.1:8080")
     worker_bind: read.Address | None = setting(
         read.optional_address, "where a worker serves `/metrics` and `/healthz`", default="off"
     )
     trusted_hosts: tuple[str, ...] = setting(
-        read.hosts,
-        "host names that the dashboard answers to, with commas between",
-        shown="the host of `FENCEPOST_BIND`",
+        read.hosts, "dashboard host names, comma-separated", shown="the host of `FENCEPOST_BIND`"
     )
     proxy_hops: int = setting(
-        read.whole(0, 10),
-        "reverse proxies in front of the dashboard whose `X-Forwarded-*` headers count",
-        default="0",
+        read.whole(0, 10), "number of proxies whose `X-Forwarded-*` headers to trust", default="0"
     )
-    node_name: str = setting(
-        read.node_name, "this machine in RECEIVED rows and in worker ids", shown="the host name"
-    )
+    node_name: str = setting(read.node_name, "name in trails and worker ids", shown="the host name")
     environment: str = setting(read.label, "a badge on every page, such as `staging`", default="")
-    log_format: str = setting(
-        read.choice("logfmt", "json"),
-        "how log lines are written: `logfmt` or `json`",
-        default="logfmt",
-    )
+    log_format: str = setting(read.choice("logfmt", "json"), "`logfmt` or `json`", default="logfmt")
     transport: str = setting(
         read.choice("requests", "curl"),
-        "what sends the requests: `requests`, or `curl`, which needs the extra of that name",
+        "HTTP client: `requests`, or `curl` (needs the `curl` extra)",
         default="requests",
     )
     deadline_seconds: float = setting(
-        read.seconds(0.1, 300),
-        "one attempt in total, from DNS to the last byte",
-        default="15",
-        unit="seconds",
+        read.seconds(0.1, 300), "total timeout per attempt, with DNS", default="15", unit="seconds"
     )
     connect_seconds: float = setting(
-        read.seconds(0.1, 300), "its connection, within the deadline", default="5", unit="seconds"
+        read.seconds(0.1, 300), "connect timeout, within the deadline", default="5", unit="seconds"
     )
     lease_seconds: float = setting(
         read.seconds(1, 3600),
-        "how long a claim holds without a heartbeat; heartbeats come every third of it",
+        "lease length; renewed every third of it, and at least every 10 s",
         default="30",
         unit="seconds",
     )
@@ -126,89 +110,80 @@ class Settings:
         shown="`64` with `requests`, `1000` with `curl`",
     )
     max_in_flight_per_subscription: int = setting(
-        read.whole(1, 1000), "of those, to one subscription", default="32"
+        read.whole(1, 1000), "requests in flight per worker and subscription", default="32"
     )
-    allow_networks: tuple[read.Network, ...] = setting(
+    allow_networks: tuple[Network, ...] = setting(
         read.networks,
-        "CIDRs exempt from the ban on private addresses, such as `127.0.0.0/8`; where Fencepost "
-        "itself, its database or a cloud's metadata service answers is open to subscriptions only "
-        "when its address is named alone (`/32`)",
+        "private CIDRs that endpoints may use; Fencepost itself, its database and cloud metadata "
+        "services need an exact `/32`",
         default="",
     )
     allow_http: bool = setting(
-        read.flag,
-        "`1`: endpoints may be plain http",
-        shown="`1` with the embedded database, else `0`",
+        read.flag, "`1` allows plain HTTP URLs", shown="`1` with the embedded database, else `0`"
     )
     max_payload_bytes: int = setting(
-        read.whole(1, 67_108_864), "the largest payload", default="262144", unit="bytes"
+        read.whole(1, 67_108_864), "maximum payload size", default="262144", unit="bytes"
     )
     max_batch_bytes: int = setting(
-        read.whole(1, 1_073_741_824), "the largest NDJSON batch", default="16777216", unit="bytes"
+        read.whole(1, 1_073_741_824), "NDJSON batch size limit", default="16777216", unit="bytes"
     )
     doorbell: bool = setting(
         read.flag,
-        "`0`: an idle worker looks eight times a second and asks no producer's commit to wake it; "
-        "for databases that want no `NOTIFY`, and producers that use `PREPARE TRANSACTION`",
+        "`0` polls 8 times a second instead of using `NOTIFY`; needed for `PREPARE TRANSACTION`",
         default="1",
     )
     keep_responses: str = setting(
         read.choice("none", "failures", "all"),
-        "whose response bodies are kept, sealed: `none`, `failures` or `all`",
+        "response bodies to store, encrypted: `none`, `failures` or `all`",
         default="failures",
     )
     retention_days: int = setting(
         read.whole(1, 3650),
-        "how long finished deliveries are kept, with payload and trail; the DLQ is kept until "
-        "it is dealt with",
+        "how long finished deliveries are kept; DLQ entries stay until resolved",
         default="30",
         unit="days",
     )
     is_embedded: bool = False
-    """No database URL was set: ours is the embedded PostgreSQL in ``home``."""
+    """True if no database URL was set, so the embedded PostgreSQL in ``home`` is used."""
     warnings: tuple[str, ...] = field(default=(), compare=False)
-    """What was accepted and may be a mistake, such as names that are not ours; for the doctor."""
+    """Possible mistakes, such as unknown variables, for ``fencepost doctor`` to report."""
 
     @classmethod
     def load(
         cls, environ: Mapping[str, str] | None = None, *, require: Collection[str] = ()
     ) -> Settings:
-        """Read all settings from the environment and the file that it names. Writes nothing.
+        """Read settings from the environment and ``FENCEPOST_CONFIG``, without writing anything.
 
-        Args:
-            environ: None: the process's own.
-            require: of ``keys``, ``endpoint_keys`` and ``secret_key``, those that the caller
-                cannot do without; with the embedded database they are generated instead.
-
-        Raises:
-            SettingsError: one line for each fault, all at once.
+        ``require`` lists which of ``keys``, ``endpoint_keys`` and ``secret_key`` must be set,
+        unless the embedded database generates them. SettingsError reports all problems together.
         """
         gathered = gather(
             os.environ if environ is None else environ,
-            names=[line.name for line in SETTINGS],
-            secrets=[line.name for line in SETTINGS if line.is_secret],
+            names=[entry.name for entry in SETTINGS],
+            secrets=[entry.name for entry in SETTINGS if entry.is_secret],
         )
-        texts, faults = gathered.texts, gathered.faults
+        texts, errors = gathered.texts, gathered.errors
         values: dict[str, Any] = {"warnings": tuple(gathered.warnings)}
-        for line in SETTINGS:
-            values[line.field] = line.read(texts.get(line.name, line.default), faults)
+        for entry in SETTINGS:
+            values[entry.field] = entry.read(texts.get(entry.name, entry.default), errors)
         values["is_embedded"] = PREFIX + "DATABASE_URL" not in texts
         if not values["is_embedded"]:
             unset = (name for name in sorted(require) if PREFIX + name.upper() not in texts)
-            faults += [missing(name) for name in unset]
-        faults += contradictions(values)
-        if faults:
-            raise SettingsError("\n".join(faults))
-        return cls(**complete(values))
+            errors += [_not_set(name) for name in unset]
+        errors += _conflicts(values)
+        if errors:
+            raise SettingsError("\n".join(errors))
+        _fill_defaults(values)
+        return cls(**values)
 
     @property
     def heartbeat_seconds(self) -> float:
-        """How often leases are extended: two beats may fail before one is lost."""
-        return self.lease_seconds / 3
+        """How often leases are renewed: every third of the lease, and at least every 10 s."""
+        return min(self.lease_seconds / 3, 10.0)
 
     @property
     def endpoint_rules(self) -> EndpointRules:
-        """Give what subscriptions may be sent to; not to where Fencepost itself listens."""
+        """The rules for endpoint URLs, which exclude Fencepost's own addresses."""
         listening = [each for each in (self.bind, self.worker_bind) if each is not None]
         own = {(each.host, each.port) for each in listening}
         for url in (self.database_url, self.replica_url):
@@ -216,84 +191,53 @@ class Settings:
         return EndpointRules(self.allow_http, self.allow_networks, frozenset(own))
 
     def connected_to(self, url: str) -> Settings:
-        """Give the same settings with the URL at which the embedded database answers."""
+        """Return a copy with the URL of the running embedded database."""
         return replace(self, database_url=url)
 
-    def keyring(self, shelf: Shelf | None = None) -> Keyring:
-        """Give the keys that seal payloads.
+    def keyring(self, shelf: KeyStore | None = None) -> Keyring:
+        """Return the payload keys, or raise SettingsError. ``shelf`` stores KMS-wrapped keys."""
+        return Keyring.parse(self._secret("keys", Keyring.generate), shelf=shelf)
 
-        Args:
-            shelf: where those that AWS KMS wraps lie; producers have none.
-
-        Raises:
-            SettingsError: they are not set, and not ours to generate; or boto3 is missing.
-        """
-        return Keyring.parse(
-            self._secret("keys", Keyring.generate), purpose="payloads", shelf=shelf
-        )
-
-    def endpoint_keyring(self, shelf: Shelf | None = None) -> Keyring:
-        """Give the keys that seal what belongs to endpoints; SettingsError as in ``keyring``."""
-        return Keyring.parse(
-            self._secret("endpoint_keys", Keyring.generate), purpose="endpoints", shelf=shelf
-        )
+    def endpoint_keyring(self, shelf: KeyStore | None = None) -> Keyring:
+        """Return the endpoint keys, or raise SettingsError."""
+        text = self._secret("endpoint_keys", Keyring.generate)
+        return Keyring.parse(text, purpose="endpoints", shelf=shelf)
 
     def secret(self) -> bytes:
-        """Give the key that signs cookies and cursors; SettingsError as in ``keyring``."""
-        return self._secret("secret_key", _generate_secret).encode()
+        """Return the key that signs cookies and cursors, or raise SettingsError."""
+        return self._secret("secret_key", lambda: token_urlsafe(32)).encode()
 
     def _secret(self, name: str, make: Callable[[], str]) -> str:
-        """Give a secret's text; with an embedded database in place, make what is missing.
+        """Return a secret, generating it only if an embedded database exists.
 
-        A producer that forgot its keys has no such database: it must not seal with
-        a key that nobody else holds.
+        A producer with missing keys must fail rather than encrypt with a key the workers lack.
         """
         text: str | None = getattr(self, name)
         if text is not None:
             return text
         if not self.is_embedded:
-            raise SettingsError(missing(name))
-        if not own.has_database(self.home):
+            raise SettingsError(_not_set(name))
+        if not has_database(self.home):
             raise SettingsError(
-                f"{missing(name)}; or start the embedded database, which brings its own "
+                f"{_not_set(name)}; or start the embedded database, which generates its own "
                 f"(there is none in {self.home})"
             )
-        return own.read_or_create(self.home / name, make)
+        return read_or_create(self.home / name, make)
 
 
 SETTINGS: Final = settings_of(Settings)
-"""The table, in the order of the reference."""
 
 
 def as_markdown() -> str:
-    """Write the table for the reference."""
+    """Render the settings table for the docs."""
     lines = ["| variable | default | |", "|---|---|---|"]
-    for line in SETTINGS:
-        unit = f" ({line.unit})" if line.unit else ""
-        lines.append(f"| `{line.name}` | {line.shown}{unit} | {line.help} |")
+    for entry in SETTINGS:
+        unit = f" ({entry.unit})" if entry.unit else ""
+        lines.append(f"| `{entry.name}` | {entry.shown}{unit} | {entry.help} |")
     return "\n".join(lines)
 
 
-def _generate_secret() -> str:
-    return base64.urlsafe_b64encode(chance.token_bytes(32)).decode().rstrip("=")
-
-
-# Settings that depend on one another or on the machine: defaults, and what contradicts.
-
-_ORDERED: Final = (
-    ("connect_seconds", "deadline_seconds"),
-    ("max_payload_bytes", "max_batch_bytes"),
-)
-"""The first may not be more than the second."""
-
-_CONCURRENCY: Final = {"requests": 64, "curl": 1000}
-"""A thread for each request, or one thread for all of them."""
-
-_THIS_MACHINE: Final = frozenset({"127.0.0.1", "::1", "localhost", "0.0.0.0", "::"})  # noqa: S104  # compared, not bound
-
-
-def missing(name: str) -> str:
-    """Say that a secret is not set, and how to make one."""
+def _not_set(name: str) -> str:
     if name == "secret_key":
         return f"{PREFIX}SECRET_KEY: is not set; make one with: openssl rand -hex 32"
     example = 'echo "key1:$(openssl rand -base64 32)"'
@@ -303,52 +247,45 @@ def missing(name: str) -> str:
     )
 
 
-def contradictions(values: Mapping[str, Any]) -> list[str]:
-    """Find values that are fine alone and wrong together; None is another fault's trace."""
-    faults = []
+def _conflicts(values: Mapping[str, Any]) -> list[str]:
+    """Find settings that conflict with each other. Values that failed to parse are None."""
+    errors = []
     for smaller, larger in _ORDERED:
         low, high = values[smaller], values[larger]
         if low is not None and high is not None and low > high:
             name, limit = PREFIX + smaller.upper(), PREFIX + larger.upper()
-            faults.append(f"{name}: {low:g} is more than {limit}, which is {high:g}")
+            errors.append(f"{name}: {low:g} is more than {limit}, which is {high:g}")
     if _bare_keys(values["keys"]) & _bare_keys(values["endpoint_keys"]):
-        faults.append(
+        errors.append(
             f"{PREFIX}ENDPOINT_KEYS: holds a key of {PREFIX}KEYS, which producers have; "
-            "they must never open what belongs to endpoints: make another"
+            "they must not be able to decrypt endpoint secrets: use a different key"
         )
-    return faults
+    return errors
 
 
-def complete(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Fill in the defaults that follow from other settings or from the machine."""
-    completed = dict(values)
-    if not completed["trusted_hosts"]:
-        completed["trusted_hosts"] = _names_of(completed["bind"].host)
-    if completed["node_name"] is None:
-        completed["node_name"] = _host_name()
-    if completed["concurrency"] is None:
-        completed["concurrency"] = _CONCURRENCY[completed["transport"]]
-    if completed["allow_http"] is None:
-        completed["allow_http"] = completed["is_embedded"]
-    return completed
+def _fill_defaults(values: dict[str, Any]) -> None:
+    """Fill in the defaults that depend on other settings or on the machine."""
+    if not values["trusted_hosts"]:
+        values["trusted_hosts"] = _names_of(values["bind"].host)
+    if values["node_name"] is None:
+        values["node_name"] = _host_name()
+    if values["concurrency"] is None:
+        values["concurrency"] = _CONCURRENCY[values["transport"]]
+    if values["allow_http"] is None:
+        values["allow_http"] = values["is_embedded"]
 
 
 def _bare_keys(text: str | None) -> set[bytes]:
-    """Return the keys themselves. One in AWS KMS may serve both settings: it wraps other keys."""
+    """Return the local keys. Both settings may share a KMS key, which only wraps other keys."""
     return set() if text is None else {key for _, key in Entries.parse(text, name="").keys}
 
 
 def _names_of(host: str) -> tuple[str, ...]:
-    """Give the names by which a browser may reach ``host``."""
+    """Return the names that a browser can use to reach ``host``."""
     if host in _THIS_MACHINE:
         return ("localhost", "127.0.0.1", "[::1]")
     return (f"[{host}]" if ":" in host else host,)
 
 
 def _host_name() -> str:
-    allowed = "._-"
-    name = "".join(
-        letter if letter.isascii() and (letter.isalnum() or letter in allowed) else "-"
-        for letter in socket.gethostname()
-    )
-    return name.strip(allowed)[:100] or "node"
+    return re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname()).strip("._-")[:100] or "node"

@@ -1,4 +1,4 @@
-"""Secrets that Fencepost makes for itself, beside its embedded database."""
+"""Generated secrets, stored next to the embedded database."""
 
 from __future__ import annotations
 
@@ -18,22 +18,14 @@ _OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
 def has_database(home: Path) -> bool:
-    """Say whether an embedded database lives in ``home``."""
+    """Return whether ``home`` contains an embedded database."""
     return (home / DATA_FOLDER).is_dir()
 
 
 def read_or_create(path: Path, make: Callable[[], str]) -> str:
-    """Read a secret, or make it when there is none.
+    """Read a secret from a private file, creating it if necessary, or raise SettingsError.
 
-    Of several processes that make it at once, one wins and all return the winner's: the
-    file appears whole, by a link that fails where the name is taken.
-
-    Args:
-        path: the secret's file; its folder exists.
-        make: gives a new secret.
-
-    Raises:
-        SettingsError: it cannot be read or written, or is not ours alone to read.
+    The file is linked into place atomically, so racing processes all get the winner's secret.
     """
     try:
         if not path.exists():

@@ -1,9 +1,8 @@
-"""The form of the table of settings: each line is a dataclass field and what is said of it."""
+"""Declares settings and collects their text from the environment and from files."""
 
 from __future__ import annotations
 
 import codecs
-import dataclasses
 import difflib
 import os
 import stat
@@ -14,39 +13,44 @@ from typing import Any, Final
 
 from fencepost.errors import SettingsError
 
+PREFIX: Final = "FENCEPOST_"
+CONFIG: Final = "FENCEPOST_CONFIG"
+UNREADABLE: Final = "\0"
+"""Placeholder for an unreadable file: the setting counts as set, and the error is reported once."""
+_FILE: Final = "_FILE"
+_UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One line of the table."""
+    """The definition of one environment variable."""
 
     name: str
-    """The environment variable."""
     default: str | None
-    """As it would be written; None: what stands in ``shown`` happens."""
+    """The default as text, or None if it is computed."""
     shown: str
-    """The default in words, for people."""
+    """The default as described in the docs."""
     unit: str
-    """Of the value; empty where the name says it all."""
     help: str
     is_secret: bool
-    """May be given as ``NAME_FILE``; never shown."""
+    """Secrets are never displayed, and can also be set with ``NAME_FILE``."""
     parse: Callable[[str], Any]
 
     @property
     def field(self) -> str:
-        """The field that holds it."""
+        """The name of the corresponding ``Settings`` field."""
         return self.name.removeprefix(PREFIX).lower()
 
-    def read(self, text: str | None, faults: list[str]) -> Any:  # noqa: ANN401  # any field's
-        """Parse a text; None where there is none, or it has a fault, which is added to them."""
+    def read(self, text: str | None, errors: list[str]) -> Any:  # noqa: ANN401  # depends on the field
+        """Parse a value. Return None if it is unset or invalid, adding any error to ``errors``."""
         if text is None or text == UNREADABLE:
             return None
         try:
             return self.parse(text)
         except SettingsError as error:
-            faults.append(str(error))
+            errors.append(str(error))
         except ValueError as error:
-            faults.append(f"{self.name}: {error}")
+            errors.append(f"{self.name}: {error}")
         return None
 
 
@@ -58,20 +62,11 @@ def setting(
     shown: str | None = None,
     unit: str = "",
     secret: bool = False,
-) -> Any:  # noqa: ANN401  # a dataclass field stands for a value of any type
-    """Make a field of the table.
-
-    Args:
-        parse: reads the text; ValueError says what is wrong with it.
-        help_text: what it is for.
-        default: as it would be written; None: ``shown`` says what happens.
-        shown: the default in words.
-        unit: of the value.
-        secret: it is never shown.
-    """
+) -> Any:  # noqa: ANN401  # the field can have any type
+    """Declare a settings field. ``parse`` raises ValueError for invalid text."""
     if shown is None:
         shown = f"`{default}`" if default else "empty"
-    about = {
+    metadata = {
         "parse": parse,
         "help": help_text,
         "default": default,
@@ -79,58 +74,34 @@ def setting(
         "unit": unit,
         "is_secret": secret,
     }
-    return dataclasses.field(repr=not secret, metadata=about)
+    return field(repr=not secret, metadata=metadata)
 
 
 def settings_of(table: type) -> tuple[Setting, ...]:
-    """Read the lines of a table, in its order."""
+    """Return the settings that a dataclass declares, in order."""
     return tuple(
-        Setting(name=PREFIX + found.name.upper(), **found.metadata)
-        for found in fields(table)
-        if found.metadata
+        Setting(name=PREFIX + each.name.upper(), **each.metadata)
+        for each in fields(table)
+        if each.metadata
     )
-
-
-# Where the text of the settings comes from: the environment, a file, and ``NAME_FILE``.
-
-PREFIX: Final = "FENCEPOST_"
-CONFIG: Final = "FENCEPOST_CONFIG"
-UNREADABLE: Final = "\0"
-"""Stands for the text of a file that cannot be read: set, and its fault is told already."""
-_FILE: Final = "_FILE"
 
 
 @dataclass(frozen=True, slots=True)
 class Gathered:
-    """What the sources hold.
-
-    Attributes:
-        texts: by name of the setting; never empty.
-        faults: one line each.
-        warnings: likewise, of what is accepted and may be a mistake.
-    """
+    """The non-empty text of each setting by name, with one-line errors and warnings."""
 
     texts: dict[str, str] = field(default_factory=dict)
-    faults: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
 
 def gather(
     environ: Mapping[str, str], *, names: Collection[str], secrets: Collection[str]
 ) -> Gathered:
-    """Collect the text of every setting that is set.
+    """Collect the text of all settings. The environment overrides the ``FENCEPOST_CONFIG`` file.
 
-    The environment wins over the file that ``FENCEPOST_CONFIG`` names, setting by setting.
-    An empty value is no value. Names that are unknown are faults in the file alone: others write
-    into the environment, too, such as Kubernetes for a Service named ``fencepost``.
-
-    Args:
-        environ: the environment; what does not begin with ``FENCEPOST_`` is ignored.
-        names: all settings.
-        secrets: those that may also be given as ``NAME_FILE``.
-
-    Raises:
-        SettingsError: the settings file cannot be read.
+    Empty values count as unset. Unknown names are errors in the file but only warnings in the
+    environment, where Kubernetes, for example, adds variables for a Service named ``fencepost``.
     """
     gathered = Gathered()
     known = {*names, *(name + _FILE for name in secrets)}
@@ -140,18 +111,18 @@ def gather(
         if name.startswith(PREFIX) and text.strip()
     }
     if config := ours.pop(CONFIG, None):
-        found = _read_config(config, gathered.faults)
-        if any(name in found for name in secrets):
+        values = _read_config(config, gathered.errors)
+        if any(name in values for name in secrets):
             _check_mode(
                 config, f"{CONFIG}: {config} holds secrets and others can read it", gathered
             )
-        _take(found, known, gathered, unknown=gathered.faults, where=f"{config}: ")
-    _take(ours, known, gathered, unknown=gathered.warnings)
+        _add_source(values, known, gathered, unknown=gathered.errors, where=f"{config}: ")
+    _add_source(ours, known, gathered, unknown=gathered.warnings)
     return gathered
 
 
-def _take(
-    found: Mapping[str, str],
+def _add_source(
+    values: Mapping[str, str],
     known: Collection[str],
     gathered: Gathered,
     *,
@@ -159,30 +130,27 @@ def _take(
     where: str = "",
 ) -> None:
     """Add the settings of one source, and read the file that each ``NAME_FILE`` names."""
-    for name, text in sorted(found.items()):
+    for name, text in sorted(values.items()):
         target = name.removesuffix(_FILE)
         if name not in known:
-            unknown.append(f"{where}{name}: there is no such setting{_suggestion(name, known)}")
+            close = difflib.get_close_matches(name, sorted(known), n=1)
+            hint = f"; did you mean {close[0]}?" if close else ""
+            unknown.append(f"{where}{name}: there is no such setting{hint}")
         elif target == name:
             gathered.texts[name] = text
-        elif target in found:
-            gathered.faults.append(f"{where}{name}: {target} is set as well; keep one of the two")
+        elif target in values:
+            gathered.errors.append(f"{where}{name}: {target} is set as well; keep one of the two")
         else:
             gathered.texts[target] = _read_secret(text, f"{where}{name}", gathered)
 
 
-def _suggestion(name: str, known: Collection[str]) -> str:
-    close = difflib.get_close_matches(name, sorted(known), n=1)
-    return f"; is {close[0]} meant?" if close else ""
-
-
-def _read_config(path: str, faults: list[str]) -> dict[str, str]:
+def _read_config(path: str, errors: list[str]) -> dict[str, str]:
     """Read ``KEY=VALUE`` lines, with ``#`` or ``;`` comments and optional quotes."""
     try:
         lines = read_text(path).split("\n")
     except (OSError, ValueError) as error:
         raise SettingsError(f"{CONFIG}: cannot read {path!r}: {_reason(error)}") from None
-    found: dict[str, str] = {}
+    values: dict[str, str] = {}
     for number, raw in enumerate(lines, start=1):
         line = raw.strip()
         if not line or line[0] in "#;":
@@ -190,14 +158,14 @@ def _read_config(path: str, faults: list[str]) -> dict[str, str]:
         name, equals, value = line.partition("=")
         name, value = name.rstrip(), _unquote(value.strip())
         if not equals or not name.startswith(PREFIX) or line.endswith("\\"):
-            faults.append(f"{path}:{number}: expected FENCEPOST_NAME=value, all of it on one line")
+            errors.append(f"{path}:{number}: expected FENCEPOST_NAME=value, all of it on one line")
         elif name == CONFIG:
-            faults.append(f"{path}:{number}: one settings file cannot name another")
-        elif name in found:
-            faults.append(f"{path}:{number}: {name} is set twice; several values take commas")
+            errors.append(f"{path}:{number}: one settings file cannot name another")
+        elif name in values:
+            errors.append(f"{path}:{number}: {name} is set twice; separate values with commas")
         elif value:
-            found[name] = value
-    return found
+            values[name] = value
+    return values
 
 
 def _unquote(value: str) -> str:
@@ -207,57 +175,41 @@ def _unquote(value: str) -> str:
 
 
 def _read_secret(path: str, name: str, gathered: Gathered) -> str:
-    """Read a secret's file; nothing of it reaches a message."""
+    """Read a secret from a file. Messages never include its content."""
     try:
         text = read_text(path).strip()
         _check_mode(path, f"{name}: others can read {path}", gathered)
     except (OSError, ValueError) as error:
-        gathered.faults.append(f"{name}: cannot read {path!r}: {_reason(error)}")
+        gathered.errors.append(f"{name}: cannot read {path!r}: {_reason(error)}")
         return UNREADABLE
     if not text:
-        gathered.faults.append(f"{name}: {path} is empty")
+        gathered.errors.append(f"{name}: {path} is empty")
     return text or UNREADABLE
 
 
 def _check_mode(path: str, message: str, gathered: Gathered) -> None:
-    """Refuse a file with secrets that others can read, unless its mode is not ours to change."""
-    if not is_open_to_others(Path(path)):
+    """Reject a world-accessible secrets file, or only warn if we cannot change its mode."""
+    if not Path(path).stat().st_mode & stat.S_IRWXO:
         return
-    if can_change_mode(Path(path)):
-        gathered.faults.append(f"{message}: chmod 600 it")
+    if _can_change_mode(Path(path)):
+        gathered.errors.append(f"{message}: chmod 600 it")
     else:
-        gathered.warnings.append(f"{message}: mount it for this program's user or group alone")
+        gathered.warnings.append(f"{message}: mount it for this program's user or group only")
 
 
 def _reason(error: OSError | ValueError) -> str:
     if isinstance(error, PermissionError):
-        return "permission denied: let this process's user read it, and enter its folder"
+        return "permission denied: this process's user needs access to the file and its folder"
     return str(getattr(error, "strerror", None) or error)
 
 
-# Files that people write settings and secrets into: how they were saved, and who can read them.
-
-_UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-
-
 def read_text(path: str | Path) -> str:
-    """Read a text file and ``decode`` it.
-
-    Raises:
-        OSError: it cannot be read.
-        ValueError: it has another encoding.
-    """
+    """Read a text file and ``decode`` it."""
     return decode(Path(path).read_bytes())
 
 
 def decode(data: bytes) -> str:
-    r"""Decode text as editors on any system save it.
-
-    That is UTF-8 with or without a byte order mark, or UTF-16 with one. Lines end with ``\n``.
-
-    Raises:
-        ValueError: it has another encoding.
-    """
+    """Decode UTF-8, or UTF-16 with a byte order mark, and normalize newlines."""
     try:
         text = data.decode("utf-16" if data.startswith(_UTF_16) else "utf-8-sig")
     except UnicodeDecodeError:
@@ -267,16 +219,11 @@ def decode(data: bytes) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def is_open_to_others(path: Path) -> bool:
-    """Tell whether any user of this machine can read or change a file."""
-    return bool(path.stat().st_mode & stat.S_IRWXO)
+def _can_change_mode(path: Path) -> bool:
+    """Return whether this process could make a file private and still read it.
 
-
-def can_change_mode(path: Path) -> bool:
-    """Tell whether this process could make a file private and still read it.
-
-    Docker and Kubernetes mount secrets readable to all: on a read-only mount, or owned by root or
-    by a user of the host. What belongs to root is taken for such a file even when root reads it.
+    Docker and Kubernetes mount secrets world-readable, either read-only or owned by root or a host
+    user. A file owned by root is assumed to be such a mount, even when running as root.
     """
     owner = path.stat().st_uid
     is_ours = owner != 0 and os.geteuid() in {0, owner}

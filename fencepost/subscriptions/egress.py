@@ -1,4 +1,4 @@
-"""Which addresses may be called: pure rules over numeric addresses (SSRF)."""
+"""SSRF protection: which IP addresses webhooks may be sent to."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _FORBIDDEN_V4: Final = tuple(
     )
 )
 
-# Of IPv6 only what IANA hands out for global unicast is allowed. That one rule removes NAT64,
+# For IPv6, only IANA's global unicast range is allowed. That rule alone excludes NAT64,
 # IPv4-compatible, unique-local, link-local, site-local, SRv6, discard-only and multicast.
 _ALLOWED_V6: Final = IPv6Network("2000::/3")
 _FORBIDDEN_V6: Final = tuple(
@@ -73,13 +73,14 @@ _METADATA: Final = frozenset(
         "fd20:ce::254",
     )
 )
+_ANYWHERE: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - it is compared, not bound to
 
 
 def read_address(text: str) -> Address | None:
-    """Read a numeric address; an IPv4 address mapped into IPv6 becomes what it stands for.
+    """Parse an IP address, unwrapping IPv4-mapped IPv6.
 
-    None for everything else: names, zones (``fe80::1%eth0``), and the short, octal or
-    hexadecimal spellings that ``getaddrinfo`` would accept.
+    Return None for names, zones (``fe80::1%eth0``), and the short, octal or hexadecimal forms that
+    ``getaddrinfo`` would accept.
     """
     if "%" in text:
         return None
@@ -93,60 +94,37 @@ def read_address(text: str) -> Address | None:
 
 
 def refusal(address: str, *, allow_networks: Iterable[Network] = ()) -> str | None:
-    """Say why an address must not be called; None when it may be.
+    """Return why an IP address is blocked, such as ``a private address``, or None if it is not.
 
-    Args:
-        address: numeric, as the resolver or a URL gave it.
-        allow_networks: the operator's exemptions (``FENCEPOST_ALLOW_NETWORKS``). A cloud's
-            metadata service is exempt only where a network names it alone (/32 or /128), so
-            that ``10.0.0.0/8,169.254.0.0/16`` or ``0.0.0.0/0`` does not hand out credentials.
-
-    Returns:
-        A noun phrase that completes "… is", such as ``a private address``.
+    ``allow_networks`` are exempt. A cloud metadata service must be listed exactly (/32 or /128), so
+    that allowing ``169.254.0.0/16`` or ``0.0.0.0/0`` does not expose credentials.
     """
-    found = read_address(address)
-    if found is None:
+    ip = read_address(address)
+    if ip is None:
         return "not an address"
     networks = tuple(allow_networks)
-    if found in _METADATA:
-        return None if names_alone(networks, address) else "a cloud metadata service"
-    if any(_contains(network, found) for network in networks):
+    if ip in _METADATA:
+        return None if _lists_exactly(networks, address) else "a cloud metadata service"
+    if any(ip in network for network in networks):
         return None
-    if isinstance(found, IPv4Address):
-        return next((why for network, why in _FORBIDDEN_V4 if found in network), None)
-    if found not in _ALLOWED_V6:
-        return next((why for network, why in _NAMED_V6 if found in network), "a reserved address")
-    return next((why for network, why in _FORBIDDEN_V6 if found in network), None)
+    if isinstance(ip, IPv4Address):
+        return next((why for network, why in _FORBIDDEN_V4 if ip in network), None)
+    if ip not in _ALLOWED_V6:
+        return next((why for network, why in _NAMED_V6 if ip in network), "a reserved address")
+    return next((why for network, why in _FORBIDDEN_V6 if ip in network), None)
 
 
-def names_alone(networks: Iterable[Network], address: str) -> bool:
-    """Tell whether one of the networks is this address and nothing else: then it is meant."""
-    found = read_address(address)
-    return found is not None and any(
-        network.num_addresses == 1 and _contains(network, found) for network in networks
-    )
-
-
-def _contains(network: Network, address: Address) -> bool:
-    if isinstance(network, IPv4Network):
-        return isinstance(address, IPv4Address) and address in network
-    return isinstance(address, IPv6Address) and address in network
-
-
-# What subscriptions may be sent to: the bans, an operator's exemptions, and our own doors.
-
-_ANYWHERE: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - it is compared, not bound to
+def _lists_exactly(networks: Iterable[Network], address: str) -> bool:
+    ip = read_address(address)
+    return ip is not None and any(net.num_addresses == 1 and ip in net for net in networks)
 
 
 @dataclass(frozen=True, slots=True)
 class EndpointRules:
-    """The rules, the same when a subscription is written and at every connection.
+    """The rules for endpoints, applied when a subscription is saved and on every connection.
 
-    Attributes:
-        allow_http: whether plain ``http`` is accepted (``FENCEPOST_ALLOW_HTTP``).
-        allow_networks: exemptions from the ban of addresses (``FENCEPOST_ALLOW_NETWORKS``).
-        own: hosts and ports at which Fencepost itself and its database answer. An allowed network
-            does not open them, unless it names the address alone.
+    ``own`` holds the hosts and ports of Fencepost and its database. They stay blocked unless
+    ``allow_networks`` lists the exact address.
     """
 
     allow_http: bool = False
@@ -154,35 +132,25 @@ class EndpointRules:
     own: frozenset[tuple[str, int]] = frozenset()
 
     def refusal(self, address: str, port: int) -> str | None:
-        """Say why an address must not be called at a port; None when it may be.
-
-        Args:
-            address: numeric, as the resolver or a URL gave it.
-            port: to be connected to.
-
-        Returns:
-            A noun phrase that completes "… is", such as ``a private address``.
-        """
+        """Like the module's ``refusal``, but also block Fencepost's own addresses."""
         why = refusal(address, allow_networks=self.allow_networks)
-        if why is not None or names_alone(self.allow_networks, address):
+        if why is not None or _lists_exactly(self.allow_networks, address):
             return why
         ours = (host for host, listening in self.own if listening == port)
         return "Fencepost's own" if any(_leads_to(host, address) for host in ours) else None
 
 
 def _leads_to(host: str, address: str) -> bool:
-    """Tell whether who listens at a host is reached by an address."""
-    found = read_address(address)
-    if found is None:
+    """Return whether ``address`` reaches a server that listens on ``host``."""
+    ip = read_address(address)
+    if ip is None:
         return False
-    if host in _ANYWHERE:
-        return _is_of_this_machine(str(found))
-    return str(found) in _addresses(host)
+    return _is_local(str(ip)) if host in _ANYWHERE else str(ip) in _addresses(host)
 
 
 @cache
-def _is_of_this_machine(address: str) -> bool:
-    """Ask the system: to no other address can a socket be bound."""
+def _is_local(address: str) -> bool:
+    """Return whether an address belongs to this machine, by trying to bind to it."""
     family = socket.AF_INET if isinstance(ip_address(address), IPv4Address) else socket.AF_INET6
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -194,9 +162,9 @@ def _is_of_this_machine(address: str) -> bool:
 
 @cache
 def _addresses(host: str) -> frozenset[str]:
-    """Look a host of ours up, once; nothing when nobody knows it: then nobody reaches it."""
+    """Resolve one of our own hosts. A host that does not resolve has no addresses to block."""
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError:
         return frozenset()
-    return frozenset(str(each[4][0]) for each in found)
+    return frozenset(str(each[4][0]) for each in results)

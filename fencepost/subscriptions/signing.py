@@ -1,4 +1,4 @@
-"""The three ways in which a request proves where it comes from.
+"""Request signing, in three schemes.
 
 ============  =============================================  ==================================
 scheme        signed with HMAC-SHA256                        key
@@ -14,12 +14,11 @@ Sources: Standard Webhooks 1.0; Stripe's documentation of webhook signatures.
 from __future__ import annotations
 
 import base64
-import binascii
 import hmac
 import re
-import secrets as chance
 from collections.abc import Sequence
 from datetime import timedelta
+from secrets import token_bytes
 from types import MappingProxyType
 from typing import Final, Literal, TypeAlias
 
@@ -36,13 +35,10 @@ DEFAULT_HEADERS: Final = MappingProxyType(
         "prefixed": "Fencepost-Signature",
     }
 )
-"""Where the signature goes; ``stripe`` and ``prefixed`` let the subscription choose another."""
-
-RESERVED_HEADERS: Final = frozenset({"webhook-id", "webhook-timestamp", "webhook-signature"})
-"""In lower case: what no subscription may set itself, nor choose for its signature."""
+"""The signature header of each scheme. Only ``stripe`` and ``prefixed`` allow a custom one."""
 
 OVERLAP: Final = timedelta(hours=24)
-"""How long a secret that was replaced signs beside the new one, unless told otherwise."""
+"""How long the old secret stays valid after a rotation, by default."""
 LONGEST_OVERLAP: Final = timedelta(days=30)
 
 _PREFIX: Final = "whsec_"
@@ -51,25 +47,19 @@ _TEXT_SECRET: Final = re.compile(r"[!-~]{24,128}")
 
 
 def generate_secret() -> str:
-    """Make a secret that every scheme accepts: ``whsec_`` and base64 of 32 random bytes."""
-    return _PREFIX + base64.b64encode(chance.token_bytes(32)).decode("ascii")
+    """Return a secret that is valid in every scheme: ``whsec_`` and 32 random bytes in base64."""
+    return _PREFIX + base64.b64encode(token_bytes(32)).decode("ascii")
 
 
 def check_secret(secret: str, scheme: str = "standard") -> None:
-    """Accept a secret that somebody brings along, for one scheme.
+    """Validate a user-supplied secret. The InvalidInputError never includes it.
 
-    ``standard`` takes ``whsec_`` and base64 of 24 to 64 bytes. The other two use the text as it
-    stands: 24 to 128 visible ASCII characters, so that a receiver can move here with its secret.
-
-    Raises:
-        InvalidInputError: field ``secret``; the message does not quote it.
+    ``stripe`` and ``prefixed`` use the text as is, so receivers can keep an existing secret.
     """
     if scheme == "standard":
         if _standard_key(secret) is None:
             raise InvalidInputError(
-                "secret",
-                f"a secret must be {_PREFIX} followed by base64 of {_KEY_BYTES.start} to"
-                f" {_KEY_BYTES.stop - 1} bytes",
+                "secret", f"a secret must be {_PREFIX} followed by base64 of 24 to 64 bytes"
             )
     elif not _TEXT_SECRET.fullmatch(secret):
         raise InvalidInputError(
@@ -78,12 +68,7 @@ def check_secret(secret: str, scheme: str = "standard") -> None:
 
 
 def header_name(scheme: str, chosen: str | None) -> str:
-    """Say which header carries the signature.
-
-    Args:
-        scheme: one of ``SCHEMES``.
-        chosen: the subscription's own name; None: the scheme's. ``standard`` has no choice.
-    """
+    """Return the name of the signature header. The ``standard`` scheme ignores ``chosen``."""
     return DEFAULT_HEADERS[scheme] if chosen is None or scheme == "standard" else chosen
 
 
@@ -96,21 +81,10 @@ def sign(
     body: bytes,
     header: str | None = None,
 ) -> tuple[str, str]:
-    """Sign one request with every secret that is valid now.
+    """Sign a request and return the signature header's name and value.
 
-    Args:
-        scheme: one of ``SCHEMES``.
-        secrets: at least one, newest first; each signs, so that receivers may hold any of them.
-        message_id: what ``webhook-id`` says, made of letters, digits, ``_`` and ``-``.
-        timestamp: what ``webhook-timestamp`` says: seconds since 1970, of this attempt.
-        body: the exact bytes that are sent.
-        header: the subscription's name for the header; None: the scheme's.
-
-    Returns:
-        The header's name and value.
-
-    Raises:
-        ValueError: no secret, an unknown scheme, or a secret that ``check_secret`` refuses.
+    Every secret signs, newest first, so a receiver may hold any of them. ``message_id`` and
+    ``timestamp`` must match the ``webhook-id`` and ``webhook-timestamp`` headers.
     """
     if not secrets:
         raise ValueError("a request needs at least one secret to be signed with")
@@ -135,7 +109,7 @@ def _base64_hmac(secret: str, signed: bytes) -> str:
 
 
 def _timestamped(secrets: Sequence[str], timestamp: int, signed: bytes) -> str:
-    """Receivers compare lower-case hex and split at commas: no space may follow one."""
+    # Receivers compare lower-case hex and split on commas, so do not add spaces.
     digests = (hmac.digest(secret.encode(), signed, "sha256").hex() for secret in secrets)
     return ",".join((f"t={timestamp}", *(f"v1={digest}" for digest in digests)))
 
@@ -145,6 +119,6 @@ def _standard_key(secret: str) -> bytes | None:
         return None
     try:
         key = base64.b64decode(secret.removeprefix(_PREFIX), validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         return None
     return key if len(key) in _KEY_BYTES else None

@@ -1,4 +1,4 @@
-"""What a subscription may be sent to: its URL, judged as the sender will read it."""
+"""Validates endpoint URLs, parsing them the same way as the sender."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from fencepost.text import mask_path
 MAX_URL_CHARACTERS: Final = 2048
 
 _AUTHORITY: Final = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[^\[\]:@%]+)(?::(?P<port>[0-9]+))?")
-# More than RFC 1123 allows a host: Docker Compose and internal DNS have names with underscores.
+# Looser than RFC 1123, because Docker Compose and internal DNS names can contain underscores.
 _LABEL: Final = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 _NUMERIC_LABEL: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
@@ -33,8 +33,7 @@ _LOOPBACK_NAMES: Final = {
 _METADATA_NAMES: Final = frozenset({"metadata.google.internal", "metadata.goog"})
 
 # The WHATWG's bad ports (fetch.spec.whatwg.org, "port blocking"), then data stores and control
-# planes that understand, or obey, an HTTP request. None lies where systems take ports for
-# programs that ask for any (32768 and above).
+# planes that could act on an HTTP request. None is in the ephemeral range (32768 and above).
 # fmt: off
 _FORBIDDEN_PORTS: Final = frozenset({
     1, 7, 9, 11, 13, 15, 17, 19, 20, 21, 22, 23, 25, 37, 42, 43, 53, 69, 77, 79, 87, 95, 101, 102,
@@ -51,41 +50,37 @@ _FORBIDDEN_PORTS: Final = frozenset({
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A URL that may be sent to, as far as can be told without looking its host up."""
+    """A URL that has passed every check that needs no DNS lookup."""
 
     url: str = field(repr=False)
-    """What is requested: scheme and host in lower case, path and query percent-encoded."""
+    """Normalized: scheme and host in lower case, path and query percent-encoded."""
     scheme: str
     host: str
-    """A name or a numeric address, without brackets. A dot at its end rules search domains out."""
+    """A name or IP address, without brackets. A trailing dot disables search domains."""
     port: int
     origin: str
-    """``scheme://host``, and ``:port`` where it is not the scheme's own."""
+    """``scheme://host``, plus ``:port`` unless it is the default."""
     masked: str
-    """The origin, and the path with what may be a token hidden; safe to show and to log."""
+    """The URL with possible tokens masked. Safe to display and log."""
 
 
 def check_url(text: object, rules: EndpointRules) -> Endpoint:
-    """Judge a URL when it is written, and again whenever it is sent to.
+    """Validate a URL, on saving and on sending. The InvalidInputError never includes the URL.
 
-    Two parsers have to read it alike, ``urllib3`` (which connects) and ``urllib.parse``, and a
-    third, strict reading of the host has to agree: what parsers disagree about is how requests
-    are made to go where no check looked.
-
-    Args:
-        text: as the user wrote it.
-        rules: of ``Settings.endpoint_rules``.
-
-    Raises:
-        InvalidInputError: field ``url``; the message never repeats the URL.
+    ``urllib3``, ``urllib.parse`` and a strict pattern must all agree on the host, because parser
+    differences are a common way to bypass SSRF checks.
     """
     if not isinstance(text, str) or not text:
-        raise _invalid("give the URL that receives the events")
+        raise _invalid("enter the URL that receives the events")
     _check_characters(text)
     split, parsed = _parse_twice(text)
     if max(len(text), len(parsed.url)) > MAX_URL_CHARACTERS:
         raise _invalid(f"longer than {MAX_URL_CHARACTERS} characters")
-    scheme = _check_scheme(split.scheme, allow_http=rules.allow_http)
+    scheme = split.scheme
+    if scheme not in _DEFAULT_PORTS:
+        raise _invalid("a URL must begin with https://")
+    if scheme == "http" and not rules.allow_http:
+        raise _invalid("use https (plain http is accepted only where FENCEPOST_ALLOW_HTTP=1)")
     host, port = _check_authority(split.netloc)
     if host != (split.hostname or "") or host != (parsed.host or "").strip("[]").lower():
         raise _invalid("the host can be read in two ways")
@@ -104,39 +99,38 @@ def check_url(text: object, rules: EndpointRules) -> Endpoint:
 
 
 def known_addresses(host: str, rules: EndpointRules) -> tuple[str, ...]:
-    """Return the addresses of a host that needs no look-up: numeric, or a name of this machine.
+    """Return the addresses of a host that needs no lookup: an IP address or a loopback name.
 
-    A name of this machine has those of its loopback addresses that lie in allowed networks, or
-    all of them when none does.
+    For a loopback name, return only the allowed addresses, or all of them if none is allowed.
     """
     address = read_address(host)
     if address is not None:
         return (str(address),)
     name = host.removesuffix(".")
-    found = _LOOPBACK if name.endswith(".localhost") else _LOOPBACK_NAMES.get(name, ())
-    allowed = (one for one in found if refusal(one, allow_networks=rules.allow_networks) is None)
-    return tuple(allowed) or found
+    loopback = _LOOPBACK if name.endswith(".localhost") else _LOOPBACK_NAMES.get(name, ())
+    allowed = (ip for ip in loopback if refusal(ip, allow_networks=rules.allow_networks) is None)
+    return tuple(allowed) or loopback
 
 
 def _check_characters(text: str) -> None:
     if any(letter <= " " or letter == "\x7f" for letter in text):
-        raise _invalid("no space or control character may be in it; percent-encode it")
+        raise _invalid("a space or control character must be percent-encoded")
     if not text.isascii():
-        raise _invalid(_say_in_ascii(text))
+        raise _invalid(_non_ascii_message(text))
     if "\\" in text:
-        raise _invalid("no backslash may be in it")
+        raise _invalid("a backslash is not allowed")
     if "#" in text:
         raise _invalid("a fragment (#…) is never sent; leave it out")
 
 
-def _say_in_ascii(text: str) -> str:
+def _non_ascii_message(text: str) -> str:
     try:
         host = urlsplit(text).hostname or ""
         if not host.isascii():
             return f"write the host in its ASCII form, {idna.encode(host).decode('ascii')}"
     except (ValueError, UnicodeError):
-        return "the host is no name that can be looked up"
-    return "percent-encode what is not ASCII"
+        return "the host is not a valid DNS name"
+    return "percent-encode non-ASCII characters"
 
 
 def _parse_twice(text: str) -> tuple[SplitResult, Url]:
@@ -149,24 +143,16 @@ def _parse_twice(text: str) -> tuple[SplitResult, Url]:
     return split, parsed
 
 
-def _check_scheme(scheme: str, *, allow_http: bool) -> str:
-    if scheme == "https" or (scheme == "http" and allow_http):
-        return scheme
-    if scheme == "http":
-        raise _invalid("use https (plain http is accepted only where FENCEPOST_ALLOW_HTTP=1)")
-    raise _invalid("a URL must begin with https://")
-
-
 def _check_authority(netloc: str) -> tuple[str, int | None]:
     if "@" in netloc:
         raise _invalid("a user name or password does not belong here; use a custom header")
-    found = _AUTHORITY.fullmatch(netloc)
-    if found is None:
+    match = _AUTHORITY.fullmatch(netloc)
+    if match is None:
         raise _invalid("the part between // and the path is not a host, or host:port")
-    port = found["port"]
+    port = match["port"]
     if port is not None and (port.startswith("0") or len(port) > 5 or int(port) > 65535):  # noqa: PLR2004
         raise _invalid("the port is not a number from 1 to 65535")
-    return found["host"].strip("[]").lower(), None if port is None else int(port)
+    return match["host"].strip("[]").lower(), None if port is None else int(port)
 
 
 def _check_host(host: str, port: int, rules: EndpointRules) -> None:
@@ -182,20 +168,20 @@ def _check_host(host: str, port: int, rules: EndpointRules) -> None:
     if ":" in name or _NUMERIC_LABEL.fullmatch(labels[-1]):
         raise _invalid("write a numeric host in full, as in 192.0.2.1")
     if len(name) > 253 or not all(map(_LABEL.fullmatch, labels)):  # noqa: PLR2004 - RFC 1035
-        raise _invalid("the host is no name that can be looked up")
+        raise _invalid("the host is not a valid DNS name")
     if not all(map(_is_punycode, (label[4:] for label in labels if label.startswith("xn--")))):
-        raise _invalid("the host is no valid internationalised name")
+        raise _invalid("the host is not a valid internationalised name")
     if name in _METADATA_NAMES:
         raise _invalid(f"{name} is a cloud metadata service")
 
 
 def _is_punycode(text: str) -> bool:
-    """Whether it encodes a name beyond ASCII. Names with emoji exist, though IDNA 2008 has none."""
+    """Return whether this encodes a non-ASCII name. Emoji domains exist, despite IDNA 2008."""
     try:
-        found = text.encode().decode("punycode")
+        name = text.encode().decode("punycode")
     except UnicodeError:
         return False
-    return found.encode("punycode").decode() == text and any(letter > "\xa0" for letter in found)
+    return name.encode("punycode").decode() == text and any(letter > "\xa0" for letter in name)
 
 
 def _invalid(message: str) -> InvalidInputError:

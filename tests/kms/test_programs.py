@@ -68,7 +68,7 @@ def test_they_need_kms_to_start_and_not_to_go_on(
         eventually(lambda: "keys.unavailable" in second.log.read_text())
         eventually(lambda: "AWS KMS" in str(api.call("GET", "/workers")["data"][0]["trouble"]))
         told = commands.run_quietly("doctor", status=1, **KEYS).stdout
-        assert "FENCEPOST_KEYS: AWS KMS cannot be asked" in told
+        assert "FENCEPOST_KEYS: AWS KMS is unavailable" in told
         assert len(receiver.requests) == sent - 1
 
         kms.start()

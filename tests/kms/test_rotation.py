@@ -1,4 +1,4 @@
-"""Keys that AWS KMS wraps are rotated, and take the place of others and give it up again."""
+"""Rotating KMS-wrapped keys, and switching between them and local keys."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def fencepost(environ: Any, db_url: str) -> Commands:
 
 @pytest.fixture
 def start(settings: Any, db_url: str) -> Open:
-    """Give both keyrings as a program has them that was started with these settings."""
+    """Return both keyrings of a process started with these settings."""
 
     def make(keys: dict[str, str]) -> tuple[Keyring, Keyring]:
         chosen = settings(db_url, **keys)
@@ -51,7 +51,7 @@ def store_payloads(db: Connection[Any], ring: Keyring, count: int) -> None:
 
 
 def open_payloads(db: Connection[Any], ring: Keyring) -> set[str]:
-    """Open every payload; give the ids of the keys that wrap them."""
+    """Open every payload and return the ids of the keys that wrap them."""
     rows = db.execute("SELECT event_id, sealed, key_id FROM webhook_payloads").fetchall()
     for event, sealed, _ in rows:
         about: dict[str, Any] = {"event_id": event, "content_type": "a/b", "event_type": "a.b"}

@@ -1,4 +1,4 @@
-"""Every program comes to the same keys, which AWS KMS wraps, and needs KMS no more after that."""
+"""All processes load the same KMS-wrapped keys, and do not need KMS afterwards."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def clock() -> Clock:
 
 @pytest.fixture
 def program(db_url: str, settings: Any, clock: Clock) -> Callable[..., WrappedKeys]:
-    """Give the keys as a program has them that has just started: ``program("alias/one")``."""
+    """Return the keys of a newly started process: ``program("alias/one")``."""
 
     def start(*kms_keys: str, purpose: Any = "payloads", role: Any = "worker") -> WrappedKeys:
         shelf = KeyShelf(settings(db_url), role)
@@ -71,7 +71,7 @@ def test_a_key_opens_for_its_own_purpose_alone(
 ) -> None:
     id_ = program("alias/one").sealing_id()
     db.execute("UPDATE webhook_wrapped_keys SET purpose = 'endpoints'")
-    with pytest.raises(KeyUnavailableError, match="is not what it wrapped"):
+    with pytest.raises(KeyUnavailableError, match="key in the database is invalid"):
         program("alias/one", purpose="endpoints").find(id_)
 
 
@@ -83,7 +83,7 @@ def test_what_is_here_serves_while_kms_is_away(
     kms.stop()
     clock.now += 301
     late = program("alias/one")
-    with pytest.raises(KeyUnavailableError, match="AWS KMS cannot be asked"):
+    with pytest.raises(KeyUnavailableError, match="AWS KMS is unavailable"):
         late.sealing_id()
     assert early.sealing_id() == id_
     assert early.trouble is None, "nothing new was to be unwrapped"

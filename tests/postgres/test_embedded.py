@@ -401,7 +401,7 @@ def test_a_server_that_pg_ctl_does_not_stop_is_sent_its_signal(
     server.stop()
     assert not is_running(pid)
     assert not runs(home)
-    assert caplog.messages == [f"PostgreSQL was not stopped by pg_ctl ({told}); it is sent SIGINT"]
+    assert caplog.messages == [f"PostgreSQL was not stopped by pg_ctl ({told}); sending SIGINT"]
 
 
 # with settings

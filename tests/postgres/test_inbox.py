@@ -112,7 +112,7 @@ def test_without_a_transaction_nothing_is_recorded(url: str) -> None:
         Inbox(conn).once(request())
     with doors.django_at(url), pytest.raises(NotInTransactionError, match="atomic"):
         Inbox(django_connection).once(request())
-    with pytest.raises(TypeError, match="this takes a psycopg"):
+    with pytest.raises(TypeError, match="expected a psycopg"):
         Inbox(None).once(request())
     assert rows(url, "SELECT FROM webhook_inbox") == []
 

@@ -78,7 +78,10 @@ def test_a_generated_keyring_parses_and_is_another_each_time() -> None:
         (f"aws-kms:{KEY}", "entry 1 must name a key in AWS KMS"),
         (f"a:{KEY},aws-kms:my-key", "entry 2 must name a key in AWS KMS"),
         ("aws-kms:arn:aws:s3:::bucket", "entry 1 must name a key in AWS KMS"),
-        ("aws-kms:alias/x,aws-kms:alias/x", "entry 2 names a key in AWS KMS that stands there"),
+        (
+            "aws-kms:alias/x,aws-kms:alias/x",
+            "entry 2 names a key in AWS KMS that is already listed",
+        ),
     ],
 )
 def test_a_bad_keyring_is_refused_without_quoting_keys(text: str, fault: str) -> None:

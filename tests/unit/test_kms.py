@@ -66,8 +66,8 @@ def test_an_arn_brings_its_region(client: Any, answers: Stubber) -> None:
     [
         ("AccessDeniedException", "allow this process's role kms:Decrypt on it"),
         ("DisabledException", "enable it"),
-        ("IncorrectKeyException", "name that one too"),
-        ("InvalidCiphertextException", "is not what it wrapped"),
+        ("IncorrectKeyException", "list that one too"),
+        ("InvalidCiphertextException", "key in the database is invalid"),
         ("InvalidKeyUsageException", "name a symmetric key"),
         ("KMSInvalidStateException", "cancel its deletion"),
         ("NotFoundException", "no such key in this account and region"),
@@ -85,9 +85,9 @@ def test_what_it_refuses_of_a_key_says_what_to_do(
 @pytest.mark.parametrize(
     ("code", "mend"),
     [
-        ("ThrottlingException", "does not do its work now"),
-        ("KMSInternalException", "does not do its work now"),
-        ("KeyUnavailableException", "does not do its work now"),
+        ("ThrottlingException", "the service returned an error"),
+        ("KMSInternalException", "the service returned an error"),
+        ("KeyUnavailableException", "the service returned an error"),
         ("ExpiredTokenException", "renew the credentials"),
         ("UnrecognizedClientException", "correct the credentials"),
     ],
@@ -96,7 +96,7 @@ def test_what_is_no_fault_of_a_key_is_waited_for(
     client: Any, answers: Stubber, code: str, mend: str
 ) -> None:
     answers.add_client_error("generate_data_key", code)
-    with pytest.raises(KmsAwayError, match=f"cannot be asked .{code}.: .*{mend}"):
+    with pytest.raises(KmsAwayError, match=f"is unavailable .{code}.: .*{mend}"):
         Kms(lambda _: client).make(ALIAS, CONTEXT)
 
 
@@ -150,6 +150,6 @@ def test_a_token_with_a_line_end_is_not_quoted(
     monkeypatch.setenv("AWS_SESSION_TOKEN", "s3cret\ntoken")
     monkeypatch.setenv("AWS_ENDPOINT_URL", silent_server)
     monkeypatch.setenv("AWS_DEFAULT_REGION", "eu-west-1")
-    with pytest.raises(KmsAwayError, match="line ends in the AWS credentials") as told:
+    with pytest.raises(KmsAwayError, match="newlines in the AWS credentials") as told:
         Kms().unwrap(ALIAS, b"wrapped", CONTEXT)
     assert "s3cret" not in "".join(traceback.format_exception(told.value))

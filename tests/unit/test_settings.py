@@ -63,7 +63,7 @@ def test_every_fault_is_told_at_once_one_a_line() -> None:
 @pytest.mark.parametrize(
     ("name", "text", "says"),
     [
-        ("ALLOW_NETWORKS", "10.0.0.1/8", "is 10.0.0.0/8 meant?"),
+        ("ALLOW_NETWORKS", "10.0.0.1/8", "did you mean 10.0.0.0/8?"),
         ("ALLOW_NETWORKS", "localhost", "is not a network"),
         ("BIND", "[::1:8080", "must be host:port"),
         ("BIND", "127.0.0.1:65536", "from 0 to 65535"),
@@ -141,7 +141,7 @@ def test_names_in_the_environment_that_are_not_ours_are_ignored_and_known_to_the
         "FENCEPOST_SERVICE_HOST",
     ]
     assert settings.warnings[1] == (
-        "FENCEPOST_LEASE_SECOND: there is no such setting; is FENCEPOST_LEASE_SECONDS meant?"
+        "FENCEPOST_LEASE_SECOND: there is no such setting; did you mean FENCEPOST_LEASE_SECONDS?"
     )
 
 
@@ -304,12 +304,12 @@ def test_the_settings_file_is_strict(tmp_path: Path) -> None:
     )
     told = faults({"FENCEPOST_CONFIG": str(path)})
     assert [line.removeprefix(f"{path}:") for line in told] == [
-        "2: FENCEPOST_CONCURRENCY is set twice; several values take commas",
+        "2: FENCEPOST_CONCURRENCY is set twice; separate values with commas",
         "3: expected FENCEPOST_NAME=value, all of it on one line",
         "4: expected FENCEPOST_NAME=value, all of it on one line",
         "5: one settings file cannot name another",
         "7: expected FENCEPOST_NAME=value, all of it on one line",
-        " FENCEPOST_BINDD: there is no such setting; is FENCEPOST_BIND meant?",
+        " FENCEPOST_BINDD: there is no such setting; did you mean FENCEPOST_BIND?",
     ]
 
 
@@ -339,7 +339,9 @@ def test_a_settings_file_that_this_user_may_not_read_says_what_to_do(tmp_path: P
         (told,) = faults({"FENCEPOST_CONFIG": str(path)})
     finally:
         os.seteuid(user)
-    assert told.endswith("permission denied: let this process's user read it, and enter its folder")
+    assert told.endswith(
+        "permission denied: this process's user needs access to the file and its folder"
+    )
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

@@ -249,7 +249,7 @@ def test_a_header_that_came_twice_is_refused() -> None:
         [*headers.items(), ("Webhook-Id", "another")],
         {**headers, "webhook-id": [ID, "another"]},
     ):
-        with pytest.raises(MalformedHeaderError, match="webhook-id came 2 times"):
+        with pytest.raises(MalformedHeaderError, match="webhook-id appears 2 times"):
             verify(BODY, doubled, SECRET, now=NOW)
 
 
