@@ -1,6 +1,4 @@
-"""Run the revisions on the connection that ``fencepost.store.schema`` hands over."""
-
-from __future__ import annotations
+"""Runs the revisions on the connection provided by ``fencepost.store.schema``."""
 
 from alembic import context
 

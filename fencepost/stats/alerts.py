@@ -1,4 +1,4 @@
-"""What Fencepost warns of: when an alert opens and closes, and what it says."""
+"""Alert rules: when an alert opens and closes, and its message."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fencepost.deliveries.explanation import format_duration
 
 
 class AlertKind(StrEnum):
-    """What an alert is about; ``fencepost.`` before it is the type of its events."""
+    """The subject of an alert."""
 
     DLQ_GROWING = "dlq.growing"
     RETRIES_HIGH = "retries.high"
@@ -27,7 +27,7 @@ class AlertKind(StrEnum):
 
     @property
     def event_type(self) -> str:
-        """Give the type of the events that tell of it."""
+        """The type of the events published for this alert."""
         return f"fencepost.{self}"
 
 
@@ -36,11 +36,11 @@ class Rule:
     """When an alert opens and closes.
 
     Attributes:
-        least: of what is measured; from here on something is wrong.
-        opens_after: it must have been wrong at every look for so long.
-        closes_after: it must have been well at every look for so long.
-        says: a sentence about ``{count}``, ``{share}`` or ``{time}``, whichever is measured.
-        among: attempts at least; of fewer, a share says nothing.
+        least: the threshold for the measured value.
+        opens_after: how long every check must reach the threshold.
+        closes_after: how long every check must stay below it.
+        says: message template; the value is available as ``{count}``, ``{share}`` or ``{time}``.
+        among: the minimum number of attempts for a rate to be meaningful.
     """
 
     least: float
@@ -50,53 +50,49 @@ class Rule:
     among: int = 0
 
 
-_AT_ONCE: Final = timedelta()
-_MINUTES: Final = timedelta(minutes=5)
-_LONGER: Final = timedelta(minutes=10)
-"""Than ``FIGURES_WINDOW``: what failed at one moment only is out of it by then."""
+_IMMEDIATELY: Final = timedelta()
+_5_MIN: Final = timedelta(minutes=5)
+_10_MIN: Final = timedelta(minutes=10)
+"""Longer than ``FIGURES_WINDOW``, so a single burst of failures opens no alert."""
 
 RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
     {
         AlertKind.DLQ_GROWING: Rule(
-            100, _MINUTES, _MINUTES,
+            100,
+            _5_MIN,
+            _5_MIN,
             "{count} deliveries entered the DLQ within an hour and are still there",
         ),
         AlertKind.RETRIES_HIGH: Rule(
-            0.5, _LONGER, _MINUTES, "{share} of all attempts are retries", among=100
+            0.5, _10_MIN, _5_MIN, "{share} of all attempts are retries", among=100
         ),
-        AlertKind.QUEUE_OLD: Rule(60, _MINUTES, _MINUTES, "A delivery has been due for {time}"),
+        AlertKind.QUEUE_OLD: Rule(60, _5_MIN, _5_MIN, "A delivery has been due for {time}"),
         AlertKind.SUBSCRIPTION_FAILING: Rule(
-            0.5, _LONGER, _MINUTES, "{share} of the attempts for {subscription} fail", among=10
+            0.5, _10_MIN, _5_MIN, "{share} of the attempts for {subscription} fail", among=10
         ),
         AlertKind.SUBSCRIPTION_PAUSED: Rule(
-            0, _AT_ONCE, _AT_ONCE, "{subscription} is paused: {note}"
+            0, _IMMEDIATELY, _IMMEDIATELY, "{subscription} is paused: {note}"
         ),
-        AlertKind.WORKERS_GONE: Rule(120, _AT_ONCE, _AT_ONCE, "No worker was there for {time}"),
+        AlertKind.WORKERS_GONE: Rule(120, _IMMEDIATELY, _IMMEDIATELY, "No worker ran for {time}"),
         AlertKind.TRANSACTION_OLD: Rule(
-            1800, _MINUTES, _MINUTES, "A transaction of the database has been open for {time}"
+            1800, _5_MIN, _5_MIN, "A database transaction has been open for {time}"
         ),
         AlertKind.CLOCK_WRONG: Rule(
-            30, _MINUTES, _MINUTES, "The clocks of {note} and of the database differ by {time}"
+            30, _5_MIN, _5_MIN, "The clocks of {note} and the database differ by {time}"
         ),
     }
-)  # fmt: skip
+)
 
 FIGURES_WINDOW: Final = timedelta(minutes=5)
-"""What shares are of."""
+"""The window over which rates are computed."""
 DEATH_WINDOW: Final = timedelta(hours=1)
 MOST_COUNTED: Final = 1_000
-"""Dead letters; a number as high means "or more"."""
+"""Dead letters are counted up to this number, which then means "or more"."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """Something that is wrong now.
-
-    Attributes:
-        subscription_id: whose; None: it is nobody's own.
-        value: what was measured, in seconds, pieces, or as a share of 1.
-        note: whom or what it is about, where that is no subscription.
-    """
+    """A measurement (seconds, a count or a fraction) that has reached its threshold."""
 
     kind: AlertKind
     subscription_id: UUID | None
@@ -106,15 +102,7 @@ class Reading:
 
 @dataclass(frozen=True, slots=True)
 class Alert:
-    """Something that was wrong for long enough.
-
-    Attributes:
-        subscription: its name; None: the alert is about no subscription.
-        value: as for ``Reading``, when it was last wrong.
-        note: likewise.
-        since: when it began to be wrong.
-        closed_at: None: it is open.
-    """
+    """A problem that lasted long enough to report, with its last ``Reading``'s value and note."""
 
     id: UUID
     kind: AlertKind
@@ -128,7 +116,7 @@ class Alert:
 
     @property
     def summary(self) -> str:
-        """Say in a sentence, without its full stop, what is wrong, or was and for how long."""
+        """A one-sentence description, without the final period."""
         more = " or more" if self.value >= MOST_COUNTED else ""
         text = RULES[self.kind].says.format(
             count=f"{self.value:,.0f}{more}",
@@ -140,4 +128,4 @@ class Alert:
         if self.closed_at is None or self.closed_at == self.opened_at:
             return text
         lasted = (self.closed_at - self.since).total_seconds()
-        return f"Over after {format_duration(lasted * 1000)}: {text}"
+        return f"Resolved after {format_duration(lasted * 1000)}: {text}"

@@ -1,4 +1,4 @@
-"""What happened in a window of time, and how long it took: the figures that rollups add up to."""
+"""Delivery statistics: the layout of a rollup, its sums, and the periods that it covers."""
 
 from __future__ import annotations
 
@@ -16,19 +16,18 @@ from fencepost.deliveries.states import State
 from fencepost.deliveries.timeline import SegmentKind, WaitedFor
 from fencepost.stats.histograms import LAST, Histogram
 
-# What the cells of a rollup mean: durations by measure and bucket, dead letters by reason.
-#
-# The numbers are stored: each keeps its meaning for ever, new ones come at the end.
+# A rollup's cells count durations by measure and bucket, and dead letters by reason. Cell numbers
+# are stored, so never change their meaning; add new ones at the end.
 
 WIDTH: Final = LAST + 1
-"""A measure's bucket is the cell ``measure * WIDTH + bucket``; below ``WIDTH`` are the reasons."""
+"""A duration is counted in cell ``measure * WIDTH + bucket``. Cells below ``WIDTH`` are reasons."""
 
 
 class Measure(IntEnum):
-    """Whose durations a cell counts."""
+    """The kind of duration that a cell counts."""
 
     INGEST = 1
-    WAITING = 2  # where the end says no reason: an operator ended the wait
+    WAITING = 2  # no reason was recorded because an operator ended the wait
     WAITING_WORKER = 3
     WAITING_SLOT = 4
     WAITING_RATE = 5
@@ -42,17 +41,9 @@ class Measure(IntEnum):
 
 
 BY_KIND: Final = MappingProxyType(
-    {
-        SegmentKind.INGEST: Measure.INGEST,
-        SegmentKind.WAITING: Measure.WAITING,
-        SegmentKind.HELD: Measure.HELD,
-        SegmentKind.SLEEPING: Measure.SLEEPING,
-        SegmentKind.PREPARING: Measure.PREPARING,
-        SegmentKind.IN_FLIGHT: Measure.IN_FLIGHT,
-        SegmentKind.PARKED: Measure.PARKED,
-    }
+    {kind: Measure[kind.name] for kind in SegmentKind if kind is not SegmentKind.FENCED}
 )
-"""``fenced`` has none: it is a worker's time, not the delivery's."""
+"""``fenced`` is omitted because it measures a worker's time, not the delivery's."""
 
 BY_WAIT: Final = MappingProxyType(
     {
@@ -63,7 +54,6 @@ BY_WAIT: Final = MappingProxyType(
         WaitedFor.PAUSED: Measure.HELD,
     }
 )
-"""What a wait is, by what it waited for."""
 
 OTHER_REASON: Final = 0
 REASONS: Final = MappingProxyType(
@@ -89,18 +79,17 @@ REASONS: Final = MappingProxyType(
         ErrorClass.LOCAL_ERROR: 19,
     }
 )
-"""The failure with which a delivery entered the DLQ."""
+"""Cell numbers of the errors that send a delivery to the DLQ."""
 
 OURS: Final = 1000 * WIDTH
-"""Attempts for Fencepost's own events, which no alert is about, in four cells: 1 is added for those
-that were not their delivery's first, 2 for those that delivered. They are the last of all cells.
-Only workers of 0.2.0 write them: later ones leave these events out of the rollups."""
+"""The first of the last four cells, which count attempts for Fencepost's own events.
 
+Add 1 for retries and 2 for successes. Only 0.2.0 workers write them; later ones skip these events.
+"""
 
-# What happened in a window of time, and how long it took: the figures that rollups add up to.
 
 TOTAL: Final = "total"
-"""Beside the kinds of segments: from being received to the end."""
+"""The end-to-end duration, listed with the segment kinds."""
 
 MEASURES: Final[Mapping[str, tuple[Measure, ...]]] = {
     SegmentKind.INGEST: (Measure.INGEST,),
@@ -118,7 +107,7 @@ MEASURES: Final[Mapping[str, tuple[Measure, ...]]] = {
     SegmentKind.PARKED: (Measure.PARKED,),
     TOTAL: (Measure.TOTAL,),
 }
-"""What each segment is made of, in the order in which they are shown."""
+"""The measures that make up each segment, in display order."""
 
 
 _DEATHS_WITHOUT_FAILURE: Final = (ErrorClass.CRASH_LOOP, ErrorClass.LEASE_EXPIRED)
@@ -126,7 +115,7 @@ _DEATHS_WITHOUT_FAILURE: Final = (ErrorClass.CRASH_LOOP, ErrorClass.LEASE_EXPIRE
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """From ``since`` on, up to and without ``until``; aware."""
+    """The half-open interval ``[since, until)``, in timezone-aware datetimes."""
 
     since: datetime
     until: datetime
@@ -134,7 +123,7 @@ class Window:
 
 @dataclass(frozen=True, slots=True)
 class Percentiles:
-    """How long segments of one kind took, in milliseconds, within ``histograms.RELATIVE_ERROR``."""
+    """Durations of one kind of segment, accurate to ``histograms.RELATIVE_ERROR``."""
 
     kind: str
     count: int
@@ -146,25 +135,17 @@ class Percentiles:
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """The sum of some rollups.
-
-    Every figure belongs to the moment at which what it counts ended or happened, not to the one
-    at which its delivery was made.
+    """A sum of rollups. Everything counts at the time it ended, not when its delivery began.
 
     Attributes:
-        received: deliveries made.
-        attempts: requests that left.
-        ended: attempts that ended: answered, failed, or their lease expired.
-        retries: of those, the ones that were not the first of their delivery.
-        delivered: answers that ended a delivery well.
-        first_delivered: of those, to the first attempt.
-        failed: attempts, and claims, that failed.
-        lease_expiries: leases that a reaper took back.
-        dead: entries into the DLQ, other than by an operator's discard.
-        replayed: what operators sent again.
-        discarded: what operators gave up.
-        fenced: late writes that fencing refused.
-        cells: durations and reasons; see ``fencepost.stats.figures``.
+        received: deliveries created.
+        attempts: requests sent.
+        ended: attempts that got a response, failed or lost their lease.
+        retries: ended attempts other than a delivery's first.
+        first_delivered: successful first attempts.
+        failed: failed attempts and claims.
+        dead: entries into the DLQ, excluding discards.
+        fenced: stale writes that fencing refused.
     """
 
     received: int = 0
@@ -183,7 +164,7 @@ class Figures:
 
     @classmethod
     def added_up(cls, parts: Iterable[Figures]) -> Self:
-        """Give the figures of several stretches together."""
+        """Return the sum of several periods."""
         counters, cells = Counter[str](), Counter[int]()
         for part in parts:
             cells.update(part.cells)
@@ -192,73 +173,69 @@ class Figures:
 
     @property
     def set_back(self) -> int:
-        """Count the failures after which a delivery is tried again: those that killed none.
-
-        Who dies without a failure has a lease that ran out, and its own reason.
-        """
+        """The number of failures that led to a retry."""
         reasons = self.dead_by_reason
-        without = sum(reasons.get(each, 0) for each in _DEATHS_WITHOUT_FAILURE)
-        return max(0, self.failed - self.dead + without)
+        expired = sum(reasons.get(each, 0) for each in _DEATHS_WITHOUT_FAILURE)
+        return max(0, self.failed - self.dead + expired)
 
     @property
     def retry_rate(self) -> float | None:
-        """Give the share of the ended attempts that were not their delivery's first."""
+        """The fraction of ended attempts that were retries."""
         return _share(self.retries, self.ended)
 
     @property
     def first_try_rate(self) -> float | None:
-        """Give the share of the ended first attempts that delivered."""
+        """The fraction of ended first attempts that succeeded."""
         return _share(self.first_delivered, self.ended - self.retries)
 
     @property
     def tries_per_delivery(self) -> float | None:
-        """Give the ended attempts for each delivery that was delivered or died."""
+        """Ended attempts per delivered or dead-lettered delivery."""
         return _share(self.ended, self.delivered + self.dead)
 
     @property
     def dead_by_reason(self) -> Mapping[str, int]:
-        """Give the entries into the DLQ by the failure that led there; most first."""
+        """DLQ entries by error class, most frequent first."""
         names = {number: str(reason) for reason, number in REASONS.items()}
-        found = {
+        counts = {
             names.get(cell, "other"): count for cell, count in self.cells.items() if cell < WIDTH
         }
-        return dict(sorted(found.items(), key=lambda item: (-item[1], item[0])))
+        return dict(sorted(counts.items(), key=lambda item: (-item[1], item[0])))
 
     def histogram(self, *measures: Measure) -> Histogram:
-        """Give the durations of these measures together."""
-        return _together(self._durations(), measures)
+        """Return the combined histogram of these measures."""
+        return _merge(self._durations(), measures)
 
     def percentiles(self) -> tuple[Percentiles, ...]:
-        """Give those of every segment that ended at all, and of ``total``, as ``MEASURES`` has it.
+        """Return percentiles for each entry of ``MEASURES`` that has data.
 
-        Each visit counts on its own: a delivery that was attempted three times was in flight
-        three times.
+        Every occurrence counts: a delivery with three attempts was in flight three times.
         """
         durations = self._durations()
-        found = ((kind, _together(durations, measures)) for kind, measures in MEASURES.items())
-        return tuple(_percentiles(kind, histogram) for kind, histogram in found if histogram.total)
+        merged = ((kind, _merge(durations, measures)) for kind, measures in MEASURES.items())
+        return tuple(_percentiles(kind, histogram) for kind, histogram in merged if histogram.total)
 
     def percentiles_of(self, kind: str) -> Percentiles | None:
-        """Give those of one segment, or of ``total``; None when none ended."""
+        """Return the percentiles of one segment kind or ``total``, or None without data."""
         histogram = self.histogram(*MEASURES[kind])
         return _percentiles(kind, histogram) if histogram.total else None
 
     def waits(self) -> tuple[Percentiles, ...]:
-        """Divide the waits, held ones included, by what they waited for."""
+        """Return percentiles of waiting time, including held time, by cause."""
         durations = self._durations()
-        found = ((reason, _together(durations, (BY_WAIT[reason],))) for reason in WaitedFor)
-        return tuple(_percentiles(kind, histogram) for kind, histogram in found if histogram.total)
+        merged = ((reason, _merge(durations, (BY_WAIT[reason],))) for reason in WaitedFor)
+        return tuple(_percentiles(kind, histogram) for kind, histogram in merged if histogram.total)
 
     def _durations(self) -> Mapping[int, Mapping[int, int]]:
-        """Divide the cells by measure: for each its buckets."""
-        found: defaultdict[int, dict[int, int]] = defaultdict(dict)
+        """Group the cells by measure, then by bucket."""
+        buckets: defaultdict[int, dict[int, int]] = defaultdict(dict)
         for cell, count in self.cells.items():
             measure, bucket = divmod(cell, WIDTH)
-            found[measure][bucket] = count
-        return found
+            buckets[measure][bucket] = count
+        return buckets
 
 
-def _together(durations: Mapping[int, Mapping[int, int]], measures: Iterable[Measure]) -> Histogram:
+def _merge(durations: Mapping[int, Mapping[int, int]], measures: Iterable[Measure]) -> Histogram:
     counts = Counter[int]()
     for measure in measures:
         counts.update(durations.get(measure, {}))
@@ -281,12 +258,9 @@ _COUNTERS: Final = tuple(each.name for each in fields(Figures) if each.name != "
 
 @dataclass(frozen=True, slots=True)
 class TimeSeries:
-    """A window as a whole, and step by step.
+    """Figures for a whole window, and for each step by its start time.
 
-    Attributes:
-        whole: of the window.
-        steps: the beginning and the figures of each; the first one may begin before the window,
-            and the last one is still growing.
+    The first step may start before the window, and the last one is incomplete.
     """
 
     whole: Figures
@@ -295,14 +269,12 @@ class TimeSeries:
 
 @dataclass(frozen=True, slots=True)
 class Stats:
-    """What can be said of one window.
+    """Statistics of a window, for one subscription or (if ``sub`` is None) for all.
 
     Attributes:
-        window: begins with the whole minute, or long ago hour, for ``figures``.
-        sub: of one subscription; None: of all.
-        as_of: what was committed by then is in the figures.
-        states: how many of the deliveries that were made in the window are in each state now.
-        figures: what happened in it, whenever its deliveries were made.
+        as_of: the figures include everything committed by this time.
+        states: current states of the deliveries created in the window.
+        figures: activity in the window, from the start of its first minute (hour, for old data).
     """
 
     window: Window
@@ -313,11 +285,11 @@ class Stats:
 
     @property
     def received(self) -> int:
-        """Give how many deliveries were made in the window."""
+        """The number of deliveries created in the window."""
         return sum(self.states.values())
 
 
-# The lengths of time that figures are added up for, and which of them make up a window.
+# Rollup periods
 
 MINUTE: Final = timedelta(minutes=1)
 HOUR: Final = timedelta(hours=1)
@@ -325,15 +297,14 @@ DAY: Final = timedelta(days=1)
 WEEK: Final = timedelta(weeks=1)
 
 LENGTHS: Final = (HOUR, DAY, WEEK, 4 * WEEK)
-"""Each is a number of those before it. A minute that is old enough is part of one of every length:
-whatever is asked for, four weeks or a year, is the sum of some dozens."""
+"""Each is a multiple of the previous one, so even a year is the sum of a few dozen rows."""
 
 ORIGIN: Final = datetime(1970, 1, 5, tzinfo=UTC)
-"""A Monday at midnight, with which one of every length begins."""
+"""Midnight on a Monday. Periods of every length are aligned to it."""
 
 
 class Run(NamedTuple):
-    """Stretches of one length, one after another: from ``since`` on, before ``until``."""
+    """Consecutive periods of one length that cover ``[since, until)``."""
 
     length: timedelta
     since: datetime
@@ -341,24 +312,21 @@ class Run(NamedTuple):
 
 
 def floor(at: datetime, length: timedelta) -> datetime:
-    """Give the beginning of the stretch that a moment lies in."""
+    """Round down to the start of a period."""
     return at - (at - ORIGIN) % length
 
 
 def ceil(at: datetime, length: timedelta) -> datetime:
-    """Give the first beginning of a stretch that is not before a moment."""
+    """Round up to the start of a period."""
     return at + (ORIGIN - at) % length
 
 
 def cover(
     since: datetime, until: datetime, lengths: Sequence[timedelta] = LENGTHS
 ) -> Iterator[Run]:
-    """Make up a stretch of time of as few others as can be.
+    """Cover an interval with as few periods as possible.
 
-    Args:
-        since: its beginning.
-        until: its end; both begin one of the shortest length.
-        lengths: those to use, the shortest first, each a number of the one before it.
+    Each length must be a multiple of the previous one, and both bounds aligned to the first.
     """
     if not lengths:
         return

@@ -1,32 +1,30 @@
-"""Durations in logarithmic buckets: mergeable, and right to two percent at every percentile."""
+"""Mergeable duration histograms with logarithmic buckets, accurate to two percent."""
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Self
 
 RELATIVE_ERROR: Final = 0.02
-"""Of a percentile, against the exact one of the same durations (by nearest rank)."""
+"""The maximum error of a percentile, relative to the exact nearest-rank value."""
 
 SMALLEST_MS: Final = 0.01
-"""Up to this a duration counts as none at all."""
+"""Durations up to this count as zero."""
 
 LAST: Final = 999
-"""The last bucket; the one before it ends after some thousands of years."""
+"""The overflow bucket, for durations of thousands of years."""
 
 LOG_GAMMA: Final = math.log((1 + RELATIVE_ERROR) / (1 - RELATIVE_ERROR))
-"""Each bucket ends at gamma times the end of the one before it."""
+"""Gamma is the ratio between the upper bounds of adjacent buckets."""
 
 
 def bucket_of(ms: float) -> int:
-    """Say which bucket a duration falls in, from 0.
+    """Return the bucket of a duration. ``rollups.sql`` uses the same formula.
 
-    Bucket ``n`` holds what is longer than ``SMALLEST_MS * gamma ** (n - 1)`` and not longer than
-    ``SMALLEST_MS * gamma ** n``; bucket 0 whatever is shorter. ``store.rollups`` has PostgreSQL
-    compute the same.
+    Bucket ``n`` has the inclusive upper bound ``SMALLEST_MS * gamma ** n``.
     """
     if ms <= SMALLEST_MS:
         return 0
@@ -34,9 +32,9 @@ def bucket_of(ms: float) -> int:
 
 
 def value_of(bucket: int) -> float:
-    """Give the milliseconds that stand for a bucket: as far from its begin as from its end.
+    """Return the duration that represents a bucket, in milliseconds.
 
-    With gamma = (1 + e) / (1 - e) nothing in the bucket is further from it than the share e.
+    With gamma = (1 + e) / (1 - e), its relative error is at most e for every value in the bucket.
     Source: Masson, Rim and Lee, "DDSketch", VLDB 2019.
     """
     if bucket == 0:
@@ -46,50 +44,27 @@ def value_of(bucket: int) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Histogram:
-    """How many durations fell in each bucket.
-
-    Adding two gives what one would be that had seen the durations of both, in any order.
-    """
+    """Counts of durations by bucket, omitting empty buckets. Merge histograms with ``+``."""
 
     counts: Mapping[int, int] = field(default_factory=dict)
-    """Bucket to number; only buckets that hold something."""
 
     @classmethod
     def of(cls, durations_ms: Iterable[float]) -> Self:
-        """Count durations."""
+        """Build a histogram from durations."""
         return cls(Counter(bucket_of(ms) for ms in durations_ms))
 
-    @classmethod
-    def from_arrays(cls, buckets: Sequence[int], counts: Sequence[int]) -> Self:
-        """Read what ``to_arrays`` gave."""
-        return cls(dict(zip(buckets, counts, strict=True)))
-
-    def to_arrays(self) -> tuple[list[int], list[int]]:
-        """Give the buckets, ascending, and beside each its number."""
-        buckets = sorted(self.counts)
-        return buckets, [self.counts[bucket] for bucket in buckets]
-
     def __add__(self, other: Histogram) -> Histogram:
-        """Merge."""
         return Histogram(Counter(self.counts) + Counter(other.counts))
 
     @property
     def total(self) -> int:
-        """How many durations it counts."""
+        """The number of durations counted."""
         return sum(self.counts.values())
 
     def percentile(self, share: float) -> float | None:
-        """Give the milliseconds that ``share`` of the durations did not exceed.
-
-        Args:
-            share: above 0, at most 1; 1 is the longest.
-
-        Returns:
-            The nearest-rank percentile, within ``RELATIVE_ERROR``, or ``SMALLEST_MS`` where it is
-            that short; None of no durations.
-        """
+        """Return the nearest-rank percentile in milliseconds, or None without data."""
         if not 0 < share <= 1:
-            raise ValueError(f"{share} is no share of a whole")
+            raise ValueError(f"share must be above 0 and at most 1, not {share}")
         rank = math.ceil(share * self.total)
         for bucket in sorted(self.counts):
             rank -= self.counts[bucket]

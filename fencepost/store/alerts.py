@@ -1,4 +1,4 @@
-"""Alerts: what is wrong now, read cheaply, and what became of it since the last look."""
+"""Evaluates the alert rules, and opens, closes and lists alerts."""
 
 from __future__ import annotations
 
@@ -8,27 +8,21 @@ from functools import cache
 from typing import Any, Final, LiteralString
 
 from psycopg import Connection, sql
-from psycopg.rows import kwargs_row, scalar_row
+from psycopg.rows import kwargs_row
 
 from fencepost.deliveries.models import SILENT_AFTER
-from fencepost.stats.alerts import (
-    DEATH_WINDOW,
-    FIGURES_WINDOW,
-    MOST_COUNTED,
-    RULES,
-    Alert,
-    AlertKind,
-    Reading,
-)
+from fencepost.stats import alerts
+from fencepost.stats.alerts import DEATH_WINDOW, RULES, Alert, AlertKind, Reading
 from fencepost.stats.figures import OURS
 from fencepost.store import health
+from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load
 from fencepost.store.rollups import EVERYTHING
 
 _SQL = load("alerts.sql")
 
 INTERVAL: Final = timedelta(seconds=30)
-"""Between two looks, over all workers."""
+"""The time between evaluations, across all workers."""
 
 _READ: Final = {
     AlertKind.DLQ_GROWING: _SQL.dlq_growing,
@@ -41,54 +35,43 @@ _READ: Final = {
 
 
 def take_alerts(conn: Connection[Any]) -> bool:
-    """Become the one worker that looks, until the transaction ends.
-
-    Returns:
-        False: another is it, or the last look was a moment ago.
-    """
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return bool(cur.execute(_SQL.take_alerts).fetchone()) and is_due(conn)
+    """Take the alert lock for this transaction. Return False if it is held or nothing is due."""
+    return bool(fetch_value(conn, _SQL.take_alerts)) and is_due(conn)
 
 
 def is_due(conn: Connection[Any]) -> bool:
-    """Tell whether it is time to look again."""
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return bool(cur.execute(_SQL.is_due, {"interval": INTERVAL}).fetchone())
+    """Return whether the next evaluation is due."""
+    return bool(fetch_value(conn, _SQL.is_due, {"interval": INTERVAL}))
 
 
 def read_wrong(conn: Connection[Any]) -> Sequence[Reading]:
-    """Find everything that is wrong at this moment, however short it has been."""
-    found = [
+    """Return every measurement that is at or above its threshold right now."""
+    readings = [
         Reading(kind, *row)
         for kind in _READ
         for row in conn.execute(_composed(kind), _params(kind)).fetchall()
     ]
     age = health.oldest_transaction(conn)
     if age >= RULES[AlertKind.TRANSACTION_OLD].least:
-        found.append(Reading(AlertKind.TRANSACTION_OLD, None, age))
-    return found
+        readings.append(Reading(AlertKind.TRANSACTION_OLD, None, age))
+    return readings
 
 
 def follow(conn: Connection[Any], wrong: Sequence[Reading]) -> Sequence[Alert]:
-    """Note what is wrong, and what is well again.
+    """Update the alerts from all current readings, and return those that opened or closed.
 
-    Args:
-        conn: in the transaction of ``take_alerts``; the caller commits.
-        wrong: from ``read_wrong``: all of it.
-
-    Returns:
-        The alerts that opened or closed with this look, and a stretch of time without any
-        worker, which opens and closes at once: nobody could say so while it lasted.
+    Call this in the transaction of ``take_alerts``. A period without workers can only be detected
+    afterwards, so its alert opens and closes in the same call.
     """
     gone = conn.execute(_SQL.workers_gone, _params(AlertKind.WORKERS_GONE)).fetchone()
     params = {
         "kinds": list(RULES),
         "opens_after": [rule.opens_after for rule in RULES.values()],
         "closes_after": [rule.closes_after for rule in RULES.values()],
-        "wrong_kinds": [one.kind for one in wrong],
-        "subscription_ids": [one.subscription_id or EVERYTHING for one in wrong],
-        "values": [one.value for one in wrong],
-        "notes": [one.note for one in wrong],
+        "wrong_kinds": [reading.kind for reading in wrong],
+        "subscription_ids": [reading.subscription_id or EVERYTHING for reading in wrong],
+        "values": [reading.value for reading in wrong],
+        "notes": [reading.note for reading in wrong],
     }
     changed = _fetch(conn, _SQL.follow, params)
     if gone is not None:
@@ -98,17 +81,17 @@ def follow(conn: Connection[Any], wrong: Sequence[Reading]) -> Sequence[Alert]:
 
 
 def read_open(conn: Connection[Any]) -> Sequence[Alert]:
-    """Read the alerts that are open, the oldest first."""
+    """Return the open alerts, oldest first."""
     return _fetch(conn, _SQL.read_open, {"kinds": list(RULES)})
 
 
 def list_alerts(conn: Connection[Any], *, limit: int = 100) -> Sequence[Alert]:
-    """List alerts: first those that are open, then the others, the latest first."""
+    """List open alerts, then closed ones, newest first."""
     return _fetch(conn, _SQL.list_alerts, {"kinds": list(RULES), "limit": limit})
 
 
 def forget_alerts(conn: Connection[Any], *, keep: timedelta) -> None:
-    """Drop the alerts that closed long ago."""
+    """Delete alerts that closed more than ``keep`` ago."""
     conn.execute(_SQL.forget_alerts, {"keep": keep})
 
 
@@ -116,20 +99,19 @@ def _params(kind: AlertKind) -> dict[str, object]:
     return {
         "least": RULES[kind].least,
         "among": RULES[kind].among,
-        "figures_window": FIGURES_WINDOW,
+        "figures_window": alerts.FIGURES_WINDOW,
         "death_window": DEATH_WINDOW,
-        "most": MOST_COUNTED,
+        "most": alerts.MOST_COUNTED,
         "silence": SILENT_AFTER,
     }
 
 
 @cache
 def _composed(kind: AlertKind) -> sql.Composed:
-    """Write into a reading whose attempts it is about, and which cells are of our own events."""
-    whose = _SQL.of_each if kind is AlertKind.SUBSCRIPTION_FAILING else _SQL.of_everything
+    scope = _SQL.of_each if kind is AlertKind.SUBSCRIPTION_FAILING else _SQL.of_everything
     everything = sql.Literal(EVERYTHING)
     attempts = sql.SQL(_SQL.attempts).format(
-        ours=OURS, whose=sql.SQL(whose).format(everything=everything)
+        ours=OURS, whose=sql.SQL(scope).format(everything=everything)
     )
     return sql.SQL(_READ[kind]).format(attempts=attempts)
 

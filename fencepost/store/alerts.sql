@@ -1,15 +1,15 @@
--- What is wrong now, and for how long it has been. No alert is about deliveries of our own events: what an alert sends
--- cannot open another. Each reading costs the same however many deliveries there are.
+-- Alert rules. They ignore deliveries of Fencepost's own events, so one alert cannot trigger another. The cost of a
+-- reading does not depend on the number of deliveries.
 
 -- name: is_due
 SELECT e.at IS NULL OR fencepost_now() - e.at >= %(interval)s FROM webhook_alerts_evaluated e
 
 -- name: take_alerts
--- One worker at a time, until the transaction ends. A statement of its own: the next ones see what the last holder did.
+-- A separate statement, so that the following ones see what the previous lock holder committed.
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_alerts', 0)) AS is_ours
 
 -- name: dlq_growing
--- Of the newest entries: what operators replay leaves the queue, and what they discard does not count.
+-- Counts the newest entries, except those that were replayed or discarded since.
 SELECT NULL::uuid AS subscription_id, count(*)::float8 AS value, NULL AS note
   FROM (SELECT d.event_type, d.discarded_at
           FROM webhook_deliveries d
@@ -20,7 +20,7 @@ SELECT NULL::uuid AS subscription_id, count(*)::float8 AS value, NULL AS note
 HAVING count(*) >= %(least)s
 
 -- name: attempts
--- Of the last minutes that are counted, without those of our own events, which workers of 0.2.0 count in the last cells.
+-- Attempts in the latest rollups, minus those for our own events, which 0.2.0 workers count in the last cells.
 t AS MATERIALIZED (
     SELECT date_bin('1 minute', p.as_of - %(figures_window)s, 'epoch') AS since FROM webhook_rollup_progress p
 ),
@@ -30,7 +30,7 @@ attempts AS (
               FROM webhook_rollups r
              WHERE r.minutes = 1 AND r.starts_at >= (SELECT t.since FROM t) AND {whose}
              GROUP BY r.subscription_id
-            -- Most have none of ours, and are well: nothing more is read of them.
+            -- Skip the common case early: healthy, and none of our own events.
             HAVING sum(r.ended) >= %(among)s
                AND (bool_or(r.cells[cardinality(r.cells)] >= {ours})
                     OR greatest(sum(r.retries), sum(r.ended - r.delivered)) >= %(least)s * sum(r.ended))) w
@@ -63,8 +63,8 @@ SELECT a.subscription_id, 1 - a.delivered / a.ended::float8 AS value, NULL AS no
  WHERE a.ended >= %(among)s AND a.ended - a.delivered >= %(least)s * a.ended AND s.removed_at IS NULL
 
 -- name: queue_old
--- The oldest event that has met no subscription, and the oldest live delivery that is due: replays keep their own pace,
--- and what is paused is held. A skip scan visits the lanes that something waits in, and finds the first one of each.
+-- The oldest event in the outbox or the oldest due live delivery. Replays are throttled and paused subscriptions are
+-- held, so neither counts. A skip scan finds the head of each non-empty lane.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 first AS (
@@ -108,7 +108,7 @@ SELECT NULL::uuid AS subscription_id, extract(epoch FROM t.now - o.at)::float8 A
  WHERE t.now - o.at >= %(least)s * interval '1 second'
 
 -- name: subscription_paused
--- Not of those that want our own events alone: an endpoint that refuses alerts is no reason for one more.
+-- Skips subscriptions to our own events only: an endpoint that rejects alerts should not cause another.
 SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
   FROM webhook_subscriptions s
  WHERE s.state = 'paused' AND s.removed_at IS NULL
@@ -122,7 +122,7 @@ SELECT NULL::uuid AS subscription_id, abs(w.clock_ahead) AS value, w.worker_id A
  LIMIT 1
 
 -- name: workers_gone
--- The longest stretch since the last evaluation in which no worker reported itself: nobody could say so meanwhile.
+-- The longest period without a worker since the last evaluation.
 SELECT lower(g.gap) AS since, upper(g.gap) AS until
   FROM webhook_alerts_evaluated e
  CROSS JOIN LATERAL unnest(
@@ -134,8 +134,8 @@ SELECT lower(g.gap) AS since, upper(g.gap) AS until
  LIMIT 1
 
 -- name: follow
--- A row for each thing that is wrong, from its first reading on. It opens when it has been wrong for long enough, and closes
--- when it has been well for long enough; what passes before that was nothing.
+-- A problem gets a row at its first reading. The alert opens once it has lasted for opens_after, and closes once it has
+-- been absent for closes_after. A problem that clears before its alert opens is deleted.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 rule AS MATERIALIZED (
@@ -195,7 +195,7 @@ a.id, a.kind, nullif(a.subscription_id, {everything}) AS subscription_id, s.name
 a.opened_at, a.closed_at
 
 -- name: note_past
--- What was over before anybody could look: opened and closed at once.
+-- Records a problem that ended before it could be detected, as an already closed alert.
 WITH a AS (
     INSERT INTO webhook_alerts (id, kind, subscription_id, value, since, seen_at, opened_at, closed_at)
     SELECT fencepost_uuid7(t.now), %(kind)s, {everything}, extract(epoch FROM %(until)s - %(since)s), %(since)s, %(until)s, t.now, t.now

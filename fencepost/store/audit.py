@@ -1,12 +1,13 @@
-"""The log of what people did and were refused, and what every change of theirs needs."""
+"""The audit log of operator actions, including refused ones."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final
+from uuid import UUID
 
 from psycopg import Connection, sql
 from psycopg.pq import TransactionStatus
@@ -25,7 +26,7 @@ _SQL = load("audit.sql")
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Which request it is that acts, and from where; both None at a terminal."""
+    """The HTTP request behind an action. Both fields are None on the command line."""
 
     request_id: str | None = None
     address: str | None = None
@@ -33,24 +34,20 @@ class Origin:
 
 NOWHERE: Final = Origin()
 ORIGIN: Final = ContextVar("origin", default=NOWHERE)
-"""Set by the server for each request, so that whatever logs an act need not be told."""
+"""The server sets this for each request, so callers of ``log_action`` need not pass it."""
 
 
 def check_reason(reason: object | None) -> str | None:
-    """Accept a reason: one line, or none. InvalidInputError names ``reason``."""
+    """Validate an optional one-line reason, or raise InvalidInputError."""
     if reason is None or reason == "":
         return None
     return check_line(reason, field="reason", longest=LONGEST_REASON)
 
 
 def need_transaction(conn: Connection[Any]) -> None:
-    """Refuse a connection on which two statements would be two transactions.
-
-    Raises:
-        NotInTransactionError: it is in autocommit, outside ``conn.transaction()``.
-    """
+    """Raise NotInTransactionError if each statement would commit separately."""
     if conn.autocommit and conn.info.transaction_status == TransactionStatus.IDLE:
-        raise NotInTransactionError("This change and its log are one transaction; begin one first.")
+        raise NotInTransactionError("This change must run in a transaction; begin one first.")
 
 
 def log_action(
@@ -63,34 +60,36 @@ def log_action(
     affected: int | None = None,
     outcome: Outcome = "done",
 ) -> None:
-    """Write down what somebody did, or was refused.
+    """Add an entry to the audit log.
 
-    The functions that change something do it themselves; what is refused is logged by
-    whoever refuses, in a transaction that commits.
+    Store functions log their own changes. Code that refuses an action must log the refusal itself,
+    in a transaction that commits.
 
     Args:
         conn: the caller commits.
-        actor: ``user dana``, ``token ci``, ``cli root``: who it was, and by which door.
-        action: what it was, subject first: ``delivery.replay``.
-        target: the id of what it was done to; ``-`` for several at once.
-        params: what was asked for; never a secret.
-        affected: how many things changed.
-        outcome: ``denied``: by role; ``refused``: by the state of the thing.
+        actor: such as ``user dana``, ``token ci`` or ``cli root``.
+        action: such as ``delivery.replay``.
+        target: the id of the affected object, or ``-`` for several.
+        params: the request's parameters, which must not contain secrets.
+        affected: the number of objects changed.
+        outcome: ``done``, ``denied`` (by role) or ``refused`` (by the object's state).
     """
-    origin = ORIGIN.get()
-    conn.execute(
-        _SQL.log_action,
-        {
-            "actor": actor,
-            "action": action,
-            "target": target,
-            "params": None if params is None else Jsonb(dict(params)),
-            "affected": affected,
-            "outcome": outcome,
-            "request_id": origin.request_id,
-            "address": origin.address,
-        },
-    )
+    entry = {
+        "actor": actor,
+        "action": action,
+        "target": target,
+        "params": None if params is None else Jsonb(dict(params)),
+        "affected": affected,
+        "outcome": outcome,
+    }
+    conn.execute(_SQL.log_action, entry | asdict(ORIGIN.get()))
+
+
+def log_change(
+    conn: Connection[Any], actor: str, action: str, target: UUID, params: Mapping[str, object]
+) -> None:
+    """Log a successful change to one object."""
+    log_action(conn, actor=actor, action=action, target=str(target), params=params, affected=1)
 
 
 def list_actions(
@@ -101,15 +100,7 @@ def list_actions(
     after: Position | None = None,
     before: Position | None = None,
 ) -> Page[Action]:
-    """List actions, the newest first.
-
-    Args:
-        conn: reads only.
-        scope: which ones; relative bounds count back from the database's clock.
-        limit: of one page, 1 to 200.
-        after: continue with older ones, right after this row.
-        before: the newer ones right before this row; never both.
-    """
+    """List audit log entries, newest first. See ``fetch_page`` for the paging arguments."""
     scope = scope or ActionFilter()
     conditions = {
         _SQL.of_actor: scope.actor,
@@ -123,14 +114,7 @@ def list_actions(
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_actions),
-        {
-            "actor": scope.actor,
-            "action": scope.action,
-            "target": scope.target,
-            "outcome": scope.outcome,
-            **_bound("since", scope.since),
-            **_bound("until", scope.until),
-        },
+        asdict(scope) | _bound("since", scope.since) | _bound("until", scope.until),
         row_factory=class_row(Action),
         position=lambda row: Position(row.id),
         limit=limit,
@@ -141,6 +125,6 @@ def list_actions(
 
 
 def _bound(name: str, bound: datetime | timedelta | None) -> dict[str, object]:
-    """Give a bound as a moment, or as a time ago; what is not given counts as neither."""
+    """Return the query parameters for an absolute or relative time bound."""
     is_ago = isinstance(bound, timedelta)
     return {f"{name}_at": None if is_ago else bound, f"{name}_ago": bound if is_ago else None}

@@ -1,4 +1,4 @@
--- What people did, and were refused.
+-- The audit log.
 
 -- name: log_action
 INSERT INTO webhook_operator_actions (actor, action, target, params, affected, outcome, request_id, address)

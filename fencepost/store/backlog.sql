@@ -1,7 +1,5 @@
--- The dead letters that nobody gave up, by what they died of: subscription, error class and status together.
--- Which subscriptions fail, by the figures of the last minutes.
--- How deliveries stand now: counted by index and no further than a limit, so that a backlog costs no page more.
--- Every count is of what an index gives in its own order: unordered, it may become a scan of the table.
+-- Dead letter groups (by subscription, error class and status), failing subscriptions and backlog counts. Every capped
+-- count has an ORDER BY that matches an index; without it the planner may scan the table.
 
 -- name: is_due
 SELECT due_at <= fencepost_now() FROM webhook_dead_groups_counted
@@ -10,12 +8,12 @@ SELECT due_at <= fencepost_now() FROM webhook_dead_groups_counted
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_dead_groups', 0))
 
 -- name: pin_plan
--- The index has all of it, a third of the time even where every second row is dead; and it is nothing urgent: the
--- other processors have deliveries to send.
+-- An index-only scan takes a third of the time even if half the rows are dead letters. The count is not urgent, so
+-- leave the other cores to deliveries.
 SELECT set_config('enable_seqscan', 'off', true), set_config('max_parallel_workers_per_gather', '0', true)
 
 -- name: recount
--- Rows whose number is what it was are not written again.
+-- Unchanged rows are not rewritten.
 WITH
 counted AS MATERIALIZED (
     SELECT d.subscription_id, coalesce(d.last_error, '') AS error, coalesce(d.last_status, 0) AS status,
@@ -35,7 +33,7 @@ ON CONFLICT (subscription_id, error, status) DO UPDATE SET count = excluded.coun
  WHERE c.count <> excluded.count
 
 -- name: note_counted
--- A fiftieth of the time at most is spent on it, and it is not more often than every ten seconds.
+-- Spend at most a fiftieth of the time counting, and wait at least ten seconds.
 UPDATE webhook_dead_groups_counted
    SET as_of = %(as_of)s,
        due_at = fencepost_now() + greatest(interval '10 seconds', 50 * (clock_timestamp() - transaction_timestamp()))
@@ -49,7 +47,6 @@ SELECT t.as_of
 SELECT sum(count) FROM webhook_dead_groups
 
 -- name: read_last_entry
--- The newest minute, or long ago hour, in which any delivery entered the DLQ.
 SELECT max(r.starts_at)
   FROM unnest('{1,60}'::integer[]) AS l(minutes)
  CROSS JOIN LATERAL (
@@ -72,7 +69,7 @@ EXISTS (SELECT FROM unnest(%(f_code_low)s::bigint[], %(f_code_high)s::bigint[]) 
          WHERE c.status BETWEEN r.low AND r.high)
 
 -- name: of_tally
--- As counted last, those that still have a dead letter. Its first and its last are found in the index.
+-- The cached groups that still have a dead letter. The first and last of each come from the index.
 SELECT c.subscription_id, c.error, c.status, c.count, f.dead_at AS first_at, l.dead_at AS last_at, l.id AS sample_id,
        true AS is_all
   FROM (SELECT c.* FROM webhook_dead_groups c
@@ -93,7 +90,7 @@ SELECT c.subscription_id, c.error, c.status, c.count, f.dead_at AS first_at, l.d
         LIMIT 1) l
 
 -- name: of_latest
--- The latest of them, as many as can be counted while somebody waits.
+-- A live count of the newest dead letters.
 SELECT d.subscription_id, d.error, d.status, count(*) AS count, min(d.dead_at) AS first_at, max(d.dead_at) AS last_at,
        (array_agg(d.id ORDER BY d.dead_at DESC, d.id DESC))[1] AS sample_id,
        sum(count(*)) OVER () < %(newest)s AS is_all
@@ -108,8 +105,8 @@ SELECT d.subscription_id, d.error, d.status, count(*) AS count, min(d.dead_at) A
  LIMIT %(most)s
 
 -- name: describe
--- What was said at the last failure of each sample, and whether anything of its cause could be sent. The ids are said
--- twice: from them alone the planner knows which days' trails to open, and need not look at those of a year.
+-- Each sample's last error message, and whether its subscription still exists. The ids are repeated so that the planner
+-- can prune the trail's daily partitions.
 SELECT d.id, s.name AS subscription, s.removed_at IS NOT NULL OR s.id IS NULL AS is_removed, f.error_message AS said
   FROM webhook_deliveries d
   LEFT JOIN webhook_subscriptions s ON s.id = d.subscription_id
@@ -122,7 +119,7 @@ SELECT d.id, s.name AS subscription, s.removed_at IS NOT NULL OR s.id IS NULL AS
  WHERE d.id = ANY (%(ids)s)
 
 -- name: read_failing
--- The minutes are found by their time, so that thousands of subscriptions at rest cost nothing.
+-- Finds rollups by time, so that idle subscriptions cost nothing.
 WITH t AS MATERIALIZED (
     SELECT date_bin('1 minute', fencepost_now() - %(first_try_window)s, 'epoch') AS tried_since,
            date_bin('1 minute', fencepost_now() - %(death_window)s, 'epoch') AS died_since
@@ -141,7 +138,7 @@ SELECT s.id
  CROSS JOIN t
  WHERE s.removed_at IS NULL
    AND (f.dead > 0
-        -- Whose dead letters were all replayed or given up is well again; behind very many of these it is taken for so.
+        -- A subscription has recovered if its newest dead letters were all replayed or discarded.
         AND EXISTS (SELECT
                       FROM (SELECT d.discarded_at, d.event_type
                               FROM webhook_deliveries d
@@ -152,14 +149,11 @@ SELECT s.id
         OR (f.ended >= %(least_attempts)s AND f.first_delivered < %(least_share)s * f.first))
  ORDER BY f.dead DESC, s.name, s.id
 
--- name: of_all
-true
-
 -- name: of_one
 d.subscription_id = %(sub)s
 
 -- name: read_standing
--- A skip scan visits the lanes that something waits in. In each the due ones stand first, whatever sleeps behind them.
+-- A skip scan visits the non-empty lanes. Within each lane, due deliveries sort first.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lane AS (
@@ -239,7 +233,7 @@ SELECT (SELECT count(*) FROM due) AS waiting,
           FROM (SELECT
                   FROM webhook_deliveries d
                  WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL AND {scope}
-                 -- As the index of groups has them, which needs no look at the table.
+                 -- Matches the group index, for an index-only scan.
                  ORDER BY d.subscription_id, coalesce(d.last_error, ''), coalesce(d.last_status, 0)
                  LIMIT %(most)s) c) AS dead,
        (SELECT count(*)
@@ -248,7 +242,7 @@ SELECT (SELECT count(*) FROM due) AS waiting,
                  WHERE d.dead_at >= t.now - %(lately)s AND d.discarded_at IS NULL AND {scope}
                  ORDER BY d.dead_at DESC
                  LIMIT %(most)s) c) AS dead_lately,
-       -- Behind some that were given up; behind very many it is not looked for.
+       -- Looks past a limited number of discarded deliveries.
        (SELECT min(d.dead_at) FILTER (WHERE d.discarded_at IS NULL)
           FROM (SELECT d.dead_at, d.discarded_at
                   FROM webhook_deliveries d
@@ -295,7 +289,7 @@ SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS
                 LIMIT %(most)s) c) dead
 
 -- name: read_last_failures
--- Among a subscription's newest that failed and its newest dead letter: nothing is kept by the time of its failure.
+-- Failure time is not indexed, so search the newest failed deliveries and the newest dead letter.
 SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (
@@ -313,12 +307,11 @@ SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
                  ORDER BY d.dead_at DESC
                  LIMIT 1)) d
         WHERE d.last_error IS NOT NULL AND d.current_state IN ('RETRIED', 'DLQ')
-          AND d.attempt_count > d.budget_start      -- since a replay it has failed again
+          AND d.attempt_count > d.budget_start      -- ignore failures from before a replay
         ORDER BY coalesce(d.dead_at, d.updated_at) DESC
         LIMIT 1) f
 
 -- name: count_answers
--- Of what was made in the window; the newest, where that is too many.
 SELECT d.last_status AS status, count(*)
   FROM (SELECT d.last_status
           FROM webhook_deliveries d
@@ -331,7 +324,7 @@ SELECT d.last_status AS status, count(*)
  ORDER BY count(*) DESC, 1
 
 -- name: count_fenced
--- Ids and times go together: the newest are the last.
+-- Ids increase with time.
 SELECT count(*) AS count, max(f.noted_at) AS last_at
   FROM (SELECT f.noted_at, f.delivery_id
           FROM webhook_fenced_writes f

@@ -1,7 +1,7 @@
--- What a benchmark asks its own database, as the owner.
+-- Statements that a benchmark runs on its own database, as the owner.
 
 -- name: add_waiting
--- Due some time from then on, in no order, as after failures.
+-- Due times are spread randomly over an hour, like retries.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 s AS MATERIALIZED (
@@ -24,7 +24,7 @@ SELECT m.id, r.seq, r.state, 'bench', 0, t.now
   FROM made m CROSS JOIN t CROSS JOIN (VALUES (1, 'RECEIVED'), (2, 'ENCRYPTED')) AS r(seq, state);
 
 -- name: lease_waiting
--- What waits, in nobody's hands: the first half of the way into the DLQ.
+-- The first of two steps that move waiting deliveries to the DLQ.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 moved AS (
@@ -69,7 +69,7 @@ SELECT pg_backend_pid() AS pid, current_setting('server_version') AS version, cu
 SELECT count(*) FROM webhook_workers WHERE state = 'running';
 
 -- name: measure_drain
--- From the moment when a tenth was delivered to the moment when nine tenths were: neither start nor end.
+-- Steady-state throughput: leaves out the first and last tenth of the deliveries.
 WITH
 done AS MATERIALIZED (
     SELECT a.created_at FROM webhook_delivery_attempts a WHERE a.state = 'DELIVERED' AND a.created_at >= %(since)s
@@ -81,7 +81,7 @@ SELECT (count(*) / nullif(extract(epoch FROM s.p[2] - s.p[1]), 0))::double preci
  GROUP BY s.p;
 
 -- name: measure_arrival
--- From the first event to the last outcome: what an event costs before it can be sent is in it.
+-- Throughput from the first event to the last delivery, including ingest.
 SELECT (count(*) FILTER (WHERE a.state = 'DELIVERED')
         / nullif(extract(epoch FROM max(a.created_at) FILTER (WHERE a.state = 'DELIVERED')
                                     - min(a.created_at) FILTER (WHERE a.state = 'RECEIVED')), 0))::double precision
@@ -90,7 +90,7 @@ SELECT (count(*) FILTER (WHERE a.state = 'DELIVERED')
  WHERE a.created_at >= %(since)s;
 
 -- name: measure_waits
--- From the moment that a delivery could be sent to the moment that a worker took it; ingest is what came before.
+-- Wait is the time from ENCRYPTED to LEASED, and ingest the time from RECEIVED to ENCRYPTED.
 SELECT w.p[1] AS wait_p50, w.p[2] AS wait_p95, w.p[3] AS wait_p99, w.i[1] AS ingest_p50, w.i[2] AS ingest_p95,
        w.i[3] AS ingest_p99
   FROM (SELECT percentile_cont(ARRAY[0.5, 0.95, 0.99]) WITHIN GROUP (ORDER BY s.wait) AS p,

@@ -1,13 +1,11 @@
-"""What is new in the trail since somebody looked last; no commit is missed, however late it comes.
+"""Polls the trail for new rows without missing late commits or relying on clocks.
 
-A row tells which transaction wrote it. A reader keeps two things of the snapshot it read with: its
-end, below which every transaction had begun, and which of those were still under way. What is new
-at the next look was written by the latter, or by transactions from the end on: none of them was
-visible before. Clocks play no part, and nothing has to be read twice.
+Each row records the transaction that wrote it. A reader keeps its snapshot's xmax and the
+transactions that were in progress. At the next poll, the new rows are exactly those written by
+these transactions or by ones from xmax on.
 
-The beginning of a snapshot, below which everything had ended, is one number that says where a
-reader stands. Another reader, in another process, can go on from it: it may tell again what the
-first one told, and leaves nothing out.
+The snapshot's xmin is a position from which another process can resume. That may repeat changes but
+never skips one. Poll in a READ COMMITTED transaction; planner settings last until it ends.
 """
 
 from __future__ import annotations
@@ -17,31 +15,30 @@ from datetime import datetime
 from typing import Any, Final, cast
 
 from psycopg import Connection
-from psycopg.rows import class_row
 
+from fencepost.store.lists import fetch_one
 from fencepost.store.queries import load
 
 _SQL = load("changes.sql")
 
 MOST: Final = 5_000
-"""Rows that one look counts; with more, everything counts as changed."""
+"""The most rows that one poll counts. Beyond that, everything is treated as changed."""
 
 _NEVER: Final = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """What one look found, and where the next one goes on.
+    """The result of one poll.
 
     Attributes:
-        now: the database's clock.
-        mark: everything below it had ended: where another reader can go on.
-        upto: transactions from here on had not begun, or not ended.
-        pending: nor had these, below it.
-        rows: new ones of the trail, up to ``MOST``.
-        died: how many of them say that a delivery entered the DLQ.
-        left_queue: how many say that an operator acted on one.
-        fenced: whether fencing refused a late write.
+        mark: the snapshot's xmin.
+        upto: the snapshot's xmax.
+        pending: transactions below ``upto`` that were in progress.
+        rows: new trail rows, up to ``MOST``.
+        died: entries into the DLQ among them.
+        left_queue: replays and discards among them.
+        fenced: whether fencing refused a stale write.
     """
 
     now: datetime
@@ -55,7 +52,7 @@ class Changes:
 
     @property
     def is_full(self) -> bool:
-        """Whether there was more than was counted."""
+        """Whether the count reached its cap."""
         return self.rows >= MOST
 
     @property
@@ -70,32 +67,21 @@ class Changes:
 
 
 def read_changes(conn: Connection[Any], since: Changes | None) -> Changes:
-    """Read what was committed since a look; since none, nothing is new.
-
-    Args:
-        conn: in a transaction, READ COMMITTED; its plans are pinned until that ends.
-        since: what the look before gave.
-    """
+    """Return the changes since the previous poll. The first poll (None) reports none."""
     if since is None:
         return _read(conn, _NEVER, [])
-    found = _read(conn, since.upto, since.pending)
-    # In another cluster, restored from a dump, transactions count from the beginning.
-    return found if found.upto >= since.upto else _read(conn, _NEVER, [])
+    changes = _read(conn, since.upto, since.pending)
+    # Transaction ids start over when a dump is restored into another cluster.
+    return changes if changes.upto >= since.upto else _read(conn, _NEVER, [])
 
 
 def read_since(conn: Connection[Any], mark: int) -> Changes | None:
-    """Read what was committed since a reader stood at a mark; None: too much, or no mark of ours.
-
-    Args:
-        conn: in a transaction, READ COMMITTED; its plans are pinned until that ends.
-        mark: of a look by whichever process.
-    """
-    found = _read(conn, mark, [])
-    return None if found.is_full or mark > found.upto else found
+    """Return the changes since a mark, or None if there are too many or the mark is invalid."""
+    changes = _read(conn, mark, [])
+    return None if changes.is_full or mark > changes.upto else changes
 
 
 def _read(conn: Connection[Any], upto: int, pending: list[int]) -> Changes:
     conn.execute(_SQL.pin_plan)
     params = {"upto": upto, "pending": pending, "most": MOST}
-    with conn.cursor(row_factory=class_row(Changes)) as cur:
-        return cast("Changes", cur.execute(_SQL.read_changes, params).fetchone())
+    return cast("Changes", fetch_one(conn, Changes, _SQL.read_changes, params))

@@ -1,13 +1,12 @@
--- What was committed to the trail since somebody looked last, found by the transactions that wrote it: as the
--- rollups find it (fencepost/store/rollups.py), but nothing is written down here.
+-- Finds new trail rows by transaction id, as the rollups do, but read-only.
 
 -- name: pin_plan
--- For this transaction: what is new is found by its index, also where statistics are older than the rows.
+-- Use the index even if the statistics are stale.
 SELECT set_config(name, 'off', true) FROM unnest('{enable_seqscan, jit}'::text[]) AS name
 
 -- name: read_changes
--- One snapshot tells what is new, and from where the next look has to read on. Rows that a dump brought from another
--- cluster may have ids that are still to come here.
+-- One snapshot yields both the new rows and the next position. The upper bound excludes rows restored from another
+-- cluster, whose transaction ids may lie in the future.
 WITH
 s AS MATERIALIZED (SELECT fencepost_now() AS now, pg_current_snapshot() AS snapshot),
 new AS MATERIALIZED (

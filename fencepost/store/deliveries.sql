@@ -1,9 +1,6 @@
--- Deliveries as people look at them. Lists go by keyset in both directions and never by OFFSET:
--- a page costs the same at any depth. They can be sorted by what an index has in order: by time. An index
--- on how long a delivery took, or on its attempts, would have to be written anew with every attempt.
--- Search: what has this id, this name or this key. Each part is a range of one index.
--- What people do to deliveries. Each move and its trail rows are one statement; no worker holds these
--- rows, so what guards them is the state that is read under the row lock.
+-- Lists use keyset pagination and sort by time only: an index on duration or attempts would be rewritten by every
+-- attempt. Each part of a search is one index range. Replays and discards write state and trail in one statement; no
+-- worker holds these rows, so their guard is the state read under the row lock.
 
 -- name: columns
 d.id, d.event_id, d.event_type, d.subscription_id, d.current_state, d.seq, d.attempt_count, d.max_attempts,
@@ -18,7 +15,7 @@ SELECT {columns}
  LIMIT %(limit)s
 
 -- name: list_deliveries_of_many
--- Each subscription's own newest, then the newest of those: its index serves the order, whatever the others hold.
+-- Takes the newest rows of each subscription from its index range, then merges them.
 SELECT d.*
   FROM unnest(%(f_sub)s::uuid[]) AS of(subscription_id)
  CROSS JOIN LATERAL (
@@ -31,7 +28,7 @@ SELECT d.*
  LIMIT %(limit)s
 
 -- name: find_reach
--- The last row that is looked at, where no index tells whether rows match: so many from where the page begins.
+-- The last row within a page's scan limit.
 SELECT d.id, {at} AS at
   FROM webhook_deliveries d
  WHERE {found} AND {keyset}
@@ -95,7 +92,7 @@ UNION ALL
    FROM webhook_subscriptions s WHERE s.id BETWEEN %(low)s AND %(high)s ORDER BY s.id DESC LIMIT %(limit)s)
 
 -- name: by_key
--- Keys are visible ASCII in the order of their bytes, so a beginning is a range, whatever the plan knows of it.
+-- Keys are printable ASCII in byte order, so a prefix is a range even in a generic plan.
 SELECT 'event' AS kind, k.event_id::text AS id, k.key AS label, NULL::timestamptz AS at
   FROM webhook_idempotency_keys k
  WHERE k.key >= %(text)s AND k.key < %(text)s || chr(127)
@@ -113,7 +110,7 @@ UNION ALL
   ORDER BY w.started_at DESC LIMIT %(limit)s)
 
 -- name: replay_moves
--- Of the rows in "picked", each with its place: those that can be sent again are, and every row comes back in "judged".
+-- Replays the eligible rows of "picked", and reports on every row in "judged".
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 found AS MATERIALIZED (
     SELECT l.*, p.place, l.seq <> p.seq AS has_moved
@@ -126,7 +123,7 @@ found AS MATERIALIZED (
 ),
 judged AS MATERIALIZED (
     SELECT f.id, f.from_state, f.place, s.max_attempts, s.ordered, r.detail ->> 'operator' AS replayed_by, r.created_at AS replayed_at,
-           -- The lock was waited for: the row is new, but all else here is as it was before.
+           -- If we waited for the lock, the row is newer than the snapshot that the joins see.
            CASE WHEN f.has_moved THEN 'moved'
                 WHEN f.from_state NOT IN ('RETRIED', 'DLQ', 'DELIVERED') THEN 'state'
                 WHEN s.removed_at IS NOT NULL OR s.id IS NULL THEN 'removed'
@@ -136,25 +133,25 @@ judged AS MATERIALIZED (
      CROSS JOIN t
       LEFT JOIN webhook_subscriptions s ON s.id = f.subscription_id
       LEFT JOIN webhook_events e ON e.id = f.event_id AND e.erased_at IS NOT NULL
-      -- Pressed twice: it waits for a worker already, because an operator wanted it to.
+      -- Detects a double click: the delivery was just replayed and is waiting for a worker.
       LEFT JOIN LATERAL (
            SELECT a.seq, a.detail, a.created_at
              FROM webhook_delivery_attempts a
             WHERE f.from_state = 'RETRIED' AND f.next_attempt_at <= t.now
               AND a.delivery_id = f.id AND a.seq = f.seq - 1 AND a.state = 'REPLAYED'
-           OFFSET 0) r ON true                         -- one probe of the trail's key for each
+           OFFSET 0) r ON true                         -- forces one index lookup per row
 ),
 moved AS (
     UPDATE webhook_deliveries d
        SET current_state = 'RETRIED', seq = d.seq + 2,
-           next_attempt_at = t.now + j.place * interval '1 microsecond',   -- sent in the order in which they were picked
-           -- Send now keeps budget and lane; a replay begins anew, behind what is live.
+           next_attempt_at = t.now + j.place * interval '1 microsecond',   -- preserves the order of "picked"
+           -- "Send now" keeps the retry budget and lane. A replay starts over, behind live traffic.
            budget_start = CASE WHEN j.from_state = 'RETRIED' THEN d.budget_start ELSE d.attempt_count END,
            first_attempt_at = CASE WHEN j.from_state = 'RETRIED' THEN d.first_attempt_at END,
            max_attempts = CASE WHEN j.from_state = 'RETRIED' THEN d.max_attempts ELSE j.max_attempts END,
            expiries = CASE WHEN j.from_state = 'RETRIED' THEN d.expiries ELSE 0 END,
            lane = CASE WHEN j.from_state = 'RETRIED' THEN d.lane ELSE 1 END,
-           is_ordered = d.is_ordered OR j.ordered,     -- re-enters at its old place
+           is_ordered = d.is_ordered OR j.ordered,     -- keeps its original position
            dead_at = NULL, dead_reason = NULL, discarded_at = NULL,
            replay_id = coalesce(%(replay_id)s, d.replay_id),
            moved_in = pg_current_xact_id(), updated_at = t.now
@@ -180,7 +177,7 @@ WITH picked AS MATERIALIZED (SELECT d.id, d.seq, 0 AS place FROM webhook_deliver
 SELECT j.from_state, j.obstacle, j.replayed_by, j.replayed_at FROM judged j
 
 -- name: discard_moves
--- Of the rows in "picked": those that nobody holds and nobody received are given up.
+-- Discards the rows of "picked" that are neither leased nor delivered.
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 judged AS MATERIALIZED (
     SELECT l.*

@@ -1,4 +1,4 @@
-"""Events, and their payloads for those who may see them."""
+"""Reads events and their payloads, and erases payloads."""
 
 from __future__ import annotations
 
@@ -6,106 +6,72 @@ from typing import Any
 from uuid import UUID
 
 from psycopg import Connection
-from psycopg.rows import class_row, dict_row
+from psycopg.rows import dict_row
 
 from fencepost.deliveries.models import Event
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
 from fencepost.store.audit import check_reason, log_action, need_transaction
+from fencepost.store.lists import fetch_one
 from fencepost.store.queries import load
 
 _SQL = load("events.sql")
 
 
 def get_event(conn: Connection[Any], event_id: UUID) -> Event:
-    """Give one event, without its payload; its deliveries are ``deliveries.list_of_event``.
-
-    Raises:
-        NotFoundError: there is none with this id, or no longer.
-    """
-    with conn.cursor(row_factory=class_row(Event)) as cur:
-        found = cur.execute(_SQL.get_event, {"id": event_id}).fetchone()
-    if found is None:
-        raise _none(event_id)
-    return found
+    """Return an event without its payload, or raise NotFoundError."""
+    event = fetch_one(conn, Event, _SQL.get_event, {"id": event_id})
+    if event is None:
+        raise NotFoundError(f"There is no event {event_id}.")
+    return event
 
 
 def read_payload(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> bytes:
-    """Give an event's payload exactly as it was published.
-
-    Args:
-        conn: reads only; who was shown it is logged by the caller.
-        keyring: opens it.
-        event_id: of the event.
+    """Return an event's payload exactly as published. The caller logs the access.
 
     Raises:
-        NotFoundError: there is no such event, or its payload was erased.
+        NotFoundError: the event does not exist or its payload was erased.
         KeyUnavailableError: its key is not in the keyring.
-        UndecryptableError: it was changed or moved since.
+        UndecryptableError: the ciphertext was modified or moved.
     """
     with conn.cursor(row_factory=dict_row, binary=True) as cur:
-        found = cur.execute(_SQL.read_payload, {"id": event_id}).fetchone()
-    if found is None:
-        raise _none(event_id)
-    if found["sealed"] is not None:
+        row = cur.execute(_SQL.read_payload, {"id": event_id}).fetchone()
+    if row is None:
+        raise NotFoundError(f"There is no event {event_id}.")
+    if row["sealed"] is not None:
         return keyring.open_payload(
-            found["sealed"],
+            row["sealed"],
             event_id=event_id,
-            content_type=found["content_type"],
-            event_type=found["event_type"],
+            content_type=row["content_type"],
+            event_type=row["event_type"],
         )
-    if found["clear"] is not None:
-        return bytes(found["clear"])
+    if row["clear"] is not None:
+        return bytes(row["clear"])
     raise NotFoundError(f"The payload of event {event_id} was erased.")
 
 
-def _none(event_id: UUID) -> NotFoundError:
-    return NotFoundError(f"There is no event {event_id}.")
-
-
-# Erasure: an event's payload and what receivers answered to it go; its story stays.
-
-
 def erase_event(
-    conn: Connection[Any],
-    event_id: UUID,
-    *,
-    actor: str,
-    reason: str | None = None,
+    conn: Connection[Any], event_id: UUID, *, actor: str, reason: str | None = None
 ) -> Event:
-    """Delete an event's payload and the kept answers to it, for good.
+    """Permanently delete an event's payload and stored responses. Idempotent; needs a transaction.
 
-    Events, deliveries and trail stay, without anything that was in the payload. What still waits
-    to be sent ends in the DLQ, and nothing of it can be replayed. PostgreSQL keeps dead rows until
-    the next vacuum, and backups and WAL for as long as somebody does.
-
-    Args:
-        conn: inside a transaction; the caller commits.
-        event_id: which one; to erase it again changes nothing.
-        actor: who wants it.
-        reason: why; for the log of actions.
+    The event, its deliveries and their trails remain. Pending deliveries end in the DLQ and cannot
+    be replayed. The data stays in dead rows until the next vacuum, and in any backups and WAL.
 
     Raises:
-        NotFoundError: there is none.
-        ConflictError: it has not met its subscriptions yet, or is being sent: try again.
+        NotFoundError: the event does not exist.
+        ConflictError: it is not fanned out yet or is being sent; try again.
     """
     need_transaction(conn)
     reason = check_reason(reason)
     event = get_event(conn, event_id)
     with conn.cursor(row_factory=dict_row) as cur:
-        found = cur.execute(_SQL.erase_event, {"id": event_id}).fetchone()
-    if found is None or found["was_erased"]:
+        row = cur.execute(_SQL.erase_event, {"id": event_id}).fetchone()
+    if row is None or row["was_erased"]:
         return event
-    if not found["is_erased"]:
-        why = (
-            "has not met its subscriptions yet" if found["is_waiting"] else "is being sent just now"
-        )
+    if not row["is_erased"]:
+        why = "has not been fanned out yet" if row["is_waiting"] else "is being sent"
         raise ConflictError(f"Event {event_id} {why}; nothing was erased. Try again in a moment.")
-    log_action(
-        conn,
-        actor=actor,
-        action="event.erase",
-        target=str(event_id),
-        params={"reason": reason, "bytes": event.payload_bytes, "answers": found["answers"]},
-    )
+    params = {"reason": reason, "bytes": event.payload_bytes, "answers": row["answers"]}
+    log_action(conn, actor=actor, action="event.erase", target=str(event_id), params=params)
     return get_event(conn, event_id)

@@ -1,7 +1,7 @@
--- Events as people look at them.
+-- Events and their payloads.
 
 -- name: get_event
--- Fanned out means gone from the outbox: the row goes in the statement that makes the deliveries.
+-- Fan-out deletes the outbox row in the statement that creates the deliveries.
 SELECT e.id, e.event_type, e.content_type, e.payload_bytes, e.idempotency_key, e.node, e.sealed_by,
        e.only_subscription_id, e.traceparent, e.erased_at, e.created_at,
        NOT EXISTS (SELECT FROM webhook_outbox o WHERE o.event_id = e.id) AS is_fanned_out
@@ -9,7 +9,7 @@ SELECT e.id, e.event_type, e.content_type, e.payload_bytes, e.idempotency_key, e
  WHERE e.id = %(id)s
 
 -- name: read_payload
--- Sealed, or in the outbox until fan-out seals it.
+-- A payload is either sealed, or in the outbox until fan-out seals it.
 SELECT e.event_type, e.content_type, e.erased_at, p.sealed, o.payload AS clear
   FROM webhook_events e
   LEFT JOIN webhook_payloads p ON p.event_id = e.id
@@ -17,7 +17,7 @@ SELECT e.event_type, e.content_type, e.erased_at, p.sealed, o.payload AS clear
  WHERE e.id = %(id)s
 
 -- name: erase_event
--- The locks on its deliveries keep a claim from taking one meanwhile; one that was taken just before is seen as held.
+-- Locking the deliveries blocks new claims. One that was claimed just before shows up as leased.
 WITH
 found AS MATERIALIZED (
     SELECT e.id, e.erased_at, EXISTS (SELECT FROM webhook_outbox o WHERE o.event_id = e.id) AS is_waiting

@@ -1,5 +1,4 @@
--- What the rollups tell of a window of time: of minutes, hours, days and weeks, as fencepost/stats/figures.py puts it together.
--- Deliveries of a window of time; of everything, or of one subscription. Like the rollups, without test events and alerts.
+-- Sums of rollups, and delivery counts for a window. Both exclude test events and alerts.
 
 -- name: read_as_of
 SELECT as_of FROM webhook_rollup_progress
@@ -13,7 +12,7 @@ SELECT p.begun_at, p.summed_upto, p.as_of,
   FROM webhook_rollup_progress p
 
 -- name: read_pulse
--- Whatever is counted writes a row anew, in a transaction of a higher number: nothing has to be added up.
+-- Every change rewrites a row with a higher transaction id, so the figures themselves need not be read.
 SELECT coalesce(sum(r.written_in), 0)::bigint FROM {runs} CROSS JOIN LATERAL ({rows}) r
 
 -- name: written_in
@@ -27,7 +26,7 @@ unnest(%(subs)s::uuid[]) AS o(id)
 r.subscription_id
 
 -- name: by_time
--- Steps begin with the first one's beginning; what is in that one but before the window stands a step earlier.
+-- Rows in the first step but before the window are keyed one step earlier, to keep them out of the total.
 CASE WHEN r.starts_at >= date_bin(r.minutes * interval '1 minute', %(within)s, {origin})
      THEN greatest(date_bin(%(step)s, r.starts_at, %(begins_at)s), %(begins_at)s) ELSE %(begins_at)s - %(step)s END
 
@@ -35,7 +34,7 @@ CASE WHEN r.starts_at >= date_bin(r.minutes * interval '1 minute', %(within)s, {
 SELECT unnest(r.cells) AS cell, unnest(r.counts) AS count
 
 -- name: some_cells
--- Cells ascend, so that a binary search finds where the reasons end and where the measures that are wanted begin and end.
+-- Cells are sorted, so a binary search finds the end of the reasons and the range of the requested measures.
 SELECT u.cell, u.count
   FROM (SELECT unnest(r.cells[:c.reasons] || r.cells[c.first:c.last]) AS cell,
                unnest(r.counts[:c.reasons] || r.counts[c.first:c.last]) AS count
@@ -44,13 +43,13 @@ SELECT u.cell, u.count
  WHERE u.cell < {width} OR u.cell / {width} = ANY (%(measures)s::integer[])
 
 -- name: reasons_alone
--- They come first, and are few.
+-- The reasons are the first few cells.
 SELECT u.cell, u.count
   FROM (SELECT unnest(r.cells[:{reasons}]) AS cell, unnest(r.counts[:{reasons}]) AS count) u
  WHERE u.cell < {width}
 
 -- name: read_figures
--- Two unnest() in a SELECT cost half of one in FROM.
+-- Two unnest() calls in the SELECT list cost half as much as one in FROM.
 WITH
 r AS MATERIALIZED (
     SELECT {key} AS key, r.*
@@ -76,7 +75,7 @@ SELECT t.*, coalesce(p.cells, '{{}}') AS cells, coalesce(p.counts, '{{}}') AS co
   LEFT JOIN packed p ON p.key = t.key
 
 -- name: read_totals
--- Minutes become hours, hours are forgotten and kept in sum: each moment is in one of the three.
+-- Everything is counted in exactly one of: a minute, an hour, or the total of expired hours.
 SELECT f.received + coalesce(r.received, 0) AS received, f.attempts + coalesce(r.attempts, 0) AS attempts,
        f.ended + coalesce(r.ended, 0) AS ended, f.retries + coalesce(r.retries, 0) AS retries,
        f.delivered + coalesce(r.delivered, 0) AS delivered,
@@ -100,7 +99,7 @@ d.event_type NOT LIKE 'fencepost.%%'
 d.subscription_id = %(sub)s AND d.event_type NOT LIKE 'fencepost.%%'
 
 -- name: count_made
--- Those that were made in the window, as they stand now. Ids carry the time: an index range.
+-- Ids contain the creation time, so this is an index range.
 SELECT d.current_state, count(*)
   FROM webhook_deliveries d
  WHERE d.id >= fencepost_uuid7_floor(%(since)s) AND d.created_at >= %(since)s
@@ -109,7 +108,7 @@ SELECT d.current_state, count(*)
  GROUP BY d.current_state
 
 -- name: count_undelivered
--- The same of whole hours, without those that were delivered, which are most: the others have indexes of their own.
+-- Like count_made for whole hours, but skips the delivered majority by using the partial indexes.
 SELECT d.current_state, count(*)
   FROM (SELECT 'DLQ' AS current_state
           FROM webhook_deliveries d

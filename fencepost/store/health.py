@@ -1,4 +1,4 @@
-"""What the database says about its own health, for ``fencepost doctor``."""
+"""Database health checks, mostly for ``fencepost doctor``."""
 
 from __future__ import annotations
 
@@ -7,21 +7,28 @@ from typing import Any, Final, cast
 from uuid import UUID
 
 from psycopg import Connection
-from psycopg.rows import class_row, scalar_row
+from psycopg.rows import class_row
 
 from fencepost.deliveries.models import SILENT_AFTER
+from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load
 
 _SQL = load("health.sql")
 
+MOST_DEAD: Final = 50_000
+"""The number of dead rows tolerated in a table of any size."""
+MOST_SWOLLEN: Final = 64 * 1024**2
+"""The bytes of bloat tolerated in an index of any size."""
+MOST_KEPT: Final = 1024**3
+"""The bytes of WAL that a replication slot may retain while its standby restarts."""
+
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """The server and the settings that its durability stands on."""
+    """The server's version, clock (Unix time) and durability settings."""
 
     version: int
     clock: float
-    """Seconds since the epoch."""
     synchronous_commit: str
     fsync: str
     autovacuum: str
@@ -29,18 +36,18 @@ class Server:
 
 @dataclass(frozen=True, slots=True)
 class WorkerSign:
-    """When a worker that has not said goodbye was heard last."""
+    """The last heartbeat of a worker that has not shut down."""
 
     worker_id: str
     version: str
     silent_seconds: float
     clock_ahead: float | None
-    """Seconds by which its clock was ahead of the database's; None: it is of an older release."""
+    """Seconds ahead of the database's clock. None for workers of an older release."""
 
 
 @dataclass(frozen=True, slots=True)
 class SealedUrl:
-    """A subscription's URL as it is stored."""
+    """A subscription's encrypted URL."""
 
     id: UUID
     name: str
@@ -48,60 +55,48 @@ class SealedUrl:
 
 
 def read_server(conn: Connection[Any]) -> Server:
-    """Ask the server who it is, and what time it has."""
-    with conn.cursor(row_factory=class_row(Server)) as cur:
-        return cast("Server", cur.execute(_SQL.read_server).fetchone())
+    """Return the server's version, clock and durability settings."""
+    return cast("Server", fetch_one(conn, Server, _SQL.read_server))
 
 
 def sleeping_guards(conn: Connection[Any]) -> list[str]:
-    """List the triggers of deliveries and trail that somebody has switched off or weakened."""
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return cur.execute(_SQL.sleeping_guards).fetchall()
+    """List the triggers on deliveries and the trail that were disabled or weakened."""
+    return fetch_column(conn, _SQL.sleeping_guards)
 
 
 def has_partition_of_tomorrow(conn: Connection[Any]) -> bool:
-    """Say whether the trail has a place for tomorrow's deliveries."""
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return bool(cur.execute(_SQL.has_partition_of_tomorrow).fetchone())
+    """Return whether tomorrow's trail partition exists."""
+    return bool(fetch_value(conn, _SQL.has_partition_of_tomorrow))
 
 
 def read_workers(conn: Connection[Any]) -> list[WorkerSign]:
-    """List the workers that have not said goodbye, the last heard first."""
-    with conn.cursor(row_factory=class_row(WorkerSign)) as cur:
-        return cur.execute(_SQL.read_workers).fetchall()
+    """List the workers that have not shut down, latest heartbeat first."""
+    return fetch_all(conn, WorkerSign, _SQL.read_workers)
 
 
 def is_worker_alive(conn: Connection[Any]) -> bool:
-    """Say whether any worker has given a sign lately."""
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return bool(cur.execute(_SQL.is_worker_alive, {"silence": SILENT_AFTER}).fetchone())
+    """Return whether any worker has a recent heartbeat."""
+    return bool(fetch_value(conn, _SQL.is_worker_alive, {"silence": SILENT_AFTER}))
 
 
 def oldest_in_outbox(conn: Connection[Any]) -> float | None:
-    """Give the seconds that the oldest event has waited for its fan-out; None: none waits."""
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return cast("float | None", cur.execute(_SQL.oldest_in_outbox).fetchone())
+    """Return the age in seconds of the oldest event in the outbox, if any."""
+    return cast("float | None", fetch_value(conn, _SQL.oldest_in_outbox))
 
 
 def sees_transactions(conn: Connection[Any]) -> bool:
-    """Say whether this role is shown when others' transactions began."""
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return bool(cur.execute(_SQL.sees_transactions).fetchone())
+    """Return whether this role can see when other roles' transactions began."""
+    return bool(fetch_value(conn, _SQL.sees_transactions))
 
 
 def oldest_transaction(conn: Connection[Any]) -> float:
-    """Give the seconds since the oldest transaction of this database began.
-
-    Without ``sees_transactions``, of the prepared ones alone.
-    """
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return cast("float", cur.execute(_SQL.oldest_transaction).fetchone())
+    """Return the oldest transaction's age in seconds. See also ``sees_transactions``."""
+    return cast("float", fetch_value(conn, _SQL.oldest_transaction))
 
 
 def oldest_expired_lease(conn: Connection[Any]) -> float | None:
-    """Give the seconds since the first lease ran out that nobody took back; None: no such."""
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return cast("float | None", cur.execute(_SQL.oldest_expired_lease).fetchone())
+    """Return the seconds since the oldest unreaped lease expired, if there is one."""
+    return cast("float | None", fetch_value(conn, _SQL.oldest_expired_lease))
 
 
 def read_sealed_endpoints(conn: Connection[Any], *, most: int = 1000) -> list[SealedUrl]:
@@ -111,24 +106,16 @@ def read_sealed_endpoints(conn: Connection[Any], *, most: int = 1000) -> list[Se
 
 
 def waiting_key_ids(conn: Connection[Any], *, most: int = 1000) -> list[str]:
-    """List the keys that some waiting deliveries' payloads are sealed with."""
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return cur.execute(_SQL.waiting_key_ids, {"most": most}).fetchall()
+    """List the keys that a sample of the waiting deliveries needs."""
+    return fetch_column(conn, _SQL.waiting_key_ids, {"most": most})
 
 
-# How PostgreSQL is kept, and whether requests get out, for ``fencepost doctor``.
-
-MOST_DEAD: Final = 50_000
-"""Dead rows of a table that are no matter, however few live."""
-MOST_SWOLLEN: Final = 64 * 1024**2
-"""Bytes of an index that are no matter, however little is in it."""
-MOST_KEPT: Final = 1024**3
-"""Bytes of WAL that a replication slot may keep for a standby that is restarted."""
+# Bloat, replication and connectivity
 
 
 @dataclass(frozen=True, slots=True)
 class Crowded:
-    """A table whose dead rows nobody clears away."""
+    """A table that vacuum is not keeping up with."""
 
     name: str
     dead: int
@@ -137,7 +124,7 @@ class Crowded:
 
 @dataclass(frozen=True, slots=True)
 class Swollen:
-    """Something that takes more room than it needs, in bytes."""
+    """An index or replication slot that uses too much space."""
 
     name: str
     bytes: int
@@ -145,24 +132,20 @@ class Swollen:
 
 @dataclass(frozen=True, slots=True)
 class Replication:
-    """Which server of several this is."""
+    """The server's role, ``synchronous_standby_names`` and number of connected standbys."""
 
     is_standby: bool
     waits_for: str
-    """``synchronous_standby_names``: empty where commits wait for nobody."""
     standbys: int
-    """How many are connected."""
 
 
 @dataclass(frozen=True, slots=True)
 class WayOut:
-    """How far requests of the last hour came."""
+    """Deliveries with one network error (None if they got a response), and an example."""
 
     error: str | None
-    """An ``ErrorClass``; None: they were answered."""
     deliveries: int
     subscription: str
-    """One of theirs."""
 
 
 def other_tables(conn: Connection[Any]) -> list[str]:
@@ -171,45 +154,35 @@ def other_tables(conn: Connection[Any]) -> list[str]:
 
 
 def crowded_tables(conn: Connection[Any]) -> list[Crowded]:
-    """List tables with more dead rows than ``MOST_DEAD`` and half of the live ones."""
-    with conn.cursor(row_factory=class_row(Crowded)) as cur:
-        return cur.execute(_SQL.crowded_tables, {"most": MOST_DEAD}).fetchall()
+    """List tables whose dead rows exceed half the live rows plus ``MOST_DEAD``."""
+    return fetch_all(conn, Crowded, _SQL.crowded_tables, {"most": MOST_DEAD})
 
 
 def swollen_indexes(conn: Connection[Any]) -> list[Swollen]:
-    """List indexes of five times the size that their entries need, and ``MOST_SWOLLEN``."""
-    with conn.cursor(row_factory=class_row(Swollen)) as cur:
-        return cur.execute(_SQL.swollen_indexes, {"most": MOST_SWOLLEN}).fetchall()
+    """List indexes larger than five times the size of their entries plus ``MOST_SWOLLEN``."""
+    return fetch_all(conn, Swollen, _SQL.swollen_indexes, {"most": MOST_SWOLLEN})
 
 
 def read_replication(conn: Connection[Any]) -> Replication:
-    """Say whether this is a standby, and whether commits wait for one."""
-    with conn.cursor(row_factory=class_row(Replication)) as cur:
-        return cast("Replication", cur.execute(_SQL.read_replication).fetchone())
+    """Return whether this server is a standby, and whether commits wait for one."""
+    return cast("Replication", fetch_one(conn, Replication, _SQL.read_replication))
 
 
 def greedy_slots(conn: Connection[Any]) -> list[Swollen]:
-    """List replication slots that nobody reads, and that keep more WAL than ``MOST_KEPT``."""
-    with conn.cursor(row_factory=class_row(Swollen)) as cur:
-        return cur.execute(_SQL.greedy_slots, {"most": MOST_KEPT}).fetchall()
+    """List inactive replication slots that retain more than ``MOST_KEPT`` bytes of WAL."""
+    return fetch_all(conn, Swollen, _SQL.greedy_slots, {"most": MOST_KEPT})
 
 
 def read_ways_out(conn: Connection[Any]) -> list[WayOut]:
-    """Say what became of the last hour's requests on their way, the most frequent first."""
-    with conn.cursor(row_factory=class_row(WayOut)) as cur:
-        return cur.execute(_SQL.read_ways_out).fetchall()
-
-
-# How far a standby has come.
+    """Group the last hour's deliveries by network error, most frequent first."""
+    return fetch_all(conn, WayOut, _SQL.read_ways_out)
 
 
 def read_position(primary: Connection[Any]) -> str:
-    """Give the place in the primary's WAL behind everything that is committed by now."""
-    with primary.cursor(row_factory=scalar_row) as cur:
-        return cast("str", cur.execute(_SQL.read_position).fetchone())
+    """Return a WAL position that covers everything committed so far."""
+    return cast("str", fetch_value(primary, _SQL.read_position))
 
 
 def has_reached(standby: Connection[Any], position: str) -> bool:
-    """Say whether a standby shows everything before a position; never of one that was promoted."""
-    with standby.cursor(row_factory=scalar_row) as cur:
-        return bool(cur.execute(_SQL.has_reached, {"position": position}).fetchone())
+    """Return whether a standby has replayed up to a position. Always False once promoted."""
+    return bool(fetch_value(standby, _SQL.has_reached, {"position": position}))

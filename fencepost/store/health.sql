@@ -1,8 +1,6 @@
--- What `fencepost doctor` looks at. Each is cheap on a database of any size.
--- Whether a standby has all that was committed before a read was asked for.
--- What `fencepost doctor` sees around Fencepost: how PostgreSQL is kept, and the way out. Cheap on a database of any size.
+-- Health checks, each cheap on a database of any size. Table and index names are returned with their schema, because
+-- operators paste them into a session with a different search_path.
 
--- Names are for a statement that somebody types, whose search_path is not ours.
 
 -- name: read_server
 SELECT current_setting('server_version_num')::int AS version,
@@ -12,7 +10,7 @@ SELECT current_setting('server_version_num')::int AS version,
        current_setting('autovacuum') AS autovacuum;
 
 -- name: sleeping_guards
--- A trigger that is not ALWAYS is passed over by a replication role; one that is off, by everybody.
+-- A trigger that is not ENABLE ALWAYS is either disabled or can be bypassed with session_replication_role.
 SELECT t.tgrelid::regclass || '.' || t.tgname
   FROM pg_trigger t
  WHERE NOT t.tgisinternal AND t.tgenabled <> 'A'
@@ -31,7 +29,7 @@ SELECT worker_id, version, extract(epoch FROM fencepost_now() - beat_at)::float8
  ORDER BY beat_at DESC;
 
 -- name: oldest_in_outbox
--- The primary key's first row: the oldest but for transactions that commit out of order.
+-- The lowest id is the oldest event, unless transactions committed out of order.
 SELECT extract(epoch FROM fencepost_now() - created_at)::float8
   FROM webhook_outbox
  ORDER BY id
@@ -50,7 +48,7 @@ SELECT id, name, endpoint_sealed
  LIMIT %(most)s;
 
 -- name: waiting_key_ids
--- Of a sample: one missing key holds back everything it sealed, so a few rows tell.
+-- A sample is enough: a missing key blocks everything that it sealed.
 SELECT DISTINCT p.key_id
   FROM (SELECT event_id FROM webhook_deliveries
          WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL
@@ -66,7 +64,8 @@ SELECT EXISTS (SELECT FROM webhook_workers
 SELECT pg_has_role('pg_read_all_stats', 'USAGE');
 
 -- name: oldest_transaction
--- Vacuum holds nobody up. A prepared transaction does, with nobody connected.
+-- Ignores autovacuum, which holds nothing back. Includes prepared transactions, which have no connection and are
+-- visible without pg_read_all_stats.
 SELECT coalesce(extract(epoch FROM clock_timestamp() - min(x.begun_at)), 0)::float8
   FROM (SELECT a.xact_start AS begun_at
           FROM pg_stat_activity a
@@ -78,11 +77,11 @@ SELECT coalesce(extract(epoch FROM clock_timestamp() - min(x.begun_at)), 0)::flo
 SELECT pg_current_wal_flush_lsn()::text;
 
 -- name: has_reached
--- One that was promoted has a history of its own, and no say.
+-- A promoted standby is on its own timeline, so its position is not comparable.
 SELECT pg_is_in_recovery() AND pg_last_wal_replay_lsn() >= %(position)s::pg_lsn;
 
 -- name: other_tables
--- Those of extensions, such as PostGIS, are not the application's.
+-- Ignores tables that belong to extensions such as PostGIS.
 SELECT format('%I.%I', n.nspname, c.relname)
   FROM pg_class c
   JOIN pg_namespace n ON n.oid = c.relnamespace
@@ -92,7 +91,7 @@ SELECT format('%I.%I', n.nspname, c.relname)
  LIMIT 3;
 
 -- name: crowded_tables
--- Autovacuum begins with a hundredth of the deliveries, and a fifth of most others: half is far behind.
+-- Autovacuum starts at 1 percent dead rows for deliveries and 20 for most other tables, so half is far behind.
 SELECT format('%%I.%%I', s.schemaname, s.relname) AS name, s.n_dead_tup AS dead, s.n_live_tup AS live
   FROM pg_stat_user_tables s
  WHERE s.schemaname = current_schema() AND s.relname LIKE 'webhook%%'
@@ -100,8 +99,8 @@ SELECT format('%%I.%%I', s.schemaname, s.relname) AS name, s.n_dead_tup AS dead,
  ORDER BY s.n_dead_tup DESC;
 
 -- name: swollen_indexes
--- An entry of ours has some 60 bytes. What a vacuum empties is used again, and never given back. How many there are
--- is known of a partial index since the last vacuum alone.
+-- Our index entries take about 60 bytes. Vacuum frees space for reuse but never shrinks an index. For a partial index,
+-- the number of entries is only known as of the last vacuum.
 SELECT format('%%I.%%I', current_schema(), i.relname) AS name, s.bytes
   FROM pg_index x
   JOIN pg_class i ON i.oid = x.indexrelid
@@ -114,7 +113,7 @@ SELECT format('%%I.%%I', current_schema(), i.relname) AS name, s.bytes
  ORDER BY s.bytes DESC;
 
 -- name: read_replication
--- Who are there is shown to everybody, what they do is not.
+-- Any role can count the standbys, but not see their details.
 SELECT pg_is_in_recovery() AS is_standby,
        current_setting('synchronous_standby_names') AS waits_for,
        (SELECT count(*) FROM pg_stat_replication) AS standbys;
@@ -128,7 +127,6 @@ SELECT r.slot_name::text AS name, k.bytes
  ORDER BY k.bytes DESC;
 
 -- name: read_ways_out
--- Of the last hour's deliveries: what kept the request or its answer from arriving; NULL: nothing did.
 SELECT CASE WHEN d.last_status IS NULL THEN d.last_error END AS error, count(*) AS deliveries, min(s.name) AS subscription
   FROM (SELECT d.subscription_id, d.last_error, d.last_status
           FROM webhook_deliveries d

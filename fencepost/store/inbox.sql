@@ -1,4 +1,4 @@
--- What a receiver runs in its own database, in the transaction of the effect.
+-- Deduplication in the receiver's own database, in the transaction that handles the webhook.
 
 -- name: ddl
 CREATE TABLE IF NOT EXISTS webhook_inbox (
@@ -9,14 +9,13 @@ CREATE TABLE IF NOT EXISTS webhook_inbox (
     last_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
     PRIMARY KEY (endpoint, webhook_id)
 );
--- Serves purge.
+-- Used by purge.
 CREATE INDEX IF NOT EXISTS webhook_inbox_last_at ON webhook_inbox (last_at);
 
 -- name: record_request
 INSERT INTO webhook_inbox AS inbox (endpoint, webhook_id)
-VALUES (convert_from(%(endpoint)s, 'UTF8'), %(webhook_id)s)   -- bytes: the session's encoding may lack its letters
-    -- Waits for a transaction that has inserted the same id: to its commit, or to its rollback, after
-    -- which this one inserts.
+VALUES (convert_from(%(endpoint)s, 'UTF8'), %(webhook_id)s)   -- bytes: the client encoding may not cover it
+    -- Waits for a concurrent transaction that inserted the same id, and inserts if that one rolls back.
     ON CONFLICT (endpoint, webhook_id) DO UPDATE
    SET requests = inbox.requests + 1, last_at = clock_timestamp()
 RETURNING inbox.requests = 1 AS is_first;
@@ -28,7 +27,7 @@ WITH old AS MATERIALIZED (
      WHERE last_at < clock_timestamp() - %(older_than)s
      ORDER BY last_at
      LIMIT %(limit)s
-       FOR UPDATE SKIP LOCKED),   -- a request is at that very row: it is not old
+       FOR UPDATE SKIP LOCKED),   -- a locked row is in use by a request
 gone AS (
     DELETE FROM webhook_inbox USING old
      WHERE webhook_inbox.endpoint = old.endpoint AND webhook_inbox.webhook_id = old.webhook_id

@@ -1,4 +1,4 @@
-"""The table of the keys that AWS KMS wraps."""
+"""Stores KMS-wrapped keys, and rewraps sealed data during an online key rotation."""
 
 from __future__ import annotations
 
@@ -20,33 +20,34 @@ from fencepost.encryption.kms import Purpose, WrappedKey
 from fencepost.errors import DatabaseUnavailableError, KeyUnavailableError, UndecryptableError
 from fencepost.settings import Settings
 from fencepost.store.connections import Role, connect, errors_as_ours
+from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load
 from fencepost.store.refused import reason_of, write_batch
 
 _SQL = load("keys.sql")
 
+_KEYS: Final = "FENCEPOST_KEYS"
+_ENDPOINT_KEYS: Final = "FENCEPOST_ENDPOINT_KEYS"
+_LOWEST: Final = UUID(int=0)
+_BATCH: Final = 200
+_COUNT_BATCH: Final = 5_000
+
 
 def is_rotated(conn: Connection[Any], key_id: str) -> bool:
-    """Tell whether all that was stored before a key has been put under it."""
-    row = conn.execute(_SQL.is_rotated, {"id": key_id}).fetchone()
-    return row is not None and bool(row[0])
+    """Return whether all older data has been rewrapped with this key."""
+    return bool(fetch_value(conn, _SQL.is_rotated, {"id": key_id}))
 
 
 def note_rotated(conn: Connection[Any], key_ids: Sequence[str]) -> None:
-    """Note that all that was stored before these has been put under them."""
+    """Record that all older data has been rewrapped with these keys."""
     conn.execute(_SQL.note_rotated, {"ids": list(key_ids)})
 
 
 class KeyShelf:
-    """Reads and adds keys on connections of its own, which last as long as that takes.
+    """Reads and adds wrapped keys. With ``is_for_looking``, it is read-only.
 
-    It is used a few times in the life of a program, in the middle of whatever it does: what it
-    adds must be there whether that is rolled back or not.
-
-    Args:
-        settings: with a database URL.
-        role: whose rights it takes; a producer has none to it.
-        is_for_looking: nothing is added.
+    Each call opens its own connection: calls are rare, and a new key must survive a rollback of the
+    caller's transaction. The producer role has no access.
     """
 
     def __init__(self, settings: Settings, role: Role, *, is_for_looking: bool = False) -> None:
@@ -55,25 +56,21 @@ class KeyShelf:
         self._is_for_looking = is_for_looking
 
     def read(self, purpose: Purpose) -> Sequence[WrappedKey]:
-        """Give all of a purpose, the newest first.
-
-        Raises:
-            DatabaseUnavailableError: the database does not answer.
-        """
+        """Return the keys for a purpose, newest first, or raise DatabaseUnavailableError."""
         with self._connected() as conn, conn.cursor(row_factory=class_row(WrappedKey)) as cur:
             return cur.execute(_SQL.read_wrapped_keys, {"purpose": purpose}).fetchall()
 
     def add(self, purpose: Purpose, key: WrappedKey) -> bool:
-        """Add one; False: another was faster and has its number.
+        """Add a key. Return False if another process took its number first.
 
         Raises:
-            DatabaseUnavailableError: the database does not answer, or takes no changes.
-            KeyUnavailableError: this one is for looking.
+            DatabaseUnavailableError: the database is unreachable or read-only.
+            KeyUnavailableError: this instance is read-only.
         """
         if self._is_for_looking:
             raise KeyUnavailableError("no key was made yet: start a worker, which makes one")
         with self._connected() as conn, conn.transaction():
-            # From now on it seals what others commit: a crash of the server must not take it back.
+            # Other transactions will commit data under this key, so it must survive a crash.
             conn.execute("SET LOCAL synchronous_commit = on")
             added = conn.execute(_SQL.add_wrapped_key, {"purpose": purpose, **asdict(key)})
             return added.rowcount == 1
@@ -92,26 +89,17 @@ class KeyShelf:
             try:
                 yield conn
             except psycopg.errors.ReadOnlySqlTransaction as error:
-                raise DatabaseUnavailableError("the database takes no changes now") from error
+                raise DatabaseUnavailableError("the database is read-only right now") from error
 
 
-# Which key wraps what is sealed, and wrapping it under another while everything runs.
-
-_KEYS: Final = "FENCEPOST_KEYS"
-_ENDPOINT_KEYS: Final = "FENCEPOST_ENDPOINT_KEYS"
-_LOWEST: Final = UUID(int=0)
-_BATCH: Final = 200
-_BATCH_OF_COUNTING: Final = 5_000
+# Rotation
 
 
 @dataclass(frozen=True, slots=True)
 class Sealed:
-    """The head of something sealed.
+    """The first bytes of a sealed value, and the key of its row.
 
-    Attributes:
-        id: of its row; of a fingerprint the idempotency key.
-        part: what else belongs to its place: a secret's subscription, a response's attempt.
-        head: its first bytes.
+    ``part`` is a secret's subscription or a response's attempt.
     """
 
     id: UUID | str
@@ -121,16 +109,15 @@ class Sealed:
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """One kind of what is sealed.
+    """A kind of sealed data.
 
     Attributes:
-        name: as people read it.
-        setting: where its keys are set.
-        read: statement that reads a batch.
-        write: statement that replaces the heads of a batch; None: it cannot be wrapped anew.
-        context: what it is and whose, as it was sealed; None for payloads.
-        key_id_of: reads its key from its head; None: the keyring does.
-        first: below every id.
+        setting: the setting that holds its keys.
+        read: the statement that reads a batch.
+        write: the statement that replaces a batch of heads, if they can be rewrapped.
+        context: returns a row's encryption context. None for payloads.
+        key_id_of: overrides ``Keyring.key_id_of``.
+        first: a value that sorts before every id.
     """
 
     name: str
@@ -177,29 +164,21 @@ KINDS: Final = (
         lambda row: ("response", str(row.id), str(row.part)),
     ),
 )
-"""All that can be wrapped anew."""
+"""The kinds that can be rewrapped."""
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """What became of a batch.
-
-    Attributes:
-        done: how many were wrapped anew.
-        failures: why others could not be, and how many.
-    """
+    """The number of rows rewrapped in a batch, and its failures by reason."""
 
     done: int
     failures: Counter[str]
 
 
 def count_by_key(conn: Connection[Any], kind: Kind, ring: Keyring) -> Counter[str | None]:
-    """Count what each key wraps; None stands for what is damaged or of a newer form.
-
-    It reads every row, some thousands at a time.
-    """
+    """Count all rows by key id. Damaged rows and unknown formats count under None."""
     counts: Counter[str | None] = Counter()
-    for rows in _batches(conn, kind, _BATCH_OF_COUNTING):
+    for rows in _batches(conn, kind, _COUNT_BATCH):
         counts.update(_key_id(kind, ring, row.head) for row in rows)
     return counts
 
@@ -207,32 +186,27 @@ def count_by_key(conn: Connection[Any], kind: Kind, ring: Keyring) -> Counter[st
 def rewrap(
     conn: Connection[Any], ring: Keyring, kind: Kind, *, batch: int = _BATCH
 ) -> Iterator[Batch]:
-    """Wrap everything of a kind under the ring's first key, and tell of each batch.
+    """Rewrap all data of a kind with the ring's first key, yielding each batch's result.
 
-    A batch is one statement, which replaces only what is still as it was read: programs go
-    on beside it, and one that is killed is run again. Locked and refused rows count as failures.
-
-    Args:
-        conn: in autocommit, with the owner's rights.
-        ring: opens what is wrapped, and wraps it anew.
-        kind: one of ``KINDS``.
-        batch: how many at a time.
+    ``conn`` must be in autocommit, as the owner. A batch only replaces values that are unchanged
+    since it read them, so this is safe on a live system and can be rerun after an interruption.
+    Locked and refused rows count as failures.
     """
     if kind.write is None:
-        raise ValueError(f"{kind.name} cannot be wrapped anew")
-    seals = ring.sealing_id
+        raise ValueError(f"{kind.name} cannot be rewrapped")
+    current_id = ring.sealing_id
     write = partial(_write_heads, conn, kind.write)
     for rows in _batches(conn, kind, batch):
         failures: Counter[str] = Counter()
-        anew: list[tuple[Sealed, bytes]] = []
+        rewrapped: list[tuple[Sealed, bytes]] = []
         for row in rows:
-            if _key_id(kind, ring, row.head) == seals:
+            if _key_id(kind, ring, row.head) == current_id:
                 continue
             try:
-                anew.append((row, _wrap(ring, kind, row)))
+                rewrapped.append((row, _wrap(ring, kind, row)))
             except (KeyUnavailableError, UndecryptableError) as error:
                 failures[str(error)] += 1
-        done, refused = write_batch(conn, anew, write) if anew else ([], [])
+        done, refused = write_batch(conn, rewrapped, write) if rewrapped else ([], [])
         failures.update(reason_of(error) for _, error in refused)
         yield Batch(sum(done), failures)
 

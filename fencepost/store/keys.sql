@@ -1,7 +1,5 @@
--- Keys that AWS KMS wraps. Few: one for each rotation.
--- Which key wraps what is sealed, and wrapping it anew. Every statement is one batch of a primary
--- key; of what is sealed only the head is read and replaced, 98 bytes (sealing.HEAD_MAX): payloads
--- never leave the server.
+-- KMS-wrapped keys (one per rotation), and rewrapping in batches by primary key. Only the first 98 bytes of a sealed
+-- value (sealing.HEAD_MAX) are read and replaced, so payloads never leave the server.
 
 -- name: read_wrapped_keys
 SELECT id, number, kms_key, wrapped
@@ -10,7 +8,7 @@ SELECT id, number, kms_key, wrapped
  ORDER BY number DESC;
 
 -- name: add_wrapped_key
--- Two programs that begin at the same moment both make one: whose number is taken reads the other's.
+-- If two processes race to create a key, the loser reads the winner's.
 INSERT INTO webhook_wrapped_keys (id, purpose, number, kms_key, wrapped)
 VALUES (%(id)s, %(purpose)s, %(number)s, %(kms_key)s, %(wrapped)s)
 ON CONFLICT DO NOTHING;
@@ -33,7 +31,7 @@ UPDATE webhook_payloads p
    SET key_id = i.key_id, sealed = i.head || substring(p.sealed FROM 99)
   FROM unnest(%(ids)s::uuid[], %(was)b::bytea[], %(heads)b::bytea[], %(key_ids)s::text[]) AS i(id, was, head, key_id)
  WHERE p.event_id = i.id
-   AND substring(p.sealed FOR 98) = i.was;      -- another rotation was here first: its work stays
+   AND substring(p.sealed FOR 98) = i.was;      -- unless a concurrent rotation changed it
 
 -- name: read_endpoints
 SELECT id, NULL AS part, substring(endpoint_sealed FOR 98) AS head
@@ -43,12 +41,12 @@ SELECT id, NULL AS part, substring(endpoint_sealed FOR 98) AS head
  LIMIT %(most)s;
 
 -- name: rewrap_endpoints
--- What is sent stays the same: no config_version is raised and no updated_at moves.
+-- Requests are unaffected, so config_version and updated_at stay as they are.
 UPDATE webhook_subscriptions s
    SET endpoint_sealed = i.head || substring(s.endpoint_sealed FROM 99)
   FROM unnest(%(ids)s::uuid[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, was, head)
  WHERE s.id = i.id
-   AND substring(s.endpoint_sealed FOR 98) = i.was;     -- somebody gave it another URL: that stays
+   AND substring(s.endpoint_sealed FOR 98) = i.was;     -- unless the URL was just changed
 
 -- name: read_headers
 SELECT id, NULL AS part, substring(headers_sealed FOR 98) AS head
@@ -62,7 +60,7 @@ UPDATE webhook_subscriptions s
    SET headers_sealed = i.head || substring(s.headers_sealed FROM 99)
   FROM unnest(%(ids)s::uuid[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, was, head)
  WHERE s.id = i.id
-   AND substring(s.headers_sealed FOR 98) = i.was;      -- as for the URL
+   AND substring(s.headers_sealed FOR 98) = i.was;      -- unless the headers were just changed
 
 -- name: read_secrets
 SELECT id, subscription_id AS part, substring(sealed FOR 98) AS head
@@ -76,7 +74,7 @@ UPDATE webhook_signing_secrets k
    SET sealed = i.head || substring(k.sealed FROM 99)
   FROM unnest(%(ids)s::uuid[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, was, head)
  WHERE k.id = i.id
-   AND substring(k.sealed FOR 98) = i.was;      -- another rotation was here first
+   AND substring(k.sealed FOR 98) = i.was;      -- unless a concurrent rotation changed it
 
 -- name: read_responses
 SELECT delivery_id AS id, attempt AS part, substring(sealed FOR 98) AS head
@@ -91,11 +89,10 @@ UPDATE webhook_responses r
   FROM unnest(%(ids)s::uuid[], %(parts)s::integer[], %(was)b::bytea[], %(heads)b::bytea[])
        AS i(id, part, was, head)
  WHERE r.delivery_id = i.id AND r.attempt = i.part
-   AND substring(r.sealed FOR 98) = i.was;      -- another rotation was here first
+   AND substring(r.sealed FOR 98) = i.was;      -- unless a concurrent rotation changed it
 
 -- name: read_fingerprints
--- Of payloads under an idempotency key. They cannot be made anew without the payload; they go with
--- their keys.
+-- Fingerprints cannot be recomputed without the payload. They expire with their idempotency keys.
 SELECT key AS id, NULL AS part, mac AS head
   FROM webhook_idempotency_keys
  WHERE key > %(id)s AND mac IS NOT NULL

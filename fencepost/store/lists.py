@@ -1,15 +1,15 @@
-"""A ``DeliveryFilter`` as a WHERE clause over ``webhook_deliveries d``."""
+"""Building blocks for reads: fetching rows, delivery filters as SQL, and keyset pagination."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from datetime import datetime
-from typing import Any, Protocol, TypeAlias, TypeVar, cast
+from typing import Any, LiteralString, Protocol, TypeAlias, TypeVar, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import RowFactory, scalar_row
+from psycopg.rows import RowFactory, class_row, scalar_row
 
 from fencepost.deliveries.filters import NO_ANSWER, Codes, DeliveryFilter, Page, Position
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
@@ -17,14 +17,18 @@ from fencepost.events import to_like
 from fencepost.store.queries import load
 
 _SQL = load("lists.sql")
-_CLOCK = load("lists.sql")
+Row = TypeVar("Row")
+_Query: TypeAlias = LiteralString | sql.SQL | sql.Composed
+_Params: TypeAlias = Mapping[str, Any] | None
 _Part: TypeAlias = tuple[sql.Composable, dict[str, Any]]
 _ID_PREFIX = re.compile(r"[0-9a-f]{8,32}")
 _IMPLIED = ((WAITING, _SQL.waiting), (HELD, _SQL.held), ({State.DLQ}, _SQL.dead))
-"""What indexes say instead of states: whoever asks for a part of a group finds it there, and of
-a whole group this says it all. Source: the guards ``unfinished_has_due`` and ``dead_says_why``."""
+"""The indexed condition that is equivalent to each group of states.
+
+The constraints ``unfinished_has_due`` and ``dead_says_why`` guarantee the equivalence.
+"""
 LAST_SUCCESS = 299
-"""Answers above it are failures, which have an index."""
+"""Higher status codes are failures, which are indexed."""
 _PHASES = {
     Phase.WAITING: _SQL.phase_waiting,
     Phase.SLEEPING: _SQL.phase_sleeping,
@@ -33,35 +37,57 @@ _PHASES = {
 }
 
 
+def fetch_one(
+    conn: Connection[Any], cls: type[Row], query: _Query, params: _Params = None
+) -> Row | None:
+    """Return the first row as an instance of ``cls``, or None."""
+    with conn.cursor(row_factory=class_row(cls)) as cur:
+        return cur.execute(query, params).fetchone()
+
+
+def fetch_all(
+    conn: Connection[Any], cls: type[Row], query: _Query, params: _Params = None
+) -> list[Row]:
+    """Return all rows as instances of ``cls``."""
+    with conn.cursor(row_factory=class_row(cls)) as cur:
+        return cur.execute(query, params).fetchall()
+
+
+def fetch_column(conn: Connection[Any], query: _Query, params: _Params = None) -> list[Any]:
+    """Return the first column of all rows."""
+    with conn.cursor(row_factory=scalar_row) as cur:
+        return cur.execute(query, params).fetchall()
+
+
+def fetch_value(conn: Connection[Any], query: _Query, params: _Params = None) -> Any | None:  # noqa: ANN401
+    """Return the first column of the first row, or None."""
+    return next(iter(fetch_column(conn, query, params)), None)
+
+
 def pin(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
-    """Count relative bounds back from the database's clock."""
+    """Resolve a filter's relative time bounds against the database's clock."""
     return scope.pinned(read_clock(conn)) if scope.is_relative else scope
 
 
 def read_clock(conn: Connection[Any]) -> datetime:
-    """Give the only clock's time."""
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return cast("datetime", cur.execute(_CLOCK.read_clock).fetchone())
+    """Return the database's current time."""
+    return cast("datetime", fetch_value(conn, _SQL.read_clock))
 
 
 def where(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
-    """Write the conditions and their parameters, whose names begin with ``f_``.
-
-    Args:
-        scope: pinned: without relative bounds.
-    """
-    parts = [*_what(scope), *_range(scope), *_answers(scope), *_touched(scope)]
+    """Return a pinned filter's conditions on ``webhook_deliveries d``, and their ``f_*`` params."""
+    parts = [*_identity_and_state(scope), *_range(scope), *_outcome(scope), *_history(scope)]
     conditions = [condition for condition, _ in parts] or [sql.SQL(_SQL.everything)]
     params = {name: value for _, given in parts for name, value in given.items()}
     return sql.SQL("\n AND ").join(conditions), params
 
 
 def are_told(states: Collection[State]) -> bool:
-    """Say whether an index has deliveries in these states, among few others."""
+    """Return whether one partial index covers all of these states."""
     return any(group.issuperset(states) for group, _ in _IMPLIED)
 
 
-def _what(scope: DeliveryFilter) -> Iterator[_Part]:
+def _identity_and_state(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.id:
         yield sql.SQL(_SQL.id), {"f_id": list(scope.id)}
     if len(scope.sub) == 1:
@@ -69,8 +95,8 @@ def _what(scope: DeliveryFilter) -> Iterator[_Part]:
     elif scope.sub:
         yield sql.SQL(_SQL.sub_many), {"f_sub": list(scope.sub)}
     if scope.state:
-        implied = [words for group, words in _IMPLIED if group.issuperset(scope.state)]
-        yield from ((sql.SQL(words), {}) for words in implied)
+        implied = [clause for group, clause in _IMPLIED if group.issuperset(scope.state)]
+        yield from ((sql.SQL(clause), {}) for clause in implied)
         if set(scope.state) not in (group for group, _ in _IMPLIED):
             states = sql.SQL(", ").join(sql.Literal(str(state)) for state in scope.state)
             yield sql.SQL(_SQL.state).format(states=states), {}
@@ -80,7 +106,7 @@ def _what(scope: DeliveryFilter) -> Iterator[_Part]:
         yield sql.SQL(_SQL.type), {"f_type": [to_like(glob) for glob in scope.type]}
 
 
-def _answers(scope: DeliveryFilter) -> Iterator[_Part]:
+def _outcome(scope: DeliveryFilter) -> Iterator[_Part]:
     is_group = scope.is_by_entry and len(scope.sub) == 1
     if is_group and len(scope.code) == 1 and scope.code[0].low == scope.code[0].high:
         yield sql.SQL(_SQL.code_one), {"f_code": scope.code[0].low}
@@ -107,7 +133,7 @@ def _code(code: Codes) -> sql.Composable:
     return sql.SQL(_SQL.code).format(low=low, high=high)
 
 
-def _touched(scope: DeliveryFilter) -> Iterator[_Part]:
+def _history(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.q is not None:
         yield _search(scope.q)
     if scope.replay is not None:
@@ -124,34 +150,37 @@ def _range(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.is_relative:
         raise ValueError("pin the filter first")
     if scope.since is not None:
-        found = _SQL.entered_since if scope.is_by_entry else _SQL.since
-        yield sql.SQL(found), {"f_since": scope.since}
+        condition = _SQL.entered_since if scope.is_by_entry else _SQL.since
+        yield sql.SQL(condition), {"f_since": scope.since}
     if scope.until is not None:
-        found = _SQL.entered_until if scope.is_by_entry else _SQL.until
-        yield sql.SQL(found), {"f_until": scope.until}
+        condition = _SQL.entered_until if scope.is_by_entry else _SQL.until
+        yield sql.SQL(condition), {"f_until": scope.until}
+
+
+def id_range(text: str) -> tuple[UUID, UUID] | None:
+    """Return the first and last id with this prefix, or None unless it is 8 to 32 hex digits."""
+    digits = text.replace("-", "").lower()
+    if not _ID_PREFIX.fullmatch(digits):
+        return None
+    return UUID(digits.ljust(32, "0")), UUID(digits.ljust(32, "f"))
 
 
 def _search(text: str) -> _Part:
-    """Look for an id by its beginning, from eight hexadecimal digits on, and for a whole key."""
-    digits = text.replace("-", "").lower()
-    if not _ID_PREFIX.fullmatch(digits):
-        return sql.SQL(_SQL.q_key), {"f_q": text}
-    low, high = UUID(digits.ljust(32, "0")), UUID(digits.ljust(32, "f"))
-    return sql.SQL(_SQL.q_id), {"f_q": text, "f_q_low": low, "f_q_high": high}
+    if ids := id_range(text):
+        return sql.SQL(_SQL.q_id), {"f_q": text, "f_q_low": ids[0], "f_q_high": ids[1]}
+    return sql.SQL(_SQL.q_key), {"f_q": text}
 
 
-# Lists by keyset, in both directions: a page costs the same at any depth.
-
-Row = TypeVar("Row")
+# Keyset pagination: a page costs the same at any depth
 
 
 class FindReach(Protocol):
-    """Finds the last row that a page looks at; None: it looks at all that are left."""
+    """Limits how many rows a page scans."""
 
     def __call__(
         self, *, keyset: sql.Composable, order: sql.Composable, place: Mapping[str, Any]
     ) -> Position | None:
-        """Look for it from ``keyset`` on, in this order."""
+        """Return the last row to scan from ``keyset`` in this order, or None for no limit."""
 
 
 def fetch_page(
@@ -170,25 +199,14 @@ def fetch_page(
     parts: Mapping[str, sql.Composable] | None = None,
     find_reach: FindReach | None = None,
 ) -> Page[Row]:
-    """Read one page, and whether there is one before and one after it.
+    """Return one page, with the positions of the previous and next pages.
 
-    Where it stops looking before it has found enough, it is short, or empty, and the next one
-    begins where it stopped.
+    ``query`` contains ``{keyset}``, ``{order}``, ``%(limit)s`` and any placeholders in ``parts``.
+    ``position`` returns a row's sort key: ``id``, or ``(dead_at, id)`` if ``is_by_entry``. Pass at
+    most one of ``after``, ``before`` (both exclusive, in list order) and ``is_from_end``.
 
-    Args:
-        conn: reads only.
-        query: has ``{keyset}`` in its WHERE, ``{order}`` in its ORDER BY and ``%(limit)s``.
-        params: its other parameters.
-        row_factory: makes the rows.
-        position: gives the sort key of a row.
-        limit: rows of a page.
-        after: continue right after this row.
-        before: end right before this row; never both.
-        is_from_end: the last page, wherever that begins; with neither of the two.
-        is_by_entry: sorted by ``dead_at`` first, not by ``id`` alone.
-        is_oldest_first: in the order of time; after and before go with the order.
-        parts: what else the query has in braces.
-        find_reach: finds the last row that is looked at; None: it looks as far as it has to.
+    If ``find_reach`` stops the scan early, the page may be short or empty and still have a next
+    one.
     """
     backwards = before is not None or is_from_end
     ascending = is_oldest_first is not backwards
@@ -203,23 +221,23 @@ def fetch_page(
         place |= {"reach_id": reach.id, "reach_at": reach.at}
     composed = query.format(keyset=keyset, order=order, **(parts or {}))
     with conn.cursor(row_factory=row_factory) as cur:
-        # One row more than the page shows whether there is another page.
-        found = cur.execute(composed, {**params, **place, "limit": limit + 1}).fetchall()
-    rows = found[:limit]
-    onwards = position(rows[-1]) if len(found) > limit else reach
+        # Fetch one extra row to find out whether there is another page.
+        fetched = cur.execute(composed, {**params, **place, "limit": limit + 1}).fetchall()
+    rows = fetched[:limit]
+    onwards = position(rows[-1]) if len(fetched) > limit else reach
     back = position(rows[0]) if rows and key is not None else None
     return Page(rows[::-1], back, onwards) if backwards else Page(rows, onwards, back)
 
 
 def bound_of(*, is_by_entry: bool, ascending: bool) -> sql.SQL:
-    """Write that a list ends with the row whose sort key is in ``reach_at`` and ``reach_id``."""
+    """Return the condition that ends a scan at the parameters ``reach_at`` and ``reach_id``."""
     if is_by_entry:
         return sql.SQL(_SQL.entered_up_to if ascending else _SQL.entered_down_to)
     return sql.SQL(_SQL.up_to if ascending else _SQL.down_to)
 
 
 def from_the_start(*, is_by_entry: bool) -> tuple[sql.SQL, sql.SQL]:
-    """Write where the first page of a list begins, the newest first, and its order."""
+    """Return the keyset condition and order of a first page, newest first."""
     order = _order(is_by_entry=is_by_entry, ascending=False)
     return sql.SQL(_SQL.from_the_start), sql.SQL(order)
 

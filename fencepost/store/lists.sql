@@ -1,7 +1,5 @@
--- The only clock.
--- What a DeliveryFilter means in SQL: one fragment for each of its parameters, joined with AND.
--- No index mentions the state; what it implies of other columns does, and is said beside it.
--- The parts of every keyset list: where it continues, how far it looks, and in which order.
+-- One fragment per DeliveryFilter field, joined with AND, followed by the fragments for keyset pagination. No index
+-- includes the state, so state filters also test the indexed columns that the state implies.
 
 -- name: read_clock
 SELECT fencepost_now();
@@ -40,7 +38,7 @@ d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.next_attempt_at > fe
 d.event_type LIKE ANY (%(f_type)s::text[])
 
 -- name: since
--- Ids carry the millisecond of created_at: the first half finds the rows, the second is exact.
+-- Ids contain created_at to the millisecond: the first condition uses the index, the second is exact.
 d.id >= fencepost_uuid7_floor(%(f_since)s) AND d.created_at >= %(f_since)s
 
 -- name: until
@@ -53,18 +51,18 @@ d.dead_at >= %(f_since)s
 d.dead_at < %(f_until)s
 
 -- name: code_one
--- Written as the index of the dead letters' groups has it, and so is err_one: for those of one subscription.
+-- This and err_one match the expressions of the dead letter group index, for a single subscription.
 coalesce(d.last_status, 0) = %(f_code)s
 
 -- name: code
--- A plain column between constants: indexes have it beside their order, and tell before the table is read.
+-- A plain column between constants can be tested in the index, before the table is read.
 d.last_status BETWEEN {low} AND {high}
 
 -- name: no_code
 d.last_status IS NULL
 
 -- name: failed
--- Implied by every status but 2xx; an index has the failures alone.
+-- Implied by any status other than 2xx, and enables the partial index of failures.
 d.last_error IS NOT NULL
 
 -- name: err_one
@@ -80,7 +78,7 @@ d.attempt_count >= %(f_min_attempts)s
 d.attempt_count <= %(f_max_attempts)s
 
 -- name: min_ms
--- What has ended waits for nothing and nobody holds it.
+-- Finished deliveries only.
 (d.next_attempt_at IS NULL AND d.worker_id IS NULL
  AND coalesce(d.dead_at, d.updated_at) >= d.created_at + %(f_min_ms)s * interval '1 millisecond')
 
@@ -96,13 +94,13 @@ d.event_id = (SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = %(
 d.replay_id = %(f_replay)s
 
 -- name: worker
--- A scalar subquery is asked row by row through the trail's key; EXISTS could become a scan of the whole trail.
+-- A scalar subquery forces one index lookup per row; EXISTS could become a scan of the whole trail.
 (d.worker_id = %(f_worker)s
  OR (SELECT true FROM webhook_delivery_attempts a
       WHERE a.delivery_id = d.id AND a.worker_id = %(f_worker)s LIMIT 1) IS TRUE)
 
 -- name: fenced
--- Refused writes are few: whichever side is shorter is read.
+-- Refused writes are rare, and IN lets the planner start from the smaller side.
 d.id IN (SELECT f.delivery_id FROM webhook_fenced_writes f)
 
 -- name: not_fenced

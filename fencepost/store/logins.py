@@ -1,7 +1,8 @@
-"""How people get in: by a password under a throttle, or by a link that is good for one login.
+"""Dashboard sessions, password logins and single-use login links.
 
-Whoever goes on guessing waits longer each time, and nobody is locked out by others who guess:
-a browser that its user has logged in from before is throttled for itself alone.
+Sessions are stored in the database and expire by its clock, so all processes agree on them. Failed
+logins are throttled. A browser that has logged in before has its own throttle, so an attacker
+cannot lock its user out.
 """
 
 from __future__ import annotations
@@ -18,40 +19,40 @@ from typing import Any, Final, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import class_row, dict_row, scalar_row
+from psycopg.rows import dict_row
 
 from fencepost.accounts import fold_name, is_password
 from fencepost.deliveries.models import Session, User
 from fencepost.deliveries.retry import clean_text
 from fencepost.errors import NotFoundError
 from fencepost.store.audit import log_action, need_transaction
+from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load
 
-# Sessions: who is logged in to the dashboard, from where, and until when.
-#
-# They live in the database, by its clock: every process of the dashboard knows them, none can be
-# made up, and one that is ended is ended everywhere.
-
 _SQL = load("logins.sql")
-_PARTS: Final = {
-    "columns": sql.SQL(load("people.sql").user_columns),
-    "is_open": sql.SQL(_SQL.is_open),
-}
+_COLUMNS = sql.SQL(load("people.sql").user_columns)
+_PARTS: Final = {"columns": _COLUMNS, "is_open": sql.SQL(_SQL.is_open)}
 
 IDLE: Final = timedelta(minutes=30)
 LONGEST: Final = timedelta(hours=12)
 _LIMITS: Final = {"idle": IDLE, "longest": LONGEST}
 _LONGEST_AGENT: Final = 200
 
+LINK_LIFE: Final = timedelta(minutes=15)
+
+_FREE_PER_NAME: Final = 5
+_FREE_PER_NETWORK: Final = 20
+_MAX_NAME_WAIT: Final = 60.0
+_MAX_NETWORK_WAIT: Final = 600.0
+_FAILURES_KEPT: Final = timedelta(hours=1)
+
+Transactions = Callable[[], AbstractContextManager[Connection[Any]]]
+"""Opens a new transaction, which commits if its block succeeds."""
+
 
 @dataclass(frozen=True, slots=True)
 class Client:
-    """Where a request came from; None: it does not say.
-
-    Attributes:
-        address: numeric, behind our own proxies.
-        agent: as the browser called itself.
-    """
+    """The IP address (resolved through trusted proxies) and user agent of a request, if known."""
 
     address: str | None = None
     agent: str | None = None
@@ -63,13 +64,9 @@ NOWHERE: Final = Client()
 def open_session(
     conn: Connection[Any], user_id: UUID, *, client: Client = NOWHERE, by_link: bool = False
 ) -> str:
-    """Open a session, and give the text for its cookie; the database has its hash alone.
+    """Open a session and return its cookie token, of which only a hash is stored.
 
-    Args:
-        conn: the caller commits.
-        user_id: whose.
-        client: where they are.
-        by_link: they came without a password, and may choose one.
+    ``by_link`` marks a login without a password, after which the user may set one.
     """
     conn.execute(_SQL.drop_expired, _LIMITS)
     token = secrets.token_urlsafe(32)
@@ -85,115 +82,75 @@ def open_session(
 
 
 def read_session(conn: Connection[Any], token: str) -> User | None:
-    """Give whose session it is, with the role that they have now; None: it is over, or never was.
+    """Return the session's user with their current role, or None if it is unknown or has ended.
 
-    It is over 30 minutes after it was used last, 12 hours after it began, and as soon as the
-    user is disabled, or has another role or password.
+    It ends after ``IDLE`` without use, after ``LONGEST`` in total, and when the user is disabled or
+    their role or password changes.
     """
     query = sql.SQL(_SQL.read_session).format(**_PARTS)
     params = {"token_hash": session_key(token), **_LIMITS}
-    with conn.cursor(row_factory=class_row(User)) as cur:
-        return cur.execute(query, params).fetchone()
+    return fetch_one(conn, User, query, params)
 
 
 def session_key(token: str) -> bytes:
-    """Give what the database knows a session by, from the text of its cookie."""
+    """Return the hash under which a token is stored."""
     return hashlib.sha256(token.encode(errors="surrogatepass")).digest()
 
 
 def list_open(conn: Connection[Any], keys: Collection[bytes]) -> frozenset[bytes]:
-    """Give those of these sessions that are not over; to be asked about prolongs none.
-
-    Args:
-        conn: reads only.
-        keys: from ``session_key``.
-    """
+    """Return the keys whose sessions are still open, without extending them."""
     query = sql.SQL(_SQL.list_open).format(**_PARTS)
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return frozenset(map(bytes, cur.execute(query, {"token_hashes": list(keys), **_LIMITS})))
+    params = {"token_hashes": list(keys), **_LIMITS}
+    return frozenset(map(bytes, fetch_column(conn, query, params)))
 
 
 def list_sessions(
     conn: Connection[Any], user_id: UUID, *, current: bytes | None = None
 ) -> list[Session]:
-    """List a user's open sessions, the one used last first.
-
-    Args:
-        conn: reads only.
-        user_id: whose.
-        current: the key of the one that asks.
-    """
+    """List a user's open sessions, last used first. ``current`` is the caller's session key."""
     query = sql.SQL(_SQL.list_sessions).format(**_PARTS)
     params = {"user_id": user_id, "current": current, **_LIMITS}
-    with conn.cursor(row_factory=class_row(Session)) as cur:
-        return cur.execute(query, params).fetchall()
+    return fetch_all(conn, Session, query, params)
 
 
 def log_out(conn: Connection[Any], token: str) -> None:
-    """End the session of this cookie, as its owner asks for; one that is over stays over."""
+    """End the session with this token, if it exists."""
     need_transaction(conn)
-    found = conn.execute(_SQL.end_own_session, {"token_hash": session_key(token)}).fetchone()
-    if found is not None:
-        log_action(conn, actor=f"user {found[1]}", action="user.logout", target=str(found[0]))
+    row = conn.execute(_SQL.end_own_session, {"token_hash": session_key(token)}).fetchone()
+    if row is not None:
+        log_action(conn, actor=f"user {row[1]}", action="user.logout", target=str(row[0]))
 
 
 def end_session(conn: Connection[Any], user_id: UUID, session_id: UUID, *, actor: str) -> None:
-    """End one session of a user from elsewhere; NotFoundError when they have no such one."""
+    """End one of a user's sessions, or raise NotFoundError."""
     need_transaction(conn)
-    found = conn.execute(_SQL.end_session, {"id": session_id, "user_id": user_id}).fetchone()
-    if found is None:
+    row = conn.execute(_SQL.end_session, {"id": session_id, "user_id": user_id}).fetchone()
+    if row is None:
         raise NotFoundError(f"There is no session {session_id}.")
-    _log(conn, user_id, actor, 1)
+    log_action(conn, actor=actor, action="user.end_sessions", target=str(user_id), affected=1)
 
 
 def end_sessions(
     conn: Connection[Any], user_id: UUID, *, actor: str, but: bytes | None = None
 ) -> int:
-    """End all sessions of a user, and links that nobody has used yet; give how many there were.
-
-    Args:
-        conn: inside a transaction; the caller commits.
-        user_id: whose.
-        actor: who ends them.
-        but: the key of one that stays.
-    """
+    """Run ``shut_out`` and record it in the audit log. Needs a transaction."""
     need_transaction(conn)
     ended = shut_out(conn, user_id, but=but)
-    _log(conn, user_id, actor, ended)
+    log_action(conn, actor=actor, action="user.end_sessions", target=str(user_id), affected=ended)
     return ended
 
 
 def shut_out(conn: Connection[Any], user_id: UUID, *, but: bytes | None = None) -> int:
-    """Do what ``end_sessions`` does as a part of another act, which is the one to be logged."""
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return cast(
-            "int", cur.execute(_SQL.end_sessions, {"user_id": user_id, "but": but}).fetchone()
-        )
+    """Delete a user's login links and sessions, except ``but``. Return the number of sessions."""
+    return cast("int", fetch_value(conn, _SQL.end_sessions, {"user_id": user_id, "but": but}))
 
 
-def _log(conn: Connection[Any], user_id: UUID, actor: str, ended: int) -> None:
-    log_action(conn, actor=actor, action="user.end_sessions", target=str(user_id), affected=ended)
-
-
-# How people get in: by a password under a throttle, or by a link that is good for one login.
-
-_COLUMNS = sql.SQL(load("people.sql").user_columns)
-
-LINK_LIFE: Final = timedelta(minutes=15)
-
-_FREE_OF_NAME: Final = 5
-_FREE_OF_NETWORK: Final = 20
-_LONGEST_WAIT_OF_NAME: Final = 60.0
-_LONGEST_WAIT_OF_NETWORK: Final = 600.0
-_MEMORY: Final = timedelta(hours=1)
-
-Transactions = Callable[[], AbstractContextManager[Connection[Any]]]
-"""Gives a transaction each time, which commits when its block ends well."""
+# Logging in
 
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """A browser in which a user has logged in before, as its cookie says.
+    """A browser that a user has logged in from before, identified by a cookie.
 
     Source: OWASP, "Slow down online guessing attacks with device cookies".
     """
@@ -204,13 +161,7 @@ class Device:
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """What came of a name and a password.
-
-    Attributes:
-        user: who it is; None: nobody.
-        password_hash: with which they were right.
-        wait_seconds: before the next try is looked at; 0: the name or the password was wrong.
-    """
+    """The result of a password check: a user, a wait if throttled, or neither if it was wrong."""
 
     user: User | None = None
     password_hash: str | None = field(default=None, repr=False)
@@ -219,7 +170,7 @@ class Checked:
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """What came of a login: the text for the cookie and who is in, or neither."""
+    """The result of a login. On success it has the user and the session token."""
 
     user: User | None = None
     session: str | None = field(default=None, repr=False)
@@ -234,19 +185,14 @@ def log_in(
     client: Client = NOWHERE,
     device: Device | None = None,
 ) -> Login:
-    """Check a name and a password, and open a session; the arguments are ``check_login``'s.
-
-    Raises:
-        OverloadedError: too many passwords are being checked.
-    """
-    found = check_login(transactions, name, password, client=client, device=device)
-    if found.user is None:
-        return Login(wait_seconds=found.wait_seconds)
+    """Check credentials with ``check_login`` and open a session."""
+    checked = check_login(transactions, name, password, client=client, device=device)
+    if checked.user is None:
+        return Login(wait_seconds=checked.wait_seconds)
     with transactions() as conn:
         query = sql.SQL(_SQL.confirm_account).format(columns=_COLUMNS)
-        same = {"id": found.user.id, "password_hash": found.password_hash}
-        with conn.cursor(row_factory=class_row(User)) as cur:
-            user = cur.execute(query, same).fetchone()
+        params = {"id": checked.user.id, "password_hash": checked.password_hash}
+        user = fetch_one(conn, User, query, params)
         return Login() if user is None else Login(user, _enter(conn, user, client, by_link=False))
 
 
@@ -258,17 +204,10 @@ def check_login(
     client: Client = NOWHERE,
     device: Device | None = None,
 ) -> Checked:
-    """Check a name and a password.
+    """Check a name and password. No transaction is open during the slow password hash.
 
-    Tries are counted for the name and for the network (IPv4 /24, IPv6 /64), also for names that
-    do not exist; beyond a few failures, each doubles the wait before the next try is looked at.
-
-    Args:
-        transactions: none is open while the password is hashed, which takes long on purpose.
-        name: as it was typed.
-        password: as it was typed.
-        client: where they are.
-        device: what their browser's cookie says; of another account it counts for nothing.
+    Attempts are counted per name, even an unknown one, and per network (IPv4 /24, IPv6 /64), or
+    only per ``device`` if it belongs to this user. After a few failures, each one doubles the wait.
 
     Raises:
         OverloadedError: too many passwords are being checked.
@@ -277,11 +216,11 @@ def check_login(
         need_transaction(conn)
         user, password_hash = _find_account(conn, name)
         if device is not None and user is not None and device.user_id == user.id:
-            limits = [(f"device {device.id[:64]}", _FREE_OF_NAME, _LONGEST_WAIT_OF_NAME)]
+            limits = [(f"device {device.id[:64]}", _FREE_PER_NAME, _MAX_NAME_WAIT)]
         else:
             limits = [
-                (f"network {_network(client.address)}", _FREE_OF_NETWORK, _LONGEST_WAIT_OF_NETWORK),
-                (f"name {fold_name(name)[:200]}", _FREE_OF_NAME, _LONGEST_WAIT_OF_NAME),
+                (f"network {_network(client.address)}", _FREE_PER_NETWORK, _MAX_NETWORK_WAIT),
+                (f"name {fold_name(name)[:200]}", _FREE_PER_NAME, _MAX_NAME_WAIT),
             ]
         for subject, free, longest in limits:
             if wait := _take_attempt(conn, subject, free, longest):
@@ -289,7 +228,7 @@ def check_login(
     if not is_password(password, password_hash):
         return Checked()
     with transactions() as conn:
-        # Its own count ends; that of the network loses this one try.
+        # Reset the count of the name or device, and take this attempt off the network's.
         conn.execute(_SQL.forget_failures, {"subject": limits[-1][0]})
         for subject, *_ in limits[:-1]:
             conn.execute(_SQL.take_back, {"subject": subject})
@@ -297,7 +236,7 @@ def check_login(
 
 
 def make_login_link(conn: Connection[Any], user_id: UUID, *, life: timedelta = LINK_LIFE) -> str:
-    """Make the secret part of a link that is good for one login; an older one of theirs ends."""
+    """Return the token for a single-use login link, replacing the user's previous link."""
     token = secrets.token_urlsafe(32)
     params = {"token_hash": session_key(token), "user_id": user_id, "life": life}
     conn.execute(_SQL.add_login_link, params)
@@ -305,19 +244,18 @@ def make_login_link(conn: Connection[Any], user_id: UUID, *, life: timedelta = L
 
 
 def use_login_link(conn: Connection[Any], token: str, *, client: Client = NOWHERE) -> Login:
-    """Use a link up, and open a session; nobody's when it was used, has expired, or never was."""
+    """Redeem a link and open a session. An unknown, used or expired link yields no user."""
     need_transaction(conn)
     query = sql.SQL(_SQL.use_login_link).format(columns=_COLUMNS)
-    with conn.cursor(row_factory=class_row(User)) as cur:
-        user = cur.execute(query, {"token_hash": session_key(token)}).fetchone()
+    user = fetch_one(conn, User, query, {"token_hash": session_key(token)})
     return Login() if user is None else Login(user, _enter(conn, user, client, by_link=True))
 
 
 def _enter(conn: Connection[Any], user: User, client: Client, *, by_link: bool) -> str:
-    conn.execute(_SQL.drop_failures, {"memory": _MEMORY})
-    how = {"by": "link" if by_link else "password"}
+    conn.execute(_SQL.drop_failures, {"memory": _FAILURES_KEPT})
+    params = {"by": "link" if by_link else "password"}
     log_action(
-        conn, actor=f"user {user.name}", action="user.login", target=str(user.id), params=how
+        conn, actor=f"user {user.name}", action="user.login", target=str(user.id), params=params
     )
     return open_session(conn, user.id, client=client, by_link=by_link)
 
@@ -325,25 +263,24 @@ def _enter(conn: Connection[Any], user: User, client: Client, *, by_link: bool) 
 def _find_account(conn: Connection[Any], name: str) -> tuple[User | None, str | None]:
     query = sql.SQL(_SQL.find_account).format(columns=_COLUMNS)
     with conn.cursor(row_factory=dict_row) as cur:
-        found = cur.execute(query, {"name_key": fold_name(name)}).fetchone()
-    if found is None:
+        row = cur.execute(query, {"name_key": fold_name(name)}).fetchone()
+    if row is None:
         return None, None
-    password_hash = found.pop("password_hash")
-    return User(**found), password_hash
+    password_hash = row.pop("password_hash")
+    return User(**row), password_hash
 
 
 def _take_attempt(conn: Connection[Any], subject: str, free: int, longest: float) -> float:
-    """Count one attempt; give the seconds to wait, and count nothing, where it comes too soon."""
-    params = {"subject": subject, "free": free, "longest": longest, "memory": _MEMORY}
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return cast("float", cur.execute(_SQL.take_attempt, params).fetchone())
+    """Count an attempt and return 0, or return the seconds to wait without counting it."""
+    params = {"subject": subject, "free": free, "longest": longest, "memory": _FAILURES_KEPT}
+    return cast("float", fetch_value(conn, _SQL.take_attempt, params))
 
 
 def _network(address: str | None) -> str:
     try:
-        found = ipaddress.ip_address(address or "")
+        ip = ipaddress.ip_address(address or "")
     except ValueError:
         return "unknown"
-    if isinstance(found, ipaddress.IPv6Address) and found.ipv4_mapped is not None:
-        found = found.ipv4_mapped
-    return str(ipaddress.ip_network((found, 24 if found.version == 4 else 64), strict=False))  # noqa: PLR2004
+    if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
+        ip = ip.ipv4_mapped
+    return str(ipaddress.ip_network((ip, 24 if ip.version == 4 else 64), strict=False))  # noqa: PLR2004

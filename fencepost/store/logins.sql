@@ -1,23 +1,22 @@
--- How people get in: the throttle, and links that log in once. Of what is secret there are hashes here.
--- Sessions: who is logged in. The database has a hash of what the cookie says.
+-- Login throttling, login links and sessions. Secrets are stored only as hashes.
 
 -- name: find_account
 SELECT {columns}, u.password_hash FROM webhook_users u WHERE u.name_key = %(name_key)s AND u.disabled_at IS NULL
 
 -- name: confirm_account
--- Nobody has changed the password since it was looked at, or shut its owner out, and until this commits nobody will.
+-- Confirms that the password is unchanged and the user still enabled, and keeps it so until commit.
 SELECT {columns} FROM webhook_users u
  WHERE u.id = %(id)s AND u.password_hash = %(password_hash)s AND u.disabled_at IS NULL
    FOR SHARE
 
 -- name: add_login_link
--- The newest alone is good.
+-- Only the newest link is valid.
 WITH older AS (DELETE FROM webhook_login_links WHERE user_id = %(user_id)s)
 INSERT INTO webhook_login_links (token_hash, user_id, expires_at)
 VALUES (%(token_hash)s, %(user_id)s, fencepost_now() + %(life)s)
 
 -- name: use_login_link
--- Deleted by the first who comes: it is good for one login.
+-- Deleting the link makes it single-use.
 WITH used AS (
     DELETE FROM webhook_login_links l
      WHERE l.token_hash = %(token_hash)s
@@ -29,8 +28,8 @@ SELECT {columns}
    FOR SHARE OF u
 
 -- name: take_attempt
--- Counted before the password is looked at, under the row's lock: a hundred at once are a hundred.
--- Who must wait is not counted, so that waiting does end.
+-- Counts before the password check and under the row lock, so concurrent attempts all count. Throttled attempts do not
+-- count, or the wait would never end.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 counted AS (
@@ -58,7 +57,7 @@ UPDATE webhook_login_failures SET failures = greatest(failures - 1, 0) WHERE sub
 DELETE FROM webhook_login_failures WHERE last_at <= fencepost_now() - %(memory)s
 
 -- name: is_open
--- Of s and u, at t.now: neither idle nor old, and its user may log in.
+-- Expects a session s, its user u and t.now.
 s.last_seen_at > t.now - %(idle)s AND s.created_at > t.now - %(longest)s AND u.disabled_at IS NULL
 
 -- name: open_session
@@ -66,7 +65,7 @@ INSERT INTO webhook_sessions (token_hash, user_id, address, agent, by_link)
 VALUES (%(token_hash)s, %(user_id)s, %(address)s, %(agent)s, %(by_link)s)
 
 -- name: read_session
--- Idle and absolute limits by the database's clock; looked at often, written once a minute.
+-- Updates last_seen_at at most once a minute.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 found AS MATERIALIZED (
@@ -84,7 +83,7 @@ seen AS (
 SELECT u.id, u.name, u.role, u.disabled_at, u.created_at FROM found u
 
 -- name: list_open
--- As read_session judges them, but being looked at here is no use of a session.
+-- Unlike read_session, this does not count as activity.
 SELECT s.token_hash
   FROM webhook_sessions s
  CROSS JOIN (SELECT fencepost_now() AS now) t
@@ -110,7 +109,7 @@ DELETE FROM webhook_sessions s USING webhook_users u
 RETURNING u.id, u.name
 
 -- name: end_sessions
--- A link that was not used yet is a way in as well.
+-- Unused links also grant access.
 WITH links AS (DELETE FROM webhook_login_links WHERE user_id = %(user_id)s),
 ended AS (
     DELETE FROM webhook_sessions

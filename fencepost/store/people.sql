@@ -1,5 +1,4 @@
--- Users. Passwords are here as argon2id hashes.
--- Tokens for programs. The random part is here as a hash.
+-- Users and API tokens. Passwords (argon2id) and token secrets are stored as hashes.
 
 -- name: user_columns
 u.id, u.name, u.role, u.disabled_at, u.created_at
@@ -23,11 +22,11 @@ SELECT {columns} FROM webhook_users u WHERE u.id = %(id)s
 SELECT {columns} FROM webhook_users u WHERE u.id = %(id)s FOR NO KEY UPDATE
 
 -- name: lock_admins
--- Two who demote each other follow each other here: the second sees that one admin is left.
+-- Serializes admins who demote each other, so the second sees that only one is left.
 SELECT u.id FROM webhook_users u WHERE u.role = 'admin' AND u.disabled_at IS NULL ORDER BY u.id FOR UPDATE
 
 -- name: change_user
--- NULL keeps what there is.
+-- NULL keeps the current value.
 UPDATE webhook_users u
    SET role = coalesce(%(role)s, u.role), password_hash = coalesce(%(password_hash)s, u.password_hash),
        disabled_at = CASE WHEN %(disabled)s::boolean IS NULL THEN u.disabled_at

@@ -1,5 +1,4 @@
--- The one row of settings that the publishing functions obey.
--- What producers call. {schema} is where the tables live: a producer's search_path is its own.
+-- Publishing and its settings. Producers have their own search_path, so their statements name the schema.
 
 -- name: write_publish_settings
 UPDATE webhook_publish_settings
@@ -13,14 +12,14 @@ SELECT require_sealed, max_payload_bytes FROM webhook_publish_settings;
 SELECT id, number, kms_key, wrapped FROM {schema}.webhook_payload_keys();
 
 -- name: can_read_worker_keys
--- An older schema has no such function, and some logins may do nothing but publish.
+-- Older schemas lack this function, and some logins are only allowed to publish.
 SELECT coalesce(has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_worker_keys'), 'EXECUTE'), false);
 
 -- name: read_worker_keys
 SELECT key_checks FROM {schema}.webhook_worker_keys();
 
 -- name: publish_sealed
--- The trace is a setting of the transaction, for every door alike. It is there before the event, whose node hangs on it.
+-- The trace is passed as a transaction setting. The node argument depends on it so that it is set first.
 SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac
   FROM (SELECT set_config('fencepost.traceparent',
                           coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
@@ -30,7 +29,7 @@ SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac
            CASE WHEN t.set IS NOT NULL THEN %(node)s::text END) p;
 
 -- name: publish_sealed_many
--- Missing keys and macs come as empty values: with array_nulls off, a NULL in an array's text would be the word.
+-- Missing keys and MACs are sent as empty values: with array_nulls off, NULL would be parsed as a string.
 SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac
   FROM (SELECT set_config('fencepost.traceparent',
                           coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
@@ -51,7 +50,7 @@ SELECT {schema}.webhook_publish_own(
            %(sealed)b::bytea[], %(node)s::text);
 
 -- name: read_published
--- For tests. Rows of the outbox are in the order of publishing; a worker may have taken some already.
+-- For tests. The outbox is in publishing order, but a worker may already have removed some rows.
 SELECT e.event_type, e.content_type, e.id, o.payload, p.sealed
   FROM {schema}.webhook_events e
   LEFT JOIN {schema}.webhook_outbox o ON o.event_id = e.id

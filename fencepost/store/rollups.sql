@@ -1,15 +1,14 @@
--- Figures by the minute, and by longer stretches. Who writes them holds the lock below; fencepost/store/rollups.py
--- says why each row of the trail is counted once.
+-- Writers hold the lock of take_rollup. rollups.py explains why each trail row is counted exactly once.
 
 -- name: read_idle_time
 SELECT fencepost_now() - p.ran_at FROM webhook_rollup_progress p
 
 -- name: take_rollup
--- One worker at a time, until the transaction ends. A statement of its own: the next ones see what the last holder did.
+-- A separate statement, so that the following ones see what the previous lock holder committed.
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_rollup', 0)) AS is_ours
 
 -- name: read_progress
--- Of the transaction that wrote the row, xmin is the lower half.
+-- xmin holds only the low 32 bits of the transaction id.
 SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest, n.newest - ((n.newest - p.xmin::text::bigint) & 4294967295) AS noted_in,
        CASE WHEN e.edge > p.folded_upto THEN e.edge END AS fold_before,
        CASE WHEN d.day <= p.folded_upto - interval '24 hours' THEN d.day END AS whole_day
@@ -23,15 +22,14 @@ SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest, n.newest - ((n.newest 
         LIMIT 1) d ON true
 
 -- name: pin_plan
--- For this transaction: what has an index is read by it, and what was read is joined and grouped by hashing,
--- whatever the statistics of the moment say. Probes are lateral: they loop all the same. Nor does a batch need the
--- disk to be read: some 15 MB, which the usual 4 MB of memory would have written to files.
+-- Force index scans, hash joins and hash aggregates regardless of statistics; lateral lookups still loop. A batch needs
+-- about 15 MB, which would spill to disk with the default work_mem of 4 MB.
 SELECT set_config(name, 'off', true), set_config('work_mem', '32MB', true)
   FROM unnest('{enable_seqscan, enable_nestloop, enable_mergejoin, enable_sort, jit}'::text[]) AS name
 
 -- name: begin_anew
--- In another cluster, once all is counted that was restored: go on with what was written here since then. Numbers of
--- restored rows come again here; the time tells that those are counted.
+-- After counting the rows restored from another cluster, continue with this cluster's transaction ids. They will repeat
+-- those of restored rows, so begun_at keeps these from being counted again.
 UPDATE webhook_rollup_progress p
    SET upto = %(noted_in)s, pending = '{}',
        begun_at = greatest(p.begun_at, %(ran_at)s, (
@@ -40,7 +38,7 @@ UPDATE webhook_rollup_progress p
 
 -- name: roll_up
 WITH
--- The snapshot with which this very statement reads.
+-- This statement's own snapshot.
 s AS MATERIALIZED (SELECT fencepost_now() AS now, pg_current_snapshot() AS snapshot),
 reach AS MATERIALIZED (
     SELECT s.now, least(%(stop)s, pg_snapshot_xmax(s.snapshot)::text::bigint) AS upto,
@@ -50,7 +48,7 @@ reach AS MATERIALIZED (
 ),
 new AS MATERIALIZED (
     SELECT a.delivery_id, a.seq, a.state, a.created_at,
-           -- The one thing that a row of each kind has to say here.
+           -- The one detail needed from each kind of row.
            a.detail ->> CASE a.state WHEN 'LEASED' THEN 'waited_for' WHEN 'ATTEMPTED' THEN 'attempt'
                                      WHEN 'RETRIED' THEN 'due_at' WHEN 'FAILED' THEN 'class' WHEN 'DLQ' THEN 'reason' END AS note
       FROM webhook_delivery_attempts a
@@ -64,8 +62,8 @@ new_fenced AS MATERIALIZED (
             OR f.written_in = ANY (%(pending)s::bigint[]))
        AND f.noted_at >= %(begun_at)s
 ),
--- By one probe each, whatever the planner believes of their number. Of most, the whole trail is new.
--- Test events and alerts are not the customer's traffic, and count in no figure.
+-- One index lookup per delivery, regardless of the planner's estimate. Usually the whole trail is new. Test events and
+-- alerts are not customer traffic and are left out.
 concerned AS MATERIALIZED (
     SELECT i.*, d.subscription_id
       FROM (SELECT n.delivery_id, min(n.seq) AS first_seq, max(n.seq) AS last_seq, count(*) = max(n.seq) AS is_whole,
@@ -76,7 +74,7 @@ concerned AS MATERIALIZED (
            SELECT d.subscription_id FROM webhook_deliveries d
             WHERE d.id = i.delivery_id AND d.event_type NOT LIKE 'fencepost.%%' OFFSET 0) d
 ),
--- What came before in these trails. It is committed too, but may have been counted long ago.
+-- Earlier rows of these trails, which may have been counted long ago.
 old AS MATERIALIZED (
     SELECT c.delivery_id, a.seq, a.state, a.created_at,
            a.detail ->> CASE a.state WHEN 'ATTEMPTED' THEN 'attempt' WHEN 'RETRIED' THEN 'due_at'
@@ -107,7 +105,7 @@ finish AS MATERIALIZED (
     SELECT p.* FROM pair p
      WHERE p.state = 'DELIVERED' OR (p.state = 'DLQ' AND p.last_state <> 'DISCARDED')
 ),
--- The time that the row ended, divided by fencepost.segments.RULES; and the whole way of what is finished.
+-- The segment that each row ends, split by timeline.RULES, and the total time of finished deliveries.
 span AS (
     SELECT p.subscription_id, p.minute,
            CASE WHEN r.measure = {waiting} THEN CASE p.note {waits} END ELSE r.measure END AS measure,
@@ -169,7 +167,7 @@ counted AS MATERIALIZED (
       FROM happened h
      GROUP BY GROUPING SETS ((h.subscription_id, h.minute), (h.minute))
 ),
--- With what the minute has already: this statement alone writes it.
+-- Merge with the minute's existing cells. There is no concurrent writer.
 merged AS (
     SELECT m.subscription_id, m.minute, m.cell, sum(m.count) AS count
       FROM (SELECT c.subscription_id, c.minute, c.cell, c.count FROM cell c
@@ -211,7 +209,7 @@ progress AS (
 SELECT (SELECT count(*) FROM new) AS rows, r.upto < %(stop)s AS is_caught_up FROM reach r
 
 -- name: add
--- What is there already counts on; the cells are merged.
+-- Adds to the counters. The cells have already been merged.
 ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
    SET received = r.received + EXCLUDED.received, attempts = r.attempts + EXCLUDED.attempts,
        ended = r.ended + EXCLUDED.ended, retries = r.retries + EXCLUDED.retries,
@@ -222,7 +220,7 @@ ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
        fenced = r.fenced + EXCLUDED.fenced, cells = EXCLUDED.cells, counts = EXCLUDED.counts
 
 -- name: fold_minutes
--- Minutes that are old enough become part of their hours, so many at a time: an hour adds up, whatever part came first.
+-- Folds a batch of old minutes into their hours. The order does not matter.
 WITH
 whose AS (SELECT s.id FROM webhook_subscriptions s UNION ALL SELECT {everything}),
 old AS MATERIALIZED (
@@ -279,7 +277,7 @@ written AS (
       LEFT JOIN packed p ON p.subscription_id = c.subscription_id AND p.hour = c.hour
     {add}
 ),
--- What comes late changes a day that was added up: from there on all are, once more.
+-- Late data changes a day that was already summed, so sum again from that day on.
 late AS (
     UPDATE webhook_rollup_progress p SET summed_upto = date_bin('24 hours', c.first, 'epoch')
       FROM (SELECT min(c.hour) AS first FROM counted c) c
@@ -288,7 +286,7 @@ late AS (
 SELECT count(*) FROM old
 
 -- name: forget_hours
--- And what is longer, once the whole of it is as old: of the rest, the hours that are left are read.
+-- Longer periods are deleted once they have fully expired. Until then, readers use their remaining hours.
 WITH
 whose AS (SELECT s.id FROM webhook_subscriptions s UNION ALL SELECT {everything}),
 hours AS (
@@ -302,7 +300,7 @@ DELETE FROM webhook_rollup_sums r
  WHERE r.subscription_id = w.id AND r.minutes = l.minutes AND r.starts_at <= %(before)s - l.minutes * interval '1 minute'
 
 -- name: rows
--- Of one subscription, the minutes, hours or longer stretches that begin in a range of time. One table alone is asked.
+-- One subscription's rollups of one length that start in a time range. Only one of the branches runs.
 SELECT {columns} FROM webhook_rollups r
  WHERE s.minutes <= 60 AND r.subscription_id = o.id AND r.minutes = s.minutes
    AND r.starts_at >= s.since AND r.starts_at < s.until
@@ -313,7 +311,7 @@ SELECT {columns} FROM webhook_rollup_sums r
 OFFSET 0
 
 -- name: sum_up
--- A stretch of time from its parts, of whoever has any: in the place of the sum that is there, if something came late.
+-- Sums a period from its parts for every subscription that has any, replacing an earlier sum.
 WITH
 whose AS (SELECT s.id FROM webhook_subscriptions s UNION ALL SELECT {everything}),
 part AS MATERIALIZED (

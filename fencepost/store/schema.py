@@ -1,4 +1,4 @@
-"""Bring a database to the schema that this version needs."""
+"""Migrations, the schema version check, and the guards generated from the state machine."""
 
 from __future__ import annotations
 
@@ -20,48 +20,39 @@ from sqlalchemy import create_engine, make_url, pool, text
 from fencepost.deliveries.states import FINISHED, HELD, INITIAL, WAITING, Fact, State, legal_moves
 from fencepost.errors import SchemaError
 from fencepost.resources import resource
-from fencepost.store.connections import (
-    connect_as_login,
-    errors_as_ours,
-    in_words,
-    is_lent,
-    prepare_for_migration,
-)
+from fencepost.store import connections
+from fencepost.store.connections import connect_as_login, errors_as_ours, prepare_for_migration
+from fencepost.store.lists import fetch_value
 
 ROLES = ("fencepost_owner", "fencepost_worker", "fencepost_dashboard", "fencepost_producer")
 _LOCK = 0x66656E6365  # "fence": one migration at a time in one database
 
 
 def migrate(url: str, schema: str = "public", *, patience: timedelta = timedelta(minutes=1)) -> str:
-    """Create or update everything Fencepost needs in the database; give its revision then.
+    """Create or upgrade the schema and return its revision.
 
-    Roles are made where they are missing, and the login of ``url`` becomes a member of
-    each, so that one login is enough for a small set-up. Running it again is harmless, and so is
-    running it with an older version than the schema's, as long as that serves it.
+    Creates missing roles and grants them to the login, so a small installation needs only one. It
+    is safe to rerun, after a failure or from an older version that the schema still supports.
 
     Args:
-        url: a direct connection (not through a transaction pooler) whose login may
-            create roles, or in a database where the four roles exist already.
-        schema: where the tables go; made when missing.
-        patience: how long to wait for another migration to end, and to try for a lock that
-            somebody's transaction holds. Nobody is kept waiting for longer than two seconds.
+        url: a direct connection, not a pooler. Needs CREATEROLE unless the roles exist.
+        schema: created if missing.
+        patience: how long to wait for another migration, or to retry a table lock.
 
     Raises:
-        DatabaseUnavailableError: the server does not answer.
-        SchemaError: the server is too old, the login lacks a right, a pooler is in between,
-            somebody was in the way, or the schema is too new; says which. What was done until
-            then stays, and running it again goes on from there.
+        DatabaseUnavailableError: the server is unreachable.
+        SchemaError: the migration cannot run; the message explains why.
     """
     with errors_as_ours(), connect_as_login(url) as conn:
         if conn.info.server_version < 150000:  # noqa: PLR2004 - the form libpq gives it in
             raise SchemaError("Fencepost needs PostgreSQL 15 or later.")
-        if is_lent(conn):
+        if connections.is_lent(conn):
             raise SchemaError(
                 "A migration cannot run through a pooler; set FENCEPOST_DATABASE_URL to the"
                 " database's own address for it."
             )
         prepare_for_migration(conn)
-        _take_turn(conn, patience)
+        _lock(conn, patience)
         try:
             _prepare(conn, schema)
         except psycopg.errors.InsufficientPrivilege as error:
@@ -73,79 +64,70 @@ def migrate(url: str, schema: str = "public", *, patience: timedelta = timedelta
 
 
 def head() -> str:
-    """Give the revision that this version needs."""
-    found = ScriptDirectory.from_config(_config()).get_current_head()
-    if found is None:
+    """Return the revision that this version needs."""
+    latest = ScriptDirectory.from_config(_config()).get_current_head()
+    if latest is None:
         raise SchemaError("The migrations are missing from this installation.")
-    return found
+    return latest
 
 
 def revision(conn: Connection[Any]) -> str | None:
-    """Give the revision that the database is at; None when there is none yet."""
-    found = conn.execute("SELECT to_regclass('fencepost_schema_version')").fetchone()
-    if found is None or found[0] is None:
+    """Return the database's revision, or None if it was never migrated."""
+    if fetch_value(conn, "SELECT to_regclass('fencepost_schema_version')") is None:
         return None
-    row = conn.execute("SELECT version_num FROM fencepost_schema_version").fetchone()
-    return None if row is None else str(row[0])
+    return fetch_value(conn, "SELECT version_num FROM fencepost_schema_version")
 
 
 def check_revision(conn: Connection[Any]) -> None:
-    """Refuse to work on a schema that does not serve this version.
+    """Raise SchemaError if the schema is missing, too old or too new for this version.
 
-    A newer one does, until a revision takes away what this version uses: then that says from
-    which revision on programs can live with it, in ``serves_from``.
-
-    Raises:
-        SchemaError: it is missing, too old, or too new; says what to do.
+    A newer schema is fine unless a breaking revision has raised ``serves_from`` above ours.
     """
-    found, needed = revision(conn), head()
-    if found is None:
+    current, needed = revision(conn), head()
+    if current is None:
         raise SchemaError("This database has no Fencepost schema; run `fencepost migrate`.")
-    if found < needed:
-        raise SchemaError(f"The schema is at {found}, this version needs {needed};"
+    if current < needed:
+        raise SchemaError(f"The schema is at {current}, this version needs {needed};"
                           " run `fencepost migrate`.")  # fmt: skip
-    if found == needed:
+    if current == needed:
         return
     row = conn.execute("SELECT serves_from FROM fencepost_schema_version").fetchone()
     if row is not None and row[0] > needed:
-        raise SchemaError(f"The schema is at {found} and serves versions from {row[0]} on,"
-                          f" this one is of {needed}; upgrade Fencepost.")  # fmt: skip
+        raise SchemaError(f"The schema is at {current} and serves versions from {row[0]} on,"
+                          f" but this one is {needed}; upgrade Fencepost.")  # fmt: skip
 
 
-def _take_turn(conn: Connection[Any], patience: timedelta) -> None:
-    """Let one migration at a time into the database; the next finds it done."""
-    conn.execute("SELECT set_config('lock_timeout', %s, false)", (in_words(patience),))
+def _lock(conn: Connection[Any], patience: timedelta) -> None:
+    """Take the lock that serializes migrations."""
+    conn.execute("SELECT set_config('lock_timeout', %s, false)", (connections.in_words(patience),))
     try:
         conn.execute("SELECT pg_advisory_lock(%s)", (_LOCK,))
     except psycopg.errors.LockNotAvailable as error:
         raise SchemaError(
-            "Another `fencepost migrate` is at work on this database; run this one again when"
-            " it has ended."
+            "Another `fencepost migrate` is running on this database; run this one again when"
+            " it has finished."
         ) from error
 
 
 def _prepare(conn: Connection[Any], schema: str) -> None:
-    """Make the roles and the schema, as the login itself."""
+    """Create the roles and the schema, as the login itself."""
     for role in ROLES:
-        _settle_race(partial(_ensure_role, conn, role))
+        _retry_race(partial(_ensure_role, conn, role))
     owner, others = sql.Identifier(ROLES[0]), sql.SQL(", ").join(map(sql.Identifier, ROLES[1:]))
-    place = sql.Identifier(schema)
-    exists = conn.execute("SELECT 1 FROM pg_namespace WHERE nspname = %s", (schema,)).fetchone()
-    if not exists:
-        conn.execute(sql.SQL("CREATE SCHEMA {}").format(place))
-    may = conn.execute(
-        "SELECT has_schema_privilege(%s, %s, 'CREATE')", (ROLES[0], schema)
-    ).fetchone()
-    if may is not None and not may[0]:
-        conn.execute(sql.SQL("GRANT USAGE, CREATE ON SCHEMA {} TO {}").format(place, owner))
-    conn.execute(sql.SQL("GRANT USAGE ON SCHEMA {} TO {}").format(place, others))
-    _settle_race(partial(_show_transactions, conn))
+    name = sql.Identifier(schema)
+    if not conn.execute("SELECT 1 FROM pg_namespace WHERE nspname = %s", (schema,)).fetchone():
+        conn.execute(sql.SQL("CREATE SCHEMA {}").format(name))
+    allowed = conn.execute("SELECT has_schema_privilege(%s, %s, 'CREATE')", (ROLES[0], schema))
+    if allowed.fetchone() == (False,):
+        conn.execute(sql.SQL("GRANT USAGE, CREATE ON SCHEMA {} TO {}").format(name, owner))
+    conn.execute(sql.SQL("GRANT USAGE ON SCHEMA {} TO {}").format(name, others))
+    _retry_race(partial(_show_transactions, conn))
 
 
 def _show_transactions(conn: Connection[Any]) -> None:
-    """Let our programs see how old a transaction is, if this login may let anybody."""
-    may = conn.execute("SELECT pg_has_role('pg_read_all_stats', 'MEMBER WITH ADMIN OPTION')")
-    if may.fetchone() == (True,):
+    """Allow our roles to see transaction ages, if this login can grant that."""
+    allowed = conn.execute("SELECT pg_has_role('pg_read_all_stats', 'MEMBER WITH ADMIN OPTION')")
+    if allowed.fetchone() == (True,):
         conn.execute("GRANT pg_read_all_stats TO fencepost_worker, fencepost_dashboard")
 
 
@@ -153,7 +135,7 @@ def _ensure_role(conn: Connection[Any], role: str) -> None:
     name = sql.Identifier(role)
     if not conn.execute("SELECT 1 FROM pg_roles WHERE rolname = %s", (role,)).fetchone():
         conn.execute(sql.SQL("CREATE ROLE {} NOLOGIN").format(name))
-    # From 16 on, who creates a role may hand it out, but does not belong to it.
+    # Since PostgreSQL 16, a role's creator can grant it but cannot SET ROLE to it.
     belongs = conn.execute(
         "SELECT rolsuper OR EXISTS (SELECT FROM pg_auth_members m"
         " JOIN pg_roles g ON g.oid = m.roleid WHERE g.rolname = %s AND m.member = r.oid"
@@ -165,8 +147,8 @@ def _ensure_role(conn: Connection[Any], role: str) -> None:
         conn.execute(sql.SQL("GRANT {} TO CURRENT_USER").format(name))
 
 
-def _settle_race(step: Callable[[], None]) -> None:
-    """Repeat a step on roles, which all databases share, while another does it too."""
+def _retry_race(step: Callable[[], None]) -> None:
+    """Retry a change to roles, which can race with a migration of another database."""
     for attempt in range(20):
         try:
             return step()
@@ -186,7 +168,7 @@ def _config() -> Config:
 
 
 def _upgrade(url: str, schema: str, patience: timedelta) -> str:
-    """Run the revisions as the owner role, which everything then belongs to."""
+    """Run the revisions as the owner role, so that it owns every object."""
 
     def open_connection() -> Connection[Any]:
         conn = connect_as_login(url)
@@ -202,21 +184,21 @@ def _upgrade(url: str, schema: str, patience: timedelta) -> str:
         connection.execute(text("SET ROLE fencepost_owner"))
         connection.execute(text(f"SET search_path = {quoted}, pg_temp"))
         connection.commit()
-        ours: Any = connection.connection.driver_connection
-        found = revision(ours)
-        if found is not None and found > head():
-            check_revision(ours)
-            return found
+        raw: Any = connection.connection.driver_connection
+        current = revision(raw)
+        if current is not None and current > head():
+            check_revision(raw)
+            return current
         connection.commit()
         config = _config()
         config.attributes.update(connection=connection, schema=schema)
-        _insist(partial(command.upgrade, config, "head"), connection.rollback, patience)
+        _retry_locks(partial(command.upgrade, config, "head"), connection.rollback, patience)
         connection.commit()
     return head()
 
 
-def _insist(step: Callable[[], None], undo: Callable[[], None], patience: timedelta) -> None:
-    """Repeat a step that gave up on a lock, with time for those whom it kept waiting."""
+def _retry_locks(step: Callable[[], None], undo: Callable[[], None], patience: timedelta) -> None:
+    """Retry a step that failed to get a lock, pausing so that blocked queries can run."""
     until = time.monotonic() + patience.total_seconds()
     while True:
         try:
@@ -225,23 +207,19 @@ def _insist(step: Callable[[], None], undo: Callable[[], None], patience: timede
             undo()
             if time.monotonic() > until:
                 raise SchemaError(
-                    "A transaction is in the way of the migration; find it in pg_stat_activity by"
+                    "A transaction is blocking the migration; find it in pg_stat_activity by"
                     " its xact_start, end it, and run `fencepost migrate` again."
                 ) from error
             threading.Event().wait(1)
 
 
-# What the revisions in ``migrations/versions`` do alike.
+# Helpers for the revisions in migrations/versions
 
 
 def execute_sql(*names: str) -> Connection[Any]:
-    """Execute files of ``migrations/sql`` in the revision's transaction.
+    """Run files from ``migrations/sql`` in the revision's transaction; return its connection.
 
-    No statement of it waits for a lock for longer than two seconds: whoever comes behind it
-    would wait, too.
-
-    Returns:
-        The connection, for what else the revision does.
+    Lock waits time out after two seconds, because other queries queue up behind them.
     """
     conn = cast("Connection[Any]", op.get_bind().connection.driver_connection)
     conn.execute("SET LOCAL lock_timeout = '2s'")
@@ -250,26 +228,22 @@ def execute_sql(*names: str) -> Connection[Any]:
     return conn
 
 
-# The database's own guards on deliveries and trail, generated from the table of legal moves.
-
-
 def _listed(words: Iterable[str]) -> str:
     return ", ".join(f"'{word}'" for word in sorted(words))
 
 
 def moves_in_sql() -> list[str]:
-    """Write every legal pair as ``FROM>TO+ROWS``, the form that the trigger compares."""
+    """Return the legal transitions as ``FROM>TO+ROWS``, the form that the trigger compares."""
     return sorted(f"{origin}>{to}+{rows}" for (origin, to), rows in legal_moves().items())
 
 
 def statements() -> Iterator[str]:
-    """Give the DDL that puts the guards in place, replacing older ones.
+    """Yield the DDL that installs or replaces the guards on deliveries and the trail.
 
-    A change of ``states.TRANSITIONS`` needs a new migration that runs these again; a
-    test reads the guards back from the catalog and compares them with the table.
+    A change to ``states.TRANSITIONS`` needs a migration that runs this again; a test checks that.
 
-    Locks: ACCESS EXCLUSIVE on both tables, for the length of a catalog change; the
-    CHECKs are validated, which reads the table: a later revision adds them NOT VALID first.
+    Locks: ACCESS EXCLUSIVE on both tables. Validating the CHECKs reads the tables, so a future
+    revision should add them NOT VALID first.
     """
     held, unfinished = _listed(HELD), _listed(WAITING | HELD)
     deliveries = "ALTER TABLE webhook_deliveries"
@@ -278,7 +252,7 @@ def statements() -> Iterator[str]:
         # A lease exists exactly while a worker holds the delivery.
         "held_has_lease": f"(current_state IN ({held})) = (worker_id IS NOT NULL)"
         " AND (worker_id IS NULL) = (lease_expires_at IS NULL)",
-        # So the indexes need not name the state: waiting is what is due and in nobody's hands.
+        # Lets indexes omit the state: a waiting delivery has a due time and no worker.
         "unfinished_has_due": f"(current_state IN ({unfinished})) = (next_attempt_at IS NOT NULL)",
         "dead_says_why": "(current_state = 'DLQ') = (dead_at IS NOT NULL)"
         " AND (dead_at IS NULL) = (dead_reason IS NULL)",
@@ -292,22 +266,21 @@ def statements() -> Iterator[str]:
         f" CHECK (state IN ({_listed([*State, *Fact])}))"
     )
 
-    # The legality lives in WHEN clauses: the function is called only to raise.
+    # The WHEN clauses do the checking. The function is only called to raise the error.
     yield from _trigger(
         "webhook_deliveries_legal_move",
         "BEFORE UPDATE",
-        # A pair of states that the table has, with exactly the trail rows that it writes;
-        # or the same state and no trail row: a heartbeat.
+        # Allow a legal transition with its exact number of trail rows, or a heartbeat.
         "(OLD.current_state || '>' || NEW.current_state || '+' || (NEW.seq - OLD.seq)"
         f" <> ALL (ARRAY[{_listed(moves_in_sql())}])"
         " AND NOT (NEW.current_state = OLD.current_state AND NEW.seq = OLD.seq))"
-        # The token rises by one at each claim and never else; the count at each attempt.
+        # Only a claim increments the token, and only an attempt increments the count.
         " OR NEW.fencing_token <> OLD.fencing_token + (CASE WHEN NEW.current_state = 'LEASED'"
         " AND OLD.current_state <> 'LEASED' THEN 1 ELSE 0 END)"
         " OR NEW.attempt_count <> OLD.attempt_count + (CASE WHEN NEW.current_state = 'ATTEMPTED'"
         " AND OLD.current_state <> 'ATTEMPTED' THEN 1 ELSE 0 END)"
         " OR NEW.budget_start < OLD.budget_start"
-        # A lease passes from one worker to another only by way of a claim.
+        # A lease changes workers only through a claim.
         " OR (OLD.worker_id IS NOT NULL AND NEW.worker_id IS NOT NULL"
         " AND NEW.worker_id <> OLD.worker_id)"
         " OR (NEW.id, NEW.event_id, NEW.subscription_id, NEW.event_type, NEW.created_at)"
@@ -329,7 +302,7 @@ def statements() -> Iterator[str]:
 
 
 def _trigger(name: str, event: str, condition: str) -> Iterator[str]:
-    """ALWAYS, so that a replication role does not switch it off."""
+    """Yield the DDL for a trigger that fires regardless of ``session_replication_role``."""
     yield (
         f"CREATE OR REPLACE TRIGGER {name} {event} ON webhook_deliveries FOR EACH ROW"
         f" WHEN ({condition}) EXECUTE FUNCTION webhook_refuse_move()"

@@ -1,7 +1,8 @@
-"""Subscriptions, as people configure them.
+"""Subscriptions and their signing secrets.
 
-What changes one needs a transaction of its caller, and writes itself to the log of actions
-in it. URLs, header values and signing secrets are sealed before they reach the database.
+Every change needs a transaction and writes to the audit log in it. An unknown or removed id raises
+NotFoundError. URLs, header values and secrets are sealed before they reach the database, which
+raises KeyUnavailableError if the workers have none of the keyring's keys.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Any, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import dict_row, kwargs_row, scalar_row
+from psycopg.rows import dict_row, kwargs_row
 
 from fencepost.deliveries.filters import Page, Position, parse_id
 from fencepost.deliveries.models import Subscription
@@ -27,8 +28,8 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.events import to_like
-from fencepost.store.audit import log_action, need_transaction
-from fencepost.store.lists import fetch_page
+from fencepost.store.audit import log_change, need_transaction
+from fencepost.store.lists import fetch_page, fetch_value
 from fencepost.store.queries import load
 from fencepost.store.workers import keyring_for_workers
 from fencepost.subscriptions import signing
@@ -50,20 +51,7 @@ _COLUMNS = sql.SQL(_SQL.columns)
 def add_subscription(
     conn: Connection[Any], endpoint_keyring: Keyring, spec: SubscriptionSpec, *, actor: str
 ) -> tuple[Subscription, str]:
-    """Add a subscription; it meets the events that are published from now on.
-
-    Args:
-        conn: inside a transaction; the caller commits.
-        endpoint_keyring: seals its URL, header values and secret.
-        spec: from ``read_spec``.
-        actor: who adds it.
-
-    Returns:
-        The subscription, and its signing secret, which is shown this once.
-
-    Raises:
-        KeyUnavailableError: the workers have none of the keys.
-    """
+    """Add a subscription to future events. Return it and its secret, which is shown only once."""
     need_transaction(conn)
     endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
     with conn.cursor(row_factory=dict_row) as cur:
@@ -103,24 +91,15 @@ def find_duplicate(
 def get_subscription(
     conn: Connection[Any], subscription_id: UUID, *, with_removed: bool = False
 ) -> Subscription:
-    """Give one subscription, also a removed one where ``with_removed`` is set.
-
-    Raises:
-        NotFoundError: there is none with this id, or it was removed.
-    """
-    found = _require(_run(conn, _SQL.get_subscription, {"id": subscription_id}), subscription_id)
-    if found.removed_at is not None and not with_removed:
+    """Return the subscription with this id."""
+    sub = _require(_run(conn, _SQL.get_subscription, {"id": subscription_id}), subscription_id)
+    if sub.removed_at is not None and not with_removed:
         raise NotFoundError(f"Subscription {subscription_id} was removed.")
-    return found
+    return sub
 
 
 def find_subscription(conn: Connection[Any], text: str) -> Subscription:
-    """Give the subscription with this id, or else with this name.
-
-    Raises:
-        NotFoundError: there is none.
-        ConflictError: several have this name.
-    """
+    """Return a subscription by id or name. Raise ConflictError if the name is ambiguous."""
     wanted = parse_id(text)
     if wanted is not None:
         return get_subscription(conn, wanted)
@@ -130,12 +109,12 @@ def find_subscription(conn: Connection[Any], text: str) -> Subscription:
         raise NotFoundError(f"There is no subscription named {text!r}.") from error
     query = sql.SQL(_SQL.find_by_name).format(columns=_COLUMNS)
     with conn.cursor(row_factory=kwargs_row(_subscription)) as cur:
-        found = cur.execute(query, {"name": name}).fetchall()
-    if not found:
+        matches = cur.execute(query, {"name": name}).fetchall()
+    if not matches:
         raise NotFoundError(f"There is no subscription named {text!r}.")
-    if len(found) > 1:
+    if len(matches) > 1:
         raise ConflictError(f"Several subscriptions are named {text!r}; give the id of one.")
-    return found[0]
+    return matches[0]
 
 
 def list_subscriptions(
@@ -146,7 +125,7 @@ def list_subscriptions(
     before: Position | None = None,
     with_removed: bool = False,
 ) -> Page[Subscription]:
-    """List subscriptions, the newest first, without the removed ones unless they are asked for."""
+    """List subscriptions, newest first."""
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_subscriptions),
@@ -161,13 +140,7 @@ def list_subscriptions(
 
 
 def lock_subscription(conn: Connection[Any], subscription_id: UUID) -> Subscription:
-    """Give one subscription, and keep others from changing it until the transaction ends.
-
-    Take it before ``read_change``, which judges the change against what is there.
-
-    Raises:
-        NotFoundError: there is none with this id, or it was removed.
-    """
+    """Lock and return a subscription. Do this before validating a change with ``read_change``."""
     need_transaction(conn)
     return _require(_run(conn, _SQL.lock_subscription, {"id": subscription_id}), subscription_id)
 
@@ -180,28 +153,19 @@ def update_subscription(
     *,
     actor: str,
 ) -> Subscription:
-    """Change a subscription; requests that are built from now on follow it.
-
-    Args:
-        conn: inside the transaction of ``lock_subscription``; the caller commits.
-        endpoint_keyring: seals what is new; opens the secrets when the scheme changes, and the
-            headers when some of them stay.
-        subscription_id: which one.
-        change: from ``read_change``.
-        actor: who changes it.
+    """Apply a change from ``read_change``. It affects every request built from now on.
 
     Raises:
-        NotFoundError: there is none with this id, or it was removed.
-        InvalidInputError: ``signature_scheme``: a secret in use cannot sign in it; ``headers``:
-            they are too long together.
-        KeyUnavailableError: the workers have none of the keys, or the headers cannot be opened.
+        InvalidInputError: an active secret does not fit the new scheme, or the headers are too
+            long.
+        KeyUnavailableError: the stored headers cannot be decrypted.
     """
-    was = lock_subscription(conn, subscription_id)
+    previous = lock_subscription(conn, subscription_id)
     if change.endpoint is not None or change.headers is not None:
         endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
-    if change.terms.signature_scheme != was.signature_scheme:
+    if change.terms.signature_scheme != previous.signature_scheme:
         rows = conn.execute(_SQL.list_secrets, {"id": subscription_id})
-        check_secrets(endpoint_keyring, was.id, rows, change.terms.signature_scheme)
+        check_secrets(endpoint_keyring, previous.id, rows, change.terms.signature_scheme)
     headers = change.headers
     if headers and MASK in headers.values():
         ((stored,),) = conn.execute(_SQL.get_headers, {"id": subscription_id})
@@ -212,61 +176,42 @@ def update_subscription(
         **seal_endpoint(endpoint_keyring, subscription_id, change.endpoint),
         **seal_headers(endpoint_keyring, subscription_id, headers),
     }
-    found = _require(_run(conn, _SQL.update_subscription, params), subscription_id)
-    before, now = asdict(was), asdict(found)
+    updated = _require(_run(conn, _SQL.update_subscription, params), subscription_id)
+    before, now = asdict(previous), asdict(updated)
     changed = {name: now[name] for name in now if now[name] != before[name]}
     if change.headers is not None:
         changed["headers"] = "replaced"
-    _log(conn, "update", found, actor, **changed)
-    return found
+    _log(conn, "update", updated, actor, **changed)
+    return updated
 
 
 def pause_subscription(
     conn: Connection[Any], subscription_id: UUID, *, reason: str | None = None, actor: str
 ) -> Subscription:
-    """Hold a subscription's deliveries until it is resumed; pausing it twice changes nothing.
-
-    Args:
-        conn: inside a transaction; the caller commits.
-        subscription_id: which one.
-        reason: shown to everybody; None: says who paused it.
-        actor: who pauses it.
-
-    Raises:
-        NotFoundError: there is none with this id, or it was removed.
-        InvalidInputError: ``reason``.
-    """
-    was = lock_subscription(conn, subscription_id)
+    """Hold a subscription's deliveries until it is resumed. Does nothing if already paused."""
+    previous = lock_subscription(conn, subscription_id)
     why = check_line(reason or f"paused by {actor}", field="reason", longest=LONGEST_REASON)
     paused = _run(conn, _SQL.pause_subscription, {"id": subscription_id, "reason": why})
     if paused is not None:
         _log(conn, "pause", paused, actor, reason=why)
-    return paused or was
+    return paused or previous
 
 
 def resume_subscription(
     conn: Connection[Any], subscription_id: UUID, *, actor: str
 ) -> Subscription:
-    """Send a paused subscription's held deliveries; resuming it twice changes nothing.
-
-    Raises:
-        NotFoundError: there is none with this id, or it was removed.
-    """
-    was = lock_subscription(conn, subscription_id)
+    """Release a subscription's held deliveries. Does nothing if it is not paused."""
+    previous = lock_subscription(conn, subscription_id)
     resumed = _run(conn, _SQL.resume_subscription, {"id": subscription_id})
     if resumed is not None:
         _log(conn, "resume", resumed, actor)
-    return resumed or was
+    return resumed or previous
 
 
 def remove_subscription(
     conn: Connection[Any], subscription_id: UUID, *, actor: str
 ) -> Subscription:
-    """Remove a subscription: workers dead-letter what still waits for it; its history stays.
-
-    Raises:
-        NotFoundError: there is none with this id, or it was removed before.
-    """
+    """Remove a subscription but keep its history. Workers dead-letter its pending deliveries."""
     lock_subscription(conn, subscription_id)
     query = _SQL.remove_subscription
     removed = _require(_run(conn, query, {"id": subscription_id}), subscription_id)
@@ -292,63 +237,58 @@ def _run(conn: Connection[Any], query: str, params: Mapping[str, Any]) -> Subscr
         return cur.execute(composed, params).fetchone()
 
 
-def _require(found: Subscription | None, subscription_id: UUID) -> Subscription:
-    if found is None:
+def _require(sub: Subscription | None, subscription_id: UUID) -> Subscription:
+    if sub is None:
         raise NotFoundError(f"There is no subscription {subscription_id}.")
-    return found
+    return sub
 
 
 def _log(
-    conn: Connection[Any], verb: str, found: Subscription, actor: str, /, **asked: object
+    conn: Connection[Any], verb: str, sub: Subscription, actor: str, /, **params: object
 ) -> None:
-    action, target = f"subscription.{verb}", str(found.id)
-    log_action(conn, actor=actor, action=action, target=target, params=asked, affected=1)
+    log_change(conn, actor, f"subscription.{verb}", sub.id, params)
 
 
-# The sealed columns of a subscription, each bound to the row it stands in.
+# Sealed columns. The encryption context binds each value to its row.
 
 
 def seal_endpoint(
-    keyring: Keyring, subscription_id: UUID, found: Endpoint | None
+    keyring: Keyring, subscription_id: UUID, endpoint: Endpoint | None
 ) -> dict[str, Any]:
-    """Give the columns of a URL; all None where it stays as it is."""
-    if found is None:
+    """Return the column values for a URL, all None if it is unchanged."""
+    if endpoint is None:
         return dict.fromkeys(("endpoint_sealed", "endpoint_origin", "endpoint_masked"))
     context = ("endpoint", str(subscription_id))
     return {
-        "endpoint_sealed": keyring.seal(found.url.encode(), context=context),
-        "endpoint_origin": found.origin,
-        "endpoint_masked": found.masked,
+        "endpoint_sealed": keyring.seal(endpoint.url.encode(), context=context),
+        "endpoint_origin": endpoint.origin,
+        "endpoint_masked": endpoint.masked,
     }
 
 
 def seal_headers(
-    keyring: Keyring, subscription_id: UUID, found: Mapping[str, str] | None
+    keyring: Keyring, subscription_id: UUID, headers: Mapping[str, str] | None
 ) -> dict[str, Any]:
-    """Give the columns of custom headers; all None where they stay as they are."""
-    if found is None:
+    """Return the column values for custom headers, all None if they are unchanged."""
+    if headers is None:
         return {"headers_sealed": None, "header_names": None}
-    text = json.dumps(dict(found), separators=(",", ":")).encode()
+    text = json.dumps(dict(headers), separators=(",", ":")).encode()
     context = ("headers", str(subscription_id))
     return {
-        "headers_sealed": keyring.seal(text, context=context) if found else None,
-        "header_names": list(found),
+        "headers_sealed": keyring.seal(text, context=context) if headers else None,
+        "header_names": list(headers),
     }
 
 
 def unmask(
     keyring: Keyring, subscription_id: UUID, given: Mapping[str, str], stored: bytes
 ) -> dict[str, str]:
-    """Put the stored values of custom headers in the place of masks.
-
-    Raises:
-        InvalidInputError: ``headers``; they are too long together.
-    """
+    """Replace masked header values with the stored ones, and validate the result."""
     opened = json.loads(keyring.open(stored, context=("headers", str(subscription_id))))
     values = {name.lower(): value for name, value in opened.items()}
-    found = {n: values[n.lower()] if value == MASK else value for n, value in given.items()}
-    check_headers(found)
-    return found
+    headers = {n: values[n.lower()] if value == MASK else value for n, value in given.items()}
+    check_headers(headers)
+    return headers
 
 
 def seal_secret(keyring: Keyring, subscription_id: UUID, secret_id: UUID, text: str) -> bytes:
@@ -356,20 +296,14 @@ def seal_secret(keyring: Keyring, subscription_id: UUID, secret_id: UUID, text: 
     return keyring.seal(text.encode(), context=_secret_context(subscription_id, secret_id))
 
 
+def _secret_context(subscription_id: UUID, secret_id: UUID) -> tuple[str, ...]:
+    return ("signing-secret", str(subscription_id), str(secret_id))
+
+
 def check_secrets(
     keyring: Keyring, subscription_id: UUID, rows: Iterable[tuple[UUID, bytes]], scheme: str
 ) -> None:
-    """Make sure that secrets in use can sign in another scheme.
-
-    Args:
-        keyring: opens them.
-        subscription_id: whose they are.
-        rows: their ids and sealed forms.
-        scheme: the one that is wanted.
-
-    Raises:
-        InvalidInputError: ``signature_scheme``.
-    """
+    """Raise InvalidInputError unless every ``(id, sealed)`` secret can sign with this scheme."""
     for secret_id, sealed in rows:
         text = keyring.open(sealed, context=_secret_context(subscription_id, secret_id)).decode()
         try:
@@ -377,16 +311,12 @@ def check_secrets(
         except InvalidInputError:
             raise InvalidInputError(
                 "signature_scheme",
-                f"signature_scheme: the present secret cannot sign as {scheme!r};"
-                " rotate it, and revoke the old one, first",
+                f"signature_scheme: the current secret cannot sign as {scheme!r};"
+                " first rotate it and revoke the old one",
             ) from None
 
 
-def _secret_context(subscription_id: UUID, secret_id: UUID) -> tuple[str, ...]:
-    return ("signing-secret", str(subscription_id), str(secret_id))
-
-
-# Signing secrets that change while receivers still hold the old ones.
+# Secret rotation
 
 
 def rotate_secret(
@@ -397,32 +327,17 @@ def rotate_secret(
     overlap: timedelta = signing.OVERLAP,
     actor: str,
 ) -> tuple[Subscription, str]:
-    """Make a new signing secret; the old one signs beside it for the overlap.
+    """Create a signing secret. Return the subscription and the secret, which is shown only once.
 
-    Args:
-        conn: inside a transaction; the caller commits.
-        endpoint_keyring: seals the secret.
-        subscription_id: of the subscription.
-        overlap: 0 to 30 days; at most three secrets are valid at once, older ones end now.
-        actor: who rotates it.
-
-    Returns:
-        The subscription, and the new secret, which is shown this once.
-
-    Raises:
-        NotFoundError: there is no such subscription, or it was removed.
-        InvalidInputError: ``overlap_seconds``.
-        KeyUnavailableError: the workers have none of the keys.
+    The old secret stays valid for ``overlap`` (0 to 30 days). At most three are valid at a time;
+    older ones expire immediately.
     """
     if not timedelta(0) <= overlap <= signing.LONGEST_OVERLAP:
-        raise InvalidInputError(
-            "overlap_seconds",
-            f"overlap_seconds must be from 0 to {signing.LONGEST_OVERLAP.total_seconds():.0f}",
-        )
+        longest = int(signing.LONGEST_OVERLAP.total_seconds())
+        raise InvalidInputError("overlap_seconds", f"overlap_seconds must be from 0 to {longest}")
     endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
-    found = lock_subscription(conn, subscription_id)
-    with conn.cursor(row_factory=dict_row) as cur:
-        secret_id = (cur.execute(_SQL.make_ids).fetchone() or {})["secret_id"]
+    sub = lock_subscription(conn, subscription_id)
+    ((_, secret_id),) = conn.execute(_SQL.make_ids)
     secret = signing.generate_secret()
     params = {
         "id": subscription_id,
@@ -431,53 +346,32 @@ def rotate_secret(
         "overlap": overlap,
     }
     conn.execute(sql.SQL(_SQL.rotate_secret).format(columns=sql.SQL("id")), params)
-    _audit_secret(conn, found, actor, "rotate_secret", {"overlap_seconds": overlap.total_seconds()})
-    return found, secret
+    _log(conn, "rotate_secret", sub, actor, overlap_seconds=overlap.total_seconds())
+    return sub, secret
 
 
 def revoke_secret(conn: Connection[Any], subscription_id: UUID, *, actor: str) -> int:
-    """End every secret but the current one at once; give how many were ended.
-
-    Raises:
-        NotFoundError: there is no such subscription, or it was removed.
-    """
-    found = lock_subscription(conn, subscription_id)
-    with conn.cursor(row_factory=scalar_row) as cur:
-        ended = cast("int", cur.execute(_SQL.revoke_secrets, {"id": found.id}).fetchone())
-    _audit_secret(conn, found, actor, "revoke_secret", {"ended": ended})
+    """Expire all secrets except the current one, and return how many there were."""
+    sub = lock_subscription(conn, subscription_id)
+    ended = cast("int", fetch_value(conn, _SQL.revoke_secrets, {"id": sub.id}))
+    _log(conn, "revoke_secret", sub, actor, ended=ended)
     return ended
 
 
 def has_old_secrets(conn: Connection[Any], subscription_id: UUID) -> bool:
-    """Say whether other secrets than the newest one still sign."""
+    """Return whether any secret other than the newest is still valid."""
     return len(conn.execute(_SQL.list_secrets, {"id": subscription_id}).fetchall()) > 1
-
-
-def _audit_secret(
-    conn: Connection[Any], found: Subscription, actor: str, what: str, params: dict[str, object]
-) -> None:
-    action = f"subscription.{what}"
-    log_action(conn, actor=actor, action=action, target=str(found.id), params=params, affected=1)
-
-
-# The whole URLs of endpoints: they can hold tokens, and are for admins alone.
 
 
 def open_urls(
     conn: Connection[Any], endpoint_keyring: Keyring, ids: Collection[UUID]
 ) -> dict[UUID, str]:
-    """Open the URLs of subscriptions; one whose key is away is left out.
-
-    Args:
-        conn: reads only.
-        endpoint_keyring: opens them.
-        ids: of subscriptions, removed ones too.
-    """
+    """Decrypt full URLs, skipping any that fail. They may hold tokens: show them only to admins."""
     opened = {}
     for id_, sealed in conn.execute(_SQL.list_endpoints, {"ids": list(ids)}):
         try:
             url = endpoint_keyring.open(sealed, context=("endpoint", str(id_)))
         except (KeyUnavailableError, UndecryptableError):
-            continue  # what is masked says where it leads, too
+            continue  # callers fall back to the masked URL
         opened[id_] = url.decode()
     return opened

@@ -1,4 +1,4 @@
--- Subscriptions: what people configure. Whoever changes one locks its row first, so that changes follow each other.
+-- Subscriptions. Callers lock the row before changing it, so changes are serialized.
 
 -- name: columns
 id, name, endpoint_origin, endpoint_masked, event_types, signature_scheme, signature_header, header_names,
@@ -6,7 +6,7 @@ max_attempts, backoff_base_seconds, backoff_cap_seconds, retry_preset, retry_sta
 max_in_flight, rate_limit_per_second, ordered, state, paused_reason, created_at, removed_at
 
 -- name: make_ids
--- Before the row: what is sealed is bound to its id.
+-- The ids are needed before the insert, because sealed values are bound to them.
 SELECT fencepost_uuid7(fencepost_now()) AS id, fencepost_uuid7(fencepost_now()) AS secret_id
 
 -- name: add_subscription
@@ -63,7 +63,7 @@ SELECT headers_sealed FROM webhook_subscriptions WHERE id = %(id)s
 SELECT {columns} FROM webhook_subscriptions WHERE id = %(id)s AND removed_at IS NULL FOR NO KEY UPDATE
 
 -- name: update_subscription
--- A sealed value that is NULL here stays as it is.
+-- NULL keeps the current sealed value.
 UPDATE webhook_subscriptions
    SET name = %(name)s, event_types = %(event_types)s, event_type_patterns = %(event_type_patterns)s,
        endpoint_sealed = coalesce(%(endpoint_sealed)s, endpoint_sealed),
@@ -89,7 +89,7 @@ UPDATE webhook_subscriptions
 RETURNING {columns}
 
 -- name: resume_subscription
--- It begins anew: what it failed before does not pause it again.
+-- Clears the failure record, so that old failures do not pause it again.
 WITH
 forgotten AS (DELETE FROM webhook_failing_subscriptions WHERE subscription_id = %(id)s)
 UPDATE webhook_subscriptions
@@ -106,7 +106,7 @@ UPDATE webhook_subscriptions
 RETURNING {columns}
 
 -- name: rotate_secret
--- The newest of the old ones and one more sign on for the overlap, others stop: three are valid at most.
+-- The two newest old secrets stay valid for the overlap, and the rest expire now.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 old AS MATERIALIZED (
@@ -131,7 +131,7 @@ UPDATE webhook_subscriptions
 RETURNING {columns}
 
 -- name: revoke_secrets
--- All but the current one end now; the worker reads the change at its next batch.
+-- Workers pick up the change with their next batch.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 ended AS (

@@ -1,7 +1,4 @@
-"""Stories: a delivery with its timeline and what stands around it, in one read.
-
-Page, API and command line all tell a story from here, so that they tell the same one.
-"""
+"""Delivery timelines, payloads and responses, shared by the dashboard, the API and the CLI."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
-from psycopg.rows import class_row, dict_row, scalar_row
+from psycopg.rows import dict_row
 
 from fencepost.deliveries.explanation import DeliveryContext, Explanation, explain
 from fencepost.deliveries.models import SILENT_AFTER, Delivery, Event, FencedWrite, TrailRow
@@ -24,25 +21,22 @@ from fencepost.errors import NotFoundError
 from fencepost.store.audit import log_action, need_transaction
 from fencepost.store.deliveries import get_delivery, read_fenced, read_response, read_trail
 from fencepost.store.events import get_event, read_payload
+from fencepost.store.lists import fetch_all, fetch_column
 from fencepost.store.queries import load
 from fencepost.store.subscriptions import get_subscription
 
 _SQL = load("timelines.sql")
 
 ROWS_AT_ONCE: Final = 500
-"""Rows of a trail on one page; a delivery that is given back for days has tens of thousands."""
+"""Trail rows per page. A delivery that keeps being released for days has tens of thousands."""
+
+LONGEST: Final = 200
+"""``read_timelines`` skips deliveries with more trail rows than this."""
 
 
 @dataclass(frozen=True, slots=True)
 class Story:
-    """Everything that is told of a delivery.
-
-    Attributes:
-        delivery: as it stands.
-        timeline: of the whole trail, or of the rows that were asked for.
-        about: what stands around it.
-        explanation: why, and what next.
-    """
+    """A delivery with its timeline (or one page of it), context and explanation."""
 
     delivery: Delivery
     timeline: Timeline
@@ -51,13 +45,13 @@ class Story:
 
     @property
     def older(self) -> int | None:
-        """Where the rows before these end: the ``before`` to ask for; None: they are the first."""
+        """The ``before`` value for the page of older rows, if there is one."""
         rows = self.timeline.rows
         return rows[0].seq if rows and rows[0].seq > 1 else None
 
     @property
     def newer(self) -> int | None:
-        """Where the rows after these end; None: they are the newest."""
+        """The ``before`` value for the page of newer rows, if there is one."""
         rows = self.timeline.rows
         if not rows or rows[-1].seq >= self.delivery.seq:
             return None
@@ -67,19 +61,12 @@ class Story:
 def read_story(
     conn: Connection[Any], delivery_id: UUID, *, before: int | None = None, limit: int | None = None
 ) -> Story:
-    """Read a delivery's story.
+    """Return a delivery with its timeline, or raise NotFoundError.
 
-    Args:
-        conn: reads only.
-        delivery_id: of the delivery.
-        before: tell the rows with a smaller ``seq``; None: up to the newest.
-        limit: how many rows at most; None: the whole trail.
-
-    Raises:
-        NotFoundError: there is no such delivery, or no longer.
+    With ``limit``, include only that many trail rows: the newest, or those below seq ``before``.
     """
     delivery = get_delivery(conn, delivery_id)
-    about = _read_circumstances(conn, delivery)
+    context = _read_context(conn, delivery)
     fenced = read_fenced(conn, delivery_id)
     excerpt = None
     if limit is None or (before is None and delivery.seq <= limit):
@@ -91,11 +78,11 @@ def read_story(
         rows,
         delivery=delivery,
         fenced=fenced,
-        now=about.now,
-        is_paused=about.is_paused,
+        now=context.now,
+        is_paused=context.is_paused,
         excerpt=excerpt,
     )
-    return Story(delivery, timeline, about, explain(delivery, timeline, about))
+    return Story(delivery, timeline, context, explain(delivery, timeline, context))
 
 
 def _read_excerpt(
@@ -103,76 +90,49 @@ def _read_excerpt(
 ) -> tuple[list[TrailRow], Excerpt]:
     first = max(1, end - limit)
     params = {"id": delivery.id, "first": first, "end": end}
-    with conn.cursor(row_factory=class_row(TrailRow)) as cur:
-        rows = cur.execute(_SQL.read_excerpt, params).fetchall()
-    with conn.cursor(row_factory=class_row(_Before)) as cur:
-        before = cur.execute(_SQL.read_before, params).fetchone() or _Before(None, 0)
+    rows = fetch_all(conn, TrailRow, _SQL.read_excerpt, params)
+    ((origin, attempts),) = conn.execute(_SQL.read_before, params)
     is_last = bool(rows) and rows[-1].seq >= delivery.seq
-    origin = before.origin or delivery.created_at
-    return rows, Excerpt(origin, attempts=before.attempts, is_last=is_last)
+    return rows, Excerpt(origin or delivery.created_at, attempts=attempts, is_last=is_last)
 
 
-@dataclass(frozen=True, slots=True)
-class _Before:
-    origin: datetime | None
-    attempts: int
-
-
-def _read_circumstances(conn: Connection[Any], delivery: Delivery) -> DeliveryContext:
-    params = {
-        "event_id": delivery.event_id,
-        "id": delivery.id,
-        "silent_after": SILENT_AFTER,
-    }
+def _read_context(conn: Connection[Any], delivery: Delivery) -> DeliveryContext:
+    params = {"event_id": delivery.event_id, "id": delivery.id, "silent_after": SILENT_AFTER}
     with conn.cursor(row_factory=dict_row) as cur:
-        found = cur.execute(_SQL.read_circumstances, params).fetchone() or {}
+        row = cur.execute(_SQL.read_circumstances, params).fetchone() or {}
     subscription = get_subscription(conn, delivery.subscription_id, with_removed=True)
-    return DeliveryContext(subscription=subscription, **found)
-
-
-# Timelines of many deliveries at once, for pages that draw them beside each other.
-
-LONGEST: Final = 200
-"""Rows of a trail; a longer one has a page of its own to be told on."""
+    return DeliveryContext(subscription=subscription, **row)
 
 
 def read_timelines(
     conn: Connection[Any], rows: Sequence[Delivery], now: datetime
 ) -> Mapping[UUID, Timeline]:
-    """Read the timelines of these deliveries, in three reads whatever their number.
-
-    Args:
-        conn: reads only.
-        rows: the deliveries; those with more than ``LONGEST`` rows are left out.
-        now: the database's clock: where open segments end for now.
-    """
-    told = [row for row in rows if row.seq <= LONGEST]
-    ids = [row.id for row in told]
+    """Return many timelines in three queries. Open segments end at ``now``, the database's time."""
+    included = [row for row in rows if row.seq <= LONGEST]
+    ids = [row.id for row in included]
     trails: dict[UUID, list[TrailRow]] = defaultdict(list)
     with conn.cursor(row_factory=dict_row) as cur:
         for row in cur.execute(_SQL.read_trails, {"ids": ids, "most": LONGEST}):
             trails[row.pop("delivery_id")].append(TrailRow(**row))
-    late: dict[UUID, list[FencedWrite]] = defaultdict(list)
-    with conn.cursor(row_factory=class_row(FencedWrite)) as cur:
-        for write in cur.execute(_SQL.read_fenced_of_many, {"ids": ids}):
-            late[write.delivery_id].append(write)
-    with conn.cursor(row_factory=scalar_row) as cur:
-        subs = list({row.subscription_id for row in told})
-        paused = set(cur.execute(_SQL.list_paused, {"subs": subs}))
+    fenced: dict[UUID, list[FencedWrite]] = defaultdict(list)
+    for write in fetch_all(conn, FencedWrite, _SQL.read_fenced_of_many, {"ids": ids}):
+        fenced[write.delivery_id].append(write)
+    subs = list({row.subscription_id for row in included})
+    paused = set(fetch_column(conn, _SQL.list_paused, {"subs": subs}))
     return {
         row.id: build(
             trails[row.id],
             delivery=row,
-            fenced=late[row.id],
+            fenced=fenced[row.id],
             now=now,
             is_paused=row.subscription_id in paused,
         )
-        for row in told
+        for row in included
         if trails[row.id]
     }
 
 
-# What is sealed, opened for a person who may see it; who looked at a payload is on record.
+# Payloads and responses
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,14 +145,7 @@ class Revealed:
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """What a receiver answered, as far as it was kept.
-
-    Attributes:
-        status: of the status line.
-        headers: in order.
-        body: its beginning, raw.
-        is_truncated: there was more.
-    """
+    """A stored response: headers in their original order, and the start of the raw body."""
 
     status: int
     headers: tuple[tuple[str, str], ...]
@@ -203,61 +156,42 @@ class Response:
 def reveal_payload(
     conn: Connection[Any], keyring: Keyring, delivery_id: UUID, *, actor: str
 ) -> Revealed:
-    """Open the payload of a delivery, and write down who did.
+    """Return a delivery's payload from ``read_payload``, and log the access.
 
-    Args:
-        conn: inside a transaction; the caller commits before it shows anything.
-        keyring: opens it.
-        delivery_id: of a delivery of its event.
-        actor: who looks.
-
-    Raises:
-        NotFoundError: there is no such delivery, or its payload was erased.
-        KeyUnavailableError: its key is not in the keyring.
-        UndecryptableError: it was changed or moved since.
+    Needs a transaction, which the caller must commit before showing the payload.
     """
     need_transaction(conn)
     delivery = get_delivery(conn, delivery_id)
     event = get_event(conn, delivery.event_id)
     payload = read_payload(conn, keyring, event.id)
-    log_action(
-        conn,
-        actor=actor,
-        action="payload.reveal",
-        target=str(delivery_id),
-        params={"event_id": str(event.id), "bytes": len(payload)},
-    )
+    params = {"event_id": str(event.id), "bytes": len(payload)}
+    log_action(conn, actor=actor, action="payload.reveal", target=str(delivery_id), params=params)
     return Revealed(event, payload)
 
 
 def open_response(
     conn: Connection[Any], endpoint_keyring: Keyring, delivery_id: UUID, attempt: int
 ) -> Response | None:
-    """Open what the receiver answered to one attempt; None where it was not kept.
+    """Decrypt and parse the response to an attempt, or return None if it was not stored.
 
     Raises:
         KeyUnavailableError: its key is not in the keyring.
-        UndecryptableError: it was changed since.
+        UndecryptableError: the ciphertext was modified.
     """
-    kept = read_response(conn, endpoint_keyring, delivery_id, attempt)
-    if kept is None:
+    stored = read_response(conn, endpoint_keyring, delivery_id, attempt)
+    if stored is None:
         return None
     return Response(
-        status=kept["status"],
-        headers=tuple((name, value) for name, value in kept["headers"]),
-        body=base64.b64decode(kept["body"]),
-        is_truncated=bool(kept["is_truncated"]),
+        status=stored["status"],
+        headers=tuple((name, value) for name, value in stored["headers"]),
+        body=base64.b64decode(stored["body"]),
+        is_truncated=bool(stored["is_truncated"]),
     )
 
 
 def read_attempt(conn: Connection[Any], delivery_id: UUID, attempt: int) -> list[TrailRow]:
-    """Read the rows of one attempt: the claim, the request, how it ended, what followed.
-
-    Raises:
-        NotFoundError: this delivery has no such attempt.
-    """
-    with conn.cursor(row_factory=class_row(TrailRow)) as cur:
-        rows = cur.execute(_SQL.read_attempt, {"id": delivery_id, "attempt": attempt}).fetchall()
+    """Return an attempt's trail rows, from its claim to its outcome, or raise NotFoundError."""
+    rows = fetch_all(conn, TrailRow, _SQL.read_attempt, {"id": delivery_id, "attempt": attempt})
     if not rows:
         raise NotFoundError(f"Delivery {delivery_id} has no attempt {attempt}.")
     return rows

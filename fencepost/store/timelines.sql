@@ -1,7 +1,7 @@
--- A delivery's story beyond its own row.
+-- Trails and context for delivery timelines.
 
 -- name: read_excerpt
--- One row more than asked for: what it ends is told with these.
+-- Reads one extra row, which ends the last segment.
 SELECT a.seq, a.state, a.created_at, a.worker_id, a.fencing_token, a.http_status_code, a.latency_ms,
        a.error_message, a.detail
   FROM webhook_delivery_attempts a
@@ -15,7 +15,7 @@ SELECT min(a.created_at) FILTER (WHERE a.seq = 1) AS origin,
  WHERE a.delivery_id = %(id)s AND (a.seq = 1 OR a.seq < %(first)s)
 
 -- name: read_circumstances
--- Behind: the head of an ordered subscription, where that is an earlier one; one probe of the index in order.
+-- "behind" is the delivery that blocks this one in an ordered subscription. It takes one index lookup.
 SELECT fencepost_now() AS now,
        coalesce((SELECT e.erased_at IS NOT NULL FROM webhook_events e WHERE e.id = %(event_id)s), false) AS is_erased,
        w.workers, w.last_beat, w.trouble,
@@ -29,13 +29,13 @@ SELECT fencepost_now() AS now,
          WHERE d.id = %(id)s AND d.is_ordered AND head.id <> d.id) AS behind
   FROM (SELECT count(*) FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped') AS workers,
                max(beat_at) AS last_beat,
-               -- Of all that run: one without trouble is enough.
+               -- Report trouble only if every running worker has it.
                CASE WHEN bool_and(trouble IS NOT NULL) FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped')
                     THEN max(trouble) FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped') END AS trouble
           FROM webhook_workers) w
 
 -- name: read_attempt
--- ATTEMPTED follows LEASED at once; its outcome is one row or two.
+-- ATTEMPTED directly follows LEASED, and its outcome takes one or two rows.
 SELECT a.seq, a.state, a.created_at, a.worker_id, a.fencing_token, a.http_status_code, a.latency_ms,
        a.error_message, a.detail
   FROM (SELECT seq FROM webhook_delivery_attempts
@@ -45,7 +45,7 @@ SELECT a.seq, a.state, a.created_at, a.worker_id, a.fencing_token, a.http_status
  ORDER BY a.seq
 
 -- name: read_trails
--- The ids are said twice: from them alone the planner knows which days' trails to open, and need not look at a year's.
+-- The ids are repeated so that the planner can prune the trail's daily partitions.
 SELECT a.delivery_id, a.seq, a.state, a.created_at, a.worker_id, a.fencing_token, a.http_status_code, a.latency_ms,
        a.error_message, a.detail
   FROM unnest(%(ids)s::uuid[]) AS o(id)

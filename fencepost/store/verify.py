@@ -1,4 +1,4 @@
-"""What must hold whatever happened: rules over deliveries, trails and events that find nothing."""
+"""Checks a live database against the invariants in ``verify.sql``, in short batches."""
 
 from __future__ import annotations
 
@@ -20,19 +20,33 @@ from psycopg.rows import class_row, scalar_row
 
 from fencepost.deliveries.states import FINISHED, HELD, TRANSITIONS, Fact
 from fencepost.publish import uuid7
+from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load
 
 _SQL: Final = load("verify.sql")
 _MATCHES: Final = load("fanout.sql").matches
 
 GRACE: Final = timedelta(minutes=1)
-"""For what a live system has not done yet, or had not committed when something else was."""
+"""Allows for work in progress, such as a subscription that was uncommitted during a fan-out."""
 
 _NEWEST: Final = 10_000
 
+SHOWN: Final = 100
+"""Violations kept per rule. The rest are only counted."""
+
+_MAX_BATCH: Final = 2_000
+"""Small enough for a batch to fit in the server's ``work_mem``."""
+
+_BATCH_SECONDS: Final = 0.2
+
+_FIRST, _LAST = UUID(int=0), UUID(int=(1 << 128) - 1)
+
+Watch: TypeAlias = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
+"""A progress display. Takes a label and an estimated total, and yields an update function."""
+
 
 class Subject(StrEnum):
-    """What a rule judges: deliveries and events stretch by stretch, the rest at once."""
+    """What a rule checks. Deliveries and events are checked in batches, the rest in one query."""
 
     DELIVERY = "delivery"
     EVENT = "event"
@@ -41,14 +55,12 @@ class Subject(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """One thing that must hold."""
+    """An invariant, with its description and a query for the rows that violate it."""
 
     name: str
     subject: Subject
     says: str
-    """What holds, in a few words."""
     query: LiteralString
-    """Finds what breaks it."""
 
 
 def _read_rules() -> Mapping[str, Rule]:
@@ -56,8 +68,8 @@ def _read_rules() -> Mapping[str, Rule]:
     for whole_name, text in _SQL:
         subject, _, name = whole_name.partition("_")
         if name and subject in set(Subject):
-            says = text.partition("\n")[0].removeprefix("-- ")
-            rules[name] = Rule(name, Subject(subject), says, text)
+            description = text.partition("\n")[0].removeprefix("-- ")
+            rules[name] = Rule(name, Subject(subject), description, text)
     return MappingProxyType(rules)
 
 
@@ -65,35 +77,31 @@ RULES: Final = _read_rules()
 
 
 class Stretch(NamedTuple):
-    """Deliveries or events that are judged together."""
+    """A batch of delivery or event ids in ``(after, last]``, in ascending order."""
 
     after: UUID
-    """It begins behind this one."""
     last: UUID
-    """And reaches to here."""
     ids: Sequence[UUID]
-    """Those in it, ascending."""
     is_whole: bool
-    """Whether it has all between its ends, also those that should not be there."""
+    """Whether to check the entire range, which also finds orphaned rows."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Something that breaks a rule."""
+    """A row that violates a rule, as JSON. Its columns depend on the rule."""
 
     rule: str
     row: Mapping[str, Any]
-    """What was found, as JSON has it; which columns, the rule says."""
 
 
 def judge_deliveries(conn: Connection[Any], stretch: Stretch) -> list[Fault]:
-    """Compare deliveries with their trails, and each row of these with the one before."""
+    """Check deliveries against their trails, and each trail row against the previous one."""
     between = _SQL.all_between if stretch.is_whole else _SQL.some_between
     query = (
         _SQL.deliveries
         .replace("{trail_ids}", between.replace("{id}", "a.delivery_id"))
         .replace("{delivery_ids}", between.replace("{id}", "d.id"))
-        .replace("{rules}", _together(Subject.DELIVERY))
+        .replace("{rules}", _union(Subject.DELIVERY))
     )  # fmt: skip
     params = {
         "facts": list(Fact),
@@ -107,38 +115,30 @@ def judge_deliveries(conn: Connection[Any], stretch: Stretch) -> list[Fault]:
 def judge_events(
     conn: Connection[Any], stretch: Stretch, *, grace: timedelta = GRACE
 ) -> list[Fault]:
-    """Compare events with the deliveries that they should have.
-
-    Args:
-        conn: reads only.
-        stretch: of events.
-        grace: a subscription that was made or changed so shortly before an event may not have been
-            committed when the event was fanned out.
-    """
+    """Check that events have the deliveries they should have."""
     between = _SQL.all_between if stretch.is_whole else _SQL.some_between
     event_ids = between.replace("{id}", "e.id")
     query = (
         _SQL.events
-        .replace("{rules}", _together(Subject.EVENT))
+        .replace("{rules}", _union(Subject.EVENT))
         .replace("{matches}", _MATCHES)
         .replace("{event_ids}", event_ids)
         .replace("{event_ids_in_outbox}", between.replace("{id}", "o.event_id"))
         .replace("{event_ids_of_deliveries}", between.replace("{id}", "d.event_id"))
     )  # fmt: skip
     params = _bounds(stretch)
-    with conn.cursor(row_factory=scalar_row) as cur:
-        kinds = cur.execute(_SQL.kinds_of_events.replace("{event_ids}", event_ids), params)
-        params |= {"event_types": kinds.fetchall(), "grace": grace}
+    types = fetch_column(conn, _SQL.kinds_of_events.replace("{event_ids}", event_ids), params)
+    params |= {"event_types": types, "grace": grace}
     return _find(conn, query, params)
 
 
 def judge_whole(conn: Connection[Any], *, grace: timedelta = GRACE) -> list[Fault]:
-    """Judge what is small on a database of any size: leases, limits, outbox, bulk work."""
-    return _find(conn, _together(Subject.WHOLE), {"grace": grace, "newest": _NEWEST})
+    """Check the data that stays small in any database: leases, limits, outbox and bulk jobs."""
+    return _find(conn, _union(Subject.WHOLE), {"grace": grace, "newest": _NEWEST})
 
 
-def _together(subject: Subject) -> LiteralString:
-    """Write all rules on a subject as one query, so that they judge the same moment."""
+def _union(subject: Subject) -> LiteralString:
+    """Combine a subject's rules into one query, so that they share a snapshot."""
     return "\nUNION ALL\n".join(
         f"SELECT '{rule.name}' AS rule, to_jsonb(r) AS row FROM (\n{rule.query}\n) r"
         for rule in RULES.values()
@@ -152,39 +152,22 @@ def _bounds(stretch: Stretch) -> dict[str, Any]:
 
 def _find(conn: Connection[Any], query: LiteralString, params: Mapping[str, Any]) -> list[Fault]:
     with conn.cursor(row_factory=class_row(Fault)) as cur:
-        # Planned anew for each stretch: a plan for any of them would look into every partition.
+        # Plan each batch separately: a generic plan would visit every partition.
         return cur.execute(query, params, prepare=False).fetchall()
 
 
-# Judge a live database by all rules, a moment's work at a time.
-
-SHOWN: Final = 100
-"""Offending rows that are kept of each rule; the others are counted."""
-
-_LARGEST: Final = 2_000
-"""Of a stretch: no more than fits the working memory of the server."""
-
-_MOMENT: Final = 0.2
-"""Seconds that a stretch should take."""
-
-_FIRST, _LAST = UUID(int=0), UUID(int=(1 << 128) - 1)
-
 _Judge: TypeAlias = Callable[[Connection[Any], Stretch], list[Fault]]
-Watch: TypeAlias = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
-"""Told what is judged and about how many there are; gives what is told how many are done."""
 
 
 @dataclass(slots=True)
 class Verified:
-    """What was judged, and what was found.
+    """The result of ``verify``.
 
     Attributes:
-        coverage: ``all`` deliveries and events, a ``sample`` of them, or what was made or has moved
-            ``since`` a moment.
-        there: about how many deliveries and events there are.
-        judged: how many ``deliveries`` and ``events``.
-        broken: how many rows break each rule that does not hold.
-        rows: the first of them.
+        there: the estimated number of ``deliveries`` and ``events``.
+        judged: how many of each were checked.
+        broken: the number of violations by rule.
+        rows: the first ``SHOWN`` violations of each rule.
     """
 
     coverage: Literal["all", "sample", "since"]
@@ -194,7 +177,7 @@ class Verified:
     rows: dict[str, list[Mapping[str, Any]]] = field(default_factory=dict)
 
     def add(self, faults: Iterable[Fault]) -> None:
-        """Enter what was found."""
+        """Record violations."""
         for fault in faults:
             self.broken[fault.rule] += 1
             if self.broken[fault.rule] <= SHOWN:
@@ -210,56 +193,44 @@ def verify(
     watch: Watch = lambda _what, _total: nullcontext(lambda _done: None),
     rest: Callable[[float], object] = lambda _took: None,
 ) -> Verified:
-    """Judge deliveries with their trails, events, and all that is small.
+    """Check all invariants, in short read-only statements on an autocommit connection.
 
-    It only reads, in statements of a fraction of a second that have a snapshot each.
-
-    Args:
-        conn: in autocommit.
-        since: only what was made or has moved since then.
-        most: where there are more deliveries or events, about so many drawn from everywhere do;
-            None: all of them.
-        grace: as for ``judge_events``.
-        watch: shows how it goes on.
-        rest: called after each statement, with the seconds that it took.
+    ``since`` limits the check to rows created or changed since then. Otherwise, a table with more
+    than ``most`` rows is sampled. ``rest`` is called after each batch with its duration in seconds.
     """
     judges: dict[str, _Judge] = {
         "deliveries": judge_deliveries,
         "events": partial(judge_events, grace=grace),
     }
     start = _FIRST if since is None else uuid7(int(since.timestamp() * 1000), bytes(10))
-    there = {what: _estimate(conn, what, start) for what in judges}
-    is_sample = since is None and most is not None and max(there.values()) > most
-    found = Verified("since" if since else "sample" if is_sample else "all", there)
+    estimates = {what: _estimate(conn, what, start) for what in judges}
+    is_sample = since is None and most is not None and max(estimates.values()) > most
+    result = Verified("since" if since else "sample" if is_sample else "all", estimates)
     for what, judge in judges.items():
-        stride = _Stride(conn, judge, rest)
-        total = there[what]
-        stretches = stride.through(_table(what), start)
+        batcher = _Batcher(conn, judge, rest)
+        total = estimates[what]
+        stretches = batcher.through(_table(what), start)
         if is_sample and most is not None and total > most:
-            stretches = stride.over(_draw(conn, what, percent=100 * most / total))
+            sample = sql.SQL(_SQL.some_ids).format(table=_table(what))
+            stretches = batcher.over(_ids(conn, sample, percent=100 * most / total))
             total = most
         with watch(what, total) as show:
             for stretch in stretches:
-                found.add(stride.judge(stretch))
-                found.judged[what] += len(stretch.ids)
-                show(found.judged[what])
+                result.add(batcher.judge(stretch))
+                result.judged[what] += len(stretch.ids)
+                show(result.judged[what])
     if since is not None:
-        stride = _Stride(conn, judge_deliveries, rest)
-        for stretch in stride.over(_older_that_moved(conn, since, start)):
-            found.add(stride.judge(stretch))
-            found.judged["deliveries"] += len(stretch.ids)
-    found.add(judge_whole(conn))
-    return found
+        batcher = _Batcher(conn, judge_deliveries, rest)
+        older = _ids(conn, sql.SQL(_SQL.older_that_moved), since=since, after=start)
+        for stretch in batcher.over(older):
+            result.add(batcher.judge(stretch))
+            result.judged["deliveries"] += len(stretch.ids)
+    result.add(judge_whole(conn))
+    return result
 
 
-class _Stride:
-    """Judges as many at once as the server manages in a moment.
-
-    Args:
-        conn: in autocommit.
-        judge: by which rules.
-        rest: as for ``verify``.
-    """
+class _Batcher:
+    """Runs checks in batches, sized so that each takes about ``_BATCH_SECONDS``."""
 
     def __init__(
         self, conn: Connection[Any], judge: _Judge, rest: Callable[[float], object]
@@ -270,7 +241,7 @@ class _Stride:
         self._length = 100
 
     def through(self, table: sql.Identifier, after: UUID) -> Iterator[Stretch]:
-        """Give everything behind an id, stretch by stretch; the last one is open at its end."""
+        """Yield batches of all ids above ``after``. The last batch has no upper bound."""
         query = sql.SQL(_SQL.next_ids).format(table=table)
         while after != _LAST:
             most = self._length
@@ -280,14 +251,14 @@ class _Stride:
             after = last
 
     def over(self, ids: Sequence[UUID]) -> Iterator[Stretch]:
-        """Give chosen ones, stretch by stretch."""
+        """Yield batches of the given ids."""
         at = 0
-        while some := ids[at : at + self._length]:
-            yield Stretch(UUID(int=some[0].int - 1), some[-1], some, is_whole=False)
-            at += len(some)
+        while batch := ids[at : at + self._length]:
+            yield Stretch(UUID(int=batch[0].int - 1), batch[-1], batch, is_whole=False)
+            at += len(batch)
 
     def judge(self, stretch: Stretch) -> list[Fault]:
-        """Judge a stretch; one that the server has no time for is judged by halves."""
+        """Check a batch, splitting it in half if the statement times out."""
         began = time.monotonic()
         try:
             faults = self._judge(self._conn, stretch)
@@ -301,28 +272,18 @@ class _Stride:
             return self.judge(first) + self.judge(second)
         took = time.monotonic() - began
         if len(stretch.ids) >= self._length:
-            fitting = self._length * min(2.0, _MOMENT / max(took, 1e-6))
-            self._length = max(1, min(_LARGEST, int(fitting)))
+            fitting = self._length * min(2.0, _BATCH_SECONDS / max(took, 1e-6))
+            self._length = max(1, min(_MAX_BATCH, int(fitting)))
         self._rest(took)
         return faults
 
 
 def _estimate(conn: Connection[Any], what: str, after: UUID) -> int:
-    """Say about how many there are behind an id."""
+    """Estimate the number of rows above an id."""
     text = _SQL.estimate if after == _FIRST else _SQL.estimate_after
     query = sql.SQL(text).format(table=_table(what), after=sql.Literal(after))
-    with conn.cursor(row_factory=scalar_row) as cur:
-        (plan,) = cur.execute(query).fetchall()
+    (plan,) = fetch_column(conn, query)
     return int(plan[0]["Plan"]["Plan Rows"])
-
-
-def _draw(conn: Connection[Any], what: str, percent: float) -> Sequence[UUID]:
-    query = sql.SQL(_SQL.some_ids).format(table=_table(what))
-    return _ids(conn, query, percent=percent)
-
-
-def _older_that_moved(conn: Connection[Any], since: datetime, after: UUID) -> Sequence[UUID]:
-    return _ids(conn, sql.SQL(_SQL.older_that_moved), since=since, after=after)
 
 
 def _ids(conn: Connection[Any], query: sql.SQL | sql.Composed, **params: object) -> list[UUID]:

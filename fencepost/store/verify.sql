@@ -1,18 +1,17 @@
--- What must hold whatever happened. Deliveries and events are judged in stretches, each by one statement that reads
--- it once, writes nothing and is over within a moment; the first line of a rule says what holds, and its rows are
--- those that break it. A stretch is one snapshot: nothing that happens meanwhile is mistaken for a fault. What only
--- takes too long is none either: `fencepost doctor` tells of it.
+-- Invariants. A rule's first comment line is shown to users, and its query returns the violations. Each batch is one
+-- read-only statement with one snapshot, so concurrent changes cause no false alarms. Slowness is not a violation;
+-- `fencepost doctor` reports that.
 
 -- name: all_between
 {id} > %(after)s AND {id} <= %(last)s
 
 -- name: some_between
--- The bounds say which partitions to read.
+-- The bounds allow partition pruning.
 {id} > %(after)s AND {id} <= %(last)s AND {id} = ANY (%(ids)s::uuid[])
 
 -- name: deliveries
--- Only the full join knows deliveries without a trail and trails without a delivery; and it leaves the planner no
--- nested loop, whatever it believes of how many there are.
+-- The full join finds both deliveries without a trail and trails without a delivery. It also rules out a nested loop,
+-- whatever the planner estimates.
 WITH
 chain AS MATERIALIZED (
     SELECT a.delivery_id, a.seq, a.state, a.worker_id, a.fencing_token, a.created_at, a.detail AS said,
@@ -44,13 +43,13 @@ compared AS MATERIALIZED (
 {rules}
 
 -- name: delivery_gaps
--- a trail counts from 1 without a gap
+-- trail rows are numbered from 1 without gaps
 SELECT c.delivery_id, c.first_seq, c.last_seq, c.rows
   FROM compared c
  WHERE c.first_seq <> 1 OR c.last_seq <> c.rows
 
 -- name: delivery_moves
--- every move is one of the table, its fact right before it
+-- every transition is legal and directly follows its cause
 SELECT c.delivery_id, c.seq, c.before_that, c.before, c.state
   FROM chain c
  WHERE CASE WHEN c.before IS NULL THEN c.state <> 'RECEIVED'
@@ -59,19 +58,19 @@ SELECT c.delivery_id, c.seq, c.before_that, c.before, c.state
             ELSE c.before || '>' || c.state <> ALL (%(moves)s) END
 
 -- name: delivery_newest
--- a delivery stands where its trail ends
+-- a delivery's state matches the end of its trail
 SELECT c.delivery_id, c.seq, c.current_state, c.last_seq, c.last_state
   FROM compared c
  WHERE NOT c.is_gone AND (c.last_seq, c.last_state) IS DISTINCT FROM (c.seq, c.current_state)
 
 -- name: delivery_vanished
--- no delivery is gone before it was finished
+-- no unfinished delivery was deleted
 SELECT c.delivery_id, c.last_seq, c.last_state
   FROM compared c
  WHERE c.is_gone AND c.last_state <> ALL (%(finished)s)
 
 -- name: delivery_tokens
--- every lease has a token of its own: one more at each claim, and never else
+-- the fencing token increases by one at each claim, and only then
 SELECT c.delivery_id, c.seq, c.state, c.token_before, c.fencing_token
   FROM chain c
  WHERE c.before IS NOT NULL
@@ -82,13 +81,13 @@ SELECT c.delivery_id, c.seq, c.current_state, c.leases, c.fencing_token
  WHERE c.fencing_token <> c.leases
 
 -- name: delivery_writers
--- nobody but its holder goes on with a lease, or ends it
+-- only the holder of a lease uses or ends it
 SELECT c.delivery_id, c.seq, c.before, c.state, c.worker_before, c.worker_id
   FROM chain c
  WHERE c.before IN ('LEASED', 'ATTEMPTED', 'FAILED', 'RELEASED') AND c.worker_id IS DISTINCT FROM c.worker_before
 
 -- name: delivery_expiries
--- no lease is taken back before it ran out
+-- no lease is reaped before it expires
 SELECT c.delivery_id, c.seq, c.worker_id, c.moment_before AS held_since, c.created_at AS taken_back_at
   FROM chain c
  WHERE c.state = 'LEASE_EXPIRED'
@@ -96,7 +95,7 @@ SELECT c.delivery_id, c.seq, c.worker_id, c.moment_before AS held_since, c.creat
            CASE WHEN c.before = 'LEASED' THEN c.said_before ELSE c.said_before_that END ->> 'lease_seconds')::float8)
 
 -- name: delivery_early
--- nothing is claimed before it is due, but what was left of a removed subscription
+-- nothing is claimed before it is due, unless its subscription was removed
 SELECT c.delivery_id, c.seq, c.said_before ->> 'due_at' AS due_at, c.created_at AS claimed_at
   FROM chain c
  WHERE c.state = 'LEASED' AND c.before = 'RETRIED' AND c.created_at < (c.said_before ->> 'due_at')::timestamptz
@@ -104,32 +103,32 @@ SELECT c.delivery_id, c.seq, c.said_before ->> 'due_at' AS due_at, c.created_at 
                     WHERE d.id = c.delivery_id AND s.removed_at <= c.created_at)
 
 -- name: delivery_leases
--- a lease exists exactly while somebody holds the delivery
+-- a delivery has a lease exactly while a worker holds it
 SELECT c.delivery_id, c.current_state, c.worker_id, c.lease_expires_at
   FROM compared c
  WHERE (c.current_state = ANY (%(held)s)) <> (c.worker_id IS NOT NULL)
     OR (c.worker_id IS NULL) <> (c.lease_expires_at IS NULL)
 
 -- name: delivery_attempts
--- attempts are counted as the trail tells them
+-- the attempt count matches the trail
 SELECT c.delivery_id, c.attempt_count, c.attempts
   FROM compared c
  WHERE c.attempt_count <> c.attempts
 
 -- name: delivery_budgets
--- no budget is overdrawn
+-- no delivery exceeds its attempt limit
 SELECT c.delivery_id, c.attempt_count, c.budget_start, c.max_attempts
   FROM compared c
  WHERE c.attempt_count - c.budget_start > c.max_attempts
 
 -- name: delivery_deaths
--- a dead letter died of what its trail says
+-- a dead letter's reason matches its trail
 SELECT c.delivery_id, c.dead_reason, c.last_reason
   FROM compared c
  WHERE c.current_state = 'DLQ' AND c.dead_reason IS DISTINCT FROM c.last_reason
 
 -- name: delivery_payloads
--- what is still to be sent has its event, and its payload unless that was erased
+-- every unfinished delivery has its event and, unless erased, its payload
 SELECT c.delivery_id, c.current_state, c.event_id
   FROM compared c
  WHERE c.current_state <> ALL (%(finished)s)
@@ -140,7 +139,7 @@ SELECT c.delivery_id, c.current_state, c.event_id
 SELECT DISTINCT e.event_type FROM webhook_events e WHERE {event_ids}
 
 -- name: events
--- What is compared lies between the same two ids: left to itself, the planner looks for these events among all.
+-- Every table gets the same id range; otherwise the planner would scan whole tables for these events.
 WITH
 {matches},
 e AS MATERIALIZED (
@@ -153,8 +152,8 @@ met AS MATERIALIZED (SELECT d.event_id, d.subscription_id FROM webhook_deliverie
 {rules}
 
 -- name: event_met
--- an event that left the outbox has met whom it matches
--- What a subscription wanted before its last change is not known.
+-- a fanned-out event has a delivery for every matching subscription
+-- Skips subscriptions that changed since, because their earlier event types are unknown.
 SELECT e.id AS event_id, m.id AS subscription_id
   FROM e
   JOIN matches m ON m.event_type = e.event_type
@@ -164,13 +163,13 @@ SELECT e.id AS event_id, m.id AS subscription_id
    AND NOT EXISTS (SELECT FROM waiting o WHERE o.event_id = e.id)
 
 -- name: event_once
--- an event meets a subscription once
+-- an event has at most one delivery per subscription
 SELECT d.event_id, d.subscription_id, count(*)
   FROM met d
  GROUP BY d.event_id, d.subscription_id HAVING count(*) > 1
 
 -- name: event_keys
--- an idempotency key leads to its event
+-- an idempotency key points to its event
 SELECT e.id AS event_id, k.event_id AS leads_to
   FROM e
   LEFT JOIN LATERAL (
@@ -178,7 +177,7 @@ SELECT e.id AS event_id, k.event_id AS leads_to
  WHERE e.idempotency_key IS NOT NULL AND k.event_id IS DISTINCT FROM e.id
 
 -- name: whole_stopped
--- a worker that has stopped holds nothing
+-- a stopped worker holds no leases
 SELECT d.id AS delivery_id, d.worker_id, d.lease_expires_at
   FROM webhook_deliveries d
   JOIN webhook_workers w ON w.worker_id = d.worker_id
@@ -186,7 +185,7 @@ SELECT d.id AS delivery_id, d.worker_id, d.lease_expires_at
 
 -- name: whole_limits
 -- no subscription has more in flight than its limit or its order allows
--- What was claimed before the last change may be more.
+-- Claims from before the subscription's last change may exceed the limit.
 SELECT d.subscription_id, count(*) AS in_flight, least(s.max_in_flight, CASE WHEN s.ordered THEN 1 END) AS allowed
   FROM webhook_deliveries d
   JOIN webhook_subscriptions s ON s.id = d.subscription_id
@@ -196,7 +195,7 @@ HAVING count(*) > least(s.max_in_flight, CASE WHEN s.ordered THEN 1 END)
    AND min(d.updated_at) >= s.updated_at + %(grace)s::interval
 
 -- name: whole_refused
--- no late write that was refused, of the newest, is in a trail
+-- no recently refused stale write appears in a trail
 SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, a.seq, a.state
   FROM (SELECT * FROM webhook_fenced_writes f ORDER BY f.id DESC LIMIT %(newest)s) f
  CROSS JOIN LATERAL (
@@ -204,14 +203,14 @@ SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, a.seq, a.stat
          FROM webhook_delivery_attempts a
         WHERE a.delivery_id = f.delivery_id AND a.worker_id = f.worker_id AND a.fencing_token = f.fencing_token
           AND a.state IN ('DELIVERED', 'FAILED', 'RELEASED')
-          -- A standby that took over without the last commits gives a token out again: another lease, after the refusal.
+          -- A failover that loses commits can issue the same token again, for a new lease after the refusal.
           AND NOT EXISTS (SELECT FROM webhook_delivery_attempts l
                            WHERE l.delivery_id = f.delivery_id AND l.fencing_token = f.fencing_token
                              AND l.state = 'LEASED' AND l.created_at > f.noted_at)
         LIMIT 1) a
 
 -- name: whole_outbox
--- what waits in the outbox has its event and its payload
+-- every outbox row has its event and payload
 SELECT o.id AS outbox_id, o.event_id
   FROM (SELECT * FROM webhook_outbox o ORDER BY o.id LIMIT %(newest)s) o
   LEFT JOIN LATERAL (SELECT e.id FROM webhook_events e WHERE e.id = o.event_id OFFSET 0) e ON true
@@ -219,7 +218,7 @@ SELECT o.id AS outbox_id, o.event_id
  WHERE e.id IS NULL OR (o.payload IS NULL AND p.event_id IS NULL)
 
 -- name: whole_sums
--- what bulk replays and discards have done adds up
+-- the counts of bulk replays and discards add up
 SELECT r.id AS replay_id, r.eligible, r.requeued, r.skipped, p.requeued AS of_its_parts
   FROM webhook_replays r
   JOIN (SELECT p.replay_id, sum(p.requeued) AS requeued FROM webhook_replay_parts p GROUP BY p.replay_id) p
@@ -237,14 +236,14 @@ SELECT d.id FROM {table} d WHERE d.id > %(after)s ORDER BY d.id LIMIT %(most)s
 SELECT d.id FROM {table} d TABLESAMPLE SYSTEM (%(percent)s) ORDER BY d.id
 
 -- name: estimate
--- What the planner believes: nobody needs to know exactly, and counting would read everything.
+-- The planner's estimate is good enough, and counting would read the whole table.
 EXPLAIN (FORMAT JSON) SELECT FROM {table} d
 
 -- name: estimate_after
 EXPLAIN (FORMAT JSON) SELECT FROM {table} d WHERE d.id > {after}
 
 -- name: older_that_moved
--- The trail's index of times finds them, however old they are.
+-- Uses the trail's time index, so the age of the deliveries does not matter.
 SELECT DISTINCT a.delivery_id AS id
   FROM webhook_delivery_attempts a
  WHERE a.created_at >= %(since)s AND a.delivery_id <= %(after)s

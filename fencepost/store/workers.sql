@@ -1,8 +1,7 @@
--- The workers as people look at them; what workers themselves write is in workers.sql.
--- The workers page. Nothing depends on it: leases alone decide who may write.
+-- The worker registry. It plays no part in fencing: only leases decide which worker may write.
 
 -- name: list_workers
--- The held index has few rows: no more than all workers together hold.
+-- Cheap, because the index of leased deliveries is small.
 WITH held AS MATERIALIZED (
     SELECT d.worker_id, count(*) AS leases, min(d.updated_at) AS oldest_at,
            count(*) FILTER (WHERE d.lease_expires_at < fencepost_now()) AS overdue

@@ -1,21 +1,14 @@
-"""Everything the first version needs, on an empty schema.
-
-Revision ID: 0001
-"""
-
-from __future__ import annotations
+"""The initial schema."""
 
 from fencepost.store import schema
 from fencepost.store.schema import execute_sql
 
 revision = "0001"
 down_revision = None
-branch_labels = None
-depends_on = None
 
 
 def upgrade() -> None:
-    """Make tables, guards, partitions, doors and rights."""
+    """Create the tables, guards, partitions, publishing functions and grants."""
     conn = execute_sql("0001_tables.sql", "0001_guards.sql")
     for statement in schema.statements():
         conn.execute(statement)

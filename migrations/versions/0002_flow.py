@@ -1,21 +1,15 @@
-"""Limits that hold over all workers, and ordered subscriptions.
+"""Limits shared by all workers, and ordered subscriptions.
 
-Locks: ACCESS EXCLUSIVE on deliveries and subscriptions for catalog changes, and SHARE on
-deliveries while the two partial indexes are built: they hold few rows, and read the table once.
-
-Revision ID: 0002
+Locks: ACCESS EXCLUSIVE on deliveries and subscriptions for catalog changes, and SHARE on deliveries
+while two small partial indexes are built, which reads the table.
 """
-
-from __future__ import annotations
 
 from fencepost.store.schema import execute_sql
 
 revision = "0002"
 down_revision = "0001"
-branch_labels = None
-depends_on = None
 
 
 def upgrade() -> None:
-    """Add the flow rows, the order and their indexes."""
+    """Add the flow rows, the ordering and their indexes."""
     execute_sql("0002_flow.sql")

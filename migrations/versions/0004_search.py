@@ -1,19 +1,13 @@
-"""Idempotency keys in the order of their bytes, so that search finds them by their beginning.
+"""Idempotency keys in byte order, for prefix search.
 
-Locks: ACCESS EXCLUSIVE on the idempotency keys while their index is built anew, about a second
-for each million of them; publishing with a key waits for it.
-
-Revision ID: 0004
+Locks: ACCESS EXCLUSIVE on the idempotency keys while their index is rebuilt, about a second per
+million keys. Publishing with a key waits for it.
 """
-
-from __future__ import annotations
 
 from fencepost.store.schema import execute_sql
 
 revision = "0004"
 down_revision = "0003"
-branch_labels = None
-depends_on = None
 
 
 def upgrade() -> None:

@@ -1,19 +1,13 @@
-"""Sessions that can be told apart, tokens for a part of the API, and from where people act.
+"""Session details, token scopes, and client addresses in the audit log.
 
-Locks: ACCESS EXCLUSIVE on sessions, tokens and the operator log for catalog changes; of these only
-the sessions, a few rows, are written anew.
-
-Revision ID: 0017
+Locks: ACCESS EXCLUSIVE on sessions, tokens and the audit log for catalog changes. Only the small
+sessions table is rewritten.
 """
-
-from __future__ import annotations
 
 from fencepost.store.schema import execute_sql
 
 revision = "0017"
 down_revision = "0016"
-branch_labels = None
-depends_on = None
 
 
 def upgrade() -> None:

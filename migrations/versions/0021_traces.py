@@ -1,18 +1,12 @@
 """The trace in which an event was published.
 
 Locks: ACCESS EXCLUSIVE on the events, for a catalog change.
-
-Revision ID: 0021
 """
-
-from __future__ import annotations
 
 from fencepost.store.schema import execute_sql
 
 revision = "0021"
 down_revision = "0020"
-branch_labels = None
-depends_on = None
 
 
 def upgrade() -> None:

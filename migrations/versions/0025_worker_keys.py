@@ -1,18 +1,12 @@
 """The keys that workers have, so that programs with other keys are refused.
 
 Locks: ACCESS EXCLUSIVE on the workers, for a catalog change.
-
-Revision ID: 0025
 """
-
-from __future__ import annotations
 
 from fencepost.store.schema import execute_sql
 
 revision = "0025"
 down_revision = "0024"
-branch_labels = None
-depends_on = None
 
 
 def upgrade() -> None:

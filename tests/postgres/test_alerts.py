@@ -187,7 +187,7 @@ def test_what_lasts_opens_one_alert_that_closes_when_it_is_well(
     trouble.close()
     (closed,) = of_kind(watch.look(13))
     assert closed["state"] == "closed"
-    assert closed["summary"].startswith("Over after ")
+    assert closed["summary"].startswith("Resolved after ")
     assert [closed[name] for name in ("id", "since", "opened_at")] == [
         opened[name] for name in ("id", "since", "opened_at")
     ]

@@ -82,7 +82,7 @@ def test_nothing_is_erased_while_it_is_being_sent(db: Connection[Any], event: UU
 
 def test_nothing_is_erased_that_has_not_met_its_subscriptions(db: Connection[Any]) -> None:
     (event,) = publish(db, "a.b")
-    with pytest.raises(ConflictError, match="not met"):
+    with pytest.raises(ConflictError, match="not been fanned out"):
         erase(db, event)
     assert count(db, "outbox") == 1
 

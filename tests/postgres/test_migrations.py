@@ -101,7 +101,7 @@ def test_a_migration_that_waits_too_long_says_for_whom(
         migrate_as(of_release(RELEASES[0], environ(url), tmp_path), tmp_path / "migrate.log")
         with _connected(url) as other:
             other.execute("SELECT pg_advisory_lock(%s)", (0x66656E6365,))
-            with pytest.raises(SchemaError, match="Another `fencepost migrate` is at work"):
+            with pytest.raises(SchemaError, match="Another `fencepost migrate` is running"):
                 migrate(url, patience=timedelta(milliseconds=50))
             other.execute("SELECT pg_advisory_unlock_all()")
             with other.transaction():

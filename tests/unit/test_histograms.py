@@ -49,15 +49,6 @@ def test_merged_histograms_are_as_one_that_saw_everything(
     assert parts[2] + parts[0] + parts[1] == whole
 
 
-@given(DURATIONS)
-def test_arrays_hold_all_of_it(durations: list[float]) -> None:
-    found = Histogram.of(durations)
-    buckets, counts = found.to_arrays()
-    assert buckets == sorted(set(buckets))
-    assert all(counts)
-    assert Histogram.from_arrays(buckets, counts) == found
-
-
 @given(st.floats(0, TEN_YEARS), st.floats(0, TEN_YEARS))
 def test_longer_is_never_an_earlier_bucket(one: float, two: float) -> None:
     shorter, longer = sorted((one, two))
@@ -82,5 +73,5 @@ def test_what_takes_no_time_is_no_time() -> None:
 
 @pytest.mark.parametrize("share", [0, -0.5, 1.01, 50])
 def test_a_percentile_is_asked_for_as_a_share(share: float) -> None:
-    with pytest.raises(ValueError, match="no share"):
+    with pytest.raises(ValueError, match="share must be above 0"):
         Histogram.of([1]).percentile(share)
