@@ -1,8 +1,7 @@
-"""Bulk actions, whichever they are: a draft with exact counts, then its start, and its end.
+"""Bulk replays and discards: drafted with exact counts, started, then run in batches.
 
-The functions that change something need a transaction of their caller, and write what
-they did to the log of actions in it. ``replays`` and ``discards`` have what is special to
-one kind; the work itself is done by ``requeue`` and ``giving_up``.
+Functions that write need the caller's transaction, and add their audit log entries to it. Functions
+that look up a bulk action by id raise NotFoundError if it does not exist.
 """
 
 from __future__ import annotations
@@ -29,39 +28,50 @@ from fencepost.store.lists import fetch_page, pin, read_clock, where
 from fencepost.store.queries import load
 
 _SQL = load("bulk.sql")
+_MOVES = load("deliveries.sql")
+_PAGING = load("lists.sql")
 
 DRAFT_LIFE: Final = timedelta(minutes=15)
-"""How long a draft's count is good for."""
 
 MOST_SET_ASIDE: Final = 10_000
-"""Per bulk action. Beyond this, the fault is not one of single rows."""
+"""Limit per bulk action. With more refusals than this, individual rows are not the problem."""
+
+MOST_PARTS: Final = 20
+"""How many parts of a replay are listed. It may have thousands."""
+
+LARGEST_BATCH: Final = 2000
+"""About 80 ms of requeueing, which a pause or a cancel has to wait for."""
+
+DISCARD_BATCH: Final = 500
+
+MOST_FAILED, RECENT = 40, 50
+"""A replay pauses itself when more than ``MOST_FAILED`` of its last ``RECENT`` attempts failed."""
+
+SHOWN: Final = 5
+"""How many failed deliveries a replay lists as examples."""
 
 Move = Literal["pause", "resume", "cancel"]
-"""What is done to a bulk action that was started; only replays can pause."""
+"""Only replays can be paused and resumed."""
 
 _TRANSITIONS: Final[Mapping[Move, tuple[list[str], Mapping[str, object]]]] = {
     "pause": (["RUNNING"], {"state": "PAUSED"}),
-    # Who goes on with one that paused itself gives it as many attempts as it had at first.
+    # Clearing "recent" keeps old failures from pausing the replay again.
     "resume": (["PAUSED"], {"state": "RUNNING", "paused_reason": None, "recent": []}),
     "cancel": (["DRAFT", "RUNNING", "PAUSED"], {"state": "CANCELLED"}),
 }
-"""From which states, and what changes."""
+"""The states that each move is allowed from, and the columns that it sets."""
 
 B = TypeVar("B", bound=BulkAction)
 
 
 def columns(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
-    """Give the columns that a record of this kind is made from, of the table by that name."""
+    """Return the column list for ``kind``, optionally qualified by a table name."""
     of_table = () if table is None else (table,)
     return sql.SQL(", ").join(sql.Identifier(*of_table, field.name) for field in fields(kind))
 
 
 def get(conn: Connection[Any], kind: type[B], id_: UUID) -> B:
-    """Give a bulk action as it is now.
-
-    Raises:
-        NotFoundError: there is none of this kind with this id.
-    """
+    """Return a bulk action."""
     return _find(conn, kind, id_, _SQL.get_one)
 
 
@@ -88,11 +98,7 @@ def list_started(
 
 
 def lock(conn: Connection[Any], kind: type[B], id_: UUID) -> B:
-    """Give a bulk action, and let nobody change it or make its next batch before the commit.
-
-    Raises:
-        NotFoundError: there is none of this kind with this id.
-    """
+    """Return a bulk action, locked against changes and batches until the transaction ends."""
     need_transaction(conn)
     return _find(conn, kind, id_, _SQL.lock_one)
 
@@ -107,22 +113,10 @@ def draft(
     reason: str | None,
     **terms: object,
 ) -> B:
-    """Fix what would be done to which deliveries, and count them; touches none.
+    """Count the deliveries in ``scope`` and store a draft, without changing any of them.
 
-    Args:
-        conn: inside a transaction; the caller commits.
-        kind: of bulk action.
-        statement: which counts, and inserts the draft.
-        scope: which deliveries; without ``state`` those in the DLQ.
-        actor: who drafts it.
-        reason: why; needed at the start at the latest.
-        terms: what else the statement asks for.
-
-    Returns:
-        The draft, good for 15 minutes.
-
-    Raises:
-        InvalidInputError: ``reason``.
+    A scope without ``state`` means the DLQ. ``reason`` may be left until the start, and ``terms``
+    are extra parameters for ``statement``.
     """
     need_transaction(conn)
     scope = pin(conn, scope.of_dead_letters())
@@ -134,9 +128,9 @@ def draft(
         "life": DRAFT_LIFE,
         **terms,
     }
-    (found,) = _query(conn, kind, statement, params, conditions=conditions)
-    _log(conn, found, "draft", actor=actor, affected=0)
-    return found
+    (action,) = _query(conn, kind, statement, params, conditions=conditions)
+    _log(conn, action, "draft", actor=actor, affected=0)
+    return action
 
 
 def start(
@@ -149,63 +143,49 @@ def start(
     confirm: int | None = None,
     **terms: object,
 ) -> B:
-    """Start a draft; what it is done to is the draft's stored scope, never a new one.
+    """Start a draft on its stored scope. Starting it again with the same values does nothing.
 
-    Starting again with the same values gives it as it is: pressed twice, started once.
-
-    Args:
-        conn: inside a transaction; the caller commits.
-        kind: of bulk action.
-        id_: the draft's.
-        actor: who starts it.
-        reason: why; None: as drafted.
-        confirm: must equal ``eligible`` where given.
-        terms: columns that a start may change; None: as drafted.
+    ``reason`` and the columns in ``terms`` override the draft's values unless they are None.
 
     Raises:
-        NotFoundError: there is none of this kind with this id.
-        ConflictError: the draft has expired, was cancelled, was started with other values, or
-            has nothing that it could be done to.
-        InvalidInputError: ``reason`` (none was given) or ``confirm``.
+        ConflictError: the draft is expired, cancelled or empty, or was started with other values.
+        InvalidInputError: there is no reason, or ``confirm`` differs from the eligible count.
     """
     terms["reason"] = check_reason(reason)
-    found = lock(conn, kind, id_)
+    action = lock(conn, kind, id_)
     given: dict[str, Any] = {name: each for name, each in terms.items() if each is not None}
-    wanted = replace(found, **given)
-    if confirm is not None and confirm != found.eligible:
-        raise InvalidInputError("confirm", f"confirm must be {found.eligible}, the eligible count")
-    if found.state != "DRAFT":
-        if wanted != found or found.state == "CANCELLED":
-            raise ConflictError(f"{_name(found)} is {found.state}; draft a new one.")
-        return found
-    if found.expires_at <= read_clock(conn):
+    wanted = replace(action, **given)
+    if confirm is not None and confirm != action.eligible:
+        raise InvalidInputError("confirm", f"confirm must be {action.eligible}, the eligible count")
+    if action.state != "DRAFT":
+        if wanted != action or action.state == "CANCELLED":
+            raise ConflictError(f"{_name(action)} is {action.state}; draft a new one.")
+        return action
+    if action.expires_at <= read_clock(conn):
         raise ConflictError(f"The draft {id_} has expired; draft a new one, with new counts.")
-    if not found.eligible:
+    if not action.eligible:
         raise ConflictError(
-            f"The draft {id_} has nothing to {kind.thing}: of {found.matched} deliveries that match"
-            " its filter none is eligible."
+            f"The draft {id_} has nothing to {kind.thing}: of {action.matched} deliveries that"
+            " match its filter none is eligible."
         )
     if wanted.reason is None:
         raise InvalidInputError("reason", f"reason is required: say why you {kind.thing} these")
-    started = _change(conn, found, _SQL.start, {"state": "RUNNING", **given}, actor=actor)
+    started = _change(conn, action, _SQL.start, {"state": "RUNNING", **given}, actor=actor)
     _log(conn, started, "start", actor=actor, affected=started.eligible)
     return started
 
 
 def move(conn: Connection[Any], kind: type[B], id_: UUID, verb: Move, *, actor: str) -> B:
-    """Pause a bulk action, go on with it, or end it; done twice it is done once.
-
-    It stops before the next batch: those that it was done to already stay as they are.
+    """Pause, resume or cancel a bulk action from its next batch on. This is idempotent.
 
     Raises:
-        NotFoundError: there is none of this kind with this id.
-        ConflictError: this cannot be done to one in its state.
+        ConflictError: its state does not allow the move.
     """
     from_states, values = _TRANSITIONS[verb]
-    found = lock(conn, kind, id_)
-    if found.state == values["state"]:
-        return found
-    moved = _change(conn, found, _SQL.move, values, from_states=from_states)
+    action = lock(conn, kind, id_)
+    if action.state == values["state"]:
+        return action
+    moved = _change(conn, action, _SQL.move, values, from_states=from_states)
     _log(conn, moved, verb, actor=actor, affected=moved.remaining)
     return moved
 
@@ -229,21 +209,13 @@ def run_batch(
     picked: sql.Composable,
     moves: sql.Composable,
 ) -> B:
-    """Execute a batch. If some of its deliveries make it fail, set those aside instead.
+    """Run a batch of a locked bulk action. If some deliveries make it fail, set those aside.
 
-    Later batches pass over them. A refused delivery counts as skipped in the end; a locked one
-    is picked again when it is free.
-
-    Args:
-        conn: inside the transaction that holds the lock on ``run``.
-        run: a running bulk action.
-        statement: does the batch and returns the bulk action.
-        params: of the statement.
-        picked: its part that chooses the deliveries.
-        moves: its part that writes them.
+    A refused delivery ends up counted as skipped; a locked one is picked again once it is free.
+    ``picked`` and ``moves`` are the parts of ``statement`` that select and update the deliveries.
 
     Raises:
-        ConflictError: it is not running any more.
+        ConflictError: the action is no longer running.
         psycopg.Error: the batch failed, and no delivery is to blame.
     """
     query = sql.SQL(statement).format(columns=columns(type(run), "r"), picked=picked, moves=moves)
@@ -268,7 +240,7 @@ def _set_aside(
     picked: sql.Composable,
     moves: sql.Composable,
 ) -> bool:
-    """Note the locked and refused deliveries of a batch, and return whether there are any."""
+    """Record the locked and refused deliveries of a batch, and return whether there are any."""
     trial = sql.SQL(_SQL.try_moves).format(moves=moves)
     with conn.transaction(force_rollback=True), conn.cursor(row_factory=scalar_row) as cur:
         if (cur.execute(_SQL.count_set_aside, {"id": run.id}).fetchone() or 0) >= MOST_SET_ASIDE:
@@ -289,15 +261,15 @@ def _set_aside(
     return bool(errors)
 
 
-def fail(conn: Connection[Any], found: BulkAction, failure: str) -> None:
-    """End a running one that cannot go on, with a line that says why."""
-    query = sql.SQL(_SQL.fail).format(table=_table(type(found)))
-    conn.execute(query, {"id": found.id, "failure": failure})
+def fail(conn: Connection[Any], action: BulkAction, failure: str) -> None:
+    """Mark a running bulk action as FAILED."""
+    query = sql.SQL(_SQL.fail).format(table=_table(type(action)))
+    conn.execute(query, {"id": action.id, "failure": failure})
 
 
 def _find(conn: Connection[Any], kind: type[B], id_: UUID, statement: LiteralString) -> B:
-    for found in _query(conn, kind, statement, {"id": id_}):
-        return found
+    for action in _query(conn, kind, statement, {"id": id_}):
+        return action
     raise NotFoundError(f"There is no {kind.thing} {id_}.")
 
 
@@ -314,7 +286,7 @@ def _change(
     params |= {"id": was.id, **values}
     for changed in _query(conn, type(was), statement, params, values=assignments):
         return changed
-    raise ConflictError(f"{_name(was)} is {was.state}; this cannot be done to it now.")
+    raise ConflictError(f"{_name(was)} is {was.state}; this action is not available in that state.")
 
 
 def _query(
@@ -333,38 +305,34 @@ def _table(kind: type[BulkAction]) -> sql.Identifier:
     return sql.Identifier(f"webhook_{kind.thing}s")
 
 
-def _name(found: BulkAction) -> str:
-    return f"{found.thing.capitalize()} {found.id}"
+def _name(action: BulkAction) -> str:
+    return f"{action.thing.capitalize()} {action.id}"
 
 
-def _log(conn: Connection[Any], found: BulkAction, verb: str, *, actor: str, affected: int) -> None:
-    asked = {"filter": found.filter, "reason": found.reason, **found.terms}
+def _log(
+    conn: Connection[Any], action: BulkAction, verb: str, *, actor: str, affected: int
+) -> None:
+    params = {"filter": action.filter, "reason": action.reason, **action.terms}
     log_action(
         conn,
         actor=actor,
-        action=f"{found.thing}.{verb}",
-        target=str(found.id),
-        params={**asked, "eligible": found.eligible},
+        action=f"{action.thing}.{verb}",
+        target=str(action.id),
+        params={**params, "eligible": action.eligible},
         affected=affected,
     )
 
 
-# What is special to bulk replays: counts by subscription, a pace and an order, and pauses.
-#
-# What they share with other bulk actions is in ``bulk``; the work itself is done by ``requeue``.
-
-MOST_PARTS: Final = 20
-"""That are shown of a replay; it may have thousands."""
+# Drafting and starting replays
 
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """The parts of a replay, one for each subscription.
+    """Summary of a replay's parts, of which there is one per subscription.
 
     Attributes:
-        count: how many.
-        largest: what the largest of them sends.
-        longest: what of any is still to be requeued: it says when the replay ends.
+        largest: the most eligible deliveries in any part.
+        longest: the most deliveries left to requeue in any part, which determines the end time.
     """
 
     count: int
@@ -381,24 +349,14 @@ def draft_replay(
     newest_first: bool = False,
     actor: str,
 ) -> Replay:
-    """Fix what a replay would send again, and count it; touches no delivery.
+    """Draft a replay. ``rate`` is per second and subscription; None means full speed.
 
-    Args:
-        conn: inside a transaction; the caller commits.
-        scope: which deliveries; without ``state`` those in the DLQ. Discarded ones are not
-            eligible unless it says ``discarded=1``.
-        reason: why; needed at the start at the latest.
-        rate: deliveries per second to each subscription; None: as fast as they can be requeued.
-        newest_first: what entered the DLQ, or was made, last is sent first; else the other way.
-        actor: who drafts it.
-
-    Returns:
-        The draft, good for 15 minutes; ``eligible`` are in a state that can be sent again,
-        of a subscription that was not removed, with a payload that was not erased, and do not
-        wait to be replayed already. ``not_eligible`` says why the others are not.
+    A delivery is eligible if its state allows a replay, its subscription and payload still exist,
+    and it is not already waiting to be replayed. Discarded ones need ``discarded=1`` in the scope.
+    The order is by time of entering the DLQ, or else of creation.
 
     Raises:
-        InvalidInputError: ``reason`` or ``rate_per_second``.
+        InvalidInputError: the reason or the rate is invalid.
     """
     return draft(
         conn,
@@ -416,13 +374,13 @@ def draft_replay(
 def list_parts(
     conn: Connection[Any], replay_id: UUID, *, limit: int = MOST_PARTS
 ) -> Sequence[ReplayPart]:
-    """List what a replay sends to whom, the largest parts first."""
+    """List a replay's parts, largest first."""
     with conn.cursor(row_factory=class_row(ReplayPart)) as cur:
         return cur.execute(_SQL.list_parts, {"id": replay_id, "limit": limit}).fetchall()
 
 
 def measure_parts(conn: Connection[Any], replay_id: UUID) -> Parts:
-    """Say how many parts a replay has, and how long they are."""
+    """Return the number and size of a replay's parts."""
     with conn.cursor(row_factory=class_row(Parts)) as cur:
         return cur.execute(_SQL.measure_parts, {"id": replay_id}).fetchone() or Parts(0, 0, 0)
 
@@ -437,11 +395,7 @@ def start_replay(
     newest_first: bool | None = None,
     confirm: int | None = None,
 ) -> Replay:
-    """Start a draft, as ``bulk.start`` does; pace and order are as drafted where None.
-
-    Raises:
-        InvalidInputError: ``rate_per_second``, besides those of ``bulk.start``.
-    """
+    """Start a replay like ``start``, optionally overriding the drafted rate and order."""
     return start(
         conn,
         Replay,
@@ -455,7 +409,7 @@ def start_replay(
 
 
 def check_rate(rate: object) -> float | None:
-    """Accept a rate, or none. InvalidInputError names ``rate_per_second``."""
+    """Validate an optional replay rate."""
     if rate is None:
         return None
     if isinstance(rate, bool) or not isinstance(rate, int | float):
@@ -467,61 +421,15 @@ def check_rate(rate: object) -> float | None:
     return float(rate)
 
 
-# What is special to bulk discards: which deliveries can be given up.
-#
-# What they share with other bulk actions is in ``bulk``; the work itself is done by ``giving_up``.
-
-_MOST_RUNNING: Final = 20
-
-
-def draft_discard(
-    conn: Connection[Any], scope: DeliveryFilter, *, reason: str | None = None, actor: str
-) -> Discard:
-    """Fix what would be given up, and count it; touches no delivery.
-
-    Args:
-        conn: inside a transaction; the caller commits.
-        scope: which deliveries; without ``state`` those in the DLQ.
-        reason: why; needed at the start at the latest.
-        actor: who drafts it.
-
-    Returns:
-        The draft, good for 15 minutes; ``eligible`` are those that nobody holds, nobody
-        received and nobody gave up before.
-
-    Raises:
-        InvalidInputError: ``reason``.
-    """
-    return draft(conn, Discard, _SQL.draft_discard, scope, actor=actor, reason=reason)
-
-
-def list_running(conn: Connection[Any]) -> Sequence[Discard]:
-    """List the discards that are not finished yet, the oldest first."""
-    query = sql.SQL(_SQL.list_running).format(columns=columns(Discard))
-    with conn.cursor(row_factory=class_row(Discard)) as cur:
-        return cur.execute(query, {"most": _MOST_RUNNING}).fetchall()
-
-
-# The work of a bulk replay: its deliveries become due again, batch by batch.
-
-_MOVES = load("deliveries.sql")
-_PAGING = load("lists.sql")
-
-LARGEST_BATCH: Final = 2000
-"""Some 80 ms of work, for which a pause or a cancel waits."""
+# Running replays
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """What there is to do.
+    """Pending replay work."""
 
-    Attributes:
-        due_in: seconds until a batch is due, 0 or less for now; None: nothing is running.
-        has_outcomes: requeued deliveries have moved since they were counted.
-    """
-
-    due_in: float | None
-    has_outcomes: bool
+    due_in: float | None  # seconds until the next batch, or None if no replay is running
+    has_outcomes: bool  # there are outcomes that fold_outcomes has not counted yet
 
 
 @dataclass(frozen=True, slots=True)
@@ -532,39 +440,23 @@ class _Part:
 
 
 def read_work(conn: Connection[Any]) -> Work:
-    """Look whether a batch is due."""
+    """Return the pending replay work."""
     with conn.cursor(row_factory=class_row(Work)) as cur:
         return cur.execute(_SQL.read_work).fetchone() or Work(None, has_outcomes=False)
 
 
 def take_due(conn: Connection[Any]) -> Replay | None:
-    """Lock a running replay whose next batch is due, in turn; None when there is none.
-
-    Args:
-        conn: inside a transaction, which holds the lock: no other worker makes this batch, and
-            a pause or cancel waits for it.
-    """
+    """Lock and return the most overdue running replay that is not locked already."""
     query = sql.SQL(_SQL.take_due).format(columns=columns(Replay, "r"))
     with conn.cursor(row_factory=class_row(Replay)) as cur:
         return cur.execute(query).fetchone()
 
 
 def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = None) -> Replay:
-    """Requeue the next batch of one subscription: moves, trail and counters in one statement.
+    """Requeue one subscription's next batch, in the transaction of ``take_due``.
 
-    A row that has left its state since the draft, or cannot be sent any more, is passed over.
-
-    Args:
-        conn: inside the transaction of ``take_due``.
-        replay: from ``take_due``; its stored scope alone says what is meant.
-        limit: deliveries to requeue; None: as its rate has it.
-
-    Returns:
-        The replay after it: DONE when that was the last batch; as it was when no part is due,
-        or when deliveries had to be set aside first.
-
-    Raises:
-        ConflictError: it is not running any more.
+    Deliveries that have moved since the draft or can no longer be sent are skipped. Returns the
+    updated replay, which is unchanged if no part is due or ``run_batch`` set deliveries aside.
     """
     with conn.cursor(row_factory=class_row(_Part)) as cur:
         part = cur.execute(_SQL.next_part, {"replay_id": replay.id}).fetchone()
@@ -576,7 +468,7 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
     limit = limit or _batch_size(replay)
     scope = DeliveryFilter.from_json(replay.filter)
     conditions, params = where(scope)
-    stretch, _ = where(_stretch(scope))
+    stretch, _ = where(_index_range(scope))
     guard = unmoved_since_draft(Replay)
     picked = sql.SQL(_SQL.pick_to_replay).format(
         conditions=conditions,
@@ -600,14 +492,14 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
 
 
 def _batch_size(replay: Replay) -> int:
-    """Give how many to requeue at once: about a second's worth."""
+    """Return about a second's worth of deliveries."""
     if replay.rate_per_second is None:
         return LARGEST_BATCH
     return max(1, min(LARGEST_BATCH, int(replay.rate_per_second)))
 
 
-def _stretch(scope: DeliveryFilter) -> DeliveryFilter:
-    """Give what of a scope says where in its index it lies; the rest is judged row by row."""
+def _index_range(scope: DeliveryFilter) -> DeliveryFilter:
+    """Return the part of a scope that bounds the index scan. The rest is checked row by row."""
     states = scope.state if scope.is_by_entry else ()
     return replace(
         DeliveryFilter(), id=scope.id, state=states, since=scope.since, until=scope.until
@@ -628,45 +520,50 @@ def _order(replay: Replay, scope: DeliveryFilter) -> str:
     return _PAGING.newest_first if replay.is_newest_first else _PAGING.oldest_first
 
 
-# The work of a bulk discard: its deliveries are given up, batch by batch.
+def fold_outcomes(conn: Connection[Any]) -> None:
+    """Add the outcomes that a trigger has collected to their replays' counters."""
+    conn.execute(_SQL.fold_outcomes, {"recent": RECENT, "shown": SHOWN})
 
-BATCH: Final = 500
+
+def pause_failing(conn: Connection[Any], *, worker_id: str) -> list[tuple[UUID, str]]:
+    """Pause replays whose recent attempts mostly failed. Return their ids and the reasons."""
+    params = {"recent": RECENT, "most": MOST_FAILED, "worker_id": worker_id}
+    with conn.cursor(row_factory=tuple_row) as cur:
+        rows = cur.execute(_SQL.pause_failing, params).fetchall()
+    return [(UUID(id_), reason) for id_, reason in rows]
+
+
+# Discards
+
+
+def draft_discard(
+    conn: Connection[Any], scope: DeliveryFilter, *, reason: str | None = None, actor: str
+) -> Discard:
+    """Draft a discard. Deliveries are eligible unless leased, delivered or already discarded."""
+    return draft(conn, Discard, _SQL.draft_discard, scope, actor=actor, reason=reason)
+
+
+def list_running(conn: Connection[Any]) -> Sequence[Discard]:
+    """List the discards that are not finished yet, the oldest first."""
+    return _query(conn, Discard, _SQL.list_running, {"most": 20})
 
 
 def is_any_running(conn: Connection[Any]) -> bool:
-    """Tell whether there is a batch to make."""
+    """Return whether any discard is running."""
     with conn.cursor(row_factory=scalar_row) as cur:
         return bool(cur.execute(_SQL.is_any_running).fetchone())
 
 
 def take_running(conn: Connection[Any]) -> Discard | None:
-    """Lock a running discard, the oldest that nobody has in hand; None when there is none.
-
-    Args:
-        conn: inside a transaction, which holds the lock: nobody else makes this batch, and a
-            cancel waits for it.
-    """
-    query = sql.SQL(_SQL.take_running).format(columns=columns(Discard))
-    with conn.cursor(row_factory=class_row(Discard)) as cur:
-        return cur.execute(query).fetchone()
+    """Lock and return the oldest running discard that is not locked already."""
+    return next(iter(_query(conn, Discard, _SQL.take_running, {})), None)
 
 
-def discard_batch(conn: Connection[Any], discard: Discard, limit: int = BATCH) -> Discard:
-    """Give the next batch up: moves, trail rows and counters in one statement.
+def discard_batch(conn: Connection[Any], discard: Discard, limit: int = DISCARD_BATCH) -> Discard:
+    """Discard the next batch, skipping deliveries that have moved since the draft.
 
-    A row that has left its state since the draft is passed over.
-
-    Args:
-        conn: inside a transaction; the caller commits.
-        discard: a running one; its stored scope alone says what is meant.
-        limit: deliveries to look at.
-
-    Returns:
-        The discard after it: DONE when that was the last batch. It is unchanged when deliveries
-        had to be set aside first, or when only locked ones are left.
-
-    Raises:
-        ConflictError: it is not running any more.
+    Returns the updated discard, which is unchanged if only locked deliveries remain or
+    ``run_batch`` set some aside.
     """
     conditions, params = where(DeliveryFilter.from_json(discard.filter))
     guard = unmoved_since_draft(Discard)
@@ -676,39 +573,3 @@ def discard_batch(conn: Connection[Any], discard: Discard, limit: int = BATCH) -
     params |= given_up(discard.started_by, discard.reason)
     conn.execute(_SQL.rewind_discard, params)
     return run_batch(conn, discard, _SQL.discard_batch, params, picked=picked, moves=moves)
-
-
-# What became of the deliveries that bulk replays requeued: counted, and acted on.
-#
-# A trigger notes each outcome in a table of its own; here they are added to their replays.
-
-RECENT: Final = 50
-"""Attempts that say whether it makes sense to go on."""
-
-MOST_FAILED: Final = 40
-"""Of those; with more a replay pauses itself."""
-
-SHOWN: Final = 5
-"""Failures that a replay names."""
-
-
-def fold_outcomes(conn: Connection[Any]) -> None:
-    """Add up what came of requeued deliveries since the last time.
-
-    Args:
-        conn: the caller commits.
-    """
-    conn.execute(_SQL.fold_outcomes, {"recent": RECENT, "shown": SHOWN})
-
-
-def pause_failing(conn: Connection[Any], *, worker_id: str) -> list[tuple[UUID, str]]:
-    """Pause running replays most of whose last attempts failed; give ids and reasons.
-
-    Args:
-        conn: the caller commits.
-        worker_id: who says so in the log of actions.
-    """
-    params = {"recent": RECENT, "most": MOST_FAILED, "worker_id": worker_id}
-    with conn.cursor(row_factory=tuple_row) as cur:
-        rows = cur.execute(_SQL.pause_failing, params).fetchall()
-    return [(UUID(id_), reason) for id_, reason in rows]

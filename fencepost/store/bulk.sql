@@ -1,9 +1,5 @@
--- Bulk actions: what the tables of replays and of discards have in common. How a draft counts, and what a batch
--- does, stands in the file of each.
--- Bulk discards: a draft fixes scope and number, then the deliveries are given up in batches.
--- Bulk replays: a draft fixes scope and numbers, a worker requeues in batches, part by part.
--- The work of a bulk replay. The lock on its row is the claim: other workers pass over it, and pause and cancel
--- wait for the end of the batch.
+-- Bulk replays and discards. A draft fixes the scope and counts, then workers run it in batches. A batch locks the
+-- action's row: other workers skip it, and a pause or cancel waits for the batch to end.
 
 -- name: get_one
 SELECT {columns} FROM {table} WHERE id = %(id)s
@@ -11,12 +7,12 @@ SELECT {columns} FROM {table} WHERE id = %(id)s
 -- name: list_started
 SELECT {columns}
   FROM {table}
- WHERE started_at IS NOT NULL AND {keyset}   -- neither drafts nor those that were dropped as such
+ WHERE started_at IS NOT NULL AND {keyset}   -- excludes drafts, cancelled or not
  ORDER BY {order}
  LIMIT %(limit)s
 
 -- name: lock_one
--- Two who press at once, or one and the worker's batch, follow each other.
+-- Serialises concurrent operators and the worker's batches.
 SELECT {columns} FROM {table} WHERE id = %(id)s FOR NO KEY UPDATE
 
 -- name: start
@@ -39,15 +35,15 @@ UPDATE {table}
  WHERE id = %(id)s AND state = 'RUNNING'
 
 -- name: unmoved_since_draft
--- The last move is in the draft's snapshot: never more than was counted and confirmed. Transaction ids are those of one
--- cluster, and a dump brings them into another, where the count may be lower:
--- - A restored row then has a higher id than the transaction that restored it, its xmin. A later draft includes it.
--- - Moves that are made there may have ids that an earlier draft's snapshot includes. They are later than the draft; the
---   minute is for clocks that were set back.
+-- The last move must be visible in the draft's snapshot, so an action never exceeds its confirmed count. Restoring a
+-- dump into a cluster with a lower transaction counter adds two cases:
+-- - A restored row's moved_in is higher than its xmin, the restoring transaction. A later draft includes it.
+-- - New moves may have ids that an older draft's snapshot includes, so they are excluded by time. The extra minute
+-- allows for clocks that were set back.
 (CASE WHEN pg_visible_in_snapshot(d.moved_in, (SELECT r.snapshot FROM {table} r WHERE r.id = {id}))
       THEN d.updated_at < (SELECT r.created_at + interval '1 minute' FROM {table} r WHERE r.id = {id})
       ELSE d.updated_at < (SELECT r.created_at FROM {table} r WHERE r.id = {id})
-       -- Both as ages: xmin is the lower half of an id.
+       -- Compared as ages, because xmin is only the lower 32 bits of an id.
        AND (SELECT n.id - d.moved_in::text::bigint < ((n.id - d.xmin::text::bigint) & 4294967295)
               FROM (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS id) n) END)
 
@@ -72,7 +68,7 @@ UPDATE webhook_refused_rows
  WHERE step = %(step)s AND id = ANY (%(ids)s::uuid[])
 
 -- name: draft_discard
--- Snapshot and counts are of the same moment: what moves later is not in it, whoever committed first.
+-- The counts come from the stored snapshot, so later moves are excluded whatever the commit order.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 counted AS MATERIALIZED (
@@ -96,7 +92,6 @@ SELECT {columns} FROM webhook_discards WHERE state = 'RUNNING' ORDER BY id LIMIT
 SELECT EXISTS (SELECT FROM webhook_discards WHERE state = 'RUNNING')
 
 -- name: take_running
--- The lock is the claim: other workers pass over it, and a cancel waits for the end of the batch.
 SELECT {columns}
   FROM webhook_discards r
  WHERE state = 'RUNNING'
@@ -107,7 +102,7 @@ SELECT {columns}
    FOR NO KEY UPDATE SKIP LOCKED
 
 -- name: rewind_discard
--- When deliveries that were locked are free, start from the beginning. What has moved since the draft is not picked again.
+-- Start over once locked deliveries are free. Those that have moved since the draft are not picked again.
 WITH freed AS (
     DELETE FROM webhook_refused_rows n
      WHERE n.is_locked AND %(discard_id)s = ANY (n.bulk_ids)
@@ -132,11 +127,11 @@ picked AS MATERIALIZED (
 )
 
 -- name: discard_batch
--- Deliveries, trail, counters and the place to go on from: one statement.
+-- Updates deliveries, trail, counters and cursor in one statement.
 WITH
 {picked},
 {moves},
--- It does not end while a delivery that it passed over is still locked.
+-- The discard is not done while a skipped delivery is still locked.
 locked AS MATERIALIZED (
     SELECT FROM webhook_refused_rows n
      WHERE n.is_locked AND %(discard_id)s = ANY (n.bulk_ids)
@@ -153,7 +148,7 @@ UPDATE webhook_discards r
        last_id = coalesce(b.last_id, r.last_id),
        state = CASE WHEN b.is_last THEN 'DONE' ELSE r.state END,
        finished_at = CASE WHEN b.is_last THEN t.now END,
-       -- Who left their state since the draft are not met any more: what is left over at the end.
+       -- Deliveries that moved since the draft are never picked, so they are the remainder at the end.
        skipped = CASE WHEN b.is_last THEN r.eligible - r.discarded - b.discarded ELSE r.skipped END
   FROM done b CROSS JOIN t
  WHERE r.id = %(discard_id)s
@@ -161,8 +156,8 @@ UPDATE webhook_discards r
 RETURNING {columns}
 
 -- name: draft_replay
--- Snapshot and counts are of the same moment: what moves later is not in it, whoever committed first.
--- Why one is not eligible is what its turn would say: replay_moves in deliveries.sql.
+-- The counts come from the stored snapshot, so later moves are excluded whatever the commit order.
+-- The reasons for being ineligible mirror replay_moves in deliveries.sql.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 counted AS MATERIALIZED (
@@ -237,8 +232,7 @@ SELECT {columns}
    FOR NO KEY UPDATE OF r SKIP LOCKED
 
 -- name: read_work
--- Seconds until the next batch of any, NULL when none is running; and whether there are outcomes to count.
--- A part that was never begun is due since -infinity, from which PostgreSQL before 17 subtracts nothing.
+-- An unstarted part is due at -infinity, which PostgreSQL before 17 cannot subtract from; hence greatest().
 SELECT (SELECT extract(epoch FROM min(p.due_at) - fencepost_now())
           FROM webhook_replays r
          CROSS JOIN LATERAL (
@@ -258,7 +252,7 @@ SELECT p.subscription_id, p.last_at, p.last_id
  LIMIT 1
 
 -- name: rewind_replay
--- When deliveries that were locked are free, start from the beginning. What has moved since the draft is not picked again.
+-- Start over once locked deliveries are free. Those that have moved since the draft are not picked again.
 WITH freed AS (
     DELETE FROM webhook_refused_rows n
      WHERE n.is_locked AND %(replay_id)s = ANY (n.bulk_ids)
@@ -285,8 +279,8 @@ picked AS MATERIALIZED (
 )
 
 -- name: requeue_batch
--- Deliveries, trail, counters and the place to go on from: one statement. A stretch of the part's own index is looked
--- at, so many rows and no more: where few of them are meant, it is the place that moves on.
+-- Updates deliveries, trail, counters and cursor in one statement. It scans a bounded range of the index, and advances
+-- the cursor even if few rows match.
 WITH
 {picked},
 {moves},
@@ -295,7 +289,7 @@ reached AS MATERIALIZED (
            count(*) < %(limit)s AND (SELECT count(*) FROM looked) < %(looks)s AS is_at_end
       FROM picked p
 ),
--- It does not end while a delivery that it passed over is still locked.
+-- The part is not done while a skipped delivery is still locked.
 locked AS MATERIALIZED (
     SELECT FROM webhook_refused_rows n
      WHERE n.is_locked AND %(replay_id)s = ANY (n.bulk_ids)
@@ -311,8 +305,7 @@ part AS (
     UPDATE webhook_replay_parts p
        SET requeued = p.requeued + b.requeued,
            last_at = coalesce(b.last_at, p.last_at), last_id = coalesce(b.last_id, p.last_id),
-           -- A second is caught up on, a pause or an outage is not. Without a rate, whose last batch is longest ago
-           -- goes first.
+           -- Catch up on a lag of up to a second, but not on a pause or an outage. Without a rate, parts take turns.
            next_batch_at = CASE WHEN b.is_last THEN NULL
                                 WHEN b.is_at_end THEN t.now + interval '1 second'
                                 WHEN r.rate_per_second IS NULL THEN t.now
@@ -323,7 +316,7 @@ part AS (
      CROSS JOIN t
      CROSS JOIN webhook_replays r
      WHERE p.replay_id = %(replay_id)s AND p.subscription_id = %(subscription_id)s AND r.id = p.replay_id
-    -- Who left their state since the draft are not met any more: what is left over at the end.
+    -- Deliveries that moved since the draft are never picked, so they are the remainder at the end.
     RETURNING CASE WHEN b.is_last THEN p.eligible - p.requeued ELSE 0 END AS skipped
 ),
 ended AS MATERIALIZED (
@@ -343,7 +336,7 @@ UPDATE webhook_replays r
 RETURNING {columns}
 
 -- name: fold_outcomes
--- Two workers at once: the second finds nothing left of what the first has taken.
+-- Safe to run concurrently: only one worker can delete each outcome.
 WITH
 taken AS (DELETE FROM webhook_replay_outcomes RETURNING id, replay_id, delivery_id, delivered, failed, passed_on, is_failure),
 summed AS MATERIALIZED (
@@ -367,7 +360,7 @@ UPDATE webhook_replays r
  WHERE r.id = l.id
 
 -- name: pause_failing
--- A receiver that is not mended yet is not what anybody meant to send all these to.
+-- Stops a replay from flooding a receiver that is still broken.
 WITH paused AS (
     UPDATE webhook_replays r
        SET state = 'PAUSED', paused_reason = f.failures || ' of its last ' || f.attempts || ' attempts failed'

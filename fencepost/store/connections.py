@@ -1,4 +1,4 @@
-"""Connections to PostgreSQL: how they are opened, and what their errors become."""
+"""Opening and configuring PostgreSQL connections, and translating their errors."""
 
 from __future__ import annotations
 
@@ -17,8 +17,6 @@ from psycopg_pool import PoolTimeout
 from fencepost.errors import DatabaseUnavailableError, SchemaError, SettingsError
 from fencepost.store.queries import to_json
 
-# What a session must be like: set on one of our own, asked of one that a pooler lends.
-
 Role = Literal["owner", "worker", "dashboard", "producer"]
 
 STATEMENT_LIMIT: Final = timedelta(seconds=15)
@@ -28,10 +26,10 @@ _LIMITS: Final[Mapping[str, str]] = {
     "idle_in_transaction_session_timeout": "15s",
     "client_connection_check_interval": "5s",
 }
-"""A login behind a pooler may bring others, but not none."""
+"""A login behind a pooler may set other values, but must not disable these."""
 
-_TERMS: Final[Mapping[str, str]] = {
-    # What the statements were written for, whatever the database's own defaults are.
+_REQUIRED: Final[Mapping[str, str]] = {
+    # Our statements depend on these, whatever the database's defaults are.
     "default_transaction_isolation": "read committed",
     "standard_conforming_strings": "on",
     "array_nulls": "on",
@@ -51,39 +49,75 @@ _DEFAULTS: Final[Mapping[str, str]] = {
 }
 """PostgreSQL's defaults, restored on direct connections. Logins behind a pooler may differ."""
 
+# Keepalives detect a dead network within seconds.
+_CONNECTION: dict[str, Any] = {
+    "connect_timeout": 3,
+    "keepalives_idle": 10,
+    "keepalives_interval": 5,
+    "keepalives_count": 3,
+    "tcp_user_timeout": 10_000,
+    "client_encoding": "utf8",  # our binary arrays are always UTF-8
+}
+
+
+def connect(
+    url: str,
+    *,
+    role: Role,
+    schema: str = "public",
+    name: str = "fencepost",
+    statement_limit: timedelta = STATEMENT_LIMIT,
+) -> Connection[Any]:
+    """Open an autocommit connection as ``fencepost_<role>``, configured by ``prepare``.
+
+    The login must be a member of the role. ``name`` appears in ``pg_stat_activity``.
+
+    Raises:
+        DatabaseUnavailableError: the server cannot be reached.
+        SchemaError: the database has not been migrated.
+        SettingsError: the login may not take the role, or lacks a required setting.
+    """
+    with errors_as_ours():
+        conn = psycopg.connect(url, autocommit=True, application_name=name, **_CONNECTION)
+    try:
+        with errors_as_ours():
+            prepare(conn, role=role, schema=schema, statement_limit=statement_limit)
+    except BaseException:
+        conn.close()
+        raise
+    return conn
+
+
+def connect_as_login(url: str, *, timeout: int | None = None) -> Connection[Any]:
+    """Open an autocommit connection for administration, without taking one of our roles."""
+    return psycopg.connect(url, autocommit=True, client_encoding="utf8", connect_timeout=timeout)
+
 
 def prepare(
     conn: Connection[Any], *, role: Role, schema: str, statement_limit: timedelta = STATEMENT_LIMIT
 ) -> None:
-    """Prepare a fresh autocommit connection: role, schema, limits, one type for integers.
+    """Set the role, schema, timeouts and adapters of a new autocommit connection.
 
-    A pooler that lends connections by the transaction would hand whatever is set here to
-    the next client, of ours or not, and give us the next time another connection. Behind one,
-    nothing is set: the login must bring it all, and each program have a login of its own.
-
-    Args:
-        conn: nothing was executed on it.
-        role: whose rights to take.
-        schema: where the tables live.
-        statement_limit: no statement may take longer; behind a pooler, the login's.
+    Behind a transaction pooler, session settings would leak to other clients, so they are only
+    checked. Each program then needs its own login that has them, ``statement_timeout`` included.
 
     Raises:
-        SchemaError: there are no such roles.
-        SettingsError: the login may not take the role, or does not bring what it must.
+        SchemaError: the Fencepost roles do not exist.
+        SettingsError: the login may not take the role, or lacks a required setting.
     """
-    # One text, one prepared statement: psycopg would pick int2, int4 or int8 by value.
+    # psycopg would pick int2, int4 or int8 by value, and prepare a statement for each.
     conn.adapters.register_dumper(int, Int8Dumper)
     set_json_dumps(to_json, conn)
     settings = {
         "search_path": f'"{schema}", pg_temp',
-        **_TERMS,
+        **_REQUIRED,
         "statement_timeout": in_words(statement_limit),
         **_LIMITS,
     }
     if role == "worker":
         settings |= _durable(conn)
     if is_lent(conn):
-        conn.prepare_threshold = None  # who prepares a statement is not always who executes it
+        conn.prepare_threshold = None  # the next transaction may get another server connection
         _require(conn, {"role": f"fencepost_{role}", **settings})
         return
     try:
@@ -104,7 +138,7 @@ def prepare_for_migration(conn: Connection[Any]) -> None:
     """Override the database's own settings on a direct connection, and lift its time limits."""
     settings = {
         **_DEFAULTS,
-        **_TERMS,
+        **_REQUIRED,
         "statement_timeout": "0",
         "idle_in_transaction_session_timeout": "0",
         # Citus would repeat our DDL on its other nodes, as a role that cannot log in.
@@ -125,21 +159,21 @@ def _set(conn: Connection[Any], settings: Mapping[str, str]) -> None:
 
 
 def is_lent(conn: Connection[Any]) -> bool:
-    """Tell whether a pooler lends it: to its clients it names processes of its own invention."""
+    """Return whether the connection goes through a pooler, which reports a made-up process id."""
     row = conn.execute("SELECT pg_backend_pid()").fetchone()
     return row is not None and row[0] != conn.info.backend_pid
 
 
 def limit_statements(conn: Connection[Any], limit: timedelta) -> None:
-    """Let no statement of this transaction take longer, and say nothing of the next."""
+    """Set the statement timeout for the current transaction."""
     conn.execute("SELECT set_config('statement_timeout', %s, true)", (in_words(limit),))
 
 
 def begin_batch(conn: Connection[Any], limit: timedelta) -> None:
-    """Limit the statements of this transaction, whose end need not wait for the disk.
+    """Set the statement timeout for the current transaction, and make its commit asynchronous.
 
-    For work that can be done again: a crash takes back a whole batch, with the note of how far it
-    went. Whoever builds on it commits later, and with that this is on the disk as well.
+    Use this only for repeatable work: a crash may undo the whole batch along with its progress. Any
+    later synchronous commit makes the batch durable too.
     """
     conn.execute(
         "SELECT set_config('statement_timeout', %s, true),"
@@ -149,24 +183,24 @@ def begin_batch(conn: Connection[Any], limit: timedelta) -> None:
 
 
 def in_words(limit: timedelta) -> str:
-    """Write a duration as PostgreSQL's settings have it."""
+    """Format a duration as a PostgreSQL setting."""
     return f"{limit // timedelta(milliseconds=1)}ms"
 
 
 def _durable(conn: Connection[Any]) -> dict[str, str]:
-    """Give what a worker's session lacks: a token that a crash takes back is handed out twice."""
+    """Return the setting that makes commits durable, or a crash could reissue a fencing token."""
     row = conn.execute("SELECT current_setting('synchronous_commit') = 'off'").fetchone()
     return {"synchronous_commit": "on"} if row is not None and row[0] else {}
 
 
 def _require(conn: Connection[Any], wanted: Mapping[str, str]) -> None:
-    """Look whether the login brings what it must; when not, say how it is given that."""
+    """Check the login's settings. The error lists the statements that fix them."""
     with conn.cursor(row_factory=tuple_row) as cur:
-        there = cur.execute(
+        current = cur.execute(
             "SELECT name, current_setting(name) FROM unnest(%s::text[]) AS s(name)", (list(wanted),)
         ).fetchall()
         who = cur.execute("SELECT session_user::text, current_database()::text").fetchall()
-    lacking = [name for name, setting in there if not _will_do(name, setting, wanted[name])]
+    lacking = [name for name, setting in current if not _is_acceptable(name, setting, wanted[name])]
     if not lacking:
         return
     login, database = map(sql.Identifier, who[0])
@@ -184,99 +218,38 @@ def _require(conn: Connection[Any], wanted: Mapping[str, str]) -> None:
         )
     listed = "; ".join(one.as_string(conn) for one in statements)
     raise SettingsError(
-        "The database is reached through a pooler, where each program needs a login of its own,"
-        " which brings its settings. Use a direct address, or run as an administrator:"
+        "The database is reached through a pooler, so each program needs its own login with the"
+        " required settings. Connect directly, or run as an administrator:"
         f" {listed}; and let the pooler RECONNECT"
     )
 
 
-def _will_do(name: str, setting: str, wanted: str) -> bool:
+def _is_acceptable(name: str, setting: str, wanted: str) -> bool:
     if name in _LIMITS or name == "statement_timeout":
         return setting != "0"
     return setting.replace('"', "") == wanted.replace('"', "")
 
 
-# Connections to PostgreSQL: how they are opened, and what their errors become.
-
-# A dead network is noticed within seconds; the server forgets a dead client as fast.
-_CONNECTION: dict[str, Any] = {
-    "connect_timeout": 3,
-    "keepalives_idle": 10,
-    "keepalives_interval": 5,
-    "keepalives_count": 3,
-    "tcp_user_timeout": 10_000,
-    "client_encoding": "utf8",  # whatever the database's is: arrays go as bytes of ours
-}
-
-
-def connect(
-    url: str,
-    *,
-    role: Role,
-    schema: str = "public",
-    name: str = "fencepost",
-    statement_limit: timedelta = STATEMENT_LIMIT,
-) -> Connection[Any]:
-    """Open a connection that acts as ``fencepost_<role>`` in Fencepost's schema.
-
-    It is in autocommit: each statement is its own transaction, and a longer one is
-    begun with ``conn.transaction()`` by whoever needs it.
-
-    Args:
-        url: a libpq connection string; its login must be a member of the role.
-        role: whose rights to take.
-        schema: where the tables live.
-        name: shown in ``pg_stat_activity``.
-        statement_limit: no statement may take longer; behind a pooler, the login's.
-
-    Raises:
-        DatabaseUnavailableError: the server does not answer.
-        SchemaError: it answers, and was not migrated.
-        SettingsError: it answers, and refuses this login or this role, or is behind a pooler
-            and the login does not bring what a session must.
-    """
-    with errors_as_ours():
-        conn = psycopg.connect(url, autocommit=True, application_name=name, **_CONNECTION)
-    try:
-        with errors_as_ours():
-            prepare(conn, role=role, schema=schema, statement_limit=statement_limit)
-    except BaseException:
-        conn.close()
-        raise
-    return conn
-
-
-def connect_as_login(url: str, *, timeout: int | None = None) -> Connection[Any]:
-    """Open an autocommit connection for administration, without taking one of our roles."""
-    return psycopg.connect(url, autocommit=True, client_encoding="utf8", connect_timeout=timeout)
-
-
 @contextmanager
 def errors_as_ours() -> Iterator[None]:
-    """Turn psycopg's 'no server' errors into ours; everything else passes through.
-
-    Raises:
-        DatabaseUnavailableError: the connection is gone, or none could be had.
-    """
+    """Translate outages and pool timeouts into DatabaseUnavailableError."""
     try:
         yield
     except PoolTimeout as error:
         raise DatabaseUnavailableError("No database connection came free in time.") from error
     except psycopg.Error as error:
         if is_outage(error):
-            raise DatabaseUnavailableError(
-                f"The database cannot be reached: {_one_line(error)}"
-            ) from error
+            message = " ".join(str(error).split())[:300]
+            raise DatabaseUnavailableError(f"The database cannot be reached: {message}") from error
         raise
 
 
 def is_outage(error: psycopg.Error) -> bool:
-    """Tell whether an error means that the server is away, and not that a statement was wrong.
+    """Return whether an error means that the server is unavailable.
 
-    Connection failures carry no SQLSTATE; class 08 is a connection exception, 57P a
-    server that is shutting down or starting, 53 a server out of connections or disk. 25P03 and
-    25P04 say that it closed a connection whose transaction stood still, as on a machine that has
-    too much to do.
+    Connection failures have no SQLSTATE. Class 08 is a connection exception, 57P a shutdown or
+    startup, and 53 a lack of connections or disk. 25P03 and 25P04 mean that the server closed a
+    stalled transaction's connection, which happens on an overloaded machine.
     """
     if error.sqlstate in {"25P03", "25P04"}:  # to psycopg these are internal errors
         return True
@@ -284,7 +257,3 @@ def is_outage(error: psycopg.Error) -> bool:
         return False
     state = error.sqlstate
     return state is None or state[:2] in {"08", "53"} or state[:3] == "57P"
-
-
-def _one_line(error: BaseException) -> str:
-    return " ".join(str(error).split())[:300]

@@ -1,4 +1,4 @@
-"""The outbox: what producers committed becomes deliveries, all of it or nothing."""
+"""Turning outbox rows into deliveries, and the notifications that wake an idle worker."""
 
 from __future__ import annotations
 
@@ -20,29 +20,20 @@ _FAN_OUT = _SQL.fan_out.replace("{matches}", _SQL.matches)
 
 @dataclass(frozen=True, slots=True)
 class OutboxRow:
-    """A committed event that has met no subscription yet.
-
-    ``payload`` is there when it came in clear, and None when its producer sealed it.
-    """
+    """A committed event awaiting fan-out. ``payload`` is None if the producer encrypted it."""
 
     id: int
     event_id: UUID
     payload: bytes | None = field(repr=False)
     event_type: str
     content_type: str
-    is_keyed: bool
-    """It has an idempotency key."""
+    is_keyed: bool  # has an idempotency key
     was_refused: bool = False
-    """It was set aside, and this is a retry."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sealed:
-    """What fan-out adds to an event that came in clear.
-
-    ``mac`` tells its payload from another one under the same idempotency key; None
-    without a key.
-    """
+    """A payload encrypted at fan-out. ``mac`` fingerprints it if it has an idempotency key."""
 
     key_id: str
     sealed: bytes = field(repr=False)
@@ -50,124 +41,94 @@ class Sealed:
 
 
 def within(conn: Connection[Any], rows: Sequence[OutboxRow], *, most: int) -> list[OutboxRow]:
-    """Give the first of these rows that meet no more than so many subscriptions together.
-
-    One row is always among them, however many it meets.
-    """
+    """Return the leading rows that yield at most ``most`` deliveries, but at least one row."""
     if len(rows) == 1:
         return list(rows)
     kinds = {row.event_type for row in rows}
-    meets = dict(conn.execute(_COUNT_MATCHES, {"event_types": list(kinds)}).fetchall())
-    totals = accumulate(meets.get(row.event_type, 0) for row in rows)
+    matches = dict(conn.execute(_COUNT_MATCHES, {"event_types": list(kinds)}).fetchall())
+    totals = accumulate(matches.get(row.event_type, 0) for row in rows)
     fitting = takewhile(lambda total: total <= most, totals)
     return list(rows[: max(1, sum(1 for _ in fitting))])
 
 
 def take_fan_out(conn: Connection[Any]) -> bool:
-    """Become the one worker that fans out, until the transaction ends; False: another is it."""
+    """Take the fan-out lock for this transaction. Return False if another worker holds it."""
     row = conn.execute(_SQL.take_fan_out).fetchone()
     return row is not None and bool(row[0])
 
 
 def lock_outbox(conn: Connection[Any], batch: int) -> list[OutboxRow]:
-    """Take the oldest outbox rows that are neither locked nor set aside.
-
-    Args:
-        conn: inside a transaction, which ``fan_out`` ends.
-        batch: how many at most.
-    """
+    """Lock the oldest outbox rows that are neither locked nor set aside."""
     with conn.cursor(row_factory=class_row(OutboxRow)) as cur:
         return cur.execute(_SQL.lock_outbox, {"batch": batch}).fetchall()
 
 
 def fan_out(
-    conn: Connection[Any],
-    rows: Sequence[tuple[OutboxRow, Sealed | None]],
-    *,
-    worker_id: str,
+    conn: Connection[Any], rows: Sequence[tuple[OutboxRow, Sealed | None]], *, worker_id: str
 ) -> int:
-    """Turn locked outbox rows into deliveries to every matching subscription.
+    """Turn outbox rows locked by this transaction into deliveries, and return how many.
 
-    Args:
-        conn: in the transaction that locked them.
-        rows: each with what seals it when it was in clear, else None.
-        worker_id: this process, for the trail.
-
-    Returns:
-        How many deliveries were made; an event that meets no subscription makes none.
+    Each plaintext row comes paired with its encrypted payload.
     """
-    row = conn.execute(
-        _FAN_OUT,
-        {
-            "worker_id": worker_id,
-            "event_types": list({row.event_type for row, _ in rows}),
-            "outbox_ids": [row.id for row, _ in rows],
-            "key_ids": [sealed and sealed.key_id for _, sealed in rows],
-            "sealed": [sealed and sealed.sealed for _, sealed in rows],
-            "macs": [sealed and sealed.mac for _, sealed in rows],
-        },
-    ).fetchone()
+    params = {
+        "worker_id": worker_id,
+        "event_types": list({row.event_type for row, _ in rows}),
+        "outbox_ids": [row.id for row, _ in rows],
+        "key_ids": [sealed and sealed.key_id for _, sealed in rows],
+        "sealed": [sealed and sealed.sealed for _, sealed in rows],
+        "macs": [sealed and sealed.mac for _, sealed in rows],
+    }
+    row = conn.execute(_FAN_OUT, params).fetchone()
     return 0 if row is None else int(row[1])
 
 
 def ensure_partitions(conn: Connection[Any]) -> int:
-    """Make the trail's partitions for the coming days; give how many were new."""
+    """Create the trail's partitions for the coming days and return how many were new."""
     row = conn.execute(_SQL.ensure_partitions).fetchone()
     return 0 if row is None else int(row[0])
 
 
-# The doorbell: a producer's commit wakes a worker that has said that it sleeps.
+# Notifications: see IdleWait in worker/fanout.py for the protocol
 
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """What one look at the outbox saw, all of it in one snapshot.
+    """One poll of the outbox, from a single snapshot."""
 
-    Attributes:
-        is_waiting: there is something to fan out.
-        is_marked: a worker has said that it sleeps.
-        oldest_running: no transaction with an id below this one is still under way, and what
-            they committed was seen.
-    """
-
-    is_waiting: bool
-    is_marked: bool
-    oldest_running: int
+    is_waiting: bool  # there are events to fan out
+    is_marked: bool  # a worker has set the sleep mark
+    oldest_running: int  # every transaction with a lower id has ended, and its result was visible
 
 
 def look(conn: Connection[Any]) -> Look:
-    """Look whether there is something to fan out, and who may still add to it unheard."""
+    """Poll the outbox."""
     with conn.cursor(row_factory=class_row(Look)) as cur:
         return cast("Look", cur.execute(_SQL.look).fetchone())
 
 
 def fall_asleep(conn: Connection[Any], *, seconds: int) -> int:
-    """Ask producers to ring from now on, for so long.
-
-    Returns:
-        A transaction id: whoever wrote before it could see the wish has a lower one.
-    """
+    """Set the sleep mark. Return a transaction id above that of any producer that missed it."""
     with conn.cursor(row_factory=scalar_row) as cur:
         return cast("int", cur.execute(_SQL.fall_asleep, {"seconds": seconds}).fetchone())
 
 
 def stay_asleep(conn: Connection[Any], *, seconds: int) -> None:
-    """Ask for as much again."""
+    """Renew the sleep mark."""
     conn.execute(_SQL.stay_asleep, {"seconds": seconds})
 
 
 def wake_up(conn: Connection[Any]) -> None:
-    """Tell producers that somebody looks: their commits need not ring."""
+    """Clear the sleep mark, so that producers stop notifying."""
     conn.execute(_SQL.wake_up)
 
 
 def ring(conn: Connection[Any]) -> None:
-    """Ring, as a producer would."""
+    """Send a test notification."""
     conn.execute(_SQL.ring)
 
 
 def listen(conn: Connection[Any]) -> None:
-    """Hear the bell on this connection, which must stay this session's."""
+    """Listen for notifications. The connection must not go through a pooler."""
     with conn.cursor(row_factory=scalar_row) as cur:
         name = cast("str", cur.execute(_SQL.bell).fetchone())
         cur.execute(sql.SQL("LISTEN {}").format(sql.Identifier(name)))

@@ -1,8 +1,7 @@
--- The doorbell of a sleeping worker: a shortcut, never a necessity. Why it misses nothing: worker/fanout.py.
--- From the outbox to deliveries.
+-- From the outbox to deliveries. Notifications only reduce latency; worker/fanout.py explains the protocol.
 
 -- name: fall_asleep
--- First the mark, then a transaction id of our own: the projection runs once the row is there.
+-- The mark must be set before the transaction id is taken. The projection runs only once the CTE has its row.
 WITH marked AS MATERIALIZED (
     SELECT setval('webhook_asleep_until', extract(epoch FROM fencepost_now())::bigint + %(seconds)s)
 )
@@ -15,7 +14,7 @@ SELECT setval('webhook_asleep_until', extract(epoch FROM fencepost_now())::bigin
 SELECT setval('webhook_asleep_until', 0);
 
 -- name: look
--- The cheapest question an idle worker asks. What is waiting and who is under way are of one snapshot.
+-- An idle worker's poll. The outbox and the running transactions are read from the same snapshot.
 SELECT EXISTS (
        SELECT FROM webhook_outbox o
         WHERE o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
@@ -27,12 +26,12 @@ SELECT EXISTS (
 SELECT 'webhook_outbox_' || 'webhook_outbox'::regclass::oid AS name;
 
 -- name: ring
--- As a producer would, to hear whether it can be heard.
+-- A test notification on the producers' channel.
 SELECT pg_notify('webhook_outbox_' || 'webhook_outbox'::regclass::oid, 'test');
 
 -- name: matches
--- Active and paused subscriptions by the types that they want: a pattern that is a whole type is found by index,
--- and few have a wildcard. '*' never means our own events.
+-- Active and paused subscriptions by event type. Exact patterns use an index, and wildcards are rare. '*' never matches
+-- Fencepost's own events.
 kinds AS MATERIALIZED (
     SELECT k.event_type, replace(k.event_type, '_', '\_') AS pattern, k.event_type LIKE 'fencepost.%%' AS is_ours
       FROM unnest(%(event_types)s::text[]) AS k(event_type)
@@ -59,11 +58,10 @@ WITH {matches}
 SELECT m.event_type, count(*) FROM matches m GROUP BY m.event_type;
 
 -- name: take_fan_out
--- One worker at a time, so that what was published later is never a delivery earlier. Held until the transaction ends.
+-- One worker at a time, so that deliveries are created in publishing order.
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_ours;
 
 -- name: lock_outbox
--- Other workers pass over what this one has in hand.
 SELECT o.id, o.event_id, o.payload, e.event_type, e.content_type, e.idempotency_key IS NOT NULL AS is_keyed,
        o.event_id IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out') AS was_refused
   FROM webhook_outbox o
@@ -74,7 +72,7 @@ SELECT o.id, o.event_id, o.payload, e.event_type, e.content_type, e.idempotency_
    FOR UPDATE OF o SKIP LOCKED;
 
 -- name: fan_out
--- All of it or nothing: the outbox row goes, and the payload, every delivery and their first trail rows are there.
+-- Atomically replaces each outbox row with its payload, deliveries and first trail rows.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 i AS MATERIALIZED (
@@ -93,14 +91,14 @@ sealed AS (
 marked AS (
     UPDATE webhook_events e SET sealed_by = 'fan-out' FROM gone g WHERE e.id = g.event_id AND g.sealed IS NOT NULL
 ),
--- From now on another payload under the same key is told from the same one.
+-- The MAC lets a later publish detect a different payload under the same idempotency key.
 keyed AS (
     UPDATE webhook_idempotency_keys k SET mac = g.mac
       FROM gone g
       JOIN webhook_events e ON e.id = g.event_id
      WHERE g.mac IS NOT NULL AND k.key = e.idempotency_key AND k.event_id = g.event_id AND k.mac IS NULL
 ),
--- Those that were there when the event was published; a test meets the one that it is for, whatever that wants.
+-- Subscriptions that existed when the event was published. A test event goes to its target regardless of patterns.
 matched AS MATERIALIZED (
     SELECT fencepost_uuid7(t.now) AS id, e.id AS event_id, e.event_type, e.node, e.content_type, s.id AS subscription_id,
            s.max_attempts, s.ordered, g.id AS position, g.created_at AS received_at, coalesce(g.key_id, p.key_id) AS key_id,

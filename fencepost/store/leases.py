@@ -1,4 +1,9 @@
-"""Leases: renewed before and while requests run, taken back when they run out."""
+"""Leases: claiming deliveries, recording attempts, renewing and reaping.
+
+In autocommit, rows that the database refuses are set aside. In a transaction, one such row fails a
+claim or a reap. Records created for every delivery are not frozen, as that makes them slow to
+build.
+"""
 
 from __future__ import annotations
 
@@ -9,173 +14,19 @@ from typing import Any, LiteralString
 from uuid import UUID
 
 import psycopg
-from psycopg import Connection
+from psycopg import Connection, RawCursor
 from psycopg.pq import TransactionStatus
-from psycopg.rows import class_row, dict_row, scalar_row
+from psycopg.rows import args_row, class_row, dict_row, scalar_row
 
 from fencepost.deliveries.models import Lease
-from fencepost.store.queries import bigints, load, moments, texts, uuids
+from fencepost.store.queries import bigints, load, moments, positional, texts, uuids
 from fencepost.store.refused import is_about_no_row, note_refused, write_batch
 
 _SQL = load("leases.sql")
 
-
-@dataclass(frozen=True, slots=True)
-class Attempted:
-    """A delivery whose ATTEMPTED row is written: its request may leave, unless a flag says no.
-
-    Attributes:
-        id: the delivery.
-        attempt_count: with this one.
-        first_attempt_at: of this budget.
-        now: the database's time of the row: the request's timestamp.
-        is_repeat: an earlier try, whose answer was lost, had written the row. Nothing
-            else of it is filled in: do not send, give the attempt back.
-        is_locked: another session has the delivery locked, and no row was written. Nothing
-            else of it is filled in: do not send, give the lease back.
-        is_refused: as ``is_locked``, but the database refused the row. It is noted.
-    """
-
-    id: UUID
-    attempt_count: int
-    first_attempt_at: datetime
-    now: datetime
-    is_repeat: bool
-    is_locked: bool = False
-    is_refused: bool = False
-
-
-def attempt_many(
-    conn: Connection[Any],
-    attempts: Sequence[tuple[Lease, str, int]],
-    *,
-    worker_id: str,
-    lease: timedelta,
-) -> dict[UUID, Attempted]:
-    """Re-validate and renew leases, and count their attempts, just before the requests.
-
-    Args:
-        conn: the caller commits, and sends nothing before that.
-        attempts: the leases, each with the masked URL and its configuration's version.
-        worker_id: this process.
-        lease: how long the leases last from now.
-
-    Returns:
-        The deliveries that may be sent. One that is missing was lost: the write was
-        refused and noted, and nothing of it may leave.
-    """
-
-    def write(some: Sequence[tuple[Lease, str, int]]) -> list[Attempted]:
-        params = {
-            "worker_id": worker_id,
-            "lease": lease,
-            "ids": uuids(lease_.delivery_id for lease_, _, _ in some),
-            "tokens": bigints(lease_.fencing_token for lease_, _, _ in some),
-            "urls": texts(url for _, url, _ in some),
-            "config_versions": bigints(version for _, _, version in some),
-        }
-        with conn.cursor(row_factory=class_row(Attempted), binary=True) as cur:
-            return cur.execute(_SQL.attempt_many, params).fetchall()
-
-    rows, refused = write_batch(conn, attempts, write)
-    if refused:
-        errors = {lease_.delivery_id: error for (lease_, _, _), error in refused}
-        note_refused(conn, "attempt", errors)
-        _, now = read_server_start(conn)
-        rows += [Attempted(id_, 0, now, now, is_repeat=False, is_refused=True) for id_ in errors]
-    return {row.id: row for row in rows}
-
-
-def renew_many(
-    conn: Connection[Any], leases: Sequence[Lease], *, worker_id: str, lease: timedelta
-) -> frozenset[Lease]:
-    """Extend leases from now; give those that are lost.
-
-    A row that another statement has locked is neither renewed nor lost: the next beat
-    looks again.
-    """
-    missed = _ask(conn, _SQL.renew_many, leases, worker_id=worker_id, lease=lease)
-    return missed and _ask(conn, _SQL.list_lost, missed, worker_id=worker_id)
-
-
-def _ask(
-    conn: Connection[Any], query: LiteralString, leases: Collection[Lease], **params: object
-) -> frozenset[Lease]:
-    """Give the leases that a statement names."""
-    params["ids"] = uuids(held.delivery_id for held in leases)
-    params["tokens"] = bigints(held.fencing_token for held in leases)
-    named = set(conn.execute(query, params).fetchall())
-    return frozenset(held for held in leases if (held.delivery_id, held.fencing_token) in named)
-
-
-@dataclass(frozen=True, slots=True)
-class Reaped:
-    """A delivery taken back from a worker that let its lease run out."""
-
-    id: UUID
-    current_state: str
-    from_state: str
-    holder: str
-    reason: str | None
-
-
-def reap_expired(
-    conn: Connection[Any],
-    *,
-    worker_id: str,
-    kept: Collection[Lease] = (),
-    silence: timedelta = timedelta(),
-    batch: int = 200,
-) -> list[Reaped]:
-    """Take expired leases back: due now, or dead when nothing is left to try.
-
-    Args:
-        conn: in autocommit, where rows that the database refuses are set aside; or in a
-            transaction, which one of them ends.
-        worker_id: the worker that reaps, for the trail.
-        kept: its own leases that it still renews. One of them can run out all the same, while
-            another session has the delivery locked.
-        silence: the expired leases of other workers are taken back only when their last
-            heartbeat is older than this.
-        batch: how many at most; as many found means that there may be more.
-    """
-
-    def reap(only: Sequence[UUID] | None) -> list[Reaped]:
-        params = {
-            "worker_id": worker_id,
-            "kept_ids": uuids(lease.delivery_id for lease in kept),
-            "kept_tokens": bigints(lease.fencing_token for lease in kept),
-            "silence": silence,
-            "only": only if only is None else uuids(only),
-            "batch": batch,
-        }
-        with conn.cursor(row_factory=class_row(Reaped)) as cur:
-            return cur.execute(_SQL.reap_expired, params).fetchall()
-
-    try:
-        return reap(None)
-    except psycopg.Error:
-        if conn.info.transaction_status != TransactionStatus.IDLE:
-            raise
-    with conn.cursor(row_factory=scalar_row) as cur:
-        expired = cur.execute(_SQL.list_expired).fetchall()
-    reaped, refused = write_batch(conn, expired, reap)
-    note_refused(conn, "reap", dict(refused))
-    return reaped
-
-
-def read_server_start(conn: Connection[Any]) -> tuple[datetime, datetime]:
-    """Give when the server was started, and its time now."""
-    row = conn.execute(_SQL.server_start).fetchone()
-    assert row is not None  # noqa: S101 - a SELECT without FROM has one row
-    return row[0], row[1]
-
-
-# Claims: what is due and can start now is leased, a share of each subscription.
-
 FIRST = UUID(int=0)
 _SUSPECT = 2
-"""The lane of suspects."""
+"""The lane for deliveries whose leases keep expiring, and which may be crashing workers."""
 
 _LATE = timedelta(seconds=1)
 """A subscription is behind when one of its deliveries has been due for this long."""
@@ -184,20 +35,18 @@ _SEARCHED_ROWS = 10_000
 """How many deliveries one search for live ones reads, over all its subscriptions."""
 
 
+# Claiming
+
+
 @dataclass(frozen=True, slots=True)
 class LiveStart:
-    """Where the live deliveries of a subscription begin, behind its backlog.
+    """Where the live deliveries of a subscription begin, behind its backlog."""
 
-    Attributes:
-        due_at: no live delivery is due earlier. None before the first search.
-        position: the outbox position of the first live delivery, or None if none was found.
-    """
-
-    due_at: datetime | None = None
-    position: int | None = None
+    due_at: datetime | None = None  # no live delivery is due earlier; None before the first search
+    position: int | None = None  # outbox position of the first live delivery, if one was found
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Claimed:
     """A delivery that this worker has just leased."""
 
@@ -209,24 +58,19 @@ class Claimed:
     budget_start: int
     max_attempts: int
     first_attempt_at: datetime | None
-    """Of this budget; None before its first attempt."""
+    """The start of the current retry budget, or None before its first attempt."""
     is_suspect: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """What a worker can start now.
+    """A worker's free capacity. Times are database times.
 
     Attributes:
-        slots: how many requests it could send at once.
-        share: how many of them a subscription may take of which nothing is known.
-        shares: how many those may take whose answers are known.
-        held: what each subscription already has in flight here.
-        waited: why and until when a subscription's deliveries last had to wait: ``slot``,
-            ``rate`` or ``order``, and database time.
-        slots_full_at: when all slots were last in use, database time; None: never.
-        takes_replays: whether deliveries that a bulk replay has requeued may be among them.
-        may_take_suspect: whether it holds none.
+        share: the slots allowed to a subscription that is not in ``shares``.
+        held: this worker's open requests by subscription.
+        waited: why (``slot``, ``rate`` or ``order``) and when each subscription last had to wait.
+        slots_full_at: when all slots were last in use, if ever.
     """
 
     slots: int
@@ -241,20 +85,16 @@ class Room:
 
 @dataclass(frozen=True, slots=True)
 class Claims:
-    """What one claim found.
+    """The result of one claim.
 
     Attributes:
-        claimed: the leases taken.
-        now: database time of the claim.
-        visited: how many subscriptions with something waiting were looked at.
-        cursor: where the next claim goes on: behind the last subscription that was
-            served, when the slots ran out; ``FIRST`` when this one came to the end.
-        kept_back: subscriptions with more to send that a limit over all workers or their
-            order keeps back, and which: ``slot``, ``rate`` or ``order``.
-        ready_in: seconds until a rate limit lets the next of them go; None: none waits for it.
-        due_in: seconds until something of those looked at becomes due; None: nothing will.
-        needed: how many subscriptions it took to fill the slots; None: they were not filled.
-        behind: subscriptions of which an overdue delivery was taken. They may have a backlog.
+        visited: how many subscriptions with waiting deliveries were examined.
+        cursor: the subscription after which the next claim starts, or ``FIRST`` after a full pass.
+        kept_back: subscriptions held back by a global limit: ``slot``, ``rate`` or ``order``.
+        ready_in: seconds until the next rate-limit token, if a delivery is waiting for one.
+        due_in: seconds until the next delivery of a visited subscription is due, if any.
+        needed: how many subscriptions it took to fill the slots, if they were filled.
+        behind: subscriptions that had an overdue delivery, and so may have a backlog.
     """
 
     claimed: tuple[Claimed, ...]
@@ -279,19 +119,11 @@ def claim_due(
     turn: int = 0,
     live: Mapping[UUID, LiveStart] | None = None,
 ) -> Claims:
-    """Lease what is due and can start now, a share of each subscription.
+    """Lease a share of the due deliveries of up to ``visits`` subscriptions after ``cursor``.
 
-    Args:
-        conn: in autocommit, where rows that the database refuses are set aside; or in a
-            transaction, which one of them ends.
-        worker_id: unique to this process.
-        lease: how long the leases last.
-        room: what can be started.
-        cursor: from the claim before; the scan goes on behind it.
-        visits: how many subscriptions to look at, at most.
-        turn: 0 to 4, drawn each time: who gets the odd slot, live ones or replays. Counted
-            up, it would keep step with the cursor, and some would never have a turn.
-        live: what ``find_live`` has found. These deliveries overtake their subscription's backlog.
+    ``turn``, from 0 to 4, decides whether live deliveries or replays get the odd slot. It must be
+    random: a counter could fall in step with the cursor and starve some subscriptions. ``live``
+    comes from ``find_live`` and marks the deliveries that overtake their subscription's backlog.
     """
     live = live or {}
     known = list(room.held.keys() | room.shares.keys() | room.waited.keys() | live.keys())
@@ -320,8 +152,9 @@ def claim_due(
 
     def claim(only: Sequence[UUID] | None) -> list[dict[str, Any]]:
         ids = None if only is None else uuids(only)
-        with conn.cursor(row_factory=dict_row, binary=True) as cur:
-            return cur.execute(_SQL.claim_due, {**params, "only": ids}).fetchall()
+        query, values = positional(_SQL.claim_due, {**params, "only": ids})
+        with RawCursor(conn, row_factory=dict_row) as cur:
+            return cur.execute(query, values, binary=True).fetchall()
 
     try:
         return _claims(claim(None), worker_id, room, cursor, visits)
@@ -332,23 +165,18 @@ def claim_due(
         if not picked:
             raise
     accepted = _set_aside_refused(conn, list(picked), claim)
-    found = _claims(claim(accepted), worker_id, room, cursor, visits)
+    claims = _claims(claim(accepted), worker_id, room, cursor, visits)
     # The refused rows have used their subscription's turn, and others may be due behind them.
-    return replace(found, cursor=max(picked.values()), due_in=0.0)
+    return replace(claims, cursor=max(picked.values()), due_in=0.0)
 
 
 def find_live(
     conn: Connection[Any], starts: Mapping[UUID, LiveStart], *, since: datetime
 ) -> dict[UUID, LiveStart]:
-    """Search the backlogs of subscriptions for their first live delivery.
+    """Find the first live delivery of each active, unordered subscription that is still behind.
 
-    Args:
-        conn: is only read from.
-        starts: for at least one subscription, the result of its previous search.
-        since: events published before this database time are backlog.
-
-    Returns:
-        A result for each subscription that is still behind, and neither paused nor ordered.
+    ``starts`` holds the previous results and must not be empty. Events published before the
+    database time ``since`` count as backlog.
     """
     params = {
         "subscriptions": uuids(starts),
@@ -364,9 +192,9 @@ def find_live(
 def _set_aside_refused(
     conn: Connection[Any], ids: Sequence[UUID], claim: Callable[[Sequence[UUID]], object]
 ) -> list[UUID]:
-    """Note the deliveries that cannot be claimed, and return the others.
+    """Record the deliveries that cannot be claimed, and return the others.
 
-    Each trial is rolled back, so that an error half-way leaves no lease that nobody knows of.
+    Each trial is rolled back, so that an error half-way leaves no orphaned lease.
     """
 
     def try_out(some: Sequence[UUID]) -> Sequence[UUID]:
@@ -387,8 +215,8 @@ def _claims(
     taken = [row for row in rows if row["id"] is not None]
     needed = None
     if len(taken) == room.slots:
-        # Whoever comes after the last one served is served first next time. A suspect is
-        # looked for in all that were visited: it says nothing of whose turn it was.
+        # The next claim starts after the last subscription served. Suspects do not count, because
+        # they are taken from any visited subscription.
         served = [row for row in taken if row["lane"] != _SUSPECT]
         last = max(served, key=lambda row: row["n"], default=None)
         following = cursor if last is None else last["subscription_id"]
@@ -422,10 +250,143 @@ def _claimed(row: Mapping[str, Any], worker_id: str) -> Claimed:
     )
 
 
-# What the requests of a batch are built from, still sealed.
+# Attempting, renewing and reaping
+
+
+@dataclass(slots=True)
+class Attempted:
+    """The result of recording an attempt. If a flag is set, only ``id`` is valid: do not send.
+
+    Attributes:
+        attempt_count: includes this attempt.
+        first_attempt_at: the start of the current retry budget.
+        now: database time of the ATTEMPTED row, used as the request's timestamp.
+        is_repeat: an earlier try wrote the row, but its result was lost. Refund the attempt.
+        is_locked: another session has locked the delivery. Release the lease.
+        is_refused: the database refused the row. Release the lease.
+    """
+
+    id: UUID
+    attempt_count: int
+    first_attempt_at: datetime
+    now: datetime
+    is_repeat: bool
+    is_locked: bool = False
+    is_refused: bool = False
+
+
+def attempt_many(
+    conn: Connection[Any],
+    attempts: Sequence[tuple[Lease, str, int]],
+    *,
+    worker_id: str,
+    lease: timedelta,
+) -> dict[UUID, Attempted]:
+    """Validate and renew leases, and count their attempts. Commit before sending.
+
+    Each attempt is a lease, the masked URL and the configuration version. A delivery missing from
+    the result has lost its lease and must not be sent; the fenced write is recorded.
+    """
+
+    def write(some: Sequence[tuple[Lease, str, int]]) -> list[Attempted]:
+        params = {
+            "worker_id": worker_id,
+            "lease": lease,
+            "ids": uuids(lease_.delivery_id for lease_, _, _ in some),
+            "tokens": bigints(lease_.fencing_token for lease_, _, _ in some),
+            "urls": texts(url for _, url, _ in some),
+            "config_versions": bigints(version for _, _, version in some),
+        }
+        with conn.cursor(row_factory=args_row(Attempted), binary=True) as cur:
+            return cur.execute(_SQL.attempt_many, params).fetchall()
+
+    rows, refused = write_batch(conn, attempts, write)
+    if refused:
+        errors = {lease_.delivery_id: error for (lease_, _, _), error in refused}
+        note_refused(conn, "attempt", errors)
+        _, now = read_server_start(conn)
+        rows += [Attempted(id_, 0, now, now, is_repeat=False, is_refused=True) for id_ in errors]
+    return {row.id: row for row in rows}
+
+
+def renew_many(
+    conn: Connection[Any], leases: Sequence[Lease], *, worker_id: str, lease: timedelta
+) -> frozenset[Lease]:
+    """Renew leases and return the lost ones. Locked rows are left for the next heartbeat."""
+    missed = _select_leases(conn, _SQL.renew_many, leases, worker_id=worker_id, lease=lease)
+    return missed and _select_leases(conn, _SQL.list_lost, missed, worker_id=worker_id)
+
+
+def _select_leases(
+    conn: Connection[Any], query: LiteralString, leases: Collection[Lease], **params: object
+) -> frozenset[Lease]:
+    """Run a statement on leases and return those that it selects."""
+    params["ids"] = uuids(held.delivery_id for held in leases)
+    params["tokens"] = bigints(held.fencing_token for held in leases)
+    named = set(conn.execute(query, params).fetchall())
+    return frozenset(held for held in leases if (held.delivery_id, held.fencing_token) in named)
 
 
 @dataclass(frozen=True, slots=True)
+class Reaped:
+    """A delivery reclaimed after its lease expired."""
+
+    id: UUID
+    current_state: str
+    from_state: str
+    holder: str
+    reason: str | None
+
+
+def reap_expired(
+    conn: Connection[Any],
+    *,
+    worker_id: str,
+    kept: Collection[Lease] = (),
+    silence: timedelta = timedelta(),
+    batch: int = 200,
+) -> list[Reaped]:
+    """Reclaim up to ``batch`` expired leases. Each delivery becomes due or goes to the DLQ.
+
+    ``kept`` exempts the leases that this worker still renews, which can expire while their rows are
+    locked. Another worker's leases are reclaimed only if its heartbeat is older than ``silence``.
+    """
+
+    def reap(only: Sequence[UUID] | None) -> list[Reaped]:
+        params = {
+            "worker_id": worker_id,
+            "kept_ids": uuids(lease.delivery_id for lease in kept),
+            "kept_tokens": bigints(lease.fencing_token for lease in kept),
+            "silence": silence,
+            "only": only if only is None else uuids(only),
+            "batch": batch,
+        }
+        with conn.cursor(row_factory=class_row(Reaped)) as cur:
+            return cur.execute(_SQL.reap_expired, params).fetchall()
+
+    try:
+        return reap(None)
+    except psycopg.Error:
+        if conn.info.transaction_status != TransactionStatus.IDLE:
+            raise
+    with conn.cursor(row_factory=scalar_row) as cur:
+        expired = cur.execute(_SQL.list_expired).fetchall()
+    reaped, refused = write_batch(conn, expired, reap)
+    note_refused(conn, "reap", dict(refused))
+    return reaped
+
+
+def read_server_start(conn: Connection[Any]) -> tuple[datetime, datetime]:
+    """Return the server's start time and its current time."""
+    row = conn.execute(_SQL.server_start).fetchone()
+    assert row is not None  # noqa: S101 - a SELECT without FROM has one row
+    return row[0], row[1]
+
+
+# Reading payloads and endpoints
+
+
+@dataclass(slots=True)
 class SealedPayload:
     """An event's payload as it is stored; ``sealed`` is None when it was erased."""
 
@@ -461,7 +422,7 @@ class SealedEndpoint:
 
 def read_payloads(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UUID, SealedPayload]:
     """Read the payloads of these events, by event id."""
-    with conn.cursor(row_factory=class_row(SealedPayload), binary=True) as cur:
+    with conn.cursor(row_factory=args_row(SealedPayload), binary=True) as cur:
         rows = cur.execute(_SQL.read_payloads, {"event_ids": uuids(event_ids)}).fetchall()
     return {row.event_id: row for row in rows}
 
@@ -469,9 +430,7 @@ def read_payloads(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UU
 def read_endpoints(
     conn: Connection[Any], subscription_ids: Collection[UUID]
 ) -> dict[UUID, SealedEndpoint]:
-    """Read where and how these subscriptions want to be called, by subscription id."""
+    """Read the endpoint configuration of these subscriptions, by subscription id."""
     with conn.cursor(row_factory=class_row(SealedEndpoint), binary=True) as cur:
-        rows = cur.execute(
-            _SQL.read_endpoints, {"subscription_ids": uuids(subscription_ids)}
-        ).fetchall()
-    return {row.id: row for row in rows}
+        cur.execute(_SQL.read_endpoints, {"subscription_ids": uuids(subscription_ids)})
+        return {row.id: row for row in cur.fetchall()}

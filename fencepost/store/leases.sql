@@ -1,17 +1,11 @@
--- Keeping leases, using them, and taking back those that ran out; leases.sql takes them.
--- Every statement after the claim presents id, worker_id and fencing_token: the guard.
--- Rows are locked by one primary-key probe each, in id order, so that batches never deadlock
--- and stale statistics cannot change the plan (the lateral lock is never pulled up; the worker is
--- hidden in a coalesce, which does not imply the condition of the index of what is held).
--- No index mentions the state: what waits is due and in nobody's hands, what is held has a worker.
--- Taking leases. Every claim raises the delivery's fencing token, which all later statements present.
--- Rows are locked by primary-key probes, so that stale statistics cannot change the plan.
+-- Every claim increments the delivery's fencing token. Every later write is guarded by id, worker_id and that token.
+-- Rows are locked by one primary-key probe each, in id order, so that batches never deadlock and stale statistics
+-- cannot change the plan: the lateral lock is never pulled up, and coalesce(worker_id) rules out the index of held
+-- rows.
 -- No index mentions the state: a waiting delivery has a due time and no worker, a held one has a worker.
--- What a worker needs to build the requests of a batch.
 
 -- name: attempt_many
--- The lease is re-validated and renewed, and the attempt counted, before its request leaves. Rows that another session
--- has locked are passed over and reported: theirs does not leave now.
+-- Validate and renew each lease and count the attempt before sending. Locked rows are skipped and reported.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 i AS MATERIALIZED (
@@ -44,8 +38,7 @@ trail AS (
            jsonb_build_object('attempt', m.attempt_count, 'url', m.url, 'config_version', m.config_version), t.now
       FROM moved m CROSS JOIN t
 ),
--- What matched no row is ours and committed already, by a try whose answer was lost; or still ours in this statement's
--- snapshot, and locked; or it is lost.
+-- An unmatched lease was already written by an earlier try, is still ours but locked, or is lost.
 missed AS MATERIALIZED (
     SELECT i.id, i.token, told.is_ours, l.is_locked
       FROM i
@@ -75,8 +68,8 @@ SELECT i.id, 0, t.now, t.now, i.is_ours IS NOT NULL, i.is_ours IS NULL
  WHERE i.is_ours OR i.is_locked;
 
 -- name: renew_many
--- Rows that settle or the reaper holds locked are passed over: they come back as not renewed, and are looked at again.
--- Those taken or renewed just now are left alone: their attempt or outcome, written at this moment, would find them locked.
+-- Returns the leases that were not renewed, including locked ones. Fresh leases are skipped, so that the heartbeat does
+-- not lock them just as their attempt or outcome is being written.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 i AS MATERIALIZED (SELECT * FROM unnest(%(ids)s::uuid[], %(tokens)s::bigint[]) AS i(id, token)),
@@ -99,20 +92,20 @@ renewed AS (
      WHERE d.id = h.id
     RETURNING d.id, d.fencing_token
 )
--- By token too: a process that slept can hold a delivery twice, once in vain.
+-- Match the token too: after a stall, a process can hold a stale and a current lease on one delivery.
 SELECT i.id, i.token FROM i WHERE NOT EXISTS (SELECT FROM renewed r WHERE r.id = i.id AND r.fencing_token = i.token);
 
 -- name: list_lost
--- Of these leases, those that are ours no more. Reads without a lock: a row that is merely locked is not lost.
+-- Takes no lock, because a row that is merely locked is not lost.
 SELECT i.id, i.token
   FROM unnest(%(ids)s::uuid[], %(tokens)s::bigint[]) AS i(id, token)
   LEFT JOIN webhook_deliveries d ON d.id = i.id
  WHERE (d.worker_id, d.fencing_token) IS DISTINCT FROM (%(worker_id)s::text, i.token);
 
 -- name: reap_expired
--- An expired lease ends the delivery when its budget is spent, or when it has killed its third worker as a suspect.
--- A worker that beats renews what it holds, so a lease of its that ran out was locked by another session, or the worker
--- gave it up. Only the worker itself can tell the two apart: others leave it alone.
+-- The delivery goes to the DLQ if it has no attempts left, or has crashed its third worker as a suspect.
+-- If a live worker's lease expires, either its row was locked or the worker abandoned it. Only that worker knows which,
+-- so others leave it alone.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 expired AS MATERIALIZED (
@@ -128,7 +121,7 @@ expired AS MATERIALIZED (
                                           WHERE w.state <> 'stopped' AND w.beat_at > (SELECT now FROM t) - %(silence)s)))
        AND d.id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'reap' AND r.retry_at > (SELECT now FROM t))
        AND (%(only)s::uuid[] IS NULL OR d.id = ANY (%(only)s))
-     ORDER BY d.subscription_id, d.id                  -- the held index's own; locked rows are passed over
+     ORDER BY d.subscription_id, d.id                  -- the order of the index of held rows
      LIMIT %(batch)s
        FOR NO KEY UPDATE OF d SKIP LOCKED
 ),
@@ -172,7 +165,7 @@ trail AS (
 SELECT m.id, m.current_state, m.from_state, m.holder, m.reason FROM moved m;
 
 -- name: list_expired
--- Those that reap_expired may take, and some more.
+-- A superset of what reap_expired may take.
 SELECT d.id
   FROM webhook_deliveries d
  WHERE d.worker_id IS NOT NULL AND d.lease_expires_at <= fencepost_now()
@@ -184,9 +177,9 @@ SELECT d.id
 SELECT pg_postmaster_start_time() AS started_at, fencepost_now() AS now;
 
 -- name: claim_due
--- A skip scan visits the subscriptions that have something waiting, from a rotating cursor on, and takes
--- a share of each: nobody's backlog delays another's. Each visit sees the first that waits, of the lowest lane;
--- the other lanes are looked into only where the last that waits is of a higher one.
+-- A skip scan from a rotating cursor visits the subscriptions with waiting deliveries and takes a share of each, so one
+-- backlog never delays another subscription. A visit finds the first delivery of the lowest lane. Higher lanes are read
+-- only if they are not empty.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 refused AS MATERIALIZED (
@@ -209,8 +202,8 @@ visited AS (
             LIMIT 1) following
      WHERE v.n < %(visits)s
 ),
--- Paused ones are passed over: their deliveries are held. Those of removed ones are claimed, to be
--- dead-lettered, and need not be due: nothing is sent, and no limit or order holds.
+-- Paused subscriptions are skipped. Deliveries of removed ones are claimed for the DLQ regardless of due time, limits
+-- and order, since nothing is sent.
 visitable AS MATERIALIZED (
     SELECT v.n, v.subscription_id, v.lane, v.due_at, s.resumed_at, s.max_in_flight, s.rate_limit_per_second AS rate,
            s.ordered AND s.removed_at IS NULL AS is_ordered, f.version,
@@ -221,7 +214,7 @@ visitable AS MATERIALIZED (
      CROSS JOIN t
      WHERE s.state = 'active' OR s.removed_at IS NOT NULL
 ),
--- An ordered one has a head, the oldest that is not finished: nothing else of it can start.
+-- An ordered subscription can start only its head, the oldest unfinished delivery.
 open AS MATERIALIZED (
     SELECT v.*, h.waited_at, h.waited_for, h.live_at, h.live_position,
            CASE WHEN v.due_by = 'infinity' THEN %(slots)s
@@ -235,15 +228,14 @@ open AS MATERIALIZED (
                        %(known_live_at)s::timestamptz[], %(known_live_positions)s::bigint[])
                 AS h(subscription_id, held, share, waited_at, waited_for, live_at, live_position)
         ON h.subscription_id = v.subscription_id
-      -- The next of each lane, also when it is not due yet: an idle worker sleeps until then.
-      -- Ordered and limited, not EXISTS, which may become a hash over the whole index, nor unordered,
-      -- which may become a sequential scan: both were measured.
+      -- The next delivery of each lane, even if not yet due: an idle worker sleeps until then. ORDER BY with LIMIT
+      -- keeps the plan stable. In measurements, EXISTS hashed the whole index and an unordered LIMIT scanned the table.
      CROSS JOIN LATERAL (
            SELECT CASE WHEN v.lane = 0 AND NOT v.is_ordered THEN v.due_at END AS due_at) live
       LEFT JOIN LATERAL (
            SELECT d.lane FROM webhook_deliveries d
             WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = v.subscription_id
-              AND d.lane >= 1    -- where there is none, the probe ends at once: it reads none of the live ones
+              AND d.lane >= 1    -- keeps the probe from reading live deliveries
             ORDER BY d.lane DESC, d.next_attempt_at DESC LIMIT 1) top ON true
       LEFT JOIN LATERAL (
            SELECT d.next_attempt_at AS due_at FROM webhook_deliveries d
@@ -256,8 +248,7 @@ open AS MATERIALIZED (
               AND d.subscription_id = v.subscription_id AND v.is_ordered
             ORDER BY d.subscription_id, d.position, d.id LIMIT 1) head ON true
 ),
--- The limits that hold over all workers. The flow row is locked and must be the one of our snapshot:
--- else another claim has taken since, and what is counted here is out of date.
+-- Limits across all workers. The locked flow row must match our snapshot, or another claim has made these counts stale.
 flows AS MATERIALIZED (
     SELECT o.subscription_id, o.rate, b.tokens,
            least(o.room, least(o.max_in_flight, CASE WHEN o.is_ordered THEN 1 END) - k.held,
@@ -269,7 +260,7 @@ flows AS MATERIALIZED (
            SELECT f.version, f.tokens, f.refilled_at FROM webhook_flows f
             WHERE f.subscription_id = o.subscription_id
               FOR NO KEY UPDATE OF f SKIP LOCKED) f
-      -- A bucket of half a second, but of two at least: no ten seconds see more than a twentieth too many.
+      -- The bucket holds half a second of tokens, at least two, so ten seconds exceed the rate by at most a twentieth.
      CROSS JOIN LATERAL (
            SELECT CASE WHEN o.rate IS NOT NULL THEN
                        least(greatest(2, o.rate / 2),
@@ -286,7 +277,7 @@ able AS MATERIALIZED (
       FROM open o
       LEFT JOIN flows f ON f.subscription_id = o.subscription_id
 ),
--- A suspect may kill its worker: a worker holds one at a time.
+-- A suspect may crash its worker, so a worker holds only one at a time.
 suspects AS MATERIALIZED (
     SELECT d.id, o.subscription_id, o.n, o.resumed_at, o.waited_at, o.waited_for
       FROM able o
@@ -301,8 +292,8 @@ suspects AS MATERIALIZED (
               FOR NO KEY UPDATE OF d SKIP LOCKED) d
      LIMIT least(%(suspects)s, %(slots)s)
 ),
--- Live deliveries go first, and leave a fifth of the room to old work, over turns where the room is less than five.
--- Old work also gets the room that they do not use.
+-- Live deliveries go first but leave a fifth of the room to old work, averaged over turns if the room is below five.
+-- Old work also gets any room that they do not use.
 rooms AS MATERIALIZED (
     SELECT o.n, o.subscription_id, o.resumed_at, o.due_by, o.waited_at, o.waited_for, o.has_replays,
            o.live_at, o.live_position,
@@ -390,7 +381,7 @@ trail AS (
            jsonb_build_object('lease_seconds', extract(epoch FROM %(lease)s), 'waited_for', m.waited_for), t.now
       FROM moved m CROSS JOIN t
 ),
--- What may have more that a limit keeps back: why, and when its next token is there.
+-- Subscriptions that a limit may be holding back, the reason, and the time until the next token.
 kept_back AS (
     SELECT array_agg(w.subscription_id) AS subscriptions,
            array_agg(CASE WHEN l.tokens < 1 THEN 'rate' ELSE w.limit_name END) AS reasons,
@@ -420,9 +411,9 @@ SELECT v.visited, v.last, t.now, k.subscriptions, k.reasons, k.ready_in, c.due_i
   LEFT JOIN moved m ON true;
 
 -- name: find_live
--- For each of these subscriptions that is still behind: its first live delivery, or else where the search goes on.
+-- For each subscription that is still behind: its first live delivery, or else where to continue the search.
 -- A delivery is live if it was never claimed, and its event was published after the subscription was last resumed and
--- after the worker began to claim. Nothing is written, so a backlog of any size is let go without being moved.
+-- after the worker began to claim. Nothing is written, however large the backlog.
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
 SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at, live.position
   FROM unnest(%(subscriptions)s::uuid[], %(starts)s::timestamptz[]) AS i(id, start)

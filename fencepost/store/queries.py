@@ -1,11 +1,11 @@
-"""Named statements from the ``.sql`` files beside this module."""
+"""Loads named statements from the ``.sql`` files, and encodes their array parameters."""
 
 from __future__ import annotations
 
 import json
 import re
 import struct
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
@@ -17,14 +17,12 @@ from psycopg.adapt import Dumper
 from psycopg.pq import Format
 
 _NAME = re.compile(r"^-- name: (\w+)$", re.MULTILINE)
+_PLACEHOLDER = re.compile(r"%\((\w+)\)s")
 _FOLDER = Path(__file__).parent
 
 
 class Queries:
-    """The statements of one file, as attributes.
-
-    A name that the file does not have is an AttributeError.
-    """
+    """The statements of one file, as attributes."""
 
     def __init__(self, statements: dict[str, LiteralString]) -> None:
         self._statements = statements
@@ -49,18 +47,31 @@ def load(file: str) -> Queries:
     names, texts = parts[1::2], parts[2::2]
     if len(set(names)) != len(names):
         raise ValueError(f"{file} names a statement twice")
-    # Our own files, never input: what LiteralString asks for.
+    # The cast is safe: the text comes from our own files, never from input.
     return Queries(
         {name: cast("LiteralString", text.strip()) for name, text in zip(names, texts, strict=True)}
     )
 
 
-# The columns of a batch as binary arrays, which cost a fifth of what lists do.
-#
-# psycopg looks every list through for its type and calls a dumper for every value, and with values
-# of other sizes, or none at all, its type is another one and the statement is prepared once more.
-# Source: PostgreSQL, ``array_recv``: dimensions, whether there are NULLs, the elements' type; then
-# length and lower bound of each dimension; then each value after its length, -1 for NULL.
+def positional(query: LiteralString, params: Mapping[str, object]) -> tuple[bytes, list[object]]:
+    """Convert a statement and its parameters to the ``$1`` form that a ``RawCursor`` takes.
+
+    Other cursors redo this on every call for statements over 4 kB, which costs 0.3 ms a claim.
+    """
+    text, names = _number_placeholders(query)
+    return text, [params[name] for name in names]
+
+
+@cache
+def _number_placeholders(query: str) -> tuple[bytes, list[str]]:
+    names = list(dict.fromkeys(_PLACEHOLDER.findall(query)))
+    return (query % {name: f"${n}" for n, name in enumerate(names, 1)}).encode(), names
+
+
+# Binary arrays cost a fifth of what lists do. psycopg scans each list for its type, dumps each
+# value separately, and prepares the statement again whenever the inferred type changes.
+# The format is that of PostgreSQL's array_recv: dimensions, a NULL flag and the element type; each
+# dimension's length and lower bound; then each value prefixed by its length, -1 for NULL.
 
 _HEAD: Final = struct.Struct("!iiIii").pack
 _LENGTH: Final = struct.Struct("!i").pack
@@ -76,13 +87,13 @@ _to_json: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).en
 
 
 class _Array(bytes):
-    """An array as it is sent, with a class for each type of its elements."""
+    """An array in wire format. Each element type has a subclass."""
 
     __slots__ = ()
 
 
 def _kind(name: str) -> Callable[[list[bytes]], _Array]:
-    """Make the builder of arrays of one type, and let psycopg send them as they are."""
+    """Register a pass-through dumper for arrays of one type and return their builder."""
     element = psycopg.adapters.types[name]
     kind: type[_Array] = type(f"_{name.capitalize()}Array", (_Array,), {"__slots__": ()})
 
@@ -95,8 +106,8 @@ def _kind(name: str) -> Callable[[list[bytes]], _Array]:
 
     psycopg.adapters.register_dumper(kind, _Dumper)
 
-    def build(found: list[bytes]) -> _Array:
-        return kind(_HEAD(1, 1, element.oid, len(found), 1) + b"".join(found))
+    def build(elements: list[bytes]) -> _Array:
+        return kind(_HEAD(1, 1, element.oid, len(elements), 1) + b"".join(elements))
 
     return build
 
@@ -107,47 +118,43 @@ _moments = _kind("timestamptz")
 
 
 def uuids(values: Iterable[UUID]) -> _Array:
-    """Give ``uuid[]``."""
+    """Encode a ``uuid[]``."""
     return _uuids([_UUID_LENGTH + value.bytes for value in values])
 
 
 def bigints(values: Iterable[int | None]) -> _Array:
-    """Give ``bigint[]``."""
+    """Encode a ``bigint[]``."""
     return _bigints([_NULL if value is None else _bigint(8, value) for value in values])
 
 
 def floats(values: Iterable[float | None]) -> _Array:
-    """Give ``double precision[]``."""
+    """Encode a ``double precision[]``."""
     return _floats([_NULL if value is None else _float(8, value) for value in values])
 
 
 def moments(values: Iterable[datetime | None]) -> _Array:
-    """Give ``timestamptz[]`` of moments that know their zone."""
-    return _moments(
-        [
-            _NULL if value is None else _bigint(8, (value - _EPOCH) // _MICROSECOND)
-            for value in values
-        ]
-    )
+    """Encode a ``timestamptz[]`` from aware datetimes."""
+    microseconds = (None if at is None else (at - _EPOCH) // _MICROSECOND for at in values)
+    return _moments([_NULL if value is None else _bigint(8, value) for value in microseconds])
 
 
 def bools(values: Iterable[bool]) -> _Array:
-    """Give ``boolean[]``."""
+    """Encode a ``boolean[]``."""
     return _bools([_BOOLS[value] for value in values])
 
 
 def texts(values: Iterable[str | None]) -> _Array:
-    """Give ``text[]``; of a ``StrEnum`` its value."""
+    """Encode a ``text[]``."""
     return _texts([_NULL if value is None else _sized(value.encode()) for value in values])
 
 
 def byteas(values: Iterable[bytes | None]) -> _Array:
-    """Give ``bytea[]``."""
+    """Encode a ``bytea[]``."""
     return _byteas([_NULL if value is None else _sized(value) for value in values])
 
 
 def jsonbs(values: Iterable[Any]) -> _Array:
-    """Give ``jsonb[]`` of what ``json`` can write."""
+    """Encode a ``jsonb[]``."""
     return _jsonbs([_sized(_JSONB_VERSION + to_json(value)) for value in values])
 
 

@@ -1,9 +1,8 @@
-"""Batches of which the database refuses some rows: the others are written, and those set aside.
+"""Writing batches in which the database refuses some rows.
 
-A row can be refused for many reasons: a trigger or constraint that somebody added, a missing
-partition, a corrupted page, a lock that another session holds. ``write_batch`` finds such rows, and
-``note_refused`` notes them, so that the next batches pass over them for a while. ``fencepost
-doctor``, the overview and the page of the delivery or event show what is noted.
+The cause may be a custom trigger or constraint, a missing partition, a corrupted page or a lock.
+``write_batch`` isolates such rows and ``note_refused`` records them, so that later batches skip
+them for a while. ``fencepost doctor`` and the dashboard show the records.
 """
 
 from __future__ import annotations
@@ -35,7 +34,6 @@ Done = TypeVar("Done")
 Step = Literal[
     "claim", "attempt", "renew", "settle", "reap", "fan-out", "replay", "discard", "expire"
 ]
-"""What was to be done with the rows."""
 
 _VERBS: Final[Mapping[str, str]] = {
     "attempt": "start the attempt of",
@@ -45,20 +43,20 @@ _VERBS: Final[Mapping[str, str]] = {
     "fan-out": "fan out",
     "expire": "delete",
 }
-"""For the steps whose names an operator would not understand."""
+"""Wording for the steps whose names an operator would not understand."""
 
 SHORTEST_WAIT: Final = timedelta(seconds=5)
 LONGEST_WAIT: Final = timedelta(minutes=5)
-"""Until a refused row is tried again: as long as it has been refused, within these limits."""
+"""Bounds of a refused row's retry delay, which equals the time since its first refusal."""
 
 _MEMORY: Final = timedelta(minutes=2)
-"""How long after its retry a note stays. It is renewed when the row is refused again."""
+"""How long a record outlives its retry time. Another refusal renews it."""
 
 _LOCK_LIMIT: Final = "100ms"
 """How long a part of a refused batch waits for locks."""
 
 
-_FEW: Final = 5
+_MAX_REASONS: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,12 +64,8 @@ class Refused:
     """Rows that are set aside for the same reason.
 
     Attributes:
-        step: what was to be done with them.
-        error: the database's message.
-        count: how many there are.
-        since: when the first of them was refused.
         example: the id of one delivery, or of one event for ``fan-out`` and ``expire``.
-        is_locked: a bulk action waits for another session to release them.
+        is_locked: a bulk action is waiting for another session to unlock them.
     """
 
     step: str
@@ -104,7 +98,7 @@ class Refused:
 
 
 def is_about_no_row(conn: Connection[Any], error: psycopg.Error) -> bool:
-    """Return whether an error says that the server or the connection is away."""
+    """Return whether an error is due to the server or the connection rather than a row."""
     return conn.closed or conn.broken or is_outage(error)
 
 
@@ -121,20 +115,14 @@ def limit_lock_waits(conn: Connection[Any]) -> None:
 def write_batch(
     conn: Connection[Any], rows: Sequence[Row], write: Callable[[Sequence[Row]], Iterable[Done]]
 ) -> tuple[list[Done], list[tuple[Row, psycopg.Error]]]:
-    """Write rows with one statement, and halve a batch that the database refuses.
+    """Write rows in order with one statement, bisecting the batch if the database refuses it.
 
-    Args:
-        conn: in autocommit, where each part is committed, or in a transaction, where a refused part
-            is rolled back to a savepoint.
-        rows: in the order in which they are written.
-        write: executes one statement for the rows that it is given, possibly none.
-
-    Returns:
-        The results of ``write`` together, and the rows that are refused even alone.
+    Returns the combined results of ``write``, which must accept an empty batch, and the rows that
+    are refused even on their own. In autocommit each part is committed; in a transaction a refused
+    part is rolled back to a savepoint.
 
     Raises:
-        psycopg.Error: no row is to blame: the server is away, or the statement fails without any
-            row.
+        psycopg.Error: the server is unavailable, or the statement fails even without rows.
     """
     is_nested = conn.info.transaction_status != TransactionStatus.IDLE
     try:
@@ -165,26 +153,18 @@ def write_batch(
 
 
 def note_refused(conn: Connection[Any], step: Step, errors: Mapping[UUID, psycopg.Error]) -> None:
-    """Set rows aside for a while, and log why.
-
-    Args:
-        conn: the caller commits.
-        step: its statements pass over the rows until they are tried again.
-        errors: by the delivery's id; for ``fan-out`` and ``expire``, the event's.
-    """
+    """Make ``step`` skip these deliveries or events for a while, and log why."""
     if not errors:
         return
     reasons = {id_: reason_of(error) for id_, error in errors.items()}
-    conn.execute(
-        _SQL.note_refused,
-        {
-            "step": step,
-            "ids": list(reasons),
-            "errors": list(reasons.values()),
-            "shortest": SHORTEST_WAIT,
-            "longest": LONGEST_WAIT,
-        },
-    )
+    params = {
+        "step": step,
+        "ids": list(reasons),
+        "errors": list(reasons.values()),
+        "shortest": SHORTEST_WAIT,
+        "longest": LONGEST_WAIT,
+    }
+    conn.execute(_SQL.note_refused, params)
     for reason in dict.fromkeys(reasons.values()):
         ids = [id_ for id_, each in reasons.items() if each == reason]
         log.error("row.refused step=%s count=%d first=%s error=%r", step, len(ids), ids[0], reason)
@@ -193,7 +173,7 @@ def note_refused(conn: Connection[Any], step: Step, errors: Mapping[UUID, psycop
 def read_refused(conn: Connection[Any]) -> Sequence[Refused]:
     """Read what is set aside, by step and reason, the most frequent reasons first."""
     with conn.cursor(row_factory=class_row(Refused)) as cur:
-        return cur.execute(_SQL.read_refused, {"most": COUNT_CAP, "few": _FEW}).fetchall()
+        return cur.execute(_SQL.read_refused, {"most": COUNT_CAP, "few": _MAX_REASONS}).fetchall()
 
 
 def read_refusals(conn: Connection[Any], id_: UUID) -> Sequence[Refused]:
@@ -203,18 +183,18 @@ def read_refusals(conn: Connection[Any], id_: UUID) -> Sequence[Refused]:
 
 
 def clear_refused(conn: Connection[Any], step: Step, ids: Sequence[UUID]) -> None:
-    """Delete the notes of rows that have now been written."""
+    """Delete the records of rows that have now been written."""
     if ids:
         conn.execute(_SQL.clear_refused, {"step": step, "ids": list(ids)})
 
 
 def forget_refused(conn: Connection[Any]) -> None:
-    """Delete the notes of rows that were tried again and not refused."""
+    """Delete the records of rows that are no longer refused."""
     conn.execute(_SQL.forget_refused, {"after": _MEMORY})
 
 
 def _halves(rows: Sequence[Row]) -> list[Sequence[Row]]:
-    """Split rows, the first half last: it is taken from the end."""
+    """Split rows for a stack, with the first half on top."""
     middle = len(rows) // 2
     return [rows[middle:], rows[:middle]]
 

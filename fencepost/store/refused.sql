@@ -32,8 +32,8 @@ SELECT r.step, r.error, 1 AS count, r.since, r.id AS example, r.is_locked
 DELETE FROM webhook_refused_rows WHERE step = %(step)s AND id = ANY (%(ids)s::uuid[]);
 
 -- name: forget_refused
--- Refused again since its retry_at, a row would have a later one. Bulk actions and retention do not retry on that
--- schedule: their notes stay for a week, or until the delivery has moved or the event is gone.
+-- A row that was refused again would have a later retry_at. Bulk actions and retention do not retry on that schedule,
+-- so their records stay for a week, or until the delivery has moved or the event is gone.
 DELETE FROM webhook_refused_rows
  WHERE (step, id) IN (
        SELECT r.step, r.id FROM webhook_refused_rows r

@@ -1,4 +1,4 @@
-"""Retention: finished events go when they are old, with all that belongs to them."""
+"""Retention: deletes old, finished events and everything that belongs to them."""
 
 from __future__ import annotations
 
@@ -20,13 +20,7 @@ LARGEST_BATCH: Final = 500
 
 @dataclass(frozen=True, slots=True)
 class Expired:
-    """What one batch deleted.
-
-    Attributes:
-        events: with their payloads and idempotency keys.
-        deliveries: with their kept answers; their trail goes with its partition.
-        is_over: nothing more is due now, or another worker is at it.
-    """
+    """Counts for one batch. ``is_over`` means that nothing is due or another worker is deleting."""
 
     events: int
     deliveries: int
@@ -34,14 +28,10 @@ class Expired:
 
 
 def expire_events(conn: Connection[Any], *, keep: timedelta) -> Expired:
-    """Delete the next finished events that are older than ``keep``, if a pass is due.
+    """Delete a batch of finished events older than ``keep`` (at least a day), if a pass is due.
 
-    What waits stays, and so does what lies in the DLQ until somebody replays it or gives it up.
-    An event that the database refuses to delete is noted, and left for the next pass.
-
-    Args:
-        conn: the caller commits.
-        keep: at least a day.
+    Their payloads, idempotency keys, deliveries and responses go too. Pending deliveries and
+    undiscarded dead letters stay. An event that cannot be deleted is left for the next pass.
     """
     try:
         return _expire(conn, keep, LARGEST_BATCH)
@@ -72,20 +62,15 @@ def _is_refusal(conn: Connection[Any], error: psycopg.Error) -> bool:
 
 def _expire(conn: Connection[Any], keep: timedelta, most: int) -> Expired:
     with conn.transaction(), conn.cursor(row_factory=class_row(Expired)) as cur:
-        found = cur.execute(_SQL.expire_events, {"keep": keep, "most": most}).fetchone()
-    return found or Expired(0, 0, is_over=True)
+        expired = cur.execute(_SQL.expire_events, {"keep": keep, "most": most}).fetchone()
+    return expired or Expired(0, 0, is_over=True)
 
 
 def expire_trail(conn: Connection[Any], *, keep: timedelta) -> str | None:
-    """Drop or shrink one partition of the trail that is older than ``keep``.
+    """Drop or shrink one trail partition older than ``keep`` (at least a day).
 
-    Args:
-        conn: the caller commits.
-        keep: at least a day.
-
-    Returns:
-        Its name; None when there is none, or when writers were in the way: try again later.
+    Returns its name, or None if there is none or writers blocked it.
     """
     with conn.cursor(row_factory=scalar_row) as cur:
-        found: str | None = cur.execute(_SQL.expire_trail, {"keep": keep}).fetchone()
-    return found
+        partition: str | None = cur.execute(_SQL.expire_trail, {"keep": keep}).fetchone()
+    return partition

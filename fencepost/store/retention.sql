@@ -1,4 +1,4 @@
--- What is finished and old goes: see the functions' own comments, in the migrations.
+-- The functions called here are documented in the migrations.
 
 -- name: expire_events
 SELECT events, deliveries, is_over FROM webhook_expire_events(%(keep)s, %(most)s::int)

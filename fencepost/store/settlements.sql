@@ -1,10 +1,7 @@
--- What came of a lease: an outcome, a refusal, or a release. The trail gets worker and token as they were
--- presented, not as the row has them: a guard that failed would show.
--- Deliveries that wait for a key. A row counts as long as its delivery is where it was left.
+-- The trail records the worker and token that were presented, not the row's, so that a broken guard would show.
 
 -- name: settle_many
--- One form for every way in which a holder gives its lease back. Guards as in leases.sql. Rows that another session has
--- locked are passed over and reported, so that they hold up no other.
+-- Handles every way a holder can end its lease, guarded as in leases.sql. Locked rows are skipped and reported.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 i AS MATERIALIZED (
@@ -70,7 +67,7 @@ kept AS (
     INSERT INTO webhook_responses (delivery_id, attempt, sealed, created_at)
     SELECT m.id, m.attempt_count, m.response, t.now FROM moved m CROSS JOIN t WHERE m.response IS NOT NULL
 ),
--- SKIP LOCKED: who has one subscription in hand must not hold up what came of all others. It is paused later.
+-- One locked subscription must not block the whole batch. pause_gone pauses it later.
 gone AS MATERIALIZED (
     SELECT s.id
       FROM webhook_subscriptions s
@@ -91,12 +88,11 @@ noted AS (
            jsonb_build_object('reason', p.paused_reason), 1, 'done'
       FROM paused p
 ),
--- By token too: a process that slept can end two leases of one delivery in one batch.
+-- Match the token too: after a stall, one batch can end two leases on the same delivery.
 missed AS MATERIALIZED (
     SELECT i.* FROM i WHERE NOT EXISTS (SELECT FROM moved m WHERE m.id = i.id AND m.token = i.token)
 ),
--- Still ours in this statement's snapshot, so the row was locked. If its lease was lost in that very moment, the next
--- try sees it.
+-- Still ours in this snapshot, so the row was locked. If the lease was lost just now, the next try sees that.
 locked AS MATERIALIZED (
     SELECT i.id, i.token
       FROM missed i
@@ -112,7 +108,7 @@ fenced AS (
            jsonb_strip_nulls(jsonb_build_object('status', i.status, 'latency_ms', i.latency, 'error', i.error)), t.now
       FROM missed i
      CROSS JOIN t
-      -- Ours, and committed already? The fact tells: RETRIED and DLQ are also what our own reaper writes.
+      -- Did an earlier try commit this? Check the fact row, because our own reaper also writes RETRIED and DLQ.
       LEFT JOIN LATERAL (
            SELECT true AS is_ours FROM webhook_delivery_attempts a
             WHERE a.delivery_id = i.id AND a.worker_id = %(worker_id)s
@@ -133,7 +129,7 @@ SELECT i.id, i.token, m.id IS NOT NULL AS settled, l.id IS NOT NULL AS locked, f
   LEFT JOIN paused p ON p.id = m.subscription_id;
 
 -- name: note_failing
--- Whom somebody has in hand (a resume forgets the note) is passed over: its next failure is noted.
+-- A locked subscription is skipped until its next failure: a resume may be clearing its record.
 INSERT INTO webhook_failing_subscriptions (subscription_id, since)
 SELECT s.id, fencepost_now()
   FROM (SELECT s.id FROM webhook_subscriptions s WHERE s.id = ANY (%(ids)s)
@@ -147,7 +143,7 @@ DELETE FROM webhook_failing_subscriptions f
  WHERE f.subscription_id = g.subscription_id;
 
 -- name: pause_gone
--- Those that settle_many found locked. Ends with the ids that are locked even now.
+-- Retries the subscriptions that settle_many found locked, and returns those that still are.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 gone AS MATERIALIZED (
@@ -176,8 +172,8 @@ SELECT s.id
    AND NOT EXISTS (SELECT FROM paused p WHERE p.id = s.id);
 
 -- name: pause_failing
--- Failing without one success for five days, of those that have failed just now: silence is no failure.
--- The note is the start; a newer one is a newer start. Who is locked is paused at a later failure.
+-- Applies only to subscriptions that have just failed, so an idle one is never paused. A locked one is paused at a
+-- later failure.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 failing AS MATERIALIZED (
@@ -207,7 +203,7 @@ SELECT 'worker ' || %(worker_id)s, 'subscription.pause', p.id::text,
 RETURNING target;
 
 -- name: note_keyless
--- One that was given back, claimed and given back again has three rows more, and has waited since the first time.
+-- A record is valid until its delivery moves on. Another claim and release adds three trail rows and keeps "since".
 INSERT INTO webhook_keyless_deliveries AS k (delivery_id, seq, why, since, noted_at)
 SELECT d.id, d.seq, i.why, fencepost_now(), fencepost_now()
   FROM unnest(%(ids)s::uuid[], %(whys)s::text[]) AS i(id, why)
@@ -222,14 +218,14 @@ ON CONFLICT (delivery_id) DO UPDATE
 SELECT k.why, count(*) AS count, min(k.since) AS since
   FROM (SELECT delivery_id, seq, why, since FROM webhook_keyless_deliveries LIMIT %(most)s) k
  CROSS JOIN LATERAL (
-       -- Or claimed a moment ago, to be given back again.
+       -- seq + 1 covers a delivery that was just claimed and is about to be released again.
        SELECT FROM webhook_deliveries d WHERE d.id = k.delivery_id AND d.seq BETWEEN k.seq AND k.seq + 1 OFFSET 0) d
  GROUP BY k.why
  ORDER BY count(*) DESC, k.why
  LIMIT %(few)s;
 
 -- name: forget_keyless
--- Whoever still waits is noted again within minutes.
+-- A delivery that is still waiting is recorded again within minutes.
 DELETE FROM webhook_keyless_deliveries
  WHERE delivery_id IN (SELECT k.delivery_id FROM webhook_keyless_deliveries k
                         WHERE k.noted_at < fencepost_now() - %(after)s::interval FOR UPDATE SKIP LOCKED);
