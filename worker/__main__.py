@@ -1,4 +1,4 @@
-"""Run one worker: ``fencepost worker``, or ``python -m worker``."""
+"""Run one worker, which delivers webhooks until it is stopped."""
 
 from __future__ import annotations
 
@@ -18,52 +18,38 @@ from fencepost.local.postgres import Embedded
 from fencepost.settings import Settings
 from fencepost.worker.worker import Worker
 
-COLLECTED_AFTER = 20_000
-"""New objects before the garbage collector looks at them: nearly all are gone by themselves by
-then, and of those in flight none is garbage. Python's own 700 cost a twentieth of all that a
-busy worker did."""
+GC_THRESHOLD = 20_000
+"""Allocations between garbage collections. Reference counting frees nearly everything, and Python's
+default of 700 cost a busy worker 5% of its time."""
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Work until SIGTERM or SIGINT.
-
-    Returns:
-        0 after a drain, 1 when something is wrong or was left undone, 2 for wrong settings.
-    """
+    """Run until SIGTERM or SIGINT. Return 0 after a clean drain, 2 for bad settings, else 1."""
     parser = argparse.ArgumentParser(prog="fencepost worker", description=__doc__)
-    parser.add_argument("--name", help="in front of the worker id's random suffix")
-    chosen = parser.parse_args(arguments)
+    parser.add_argument("--name", help="prefix of the worker id (default: the node name)")
+    options = parser.parse_args(arguments)
     logs.install(logging.INFO)
-    gc.freeze()  # what is imported by now stays
-    gc.set_threshold(COLLECTED_AFTER)
+    gc.freeze()  # imported modules are never garbage
+    gc.set_threshold(GC_THRESHOLD)
     stop = threading.Event()
-    install(stop)
+    stop_on_signal(stop)
     try:
         settings = Settings.load(require=("keys", "endpoint_keys"))
         logs.set_format(settings.log_format)
         if not settings.is_embedded:
-            return Worker(settings, name=chosen.name).run(stop)
+            return Worker(settings, name=options.name).run(stop)
         with Embedded(settings.home) as embedded:
             connected = settings.connected_to(embedded.url())
-            return Worker(connected, name=chosen.name).run(stop)
-    except SettingsError as error:
-        sys.stderr.write(f"{error}\n")
-        return 2
+            return Worker(connected, name=options.name).run(stop)
     except FencepostError as error:
         sys.stderr.write(f"{error}\n")
-        return 1
+        return 2 if isinstance(error, SettingsError) else 1
     finally:
         processes.leave()
 
 
-# What a signal means: the first asks the worker to finish, the second to leave.
-
-
-def install(stop: threading.Event) -> None:
-    """Set ``stop`` on SIGTERM or SIGINT; on the second, leave at once with status 1.
-
-    Leases that are left behind run out and are taken back by another worker.
-    """
+def stop_on_signal(stop: threading.Event) -> None:
+    """Set ``stop`` on SIGTERM or SIGINT. A second signal exits, leaving leases to expire."""
 
     def on_signal(_number: int, _frame: FrameType | None) -> None:
         if stop.is_set():

@@ -1,4 +1,7 @@
-"""The steps that do bulk actions, batch by batch: how often they look, and what ends one."""
+"""Steps that run bulk replays and discards.
+
+Every worker runs them. The lock on the bulk action's row assigns each batch to one worker.
+"""
 
 from __future__ import annotations
 
@@ -15,34 +18,33 @@ from psycopg import Connection
 from fencepost.deliveries.models import BulkAction
 from fencepost.errors import FencepostError
 from fencepost.store import bulk
-from fencepost.store.bulk import fold_outcomes, pause_failing
 from fencepost.store.connections import begin_batch, limit_statements
 from fencepost.worker.claim import ReplayThrottle
-from fencepost.worker.loop import OUTLIVED, StepConnection
+from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 
 log = logging.getLogger(__name__)
 
 IDLE_SECONDS: Final = 1.0
-"""A start is noticed within this; a pause or a cancel, by the next batch."""
+"""Polling interval for newly started actions. A pause or cancel takes effect at the next batch."""
 
 STATEMENT_LIMIT: Final = timedelta(minutes=2)
-"""Of a batch: a scope that few rows of many match is read from one end to the other."""
+"""Generous, because a filter that matches few rows can force a batch to scan them all."""
+
+FOLD_SECONDS = 0.5
+"""How often the outcomes of requeued deliveries are counted."""
+
+PAUSE_RATIO = 0.2
+"""Pause after a full-speed batch, as a fraction of its duration, to make room for live traffic."""
 
 B = TypeVar("B", bound=BulkAction)
 
 
 def make_batch(conn: Connection[Any], before: B, make: Callable[[Connection[Any], B], B]) -> B:
-    """Make the next batch; a bulk action that cannot go on ends as FAILED, in nobody's way.
-
-    Args:
-        conn: inside the transaction that holds its lock.
-        before: what it is, and how far.
-        make: does the batch, and gives the bulk action after it.
-    """
+    """Run the next batch of a locked bulk action, or mark the action FAILED if it cannot run."""
     try:
         with conn.transaction():
             return make(conn, before)
-    except (psycopg.OperationalError, *OUTLIVED):  # away, busy or slow: the next turn tries
+    except (psycopg.OperationalError, *NEEDS_RECONNECT):  # transient: retried on the next turn
         raise
     except (FencepostError, psycopg.Error) as error:
         failure = " ".join(str(error).split())[:300]
@@ -51,53 +53,33 @@ def make_batch(conn: Connection[Any], before: B, make: Callable[[Connection[Any]
         return replace(before, state="FAILED", failure=failure)
 
 
-# The replay step: a running bulk replay makes its next batch of deliveries due again.
-
-FOLD_SECONDS = 0.5
-"""Between two looks at what came of the requeued ones."""
-
-REST = 0.2
-"""After a batch without a rate, of the time that it took: what is live has its turn."""
-
-
 class ReplayStep:
-    """Requeue one batch of one replay, in turn.
-
-    Several workers run this step: the lock on the replay's row gives each batch to one of
-    them, and the pace is kept in the rows of its parts.
-
-    Args:
-        link: its connection.
-        worker_id: unique to this process.
-        trickle: told while many are requeued.
-        on_new: called when there are deliveries to claim.
-        clock: seconds that only rise.
-    """
+    """Requeues the running replays in turn, and calls ``on_new`` when there is work to claim."""
 
     def __init__(
         self,
-        link: StepConnection,
+        db: StepConnection,
         *,
         worker_id: str,
         trickle: ReplayThrottle,
         on_new: Callable[[], None],
         clock: Callable[[], float],
     ) -> None:
-        self._link = link
+        self._db = db
         self._worker_id = worker_id
-        self._trickle = trickle
+        self._throttle = trickle
         self._on_new = on_new
         self._clock = clock
         self._folded_at = -math.inf
 
     def __call__(self) -> float:
-        """Make one batch; say when the next is due."""
-        with self._link.use() as conn:
+        """Run one batch and return the seconds until the next."""
+        with self._db.use() as conn:
             work = bulk.read_work(conn)
             if work.has_outcomes and self._clock() - self._folded_at >= FOLD_SECONDS:
                 self._fold(conn)
             if work.due_in is None:
-                self._trickle.end()
+                self._throttle.end()
                 return IDLE_SECONDS
             if work.due_in > 0:
                 return min(work.due_in, IDLE_SECONDS)
@@ -105,55 +87,46 @@ class ReplayStep:
             with conn.transaction():
                 begin_batch(conn, STATEMENT_LIMIT)
                 before = bulk.take_due(conn)
-                if before is None:  # another worker has this batch in hand
+                if before is None:  # another worker is running this batch
                     return IDLE_SECONDS
                 after = make_batch(conn, before, bulk.requeue_batch)
         if after.state == "RUNNING" and after.rate_per_second is None:
-            self._trickle.begin()
+            self._throttle.begin()
         else:
-            self._trickle.end()
-        if self._trickle.is_open:
+            self._throttle.end()
+        if self._throttle.is_open:
             self._on_new()
         if after.state == "DONE":
             log.info(
                 "replay.done id=%s requeued=%d skipped=%d", after.id, after.requeued, after.skipped
             )
-        return REST * (self._clock() - began) if after.rate_per_second is None else 0.0
+        return PAUSE_RATIO * (self._clock() - began) if after.rate_per_second is None else 0.0
 
     def _fold(self, conn: Connection[Any]) -> None:
-        """Count what came of the requeued ones; whose receivers are not mended pauses."""
+        """Count outcomes, and pause replays whose receivers are still failing."""
         self._folded_at = self._clock()
         with conn.transaction():
-            fold_outcomes(conn)
-            paused = pause_failing(conn, worker_id=self._worker_id)
+            bulk.fold_outcomes(conn)
+            paused = bulk.pause_failing(conn, worker_id=self._worker_id)
         for id_, reason in paused:
             log.warning("replay.paused id=%s reason=%s", id_, reason)
 
 
-# The discard step: a running bulk discard gives its next batch of deliveries up.
-
-
 class DiscardStep:
-    """Make one batch of one discard.
+    """Works through the running discards."""
 
-    Several workers run this step: the lock on the discard's row gives each batch to one of them.
-
-    Args:
-        link: its connection.
-    """
-
-    def __init__(self, link: StepConnection) -> None:
-        self._link = link
+    def __init__(self, db: StepConnection) -> None:
+        self._db = db
 
     def __call__(self) -> float:
-        """Make one batch; at once again while there is more to do."""
-        with self._link.use() as conn:
+        """Run one batch and return the seconds until the next."""
+        with self._db.use() as conn:
             if not bulk.is_any_running(conn):
                 return IDLE_SECONDS
             with conn.transaction():
                 limit_statements(conn, STATEMENT_LIMIT)
                 before = bulk.take_running(conn)
-                if before is None:  # another worker has this batch in hand
+                if before is None:  # another worker is running this batch
                     return IDLE_SECONDS
                 after = make_batch(conn, before, bulk.discard_batch)
         if after.state == "DONE":

@@ -1,4 +1,4 @@
-"""The claim step: lease what is due and can start now, and start it."""
+"""The claim step: lease due deliveries, record their attempts and hand them to the sender."""
 
 from __future__ import annotations
 
@@ -26,26 +26,24 @@ from fencepost.store.leases import (
 from fencepost.store.settlements import Settlement
 from fencepost.worker import hooks, metrics
 from fencepost.worker.in_flight import InFlight
-from fencepost.worker.loop import OUTLIVED, StepConnection
-from fencepost.worker.prepare import Prepared, Preparer, set_aside_draining, set_aside_unsupported
+from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
+from fencepost.worker.prepare import UNSUPPORTED_MESSAGE, Prepared, Preparer, release
 from fencepost.worker.send import Sender, unsent
 
 LOOK_SECONDS, LONGEST_IDLE_SECONDS = 0.4, 2.0
-"""After a pass that found nothing, for each of its looks: thousands of sleeping subscriptions
-take several, and an idle worker leaves the database alone. What this process fans out, and what
-becomes due, is looked at earlier."""
+"""Wait after an empty pass, per statement in the pass, so that thousands of idle subscriptions put
+little load on the database. A local fan-out or an upcoming due time ends the wait early."""
 
 FULL_SECONDS = 0.5
-"""Between looks when no slot is free; a slot that comes free wakes it earlier."""
+"""Wait when no slot is free. A freed slot ends it early."""
 
 SOONEST_SECONDS = 0.02
-"""Between looks at what becomes due, or a rate limit's next token: several are taken together."""
+"""Minimum wait for a due time or a rate-limit token, so that deliveries are claimed in batches."""
 
 LARGEST_BATCH = 400
 
 FEWEST_VISITS, VISITS, IDLE_VISITS = 16, 200, 1000
-"""Subscriptions to look at with one statement: more of them while there is nothing to do, and fewer
-while the first few fill all slots."""
+"""Subscriptions visited per statement: more when idle, fewer when the first few fill all slots."""
 
 SEARCH_SECONDS, SEARCHED_SUBSCRIPTIONS = 0.25, 100
 """How often backlogs are searched for live deliveries, and how many of them each time."""
@@ -53,21 +51,25 @@ SEARCH_SECONDS, SEARCHED_SUBSCRIPTIONS = 0.25, 100
 ABSENCE_SECONDS = 10.0
 """A worker that could not claim for this long treats what has piled up as a backlog."""
 
+SAMPLE_SIZE: Final = 50
+SAMPLE_SECONDS: Final = 1.0
+"""Replays claimed per interval while throttled: enough to see whether receivers have recovered,
+while live deliveries wait behind at most one such claim a second."""
 
-def visits_after(found: Claims) -> int:
-    """Say how many subscriptions the next claim looks at: twice as many as this one needed."""
-    return VISITS if found.needed is None else min(VISITS, max(FEWEST_VISITS, 2 * found.needed))
+THROTTLE_SECONDS: Final = 5.0
+"""How long a replay batch keeps the throttle on. Other background work may delay the next batch."""
+
+
+def visits_after(claims: Claims) -> int:
+    """Return how many subscriptions the next claim visits: twice as many as this one needed."""
+    return VISITS if claims.needed is None else min(VISITS, max(FEWEST_VISITS, 2 * claims.needed))
 
 
 class Backlogs:
     """Tracks the subscriptions that are behind, and where their live deliveries begin.
 
-    A backlog consists of retries, deliveries that were given back, and events published before the
-    subscription was resumed or before this worker was able to claim. No statement is run while no
-    subscription is behind.
-
-    Args:
-        clock: monotonic seconds.
+    A backlog consists of retries, released deliveries, and events published before the subscription
+    was resumed or this worker could claim. No query runs unless there is a backlog.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -84,11 +86,11 @@ class Backlogs:
             self._since, self._live = None, {}
         self._present_at = now
 
-    def note_claim(self, found: Claims) -> None:
+    def note_claim(self, claims: Claims) -> None:
         """Record which subscriptions a claim found to be behind."""
         self.note_presence()
-        self._since = self._since or found.now
-        for id_ in found.behind:
+        self._since = self._since or claims.now
+        for id_ in claims.behind:
             self._starts.setdefault(id_, LiveStart())
 
     def live(self, conn: Connection[Any]) -> Mapping[UUID, LiveStart]:
@@ -104,55 +106,44 @@ class Backlogs:
 
 
 class Claim:
-    """Claim, prepare, record the attempts, send.
+    """Claims and prepares a batch, records its attempts, then sends it.
 
     Args:
-        link: its connection.
-        worker_id: unique to this process.
-        lease: how long leases last.
-        roster: what this process holds.
-        preparer: opens payloads and endpoints.
-        sender: lets requests leave.
-        settle: takes the leases that end unsent.
-        trickle: keeps replays back while many are requeued.
-        may_claim: False while heartbeats are late or outcomes cannot be written: what is
-            claimed then might not be kept, or be sent in vain.
-        is_stopping: true once the worker was told to stop.
-        patience: how long a request can take, and then some, in seconds.
-        clock: seconds that only rise.
-        chance: who gets the odd slot, live ones or replays.
+        settle: receives the leases that end without a request.
+        may_claim: returns False while leases might not be renewed or outcomes not be written.
+        patience: the request deadline plus a margin, in seconds.
     """
 
     def __init__(
         self,
-        link: StepConnection,
+        db: StepConnection,
         *,
         worker_id: str,
         lease: timedelta,
-        roster: InFlight,
+        in_flight: InFlight,
         preparer: Preparer,
         sender: Sender,
         settle: Callable[[Settlement], None],
-        trickle: ReplayThrottle,
+        throttle: ReplayThrottle,
         may_claim: Callable[[], bool],
         is_stopping: Callable[[], bool],
         patience: float,
         clock: Callable[[], float],
-        chance: random.Random,
+        rng: random.Random,
     ) -> None:
-        self._link = link
+        self._db = db
         self._worker_id = worker_id
         self._lease = lease
-        self._roster = roster
+        self._in_flight = in_flight
         self._preparer = preparer
         self._sender = sender
         self._settle = settle
-        self._trickle = trickle
+        self._throttle = throttle
         self._may_claim = may_claim
         self._is_stopping = is_stopping
         self._patience = patience
         self._clock = clock
-        self._chance = chance
+        self._rng = rng
         self._backlogs = Backlogs(clock)
         self._cursor = FIRST
         self._pass_is_idle = True
@@ -161,173 +152,146 @@ class Claim:
         self._due_at = math.inf
         self._taken: Sequence[Claimed] = ()
         self._until = 0.0
-        self._unsure: list[Prepared] = []
+        self._ready: list[Prepared] = []
         self.is_finished = threading.Event()
-        """Set by ``finish`` once nothing is left."""
 
     def __call__(self) -> float:
-        """Start one batch; again at once while there is more that could be started."""
-        if not self.is_done:
-            with self._link.use() as conn:
-                self._go_on(conn)
+        """Start one batch and return the seconds until the next."""
+        self._resume()
         if not self._may_claim():
             return FULL_SECONDS
-        few = self._trickle.pass_on()
-        room = self._roster.room(few or LARGEST_BATCH, takes_replays=few != 0)
+        limit = self._throttle.next_limit()
+        room = self._in_flight.room(limit or LARGEST_BATCH, takes_replays=limit != 0)
         if room.slots == 0:
             self._backlogs.note_presence()
             return FULL_SECONDS
         if self._cursor == FIRST:
             self._looks, self._pass_is_idle, self._due_at = 0, True, math.inf
         is_searching = self._looks > 0 and self._pass_is_idle
-        with self._link.use() as conn:
-            found = claim_due(
+        with self._db.use() as conn:
+            claims = claim_due(
                 conn,
                 worker_id=self._worker_id,
                 lease=self._lease,
                 room=room,
                 cursor=self._cursor,
                 visits=IDLE_VISITS if is_searching else self._visits,
-                turn=self._chance.randrange(5),
+                turn=self._rng.randrange(5),
                 live=self._backlogs.live(conn),
             )
-            self._backlogs.note_claim(found)
-            self._cursor = found.cursor
+            self._backlogs.note_claim(claims)
+            self._cursor = claims.cursor
             self._looks += 1
-            self._visits = visits_after(found)
-            if found.due_in is not None:
-                self._due_at = min(self._due_at, self._clock() + found.due_in)
-            if not found.claimed:
-                # Only a whole pass that found nothing says that there is nothing.
-                is_over = found.cursor == FIRST and self._pass_is_idle
-                self._roster.take(found, until=0)
+            self._visits = visits_after(claims)
+            if claims.due_in is not None:
+                self._due_at = min(self._due_at, self._clock() + claims.due_in)
+            if not claims.claimed:
+                # The worker is idle only if a whole pass found nothing.
+                is_over = claims.cursor == FIRST and self._pass_is_idle
+                self._in_flight.take(claims, until=0)
                 idle = min(LONGEST_IDLE_SECONDS, self._looks * LOOK_SECONDS)
-                return self._rest(found, idle if is_over else 0)
+                return self._next_wait(claims, idle if is_over else 0)
             self._pass_is_idle = False
-            self._take(found)
-            self._go_on(conn)
-        return self._rest(found, 0)
+            self._until = self._clock() + self._patience
+            self._taken = self._in_flight.take(claims, until=self._until)
+            hooks.reach("claimed", self._taken)
+            self._advance(conn)
+        return self._next_wait(claims, 0)
 
-    def _rest(self, found: Claims, otherwise: float) -> float:
-        """Say when to look again: when a rate limit's next token is there, or something due."""
+    def _next_wait(self, claims: Claims, otherwise: float) -> float:
+        """Return the wait until the next rate-limit token or due time, or else ``otherwise``."""
         wait = otherwise
-        if found.ready_in is not None and found.cursor == FIRST:
-            wait = min(LONGEST_IDLE_SECONDS, max(SOONEST_SECONDS, found.ready_in))
+        if claims.ready_in is not None and claims.cursor == FIRST:
+            wait = min(LONGEST_IDLE_SECONDS, max(SOONEST_SECONDS, claims.ready_in))
         if wait > 0:
             wait = min(wait, max(SOONEST_SECONDS, self._due_at - self._clock()))
         return wait
 
     def finish(self) -> float:
-        """Claim nothing more; bring what is in hand to its end, and then set ``is_finished``."""
-        if not self.is_done:
-            with self._link.use() as conn:
-                self._go_on(conn)
+        """Finish the current batch without claiming more, then set ``is_finished``."""
+        self._resume()
         self.is_finished.set()
         return FULL_SECONDS
 
     @property
     def is_done(self) -> bool:
-        """Whether nothing that it claimed still waits to be prepared or sent."""
-        return not (self._taken or self._unsure)
+        """Whether every claimed delivery has been sent or released."""
+        return not (self._taken or self._ready)
 
-    def _take(self, found: Claims) -> None:
-        self._until = self._clock() + self._patience
-        self._taken = self._roster.take(found, until=self._until)
-        hooks.reach("claimed", self._taken)
+    def _resume(self) -> None:
+        """Continue a batch that a database outage interrupted."""
+        if not self.is_done:
+            with self._db.use() as conn:
+                self._advance(conn)
 
-    def _go_on(self, conn: Connection[Any]) -> None:
-        """Bring what is in hand on its way, from where the database went away last time."""
+    def _advance(self, conn: Connection[Any]) -> None:
         if self._taken:
             self._prepare(conn)
-        if self._unsure:
+        if self._ready:
             self._send(conn)
 
     def _prepare(self, conn: Connection[Any]) -> None:
         claims = self._taken
         if self._is_stopping():
             self._taken = ()
-            self._end(set_aside_draining(claims))
+            self._end(release(claimed, "draining") for claimed in claims)
             return
         try:
             ready, set_aside = self._preparer.prepare(conn, claims)
-        except (psycopg.OperationalError, *OUTLIVED):
-            # The server is away or slow, or the connection is too old: kept and tried again, as
-            # long as the leases last.
+        except (psycopg.OperationalError, *NEEDS_RECONNECT):
+            # Transient: keep the batch and retry for as long as its leases are renewed.
             if self._clock() > self._until:
                 self._taken = ()
-                self._roster.drop(claimed.lease for claimed in claims)
+                self._in_flight.drop(claimed.lease for claimed in claims)
             raise
         except Exception:
-            # Left to run out, leases would make suspects of deliveries that did nothing.
+            # Expired leases would turn these deliveries into suspects, so release them.
             self._taken = ()
-            self._end(set_aside_unsupported(claims))
+            self._end(release(claimed, "unsupported", UNSUPPORTED_MESSAGE) for claimed in claims)
             raise
-        self._taken, self._unsure = (), ready
+        self._taken, self._ready = (), ready
         self._end(set_aside)
 
     def _send(self, conn: Connection[Any]) -> None:
-        """Record the attempts, and let their requests leave.
+        """Record the attempts, then send their requests.
 
-        When the database goes away here, nobody knows what it has recorded: the batch is
-        kept, and this is called again.
+        If the connection fails, the write may or may not have committed, so the batch is retried.
         """
-        ready, began = self._unsure, self._clock()
-        attempted = attempt_many(
-            conn,
-            [
-                (
-                    one.claimed.lease,
-                    one.endpoint.sealed.endpoint_masked,
-                    one.endpoint.sealed.config_version,
-                )
-                for one in ready
-            ],
-            worker_id=self._worker_id,
-            lease=self._lease,
-        )
+        ready, began = self._ready, self._clock()
+        attempts = []
+        for one in ready:
+            sealed = one.endpoint.sealed
+            attempts.append((one.claimed.lease, sealed.endpoint_masked, sealed.config_version))
+        attempted = attempt_many(conn, attempts, worker_id=self._worker_id, lease=self._lease)
         hooks.reach("attempted", attempted)
-        self._unsure = []
+        self._ready = []
         now = self._clock()
-        # Stopped since then for as long as a lease lasts: another may be sending them by now.
+        # If this process stalled for a whole lease, another worker may be sending these by now.
         is_late = now - began >= self._lease.total_seconds()
         for one in ready:
             row = attempted.get(one.claimed.lease.delivery_id)
             if row is None:
                 metrics.FENCED_OUT.inc()
-                self._roster.drop([one.claimed.lease])  # lost meanwhile: refused and noted
+                self._in_flight.drop([one.claimed.lease])  # the lease was lost
             elif row.is_repeat:
                 self._end([unsent(one, "the database went away")])
             elif is_late:
                 self._end([unsent(one, "the lease ran out")])
             else:
-                self._roster.extend(one.claimed.lease, until=now + self._patience)
+                self._in_flight.extend(one.claimed.lease, until=now + self._patience)
                 self._sender.send(one, row)
 
     def _end(self, settlements: Iterable[Settlement]) -> None:
         for settlement in settlements:
-            self._roster.hand_over(settlement.lease)
+            self._in_flight.hand_over(settlement.lease)
             self._settle(settlement)
 
 
-# How much of a bulk replay is sent while its deliveries are still being requeued.
-
-FEW: Final = 50
-EVERY_SECONDS: Final = 1.0
-"""As many as tell whether their receivers are mended; a live delivery waits for the claim of a
-replay before it, and so for one claim a second at most."""
-
-MEMORY_SECONDS: Final = 5.0
-"""How long a batch counts. The next may have to wait for other work of the background."""
-
-
 class ReplayThrottle:
-    """Keep most replays back while this process requeues as many as it can.
+    """Holds most replays back while this process requeues at full speed.
 
-    Requeueing and sending want the same processors, and live deliveries would wait for both. So
-    a replay without a rate is made due first, a few of it being sent meanwhile, and then sent.
-
-    Args:
-        clock: seconds that only rise.
+    Requeueing and sending compete for the CPU, and live deliveries would wait for both. So a replay
+    without a rate is requeued first, with only a sample sent in the meantime.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -335,11 +299,11 @@ class ReplayThrottle:
         self._until = self._next_at = float("-inf")
 
     def begin(self) -> None:
-        """Note that a batch was requeued, and that the next follows at once."""
-        self._until = self._clock() + MEMORY_SECONDS
+        """Throttle replays, because another full-speed batch is about to follow."""
+        self._until = self._clock() + THROTTLE_SECONDS
 
     def end(self) -> None:
-        """Note that nothing more is requeued at full speed."""
+        """Stop throttling."""
         self._until = float("-inf")
 
     @property
@@ -348,16 +312,12 @@ class ReplayThrottle:
         now = self._clock()
         return now >= self._until or now >= self._next_at
 
-    def pass_on(self) -> int | None:
-        """Say how many deliveries the next claim may take.
-
-        Returns:
-            None: as many as there is room for. 0: as many, but no replays.
-        """
+    def next_limit(self) -> int | None:
+        """Return the size limit of the next claim: None for no limit, 0 for no replays."""
         now = self._clock()
         if now >= self._until:
             return None
         if now < self._next_at:
             return 0
-        self._next_at = now + EVERY_SECONDS
-        return FEW
+        self._next_at = now + SAMPLE_SECONDS
+        return SAMPLE_SIZE

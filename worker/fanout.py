@@ -1,4 +1,4 @@
-"""The fan-out step: committed events become deliveries."""
+"""The fan-out step, which turns committed events into deliveries, and its wake-up by NOTIFY."""
 
 from __future__ import annotations
 
@@ -16,87 +16,90 @@ from fencepost.store import fanout, refused
 from fencepost.store.connections import is_lent
 from fencepost.store.fanout import Look, OutboxRow, Sealed
 from fencepost.worker import hooks
-from fencepost.worker.loop import OUTLIVED, StepConnection
+from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 
 log = logging.getLogger(__name__)
 
 LARGEST_BATCH = 200
-DELIVERIES_AT_ONCE = 20_000
+MAX_DELIVERIES = 20_000
 BREATH_SECONDS = 0.02
-"""Between looks while there is something to do: what comes meanwhile is taken together."""
+"""Polling interval while busy, so that events are fanned out in batches."""
 
 KEYLESS_SECONDS = 0.5
-"""Between looks while AWS KMS has not given the key that seals; who has it does the work."""
+"""Polling interval while waiting for AWS KMS. Workers that have the key fan out in the meantime."""
+
+IDLE_SECONDS, SLEEPING_SECONDS = 0.12, 1.0
+"""Polling intervals while idle: without working notifications, and with them as a safety net."""
+
+MARK_SECONDS: Final = 3
+"""Lifetime of the sleep mark, so that producers soon stop notifying a dead worker."""
+
+SHORTEST_SECONDS: Final = 0.005
+LISTEN_SECONDS = 1.0
+PROOF_SECONDS = 30.0
+"""How often the listener sends itself a test notification."""
 
 
 class FanOut:
-    """Seal what came in clear, and meet every matching subscription.
-
-    Args:
-        link: its connection.
-        keyring: seals the payloads.
-        worker_id: for the trail.
-        on_new: called when there are new deliveries to claim.
-        doze: says how long to look away when there is nothing.
-    """
+    """Encrypts plaintext payloads and creates a delivery for each matching subscription."""
 
     def __init__(
         self,
-        link: StepConnection,
+        db: StepConnection,
         *,
         keyring: Keyring,
         worker_id: str,
         on_new: Callable[[], None],
-        doze: IdleWait,
+        idle_wait: IdleWait,
     ) -> None:
-        self._link = link
+        self._db = db
         self._keyring = keyring
         self._worker_id = worker_id
         self._on_new = on_new
-        self._doze = doze
+        self._idle_wait = idle_wait
         self._opened = 0
 
     def __call__(self) -> float:
-        """Fan one batch out; again at once when it was full."""
-        with self._link.use() as conn:
-            if self._link.opened != self._opened:
-                self._doze.stir()  # a server that crashed has lost the mark
-                self._opened = self._link.opened
+        """Fan out one batch and return the seconds until the next."""
+        with self._db.use() as conn:
+            if self._db.opened != self._opened:
+                self._idle_wait.reset()  # a server crash loses the sleep mark
+                self._opened = self._db.opened
             seen = fanout.look(conn)
             if not seen.is_waiting:
-                return self._doze.rest(conn, seen)
+                return self._idle_wait.rest(conn, seen)
             if not self._keyring.can_seal:
                 return KEYLESS_SECONDS
             try:
                 return self._make_batch(conn, seen, self._write)
             except psycopg.Error as error:
-                if refused.is_about_no_row(conn, error) or isinstance(error, OUTLIVED):
+                if refused.is_about_no_row(conn, error) or isinstance(error, NEEDS_RECONNECT):
                     raise
                 # A day began without its partition, or the clock jumped.
                 if isinstance(error, CheckViolation) and fanout.ensure_partitions(conn):
                     return 0
-            # Only now: savepoints would cost every batch two round trips and a multixact.
+            # Only as a fallback: savepoints would cost every batch two round trips and a multixact.
             return self._make_batch(conn, seen, self._write_in_parts)
 
     def _make_batch(
         self,
         conn: Connection[Any],
-        seen: fanout.Look,
+        seen: Look,
         write: Callable[[Connection[Any], Sequence[OutboxRow]], int],
     ) -> float:
         with conn.transaction():
             if not fanout.take_fan_out(conn):
-                return IDLE_SECONDS  # another does it, and looks after the rest
-            self._doze.rouse(conn, seen)
-            found = fanout.lock_outbox(conn, LARGEST_BATCH)
-            rows = fanout.within(conn, found, most=DELIVERIES_AT_ONCE)
+                return IDLE_SECONDS  # another worker is fanning out
+            self._idle_wait.wake(conn, seen)
+            locked = fanout.lock_outbox(conn, LARGEST_BATCH)
+            rows = fanout.within(conn, locked, most=MAX_DELIVERIES)
             made = write(conn, rows)
         if made:
             self._on_new()
         if rows:
             log.debug("outbox.fanned_out events=%d deliveries=%d", len(rows), made)
             hooks.reach("fanned_out", rows)
-        is_all = len(rows) == len(found) < LARGEST_BATCH
+        is_all = len(rows) == len(locked) < LARGEST_BATCH
         return BREATH_SECONDS if is_all else 0
 
     def _write(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> int:
@@ -132,66 +135,36 @@ class FanOut:
         return row, Sealed(key_id, sealed, mac)
 
 
-# How long the fan-out may look away from an empty outbox.
-
-IDLE_SECONDS: Final = 0.12
-"""Between looks while no ring would be heard."""
-
-SLEEPING_SECONDS: Final = 1.0
-"""Between looks while a ring would be: what a broken bell misses is found by then."""
-
-MARK_SECONDS: Final = 3
-"""How long the mark holds without being renewed: a worker that died has nobody ring for long."""
-
-SHORTEST_SECONDS: Final = 0.005
-
-
 class IdleWait:
-    """Sleep until a producer rings, without missing one.
+    """Sleeps until a producer notifies, without missing an event.
 
-    Producers ring only while somebody has marked that he sleeps: a commit with a NOTIFY takes
-    a lock of the whole database, so that under load nobody may. Whether to ring is decided when
-    the event is inserted, and the event appears when its transaction commits, which can be much
-    later. So a mark and one more look are not enough: an event may have been inserted before
-    the mark and be committed after the look. What is done about it:
+    Committing a NOTIFY takes a database-wide lock, so producers notify only while a worker has set
+    the sleep mark. They check the mark on insert but may commit much later, so setting it and
+    polling once more would miss events. Instead:
 
-    1. Mark, and only then take a transaction id of our own.
-    2. Look, until no transaction with a lower id is under way; then sleep. Each pause is as long
-       as all before it: what took its time to commit is found within as much again.
+    1. Set the mark, then take a transaction id.
+    2. Poll, doubling the interval, until no transaction with a lower id is running. Then sleep.
 
-    An insert that did not see the mark came before it. By then its transaction had an id, for
-    the trigger that decides runs after the insert. So its id is lower than ours, and the look of
-    step 2, whose snapshot says who is under way, sees the event or that it never was. Every
-    other insert sees the mark, and rings as it commits; the bell's connection has listened since
-    before the mark. The mark is a sequence: reading and setting it is outside of transactions, so
-    that no snapshot, however old, hides it (REPEATABLE READ), and what was set is seen at once.
+    An insert that missed the mark already had its transaction id, because the trigger runs after
+    the insert. That id is lower than ours, so step 2 sees its result. Every other insert notifies
+    on commit, and the listener was started before the mark was set. The mark is a sequence, so even
+    an old REPEATABLE READ snapshot sees it immediately.
 
-    Only a worker that is about to fan out takes the mark away, and it looks again after that,
-    and goes through both steps before it sleeps: what comes without a ring while others sleep
-    is its to find. If it dies in between, or the bell breaks unnoticed, the others find
-    it at their next look, ``SLEEPING_SECONDS`` later at most.
-
-    Args:
-        bell_works: whether a ring would be heard.
-        clock: seconds that only rise.
+    Only a worker about to fan out clears the mark, and it repeats both steps before it sleeps. If
+    it dies first, or notifications silently fail, others find the event in ``SLEEPING_SECONDS``.
     """
 
-    def __init__(self, *, bell_works: Callable[[], bool], clock: Callable[[], float]) -> None:
-        self._bell_works = bell_works
+    def __init__(self, *, is_listening: Callable[[], bool], clock: Callable[[], float]) -> None:
+        self._is_listening = is_listening
         self._clock = clock
         self._fell_asleep: int | None = None
         self._marked_at = 0.0
         self._pause = SHORTEST_SECONDS
 
     def rest(self, conn: Connection[Any], seen: Look) -> float:
-        """Say when to look again after a look that found nothing.
-
-        Args:
-            conn: in autocommit.
-            seen: that look.
-        """
-        if not self._bell_works():
-            self.stir()
+        """Return the wait after a poll that found nothing. ``conn`` must be in autocommit."""
+        if not self._is_listening():
+            self.reset()
             return IDLE_SECONDS
         now = self._clock()
         if self._fell_asleep is None:
@@ -206,97 +179,79 @@ class IdleWait:
         self._pause = min(SLEEPING_SECONDS, 2 * self._pause)
         return self._pause
 
-    def rouse(self, conn: Connection[Any], seen: Look) -> None:
-        """Let nobody ring: there is something to do, and this worker does it.
-
-        Args:
-            conn: whatever happens to its transaction, this stays.
-            seen: the look that found it.
-        """
-        self.stir()
+    def wake(self, conn: Connection[Any], seen: Look) -> None:
+        """Clear the sleep mark before fanning out. A rollback does not restore it."""
+        self.reset()
         if seen.is_marked:
             fanout.wake_up(conn)
 
-    def stir(self) -> None:
-        """Forget having marked anything: the next rest begins anew."""
+    def reset(self) -> None:
+        """Start again from step 1 at the next wait."""
         self._fell_asleep = None
 
 
-# The bell step: listen for the doorbell, and know whether it can be heard at all.
-
-LISTEN_SECONDS = 1.0
-PROOF_SECONDS = 30.0
-"""How long one heard ring proves that the bell works."""
-
-
 class NotifyListener:
-    """Wakes the fan-out when a producer rings.
+    """Calls ``on_notify`` when a producer notifies, or when a notification may have been missed.
 
-    It rings itself now and then, through another connection. While it hears that, polling
-    may be slow. Behind a pooler it does not even listen: the pooler's next client would hear
-    it instead; polling stays fast.
-
-    Args:
-        link: its connection, which listens.
-        ringer: another connection, which rings.
-        on_ring: called when it rings, and when it may have rung unheard.
-        clock: seconds that only rise.
+    It tests itself periodically through the ``notifier`` connection, and polling slows down only
+    while the tests arrive. It does not listen behind a pooler, where another client would receive
+    the notifications.
     """
 
     def __init__(
         self,
-        link: StepConnection,
-        ringer: StepConnection,
+        db: StepConnection,
+        notifier: StepConnection,
         *,
-        on_ring: Callable[[], None],
+        on_notify: Callable[[], None],
         clock: Callable[[], float],
     ) -> None:
-        self._link = link
-        self._ringer = ringer
-        self._on_ring = on_ring
+        self._db = db
+        self._notifier = notifier
+        self._on_notify = on_notify
         self._clock = clock
         self._begun = 0
         self._listens = False
-        self._rang_at = self._heard_at = float("-inf")
+        self._tested_at = self._heard_at = float("-inf")
 
     @property
     def works(self) -> bool:
-        """Whether it was heard lately."""
+        """Whether a test notification arrived recently."""
         return self._clock() - self._heard_at < 2 * PROOF_SECONDS
 
     def __call__(self) -> float:
         """Listen for a while."""
         try:
-            with self._link.use() as conn:
-                if self._link.opened != self._begun:
+            with self._db.use() as conn:
+                if self._db.opened != self._begun:
                     self._begin(conn)
-                    self._begun = self._link.opened
+                    self._begun = self._db.opened
                 if not self._listens:
                     return PROOF_SECONDS
-                self._prove()
+                self._self_test()
                 for notice in conn.notifies(timeout=LISTEN_SECONDS, stop_after=1):
                     if notice.payload:
                         self._heard_at = self._clock()
                     else:
-                        self._on_ring()
+                        self._on_notify()
         except Exception:
             self._heard_at = float("-inf")
-            self._on_ring()  # who sleeps now must poll
+            self._on_notify()  # the fan-out must go back to polling
             raise
         return 0
 
     def _begin(self, conn: Connection[Any]) -> None:
-        self._rang_at = float("-inf")
+        self._tested_at = float("-inf")
         self._listens = not is_lent(conn)
         if not self._listens:
             log.info("doorbell.unheard reason=pooler")
             return
         fanout.listen(conn)
-        self._on_ring()  # what was committed before is found by looking
+        self._on_notify()  # pick up events committed before LISTEN
 
-    def _prove(self) -> None:
+    def _self_test(self) -> None:
         now = self._clock()
-        if now - self._rang_at >= PROOF_SECONDS:
-            with self._ringer.use() as other:
+        if now - self._tested_at >= PROOF_SECONDS:
+            with self._notifier.use() as other:
                 fanout.ring(other)
-            self._rang_at = now
+            self._tested_at = now

@@ -1,4 +1,4 @@
-"""The heartbeat step: extend every lease of this process, and find out which are lost."""
+"""The heartbeat, which renews this worker's leases, and the reaper, which reclaims expired ones."""
 
 from __future__ import annotations
 
@@ -11,47 +11,44 @@ from typing import Any
 import psycopg
 from psycopg import Connection
 
-from fencepost.deliveries.models import Lease
+from fencepost.deliveries.models import SILENT_AFTER, Lease
 from fencepost.store.connections import is_outage
 from fencepost.store.leases import read_server_start, reap_expired, renew_many
 from fencepost.store.refused import note_refused, write_batch
 from fencepost.store.workers import Beat, beat
 from fencepost.worker import hooks, metrics
 from fencepost.worker.in_flight import InFlight
-from fencepost.worker.loop import OUTLIVED, StepConnection
+from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 
 log = logging.getLogger(__name__)
 
 LARGEST_BATCH = 200
 
+_LATE = -1
+"""Replaces the reaper's connection count after late heartbeats, to force a new grace period."""
+
 
 class Heartbeat:
-    """Renew in batches, on a connection that nothing else uses.
+    """Registers the worker as alive, renews its leases, and calls ``abort`` for each lost one.
 
-    Args:
-        link: its own connection, whose statements may not take longer than a beat.
-        lease: how long leases last; it beats every third of that.
-        roster: what this process holds.
-        abort: called for each lease that turns out to be lost.
-        describe: what the registry says of this worker.
-        clock: seconds that only rise.
+    It needs a dedicated connection whose statement timeout is at most a third of the lease.
     """
 
     def __init__(
         self,
-        link: StepConnection,
+        db: StepConnection,
         *,
         worker_id: str,
         lease: timedelta,
-        roster: InFlight,
+        in_flight: InFlight,
         abort: Callable[[Lease], None],
         describe: Callable[[], Beat],
         clock: Callable[[], float],
     ) -> None:
-        self._link = link
+        self._db = db
         self._worker_id = worker_id
         self._lease = lease
-        self._roster = roster
+        self._in_flight = in_flight
         self._abort = abort
         self._describe = describe
         self._clock = clock
@@ -63,30 +60,32 @@ class Heartbeat:
         return self._clock() - self._beaten_at < self._lease.total_seconds() * 2 / 3
 
     def __call__(self) -> float:
-        """Beat once.
+        """Send one heartbeat and return the seconds until the next.
 
-        The registry comes first: while leases cannot be renewed, because somebody has the table
-        locked, other workers must see that this one is alive, and leave it what it holds.
+        The registry is updated first. If a table lock blocks the renewals, other workers still see
+        that this one is alive and leave its leases alone.
         """
         began = self._clock()
-        with self._link.use() as conn:
+        with self._db.use() as conn:
             self._report(conn)
-            leases = self._roster.to_renew()
+            leases = self._in_flight.to_renew()
             for first in range(0, len(leases), LARGEST_BATCH):
                 gone = self._renew(conn, leases[first : first + LARGEST_BATCH])
-                for lease in self._roster.lose(gone):
+                for lease in self._in_flight.lose(gone):
                     metrics.LEASES_LOST.inc()
-                    log.warning("lease.lost delivery=%s token=%d", *_named(lease))
+                    log.warning(
+                        "lease.lost delivery=%s token=%d", lease.delivery_id, lease.fencing_token
+                    )
                     self._abort(lease)
         self._beaten_at = began
         hooks.reach("beat", None)
-        return self._lease.total_seconds() / 3
+        # Two beats may fail before a lease expires or the worker counts as gone.
+        return min(self._lease, SILENT_AFTER).total_seconds() / 3
 
     def _renew(self, conn: Connection[Any], leases: Sequence[Lease]) -> list[Lease]:
-        """Renew leases; return those that are lost.
+        """Renew leases and return the lost ones.
 
-        One that the database does not let us renew runs out, but other workers leave it alone
-        while this one beats.
+        A lease whose renewal is refused expires, but others do not reap it while this worker beats.
         """
         renew = partial(renew_many, conn, worker_id=self._worker_id, lease=self._lease)
         lost, refused = write_batch(conn, leases, renew)
@@ -97,43 +96,26 @@ class Heartbeat:
         try:
             beat(conn, self._describe())
         except psycopg.Error as error:
-            if is_outage(error) or isinstance(error, OUTLIVED):
+            if is_outage(error) or isinstance(error, NEEDS_RECONNECT):
                 raise
             log.warning("registry.refused error=%s", error.diag.message_primary)
 
 
-def _named(lease: Lease) -> tuple[object, int]:
-    return lease.delivery_id, lease.fencing_token
-
-
-# The reaper step: take back the leases that ran out.
-
-BATCH = 200
-
-_LATE = -1
-"""In place of the connection that was seen last, after heartbeats that were late."""
-
-
 class Reaper:
-    """Any worker takes back what silent workers held; locked rows are passed over.
+    """Reclaims the expired leases of silent workers, skipping locked rows.
 
-    After a restart of the server, after its own connection was lost, and after its own heartbeats
-    were late, it waits one lease: workers that could not write to the database either must have
-    the time to record the answers they already have. Its very first connection is no such case.
+    After a server restart, a reconnect or late heartbeats it waits for one lease, so that workers
+    hit by the same outage can record the responses they already have.
 
     Args:
-        link: its connection.
-        worker_id: who reaps, for the trail.
-        lease: how long leases last.
-        may_reap: False while heartbeats are late: a process that slept would take back its
-            own leases, which its next beat renews.
-        kept: the leases that this process renews.
-        on_new: called when deliveries became due.
+        may_reap: returns False while heartbeats are late. A process waking from a stall would
+            otherwise reap leases that its next heartbeat renews.
+        kept: returns the leases that this process is renewing.
     """
 
     def __init__(
         self,
-        link: StepConnection,
+        db: StepConnection,
         *,
         worker_id: str,
         lease: timedelta,
@@ -141,7 +123,7 @@ class Reaper:
         kept: Callable[[], Sequence[Lease]],
         on_new: Callable[[], None],
     ) -> None:
-        self._link = link
+        self._db = db
         self._worker_id = worker_id
         self._lease = lease
         self._may_reap = may_reap
@@ -152,17 +134,17 @@ class Reaper:
         self._interval = max(0.2, min(2.0, lease.total_seconds() / 10))
 
     def __call__(self) -> float:
-        """Reap one batch; again at once when it was full."""
-        with self._link.use() as conn:
+        """Reap one batch and return the seconds until the next."""
+        with self._db.use() as conn:
             if not self._may_reap():
                 self._seen = _LATE
                 return self._interval
-            if self._link.opened != self._seen or self._holds_until is not None:
+            if self._db.opened != self._seen or self._holds_until is not None:
                 started_at, now = read_server_start(conn)
-                if self._link.opened != self._seen:
+                if self._db.opened != self._seen:
                     since = started_at if self._seen == 0 else now
                     self._holds_until = max(since, started_at) + self._lease
-                    self._seen = self._link.opened
+                    self._seen = self._db.opened
                 if self._holds_until is not None and now < self._holds_until:
                     return min((self._holds_until - now).total_seconds(), 1.0)
                 self._holds_until = None
@@ -171,7 +153,7 @@ class Reaper:
                 worker_id=self._worker_id,
                 kept=self._kept(),
                 silence=self._lease * 2 / 3,
-                batch=BATCH,
+                batch=LARGEST_BATCH,
             )
         for row in reaped:
             metrics.EXPIRED.inc()
@@ -182,4 +164,4 @@ class Reaper:
         if reaped:
             hooks.reach("reaped", reaped)
             self._on_new()
-        return 0 if len(reaped) == BATCH else self._interval
+        return 0 if len(reaped) == LARGEST_BATCH else self._interval

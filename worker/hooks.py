@@ -1,4 +1,4 @@
-"""Named moments in a worker's life: nothing happens at them, unless a test listens."""
+"""Named points in a worker's run at which tests can intervene."""
 
 from __future__ import annotations
 
@@ -6,17 +6,9 @@ from collections.abc import Callable
 from typing import Final
 
 MOMENTS: Final = frozenset(
-    {
-        "fanned_out",
-        "claimed",
-        "attempted",
-        "answered",
-        "settled",
-        "beat",
-        "reaped",
-    }
+    {"fanned_out", "claimed", "attempted", "answered", "settled", "beat", "reaped"}
 )
-"""Each is reached right after its statement has committed, or its answer was read."""
+"""Each is reached right after its statement commits or its response is read."""
 
 Listener = Callable[[object], None]
 _listeners: dict[str, Listener] = {}
@@ -25,11 +17,11 @@ _listeners: dict[str, Listener] = {}
 def listen(moment: str, listener: Listener) -> None:
     """Call ``listener`` whenever the worker reaches ``moment``, in the thread that reaches it."""
     if moment not in MOMENTS:
-        raise ValueError(f"no moment is called {moment!r}")
+        raise ValueError(f"unknown moment {moment!r}")
     _listeners[moment] = listener
 
 
 def reach(moment: str, what: object) -> None:
-    """Say that a moment is reached."""
+    """Call the listener for ``moment``, if there is one."""
     if _listeners and (listener := _listeners.get(moment)):
         listener(what)

@@ -1,4 +1,4 @@
-"""What this process holds right now, and therefore what it can start."""
+"""A worker's bookkeeping: the leases it holds, its per-subscription limits and its throughput."""
 
 from __future__ import annotations
 
@@ -15,65 +15,71 @@ from fencepost.stats.histograms import Histogram
 from fencepost.store.leases import Claimed, Claims, Room
 
 WAIT_MEMORY = timedelta(minutes=10)
-"""How long it is remembered that a subscription's share was used up: every claim carries it."""
+"""How long to remember that a subscription hit a limit. Every claim sends these as parameters."""
 
 BUSY = 32
-"""Requests in flight from which on others' answers are never far: what came of one may wait."""
+"""With this many requests in flight, responses are frequent enough to wait for a fuller batch."""
 
-MOST_PUT_OFF = 10_000
-"""Outcomes that may wait for rows which are locked or refused, before no more is claimed."""
+MAX_DEFERRED = 10_000
+"""How many outcomes may wait on locked or refused rows before they count as a backlog."""
 
 PRESSED_SECONDS = 60.0
-"""How long it is remembered that a limit or an order kept deliveries waiting for an outcome."""
+"""How long to remember that a limit or ordering made deliveries wait for an outcome."""
+
+FIRST_SHARE = 2
+MOST_REMEMBERED = 2000
+"""Number of subscriptions tracked. The least recently used one is evicted."""
+
+SPAN_SECONDS: Final = 300.0
+_SLICE_SECONDS: Final = 10.0
+"""The window over which throughput is measured, and its resolution."""
 
 
 @dataclass(slots=True)
 class HeldLease:
-    """A delivery in the hands of this process."""
+    """A delivery that this process has leased."""
 
     claimed: Claimed
     until: float
-    """When its own deadline has surely passed, on the local clock: no renewal after it, unless its
-    outcome is known by then."""
+    """Local time after which the lease is no longer renewed, unless its outcome is known."""
     is_lost: bool = False
-    """The heartbeat found that the lease is another's."""
     is_settling: bool = False
-    """Handed to the settler: it occupies no slot, and is renewed until its outcome is written."""
+    """The outcome is known. The slot is free, but the lease is renewed until it is written."""
 
 
 class InFlight:
-    """The leases of one process, shared by its threads.
+    """Thread-safe registry of the leases that this process holds.
 
     Args:
-        concurrency: how many requests may be open at once.
-        share: how many of them one subscription may have at most.
-        backlog: how many results may wait for the settler before no more is claimed.
-        clock: seconds that only rise.
+        concurrency: maximum number of open requests.
+        share: maximum number of open requests per subscription.
+        backlog: number of unwritten outcomes above which claiming stops.
     """
 
     def __init__(
         self, *, concurrency: int, share: int, backlog: int, clock: Callable[[], float]
     ) -> None:
         self._concurrency = concurrency
-        # One receiver that hangs must leave room to the others, however few the slots are.
+        # A hanging receiver must leave room for others, however few slots there are.
         most = min(share, concurrency - concurrency // 4)
         self._shares = AdaptiveLimits(most=most, concurrency=concurrency)
         self._backlog = backlog
         self._clock = clock
         self._held: dict[Lease, HeldLease] = {}
-        self._running: Counter[UUID] = Counter()  # by subscription, without those settling
-        self._in_flight = 0  # all of them
+        self._running: Counter[UUID] = Counter()  # open requests by subscription
+        self._in_flight = 0
         self._pressed: dict[UUID, float] = {}
         self._waited: dict[UUID, tuple[str, datetime]] = {}
         self._slots_full_at: datetime | None = None
-        self._put_off = 0
-        self._changed = threading.Condition()
+        self._deferred = 0
+        self._lock = threading.Lock()
+        self._dropped = threading.Condition(self._lock)
 
     def room(self, at_most: int, *, takes_replays: bool = True) -> Room:
-        """Say what could be started now; no slots while too many results wait to be written."""
-        with self._changed:
+        """Return the free capacity, which is zero while too many outcomes are unwritten."""
+        with self._lock:
             running = self._in_flight
-            is_behind = len(self._held) - running - self._put_off > self._backlog
+            is_behind = len(self._held) - running - self._deferred > self._backlog
             return Room(
                 slots=0 if is_behind else min(at_most, self._concurrency - running),
                 share=self._shares.first,
@@ -85,99 +91,85 @@ class InFlight:
                 may_take_suspect=not any(held.claimed.is_suspect for held in self._held.values()),
             )
 
-    def take(self, found: Claims, *, until: float) -> Sequence[Claimed]:
-        """Enter new leases, and what kept others waiting.
+    def take(self, claims: Claims, *, until: float) -> Sequence[Claimed]:
+        """Register a committed claim and return the deliveries that may be sent.
 
-        Args:
-            found: the claim that has just committed.
-            until: local time after which they are not renewed any more.
-
-        Returns:
-            What may be sent. A standby that became the primary without its last commits gives a
-            token out again: a lease whose first request is still under way is left to run out.
+        Their leases are renewed up to the local time ``until``. A failover that loses commits can
+        reissue a token; if its first request is still open, the duplicate lease is left to expire.
         """
-        with self._changed:
-            taken = [one for one in found.claimed if one.lease not in self._held]
+        with self._lock:
+            taken = [one for one in claims.claimed if one.lease not in self._held]
             for one in taken:
                 self._held[one.lease] = HeldLease(one, until)
                 self._running[one.subscription_id] += 1
             self._in_flight += len(taken)
-            self._waited = {
-                id_: (reason, at)
-                for id_, (reason, at) in self._waited.items()
-                if at > found.now - WAIT_MEMORY
-            }
+            cutoff = claims.now - WAIT_MEMORY
+            self._waited = {id_: wait for id_, wait in self._waited.items() if wait[1] > cutoff}
             for subscription_id, held in self._running.items():
                 if held >= self._shares.of(subscription_id):
-                    self._note_wait(subscription_id, "slot", found.now)
-            for subscription_id, reason in found.kept_back.items():
-                self._note_wait(subscription_id, reason, found.now)
-            self._note_pressed(id_ for id_, reason in found.kept_back.items() if reason != "rate")
+                    self._note_wait(subscription_id, "slot", claims.now)
+            for subscription_id, reason in claims.kept_back.items():
+                self._note_wait(subscription_id, reason, claims.now)
+            self._note_pressed(id_ for id_, reason in claims.kept_back.items() if reason != "rate")
             if self._in_flight >= self._concurrency:
-                self._slots_full_at = found.now
+                self._slots_full_at = claims.now
             return taken
 
     def learn(self, subscription_id: UUID, *, failed: bool, timed_out: bool) -> None:
-        """Let an answer change the subscription's share."""
-        with self._changed:
+        """Adjust a subscription's share after a response."""
+        with self._lock:
             if failed:
                 self._shares.failed(subscription_id, timed_out=timed_out)
             else:
                 self._shares.succeeded(subscription_id)
 
     def hand_over(self, lease: Lease) -> bool:
-        """Free the slot of a delivery whose end is decided; tell whether its lease was lost."""
-        with self._changed:
+        """Free the slot of a finished delivery and return whether its lease was lost."""
+        with self._lock:
             held = self._held[lease]
             if not held.is_settling:
                 held.is_settling = True
                 self._release(held.claimed.subscription_id)
             return held.is_lost
 
-    def put_off(self, count: int) -> None:
-        """Note how many outcomes wait because their own rows are locked or refused.
-
-        They do not count as a backlog, so that others are still claimed.
-        """
-        with self._changed:
-            self._put_off = min(count, MOST_PUT_OFF)
+    def set_deferred(self, count: int) -> None:
+        """Record how many outcomes wait on locked or refused rows. These do not block claiming."""
+        with self._lock:
+            self._deferred = min(count, MAX_DEFERRED)
 
     def can_wait(self, lease: Lease) -> bool:
-        """Tell whether nobody waits for its outcome to be written.
+        """Return whether an outcome can wait to be batched with others.
 
-        Others of the same subscription may, where a limit over all workers or its order keeps
-        them back; and where little is in flight there is nothing to write it together with.
+        It cannot if little is in flight, or if a global limit or ordering holds deliveries back.
         """
-        with self._changed:
-            held = self._held.get(lease)
-            is_busy = self._in_flight >= BUSY
-            return (
-                is_busy and held is not None and held.claimed.subscription_id not in self._pressed
-            )
+        with self._lock:
+            if self._in_flight < BUSY or (held := self._held.get(lease)) is None:
+                return False
+            return held.claimed.subscription_id not in self._pressed
 
     def drop(self, leases: Iterable[Lease]) -> list[UUID | None]:
-        """Forget deliveries that are settled; say whose each was, None for one that is not held."""
+        """Remove leases and return the subscription id of each, or None if it was not held."""
         owners: list[UUID | None] = []
-        with self._changed:
+        with self._lock:
             for lease in leases:
                 held = self._held.pop(lease, None)
                 owners.append(None if held is None else held.claimed.subscription_id)
                 if held is not None and not held.is_settling:
                     self._release(held.claimed.subscription_id)
-            self._changed.notify_all()
+            self._dropped.notify_all()
         return owners
 
     def extend(self, lease: Lease, *, until: float) -> None:
-        """Renew it until then: a request's deadline runs from its start, not from the claim."""
-        with self._changed:
+        """Keep renewing a lease up to ``until``: a deadline counts from the send, not the claim."""
+        with self._lock:
             self._held[lease].until = until
 
     def lose(self, leases: Iterable[Lease]) -> list[Lease]:
-        """Mark leases as lost; give those that were not yet known to be.
+        """Mark leases as lost and return the newly lost ones.
 
-        A lease, not a delivery: this process may have claimed the same one again.
+        This goes by lease, because the process may have claimed the same delivery again.
         """
-        with self._changed:
+        with self._lock:
             lost = [
                 held
                 for lease in leases
@@ -188,13 +180,13 @@ class InFlight:
             return [held.claimed.lease for held in lost]
 
     def to_renew(self) -> list[Lease]:
-        """List the leases that a heartbeat keeps.
+        """Return the leases that the heartbeat should renew.
 
-        Those whose request is open, until its deadline; and those whose outcome is known, until
-        it is written, however long that takes: else an answered request would be sent again.
+        An open request is renewed until its deadline. A known outcome is renewed until it is
+        written, however long that takes, so that an answered request is not sent again.
         """
         now = self._clock()
-        with self._changed:
+        with self._lock:
             return [
                 lease
                 for lease, held in self._held.items()
@@ -202,15 +194,15 @@ class InFlight:
             ]
 
     @property
-    def in_flight(self) -> int:
-        """How many slots are in use."""
-        with self._changed:
+    def slots_used(self) -> int:
+        """The number of leases that have no outcome yet."""
+        with self._lock:
             return self._in_flight
 
     def wait_empty(self, timeout: float) -> bool:
-        """Wait until nothing is held; tell whether that came true."""
-        with self._changed:
-            return self._changed.wait_for(lambda: not self._held, timeout)
+        """Wait until no lease is held. Return False on timeout."""
+        with self._lock:
+            return self._dropped.wait_for(lambda: not self._held, timeout)
 
     def _note_wait(self, subscription_id: UUID, reason: str, now: datetime) -> None:
         self._waited.pop(subscription_id, None)
@@ -232,64 +224,45 @@ class InFlight:
             del self._running[subscription_id]
 
 
-# How much of a worker a subscription may use: one more with a success, half with a failure.
-
-FIRST_SHARE = 2
-MOST_REMEMBERED = 2000
-"""Subscriptions; the one that was heard of least recently starts anew."""
-
-
 @dataclass(slots=True)
-class _Known:
+class _Limit:
     share: int = FIRST_SHARE
     is_slow: bool = False
 
 
 class AdaptiveLimits:
-    """The adaptive share of each subscription in one worker; its caller holds the lock.
+    """Each subscription's share of one worker's slots. The caller must hold a lock.
 
-    A subscription begins with a share of two. Each success adds one; each time-out, 429 or
-    5xx halves it. So a receiver that recovers is ramped up, and one that fails slows
-    itself only. Those whose last attempt timed out hold at most half of the slots together.
-
-    Args:
-        most: the largest share.
-        concurrency: the slots of the worker.
+    A share starts at ``first`` and grows by one per success, up to ``most``. A timeout, 429 or 5xx
+    halves it, so a failing receiver slows down only itself. Subscriptions whose last attempt timed
+    out get at most half of the slots between them.
     """
 
     def __init__(self, *, most: int, concurrency: int) -> None:
         self._most = most
         self._half = max(1, concurrency // 2)
-        self._known: OrderedDict[UUID, _Known] = OrderedDict()
-
-    @property
-    def first(self) -> int:
-        """The share of a subscription of which nothing is known."""
-        return min(FIRST_SHARE, self._most)
+        self._known: OrderedDict[UUID, _Limit] = OrderedDict()
+        self.first = min(FIRST_SHARE, most)
 
     def succeeded(self, subscription_id: UUID) -> None:
-        """Let it have one more."""
+        """Increase the share by one."""
         known = self._of(subscription_id)
         known.share = min(self._most, known.share + 1)
         known.is_slow = False
 
     def failed(self, subscription_id: UUID, *, timed_out: bool) -> None:
-        """Let it have half, but one at least."""
+        """Halve the share, to a minimum of one."""
         known = self._of(subscription_id)
         known.share = max(1, known.share // 2)
         known.is_slow = timed_out
 
     def of(self, subscription_id: UUID) -> int:
-        """Give its share, whatever the others hold."""
+        """Return a subscription's share, regardless of what others hold."""
         known = self._known.get(subscription_id)
         return self.first if known is None else min(self._most, known.share)
 
     def all(self, held: Mapping[UUID, int]) -> dict[UUID, int]:
-        """Give the shares that differ from the first one.
-
-        Args:
-            held: what each subscription has in flight now.
-        """
+        """Return the shares that differ from ``first``, given each subscription's open requests."""
         shares = {
             id_: known.share
             for id_, known in self._known.items()
@@ -304,30 +277,18 @@ class AdaptiveLimits:
             left -= max(0, shares[id_] - here)
         return shares
 
-    def _of(self, subscription_id: UUID) -> _Known:
+    def _of(self, subscription_id: UUID) -> _Limit:
         known = self._known.get(subscription_id)
         if known is None:
-            known = self._known[subscription_id] = _Known()
+            known = self._known[subscription_id] = _Limit()
             if len(self._known) > MOST_REMEMBERED:
                 self._known.popitem(last=False)
         self._known.move_to_end(subscription_id)
         return known
 
 
-# How much a worker gets done, and how long receivers take: over the last minutes.
-
-SPAN_SECONDS: Final = 300.0
-"""What is older counts no more."""
-
-_SLICE_SECONDS: Final = 10.0
-
-
 class Throughput:
-    """Count the requests of the last five minutes; memory does not grow with their number.
-
-    Args:
-        clock: seconds that only rise.
-    """
+    """Request rate and latency over the last five minutes, in constant memory."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -336,7 +297,7 @@ class Throughput:
         self._lock = threading.Lock()
 
     def note(self, latencies_ms: Iterable[float]) -> None:
-        """Count requests that have ended, by how long each took."""
+        """Record the latencies of finished requests."""
         more, now = Histogram.of(latencies_ms), self._clock()
         with self._lock:
             if self._slices and now - self._slices[-1][0] < _SLICE_SECONDS:
@@ -347,16 +308,13 @@ class Throughput:
             self._forget(now)
 
     def read(self) -> tuple[float, float | None]:
-        """Give requests per minute, and the milliseconds that 95 % of them did not exceed.
-
-        In its first five minutes a worker is measured by the time it has had.
-        """
+        """Return requests per minute and the p95 latency in milliseconds."""
         with self._lock:
             now = self._clock()
             self._forget(now)
-            found = sum((each for _, each in self._slices), start=Histogram())
+            window = sum((each for _, each in self._slices), start=Histogram())
         seconds = min(SPAN_SECONDS, now - self._began)
-        return (found.total * 60 / seconds if seconds > 0 else 0.0), found.percentile(0.95)
+        return (window.total * 60 / seconds if seconds > 0 else 0.0), window.percentile(0.95)
 
     def _forget(self, now: float) -> None:
         while self._slices and now - self._slices[0][0] >= SPAN_SECONDS:

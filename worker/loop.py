@@ -1,4 +1,8 @@
-"""A loop calls one step, again and again; only here does the worker wait."""
+"""Steps, the threads that run them, and their database connections.
+
+A step does one unit of work and returns the seconds to wait before its next call. Throughout the
+worker, ``clock`` is a function that returns monotonic seconds.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import psycopg
 from psycopg import Connection
@@ -19,75 +23,67 @@ from fencepost.store.connections import STATEMENT_LIMIT, Role, connect, is_outag
 
 log = logging.getLogger(__name__)
 
+Step = Callable[[], float]
+
 FIRST_PAUSE, LONGEST_PAUSE = 0.2, 10.0
-"""Seconds between tries while something is wrong: doubled each time, up to the longest."""
+"""Bounds of the exponential backoff after a step fails, in seconds."""
+
+ASIDE_SECONDS: Final = 5.0
+"""How long ``RoundRobin`` skips a step that failed."""
+
+NEEDS_RECONNECT = (
+    # "cached plan must not change result type": a migration broke a prepared statement.
+    psycopg.errors.FeatureNotSupported,
+    # The primary has become a standby. A new connection may reach the new primary.
+    psycopg.errors.ReadOnlySqlTransaction,
+)
+"""Errors that only a reconnect can fix."""
 
 
-def pause_after(failures: int, chance: random.Random, *, longest: float = LONGEST_PAUSE) -> float:
-    """Give the seconds to wait after so many failures in a row, from 1."""
-    return min(longest, FIRST_PAUSE * 2.0 ** min(failures - 1, 10)) * chance.uniform(0.5, 1)
-
-
-class Step(Protocol):
-    """One unit of work."""
-
-    def __call__(self) -> float:
-        """Do it, and give the seconds to wait before the next; 0 for "again, now"."""
-        ...
+def pause_after(failures: int, rng: random.Random, *, longest: float = LONGEST_PAUSE) -> float:
+    """Return the jittered backoff in seconds after one or more consecutive failures."""
+    return min(longest, FIRST_PAUSE * 2.0 ** min(failures - 1, 10)) * rng.uniform(0.5, 1)
 
 
 class Loop:
-    """A thread that calls a step until it is told to stop.
+    """A thread that calls a step until it is stopped.
 
-    A step that fails is called again after a pause that grows: a database that is away
-    for minutes is waited for, and a defect neither stops the worker nor spins it.
-
-    Args:
-        name: of the thread, and in the log.
-        step: what to call.
-        chance: spreads the pauses of many workers.
-        longest_pause: seconds between tries while something is wrong.
+    A failing step is retried with backoff, so neither an outage nor a bug stops the worker.
     """
 
     def __init__(
-        self,
-        name: str,
-        step: Step,
-        *,
-        chance: random.Random,
-        longest_pause: float = LONGEST_PAUSE,
+        self, name: str, step: Step, *, rng: random.Random, longest_pause: float = LONGEST_PAUSE
     ) -> None:
         self.name = name
-        self.turns = 0
-        """How often the step was called: a loop that hangs stands still."""
+        self.turns = 0  # read by the watchdog
         self._step = step
-        self._chance = chance
+        self._rng = rng
         self._longest_pause = longest_pause
         self._woken = threading.Event()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def start(self) -> None:
-        """Begin."""
+        """Start the thread."""
         self._thread.start()
 
     def wake(self) -> None:
-        """End the present wait early."""
-        if not self._woken.is_set():  # many callers, one wait: setting it anew takes a lock
+        """End the current wait early."""
+        if not self._woken.is_set():  # set() takes a lock, and this is called for every response
             self._woken.set()
 
     def stop(self) -> None:
-        """Let the present step end, and call no other."""
+        """Stop after the current step."""
         self._stopping.set()
         self._woken.set()
 
     @property
     def is_stopping(self) -> bool:
-        """Whether it was told to stop."""
+        """Whether ``stop`` has been called."""
         return self._stopping.is_set()
 
     def join(self, timeout: float | None = None) -> bool:
-        """Wait for the last step; tell whether it has ended."""
+        """Wait for the thread to end. Return False on timeout."""
         self._thread.join(timeout)
         return not self._thread.is_alive()
 
@@ -98,16 +94,16 @@ class Loop:
             self.turns += 1
             try:
                 pause = self._step()
-            except Exception as error:  # noqa: BLE001 - a worker outlives every fault of a step
+            except Exception as error:  # noqa: BLE001 - a failing step must not stop the worker
                 failures += 1
-                pause = pause_after(failures, self._chance, longest=self._longest_pause)
+                pause = pause_after(failures, self._rng, longest=self._longest_pause)
                 self._report(error, failures, pause)
             else:
                 if failures:
                     log.info("loop.recovered loop=%s failures=%d", self.name, failures)
                 failures = 0
             if pause > 0:
-                # While something is wrong, a call to hurry would make it spin.
+                # Ignore wake-ups during backoff, or a failing step would spin.
                 (self._stopping if failures else self._woken).wait(pause)
 
     def _report(self, error: Exception, failures: int, pause: float) -> None:
@@ -121,20 +117,10 @@ class Loop:
         )  # fmt: skip
 
 
-# Several steps in one loop, and on one connection, each when it is due.
-
-ASIDE_SECONDS: Final = 5.0
-"""For a step that failed: its loop waits for a moment, and then the others go on without it."""
-
-
 class RoundRobin:
-    """Call each step as often as it wants; who has waited longest goes first.
+    """Runs several steps in one loop, most overdue first.
 
-    What fails is raised, as a loop expects it; a step with a defect holds up no other.
-
-    Args:
-        steps: at least one.
-        clock: seconds that only rise.
+    Errors propagate to the loop, but a failing step does not starve the others.
     """
 
     def __init__(self, *steps: Step, clock: Callable[[], float]) -> None:
@@ -142,40 +128,20 @@ class RoundRobin:
         self._due = dict.fromkeys(steps, -math.inf)
 
     def __call__(self) -> float:
-        """Call those that are due; give the seconds until the next one is."""
+        """Call the steps that are due and return the seconds until the next one is."""
         for step in sorted(self._due, key=self._due.__getitem__):
             if self._due[step] <= (now := self._clock()):
-                self._due[step] = now + ASIDE_SECONDS  # when it fails
+                self._due[step] = now + ASIDE_SECONDS  # applies if the step raises
                 try:
                     self._due[step] = now + step()
-                except DatabaseUnavailableError:  # for all of them; the others come first next time
+                except DatabaseUnavailableError:  # not this step's fault, so it is not skipped
                     self._due[step] = now
                     raise
         return max(0.0, min(self._due.values()) - self._clock())
 
 
-# A step's own connection, opened when it is needed and again when it was lost.
-
-OUTLIVED = (
-    # "cached plan must not change result type": a migration changed a column under a prepared
-    # statement, which then fails for ever; a fresh connection prepares it anew.
-    psycopg.errors.FeatureNotSupported,
-    # What was the primary is a standby now; a fresh connection may find the new primary.
-    psycopg.errors.ReadOnlySqlTransaction,
-)
-"""Errors that stay as long as the connection does."""
-
-
 class StepConnection:
-    """One connection for one thread, in autocommit.
-
-    Args:
-        url: of the database.
-        role: whose rights it takes.
-        schema: where the tables live.
-        name: shown in ``pg_stat_activity``.
-        statement_limit: no statement may take longer; behind a pooler, the login's.
-    """
+    """One thread's autocommit connection, reopened on demand. Arguments are as for ``connect``."""
 
     def __init__(
         self,
@@ -191,15 +157,15 @@ class StepConnection:
         )
         self._conn: Connection[Any] | None = None
         self.opened = 0
-        """How often it was opened: a rise tells a step that time was lost."""
+        """Number of connections made so far, from which steps detect an outage."""
 
     @contextmanager
     def use(self) -> Iterator[Connection[Any]]:
-        """Lend the connection.
+        """Yield the connection.
 
         Raises:
-            DatabaseUnavailableError: there is none to be had, or it broke while in use;
-                what was not committed did not happen, what was being committed may have.
+            DatabaseUnavailableError: connecting failed or the connection broke. A commit in
+                progress may have succeeded.
         """
         conn = self._conn
         if conn is None or conn.closed:
@@ -212,7 +178,7 @@ class StepConnection:
                 self.close()
                 text = " ".join(str(error).split())
                 raise DatabaseUnavailableError(f"The database went away: {text}") from error
-            if isinstance(error, OUTLIVED):
+            if isinstance(error, NEEDS_RECONNECT):
                 self.close()
             raise
 

@@ -1,4 +1,4 @@
-"""What a worker counts, and the door at which it tells: ``/metrics`` and ``/healthz``."""
+"""A worker's Prometheus metrics, and the server for ``/metrics`` and ``/healthz``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterable
 from socketserver import ThreadingMixIn
-from typing import Final
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 from prometheus_client import Counter, Gauge, make_wsgi_app
@@ -16,9 +15,6 @@ from prometheus_client import Counter, Gauge, make_wsgi_app
 from fencepost.errors import SettingsError
 
 log = logging.getLogger(__name__)
-
-SILENCE_SECONDS: Final = 5.0
-"""After which a connection that sends nothing is closed."""
 
 SETTLED = Counter("fencepost_settled", "Leases whose end was written.")
 FENCED_OUT = Counter("fencepost_fenced_out", "Writes that fencing refused.")
@@ -28,12 +24,12 @@ IN_FLIGHT = Gauge("fencepost_in_flight", "Slots in use.")
 
 
 class _Server(ThreadingMixIn, WSGIServer):
-    """One thread for each connection, so that a silent one keeps no other waiting."""
+    """Uses a thread per connection, so that an idle client blocks no other."""
 
     daemon_threads = True
 
     def handle_error(self, *_: object) -> None:
-        """Log defects, but not clients that are silent or hang up."""
+        """Log bugs, but not clients that time out or disconnect."""
         error = sys.exception()
         if not isinstance(error, OSError):
             log.error("metrics.request_failed", exc_info=error)
@@ -44,29 +40,20 @@ class _IPv6Server(_Server):
 
 
 class _Quiet(WSGIRequestHandler):
-    timeout = SILENCE_SECONDS
+    timeout = 5.0  # seconds before an idle connection is closed
 
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - its name there
-        """Say nothing: scrapes are not news."""
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - inherited name
+        """Do not log scrapes."""
 
 
 def serve(host: str, port: int, *, is_healthy: Callable[[], bool]) -> WSGIServer:
-    """Answer in a thread of its own, until the process ends.
-
-    Args:
-        host: to listen on.
-        port: to listen on; 0 picks one.
-        is_healthy: whether leases are kept and outcomes written.
-
-    Raises:
-        SettingsError: the address is taken, or not of this machine.
-    """
+    """Serve in a daemon thread. Raise SettingsError if the address cannot be bound."""
     metrics = make_wsgi_app()
 
     def app(environ: dict[str, str], start_response: Callable[..., object]) -> Iterable[bytes]:
         if environ.get("PATH_INFO") == "/metrics":
-            found: Iterable[bytes] = metrics(environ, start_response)
-            return found
+            body: Iterable[bytes] = metrics(environ, start_response)
+            return body
         if environ.get("PATH_INFO") == "/healthz":
             healthy = is_healthy()
             status = "200 OK" if healthy else "503 Service Unavailable"

@@ -1,10 +1,10 @@
-"""From leases to requests: open what is sealed, and set aside what cannot be sent."""
+"""Decrypts the payloads and endpoints of claimed deliveries, and sets aside unsendable ones."""
 
 from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
@@ -38,17 +38,21 @@ RELEASE_DELAYS = {
     "paused": timedelta(seconds=5),
     "draining": timedelta(),
 }
-"""How long a delivery that cannot be sent now is left alone; for a key, ``KeyWaits`` says."""
+"""Delay before a released delivery is due again. ``KeyWaits`` sets it for missing keys."""
 
 MOST_OPENED = 10_000
-"""How many opened endpoints a process remembers; the oldest is forgotten."""
+"""Size of the cache of decrypted endpoints. The oldest entry is evicted."""
 
-_UNSUPPORTED = "this version cannot prepare it; see its log"
+SHORTEST: Final = timedelta(seconds=30)
+LONGEST: Final = timedelta(minutes=10)
+"""Bounds of the delay for a delivery whose key is missing."""
+
+UNSUPPORTED_MESSAGE = "this version cannot prepare it; see its log"
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A subscription, opened: where its requests go and what signs them."""
+    """A subscription's decrypted URL, headers and signing secrets."""
 
     sealed: SealedEndpoint
     url: str = field(repr=False)
@@ -56,20 +60,19 @@ class Endpoint:
     secrets: tuple[str, ...] = field(repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Prepared:
-    """A delivery that can be sent: what it takes, before it is known as attempted."""
+    """A delivery that is ready to send once its attempt is recorded."""
 
     claimed: Claimed
     endpoint: Endpoint
     content_type: str
     body: bytes = field(repr=False)
     traceparent: str | None = None
-    """The trace that its event was published in."""
 
 
 def refusal(claimed: Claimed, error: ErrorClass, message: str) -> Settlement:
-    """Settle a lease whose delivery can never be sent as it stands."""
+    """Return the settlement for a delivery that can never be sent as it is."""
     return Settlement(
         claimed.lease, State.LEASED, Cause.REFUSE, error=error, message=message, reason=error
     )
@@ -78,7 +81,7 @@ def refusal(claimed: Claimed, error: ErrorClass, message: str) -> Settlement:
 def release(
     claimed: Claimed, reason: str, message: str | None = None, delay: timedelta | None = None
 ) -> Settlement:
-    """Settle a lease whose delivery cannot be sent now; no attempt is used."""
+    """Return the settlement for a delivery that cannot be sent yet. It uses up no attempt."""
     return Settlement(
         claimed.lease,
         State.LEASED,
@@ -90,14 +93,7 @@ def release(
 
 
 class Preparer:
-    """Opens payloads and endpoints for a batch of claims.
-
-    Args:
-        settings: what URLs are allowed.
-        keyring: opens payloads.
-        endpoint_keyring: opens URLs, headers and signing secrets.
-        clock: seconds that only rise.
-    """
+    """Decrypts payloads and endpoints for batches of claims."""
 
     def __init__(
         self,
@@ -112,18 +108,17 @@ class Preparer:
         self._endpoint_keyring = endpoint_keyring
         self._key_waits = KeyWaits(clock)
         self._opened: dict[UUID, Endpoint] = {}
-        self._told: set[tuple[str | None, str | None]] = set()  # as many as keys and schemes
+        self._logged: set[tuple[str | None, str | None]] = set()  # bounded by keys and schemes
 
     def prepare(
         self, conn: Connection[Any], claims: Sequence[Claimed]
     ) -> tuple[list[Prepared], list[Settlement]]:
-        """Read and open what a batch needs.
-
-        Returns:
-            What can be sent, and the end of the leases of what cannot.
-        """
+        """Return the deliveries that can be sent, and settlements for the rest."""
         payloads = read_payloads(conn, {claimed.event_id for claimed in claims})
         endpoints = read_endpoints(conn, {claimed.subscription_id for claimed in claims})
+        for id_, sealed in endpoints.items():
+            if id_ in self._opened and self._opened[id_].sealed != sealed:
+                del self._opened[id_]  # the subscription has changed
         ready: list[Prepared] = []
         set_aside: list[Settlement] = []
         for claimed in claims:
@@ -131,24 +126,24 @@ class Preparer:
                 one = self._prepare(
                     claimed, payloads.get(claimed.event_id), endpoints.get(claimed.subscription_id)
                 )
-            except Exception:  # a row that nobody foresaw must not cost its batch mates
+            except Exception:  # one bad row must not fail the batch
                 log.exception("delivery.unprepared delivery=%s", claimed.lease.delivery_id)
-                one = release(claimed, "unsupported", _UNSUPPORTED)
+                one = release(claimed, "unsupported", UNSUPPORTED_MESSAGE)
             if isinstance(one, Prepared):
                 ready.append(one)
             else:
-                self._tell_once(one)
+                self._log_once(one)
                 set_aside.append(one)
         return ready, set_aside
 
-    def _tell_once(self, given_back: Settlement) -> None:
-        """Log what keeps deliveries waiting for another process, however many they are."""
-        what = given_back.reason, given_back.message
-        if given_back.cause is Cause.RELEASE and given_back.message and what not in self._told:
-            self._told.add(what)
+    def _log_once(self, settlement: Settlement) -> None:
+        """Log each reason for releasing deliveries only once."""
+        what = settlement.reason, settlement.message
+        if settlement.cause is Cause.RELEASE and settlement.message and what not in self._logged:
+            self._logged.add(what)
             log.warning("delivery.given_back reason=%s message=%s", *what)
 
-    def _prepare(  # noqa: PLR0911 - one return for each thing that can stand in the way
+    def _prepare(  # noqa: PLR0911 - one return per reason not to send
         self, claimed: Claimed, payload: SealedPayload | None, sealed: SealedEndpoint | None
     ) -> Prepared | Settlement:
         if sealed is None or sealed.is_removed:
@@ -162,7 +157,7 @@ class Preparer:
         try:
             return Prepared(
                 claimed,
-                self._open(sealed),
+                self._opened.get(sealed.id) or self._open(sealed),
                 payload.content_type,
                 self._keyring.open_payload(
                     payload.sealed,
@@ -182,14 +177,7 @@ class Preparer:
             return refusal(claimed, kind, str(error))
 
     def _open(self, sealed: SealedEndpoint) -> Endpoint:
-        """Open an endpoint, or take it from memory when nothing of it has changed.
-
-        URL and headers are judged again by the rules of their creation: the row may
-        have been written by hand.
-        """
-        known = self._opened.get(sealed.id)
-        if known is not None and known.sealed == sealed:
-            return known
+        """Decrypt and cache an endpoint. Validate it again, in case the row was edited by hand."""
         ring, id_ = self._endpoint_keyring, str(sealed.id)
         url = ring.open(sealed.endpoint_sealed, context=("endpoint", id_)).decode()
         check_url(url, self._settings.endpoint_rules)
@@ -202,55 +190,28 @@ class Preparer:
             for secret_id, secret in zip(sealed.secret_ids, sealed.secrets_sealed, strict=True)
         )
         opened = Endpoint(sealed, url, tuple(headers.items()), secrets)
-        self._opened.pop(sealed.id, None)
         self._opened[sealed.id] = opened
         if len(self._opened) > MOST_OPENED:
             del self._opened[next(iter(self._opened))]
         return opened
 
 
-def set_aside_unsupported(claims: Iterable[Claimed]) -> list[Settlement]:
-    """Give back a batch that could not be prepared at all, for another worker or a later one."""
-    return [release(claimed, "unsupported", _UNSUPPORTED) for claimed in claims]
-
-
-def set_aside_draining(claims: Iterable[Claimed]) -> list[Settlement]:
-    """Give back, unsent, what was claimed just before the worker was told to stop."""
-    return [release(claimed, "draining") for claimed in claims]
-
-
-# How long a delivery whose key is missing is left alone.
-
-SHORTEST: Final = timedelta(seconds=30)
-LONGEST: Final = timedelta(minutes=10)
-
-_SHARE: Final = 4
-"""Of the time that a key has been missing: then it is looked for again."""
-
-
 class KeyWaits:
-    """Wait longer, the longer a key is missing.
+    """Backoff for missing keys: a quarter of the time that the key has been missing.
 
-    Each look at a delivery costs it three rows of its trail, and a key that is gone holds up
-    everything that it sealed: at half a minute each, a million deliveries would fill the disk.
-
-    Args:
-        clock: seconds that only rise.
+    Each retry adds three trail rows, and a missing key blocks everything it encrypted. Retrying a
+    million deliveries every 30 seconds would fill the disk.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._seen: dict[str, tuple[float, float]] = {}  # the first and the last time, by reason
+        self._seen: dict[str, tuple[float, float]] = {}  # first and last failure, by reason
 
     def after(self, why: str) -> timedelta:
-        """Say how long to wait for what is missing, and remember that it is.
-
-        Args:
-            why: names the key; there are no more of these than keys.
-        """
+        """Record that the key named in ``why`` is missing, and return the delay."""
         now = self._clock()
         first, last = self._seen.get(why, (now, now))
         if now - last > 2 * LONGEST.total_seconds():
-            first = now  # it was back in between
+            first = now  # the key was available in between
         self._seen[why] = (first, now)
-        return max(SHORTEST, min(LONGEST, timedelta(seconds=(now - first) / _SHARE)))
+        return max(SHORTEST, min(LONGEST, timedelta(seconds=(now - first) / 4)))

@@ -1,4 +1,4 @@
-"""One attempt, phase by phase: prepared, attempted, outgoing, answered, settled."""
+"""Signs and sends requests, decides the outcome of each attempt, and logs it."""
 
 from __future__ import annotations
 
@@ -30,13 +30,29 @@ from fencepost.worker.transport.base import Transport
 log = logging.getLogger(__name__)
 
 REFUSED_DELAY = timedelta(minutes=1)
-"""Before a delivery is claimed again whose attempt the database refused to record."""
+"""Retry delay after the database refused to record an attempt."""
+
+UNDECIDED_DELAY = timedelta(minutes=1)
+"""Retry delay after a bug prevented deciding an attempt's outcome."""
 
 USER_AGENT = f"Fencepost/{__version__}"
 
+_LOG_LINE: Final = (
+    "delivery.attempted delivery=%s event=%s type=%s subscription=%s attempt=%s token=%s"
+    " cause=%s status=%s error=%s latency_ms=%s lost=%s trace_id=%s"
+)
+
+
+@dataclass(slots=True)
+class SentRequest:
+    """The context needed to decide the outcome of a request."""
+
+    prepared: Prepared
+    attempted: Attempted
+
 
 def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
-    """Build and sign the request; the timestamp is the one of its ATTEMPTED row."""
+    """Build and sign the request, with the timestamp of its ATTEMPTED row."""
     claimed, endpoint = prepared.claimed, prepared.endpoint
     timestamp = int(attempted.now.timestamp())
     message_id = str(claimed.event_id)
@@ -72,13 +88,13 @@ def _trace(prepared: Prepared, attempted: Attempted) -> tuple[tuple[str, str], .
     if prepared.traceparent is None:
         return ()
     if any(name.lower() == events.HEADER for name, _ in prepared.endpoint.headers):
-        return ()  # the subscription has one of its own
+        return ()  # the subscription sets its own
     carried_on = events.carry_on(prepared.traceparent, attempted.id, attempted.attempt_count)
     return ((events.HEADER, carried_on),)
 
 
 def unsent(prepared: Prepared, why: str) -> Settlement:
-    """Give back an attempt whose row is written and whose request never left."""
+    """Return the settlement for an attempt that was recorded but never sent."""
     return Settlement(
         prepared.claimed.lease,
         State.ATTEMPTED,
@@ -92,93 +108,87 @@ def unsent(prepared: Prepared, why: str) -> Settlement:
 
 
 class Sender:
-    """Hands requests to the transport and their ends to the settler.
+    """Passes requests to the transport and their outcomes to the settle step.
 
     Args:
-        transport: sends them.
-        roster: knows which leases were lost meanwhile.
-        settle: takes the end of each; never blocks.
-        endpoint_keyring: seals what is kept of answers.
+        settle: receives each outcome and must not block.
         keep_responses: ``none``, ``failures`` or ``all``.
-        chance: the jitter of retries.
-        report: told how each attempt ended, before ``settle`` is.
-        on_free: called when a slot came free.
+        report: receives each outcome before ``settle`` does.
+        on_free: called when a slot becomes free.
     """
 
     def __init__(
         self,
         transport: Transport,
         *,
-        roster: InFlight,
+        in_flight: InFlight,
         settle: Callable[[Settlement], None],
         endpoint_keyring: Keyring,
         keep_responses: str,
-        chance: random.Random,
+        rng: random.Random,
         report: Callable[[SentRequest, Settlement], None],
         on_free: Callable[[], None],
     ) -> None:
         self._transport = transport
-        self._roster = roster
+        self._in_flight = in_flight
         self._settle = settle
         self._keyring = endpoint_keyring
         self._keep = keep_responses
-        self._chance = chance
+        self._rng = rng
         self._report = report
         self._on_free = on_free
 
     def send(self, prepared: Prepared, attempted: Attempted) -> None:
-        """Let one request leave, unless its ATTEMPTED row could not be written."""
+        """Send one request, unless its ATTEMPTED row could not be written."""
         if attempted.is_locked or attempted.is_refused:
-            self._give_back(prepared, attempted)
+            self._release(prepared, attempted)
             return
-        flight = SentRequest(prepared, attempted)
+        sent = SentRequest(prepared, attempted)
         try:
             request = outgoing(prepared, attempted)
-            self._transport.send(request, lambda _, reply: self._answered(flight, reply))
-        except Exception as error:  # a defect of ours must not cost its batch mates
+            self._transport.send(request, lambda _, reply: self._answered(sent, reply))
+        except Exception as error:  # a bug must not fail the rest of the batch
             log.exception("delivery.unsent delivery=%s", prepared.claimed.lease.delivery_id)
             reply = Reply(
                 None, ErrorClass.LOCAL_ERROR, f"could not be sent: {type(error).__name__}"
             )
-            self._answered(flight, reply)
+            self._answered(sent, reply)
 
-    def _give_back(self, prepared: Prepared, attempted: Attempted) -> None:
+    def _release(self, prepared: Prepared, attempted: Attempted) -> None:
         claimed = prepared.claimed
-        self._roster.hand_over(claimed.lease)
+        self._in_flight.hand_over(claimed.lease)
         if attempted.is_locked:  # written once the lock is gone, so it needs no delay
             self._settle(release(claimed, "locked", delay=timedelta()))
         else:
             self._settle(release(claimed, "refused", delay=REFUSED_DELAY))
         self._on_free()
 
-    def _answered(self, flight: SentRequest, reply: Reply) -> None:
-        hooks.reach("answered", flight)
-        was_lost = self._roster.hand_over(flight.prepared.claimed.lease)
+    def _answered(self, sent: SentRequest, reply: Reply) -> None:
+        hooks.reach("answered", sent)
+        was_lost = self._in_flight.hand_over(sent.prepared.claimed.lease)
         try:
-            settlement = decide(flight, reply, chance=self._chance, was_lost=was_lost)
-        except Exception:  # a policy that nobody foresaw must not keep the lease in the roster
-            log.exception("delivery.unjudged delivery=%s", flight.attempted.id)
-            settlement = unjudged(flight, reply)
-        self._learn(flight, settlement)
-        self._report(flight, settlement)
-        self._settle(self._with_response(flight, reply, settlement))
+            settlement = decide(sent, reply, rng=self._rng, was_lost=was_lost)
+        except Exception:  # a bug must not leave the lease held forever
+            log.exception("delivery.unjudged delivery=%s", sent.attempted.id)
+            settlement = undecided(sent, reply)
+        self._learn(sent, settlement)
+        self._report(sent, settlement)
+        self._settle(self._with_response(sent, reply, settlement))
         self._on_free()
 
-    def _learn(self, flight: SentRequest, settlement: Settlement) -> None:
-        """A receiver that is overwhelmed or away gets less, one that answers gets more."""
+    def _learn(self, sent: SentRequest, settlement: Settlement) -> None:
+        """Shrink the share of an overloaded or unreachable receiver, and grow a healthy one's."""
         if settlement.is_ours or settlement.was_aborted:
             return
         timed_out = settlement.error is ErrorClass.TIMEOUT
-        self._roster.learn(
-            flight.prepared.claimed.subscription_id,
+        self._in_flight.learn(
+            sent.prepared.claimed.subscription_id,
             failed=timed_out or settlement.cause in (Cause.RETRY, Cause.EXHAUST),
             timed_out=timed_out,
         )
 
-    def _with_response(
-        self, flight: SentRequest, reply: Reply, settlement: Settlement
-    ) -> Settlement:
-        """Add what is to be kept of the answer, sealed."""
+    def _with_response(self, sent: SentRequest, reply: Reply, settlement: Settlement) -> Settlement:
+        """Attach the encrypted response, if it is to be stored."""
         if reply.status is None or self._keep == "none":
             return settlement
         if settlement.cause is Cause.SUCCEED and self._keep != "all":
@@ -189,7 +199,7 @@ class Sender:
             "body": base64.b64encode(reply.body).decode(),
             "is_truncated": reply.body_truncated,
         }
-        attempted = flight.attempted
+        attempted = sent.attempted
         sealed = self._keyring.seal(
             json.dumps(kept).encode(),
             context=("response", str(attempted.id), str(attempted.attempt_count)),
@@ -197,32 +207,18 @@ class Sender:
         return replace(settlement, response=sealed)
 
 
-# How an attempt ends: by what was answered, and by what is left of its budget.
-
-UNJUDGED_DELAY = timedelta(minutes=1)
-"""Before a request is sent again whose outcome a defect of ours kept from being judged."""
-
-
-@dataclass(frozen=True, slots=True)
-class SentRequest:
-    """A request that has left: what it takes to judge its answer."""
-
-    prepared: Prepared
-    attempted: Attempted
-
-
 def decide(
-    flight: SentRequest, reply: Reply, *, chance: random.Random, was_lost: bool = False
+    sent: SentRequest, reply: Reply, *, rng: random.Random, was_lost: bool = False
 ) -> Settlement:
-    """Decide how the attempt ends: by what was answered, and by what is left of the budget."""
-    claimed, sealed = flight.prepared.claimed, flight.prepared.endpoint.sealed
+    """Decide an attempt's outcome from the response and the remaining attempts."""
+    claimed, sealed = sent.prepared.claimed, sent.prepared.endpoint.sealed
     outcome = classify(
         reply,
         retry_statuses=sealed.retry_statuses,
         no_retry_statuses=sealed.no_retry_statuses,
         preset=sealed.retry_preset,
     )
-    cause, delay, reason = _decision(flight, reply, outcome, chance)
+    cause, delay, reason = _decision(sent, reply, outcome, rng)
     return Settlement(
         lease=claimed.lease,
         state=State.ATTEMPTED,
@@ -240,13 +236,13 @@ def decide(
     )
 
 
-def unjudged(flight: SentRequest, reply: Reply) -> Settlement:
-    """End an attempt whose outcome our own code could not judge; it does not count."""
+def undecided(sent: SentRequest, reply: Reply) -> Settlement:
+    """Return the settlement for an attempt on which ``decide`` failed. It does not count."""
     return Settlement(
-        flight.prepared.claimed.lease,
+        sent.prepared.claimed.lease,
         State.ATTEMPTED,
         Cause.RETRY,
-        delay=UNJUDGED_DELAY,
+        delay=UNDECIDED_DELAY,
         status=reply.status,
         latency_ms=reply.latency_ms,
         error=ErrorClass.LOCAL_ERROR,
@@ -257,15 +253,14 @@ def unjudged(flight: SentRequest, reply: Reply) -> Settlement:
 
 
 def _decision(
-    flight: SentRequest, reply: Reply, outcome: Outcome, chance: random.Random
+    sent: SentRequest, reply: Reply, outcome: Outcome, rng: random.Random
 ) -> tuple[Cause, timedelta | None, str | None]:
     if outcome.verdict is Verdict.DELIVERED:
         return Cause.SUCCEED, None, None
     if outcome.verdict is Verdict.REJECT:
         return Cause.REJECT, None, "not_retryable"
-    claimed, sealed, attempted = (
-        flight.prepared.claimed, flight.prepared.endpoint.sealed, flight.attempted
-    )  # fmt: skip
+    claimed, sealed = sent.prepared.claimed, sent.prepared.endpoint.sealed
+    attempted = sent.attempted
     policy = RetryPolicy(
         max_attempts=claimed.max_attempts,
         base=timedelta(seconds=sealed.backoff_base_seconds),
@@ -276,13 +271,13 @@ def _decision(
     floor = parse_retry_after(outcome.retry_after_raw, now=ended_at)
     used = attempted.attempt_count - claimed.budget_start
     if outcome.error is ErrorClass.LOCAL_ERROR:
-        # The attempt does not count: what is left is what was left before it.
-        return Cause.RETRY, policy.delay(used, chance), "local_error"
+        # Local errors do not use up an attempt.
+        return Cause.RETRY, policy.delay(used, rng), "local_error"
     delay = policy.next_attempt(
         used,
         first_attempt_at=attempted.first_attempt_at,
         now=ended_at,
-        random=chance,
+        random=rng,
         floor=floor,
     )
     if delay is None:
@@ -290,34 +285,24 @@ def _decision(
     return Cause.RETRY, delay, None if floor is None else "retry_after"
 
 
-# One wide line for each attempt, written with those of its batch.
-#
-# Most of what a line costs is paid for the record, whatever it says.
-
-_LINE: Final = (
-    "delivery.attempted delivery=%s event=%s type=%s subscription=%s attempt=%s token=%s"
-    " cause=%s status=%s error=%s latency_ms=%s lost=%s trace_id=%s"
-)
-
-
 class AttemptLog:
-    """Collects the lines of attempts that have ended, from any thread."""
+    """Collects a line per attempt from any thread. Log records are costly, so a batch is one."""
 
     def __init__(self) -> None:
         self._lines: Final[deque[tuple[object, ...]]] = deque()
 
-    def note(self, flight: SentRequest, settlement: Settlement) -> None:
-        """Keep a line until the next ``write``; no URL path, payload or secret is in it."""
-        claimed = flight.prepared.claimed
+    def note(self, sent: SentRequest, settlement: Settlement) -> None:
+        """Buffer a line until the next ``write``. It contains no URL path, payload or secret."""
+        claimed = sent.prepared.claimed
         lease = claimed.lease
-        traceparent = flight.prepared.traceparent
+        traceparent = sent.prepared.traceparent
         self._lines.append(
             (
                 lease.delivery_id,
                 claimed.event_id,
                 claimed.event_type,
                 claimed.subscription_id,
-                flight.attempted.attempt_count,
+                sent.attempted.attempt_count,
                 lease.fencing_token,
                 settlement.cause,
                 settlement.status,
@@ -329,9 +314,9 @@ class AttemptLog:
         )
 
     def write(self) -> None:
-        """Write what there is by now, as one record."""
+        """Log the buffered lines as one record."""
         lines = []
         while self._lines:
             lines.append(self._lines.popleft())
         if lines:
-            log.info(Lines(_LINE, lines))
+            log.info(Lines(_LOG_LINE, lines))

@@ -1,4 +1,4 @@
-"""The settle step: write what became of leases, in batches worth a statement."""
+"""The settle step: write the outcomes of leases in batches."""
 
 from __future__ import annotations
 
@@ -37,101 +37,95 @@ log = logging.getLogger(__name__)
 LARGEST_BATCH = 400
 IDLE_SECONDS = 0.5
 HEALTH_MEMORY = timedelta(minutes=1)
-"""How long a worker believes what it has noted of a subscription; others note too."""
+"""How long a subscription's recorded health is cached. Other workers update it too."""
 
 LOCKED_SECONDS, REFUSED_SECONDS = 0.1, 30.0
-"""Until an outcome is tried again: while another session has its delivery locked, and after the
-database refused to write it."""
+"""Retry delays for an outcome whose row is locked, and for one that the database refused."""
+
+ENOUGH, LINGER_SECONDS = 200, 0.008
+"""An outcome waits this long for a batch of this size. Larger batches are barely cheaper."""
+
+_T = TypeVar("_T")
 
 
-class PutOff(NamedTuple):
-    """An outcome that could not be written, while others could."""
+class Deferred(NamedTuple):
+    """An outcome that could not be written with the rest of its batch."""
 
     item: Settlement
-    at: float
-    """When to try it again."""
+    retry_at: float
 
 
 class Settle:
-    """Take settlements from any thread and write them.
+    """Accepts settlements from any thread and writes them.
 
-    Args:
-        link: its connection.
-        worker_id: this process.
-        roster: forgets what is settled.
-        pace: counts the requests among it.
-        on_taken: called before a batch is written.
-        on_settled: called after each batch: slots may have come free.
-        clock: seconds that only rise.
+    ``on_taken`` is called before each batch is written, and ``on_settled`` after it.
     """
 
     def __init__(
         self,
-        link: StepConnection,
+        db: StepConnection,
         *,
         worker_id: str,
-        roster: InFlight,
-        pace: Throughput,
+        in_flight: InFlight,
+        throughput: Throughput,
         on_taken: Callable[[], None],
         on_settled: Callable[[], None],
         clock: Callable[[], float],
     ) -> None:
-        self._link = link
+        self._db = db
         self._worker_id = worker_id
-        self._roster = roster
-        self._pace = pace
+        self._in_flight = in_flight
+        self._throughput = throughput
         self._on_taken = on_taken
         self._on_settled = on_settled
         self._clock = clock
-        self._tray: BatchQueue[Settlement] = BatchQueue()
+        self._queue: BatchQueue[Settlement] = BatchQueue()
         self._batch: Sequence[Settlement] = ()
-        self._put_off: dict[Lease, PutOff] = {}
+        self._deferred: dict[Lease, Deferred] = {}
         self._health: dict[UUID, tuple[bool, float]] = {}
         self._still_to_pause: set[UUID] = set()
         self.is_well = True
-        """Whether the last batch was written: while outcomes cannot be, nothing should leave."""
+        """Whether the last batch was written. Nothing is claimed while this is False."""
 
     def put(self, settlement: Settlement) -> None:
-        """Take one settlement; never blocks. The roster bounds how many there can be."""
-        self._tray.put(settlement, can_wait=self._roster.can_wait(settlement.lease))
+        """Queue a settlement without blocking. ``InFlight`` bounds the length of the queue."""
+        self._queue.put(settlement, can_wait=self._in_flight.can_wait(settlement.lease))
 
     def __call__(self) -> float:
-        """Write one batch. A batch that could not be written is tried again as it is.
+        """Write one batch, or retry the one that failed.
 
-        That is safe: each row is guarded by its lease, and one that was written by a
-        try whose answer was lost is known again.
-
-        An outcome whose own row is locked or refused is put off, so that it holds up no other.
-        Its lease is renewed until it is written.
+        Retrying is safe: each row is guarded by its lease, and rows that were already committed are
+        recognised. An outcome whose row is locked or refused is deferred so that it blocks no
+        other, and its lease is renewed until it is written.
         """
         if not self._batch:
-            within = min(LOCKED_SECONDS, IDLE_SECONDS) if self._put_off else IDLE_SECONDS
-            self._batch = self._tray.take(most=LARGEST_BATCH, within=within)
+            within = min(LOCKED_SECONDS, IDLE_SECONDS) if self._deferred else IDLE_SECONDS
+            self._batch = self._queue.take(most=LARGEST_BATCH, within=within)
             self._on_taken()
         if self._batch:
             try:
                 self._write(self._batch)
             finally:
                 self.is_well = not self._batch
-        if self._put_off:
+        if self._deferred:
             now = self._clock()
-            if due := [one.item for one in self._put_off.values() if one.at <= now]:
+            if due := [one.item for one in self._deferred.values() if one.retry_at <= now]:
                 self._write(due[:LARGEST_BATCH])
         if self._still_to_pause:
-            with self._link.use() as conn:
+            with self._db.use() as conn:
                 self._still_to_pause = pause_gone(
                     conn, self._still_to_pause, worker_id=self._worker_id
                 )
         return 0
 
     def _write(self, batch: Sequence[Settlement]) -> None:
-        with self._link.use() as conn:
+        with self._db.use() as conn:
             settled, waits = self._settle(conn, batch)
             self._batch = ()
-            done = self._put_aside(batch, waits) if waits or self._put_off else batch
-            owners = self._roster.drop(item.lease for item in done)
+            done = self._defer(batch, waits) if waits or self._deferred else batch
+            owners = self._in_flight.drop(item.lease for item in done)
             self._on_settled()
-            self._pace.note(ms for item in done if (ms := item.latency_ms) is not None)
+            self._throughput.note(ms for item in done if (ms := item.latency_ms) is not None)
             self._report(settled)
             self._still_to_pause |= {row.still_to_pause for row in settled if row.still_to_pause}
             hooks.reach("settled", settled)
@@ -141,7 +135,7 @@ class Settle:
                 if item.reason == KEY_UNAVAILABLE
             }:
                 note_keyless(conn, keyless)
-            self._note_health(conn, self._judge_health(done, owners))
+            self._note_health(conn, self._health_changes(done, owners))
 
     def _note_health(self, conn: Connection[Any], health: Mapping[UUID, bool]) -> None:
         if not health:
@@ -153,16 +147,16 @@ class Settle:
                 log.warning("subscription.paused reason=failing subscription=%s", subscription_id)
         now = self._clock()
         until = now + HEALTH_MEMORY.total_seconds()
-        # What is no longer believed is forgotten: subscriptions come and go.
+        # Evict expired entries, or removed subscriptions would pile up.
         self._health = {id_: known for id_, known in self._health.items() if known[1] > now}
         self._health.update((id_, (is_failing, until)) for id_, is_failing in health.items())
 
     def _settle(
         self, conn: Connection[Any], batch: Sequence[Settlement]
     ) -> tuple[list[Settled], dict[Lease, float]]:
-        """Write what can be written; return the seconds after which to try each of the others.
+        """Write a batch. Return the results, and the retry delay in seconds of each unwritten row.
 
-        A row that is refused is written without what the receiver sent.
+        A refused row is tried once more without the receiver's response.
         """
         settled, refused = self._try(conn, batch)
         if bare := [_without_answer(item) for item, error in refused if not _has_stalled(error)]:
@@ -183,26 +177,26 @@ class Settle:
         note_refused(conn, "settle", {item.lease.delivery_id: error for item, error in refused})
         return settled, refused
 
-    def _put_aside(
+    def _defer(
         self, batch: Sequence[Settlement], waits: Mapping[Lease, float]
     ) -> Sequence[Settlement]:
-        """Remember what was not written, and when to try it again; return the others."""
+        """Schedule the unwritten outcomes for a retry and return the written ones."""
         now, done = self._clock(), []
         for item in batch:
-            self._put_off.pop(item.lease, None)  # entered again at the end: all get their turn
+            self._deferred.pop(item.lease, None)  # reinserted at the end, for fairness
             if (wait := waits.get(item.lease)) is None:
                 done.append(item)
             else:
-                self._put_off[item.lease] = PutOff(item, now + wait)
-        self._roster.put_off(len(self._put_off))
+                self._deferred[item.lease] = Deferred(item, now + wait)
+        self._in_flight.set_deferred(len(self._deferred))
         return done
 
-    def _judge_health(
+    def _health_changes(
         self, done: Sequence[Settlement], owners: Sequence[UUID | None]
     ) -> dict[UUID, bool]:
-        """Say which subscriptions began to fail or to succeed, as far as this process knows."""
+        """Return whether each subscription is failing, unless the cache already says so."""
         now = self._clock()
-        news: dict[UUID, bool] = {}
+        changes: dict[UUID, bool] = {}
         for item, subscription_id in zip(done, owners, strict=True):
             if subscription_id is None or item.is_ours or item.was_aborted:
                 continue
@@ -211,8 +205,8 @@ class Settle:
             is_failing = item.cause is not Cause.SUCCEED
             known = self._health.get(subscription_id)
             if known is None or known[0] != is_failing or known[1] <= now:
-                news[subscription_id] = is_failing
-        return news
+                changes[subscription_id] = is_failing
+        return changes
 
     def _report(self, settled: Sequence[Settled]) -> None:
         metrics.SETTLED.inc(sum(row.settled for row in settled))
@@ -234,65 +228,41 @@ def _has_stalled(error: psycopg.Error) -> bool:
     return isinstance(error, psycopg.errors.LockNotAvailable | psycopg.errors.QueryCanceled)
 
 
-# A tray on which many threads lay things, and from which one takes batches worth its while.
-
-ENOUGH = 200
-"""A batch of so many is not waited for any longer: more are hardly cheaper for each."""
-
-LINGER_SECONDS = 0.008
-"""What a thing may lie there for others to join it."""
-
-_T = TypeVar("_T")
-
-
 class BatchQueue(Generic[_T]):
-    """Things that wait to be taken together.
+    """Multi-producer queue that one consumer drains in batches.
 
-    One thread takes. Those that lay things down wake it once for a batch, not once for each:
-    that it is woken costs both more than what it does for one.
-
-    Args:
-        enough: how many are not made to wait for more.
-        linger: seconds that the others are made to wait.
+    The consumer is woken once per batch, because a wake-up costs more than handling an item. It
+    waits up to ``linger`` seconds for ``enough`` items.
     """
 
     def __init__(self, *, enough: int = ENOUGH, linger: float = LINGER_SECONDS) -> None:
         self._enough = enough
         self._linger = linger
-        self._things: deque[_T] = deque()
+        self._items: deque[_T] = deque()
         self._is_urgent = False
-        self._is_empty_handed = False
-        self._bell = threading.Event()
+        self._is_waiting = False
+        self._wakeup = threading.Event()
 
-    def put(self, thing: _T, *, can_wait: bool) -> None:
-        """Lay one down; never blocks.
-
-        Args:
-            thing: to be taken in the order of coming.
-            can_wait: nobody is kept waiting when it is taken a little later, with others.
-        """
-        self._things.append(thing)
+    def put(self, item: _T, *, can_wait: bool) -> None:
+        """Add an item without blocking. Unless it ``can_wait``, the consumer does not linger."""
+        self._items.append(item)
         if not can_wait:
             self._is_urgent = True
-        # Noted first and looked at then, here and by the taker: one of the two sees the other.
-        if not can_wait or self._is_empty_handed or len(self._things) >= self._enough:
-            self._bell.set()
+        # Both sides write before they read, so at least one of them sees the other.
+        should_wake = not can_wait or self._is_waiting or len(self._items) >= self._enough
+        if should_wake and not self._wakeup.is_set():  # set() takes a lock
+            self._wakeup.set()
 
     def take(self, *, most: int, within: float) -> list[_T]:
-        """Take what is there, and wait a little for more of it where that keeps nobody waiting.
-
-        Args:
-            most: how many to take.
-            within: seconds after which to go away with nothing.
-        """
-        self._is_empty_handed = True
-        if not self._things:
-            self._bell.clear()  # it may have rung for what was taken since
-            if not self._things:
-                self._bell.wait(within)
-        self._is_empty_handed = False
-        self._bell.clear()
-        if self._things and not self._is_urgent and len(self._things) < self._enough:
-            self._bell.wait(self._linger)
+        """Return up to ``most`` items in order, or none if none arrives ``within`` seconds."""
+        self._is_waiting = True
+        if not self._items:
+            self._wakeup.clear()  # it may have been set for items already taken
+            if not self._items:
+                self._wakeup.wait(within)
+        self._is_waiting = False
+        self._wakeup.clear()
+        if self._items and not self._is_urgent and len(self._items) < self._enough:
+            self._wakeup.wait(self._linger)
         self._is_urgent = False
-        return [self._things.popleft() for _ in range(min(most, len(self._things)))]
+        return [self._items.popleft() for _ in range(min(most, len(self._items)))]

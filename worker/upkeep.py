@@ -1,4 +1,4 @@
-"""What a worker does for all, beside its deliveries: steps that take turns on a connection."""
+"""Background steps that all workers share: partitions, rollups, retention, alerts, DLQ counts."""
 
 from __future__ import annotations
 
@@ -24,125 +24,84 @@ from fencepost.worker.bulk import DiscardStep, ReplayStep
 from fencepost.worker.claim import ReplayThrottle
 from fencepost.worker.loop import RoundRobin, StepConnection
 
+log = logging.getLogger(__name__)
+
+IDLE_SECONDS: Final = 60.0
+RECOUNT_SECONDS: Final = 10.0
+STATEMENT_LIMIT: Final = timedelta(minutes=2)
+
+INTERVAL: Final = timedelta(seconds=5)
+"""Time between rollups, across all workers."""
+
+FEWEST, FIRST = 16, 1024
+"""Minimum and initial number of transactions per rollup."""
+
+ENOUGH: Final = 50_000
+"""Target number of rows per rollup: about half a second's work."""
+
 
 def large_steps(
-    link: StepConnection,
+    db: StepConnection,
     settings: Settings,
     *,
     worker_id: str,
-    trickle: ReplayThrottle,
+    throttle: ReplayThrottle,
     on_new: Callable[[], None],
     clock: Callable[[], float],
 ) -> RoundRobin:
-    """Give those with large statements: in turns they leave a processor to what is live.
-
-    Args:
-        link: their connection.
-        settings: say how long things are kept.
-        worker_id: as for ``ReplayStep``.
-        trickle: likewise.
-        on_new: likewise.
-        clock: seconds that only rise.
-    """
+    """Return the steps with heavy statements. They take turns, leaving CPU for live traffic."""
     keep = timedelta(days=settings.retention_days)
     return RoundRobin(
-        ReplayStep(link, worker_id=worker_id, trickle=trickle, on_new=on_new, clock=clock),
-        RollupStep(link, keep=keep),
-        DiscardStep(link),
-        CountDead(link),
-        Retention(link, keep=keep, clock=clock),
+        ReplayStep(db, worker_id=worker_id, trickle=throttle, on_new=on_new, clock=clock),
+        RollupStep(db, keep=keep),
+        DiscardStep(db),
+        CountDead(db),
+        Retention(db, keep=keep, clock=clock),
         clock=clock,
     )
 
 
 def small_steps(
-    link: StepConnection, settings: Settings, *, keyring: Keyring, clock: Callable[[], float]
+    db: StepConnection, settings: Settings, *, keyring: Keyring, clock: Callable[[], float]
 ) -> RoundRobin:
-    """Give those that must not wait for the large ones.
-
-    Args:
-        link: their connection.
-        settings: say where alerts are published, and how long they are kept.
-        keyring: seals what alerts say.
-        clock: seconds that only rise.
-    """
-    return RoundRobin(
-        Upkeep(link),
-        Alerts(
-            link,
-            producer=Producer(keyring, settings.schema, settings.node_name),
-            keep=timedelta(days=settings.retention_days),
-        ),
-        clock=clock,
-    )
-
-
-# The upkeep step: partitions ahead, workers long gone, waits long over.
-
-log = logging.getLogger(__name__)
-
-INTERVAL_SECONDS = 60.0
+    """Return the steps that must not wait behind the heavy ones."""
+    producer = Producer(keyring, settings.schema, settings.node_name)
+    keep = timedelta(days=settings.retention_days)
+    return RoundRobin(Upkeep(db), Alerts(db, producer=producer, keep=keep), clock=clock)
 
 
 class Upkeep:
-    """What some worker must do now and then; each part is harmless when two do it at once.
+    """Creates upcoming partitions and deletes stale bookkeeping. Safe to run concurrently."""
 
-    Args:
-        link: its connection.
-    """
-
-    def __init__(self, link: StepConnection) -> None:
-        self._link = link
+    def __init__(self, db: StepConnection) -> None:
+        self._db = db
 
     def __call__(self) -> float:
-        """Do all of it once. A part that fails is raised after the others have run."""
-        with self._link.use() as conn, ExitStack() as afterwards:
+        """Run every task. An error is raised only after the remaining tasks have run."""
+        with self._db.use() as conn, ExitStack() as afterwards:
             for forget in (forget_refused, forget_keyless, workers.forget_workers):
                 afterwards.callback(forget, conn)
             if made := fanout.ensure_partitions(conn):
                 log.info("partitions.made count=%d", made)
-        return INTERVAL_SECONDS
-
-
-# The rollup step: what was committed lately is added to the figures.
-
-INTERVAL: Final = timedelta(seconds=5)
-"""Between two runs, over all workers."""
-
-FEWEST: Final = 16
-"""Transactions in one run, however many rows they brought."""
-
-FIRST: Final = 1024
-"""Transactions in the first run of a process."""
-
-STATEMENT_LIMIT: Final = timedelta(minutes=2)
-"""Of a run; one that was stopped is made smaller."""
-
-ENOUGH: Final = 50_000
-"""Rows for one run: about half a second's work."""
+        return IDLE_SECONDS
 
 
 class RollupStep:
-    """Count what was committed since the last run, whichever worker made it.
+    """Adds the transactions committed since the last rollup to the statistics.
 
-    Transactions can be counted beforehand, the rows that they wrote cannot. So while there is a
-    backlog, the share of a run is doubled when the last one brought few rows, and halved when it
-    brought many; it is cut when it took too long.
-
-    Args:
-        link: its connection.
-        keep: how long figures are kept: as long as the deliveries that they tell of.
+    Their row count is not known in advance, so the batch size adapts: it doubles after a run with
+    few rows, halves after one with many, and drops to a quarter after an error such as a timeout.
     """
 
-    def __init__(self, link: StepConnection, *, keep: timedelta) -> None:
-        self._link = link
+    def __init__(self, db: StepConnection, *, keep: timedelta) -> None:
+        self._db = db
         self._keep = keep
         self._transactions = FIRST
         self._is_behind = False
 
     def __call__(self) -> float:
-        """Make one run; again at once while there is more to do."""
-        with self._link.use() as conn:
+        """Run one rollup and return the seconds until the next."""
+        with self._db.use() as conn:
             idle = rollups.read_idle_time(conn)
             if not self._is_behind and timedelta() <= idle < INTERVAL:
                 return (INTERVAL - idle).total_seconds()
@@ -154,7 +113,7 @@ class RollupStep:
         return 0.0 if self._is_behind else INTERVAL.total_seconds()
 
     def _run(self, conn: Connection[Any]) -> bool:
-        """Count, or else fold, or else add up a day; tell whether there is more."""
+        """Roll up, then fold or sum up a day if caught up. Return whether work remains."""
         at = rollups.read_progress(conn)
         try:
             rolled = rollups.roll_up(conn, transactions=self._transactions)
@@ -177,38 +136,25 @@ class RollupStep:
         return at.whole_day is not None
 
 
-# The retention step: delete what is finished and old, a little at a time.
-
-IDLE_SECONDS: Final = 60.0
-
-
 class Retention:
-    """Delete one batch; several workers take turns.
+    """Deletes finished deliveries older than ``keep``, one batch and one worker at a time."""
 
-    Args:
-        link: its connection.
-        keep: how long finished deliveries stay.
-        clock: seconds that only rise.
-    """
-
-    def __init__(
-        self, link: StepConnection, *, keep: timedelta, clock: Callable[[], float]
-    ) -> None:
-        self._link = link
+    def __init__(self, db: StepConnection, *, keep: timedelta, clock: Callable[[], float]) -> None:
+        self._db = db
         self._keep = keep
         self._clock = clock
 
     def __call__(self) -> float:
         """Delete a batch of events, or, when there are no more, a partition of the trail."""
         began = self._clock()
-        with self._link.use() as conn:
+        with self._db.use() as conn:
             expired = expire_events(conn, keep=self._keep)
             if expired.events:
                 log.info(
                     "retention.expired events=%d deliveries=%d", expired.events, expired.deliveries
                 )
             if not expired.is_over:
-                return self._clock() - began  # half of the time is for what is live
+                return self._clock() - began  # leave half of the time to live traffic
             with conn.transaction():
                 limit_statements(conn, STATEMENT_LIMIT)
                 part = expire_trail(conn, keep=self._keep)
@@ -218,29 +164,17 @@ class Retention:
         return self._clock() - began
 
 
-# The alerts step: look at what should not last, and tell of what did.
-
-
 class Alerts:
-    """Look every so often, whichever worker looked last.
+    """Opens and closes alerts, each in the same transaction as the event that announces it."""
 
-    An alert and the event that tells of it are one transaction: nobody is told of what was not
-    noted, and nothing is noted that nobody is told of.
-
-    Args:
-        link: its connection.
-        producer: publishes the events.
-        keep: how long closed alerts stay.
-    """
-
-    def __init__(self, link: StepConnection, *, producer: Producer, keep: timedelta) -> None:
-        self._link = link
+    def __init__(self, db: StepConnection, *, producer: Producer, keep: timedelta) -> None:
+        self._db = db
         self._producer = producer
         self._keep = keep
 
     def __call__(self) -> float:
-        """Look once, if it is time and no other worker does."""
-        with self._link.use() as conn:
+        """Evaluate the alerts if that is due and no other worker is doing it."""
+        with self._db.use() as conn:
             if self._producer.keyring.can_seal and alerts.is_due(conn):
                 with conn.transaction():
                     if not alerts.take_alerts(conn):
@@ -248,32 +182,23 @@ class Alerts:
                     changed = alerts.follow(conn, alerts.read_wrong(conn))
                     alerts.forget_alerts(conn, keep=self._keep)
                     if changed:
-                        told = [(one.kind.event_type, alert_json(one)) for one in changed]
-                        publish_own(conn, told, producer=self._producer)
+                        events = [(one.kind.event_type, alert_json(one)) for one in changed]
+                        publish_own(conn, events, producer=self._producer)
                 for one in changed:
                     state = "closed" if one.closed_at else "opened"
                     log.warning("alert.%s kind=%s summary=%r", state, one.kind, one.summary)
         return alerts.INTERVAL.total_seconds()
 
 
-# The step that counts dead letters: by what they died of, every so often.
-
-RECOUNT_SECONDS: Final = 10.0
-
-
 class CountDead:
-    """Count, whichever worker counted last.
+    """Periodically counts dead letters by cause."""
 
-    Args:
-        link: its connection.
-    """
-
-    def __init__(self, link: StepConnection) -> None:
-        self._link = link
+    def __init__(self, db: StepConnection) -> None:
+        self._db = db
 
     def __call__(self) -> float:
-        """Count if it is time; otherwise leave all as it is."""
-        with self._link.use() as conn:
+        """Recount, unless a worker has done so recently."""
+        with self._db.use() as conn:
             if backlog.is_due(conn):
                 with conn.transaction():
                     limit_statements(conn, STATEMENT_LIMIT)

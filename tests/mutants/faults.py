@@ -1,4 +1,4 @@
-"""Faults as people make them: one piece of code in the place of another."""
+"""Realistic bugs, each made by replacing one piece of code with another."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _WORKER_FAULTS: Final = "tests/postgres/test_worker_faults.py"
 
 
 class Fault(NamedTuple):
-    """What is wrong, where, and who should notice; ``right`` stands there once."""
+    """A bug and the tests that should catch it. ``right`` must occur exactly once in the file."""
 
     name: str
     file: str
@@ -29,8 +29,8 @@ FAULTS: Final = [
     Fault(
         "requests leave before their ATTEMPTED rows are committed",
         "worker/claim.py",
-        " as conn:\n            found = claim_due(",
-        " as conn, conn.transaction():\n            found = claim_due(",
+        " as conn:\n            claims = claim_due(",
+        " as conn, conn.transaction():\n            claims = claim_due(",
         (MODEL,),
     ),
     Fault(
@@ -99,9 +99,8 @@ FAULTS: Final = [
     Fault(
         "outcomes are forgotten when the database is away",
         "worker/settle.py",
-        "settled = settle_many(conn, self._batch, worker_id=self._worker_id)",
-        "batch, self._batch = self._batch, []\n"
-        "                settled = settle_many(conn, batch, worker_id=self._worker_id)",
+        "self._write(self._batch)",
+        "batch, self._batch = self._batch, ()\n                self._write(batch)",
         ("tests/postgres/test_lost_answers.py", MODEL),
     ),
     Fault(
@@ -136,7 +135,7 @@ FAULTS: Final = [
         ("tests/transport/test_answers.py",),
     ),
     Fault(
-        "the body is parsed and written anew",
+        "the body is parsed and serialised again",
         "worker/send.py",
         "        ),\n        body=prepared.body,\n",
         "        ),\n        body=json.dumps(json.loads(prepared.body)).encode(),\n",
@@ -226,10 +225,10 @@ def mutants(root: Path) -> Iterator[Mutant]:
     """Put each fault into its file.
 
     Raises:
-        ValueError: the right code does not stand there, or more than once.
+        ValueError: the code to replace does not occur exactly once.
     """
     for fault in FAULTS:
         text = (root / fault.file).read_text(encoding="utf-8")
         if text.count(fault.right) != 1:
-            raise ValueError(f"{fault.file} has changed: say anew how {fault.name!r} is made")
+            raise ValueError(f"{fault.file} has changed: update the fault {fault.name!r}")
         yield Mutant(fault.name, fault.file, text.replace(fault.right, fault.wrong), fault.tests)

@@ -98,8 +98,8 @@ def test_an_event_that_cannot_be_fanned_out_waits_alone(db, other, link, keyring
         db.execute(f"ALTER TABLE webhook_payloads ADD CONSTRAINT odd CHECK (event_id <> '{bad}')")
     else:
         other.execute("SELECT FROM webhook_events WHERE id = %s FOR UPDATE", (bad,))
-    doze = IdleWait(bell_works=lambda: False, clock=lambda: 0.0)
-    step = FanOut(link, keyring=keyring, worker_id="w", on_new=lambda: None, doze=doze)
+    idle_wait = IdleWait(is_listening=lambda: False, clock=lambda: 0.0)
+    step = FanOut(link, keyring=keyring, worker_id="w", on_new=lambda: None, idle_wait=idle_wait)
     for seconds in (0, 1000):
         pass_time(db, seconds)
         events += publish(db, "a.b")

@@ -80,14 +80,14 @@ class Sleeper:
     def __init__(self, conn: Connection[Any]) -> None:
         self._conn = conn
         self.now, self.hears = 100.0, True
-        self._doze = IdleWait(bell_works=lambda: self.hears, clock=lambda: self.now)
+        self._idle_wait = IdleWait(is_listening=lambda: self.hears, clock=lambda: self.now)
 
     def look(self) -> float | None:
         """Look once: None, something was there, or the seconds until the next look."""
         seen = fanout.look(self._conn)
         if not seen.is_waiting:
-            return self._doze.rest(self._conn, seen)
-        self._doze.rouse(self._conn, seen)
+            return self._idle_wait.rest(self._conn, seen)
+        self._idle_wait.wake(self._conn, seen)
         return None
 
     def fall_asleep(self) -> None:
@@ -270,7 +270,7 @@ def test_the_fan_out_falls_asleep_where_the_bell_works(
         keyring=keyring,
         worker_id="w",
         on_new=lambda: None,
-        doze=IdleWait(bell_works=lambda: hears[0], clock=lambda: 100),
+        idle_wait=IdleWait(is_listening=lambda: hears[0], clock=lambda: 100),
     )
     assert step() == IDLE_SECONDS
     assert not fanout.look(db).is_marked
@@ -299,7 +299,7 @@ def test_who_cannot_fan_out_leaves_the_mark_to_who_does(
         keyring=keyring,
         worker_id="w",
         on_new=lambda: None,
-        doze=IdleWait(bell_works=lambda: True, clock=lambda: 100),
+        idle_wait=IdleWait(is_listening=lambda: True, clock=lambda: 100),
     )
     step()
     publish(db)
@@ -315,7 +315,7 @@ def test_the_bell_is_trusted_while_its_own_ring_is_heard(
 ) -> None:
     now, rung = [0.0], []
     bell = NotifyListener(
-        links("bell"), links("ringer"), on_ring=lambda: rung.append(1), clock=lambda: now[0]
+        links("bell"), links("ringer"), on_notify=lambda: rung.append(1), clock=lambda: now[0]
     )
     assert not bell.works
     bell()
@@ -332,7 +332,9 @@ def test_a_bell_that_breaks_is_not_trusted_and_nobody_sleeps_on(
     db: Connection[Any], links: Callable[[str], StepConnection]
 ) -> None:
     link, rung = links("bell"), []
-    bell = NotifyListener(link, links("ringer"), on_ring=lambda: rung.append(1), clock=lambda: 0.0)
+    bell = NotifyListener(
+        link, links("ringer"), on_notify=lambda: rung.append(1), clock=lambda: 0.0
+    )
     bell()
     with link.use() as listening:
         db.execute("SELECT pg_terminate_backend(%s, 30000)", (listening.info.backend_pid,))
@@ -350,7 +352,7 @@ def test_a_bell_that_is_not_heard_is_not_trusted(
     links: Callable[[str], StepConnection], conn: Connection[Any]
 ) -> None:
     elsewhere = StepConnection(conn.info.dsn, name="ringer")  # in another database nobody hears it
-    bell = NotifyListener(links("bell"), elsewhere, on_ring=lambda: None, clock=lambda: 0.0)
+    bell = NotifyListener(links("bell"), elsewhere, on_notify=lambda: None, clock=lambda: 0.0)
     bell()
     assert not bell.works
     elsewhere.close()

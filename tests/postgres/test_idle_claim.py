@@ -38,13 +38,13 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[Claim]:
     """A claim step; its clock stands still, and so does the database's."""
     link, chosen = StepConnection(db_url, name="claim"), settings(db_url)
     endpoint_keyring = chosen.endpoint_keyring()
-    roster = InFlight(concurrency=8, share=8, backlog=8, clock=lambda: 0.0)
+    in_flight = InFlight(concurrency=8, share=8, backlog=8, clock=lambda: 0.0)
     transport = make_transport(chosen)
     yield Claim(
         link,
         worker_id="w",
         lease=timedelta(seconds=30),
-        roster=roster,
+        in_flight=in_flight,
         preparer=Preparer(
             chosen,
             keyring=chosen.keyring(),
@@ -53,21 +53,21 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[Claim]:
         ),
         sender=Sender(
             transport,
-            roster=roster,
+            in_flight=in_flight,
             settle=lambda _: None,
             endpoint_keyring=endpoint_keyring,
             keep_responses="none",
-            chance=random.Random(1),
+            rng=random.Random(1),
             report=lambda _flight, _settlement: None,
             on_free=lambda: None,
         ),
         settle=lambda _: None,
-        trickle=ReplayThrottle(lambda: 0.0),
+        throttle=ReplayThrottle(lambda: 0.0),
         may_claim=lambda: True,
         is_stopping=lambda: False,
         patience=30,
         clock=lambda: 0.0,
-        chance=random.Random(1),
+        rng=random.Random(1),
     )
     transport.close(wait=0)
     link.close()

@@ -293,14 +293,14 @@ def test_a_migration_is_refused(pooler: Pooler, db_url: str) -> None:
 
 def test_the_bell_does_not_listen_through_a_pooler(pooler: Pooler, login: MakeLogin) -> None:
     name = login("worker")
-    link, ringer = (StepConnection(pooler.url(name), name=part) for part in ("bell", "ringer"))
-    bell = NotifyListener(link, ringer, on_ring=lambda: None, clock=lambda: 0.0)
+    link, notifier = (StepConnection(pooler.url(name), name=part) for part in ("bell", "ringer"))
+    bell = NotifyListener(link, notifier, on_notify=lambda: None, clock=lambda: 0.0)
     assert bell() > 0
     assert bell() > 0
     assert not bell.works
     assert left_behind(pooler, name) == []
     link.close()
-    ringer.close()
+    notifier.close()
 
 
 def test_the_doctor_says_what_a_pooler_costs(pooler: Pooler, db_url: str, login: MakeLogin) -> None:

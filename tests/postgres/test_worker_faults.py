@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -26,7 +27,7 @@ from support.invariants import check
 from support.network import Line
 from support.receiver import Answer, Receiver
 from support.waiting import eventually
-from support.workers import WorkerThread
+from support.workers import SteppedWorker, WorkerThread
 from support.world import LEASE, World
 
 Start = Callable[..., WorkerThread]
@@ -198,6 +199,22 @@ def test_after_an_outage_nobody_reaps_before_answers_could_be_written(
         assert (told["DELIVERED"], told["LEASE_EXPIRED"]) == (told["ATTEMPTED"], 0)
 
 
+@pytest.mark.parametrize(("lease", "interval"), [(6, 2), (30, 10), (120, 10), (3600, 10)])
+def test_heartbeats_come_every_third_of_a_lease_and_at_least_every_ten_seconds(
+    db_url: str, settings: MakeSettings, lease: int, interval: int
+) -> None:
+    with closing(StepConnection(db_url, name="heartbeat")) as link:
+        worker = SteppedWorker(
+            settings(db_url, lease_seconds=lease),
+            link,
+            name="w",
+            clock=lambda: 0.0,
+            rng=random.Random(1),
+            on_request=lambda _: None,
+        )
+        assert worker.steps["heartbeat"]() == interval
+
+
 def test_a_drain_without_a_database_ends_well_when_nothing_is_held(
     db_url: str, run: Start, listen: Callable[..., None]
 ) -> None:
@@ -283,7 +300,7 @@ def test_a_day_without_a_partition_is_given_one_on_the_spot(
         keyring=keyring,
         worker_id="w",
         on_new=lambda: None,
-        doze=IdleWait(bell_works=lambda: False, clock=lambda: 0.0),
+        idle_wait=IdleWait(is_listening=lambda: False, clock=lambda: 0.0),
     )
     assert fan_out() == 0  # made the partition, and asks to be called again
     fan_out()

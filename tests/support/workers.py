@@ -95,7 +95,7 @@ class SteppedWorker(Worker):
         settings: with a database URL.
         link: of all its steps.
         clock: seconds that only rise.
-        chance: its jitter and its turns.
+        rng: its jitter and its turns.
         on_request: as for ``Desk``.
     """
 
@@ -106,7 +106,7 @@ class SteppedWorker(Worker):
         *,
         name: str,
         clock: Callable[[], float],
-        chance: random.Random,
+        rng: random.Random,
         on_request: Callable[[Outgoing], None],
     ) -> None:
         self.steps: dict[str, Step] = {}
@@ -114,7 +114,7 @@ class SteppedWorker(Worker):
         self.link = link
         with (
             patch("fencepost.worker.worker.elapsed", clock),
-            patch("fencepost.worker.worker.random.SystemRandom", lambda: chance),
+            patch("fencepost.worker.worker.random.SystemRandom", lambda: rng),
         ):
             super().__init__(settings, name=name, transport=self.desk)
 
@@ -134,6 +134,6 @@ class SteppedWorker(Worker):
         self.steps[name] = step
         return super()._loop(name, step)
 
-    def _link(self, name: str, *, statement_limit: timedelta = timedelta()) -> StepConnection:
+    def _connect(self, name: str, *, statement_limit: timedelta = timedelta()) -> StepConnection:
         del name, statement_limit
         return self.link

@@ -77,7 +77,7 @@ class World:
     def __init__(self, url: str, settings: MakeSettings, endpoint_keyring: Keyring) -> None:
         self.endpoint_keyring = endpoint_keyring
         self._url, self._settings = url, settings
-        self._chance = random.Random(2026)
+        self._rng = random.Random(2026)
         self.root = connect(url, role="owner")
         self.people = connect(url, role="dashboard")
         # Later than any start of a server: a reaper waits for one lease after that.
@@ -164,7 +164,7 @@ class World:
             self._links[-1],
             name=name,
             clock=lambda: self._seconds,
-            chance=self._chance,
+            rng=self._rng,
             on_request=lambda request: self.witness.see(worker.worker_id, request),
         )
         return worker
@@ -241,7 +241,7 @@ class World:
         worker.begin_to_drain()
         for lease in list(worker.desk.open):
             worker.desk.answer(lease, Reply(200))
-        while not worker.roster.wait_empty(0):
+        while not worker.in_flight.wait_empty(0):
             worker.steps["settle"]()
         worker.say_goodbye()
         self.crash(worker)

@@ -20,7 +20,7 @@ def test_it_calls_again_at_once_while_there_is_more() -> None:
             done.set()
         return 0 if len(calls) < 100 else 60
 
-    loop = Loop("test", step, chance=random.Random(1))
+    loop = Loop("test", step, rng=random.Random(1))
     loop.start()
     assert done.wait(LIMIT)
     loop.stop()
@@ -39,7 +39,7 @@ def test_a_wake_up_ends_a_wait_even_when_it_came_during_the_step() -> None:
             second.set()
         return 3600
 
-    loop = Loop("test", step, chance=random.Random(1))
+    loop = Loop("test", step, rng=random.Random(1))
     loop.start()
     assert second.wait(LIMIT)
     loop.stop()
@@ -56,7 +56,7 @@ def test_it_outlives_an_outage_and_a_defect() -> None:
         recovered.set()
         return 3600
 
-    loop = Loop("test", step, chance=random.Random(1))
+    loop = Loop("test", step, rng=random.Random(1))
     loop.start()
     assert recovered.wait(LIMIT)
     loop.stop()
@@ -71,7 +71,7 @@ def test_a_call_to_hurry_does_not_make_a_failing_loop_spin() -> None:
         failed.set()
         raise DatabaseUnavailableError("away")
 
-    loop = Loop("test", step, chance=random.Random(1))
+    loop = Loop("test", step, rng=random.Random(1))
     loop.start()
     assert failed.wait(LIMIT)
     for _ in range(1000):

@@ -51,10 +51,10 @@ def test_a_lease_that_is_given_out_again_is_not_sent_twice_at_once() -> None:
     board, one, other = roster(), make(), make()
     assert board.take(claims(one), until=9) == [one]
     assert board.take(claims(one, other), until=9) == [other]
-    assert board.in_flight == 2
+    assert board.slots_used == 2
     for held in (one, other):
         board.hand_over(held.lease)
-    assert board.in_flight == 0
+    assert board.slots_used == 0
 
 
 def test_a_slot_comes_free_when_the_answer_is_there_and_the_row_when_it_is_written() -> None:
@@ -145,7 +145,7 @@ def test_an_outcome_can_wait_for_others_while_much_is_in_flight() -> None:
     assert board.can_wait(held[0].lease)
     board.hand_over(held[1].lease)
     assert not board.can_wait(held[0].lease)
-    assert board.in_flight == BUSY - 1
+    assert board.slots_used == BUSY - 1
 
 
 def test_an_outcome_that_is_unknown_here_keeps_nothing_waiting() -> None:

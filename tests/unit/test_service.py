@@ -37,7 +37,7 @@ def environ(manager: socket.socket, **more: str) -> dict[str, str]:
 
 
 def test_lines_arrive_together(manager: socket.socket) -> None:
-    Service(environ(manager)).tell("READY=1", "STATUS=Delivering")
+    Service(environ(manager)).notify("READY=1", "STATUS=Delivering")
     assert heard(manager) == ["READY=1\nSTATUS=Delivering"]
 
 
@@ -46,14 +46,14 @@ def test_an_abstract_address_works() -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(f"\0{name}")
         manager.setblocking(False)
-        Service({"NOTIFY_SOCKET": f"@{name}"}).tell("READY=1")
+        Service({"NOTIFY_SOCKET": f"@{name}"}).notify("READY=1")
         assert heard(manager) == ["READY=1"]
 
 
 @pytest.mark.parametrize("told", [{}, {"NOTIFY_SOCKET": "/nowhere/at/all"}])
 def test_nobody_has_to_listen(told: dict[str, str]) -> None:
     service = Service(told)
-    service.tell("READY=1")
+    service.notify("READY=1")
     assert service.watchdog_seconds == 0
 
 
@@ -66,7 +66,7 @@ def test_a_watchdog_of_another_process_is_not_ours() -> None:
 
 def test_a_loop_that_hangs_is_not_vouched_for(manager: socket.socket) -> None:
     now = [1_000.0]
-    first, second = (Loop(name, lambda: 0.0, chance=random.Random(1)) for name in ("a", "b"))
+    first, second = (Loop(name, lambda: 0.0, rng=random.Random(1)) for name in ("a", "b"))
     service = Service(environ(manager, WATCHDOG_USEC="60000000"))
     watchdog = Watchdog(service, [first, second], clock=lambda: now[0])
     for _ in range(5):
@@ -85,7 +85,7 @@ def test_a_loop_that_hangs_is_not_vouched_for(manager: socket.socket) -> None:
 
 def test_a_loop_that_was_told_to_stop_does_not_hang(manager: socket.socket) -> None:
     now = [1_000.0]
-    loop = Loop("a", lambda: 0.0, chance=random.Random(1))
+    loop = Loop("a", lambda: 0.0, rng=random.Random(1))
     service = Service(environ(manager, WATCHDOG_USEC="60000000"))
     watchdog = Watchdog(service, [loop], clock=lambda: now[0])
     loop.stop()
