@@ -18,24 +18,18 @@ from fencepost.resources import resource
 from fencepost.settings import Settings
 from fencepost.store.keys import KeyShelf
 
-FORM_BYTES = 2 * 1024 * 1024
-"""More than any form of ours needs; the API sets its own limits."""
+FORM_BYTES = 2 * 1024 * 1024  # the API sets its own limits
 _DELAY_PER_STREAM: Final = 0.01
 _LONGEST_DELAY: Final = 0.25
-"""Seconds that a shared region waits for more who ask. Each open page asks about once a second, so
-that a few wait for nothing, and any number of them cost the database no more than four do."""
+"""Seconds a shared region waits to coalesce requests. Pages refresh about once a second, so a few
+viewers barely wait, and any number of them cost the database no more than four do."""
 
 
 def create_app(settings: Settings, *, streams: int = 40) -> Flask:
-    """Make the application. It opens no connection: servers fork after this.
+    """Create the application without opening a connection, so that a server can fork afterwards.
 
-    Args:
-        settings: with a database URL, and the keys of events, endpoints and cookies.
-        streams: live streams at a time in this process; each one holds a thread.
-
-    Raises:
-        SettingsError: a key is missing or unreadable.
-        DatabaseUnavailableError: there is no database URL.
+    ``settings`` must include a database URL and the event, endpoint and cookie keys. ``streams``
+    limits the live streams in this process, each of which holds a thread.
     """
     app = Flask(__name__, static_folder=None, template_folder=str(resource("templates")))
     app.config.update(
@@ -45,7 +39,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
         PERMANENT_SESSION_LIFETIME=timedelta(hours=12),
         PROPAGATE_EXCEPTIONS=False,
     )
-    app.json.sort_keys = False  # type: ignore[attr-defined]  # objects as the contract lists them
+    app.json.sort_keys = False  # type: ignore[attr-defined]  # keep the declared field order
     app.jinja_env.trim_blocks = True
     app.jinja_env.lstrip_blocks = True
     app.url_map.strict_slashes = False

@@ -1,4 +1,4 @@
-"""``python -P -m dashboard``: gunicorn with threads, as the settings say."""
+"""Serve the dashboard with threaded gunicorn: ``python -P -m fencepost.dashboard``."""
 
 from __future__ import annotations
 
@@ -27,11 +27,10 @@ from fencepost.settings import Settings
 
 PROCESSES: Final = 2
 THREADS: Final = 64
-STREAMS: Final = 40
-"""Of each process: the other threads are always free for requests."""
+STREAMS: Final = 40  # per process, leaving the other threads free for requests
 COLLECTED_AFTER: Final = 20_000
-"""New objects before the garbage collector looks at them, as in a worker: of a page's own few are
-left when it is answered, and looking through all that is imported takes longer than most pages."""
+"""Garbage collection threshold, as in the worker. Few of a page's objects outlive the request, and
+a full collection takes longer than most pages."""
 
 _OPTIONS: Final[Mapping[str, object]] = {
     "worker_class": "gthread",
@@ -49,6 +48,7 @@ _OPTIONS: Final[Mapping[str, object]] = {
     "control_socket_disable": True,
 }
 _ENDING: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
+_SINGLE: Final = frozenset({"AUTHORIZATION", "IDEMPOTENCY-KEY"})
 
 
 class ServerLog(Logger):  # type: ignore[misc]  # gunicorn has no types
@@ -65,7 +65,7 @@ class ServerLog(Logger):  # type: ignore[misc]  # gunicorn has no types
 
 
 class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
-    """gunicorn inside this process, so that no folder on its path can shadow the package."""
+    """Runs gunicorn in this process, so that no folder on its path can shadow the package."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
@@ -83,34 +83,31 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
             self.cfg.set(name, value)
 
     def load(self) -> Flask:
-        """Make the application, in each worker process after the fork."""
+        """Create the application in each worker process, after the fork."""
         app = create_app(self._settings, streams=STREAMS)
-        # Where AWS KMS has them, they are here before somebody needs them, and waits.
+        # Fetch keys from AWS KMS now, so that the first request does not wait for them.
         threading.Thread(target=has_keys, args=(app,), daemon=True).start()
-        gc.freeze()  # what is there by now stays
+        gc.freeze()  # exclude startup objects from future collections
         gc.set_threshold(COLLECTED_AFTER)
         return app
 
 
 def has_keys(app: Flask) -> bool:
-    """Look for the keys that seal, and log what is wrong; who needs one later looks again."""
-    found: Runtime = app.extensions["fencepost"]
-    return found.keyring.can_seal and found.endpoint_keyring.can_seal
+    """Load the encryption keys. Failures are logged, and retried when a key is needed."""
+    runtime: Runtime = app.extensions["fencepost"]
+    return runtime.keyring.can_seal and runtime.endpoint_keyring.can_seal
 
 
 def end_streams_on_signals(worker: ThreadWorker) -> None:
-    """Let live streams end at once when the server is told to: each one holds a thread.
-
-    Without this gunicorn waits for them until its graceful timeout, and cuts them.
-    """
-    found: Runtime = worker.wsgi.extensions["fencepost"]
+    """End live streams on shutdown, or gunicorn would wait out its graceful timeout for them."""
+    runtime: Runtime = worker.wsgi.extensions["fencepost"]
 
     def wrap(number: int) -> None:
         inner: Any = signal.getsignal(number)
 
         def end(signum: int, frame: FrameType | None) -> None:
-            # From another thread: this one may be holding the lock that the event needs.
-            threading.Thread(target=found.hub.stop, daemon=True).start()
+            # Use another thread, because the interrupted one may hold the event's lock.
+            threading.Thread(target=runtime.hub.stop, daemon=True).start()
             if callable(inner):
                 inner(signum, frame)
 
@@ -121,7 +118,7 @@ def end_streams_on_signals(worker: ThreadWorker) -> None:
 
 
 def close_pool(_server: object, worker: ThreadWorker) -> None:
-    """Give the database its connections back."""
+    """Close the worker's database connections."""
     app: Flask | None = getattr(worker, "wsgi", None)
     if app is not None:
         app.extensions["fencepost"].hub.close()
@@ -129,41 +126,35 @@ def close_pool(_server: object, worker: ThreadWorker) -> None:
             db.engine.dispose()
 
 
+def join_repeated(_worker: object, request: Any) -> None:  # noqa: ANN401  # gunicorn has no types
+    """Join repeated single-value headers with ", " (RFC 9110, section 5.3) so they are rejected.
+
+    gunicorn joins them with a bare comma, and ``a,b`` would pass as a valid idempotency key.
+    """
+    by_name: dict[str, list[str]] = {}
+    for name, value in request.headers:
+        if name in _SINGLE:
+            by_name.setdefault(name, []).append(value)
+    for name, values in by_name.items():
+        if len(values) > 1:
+            others = [each for each in request.headers if each[0] != name]
+            request.headers = [*others, (name, ", ".join(values))]
+
+
 def main() -> int:
-    """Serve until a signal; 2 when the settings are at fault, 1 when there is no database."""
+    """Serve until signalled. Return 2 for invalid settings and 1 if there is no database."""
     logs.install(logging.INFO)
     try:
         settings = Settings.load(require=("keys", "endpoint_keys", "secret_key"))
         logs.set_format(settings.log_format)
-        with database(settings) as answering:
-            Server(answering).run()
+        with database(settings) as resolved:
+            Server(resolved).run()
     except FencepostError as error:
         sys.stderr.write(f"fencepost dashboard: {error}\n")
         return 2 if "Settings" in type(error).__name__ else 1
     finally:
         processes.leave()
     return 0
-
-
-# Keep a header that came twice from passing for one with a comma in it.
-
-_SINGLE: Final = frozenset({"AUTHORIZATION", "IDEMPOTENCY-KEY"})
-
-
-def join_repeated(_worker: object, request: Any) -> None:  # noqa: ANN401  # gunicorn has no types
-    """Join repeated single headers with a comma and a space, as RFC 9110 section 5.3 writes them.
-
-    gunicorn joins them with the comma alone, and ``a,b`` is a good idempotency key. With the
-    space it is none, so a key that was sent twice is refused. For gunicorn's ``pre_request``.
-    """
-    found: dict[str, list[str]] = {}
-    for name, value in request.headers:
-        if name in _SINGLE:
-            found.setdefault(name, []).append(value)
-    for name, values in found.items():
-        if len(values) > 1:
-            others = [each for each in request.headers if each[0] != name]
-            request.headers = [*others, (name, ", ".join(values))]
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What somebody changes: one transaction with its entry in the log of actions, refusals too."""
+"""Transactions for operator actions, with refusals recorded in the audit log."""
 
 from __future__ import annotations
 
@@ -23,18 +23,10 @@ def acting(
     asked: Mapping[str, object] | None = None,
     timeout: str | None = None,
 ) -> Iterator[tuple[Connection[Any], str]]:
-    """Give a transaction and who acts in it; what is refused for the thing's state is logged.
+    """Yield a connection in a transaction, and the current actor's name.
 
-    The store's functions log what they do themselves.
-
-    Args:
-        action: as the log of actions calls it, ``delivery.replay``.
-        target: what it is done to; None for several at once.
-        asked: what the request asked for, never a secret.
-        timeout: as for ``transaction``.
-
-    Raises:
-        ConflictError: from the block; logged as refused in a transaction of its own.
+    The store logs successful actions itself. A ``ConflictError`` is logged here, in a separate
+    transaction, and re-raised. ``asked`` is logged with it, so it must not contain secrets.
     """
     actor = str(g.actor)
     try:

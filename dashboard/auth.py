@@ -1,4 +1,4 @@
-"""Who is asking, and may they: one authentication and one check for every route."""
+"""Authentication and authorization for every route: roles, tokens, sessions and devices."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from types import MappingProxyType
 from typing import Any, Final, Literal, TypeVar
 from uuid import UUID
 
@@ -26,24 +25,86 @@ from fencepost.store.logins import Client, Device
 _COOKIE: Final = "fencepost_session"
 _BEARER: Final = "bearer "
 _READS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
+_DEVICE_COOKIE: Final = "fencepost_device"
+_DEVICE_SECONDS: Final = 365 * 24 * 3600
+_ROLE_ATTRIBUTE: Final = "required_role"
+PUBLIC: Final = "public"
+
+_SINGULAR: Final = {"deliveries": "delivery"}
+_CREATE_VERBS: Final = {
+    "events": "publish",
+    "replays": "draft",
+    "discards": "draft",
+    "tokens": "create",
+}
+_METHOD_VERBS: Final = {"POST": "add", "PATCH": "update", "DELETE": "remove"}
+_PLACEHOLDER: Final = re.compile(r"<(any\(.*\):)?(\w+)>")
+
+
+View = TypeVar("View", bound=Callable[..., Any])
+
+
+class Role(StrEnum):
+    """A user's or token's permissions. Each role includes the ones before it."""
+
+    VIEWER = "viewer"  # reads everything but payloads
+    OPERATOR = "operator"  # replays, discards, pauses, resumes, tests
+    ADMIN = "admin"  # endpoints and their secrets, people and tokens
+
+    def may(self, needed: Role) -> bool:
+        """Return whether this role includes ``needed``."""
+        order = list(Role)
+        return order.index(self) >= order.index(needed)
+
+
+@dataclass(frozen=True, slots=True)
+class Actor:
+    """The authenticated user or token. ``scopes`` is None if it is unrestricted."""
+
+    id: UUID
+    name: str
+    role: Role
+    kind: Literal["user", "token"]
+    scopes: tuple[str, ...] | None = None
+
+    def __str__(self) -> str:
+        """Return the name used in the audit log."""
+        return f"{self.kind} {self.name}"
+
+
+def requires(role: str) -> Callable[[View], View]:
+    """Declare a route's role. ``authorize`` enforces it, so decorator order does not matter."""
+    needed = Role(role)
+
+    def mark(view: View) -> View:
+        setattr(view, _ROLE_ATTRIBUTE, needed)
+        return view
+
+    return mark
+
+
+def public(view: View) -> View:
+    """Declare that a route needs no login."""
+    setattr(view, _ROLE_ATTRIBUTE, PUBLIC)
+    return view
+
+
+def declared_role(view: Callable[..., Any]) -> Role | Literal["public"] | None:
+    """Return the role that a route declared, if any."""
+    role: Role | Literal["public"] | None = getattr(view, _ROLE_ATTRIBUTE, None)
+    return role
 
 
 def init_app(app: Flask) -> None:
-    """Check every request before anything else looks at it."""
+    """Authorize every request before its view runs."""
     app.before_request(_note_origin)
     app.before_request(authorize)
 
 
 def authorize() -> None:
-    """Let a request pass when its route says who may, and the asker is one of them.
+    """Raise 401 or 403 unless the caller has the role and scope that the route requires.
 
-    A route that declares nothing is closed to everybody: forgetting a declaration shows
-    at once, and opens nothing.
-
-    Raises:
-        Unauthorized: nobody is logged in.
-        Forbidden: the role is not enough; what they tried to change is logged.
-        DatabaseUnavailableError: it cannot be told.
+    Routes that declare no role are closed to everyone. Denied writes go to the audit log.
     """
     if request.endpoint is None:
         return  # no such route: Flask answers 404 or 405 next
@@ -53,24 +114,24 @@ def authorize() -> None:
     actor = authenticate()
     if actor is None:
         raise Unauthorized
-    why = None
+    denial = None
     if not isinstance(needed, Role) or not actor.role.may(needed):
-        why = f"This needs the role {needed or 'of nobody'}; yours is {actor.role}."
-    elif actor.scopes is not None and _part() not in actor.scopes:
-        why = f"This token is for {', '.join(actor.scopes)} alone."
-    if why is not None:
+        denial = f"This needs the role {needed or '(none declared)'}; yours is {actor.role}."
+    elif actor.scopes is not None and _required_scope() not in actor.scopes:
+        denial = f"This token is limited to {', '.join(actor.scopes)}."
+    if denial is not None:
         if request.method not in _READS:
-            _log_denied(actor, why)
-        raise Forbidden(why)
+            _log_denied(actor, denial)
+        raise Forbidden(denial)
     g.actor = actor
     if not _is_api():
         g.now = read_clock(connection())
 
 
 def authenticate() -> Actor | None:
-    """Tell who asks: by token where one is given, else by cookie; None: nobody we know.
+    """Identify the caller by token if one is sent, otherwise by cookie.
 
-    The API looks at tokens alone, so that no other site can use a browser's login there.
+    The API ignores cookies, so that other sites cannot use a browser's login there.
     """
     header = request.headers.get("Authorization")
     if header is not None:
@@ -79,46 +140,47 @@ def authenticate() -> Actor | None:
 
 
 def by_session() -> Actor | None:
-    """Tell whose cookie it is; the database decides, so that a closed session is closed."""
+    """Look up the session cookie in the database, so that ending a session takes effect."""
     cookie = request.cookies.get(cookie_name(_COOKIE))
     if not cookie:
         return None
-    with transaction() as conn:  # it writes down when the session was used last
+    with transaction() as conn:  # also updates the session's last use
         user = logins.read_session(conn, cookie)
     return None if user is None else Actor(user.id, user.name, Role(user.role), "user")
 
 
 def session_key() -> bytes | None:
-    """Give what the database knows the session of this request by; None: it came with none."""
+    """Return the database key of this request's session, if it has one."""
     cookie = request.cookies.get(cookie_name(_COOKIE))
     return None if not cookie or "Authorization" in request.headers else logins.session_key(cookie)
 
 
 def begin_session(response: Response, token: str) -> None:
-    """Hand out the cookie of a session, and a form token that nobody knew before.
-
-    Whoever was logged in here until now is logged out.
-    """
+    """End any previous session, reset the CSRF token and set the new session cookie."""
     _log_out()
-    response.set_cookie(
-        cookie_name(_COOKIE),
-        token,
-        max_age=SESSION_SECONDS,
-        path=cookie_path(),
-        httponly=True,
-        secure=request.is_secure,
-        samesite="Lax",
-    )
+    _set_cookie(response, _COOKIE, token, SESSION_SECONDS)
 
 
 def end_session(response: Response) -> None:
-    """End the session in the database, and take its cookie back."""
+    """End the session in the database and delete its cookie."""
     _log_out()
     response.delete_cookie(
         cookie_name(_COOKIE),
         path=cookie_path(),
         secure=request.is_secure,
         httponly=True,
+        samesite="Lax",
+    )
+
+
+def _set_cookie(response: Response, name: str, value: str, max_age: int) -> None:
+    response.set_cookie(
+        cookie_name(name),
+        value,
+        max_age=max_age,
+        path=cookie_path(),
+        httponly=True,
+        secure=request.is_secure,
         samesite="Lax",
     )
 
@@ -133,16 +195,16 @@ def _log_out() -> None:
 def _by_token(header: str) -> Actor | None:
     if header[: len(_BEARER)].lower() != _BEARER:
         return None
-    with transaction() as conn:  # it writes down when the token was used last
-        found = people.read_token(conn, header[len(_BEARER) :].strip())
-    if found is None:
+    with transaction() as conn:  # also updates the token's last use
+        token = people.read_token(conn, header[len(_BEARER) :].strip())
+    if token is None:
         return None
-    scopes = None if found.scopes is None else tuple(found.scopes)
-    return Actor(found.id, found.name, Role(found.role), "token", scopes)
+    scopes = None if token.scopes is None else tuple(token.scopes)
+    return Actor(token.id, token.name, Role(token.role), "token", scopes)
 
 
-def _part() -> str:
-    """Give what is asked for by the first word of its path, which is what scopes name."""
+def _required_scope() -> str:
+    """Return the token scope for this request, which is the first segment of its path."""
     rule = "" if request.url_rule is None else request.url_rule.rule
     return rule.removeprefix("/api/v1").strip("/").partition("/")[0]
 
@@ -155,7 +217,7 @@ def _is_api() -> bool:
     return request.blueprint == "api"
 
 
-def _log_denied(actor: Actor, why: str) -> None:
+def _log_denied(actor: Actor, denial: str) -> None:
     arguments = request.view_args or {}
     ids = [str(value) for name, value in arguments.items() if name.endswith("_id")]
     rule = "" if request.url_rule is None else request.url_rule.rule
@@ -165,65 +227,43 @@ def _log_denied(actor: Actor, why: str) -> None:
             actor=str(actor),
             action=name_act(request.method, rule, arguments),
             target=next(iter(ids), "-")[:100],
-            params={"denied": why},
+            params={"denied": denial},
             affected=0,
             outcome="denied",
         )
 
 
-# What a request would change, by the name that the log of actions has for it.
-
-_SINGULAR: Final[Mapping[str, str]] = MappingProxyType({"deliveries": "delivery"})
-_OF_LISTS: Final[Mapping[str, str]] = MappingProxyType(
-    {"events": "publish", "replays": "draft", "discards": "draft", "tokens": "create"}
-)
-_OF_METHODS: Final[Mapping[str, str]] = MappingProxyType(
-    {"POST": "add", "PATCH": "update", "DELETE": "remove"}
-)
-_PLACE: Final = re.compile(r"<(any\(.*\):)?(\w+)>")
-
-
 def name_act(method: str, rule: str, arguments: Mapping[str, Any]) -> str:
-    """Name what a route does: ``subscription.rotate_secret``, as when it is done.
-
-    Args:
-        method: of the request.
-        rule: of its route: ``/api/v1/subscriptions/<subscription_id>/rotate-secret``.
-        arguments: what stands in the rule's places.
-    """
+    """Derive a route's audit log action, such as ``subscription.rotate_secret``, from its rule."""
     path = rule.removeprefix("/api/v1").removeprefix("/settings")
     words = []
     for word in path.strip("/").split("/"):
-        place = _PLACE.fullmatch(word)
-        if place is None:
+        placeholder = _PLACEHOLDER.fullmatch(word)
+        if placeholder is None:
             words.append(word)
-        elif place[1]:  # one of a few words, not an id
-            words.append(str(arguments[place[2]]))
+        elif placeholder[1]:  # an any(...) converter, not an id
+            words.append(str(arguments[placeholder[2]]))
     subject, *rest = words
-    if len(rest) > 1:  # done to a part of it: payload.reveal
+    if len(rest) > 1:  # acts on a sub-resource, as in payload.reveal
         return ".".join(rest)
-    thing = _SINGULAR.get(subject, subject.removesuffix("s"))
-    verb = rest[0] if rest else _OF_METHODS[method]
+    noun = _SINGULAR.get(subject, subject.removesuffix("s"))
+    verb = rest[0] if rest else _METHOD_VERBS[method]
     if not rest and method == "POST":
-        verb = _OF_LISTS.get(subject, verb)
-    return f"{thing}.{verb}".replace("-", "_")
+        verb = _CREATE_VERBS.get(subject, verb)
+    return f"{noun}.{verb}".replace("-", "_")
 
 
-# The browsers that people have logged in from before: others who guess a name do not slow these.
-#
-# The cookie opens nothing. It is signed, and says whose browser it is and which one.
-
-_DEVICE_COOKIE: Final = "fencepost_device"
-_SECONDS: Final = 365 * 24 * 3600
+# Known devices. A signed cookie identifies a browser that a user has logged in from before, so that
+# failed logins by others do not throttle it. The cookie itself grants no access.
 
 
 def client() -> Client:
-    """Say where this request comes from."""
+    """Return this request's address and user agent."""
     return Client(request.remote_addr, request.headers.get("User-Agent"))
 
 
 def known_device() -> Device | None:
-    """Read the browser's cookie; None: nobody logged in there, or it is none of ours."""
+    """Return the device in this request's cookie, or None if that is missing or invalid."""
     try:
         user_id, id_ = _signer().loads(request.cookies.get(cookie_name(_DEVICE_COOKIE), ""))
         return Device(UUID(user_id), str(id_))
@@ -232,91 +272,12 @@ def known_device() -> Device | None:
 
 
 def remember_device(response: Response, user_id: UUID) -> None:
-    """Let this browser be known as one that this user logs in from."""
+    """Mark this browser as a known device of the user."""
     known = known_device()
     id_ = known.id if known and known.user_id == user_id else secrets.token_urlsafe(16)
-    response.set_cookie(
-        cookie_name(_DEVICE_COOKIE),
-        str(_signer().dumps([str(user_id), id_])),
-        max_age=_SECONDS,
-        path=cookie_path(),
-        httponly=True,
-        secure=request.is_secure,
-        samesite="Lax",
-    )
+    value = str(_signer().dumps([str(user_id), id_]))
+    _set_cookie(response, _DEVICE_COOKIE, value, _DEVICE_SECONDS)
 
 
 def _signer() -> URLSafeSerializer:
     return URLSafeSerializer(current_app.secret_key or "", salt="device")
-
-
-# Who may do what: three roles, and the one decorator that every route carries.
-
-View = TypeVar("View", bound=Callable[..., Any])
-
-_MARK: Final = "required_role"
-PUBLIC: Final = "public"
-"""What a route that needs no login declares."""
-
-
-class Role(StrEnum):
-    """What a user or a token may do; each one may do all that those before it may."""
-
-    VIEWER = "viewer"  # reads everything but payloads
-    OPERATOR = "operator"  # replays, discards, pauses, resumes, tests
-    ADMIN = "admin"  # endpoints and their secrets, people and tokens
-
-    def may(self, needed: Role) -> bool:
-        """Tell whether this role is enough where ``needed`` is asked for."""
-        order = list(Role)
-        return order.index(self) >= order.index(needed)
-
-
-@dataclass(frozen=True, slots=True)
-class Actor:
-    """Who is asking, for the decision and for the audit log.
-
-    Attributes:
-        id: of the user or the token.
-        name: likewise.
-        role: what they may do at most.
-        kind: by which door they came.
-        scopes: the parts of the API that a token is for; None: all.
-    """
-
-    id: UUID
-    name: str
-    role: Role
-    kind: Literal["user", "token"]
-    scopes: tuple[str, ...] | None = None
-
-    def __str__(self) -> str:
-        """Say it as the audit log does: by which door, and who."""
-        return f"{self.kind} {self.name}"
-
-
-def requires(role: str) -> Callable[[View], View]:
-    """Declare which role a route needs. A route without a declaration serves nobody.
-
-    The check itself is ``fencepost.dashboard.auth.authorize``, which runs before every request,
-    so that the order of decorators cannot open a door.
-    """
-    needed = Role(role)
-
-    def mark(view: View) -> View:
-        setattr(view, _MARK, needed)
-        return view
-
-    return mark
-
-
-def public(view: View) -> View:
-    """Declare that a route needs no login."""
-    setattr(view, _MARK, PUBLIC)
-    return view
-
-
-def declared_role(view: Callable[..., Any]) -> Role | Literal["public"] | None:
-    """Read what a route declared; None when it declared nothing."""
-    found: Role | Literal["public"] | None = getattr(view, _MARK, None)
-    return found

@@ -1,4 +1,4 @@
-"""The application's connection to PostgreSQL, for models and for named SQL alike."""
+"""The dashboard's connection pools, transactions and read replica."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from fencepost.settings import Settings
 from fencepost.store import connections, health
 from fencepost.store.schema import check_revision
 
-REPLICA: Final = "replica"
-"""The name of the standby's pool, where one is set."""
+log = logging.getLogger(__name__)
+
+REPLICA: Final = "replica"  # bind name of the standby's pool
 POOL_SIZE: Final = 8
-_PAGE_LIMIT: Final = timedelta(seconds=2)
-"""A page that takes longer says so, instead of holding a connection that workers may need."""
+_PAGE_LIMIT: Final = timedelta(seconds=2)  # fail rather than tie up a connection workers may need
 _UNDEFINED: Final = (
     psycopg.errors.UndefinedTable,
     psycopg.errors.UndefinedColumn,
@@ -36,12 +36,14 @@ _UNDEFINED: Final = (
     psycopg.errors.UndefinedObject,
 )
 PAGE_TIMEOUT: Final = f"{_PAGE_LIMIT.seconds} s"
-PREVIEW_TIMEOUT: Final = "5 s"
-"""For the exact count of a replay, which is asked for once."""
+PREVIEW_TIMEOUT: Final = "5 s"  # for one-off queries, such as a replay's exact count
+_CATCH_UP_SECONDS: Final = 0.5
+_POLL_SECONDS: Final = 0.01
+_COOLDOWN_SECONDS: Final = 30  # before retrying a standby that was down, lagging or promoted
 
 
 class TooSlowError(DatabaseUnavailableError):
-    """The query was stopped because it took longer than a page may wait."""
+    """A query was cancelled by the statement timeout."""
 
 
 def init_app(app: Flask, settings: Settings) -> None:
@@ -51,10 +53,8 @@ def init_app(app: Flask, settings: Settings) -> None:
     app.config["SQLALCHEMY_DATABASE_URI"] = "postgresql+psycopg://"
     app.config["SQLALCHEMY_ENGINE_OPTIONS"] = _pool(settings.database_url, settings)
     if settings.replica_url is not None:
-        pool_of_replica = _pool(settings.replica_url, settings)
-        app.config["SQLALCHEMY_BINDS"] = {
-            REPLICA: {"url": "postgresql+psycopg://"} | pool_of_replica
-        }
+        replica_pool = _pool(settings.replica_url, settings)
+        app.config["SQLALCHEMY_BINDS"] = {REPLICA: {"url": "postgresql+psycopg://"} | replica_pool}
     db.init_app(app)
 
 
@@ -68,8 +68,8 @@ def _pool(url: str, settings: Settings) -> dict[str, Any]:
             statement_limit=_PAGE_LIMIT,
         )
         conn.autocommit = False
-        # Planned with what is asked for, a statement looks at the days that it is about. A plan
-        # for every question looks at all of the trail's partitions: a year's take 80 ms.
+        # A custom plan touches only the relevant partitions of the trail. A prepared statement's
+        # generic plan touches all of them, which takes 80 ms for a year of data.
         conn.prepare_threshold = None
         return conn
 
@@ -78,38 +78,35 @@ def _pool(url: str, settings: Settings) -> dict[str, Any]:
         "pool_size": POOL_SIZE,
         "max_overflow": 0,
         "pool_timeout": 5,
-        "pool_pre_ping": True,  # a restart of the server costs no request
+        "pool_pre_ping": True,  # so that no request fails after a server restart
         "pool_recycle": 1800,
     }
 
 
 def connection() -> Connection[Any]:
-    """Give the psycopg connection of this request's session, in its transaction.
+    """Return the psycopg connection of this request's session, sharing its transaction.
 
-    Flushed rows are visible both ways, and a rollback undoes both. Never use
-    ``conn.transaction()`` on it: it would commit by itself.
+    Never call ``conn.transaction()`` on it, which would commit behind the session's back.
     """
     with errors_as_ours():
         return driver(db.session.connection())
 
 
 def driver(conn: SQLAlchemyConnection) -> Connection[Any]:
-    """Give the psycopg connection below one of SQLAlchemy's."""
-    found = conn.connection.driver_connection
-    if not isinstance(found, Connection):
+    """Unwrap a SQLAlchemy connection."""
+    raw = conn.connection.driver_connection
+    if not isinstance(raw, Connection):
         raise TypeError("the driver is not psycopg")
-    return found
+    return raw
 
 
 @contextmanager
 def transaction(
     *, timeout: str | None = None, conn: Connection[Any] | None = None
 ) -> Iterator[Connection[Any]]:
-    """Give the same connection and commit at the end; an exception rolls back.
+    """Yield this request's connection, then commit, or roll back on an exception.
 
-    Args:
-        timeout: for each statement in it, in PostgreSQL's words; None: a page's own.
-        conn: the standby's, of the same session; None: the primary's.
+    ``timeout`` overrides ``statement_timeout``. Pass ``Replica.connection()`` to use the standby.
     """
     conn = conn or connection()
     with errors_as_ours(timeout or PAGE_TIMEOUT):
@@ -125,15 +122,7 @@ def transaction(
 
 @contextmanager
 def errors_as_ours(timeout: str = PAGE_TIMEOUT) -> Iterator[None]:
-    """Turn the driver's and SQLAlchemy's "no database" errors into ours.
-
-    Args:
-        timeout: what a statement may take, for the message.
-
-    Raises:
-        TooSlowError: the statement was cancelled.
-        DatabaseUnavailableError: the connection is gone, or none could be had.
-    """
+    """Re-raise timeouts as ``TooSlowError`` and outages as ``DatabaseUnavailableError``."""
     try:
         yield
     except (psycopg.Error, DBAPIError, PoolExhaustedError) as error:
@@ -144,7 +133,7 @@ def errors_as_ours(timeout: str = PAGE_TIMEOUT) -> Iterator[None]:
 
 
 def explained(error: Exception) -> Exception:
-    """Tell a database that was not migrated from a defect in our SQL: they look alike."""
+    """Replace an "undefined object" error with a schema error if migrations are missing."""
     cause = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(cause, _UNDEFINED):
         db.session.rollback()
@@ -156,9 +145,9 @@ def explained(error: Exception) -> Exception:
 
 
 def as_ours(error: Exception, timeout: str = PAGE_TIMEOUT) -> DatabaseUnavailableError | None:
-    """Say what an error of the driver or of SQLAlchemy is to us; None for a defect of ours."""
+    """Translate a timeout or outage to our own error. Return None for anything else."""
     if isinstance(error, PoolExhaustedError):
-        return DatabaseUnavailableError("No database connection came free in time.")
+        return DatabaseUnavailableError("Timed out waiting for a database connection.")
     cause = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(cause, DatabaseUnavailableError):
         return cause
@@ -171,47 +160,32 @@ def as_ours(error: Exception, timeout: str = PAGE_TIMEOUT) -> DatabaseUnavailabl
     return None
 
 
-# Reads that take long go to a standby, as long as its answers are those of the primary.
-
-log = logging.getLogger(__name__)
-
-_CATCH_UP_SECONDS: Final = 0.5
-_BETWEEN_LOOKS: Final = 0.01
-_REST_SECONDS: Final = 30
-"""For which one that was away, behind or promoted is not asked again."""
-
-
 class Replica:
-    """The standby as this process knows it.
-
-    Args:
-        is_set: whether there is one at all.
-    """
+    """Routes slow reads to a standby, if one is configured and has caught up."""
 
     def __init__(self, *, is_set: bool) -> None:
-        self._rests_until = 0.0 if is_set else math.inf
+        self._skip_until = 0.0 if is_set else math.inf
 
     def connection(self) -> Connection[Any]:
-        """Give a connection for reads, whose next statement sees all that was committed by now.
+        """Return a connection, in this request's session, that sees everything committed so far.
 
-        It is the primary's where there is no standby, or it is away or half a second behind: who
-        reads need not know. It belongs to this request's session, as ``database.connection`` does.
+        Falls back to the primary if the standby is down or does not catch up in half a second.
         """
-        if time.monotonic() < self._rests_until:
+        if time.monotonic() < self._skip_until:
             return connection()
         try:
             with errors_as_ours():
                 position = health.read_position(connection())
                 engine = db.engines[REPLICA]
-                found = driver(db.session.connection(bind_arguments={"bind": engine}))
-                if _catches_up(found, position):
-                    return found
-            reason = "it is behind, or no standby"
+                standby = driver(db.session.connection(bind_arguments={"bind": engine}))
+                if _catches_up(standby, position):
+                    return standby
+            reason = "it is behind or is not a standby"
         except (FencepostError, DBAPIError, psycopg.Error) as error:
             reason = " ".join(str(error).split())
         db.session.rollback()
-        self._rests_until = time.monotonic() + _REST_SECONDS
-        log.warning("replica.rests seconds=%d reason=%s", _REST_SECONDS, reason)
+        self._skip_until = time.monotonic() + _COOLDOWN_SECONDS
+        log.warning("replica.rests seconds=%d reason=%s", _COOLDOWN_SECONDS, reason)
         return connection()
 
 
@@ -220,5 +194,5 @@ def _catches_up(conn: Connection[Any], position: str) -> bool:
     while not health.has_reached(conn, position):
         if time.monotonic() > until:
             return False
-        threading.Event().wait(_BETWEEN_LOOKS)
+        threading.Event().wait(_POLL_SECONDS)
     return True

@@ -1,4 +1,4 @@
-"""One URL, two forms: a whole page, or the block of it that htmx asks for."""
+"""Render a whole page, or only the block that htmx requests, from the same URL."""
 
 from __future__ import annotations
 
@@ -18,14 +18,11 @@ from fencepost.dashboard.runtime import runtime
 from fencepost.store.lists import read_clock
 
 VARY: Final = "HX-Request, HX-Target, HX-History-Restore-Request, Cookie"
-"""What decides the form of an answer: a cache must not hand a page a fragment."""
+"""Keeps caches from serving a fragment in place of a page."""
 
 
 def is_htmx() -> bool:
-    """Tell whether htmx asks, and not the browser itself.
-
-    Back and forward restore whole pages, and so do boosted links.
-    """
+    """Return whether htmx wants a fragment. History restores and boosted links get whole pages."""
     headers = request.headers
     return (
         headers.get("HX-Request") == "true"
@@ -35,29 +32,19 @@ def is_htmx() -> bool:
 
 
 def target() -> str | None:
-    """Give the id of the element that the answer will be put into; None: a page is wanted.
-
-    htmx 4 sends ``div#results``.
-    """
+    """Return the id of the element to swap, if any. htmx 4 sends it as ``div#results``."""
     if not is_htmx():
         return None
     return unquote(request.headers.get("HX-Target", "").partition("#")[2]) or None
 
 
 def render(template: str, *, status: int = 200, **context: Any) -> Response:  # noqa: ANN401
-    """Render a page, or the block of it that is named like the target.
-
-    Args:
-        template: of the page; the target ``div#new-rows`` asks for its block ``new_rows``.
-            A target that the page has no block for gets the page.
-        status: of the answer.
-        context: for the template.
-    """
-    wanted = (target() or "").replace("-", "_")
-    context["in_dialog"] = wanted == "modal_body"
+    """Render the target's block (``new_rows`` for ``div#new-rows``) if any, or the whole page."""
+    block = (target() or "").replace("-", "_")
+    context["in_dialog"] = block == "modal_body"
     page = current_app.jinja_env.get_template(template)
-    if wanted and wanted in page.blocks:
-        response = make_response(_render_block(template, wanted, context), status)
+    if block and block in page.blocks:
+        response = make_response(_render_block(template, block, context), status)
     else:
         response = make_response(render_template(template, **context), status)
     response.headers["Vary"] = VARY
@@ -65,13 +52,7 @@ def render(template: str, *, status: int = 200, **context: Any) -> Response:  # 
 
 
 def render_list(template: str, *, url: str, **context: Any) -> Response:  # noqa: ANN401
-    """Render a list, and let the address bar follow what is shown.
-
-    Args:
-        template: of the page.
-        url: the list's canonical address: defaults dropped, parameters sorted.
-        context: for the template.
-    """
+    """Render a list and push its canonical ``url`` to the address bar."""
     response = render(template, **context)
     if is_htmx() and target() != "modal-body" and url != _shown():
         response.headers["HX-Push-Url"] = url
@@ -79,14 +60,7 @@ def render_list(template: str, *, url: str, **context: Any) -> Response:  # noqa
 
 
 def render_region(template: str, block: str, *, version: object, **context: Any) -> Response:  # noqa: ANN401
-    """Render a region that refreshes itself, unless the browser has this version of it.
-
-    Args:
-        template: of the page that the region belongs to.
-        block: the region's.
-        version: whatever its content depends on; it is compared before anything is rendered.
-        context: for the template.
-    """
+    """Render a self-refreshing block, or return 304 if the browser has this ``version`` of it."""
     build = current_app.extensions["fencepost_assets"].build
     tag = hashlib.sha256(f"{build} {version!r}".encode()).hexdigest()[:24]
     if not g.get("is_shared") and request.if_none_match.contains_weak(tag):
@@ -100,30 +74,29 @@ def render_region(template: str, block: str, *, version: object, **context: Any)
 
 
 def shared(view: Callable[..., Response]) -> Callable[..., Response]:
-    """Let a region be worked out once for all who ask for it at the same time.
+    """Render a region once for all concurrent requests with the same role and preferences.
 
-    Only for one that shows the same to everybody of a role who likes the same: names nobody, and
-    has no form in it.
+    The region must not contain anything specific to a user, such as a name or a form.
     """
 
     @wraps(view)
-    def answer(**values: str) -> Response:
+    def wrapper(**values: str) -> Response:
         def work() -> Response:
             g.now, g.is_shared = read_clock(connection()), True
             return view(**values)
 
-        db.session.close()  # whoever waits needs no connection, and others may
-        question = (request.url, g.actor.role, *layout.chosen().values())
-        found = runtime().coalescer.ask(question, work)
-        response = Response(found.data, found.status, found.headers)
+        db.session.close()  # do not hold a connection while waiting
+        key = (request.url, g.actor.role, *layout.chosen().values())
+        rendered = runtime().coalescer.ask(key, work)
+        response = Response(rendered.data, rendered.status, rendered.headers)
         response.make_conditional(request.environ)
         return response
 
-    return answer
+    return wrapper
 
 
 def go(url: str) -> BaseResponse:
-    """Send the reader to the page that shows what their POST came to."""
+    """Redirect after a POST, with or without htmx."""
     if is_htmx():
         return Response(status=204, headers={"HX-Redirect": url, "Vary": VARY})
     return redirect(url, 303)

@@ -1,4 +1,4 @@
-"""The tables as the dashboard reads them; what changes them is named SQL in ``fencepost.store``."""
+"""Read-only ORM models. All writes use the named SQL in ``fencepost.store``."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 from uuid import UUID
 
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import BindParameter, ColumnElement, DateTime, LargeBinary, Text, bindparam
+from sqlalchemy import BindParameter, ColumnElement, DateTime, Text, bindparam
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, registry
 
@@ -15,15 +15,14 @@ from fencepost.deliveries.states import HELD, WAITING, State
 
 
 class Base(DeclarativeBase):
-    """Times are aware; text arrays and JSON are PostgreSQL's."""
+    """Maps Python types to PostgreSQL's, with timezone-aware timestamps."""
 
-    # Not as type_annotation_map of the class: Flask-SQLAlchemy makes a base out of this base.
+    # A class-level type_annotation_map would not work: Flask-SQLAlchemy derives its own base.
     registry = registry(
         type_annotation_map={
             datetime: DateTime(timezone=True),
             list[str]: ARRAY(Text),
             dict[str, Any]: JSONB,
-            bytes: LargeBinary,
         }
     )
 
@@ -32,7 +31,7 @@ db = SQLAlchemy(model_class=Base)
 
 
 class Subscription(Base):
-    """An endpoint and what it wants to receive; nothing secret is mapped."""
+    """A subscription, without its secret columns."""
 
     __tablename__ = "webhook_subscriptions"
 
@@ -92,40 +91,23 @@ class Delivery(Base):
     updated_at: Mapped[datetime]
 
 
-class TrailRow(Base):
-    """One row of the trail."""
-
-    __tablename__ = "webhook_delivery_attempts"
-
-    delivery_id: Mapped[UUID] = mapped_column(primary_key=True)
-    seq: Mapped[int] = mapped_column(primary_key=True)
-    state: Mapped[str]
-    worker_id: Mapped[str | None]
-    fencing_token: Mapped[int | None]
-    http_status_code: Mapped[int | None]
-    latency_ms: Mapped[int | None]
-    error_message: Mapped[str | None]
-    detail: Mapped[dict[str, Any] | None]
-    created_at: Mapped[datetime]
-
-
 def is_in(*states: State) -> ColumnElement[bool]:
-    """Compare a delivery's state with constants of the statement.
+    """Build a condition on a delivery's state that the planner can use.
 
-    No index mentions the state: what it implies of other columns, the indexes do. As
-    parameters, constants would hide from the planner how many rows there are.
+    The state is not indexed, so this adds what it implies for indexed columns. States are inlined
+    because bind parameters would hide their selectivity.
     """
     constants: BindParameter[str] = bindparam(
         None, [str(each) for each in states], expanding=True, literal_execute=True
     )
-    found: ColumnElement[bool] = Delivery.current_state.in_(constants)
+    condition: ColumnElement[bool] = Delivery.current_state.in_(constants)
     if WAITING.issuperset(states):
-        found &= Delivery.worker_id.is_(None) & Delivery.next_attempt_at.is_not(None)
+        condition &= Delivery.worker_id.is_(None) & Delivery.next_attempt_at.is_not(None)
     elif HELD.issuperset(states):
-        found &= Delivery.worker_id.is_not(None)
+        condition &= Delivery.worker_id.is_not(None)
     elif states == (State.DLQ,):
-        found &= Delivery.dead_at.is_not(None)
-    return found
+        condition &= Delivery.dead_at.is_not(None)
+    return condition
 
 
 class FencedWrite(Base):
@@ -142,7 +124,7 @@ class FencedWrite(Base):
 
 
 class Replay(Base):
-    """A bulk replay, from its draft on."""
+    """A bulk replay or its draft."""
 
     __tablename__ = "webhook_replays"
 
@@ -165,46 +147,3 @@ class Replay(Base):
     expires_at: Mapped[datetime]
     started_at: Mapped[datetime | None]
     finished_at: Mapped[datetime | None]
-
-
-class User(Base):
-    """A person who may log in."""
-
-    __tablename__ = "webhook_users"
-
-    id: Mapped[UUID] = mapped_column(primary_key=True)
-    name: Mapped[str]
-    role: Mapped[str]
-    disabled_at: Mapped[datetime | None]
-    created_at: Mapped[datetime]
-
-
-class Session(Base):
-    """A login, known by the hash of its cookie."""
-
-    __tablename__ = "webhook_sessions"
-
-    token_hash: Mapped[bytes] = mapped_column(primary_key=True)
-    user_id: Mapped[UUID]
-    created_at: Mapped[datetime]
-    last_seen_at: Mapped[datetime]
-
-
-class Worker(Base):
-    """A worker process as it reported itself last."""
-
-    __tablename__ = "webhook_workers"
-
-    worker_id: Mapped[str] = mapped_column(primary_key=True)
-    state: Mapped[str]
-    in_flight: Mapped[int]
-    beat_at: Mapped[datetime]
-
-
-class Failing(Base):
-    """A subscription from its first failure until its next success."""
-
-    __tablename__ = "webhook_failing_subscriptions"
-
-    subscription_id: Mapped[UUID] = mapped_column(primary_key=True)
-    since: Mapped[datetime]

@@ -1,4 +1,4 @@
-"""What the running application holds besides Flask's own configuration."""
+"""Per-process application state, request ids, cookie names and request coalescing."""
 
 from __future__ import annotations
 
@@ -17,10 +17,13 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer
 from fencepost.settings import Settings
 
+SESSION_SECONDS: Final = 12 * 3600
+T = TypeVar("T")
+
 
 @dataclass(frozen=True, slots=True)
 class Runtime:
-    """Settings and keys, parsed once, the hub of the live streams, and what their pages share."""
+    """The settings, keys and services that all requests in a process share."""
 
     settings: Settings
     keyring: Keyring = field(repr=False)
@@ -31,7 +34,7 @@ class Runtime:
     replica: Replica = field(repr=False)
 
     def producer(self) -> Producer:
-        """Give what this process publishes with."""
+        """Return a producer with this process's settings."""
         return Producer(
             keyring=self.keyring,
             schema=self.settings.schema,
@@ -41,22 +44,19 @@ class Runtime:
 
 
 def runtime() -> Runtime:
-    """Give the current application's."""
+    """Return the current application's runtime."""
     return cast("Runtime", current_app.extensions["fencepost"])
 
 
 def request_id() -> str:
-    """Give the id of this request: it is in the answer, the log and the audit log."""
+    """Return the id of this request, which appears in responses, logs and the audit log."""
     if "request_id" not in g:
         g.request_id = uuid4().hex
     return str(g.request_id)
 
 
-SESSION_SECONDS: Final = 12 * 3600
-
-
 def cookie_name(name: str) -> str:
-    """Give the name of one of our cookies for the scheme of this request."""
+    """Return a cookie's name, with the strictest prefix that this request allows."""
     if not request.is_secure:
         return name
     # Browsers accept a __Host- cookie only for the path /.
@@ -73,68 +73,50 @@ def is_below(path: str, prefix: str) -> bool:
     return f"{path}/".startswith(f"{prefix}/")
 
 
-# Questions that many ask at the same time are answered once for all of them.
-#
-# A cache would not do: what it holds may be older than the signal that made a page ask, and would
-# then stay on the screen. Here the work on an answer begins after everybody who gets it has asked.
-
-T = TypeVar("T")
-
-
 @dataclass(eq=False, slots=True)
-class _Asked(Generic[T]):
-    """A question that somebody waits for.
+class _Group(Generic[T]):
+    """The callers waiting for one key."""
 
-    Attributes:
-        by: how many.
-        turn: held while it is being answered.
-        following: the answer that nobody has begun to work on; None: nobody waits for that one.
-    """
-
-    by: int = 0
-    turn: threading.Lock = field(default_factory=threading.Lock)
-    following: Future[T] | None = None
+    waiters: int = 0
+    running: threading.Lock = field(default_factory=threading.Lock)
+    pending: Future[T] | None = None  # the result of the next run, which has not started
 
 
 class Coalescer(Generic[T]):
-    """Answers a question once for all who wait, and one answer after another.
+    """Shares one computation among callers that arrive within ``delay()`` seconds.
 
-    Args:
-        delay: gives the seconds to wait for others before the work on an answer begins.
+    A cache could return data older than the signal that made a page refresh, which would then stay
+    on screen. Here the work starts only after every caller that gets its result has arrived.
     """
 
     def __init__(self, delay: Callable[[], float]) -> None:
         self._delay: Final = delay
         self._lock: Final = threading.Lock()
-        self._asked: Final[dict[Hashable, _Asked[T]]] = {}
+        self._groups: Final[dict[Hashable, _Group[T]]] = {}
 
-    def ask(self, question: Hashable, work: Callable[[], T]) -> T:
-        """Give what ``work`` returns, called after this call began, by this thread or another.
-
-        Raises:
-            Exception: what ``work`` raised, for everybody who waited.
-        """
+    def ask(self, key: Hashable, work: Callable[[], T]) -> T:
+        """Return the result, or raise the error, of a ``work()`` that starts after this call."""
         with self._lock:
-            asked = self._asked.setdefault(question, _Asked())
-            asked.by += 1
-            is_first = asked.following is None
-            answer = asked.following = asked.following or Future()
+            group = self._groups.setdefault(key, _Group())
+            group.waiters += 1
+            is_first = group.pending is None
+            future = group.pending = group.pending or Future()
         try:
             if is_first:
-                self._answer(asked, answer, work)
-            return answer.result()
+                self._run(group, future, work)
+            return future.result()
         finally:
             with self._lock:
-                asked.by -= 1
-                if not asked.by:
-                    del self._asked[question]
+                group.waiters -= 1
+                if not group.waiters:
+                    del self._groups[key]
 
-    def _answer(self, asked: _Asked[T], answer: Future[T], work: Callable[[], T]) -> None:
+    def _run(self, group: _Group[T], future: Future[T], work: Callable[[], T]) -> None:
         threading.Event().wait(self._delay())
-        with asked.turn:
+        with group.running:
             with self._lock:
-                asked.following = None  # whoever asks from now on may know of something newer
+                group.pending = None  # later callers may know of newer changes
             try:
-                answer.set_result(work())
-            except BaseException as error:  # noqa: BLE001 - the others must not wait for ever
-                answer.set_exception(error)
+                future.set_result(work())
+            except BaseException as error:  # noqa: BLE001 - or the other callers would hang
+                future.set_exception(error)

@@ -1,4 +1,4 @@
-"""No other site may make a logged-in browser change anything."""
+"""CSRF protection, security headers, trusted hosts and reverse proxies."""
 
 from __future__ import annotations
 
@@ -23,24 +23,27 @@ csrf = CSRFProtect()
 
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _OWN: Final = frozenset({"same-origin", "none"})
+_PREFIX: Final = re.compile(r"(/(?!\.\.?(/|$))[\w.~:@+=-]+)+", re.ASCII)
+"""A path that needs no quoting in a link or a cookie, and cannot name another site."""
+CONTENT_SECURITY_POLICY: Final = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:;"
+    " connect-src 'self'; font-src 'self'; form-action 'self'; base-uri 'none';"
+    " frame-ancestors 'none'"
+)
 
 
 class FormCookie(SecureCookieSessionInterface):
-    """The signed cookie that the form token is checked against; it says nothing of the login.
+    """The signed cookie that CSRF tokens are checked against. It is separate from the login."""
 
-    Behind TLS its name starts with ``__Host-``, which binds it to this host; on plain
-    http, which browsers do not let set such a cookie, it has a plain name.
-    """
-
-    def get_cookie_name(self, app: Flask) -> str:  # noqa: ARG002  # Flask calls it so
-        """Name it after the scheme of the request."""
+    def get_cookie_name(self, app: Flask) -> str:  # noqa: ARG002
+        """Use a secure prefix over TLS. Browsers reject one over plain HTTP."""
         return cookie_name("fencepost_form")
 
-    def get_cookie_secure(self, app: Flask) -> bool:  # noqa: ARG002  # likewise
-        """Keep it off plain http where there is TLS."""
+    def get_cookie_secure(self, app: Flask) -> bool:  # noqa: ARG002
+        """Set ``Secure`` over TLS."""
         return request.is_secure
 
-    def get_cookie_path(self, app: Flask) -> str:  # noqa: ARG002  # Flask passes it
+    def get_cookie_path(self, app: Flask) -> str:  # noqa: ARG002
         """Limit it to the dashboard's path."""
         return cookie_path()
 
@@ -60,13 +63,9 @@ def protect_forms(app: Flask) -> None:
 
 
 def refuse_foreign_origins() -> None:
-    """Refuse a change that a page of another site asks for.
+    """Reject writes from another site or an opaque origin with 403.
 
-    Browsers say where a request comes from; what says nothing is no browser, has
-    no cookie of ours, and needs the token all the same.
-
-    Raises:
-        Forbidden: the request comes from elsewhere, or hides where it comes from.
+    A request with neither header is not from a browser, and still needs a CSRF token.
     """
     if request.method in _SAFE_METHODS or request.blueprint == "api":
         return  # the API takes tokens and ignores cookies: there is nothing to abuse
@@ -79,26 +78,16 @@ def refuse_foreign_origins() -> None:
 
 
 def _is_ours(origin: str) -> bool:
-    found, ours = urlsplit(origin), urlsplit(request.host_url)
-    return (found.scheme, found.netloc) == (ours.scheme, ours.netloc)
+    theirs, ours = urlsplit(origin), urlsplit(request.host_url)
+    return (theirs.scheme, theirs.netloc) == (ours.scheme, ours.netloc)
 
 
 def _refuse_token(_error: CSRFError) -> Response:
-    return answer(403, "This form is out of date. Load the page again and repeat what you did.")
-
-
-# Headers that every answer carries: what a browser may load, keep and frame.
-
-CONTENT_SECURITY_POLICY: Final = (
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:;"
-    " connect-src 'self'; font-src 'self'; form-action 'self'; base-uri 'none';"
-    " frame-ancestors 'none'"
-)
-"""Nothing inline, nothing from elsewhere, and no exception to it."""
+    return answer(403, "This form is out of date. Reload the page and try again.")
 
 
 def add_headers(app: Flask) -> None:
-    """Add the headers to every answer, errors included."""
+    """Add security headers to every response, including errors."""
     app.after_request(_protect)
 
 
@@ -108,28 +97,18 @@ def _protect(response: Response) -> Response:
     response.headers["Referrer-Policy"] = "same-origin"
     response.headers["X-Robots-Tag"] = "noindex"
     if request.is_secure:
-        # On plain http browsers pass over it, and complain of it on every page.
+        # Over plain HTTP, browsers ignore this header and warn on every page.
         response.headers["Cross-Origin-Opener-Policy"] = "same-origin"
         response.headers["Strict-Transport-Security"] = "max-age=31536000"
-    # Pages show what only their reader may see. Fragments and static files say otherwise.
+    # Pages are private. Fragments and static files set their own policy.
     response.headers.setdefault("Cache-Control", "no-store")
     return response
 
 
-# How requests reach the dashboard: host names, reverse proxies and the connection.
-
-_PREFIX: Final = re.compile(r"(/(?!\.\.?(/|$))[\w.~:@+=-]+)+", re.ASCII)
-"""A path that needs no quoting in a link or a cookie, and cannot name another site."""
-
-
 def check_hosts(app: Flask, trusted: tuple[str, ...]) -> None:
-    """Refuse requests for any other host before anything looks at them.
+    """Reject untrusted hosts. IPv6 addresses go in brackets; a leading dot includes subdomains.
 
-    Flask's TRUSTED_HOSTS compares names up to their first colon, which no IPv6 address survives.
-
-    Args:
-        app: has no other check of the host yet.
-        trusted: names, IPv6 addresses in brackets; one that begins with a dot means its subdomains.
+    Flask's TRUSTED_HOSTS cuts names at the first colon, so it cannot handle IPv6 addresses.
     """
     addresses = {name.lower() for name in trusted if name.startswith("[")}
     names = [name for name in trusted if not name.startswith("[")]
@@ -174,5 +153,5 @@ def client_socket() -> socket.socket | None:
     WSGI has no way to ask for it and gunicorn's is undocumented, so callers must work without it.
     They use it only to free a thread early when a client is silent or gone.
     """
-    found = request.environ.get("gunicorn.socket")
-    return found if isinstance(found, socket.socket) else None
+    sock = request.environ.get("gunicorn.socket")
+    return sock if isinstance(sock, socket.socket) else None

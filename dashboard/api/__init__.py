@@ -1,13 +1,6 @@
-"""The HTTP API, version 1: what a page can do, a program can do here."""
+"""Version 1 of the HTTP API, which covers everything the dashboard can do."""
 
-from fencepost.dashboard.api import (  # noqa: F401  # importing them adds their routes
-    bulk,
-    deliveries,
-    events,
-    operations,
-    people,
-    subscriptions,
-)
+from fencepost.dashboard.api import bulk, deliveries, events, operations, people, subscriptions  # noqa: F401  # importing them adds their routes
 from fencepost.dashboard.api.routes import blueprint
 
 __all__ = ["blueprint"]

@@ -1,10 +1,10 @@
-"""Bulk replays: a draft with exact counts, then start, pause, resume, cancel."""
+"""Bulk replays and discards. Create a draft, check its counts, then start it."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from fencepost import objects, shapes
+from fencepost import shapes
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import Created, Listed, as_page, location, read_positions
@@ -14,6 +14,7 @@ from fencepost.dashboard.database import PREVIEW_TIMEOUT, transaction
 from fencepost.dashboard.names import read_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import Discard, Replay
+from fencepost.shapes import convert
 from fencepost.store import bulk
 
 
@@ -21,20 +22,20 @@ from fencepost.store import bulk
 @requires("viewer")
 @takes(shapes.Window)
 def list_replays() -> Listed[shapes.Replay]:
-    """List replays, the newest first, without drafts."""
+    """List replays, newest first, without drafts."""
     window = read_positions("replays")
     with transaction() as conn:
         page = bulk.list_started(
             conn, Replay, limit=window.limit, after=window.after, before=window.before
         )
-    return as_page(page, objects.replay_json, scope="replays")
+    return as_page(page, convert.replay_json, scope="replays")
 
 
 @blueprint.post("/replays")
 @requires("operator")
 @accepts(shapes.ReplayDraft)
 def draft_replay(body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
-    """Fix what would be sent again, and count it exactly; no delivery is touched."""
+    """Draft a replay and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
     with acting("replay.draft", asked=body, timeout=PREVIEW_TIMEOUT) as (conn, actor):
         draft = bulk.draft_replay(
@@ -46,45 +47,45 @@ def draft_replay(body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
             actor=actor,
         )
         parts = bulk.list_parts(conn, draft.id)
-    place = f"/api/v1/replays/{draft.id}"
-    return objects.detailed_replay_json(draft, parts), 201, location(place)
+    path = f"/api/v1/replays/{draft.id}"
+    return convert.detailed_replay_json(draft, parts), 201, location(path)
 
 
 @blueprint.get("/replays/<replay_id>")
 @requires("viewer")
 def read_replay(replay_id: str) -> shapes.DetailedReplay:
-    """Give a replay, what came of it so far, and the subscriptions with the most of it."""
-    wanted = read_id(replay_id, "replay")
+    """Get a replay, its progress and its largest subscriptions."""
+    id_ = read_id(replay_id, "replay")
     with transaction() as conn:
-        found = bulk.get(conn, Replay, wanted)
-        parts = bulk.list_parts(conn, wanted)
-    return objects.detailed_replay_json(found, parts)
+        replay = bulk.get(conn, Replay, id_)
+        parts = bulk.list_parts(conn, id_)
+    return convert.detailed_replay_json(replay, parts)
 
 
 @blueprint.post("/replays/<replay_id>/start")
 @requires("operator")
 @accepts(shapes.ReplayStart)
 def start_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
-    """Start a draft; workers do the rest, and starting it again changes nothing."""
-    wanted = read_id(replay_id, "replay")
-    with acting("replay.start", wanted, asked=body) as (conn, actor):
-        found = bulk.start_replay(
+    """Start a drafted replay. Starting it again has no effect."""
+    id_ = read_id(replay_id, "replay")
+    with acting("replay.start", id_, asked=body) as (conn, actor):
+        replay = bulk.start_replay(
             conn,
-            wanted,
+            id_,
             actor=actor,
             reason=body.get("reason"),
             rate=body.get("rate_per_second"),
             newest_first=_is_newest_first(body),
             confirm=body.get("confirm"),
         )
-    return objects.replay_json(found)
+    return convert.replay_json(replay)
 
 
 @blueprint.post("/replays/<replay_id>/pause")
 @requires("operator")
 @accepts()
 def pause_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
-    """Stop requeueing; what is requeued already is sent."""
+    """Pause a replay. Deliveries that are already requeued are still sent."""
     return _move("pause", replay_id, body)
 
 
@@ -92,7 +93,7 @@ def pause_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
 @requires("operator")
 @accepts()
 def resume_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
-    """Go on with a paused replay."""
+    """Resume a paused replay."""
     return _move("resume", replay_id, body)
 
 
@@ -100,7 +101,7 @@ def resume_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
 @requires("operator")
 @accepts()
 def cancel_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
-    """End a replay, or drop a draft."""
+    """Cancel a replay or its draft."""
     return _move("cancel", replay_id, body)
 
 
@@ -110,73 +111,65 @@ def _is_newest_first(body: dict[str, Any]) -> bool | None:
 
 
 def _move(verb: bulk.Move, replay_id: str, body: dict[str, Any]) -> shapes.Replay:
-    wanted = read_id(replay_id, "replay")
-    with acting(f"replay.{verb}", wanted, asked=body) as (conn, actor):
-        found = bulk.move(conn, Replay, wanted, verb, actor=actor)
-    return objects.replay_json(found)
-
-
-# Bulk discards: a draft with exact counts, then start, cancel.
+    id_ = read_id(replay_id, "replay")
+    with acting(f"replay.{verb}", id_, asked=body) as (conn, actor):
+        replay = bulk.move(conn, Replay, id_, verb, actor=actor)
+    return convert.replay_json(replay)
 
 
 @blueprint.get("/discards")
 @requires("viewer")
 @takes(shapes.Window)
 def list_discards() -> Listed[shapes.Discard]:
-    """List discards, the newest first, without drafts."""
+    """List discards, newest first, without drafts."""
     window = read_positions("discards")
     with transaction() as conn:
         page = bulk.list_started(
             conn, Discard, limit=window.limit, after=window.after, before=window.before
         )
-    return as_page(page, objects.discard_json, scope="discards")
+    return as_page(page, convert.discard_json, scope="discards")
 
 
 @blueprint.post("/discards")
 @requires("operator")
 @accepts(shapes.Draft)
 def draft_discard(body: dict[str, Any]) -> Created[shapes.Discard]:
-    """Fix what would be given up, and count it exactly; no delivery is touched."""
+    """Draft a discard and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
     with acting("discard.draft", asked=body, timeout=PREVIEW_TIMEOUT) as (conn, actor):
         draft = bulk.draft_discard(conn, scope, reason=body.get("reason"), actor=actor)
-    return objects.discard_json(draft), 201, location(f"/api/v1/discards/{draft.id}")
+    return convert.discard_json(draft), 201, location(f"/api/v1/discards/{draft.id}")
 
 
 @blueprint.get("/discards/<discard_id>")
 @requires("viewer")
 def read_discard(discard_id: str) -> shapes.Discard:
-    """Give a discard as it stands."""
-    wanted = read_id(discard_id, "discard")
+    """Get a discard and its progress."""
+    id_ = read_id(discard_id, "discard")
     with transaction() as conn:
-        found = bulk.get(conn, Discard, wanted)
-    return objects.discard_json(found)
+        discard = bulk.get(conn, Discard, id_)
+    return convert.discard_json(discard)
 
 
 @blueprint.post("/discards/<discard_id>/start")
 @requires("operator")
 @accepts(shapes.Start)
 def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
-    """Start a draft; workers do the rest, and starting it again changes nothing."""
-    wanted = read_id(discard_id, "discard")
-    with acting("discard.start", wanted, asked=body) as (conn, actor):
-        found = bulk.start(
-            conn,
-            Discard,
-            wanted,
-            actor=actor,
-            reason=body.get("reason"),
-            confirm=body.get("confirm"),
+    """Start a drafted discard. Starting it again has no effect."""
+    id_ = read_id(discard_id, "discard")
+    with acting("discard.start", id_, asked=body) as (conn, actor):
+        discard = bulk.start(
+            conn, Discard, id_, actor=actor, reason=body.get("reason"), confirm=body.get("confirm")
         )
-    return objects.discard_json(found)
+    return convert.discard_json(discard)
 
 
 @blueprint.post("/discards/<discard_id>/cancel")
 @requires("operator")
 @accepts()
 def cancel_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
-    """Drop a draft, or end a discard; what is given up already stays so."""
-    wanted = read_id(discard_id, "discard")
-    with acting("discard.cancel", wanted, asked=body) as (conn, actor):
-        found = bulk.move(conn, Discard, wanted, "cancel", actor=actor)
-    return objects.discard_json(found)
+    """Cancel a discard or its draft. Deliveries already discarded stay discarded."""
+    id_ = read_id(discard_id, "discard")
+    with acting("discard.cancel", id_, asked=body) as (conn, actor):
+        discard = bulk.move(conn, Discard, id_, "cancel", actor=actor)
+    return convert.discard_json(discard)

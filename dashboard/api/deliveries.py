@@ -1,4 +1,4 @@
-"""Deliveries: the list, one of them, its timeline, and what can be done to it."""
+"""Deliveries, their attempts and payloads, the dead letter queue, and search."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from flask import g, request
 
-from fencepost import objects, shapes
+from fencepost import shapes
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import Listed, as_page, read_positions
@@ -21,11 +21,10 @@ from fencepost.dashboard.revealing import reveal
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import LONGEST_TEXT, DeliveryFilter
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
+from fencepost.shapes import convert
 from fencepost.store import deliveries, timelines
 from fencepost.store.backlog import read_groups
-from fencepost.store.deliveries import look_up
 from fencepost.store.events import get_event
-from fencepost.store.timelines import read_story
 from fencepost.text import check_line
 
 
@@ -33,9 +32,9 @@ from fencepost.text import check_line
 @requires("viewer")
 @takes(shapes.DeliveryQuery)
 def list_deliveries() -> Listed[shapes.Delivery]:
-    """List deliveries by age; those of the DLQ alone by the moment at which they entered it.
+    """List deliveries by creation time, or dead letters by when they entered the DLQ.
 
-    Where no index tells which ones match, a page may be short, or empty, and have a next one.
+    If no index covers the filter, a page may be short or empty and still have a next page.
     """
     also = ("sort", "limit", "after", "before")
     scope = DeliveryFilter.from_params(request.args.to_dict(flat=False), also=also)
@@ -43,8 +42,8 @@ def list_deliveries() -> Listed[shapes.Delivery]:
     if order not in {"newest", "oldest"}:
         raise InvalidInputError("sort", "sort is newest or oldest")
     is_oldest_first = order == "oldest"
-    mark = f"{scope.fingerprint()} {order}" if is_oldest_first else scope.fingerprint()
-    window = read_positions(mark)
+    cursor_scope = f"{scope.fingerprint()} {order}" if is_oldest_first else scope.fingerprint()
+    window = read_positions(cursor_scope)
     with transaction() as conn:
         page = deliveries.list_deliveries(
             conn,
@@ -54,85 +53,82 @@ def list_deliveries() -> Listed[shapes.Delivery]:
             before=window.before,
             is_oldest_first=is_oldest_first,
         )
-    return as_page(page, objects.delivery_json, scope=mark)
+    return as_page(page, convert.delivery_json, scope=cursor_scope)
 
 
 @blueprint.get("/deliveries/<delivery_id>")
 @requires("viewer")
 def read_delivery(delivery_id: str) -> shapes.Delivery:
-    """Give one delivery."""
-    wanted = read_id(delivery_id, "delivery")
+    """Get a delivery."""
+    id_ = read_id(delivery_id, "delivery")
     with transaction() as conn:
-        found = deliveries.get_delivery(conn, wanted)
-    return objects.delivery_json(found)
+        delivery = deliveries.get_delivery(conn, id_)
+    return convert.delivery_json(delivery)
 
 
 @blueprint.get("/deliveries/<delivery_id>/timeline")
 @requires("viewer")
 def read_timeline(delivery_id: str) -> shapes.Timeline:
-    """Give the trail of a delivery, what it makes of the time, refused late writes, and why."""
-    wanted = read_id(delivery_id, "delivery")
+    """Get a delivery's history and an explanation of its state."""
+    id_ = read_id(delivery_id, "delivery")
     with transaction() as conn:
-        story = read_story(conn, wanted)
-    return objects.timeline_json(story.timeline, story.explanation)
+        story = timelines.read_story(conn, id_)
+    return convert.timeline_json(story.timeline, story.explanation)
 
 
 @blueprint.post("/deliveries/<delivery_id>/replay")
 @requires("operator")
 @accepts(shapes.Because)
 def replay_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
-    """Send a delivery again: one that waits at once, one that is finished with a fresh budget."""
-    wanted = read_id(delivery_id, "delivery")
-    with acting("delivery.replay", wanted, asked=body) as (conn, actor):
-        found = deliveries.replay_delivery(conn, wanted, actor=actor, reason=body.get("reason"))
-    return objects.delivery_json(found)
+    """Send a waiting delivery now, or resend a finished one with a new set of attempts."""
+    id_ = read_id(delivery_id, "delivery")
+    with acting("delivery.replay", id_, asked=body) as (conn, actor):
+        delivery = deliveries.replay_delivery(conn, id_, actor=actor, reason=body.get("reason"))
+    return convert.delivery_json(delivery)
 
 
 @blueprint.post("/deliveries/<delivery_id>/discard")
 @requires("operator")
 @accepts(shapes.Because)
 def discard_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
-    """Give a delivery up; nothing is deleted, and bulk replays pass over it."""
-    wanted = read_id(delivery_id, "delivery")
-    with acting("delivery.discard", wanted, asked=body) as (conn, actor):
-        found = deliveries.discard_delivery(conn, wanted, actor=actor, reason=body.get("reason"))
-    return objects.delivery_json(found)
-
-
-# What went out and what came back: a delivery's payload, and one attempt at it.
+    """Discard a delivery. Nothing is deleted, but bulk replays skip it."""
+    id_ = read_id(delivery_id, "delivery")
+    with acting("delivery.discard", id_, asked=body) as (conn, actor):
+        delivery = deliveries.discard_delivery(conn, id_, actor=actor, reason=body.get("reason"))
+    return convert.delivery_json(delivery)
 
 
 @blueprint.get("/deliveries/<delivery_id>/attempts/<number>")
 @requires("viewer")
 def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
-    """Give one attempt: its request, its rows of the trail and, to operators, the kept answer."""
-    wanted, which = read_id(delivery_id, "delivery"), read_attempt_number(number)
+    """Get an attempt's request, its trail rows and, for operators, the stored response."""
+    id_, attempt = read_id(delivery_id, "delivery"), read_attempt_number(number)
     response, fault = None, None
     with transaction() as conn:
-        story = read_story(conn, wanted, limit=1)
-        rows = timelines.read_attempt(conn, wanted, which)
+        story = timelines.read_story(conn, id_, limit=1)
+        rows = timelines.read_attempt(conn, id_, attempt)
         event = get_event(conn, story.delivery.event_id)
         if g.actor.role.may(Role.OPERATOR):
             try:
-                response = timelines.open_response(conn, runtime().endpoint_keyring, wanted, which)
+                response = timelines.open_response(conn, runtime().endpoint_keyring, id_, attempt)
             except (KeyUnavailableError, UndecryptableError) as error:
                 fault = f"The answer cannot be opened: {error}."
     exchange = read_exchange(
         rows,
-        which,
+        attempt,
         delivery=story.delivery,
         event=event,
         subscription=story.about.subscription,
         response=response,
     )
     return {
-        "delivery_id": str(wanted),
-        "attempt": which,
+        "delivery_id": str(id_),
+        "attempt": attempt,
         "url": exchange.url,
         "ip": exchange.ip,
         "headers": list(exchange.headers),
         "steps": {step.name: step.ms for step in exchange.steps},
-        "rows": [objects.row_json(row) for row in rows],
+        "rows": [convert.row_json(row) for row in rows],
         "response": None if response is None else _response_json(response),
         "response_fault": fault,
     }
@@ -142,16 +138,16 @@ def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
 @requires("operator")
 @accepts()
 def reveal_payload(delivery_id: str, body: dict[str, object]) -> shapes.Payload:
-    """Give the payload exactly as it was published; who asked is in the log of actions first."""
+    """Get the original payload. Access is first recorded in the audit log."""
     del body
-    found = reveal(read_id(delivery_id, "delivery"))
+    revealed = reveal(read_id(delivery_id, "delivery"))
     return {
-        "event_id": str(found.event.id),
-        "event_type": found.event.event_type,
-        "content_type": found.event.content_type,
-        "bytes": len(found.payload),
-        "sha256": hashlib.sha256(found.payload).hexdigest(),
-        "payload_base64": base64.b64encode(found.payload).decode(),
+        "event_id": str(revealed.event.id),
+        "event_type": revealed.event.event_type,
+        "content_type": revealed.event.content_type,
+        "bytes": len(revealed.payload),
+        "sha256": hashlib.sha256(revealed.payload).hexdigest(),
+        "payload_base64": base64.b64encode(revealed.payload).decode(),
     }
 
 
@@ -164,36 +160,23 @@ def _response_json(response: timelines.Response) -> shapes.Answer:
     }
 
 
-# Where to begin: what the dead letters died of, and what an id or a name belongs to.
-
-
 @blueprint.get("/dlq")
 @requires("viewer")
 @takes(shapes.DeadQuery)
 def group_dead_letters() -> shapes.DeadGroups:
-    """Group the dead letters that nobody gave up by subscription, error and status."""
+    """Group dead letters by subscription, error and status, excluding discarded ones."""
     scope = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     with transaction(timeout=PREVIEW_TIMEOUT) as conn:
-        found = read_groups(conn, scope)
-    return objects.dead_groups_json(found)
+        groups = read_groups(conn, scope)
+    return convert.dead_groups_json(groups)
 
 
 @blueprint.get("/search")
 @requires("viewer")
 @takes(shapes.SearchQuery)
 def search() -> shapes.FoundThings:
-    """Find things by id, idempotency key or name, or by how one of them begins."""
+    """Search by id, idempotency key or name, or a prefix of one."""
     text = check_line(request.args["q"], field="q", longest=LONGEST_TEXT)
     with transaction() as conn:
-        found = look_up(conn, text)
-    return {
-        "data": [
-            {
-                "kind": each.kind,
-                "id": each.id,
-                "label": each.label,
-                "at": objects.moment(each.at),
-            }
-            for each in found
-        ]
-    }
+        results = deliveries.look_up(conn, text)
+    return {"data": [convert.to_shape(shapes.Found, result) for result in results]}

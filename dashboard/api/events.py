@@ -1,4 +1,4 @@
-"""Events, as they can be read back from the moment of their 202."""
+"""Publish events, singly or in NDJSON batches, and read or erase them."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from typing import Any, Final, NoReturn
 from flask import request
 
 from fencepost import events as payloads
-from fencepost import events as traces
-from fencepost import objects, shapes
+from fencepost import shapes
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.errors import LineError, ProblemError, TooManyLinesError, describe
 from fencepost.dashboard.api.requests import accepts, carries, read_body
@@ -29,61 +28,60 @@ from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import IdempotencyConflictError, InvalidInputError, NotFoundError
 from fencepost.publish import NewEvent, Published, publish_sealed_many
+from fencepost.shapes import convert
 from fencepost.store import deliveries, events
-from fencepost.store.deliveries import get_delivery
+
+NDJSON: Final = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})
+_FORMS: Final = frozenset({"application/x-www-form-urlencoded", "multipart/form-data"})
+_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(/|$)", re.IGNORECASE)
+_EVENT_PREFIX: Final = re.compile(r"event (\d+): ")
+"""The prefix with which ``publish_sealed_many`` identifies an invalid event in a batch."""
+_TIMEOUT: Final = "15s"
+"""Statement timeout. A batch may wait for earlier ones that use the same idempotency keys."""
+MAX_LINES: Final = 1000
+FIELDS: Final = frozenset(
+    {"event_type", "payload", "payload_base64", "content_type", "idempotency_key"}
+)
+_SPACE = re.compile(r"[ \t\r\n]*")
+_BLANK = re.compile(rb"[ \t\r\n]*")
+_DELIVERY_HEADER: Final = "Fencepost-Delivery"
 
 
 @blueprint.get("/events/<event_id>")
 @requires("viewer")
 def read_event(event_id: str) -> shapes.Event:
-    """Give one event; ``deliveries`` is null until it has met its subscriptions."""
-    wanted = read_id(event_id, "event")
+    """Get an event. ``deliveries`` is null until it has been fanned out."""
+    id_ = read_id(event_id, "event")
     with transaction() as conn:
-        event = events.get_event(conn, wanted)
-        found = deliveries.list_of_event(conn, wanted) if event.is_fanned_out else []
-    return objects.event_json(event, found)
+        event = events.get_event(conn, id_)
+        rows = deliveries.list_of_event(conn, id_) if event.is_fanned_out else []
+    return convert.event_json(event, rows)
 
 
 @blueprint.post("/events/<event_id>/erase")
 @requires("admin")
 @accepts(shapes.Because)
 def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
-    """Delete an event's payload and the answers to it, for good; its deliveries' timelines stay."""
-    wanted = read_id(event_id, "event")
-    with acting("event.erase", wanted, asked=body) as (conn, actor):
-        event = events.erase_event(conn, wanted, actor=actor, reason=body.get("reason"))
-        found = deliveries.list_of_event(conn, wanted)
-    return objects.event_json(event, found)
-
-
-# The HTTP door for producers: one event as a raw body, or a batch of them as NDJSON.
-
-NDJSON: Final = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})
-
-_FORMS: Final = frozenset({"application/x-www-form-urlencoded", "multipart/form-data"})
-
-_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(/|$)", re.IGNORECASE)
-
-_PLACE: Final = re.compile(r"event (\d+): ")
-"""How ``publish_sealed_many`` begins what it says of one event of several."""
-
-_TIMEOUT: Final = "15s"
-"""For the statement: a batch waits for those before it that use the same idempotency keys."""
+    """Permanently delete an event's payload and stored responses. Timelines are kept."""
+    id_ = read_id(event_id, "event")
+    with acting("event.erase", id_, asked=body) as (conn, actor):
+        event = events.erase_event(conn, id_, actor=actor, reason=body.get("reason"))
+        rows = deliveries.list_of_event(conn, id_)
+    return convert.event_json(event, rows)
 
 
 @blueprint.post("/events/<type:event_type>")
 @requires("operator")
 @carries(
     {payloads.JSON: Any, "*/*": shapes.Opaque},
-    headers={"Idempotency-Key": shapes.IdempotencyKey, traces.HEADER: shapes.TraceParent},
+    headers={"Idempotency-Key": shapes.IdempotencyKey, payloads.HEADER: shapes.TraceParent},
 )
 def publish_event(event_type: str) -> Accepted[shapes.Published]:
-    """Publish one event: the body is its payload, byte for byte.
+    """Publish one event. The body is its payload, byte for byte.
 
-    ``Content-Type`` is the payload's, ``application/json`` where there is none; ``Idempotency-Key``
-    makes posting again safe, and the event's requests carry on the trace that ``traceparent``
-    names. The answer, 202, comes after the commit. JSON with a form's content type, as ``curl -d``
-    sends it, is taken as ``application/json``.
+    ``Content-Type`` defaults to ``application/json``. JSON sent with a form content type, as by
+    ``curl -d``, is also treated as ``application/json``. ``Idempotency-Key`` makes retries safe,
+    and ``traceparent`` is propagated to deliveries. The 202 is sent after the commit.
     """
     refuse_own_deliveries()
     producer = runtime().producer()
@@ -93,7 +91,7 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
     content_type, key = _content_type(), _idempotency_key()
     body = read_body(producer.max_payload_bytes)
     if not body:
-        raise ProblemError(400, "The body is empty; it is the payload.", code="empty_body")
+        raise ProblemError(400, "The body is empty; send the payload in it.", code="empty_body")
     if request.mimetype in _FORMS and payloads.looks_like_json(body):
         content_type = payloads.JSON
     with transaction(timeout=_TIMEOUT) as conn:
@@ -106,9 +104,9 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
 
 @blueprint.post("/events")
 @requires("operator")
-@carries(dict.fromkeys(sorted(NDJSON), shapes.Batch), headers={traces.HEADER: shapes.TraceParent})
+@carries(dict.fromkeys(sorted(NDJSON), shapes.Batch), headers={payloads.HEADER: shapes.TraceParent})
 def publish_batch() -> Accepted[shapes.PublishedBatch]:
-    """Publish up to 1,000 events, one JSON object a line: all of them, or none."""
+    """Publish up to 1,000 events atomically, one JSON object per line."""
     refuse_own_deliveries()
     if request.mimetype not in NDJSON:
         message = (
@@ -137,10 +135,10 @@ def publish_batch() -> Accepted[shapes.PublishedBatch]:
 
 
 def _at_line(entries: Sequence[Entry], error: Exception) -> ProblemError:
-    """Name the line that an event of the batch came in: blank lines count, events do not know."""
-    found, problem = _PLACE.match(str(error)), describe(error)
-    entry = entries[int(found[1]) - 1] if found else entries[0]
-    detail = problem.detail[found.end() :] if found else problem.detail
+    """Replace the event's index in an error with its line number, which counts blank lines."""
+    prefix, problem = _EVENT_PREFIX.match(str(error)), describe(error)
+    entry = entries[int(prefix[1]) - 1] if prefix else entries[0]
+    detail = problem.detail[prefix.end() :] if prefix else problem.detail
     return ProblemError(
         problem.status,
         f"Line {entry.line}: {detail}",
@@ -151,13 +149,13 @@ def _at_line(entries: Sequence[Entry], error: Exception) -> ProblemError:
 
 
 def _content_type() -> str:
-    """Read the payload's type from the header, where a type that is not accepted is a 415."""
-    found = request.headers.get("Content-Type", payloads.JSON)
+    """Return the payload's content type, or fail with 415 if it is not accepted."""
+    value = request.headers.get("Content-Type", payloads.JSON)
     try:
-        payloads.check_content_type(found)
+        payloads.check_content_type(value)
     except InvalidInputError as error:
         raise ProblemError(415, str(error), field="Content-Type") from None
-    return found
+    return value
 
 
 def _idempotency_key() -> str | None:
@@ -171,42 +169,50 @@ def _idempotency_key() -> str | None:
 
 
 def _traceparent() -> str | None:
-    """Read the trace of the request; the standard has one that is not valid ignored."""
-    found = request.headers.get(traces.HEADER, "")
-    return found if traces.is_traceparent(found) else None
+    """Return the ``traceparent`` header. The standard requires ignoring an invalid one."""
+    value = request.headers.get(payloads.HEADER, "")
+    return value if payloads.is_traceparent(value) else None
 
 
 def _as_json(published: Published) -> shapes.Published:
     return {"id": str(published.id), "duplicate": published.duplicate}
 
 
-# Read a batch of events, one JSON object a line, without touching a byte of their payloads.
+def refuse_own_deliveries() -> None:
+    """Reject requests from this installation's own workers, which would loop forever.
 
-MAX_LINES: Final = 1000
-DEFAULT_CONTENT_TYPE: Final = "application/json"
-FIELDS: Final = frozenset(
-    {"event_type", "payload", "payload_base64", "content_type", "idempotency_key"}
-)
+    The status is 403, so the delivery is dead-lettered without retries.
+    """
+    delivery_id = parse_id(request.headers.get(_DELIVERY_HEADER, ""))
+    if delivery_id is None:
+        return
+    try:
+        with transaction() as conn:
+            deliveries.get_delivery(conn, delivery_id)
+    except NotFoundError:
+        return  # another installation is allowed to publish here
+    message = "This delivery came from this Fencepost itself. Publishing it would loop forever."
+    raise ProblemError(403, message, code="loop", field=_DELIVERY_HEADER)
 
-_SPACE = re.compile(r"[ \t\r\n]*")
-_BLANK = re.compile(rb"[ \t\r\n]*")
+
+# NDJSON parsing that preserves each payload's exact bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One event of the batch, as its line says it; only its shape has been judged."""
+    """One parsed line of a batch. Only its structure has been validated."""
 
     line: int
     event_type: str
     content_type: str
     payload: bytes = field(repr=False)
-    """The exact source bytes of the value of ``payload``, or what ``payload_base64`` holds."""
+    """The source bytes of ``payload``, or the decoded ``payload_base64``."""
     idempotency_key: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A member of a JSON object: its value, and where that stands in the text."""
+    """A JSON object member's value and its offsets in the text."""
 
     value: object
     start: int
@@ -214,14 +220,10 @@ class Member:
 
 
 def read_entries(body: bytes) -> list[Entry]:
-    r"""Read every line of a batch.
+    """Parse a batch, or raise ``LineError`` or ``TooManyLinesError``.
 
-    Lines end with ``\n`` or ``\r\n``; the last one need not. Blank lines are passed over, but
-    those between others count as lines. A byte order mark before the first is ignored.
-
-    Raises:
-        LineError: a line is no object of the fields above; it says which and why.
-        TooManyLinesError: there are more than 1,000.
+    Lines end with LF or CRLF, which is optional on the last one. Blank lines are skipped, but count
+    as lines unless they are trailing. A leading byte order mark is ignored.
     """
     entries: list[Entry] = []
     body = body.removeprefix(codecs.BOM_UTF8)
@@ -255,26 +257,26 @@ def _entry(number: int, line: bytes) -> Entry:
         message = f"{error.msg} at character {error.pos + 1}."
         raise LineError(number, "body", message, parses=False) from None
     except DuplicateKeyError as error:
-        raise LineError(number, error.key, "this field is there twice.") from None
+        raise LineError(number, error.key, "this field appears twice.") from None
     if unknown := sorted(members.keys() - FIELDS):
         raise LineError(number, unknown[0], "there is no such field.")
     return Entry(
         line=number,
         event_type=_text(number, members, "event_type"),
-        content_type=_text(number, members, "content_type", default=DEFAULT_CONTENT_TYPE),
+        content_type=_text(number, members, "content_type", default=payloads.JSON),
         payload=_payload(number, members, text),
         idempotency_key=_key(number, members),
     )
 
 
 def _payload(number: int, members: Mapping[str, Member], text: str) -> bytes:
-    found, encoded = members.get("payload"), members.get("payload_base64")
-    if (found is None) == (encoded is None):
+    member, encoded = members.get("payload"), members.get("payload_base64")
+    if (member is None) == (encoded is None):
         message = "give either payload or payload_base64."
         raise LineError(number, "payload", message)
-    if found is not None:
+    if member is not None:
         # Strict decoding loses nothing, so encoding the slice again gives its source bytes.
-        return text[found.start : found.end].encode("utf-8")
+        return text[member.start : member.end].encode("utf-8")
     try:
         return base64.b64decode(_text(number, members, "payload_base64"), validate=True)
     except (binascii.Error, ValueError):
@@ -294,14 +296,14 @@ def _text(number: int, members: Mapping[str, Member], name: str, default: str | 
 
 
 def _key(number: int, members: Mapping[str, Member]) -> str | None:
-    found = members.get("idempotency_key")
-    if found is None or found.value is None:
+    member = members.get("idempotency_key")
+    if member is None or member.value is None:
         return None
     return _text(number, members, "idempotency_key")
 
 
 class DuplicateKeyError(Exception):
-    """An object names one of its members twice."""
+    """A JSON object has a duplicate key."""
 
     def __init__(self, key: str) -> None:
         super().__init__(key)
@@ -309,15 +311,10 @@ class DuplicateKeyError(Exception):
 
 
 def scan_object(text: str) -> dict[str, Member]:
-    """Find the members of the one JSON object that ``text`` is, with their places.
+    """Parse exactly one JSON object and return its members with their offsets.
 
-    Every key and value is read by ``json`` itself, so this agrees with it on what JSON is;
-    only the braces, colons and commas between them are read here.
-
-    Raises:
-        json.JSONDecodeError: it is no JSON object, or something follows it.
-        DuplicateKeyError: two members have one name.
-        RecursionError: a value is nested more deeply than Python's stack allows.
+    ``json`` parses the keys and values; only the punctuation between them is handled here. Raises
+    ``JSONDecodeError``, ``DuplicateKeyError`` or, for deep nesting, ``RecursionError``.
     """
     members: dict[str, Member] = {}
     for key, member in _walk(text):
@@ -350,12 +347,12 @@ def _walk(text: str) -> Iterator[tuple[str, Member]]:
 
 
 def _skip(text: str, at: int) -> int:
-    found = _SPACE.match(text, at)
-    return found.end() if found else at
+    space = _SPACE.match(text, at)
+    return space.end() if space else at
 
 
 def _expect(text: str, at: int, mark: str, message: str) -> int:
-    """Step over ``mark`` and the white space behind it."""
+    """Skip ``mark`` and any whitespace after it."""
     if text[at : at + 1] != mark:
         raise json.JSONDecodeError(message, text, at)
     return _skip(text, at + 1)
@@ -370,39 +367,14 @@ def _value(text: str, at: int) -> tuple[object, int]:
 
 
 class _ConstantError(Exception):
-    """Python's JSON has NaN and Infinity; RFC 8259 has not."""
+    """NaN or Infinity, which Python accepts but RFC 8259 does not."""
 
 
 def _refuse_constant(_name: str) -> NoReturn:
     raise _ConstantError
 
 
-# A number is never looked at, so it is not made: 5,000 digits cost nothing and overflow nothing.
+# Numeric values are never used. Not converting them makes even 5,000 digits cheap and safe.
 _DECODER: Final = json.JSONDecoder(
-    parse_constant=_refuse_constant,
-    parse_int=lambda _digits: 0,
-    parse_float=lambda _digits: 0.0,
+    parse_constant=_refuse_constant, parse_int=lambda _digits: 0, parse_float=lambda _digits: 0.0
 )
-
-
-# A delivery of ours must not publish here: its event would be delivered, and publish again.
-
-_HEADER: Final = "Fencepost-Delivery"
-
-
-def refuse_own_deliveries() -> None:
-    """Refuse a request that a worker of this database sent, by whatever address it came here.
-
-    Raises:
-        ProblemError: 403, which ends such a delivery at once.
-    """
-    sent = parse_id(request.headers.get(_HEADER, ""))
-    if sent is None:
-        return
-    try:
-        with transaction() as conn:
-            get_delivery(conn, sent)
-    except NotFoundError:
-        return  # of another Fencepost, which may well publish here
-    message = "This is a delivery of this Fencepost itself: publishing it again would never end."
-    raise ProblemError(403, message, code="loop", field=_HEADER)

@@ -1,4 +1,4 @@
-"""The OpenAPI document: what the routes declare, in the words that other programs read."""
+"""The OpenAPI document, generated from the route declarations."""
 
 from __future__ import annotations
 
@@ -19,40 +19,40 @@ from fencepost.dashboard.api.errors import CODES, MEDIA_TYPE, title_of
 from fencepost.dashboard.api.requests import parameters_of
 from fencepost.dashboard.api.responses import answers_of
 from fencepost.dashboard.auth import PUBLIC, Role, declared_role, requires
-from fencepost.shapes import Fault
-from fencepost.shapes.values import EventType, Id, Number
+from fencepost.shapes import EventType, Fault, Id, Number
 
 Document = dict[str, Any]
 View = Callable[..., Any]
 
 _JSON: Final = "application/json"
 _INTRODUCTION: Final = """\
-Everything but `/healthz` and `/readyz` needs a token: `Authorization: Bearer <token>`; `fencepost
-token create` makes one. Its role says what it may do.
+All routes except `/healthz` and `/readyz` require `Authorization: Bearer <token>`. Create a token
+with `fencepost token create`. Its role determines what it can do.
 
-**Errors** are problem documents (RFC 9457). A program branches on `code`, a person reads `detail`.
-429 and 503 say in `Retry-After` how many seconds to wait; nothing was changed.
+**Errors** are RFC 9457 problem documents with a stable `code` and a human-readable `detail`.
+After a 429 or 503 nothing was changed, and `Retry-After` has the number of seconds to wait.
 
-**Lists** come in parts: give `next` as `after`, or `prev` as `before`, with the same filters.
+**Lists** are paginated. Pass `next` as `after`, or `prev` as `before`, with the same filters.
 
-**Publishing** with an idempotency key can be repeated until an answer comes: there is one event.
+**Publishing** with an idempotency key is safe to retry: only one event is created.
 """
 _HEADERS: Final[Mapping[int, Document]] = {
-    201: {"Location": ("where it is from now on", {"type": "string", "format": "uri-reference"})},
+    201: {"Location": ("URL of the new resource", {"type": "string", "format": "uri-reference"})},
     401: {"WWW-Authenticate": ("the scheme to use", {"type": "string"})},
     429: {"Retry-After": ("seconds to wait", {"type": "integer", "minimum": 0})},
     503: {"Retry-After": ("seconds to wait", {"type": "integer", "minimum": 0})},
 }
-_PLACES: Final[Mapping[str, Any]] = {"event_type": EventType, "number": Number}
-"""What stands in a path, other than ids."""
-_NAMES: Final = {"event_id": "event", "event_type": "event"}
-"""Paths that differ in such a name alone are one to OpenAPI, and have one name for it."""
-_PLACE: Final = re.compile(r"<(?:\w+:)?(\w+)>")
+_PATH_TYPES: Final[Mapping[str, Any]] = {"event_type": EventType, "number": Number}
+_PATH_ALIASES: Final = {"event_id": "event", "event_type": "event"}
+"""OpenAPI treats paths that differ only in parameter names as one, so they must share a name."""
+_PLACEHOLDER: Final = re.compile(r"<(?:\w+:)?(\w+)>")
+
+blueprint = Blueprint("openapi", __name__)
 
 
 @lru_cache(maxsize=1)
 def describe_api(app: Flask) -> Document:
-    """Give the document of all routes that are for programs; it takes a tenth of a second once."""
+    """Build the OpenAPI document. Cached because it takes about 0.1 s."""
     paths: dict[str, Document] = {}
     tags: dict[str, str | None] = {}
     schemas = _Schemas()
@@ -60,7 +60,7 @@ def describe_api(app: Flask) -> Document:
     for rule in sorted(rules, key=lambda rule: rule.rule):
         view = app.view_functions[rule.endpoint]
         tags[_tag(view)] = inspect.getdoc(sys.modules[view.__module__])
-        path = paths.setdefault(_PLACE.sub(_in_braces, rule.rule), {})
+        path = paths.setdefault(_PLACEHOLDER.sub(_in_braces, rule.rule), {})
         for method in (rule.methods or set()) - {"HEAD", "OPTIONS"}:
             path[method.lower()] = _operation(rule, view, schemas)
     return {
@@ -68,40 +68,35 @@ def describe_api(app: Flask) -> Document:
         "info": {"title": "Fencepost", "version": __version__, "description": _INTRODUCTION},
         "servers": [{"url": "/"}],
         "security": [{"token": []}],
-        "tags": [{"name": name, "description": told} for name, told in sorted(tags.items())],
+        "tags": [{"name": name, "description": text} for name, text in sorted(tags.items())],
         "paths": paths,
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
             "responses": {code: _problem(status, schemas) for status, code in CODES.items()},
-            "schemas": schemas.found,
+            "schemas": schemas.components,
         },
     }
 
 
 def is_for_programs(rule: Rule) -> bool:
-    """Tell the API, and what watches over a dashboard, from the pages."""
+    """Return whether a route belongs in the document, as opposed to being a page."""
     return rule.endpoint.partition(".")[0] in {"api", "health", "openapi"}
 
 
 class _Schemas:
-    """The shapes that were met, as JSON Schema."""
+    """Collects the JSON Schemas of the shapes in use."""
 
     def __init__(self) -> None:
-        self.found: Document = {}
+        self.components: Document = {}
 
     def refer(self, shape: Any, *, is_closed: bool = False) -> Document:  # noqa: ANN401  # any type
-        """Keep a shape, and give what stands for it.
-
-        Args:
-            shape: a type; no two of different content have one name.
-            is_closed: it is asked for, and members that it does not have are refused.
-        """
+        """Register a uniquely named shape and return a reference. Closed shapes forbid extras."""
         template = "#/components/schemas/{name}"
-        (schema,), found = msgspec.json.schema_components([shape], ref_template=template)
-        for each in found.values():
+        (schema,), components = msgspec.json.schema_components([shape], ref_template=template)
+        for each in components.values():
             if is_closed:
                 each["additionalProperties"] = False
-        self.found |= found
+        self.components |= components
         return schema
 
 
@@ -114,7 +109,7 @@ def _operation(rule: Rule, view: View, schemas: _Schemas) -> Document:
         "tags": [_tag(view)],
         "summary": summary.rstrip("."),
         "description": f"{more.strip()}{needs}".strip(),
-        "parameters": [*_places(rule), *_query(view), *_headers_sent(view)],
+        "parameters": [*_path_parameters(rule), *_query(view), *_headers_sent(view)],
     }
     if role == PUBLIC:
         operation["security"] = []
@@ -131,15 +126,19 @@ def _tag(view: View) -> str:
     return view.__module__.rpartition(".")[2]
 
 
-def _in_braces(place: re.Match[str]) -> str:
-    return f"{{{_NAMES.get(place[1], place[1])}}}"
+def _in_braces(match: re.Match[str]) -> str:
+    return f"{{{_PATH_ALIASES.get(match[1], match[1])}}}"
 
 
-def _places(rule: Rule) -> Iterator[Document]:
-    """Describe what stands in the path."""
-    for name in _PLACE.findall(rule.rule):
-        schema = msgspec.json.schema(Id if name.endswith("_id") else _PLACES[name])
-        yield {"name": _NAMES.get(name, name), "in": "path", "required": True, "schema": schema}
+def _path_parameters(rule: Rule) -> Iterator[Document]:
+    for name in _PLACEHOLDER.findall(rule.rule):
+        schema = msgspec.json.schema(Id if name.endswith("_id") else _PATH_TYPES[name])
+        yield {
+            "name": _PATH_ALIASES.get(name, name),
+            "in": "path",
+            "required": True,
+            "schema": schema,
+        }
 
 
 def _query(view: View) -> Iterator[Document]:
@@ -183,8 +182,8 @@ def _problem(status: int, schemas: _Schemas) -> Document:
 
 def _headers(status: int) -> Document:
     headers = {
-        name: {"description": told, "required": True, "schema": schema}
-        for name, (told, schema) in _HEADERS.get(status, {}).items()
+        name: {"description": text, "required": True, "schema": schema}
+        for name, (text, schema) in _HEADERS.get(status, {}).items()
     }
     return {"headers": headers} if headers else {}
 
@@ -192,10 +191,10 @@ def _headers(status: int) -> Document:
 def _problems(
     rule: Rule, view: View, schemas: _Schemas, *, has_body: bool
 ) -> Mapping[int, Document]:
-    """Describe what may go wrong with a request to a route, by status."""
+    """Describe a route's error responses by status."""
     role = declared_role(view)
     if not rule.endpoint.startswith("api."):
-        # A browser is led to the login from there; everybody else is told in plain text.
+        # These routes redirect browsers to the login page and send other clients plain text.
         refusals = () if role == PUBLIC else (401, 503)
         return {status: _answer(status, None, schemas) for status in refusals}
     statuses = [400, 401, 422, 429, 503]
@@ -208,13 +207,8 @@ def _problems(
     return {status: {"$ref": f"#/components/responses/{CODES[status]}"} for status in statuses}
 
 
-# The document of the HTTP API, for programs and those who write them.
-
-blueprint = Blueprint("openapi", __name__)
-
-
 @blueprint.get("/openapi.json")
 @requires("viewer")
 def read_document() -> Response:
-    """Give this document."""
+    """Get this OpenAPI document."""
     return jsonify({**describe_api(current_app), "servers": [{"url": request.script_root or "/"}]})

@@ -1,4 +1,4 @@
-"""Read a request's body: all of it or a refusal, never more than allowed, never for ever."""
+"""Declare and strictly parse request bodies and query strings, within size and time limits."""
 
 from __future__ import annotations
 
@@ -18,31 +18,28 @@ from werkzeug.exceptions import ClientDisconnected, HTTPException
 from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.security import client_socket
 from fencepost.errors import InvalidInputError
-from fencepost.shapes.filters import DEFAULT_LIMIT, MAX_CURSOR, MAX_LIMIT
+from fencepost.shapes import DEFAULT_LIMIT, MAX_CURSOR, MAX_LIMIT
 
-SILENCE_SECONDS: Final = 10
-"""How long a client may say nothing before its body is given up."""
-TOTAL_SECONDS: Final = 120
-"""How long a body may take in all."""
+SILENCE_SECONDS: Final = 10  # longest pause while a body is being received
+TOTAL_SECONDS: Final = 120  # for the whole body
+MAX_BODY_BYTES: Final = 65_536  # for JSON bodies other than payloads
 
 View = TypeVar("View", bound=Callable[..., Any])
 
-_STEP: Final = 65_536
+_CHUNK_BYTES: Final = 65_536
 _PLAIN: Final = frozenset({"", "identity"})
+_MAX_DIGITS: Final = 18  # always fits in a bigint
+_JSON: Final = "application/json"
+_NAMES: Final = re.compile(r"\.(\w+)")  # in a path such as `$.filter.state[0]`
 
 
 def carries(
     media: Mapping[str, Any], *, headers: Mapping[str, Any] | None = None
 ) -> Callable[[View], View]:
-    """Declare a body that the view reads as it is, and the headers that tell of it.
-
-    Args:
-        media: the types that are accepted, each with what it holds, as a type.
-        headers: likewise by name.
-    """
+    """Document a raw body for OpenAPI. The arguments map media types and headers to shapes."""
 
     def decorate(view: View) -> View:
-        view.body_media = media  # type: ignore[attr-defined]  # for who describes the routes
+        view.body_media = media  # type: ignore[attr-defined]
         view.headers_read = headers or {}  # type: ignore[attr-defined]
         return view
 
@@ -50,14 +47,9 @@ def carries(
 
 
 def read_body(limit: int) -> bytes:
-    """Read the body exactly as it was sent.
+    """Read the raw body, up to ``limit`` bytes.
 
-    Args:
-        limit: bytes; one more is refused, before reading where the length is announced.
-
-    Raises:
-        ProblemError: 413 too large, 415 compressed, 408 silent or slow, 400 cut short or badly
-            chunked.
+    Fails with 413 if it is too large, 415 if compressed, 408 if too slow and 400 if truncated.
     """
     encoding = request.headers.get("Content-Encoding", "").strip().lower()
     if encoding not in _PLAIN:
@@ -66,7 +58,7 @@ def read_body(limit: int) -> bytes:
     announced = request.content_length
     if announced is not None and announced > limit:
         raise _too_large(limit)
-    # One byte more than allowed tells a body that is too long from one that just fits.
+    # The extra byte distinguishes an oversized body from one that fits exactly.
     request.max_content_length = limit + 1
     try:
         body = _read_stream(request.stream, limit)
@@ -78,14 +70,16 @@ def read_body(limit: int) -> bytes:
 
 
 def _read_stream(stream: IO[bytes], limit: int) -> bytes:
-    """Read to the end, with gunicorn's own socket set to give up on a silent client."""
+    """Read the stream to its end, with a timeout on gunicorn's socket."""
     connection = client_socket()
     started = time.monotonic()
     body = bytearray()
     try:
         if connection is not None:
             connection.settimeout(SILENCE_SECONDS)
-        while len(body) <= limit and (chunk := _next(stream, min(_STEP, limit + 1 - len(body)))):
+        while len(body) <= limit and (
+            chunk := _next(stream, min(_CHUNK_BYTES, limit + 1 - len(body)))
+        ):
             body += chunk
             if time.monotonic() - started > TOTAL_SECONDS:
                 raise TimeoutError
@@ -100,13 +94,13 @@ def _read_stream(stream: IO[bytes], limit: int) -> bytes:
 def _next(stream: IO[bytes], size: int) -> bytes:
     try:
         return stream.read(size)
-    except ClientDisconnected as error:  # Werkzeug's word for any OSError
+    except ClientDisconnected as error:  # Werkzeug wraps every OSError in this
         if isinstance(error.__context__, TimeoutError):
             raise error.__context__ from None
         raise _broken() from None
     except HTTPException:
         raise
-    except Exception:  # noqa: BLE001  # no code of ours: the server cannot parse the chunks
+    except Exception:  # noqa: BLE001  # the server could not parse the chunks
         raise _broken() from None
 
 
@@ -119,47 +113,34 @@ def _broken() -> ProblemError:
     return ProblemError(400, message, code="broken_body")
 
 
-# Declare what a request's JSON body may hold, and read it strictly.
-
-MAX_BODY_BYTES: Final = 65_536
-
-_MAX_DIGITS: Final = 18  # what fits a bigint; longer numbers would only be cut somewhere else
-_JSON: Final = "application/json"
-_NAMES: Final = re.compile(r"\.(\w+)")  # in a place such as `$.filter.state[0]`
+# JSON bodies
 
 
 class Nothing(TypedDict):
     """An empty object, or no body at all."""
 
 
-def accepts(shape: type[Any] = Nothing, *, is_judged: bool = True) -> Callable[[View], View]:
-    """Read the request's JSON body by a shape and hand it to the view as ``body``.
+def accepts(shape: type[Any] = Nothing, *, validate: bool = True) -> Callable[[View], View]:
+    """Parse the JSON body as the ``TypedDict`` ``shape`` and pass it to the view as ``body``.
 
-    Args:
-        shape: a ``TypedDict``. A body may be missing altogether when it requires nothing.
-        is_judged: False where the view asks a judge of its own, which knows more.
+    The body is optional if no field is required. Use ``validate=False`` if the view validates it.
     """
     required = shape.__required_keys__
 
     def decorate(view: View) -> View:
         @wraps(view)
         def reading(**arguments: object) -> object:
-            body = read_fields(shape) if is_judged else read_object(is_optional=not required)
+            body = read_fields(shape) if validate else read_object(is_optional=not required)
             return view(body=body, **arguments)
 
-        reading.body_shape = shape  # type: ignore[attr-defined]  # for who describes the routes
+        reading.body_shape = shape  # type: ignore[attr-defined]  # read by openapi
         return reading  # type: ignore[return-value]  # the same view, its body filled in
 
     return decorate
 
 
 def read_fields(shape: type[Any]) -> dict[str, Any]:
-    """Read the body as an object of this shape, without other members.
-
-    Raises:
-        ProblemError: 400 it is no JSON object, 413, 415.
-        InvalidInputError: a member is unknown, missing, of another type or beyond its limits.
-    """
+    """Read the body and validate it against ``shape``, rejecting unknown fields."""
     required: frozenset[str] = shape.__required_keys__
     body = read_object(is_optional=not required)
     for name in body:
@@ -170,22 +151,14 @@ def read_fields(shape: type[Any]) -> dict[str, Any]:
     try:
         msgspec.convert(body, shape)
     except msgspec.ValidationError as error:
-        message, _, place = str(error).partition(" - at ")
-        name = _NAMES.findall(place)[-1]
+        message, _, path = str(error).partition(" - at ")
+        name = _NAMES.findall(path)[-1]
         raise InvalidInputError(name, f"{name}: {message[0].lower()}{message[1:]}.") from None
     return body
 
 
 def read_object(*, is_optional: bool = False) -> dict[str, Any]:
-    """Read the body as one JSON object, whatever its members.
-
-    Args:
-        is_optional: whether an empty body stands for an empty object.
-
-    Raises:
-        ProblemError: 400 it is no JSON object, 413 too large, 415 of another type.
-        InvalidInputError: a member is there twice, or holds text that cannot be stored.
-    """
+    """Read the body as a JSON object. If ``is_optional``, an empty body means ``{}``."""
     data = read_body(MAX_BODY_BYTES)
     if not data and is_optional:
         return {}
@@ -197,9 +170,9 @@ def read_object(*, is_optional: bool = False) -> dict[str, Any]:
 
 
 def parse_object(data: bytes) -> dict[str, Any]:
-    """Parse one JSON object in UTF-8; errors as in ``read_object``."""
+    """Parse a UTF-8 JSON object, rejecting duplicate keys and text that cannot be stored."""
     try:
-        found = json.loads(
+        members = json.loads(
             data.decode("utf-8-sig"),
             object_pairs_hook=_unique,
             parse_constant=_refuse_constant,
@@ -213,17 +186,17 @@ def parse_object(data: bytes) -> dict[str, Any]:
     except json.JSONDecodeError as error:
         message = f"The body is not JSON: {error.msg}, line {error.lineno} column {error.colno}."
         raise _unparsable(message) from None
-    if not isinstance(found, dict):
+    if not isinstance(members, dict):
         raise _unparsable("The body must be a JSON object.")
-    for name, value in found.items():
+    for name, value in members.items():
         if not _is_storable(name) or not _is_storable(value):
-            message = "Text may hold no NUL and no half of a surrogate pair."
+            message = "Text must not contain NUL or an unpaired surrogate."
             raise InvalidInputError(_shown(name), message)
-    return found
+    return members
 
 
 def _is_storable(value: object) -> bool:
-    """Tell whether PostgreSQL can store every text in a parsed value."""
+    """Return whether PostgreSQL can store every string in a parsed value."""
     match value:
         case str():
             return "\0" not in value and not any("\ud800" <= each <= "\udfff" for each in value)
@@ -236,12 +209,12 @@ def _is_storable(value: object) -> bool:
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+    members: dict[str, Any] = {}
     for name, value in pairs:
-        if name in found:
-            raise InvalidInputError(_shown(name), f"{_shown(name)!r} is there twice.")
-        found[name] = value
-    return found
+        if name in members:
+            raise InvalidInputError(_shown(name), f"{_shown(name)!r} appears twice.")
+        members[name] = value
+    return members
 
 
 def _integer(digits: str) -> int:
@@ -251,15 +224,15 @@ def _integer(digits: str) -> int:
 
 
 def _number(digits: str) -> float:
-    """Read ``3.0`` as 3: JSON has one kind of number, and to JSON Schema that is an integer."""
-    found = float(digits)
-    if not math.isfinite(found):
+    """Parse ``3.0`` as 3, because JSON Schema counts it as an integer."""
+    number = float(digits)
+    if not math.isfinite(number):
         raise _unparsable("The body holds a number that is too large.")
-    return int(found) if found.is_integer() and abs(found) < 10**_MAX_DIGITS else found
+    return int(number) if number.is_integer() and abs(number) < 10**_MAX_DIGITS else number
 
 
 def _refuse_constant(name: str) -> NoReturn:
-    raise _unparsable(f"The body is not JSON: there is no {name} in it.")
+    raise _unparsable(f"The body is not JSON: {name} is not allowed.")
 
 
 def _shown(name: str) -> str:
@@ -270,16 +243,16 @@ def _unparsable(message: str) -> ProblemError:
     return ProblemError(400, message, code="invalid_json")
 
 
-# Declare what a route's query string may hold; anything else is refused by name.
+# Query strings
 
 
 class NoParameters(TypedDict):
-    """A query string without anything in it."""
+    """An empty query string."""
 
 
 @dataclass(frozen=True, slots=True)
 class Parameter:
-    """One parameter of the query string, in JSON Schema's words."""
+    """A query parameter and its JSON Schema."""
 
     name: str
     schema: Mapping[str, Any]
@@ -293,7 +266,7 @@ class Parameter:
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """Which part of a list is asked for: ``after`` or ``before`` a cursor, or from its start."""
+    """Pagination parameters, with the cursors still encoded."""
 
     limit: int = DEFAULT_LIMIT
     after: str | None = None
@@ -301,7 +274,7 @@ class Window:
 
 
 def takes(shape: type[Any]) -> Callable[[View], View]:
-    """Declare the parameters of a route by a ``TypedDict``; one that declares none takes none."""
+    """Declare a route's query parameters as a ``TypedDict``. By default it accepts none."""
 
     def decorate(view: View) -> View:
         view.query_shape = shape  # type: ignore[attr-defined]  # read by parameters_of
@@ -311,26 +284,22 @@ def takes(shape: type[Any]) -> Callable[[View], View]:
 
 
 def parameters_of(view: Callable[..., Any]) -> Mapping[str, Parameter]:
-    """Give the parameters that a route declared, by name."""
+    """Return a route's declared query parameters by name."""
     return _parameters_of(getattr(view, "query_shape", NoParameters))
 
 
 @cache
 def _parameters_of(shape: type[Any]) -> Mapping[str, Parameter]:
     (_,), components = msgspec.json.schema_components([shape])
-    found = components[shape.__name__]
+    component = components[shape.__name__]
     return {
-        name: Parameter(name, schema, is_required=name in found["required"])
-        for name, schema in found["properties"].items()
+        name: Parameter(name, schema, is_required=name in component["required"])
+        for name, schema in component["properties"].items()
     }
 
 
 def refuse_unknown() -> None:
-    """Refuse parameters that the route does not have, repeated single ones, and missing ones.
-
-    Raises:
-        InvalidInputError: naming the parameter.
-    """
+    """Raise ``InvalidInputError`` for unknown, wrongly repeated or missing query parameters."""
     if request.endpoint is None:
         return
     known = parameters_of(current_app.view_functions[request.endpoint])
@@ -348,17 +317,13 @@ def refuse_unknown() -> None:
 
 
 def read_window() -> Window:
-    """Read ``limit``, ``after`` and ``before``.
-
-    Raises:
-        InvalidInputError: a limit out of bounds, or both cursors at once.
-    """
+    """Read and validate ``limit``, ``after`` and ``before``."""
     after, before = request.args.get("after"), request.args.get("before")
     if after is not None and before is not None:
-        raise InvalidInputError("before", "Give either after or before.")
+        raise InvalidInputError("before", "Use either after or before, not both.")
     for name, cursor in (("after", after), ("before", before)):
         if cursor is not None and not 0 < len(cursor) <= MAX_CURSOR:
-            raise InvalidInputError(name, "This is no cursor of ours; take next or prev.")
+            raise InvalidInputError(name, "Invalid cursor. Use next or prev from a response.")
     return Window(_limit(request.args.get("limit")), after, before)
 
 

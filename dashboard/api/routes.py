@@ -1,4 +1,4 @@
-"""The blueprint that every route of the API belongs to."""
+"""The blueprint shared by all API routes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fencepost.dashboard.api.requests import refuse_unknown
 
 
 class EventTypeConverter(PathConverter):
-    """The rest of a path as an event type, which may hold slashes."""
+    """Matches the rest of a path as an event type, which may contain slashes."""
 
     regex = r"(?!\.+/)[^/]+(?:/[^/]+)*/?"
     part_isolating = False

@@ -1,11 +1,11 @@
-"""Subscriptions: who receives what, where, and signed with which secret."""
+"""Subscriptions and their signing secrets."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 from typing import Any
 
-from fencepost import objects, shapes
+from fencepost import shapes
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import (
@@ -24,6 +24,7 @@ from fencepost.dashboard.names import read_id
 from fencepost.dashboard.revealing import whole_url, whole_urls
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.models import Subscription
+from fencepost.shapes import convert
 from fencepost.store import subscriptions
 from fencepost.store.publishing import publish_test
 from fencepost.subscriptions import signing
@@ -34,7 +35,7 @@ from fencepost.subscriptions.spec import read_change, read_spec
 @requires("viewer")
 @takes(shapes.Window)
 def list_subscriptions() -> Listed[shapes.Subscription]:
-    """List subscriptions, the newest first."""
+    """List subscriptions, newest first."""
     window = read_positions("subscriptions")
     with transaction() as conn:
         page = subscriptions.list_subscriptions(
@@ -43,47 +44,46 @@ def list_subscriptions() -> Listed[shapes.Subscription]:
     urls = whole_urls([row.id for row in page.rows])
     return as_page(
         page,
-        lambda row: objects.subscription_json(row, url=urls.get(row.id)),
+        lambda row: convert.subscription_json(row, url=urls.get(row.id)),
         scope="subscriptions",
     )
 
 
 @blueprint.post("/subscriptions")
 @requires("admin")
-@accepts(shapes.NewSubscription, is_judged=False)
+@accepts(shapes.NewSubscription, validate=False)
 def create_subscription(body: dict[str, Any]) -> Created[shapes.SubscriptionWithSecret]:
-    """Add a subscription; its signing secret is in this answer alone."""
-    found = runtime()
-    spec = read_spec(body, found.settings.endpoint_rules)
+    """Create a subscription. Its signing secret is returned only once."""
+    spec = read_spec(body, runtime().settings.endpoint_rules)
     with acting("subscription.add") as (conn, actor):
         added, secret = subscriptions.add_subscription(
-            conn, found.endpoint_keyring, spec, actor=actor
+            conn, runtime().endpoint_keyring, spec, actor=actor
         )
-    place = f"/api/v1/subscriptions/{added.id}"
-    return objects.new_secret_json(added, secret, url=whole_url(added.id)), 201, location(place)
+    path = f"/api/v1/subscriptions/{added.id}"
+    return convert.new_secret_json(added, secret, url=whole_url(added.id)), 201, location(path)
 
 
 @blueprint.get("/subscriptions/<subscription_id>")
 @requires("viewer")
 def read_subscription(subscription_id: str) -> shapes.Subscription:
-    """Give one subscription."""
-    wanted = read_id(subscription_id, "subscription")
+    """Get a subscription."""
+    id_ = read_id(subscription_id, "subscription")
     with transaction() as conn:
-        found = subscriptions.get_subscription(conn, wanted)
-    return _as_json(found)
+        sub = subscriptions.get_subscription(conn, id_)
+    return _as_json(sub)
 
 
 @blueprint.patch("/subscriptions/<subscription_id>")
 @requires("admin")
-@accepts(shapes.SubscriptionChange, is_judged=False)
+@accepts(shapes.SubscriptionChange, validate=False)
 def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
-    """Change what the body names; what is null gets its default."""
-    wanted, found = read_id(subscription_id, "subscription"), runtime()
-    with acting("subscription.update", wanted) as (conn, actor):
-        was = subscriptions.lock_subscription(conn, wanted)
-        change = read_change(body, was, found.settings.endpoint_rules)
+    """Update the given fields. Null resets a field to its default."""
+    id_ = read_id(subscription_id, "subscription")
+    with acting("subscription.update", id_) as (conn, actor):
+        current = subscriptions.lock_subscription(conn, id_)
+        change = read_change(body, current, runtime().settings.endpoint_rules)
         changed = subscriptions.update_subscription(
-            conn, found.endpoint_keyring, wanted, change, actor=actor
+            conn, runtime().endpoint_keyring, id_, change, actor=actor
         )
     return _as_json(changed)
 
@@ -92,10 +92,10 @@ def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
 @requires("admin")
 @accepts()
 def remove_subscription(subscription_id: str, body: dict[str, Any]) -> Done:
-    """Remove a subscription: what waits for it is dead-lettered, its history stays."""
-    wanted = read_id(subscription_id, "subscription")
-    with acting("subscription.remove", wanted, asked=body) as (conn, actor):
-        subscriptions.remove_subscription(conn, wanted, actor=actor)
+    """Remove a subscription and dead-letter its pending deliveries. History is kept."""
+    id_ = read_id(subscription_id, "subscription")
+    with acting("subscription.remove", id_, asked=body) as (conn, actor):
+        subscriptions.remove_subscription(conn, id_, actor=actor)
     return "", 204
 
 
@@ -103,64 +103,62 @@ def remove_subscription(subscription_id: str, body: dict[str, Any]) -> Done:
 @requires("operator")
 @accepts(shapes.Because)
 def pause_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
-    """Hold its deliveries until it is resumed."""
-    wanted = read_id(subscription_id, "subscription")
-    with acting("subscription.pause", wanted, asked=body) as (conn, actor):
-        found = subscriptions.pause_subscription(
-            conn, wanted, reason=body.get("reason"), actor=actor
-        )
-    return _as_json(found)
+    """Pause a subscription. Its deliveries wait until it is resumed."""
+    id_ = read_id(subscription_id, "subscription")
+    with acting("subscription.pause", id_, asked=body) as (conn, actor):
+        sub = subscriptions.pause_subscription(conn, id_, reason=body.get("reason"), actor=actor)
+    return _as_json(sub)
 
 
 @blueprint.post("/subscriptions/<subscription_id>/resume")
 @requires("operator")
 @accepts()
 def resume_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
-    """Send what was held, and what comes."""
-    wanted = read_id(subscription_id, "subscription")
-    with acting("subscription.resume", wanted, asked=body) as (conn, actor):
-        found = subscriptions.resume_subscription(conn, wanted, actor=actor)
-    return _as_json(found)
+    """Resume a paused subscription."""
+    id_ = read_id(subscription_id, "subscription")
+    with acting("subscription.resume", id_, asked=body) as (conn, actor):
+        sub = subscriptions.resume_subscription(conn, id_, actor=actor)
+    return _as_json(sub)
 
 
 @blueprint.post("/subscriptions/<subscription_id>/rotate-secret")
 @requires("admin")
 @accepts(shapes.Rotation)
 def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.SubscriptionWithSecret:
-    """Make a new signing secret, shown in this answer alone; the old one signs on for a while."""
-    wanted = read_id(subscription_id, "subscription")
+    """Create a signing secret, returned only once. The old one stays valid during the overlap."""
+    id_ = read_id(subscription_id, "subscription")
     overlap = signing.OVERLAP
     if "overlap_seconds" in body:
         overlap = timedelta(seconds=body["overlap_seconds"])
-    with acting("subscription.rotate_secret", wanted, asked=body) as (conn, actor):
-        found, secret = subscriptions.rotate_secret(
-            conn, runtime().endpoint_keyring, wanted, overlap=overlap, actor=actor
+    with acting("subscription.rotate_secret", id_, asked=body) as (conn, actor):
+        sub, secret = subscriptions.rotate_secret(
+            conn, runtime().endpoint_keyring, id_, overlap=overlap, actor=actor
         )
-    return objects.new_secret_json(found, secret, url=whole_url(wanted))
+    return convert.new_secret_json(sub, secret, url=whole_url(id_))
 
 
 @blueprint.post("/subscriptions/<subscription_id>/revoke-secret")
 @requires("admin")
 @accepts()
 def revoke_secret(subscription_id: str, body: dict[str, Any]) -> shapes.RevokedSecrets:
-    """End the secrets that a rotation left valid; ``revoked`` says how many there were."""
-    wanted = read_id(subscription_id, "subscription")
-    with acting("subscription.revoke_secret", wanted, asked=body) as (conn, actor):
-        revoked = subscriptions.revoke_secret(conn, wanted, actor=actor)
-        found = subscriptions.get_subscription(conn, wanted)
-    return {**_as_json(found), "revoked": revoked}
+    """Revoke old secrets that are still valid after a rotation."""
+    id_ = read_id(subscription_id, "subscription")
+    with acting("subscription.revoke_secret", id_, asked=body) as (conn, actor):
+        revoked = subscriptions.revoke_secret(conn, id_, actor=actor)
+        sub = subscriptions.get_subscription(conn, id_)
+    return {**_as_json(sub), "revoked": revoked}
 
 
 @blueprint.post("/subscriptions/<subscription_id>/test")
 @requires("operator")
 @accepts()
 def test_subscription(subscription_id: str, body: dict[str, Any]) -> Accepted[shapes.Published]:
-    """Publish an event that this subscription alone receives; a worker sends it like any other."""
-    wanted = read_id(subscription_id, "subscription")
-    with acting("subscription.test", wanted, asked=body) as (conn, actor):
-        event_id = publish_test(conn, wanted, producer=runtime().producer(), actor=actor)
+    """Publish a test event to this subscription only. It is delivered like any other."""
+    id_ = read_id(subscription_id, "subscription")
+    with acting("subscription.test", id_, asked=body) as (conn, actor):
+        event_id = publish_test(conn, id_, producer=runtime().producer(), actor=actor)
     return {"id": str(event_id), "duplicate": False}, 202
 
 
-def _as_json(found: Subscription) -> shapes.Subscription:
-    return objects.subscription_json(found, url=whole_url(found.id))
+def _as_json(sub: Subscription) -> shapes.Subscription:
+    return convert.subscription_json(sub, url=whole_url(sub.id))

@@ -1,12 +1,11 @@
-"""The HTTP API for programs in Python: ``pip install 'fencepost[client]'``.
+"""Python client for the HTTP API: ``pip install 'fencepost[client]'``.
 
     with Fencepost("https://hooks.example.com", token="fp_…") as fencepost:
         fencepost.publish("invoice.paid", {"invoice": 1})
         for delivery in fencepost.deliveries.list(state="dlq"):
             print(delivery["id"], delivery["last_error"])
 
-What comes back are the objects of the API, as dictionaries whose types are in
-``fencepost.shapes``.
+Methods return dictionaries whose types are declared in ``fencepost.shapes``.
 """
 
 from fencepost.client.connection import (

@@ -1,4 +1,4 @@
-"""Requests that are made again where that is safe, and never wait for ever."""
+"""The client's HTTP layer: timeouts, safe retries and errors."""
 
 from __future__ import annotations
 
@@ -22,26 +22,15 @@ Shape = TypeVar("Shape")
 
 PREFIX: Final = "/api/v1"
 
-_TIMEOUTS: Final = (5.0, 30.0)
-"""Seconds for connecting, and for every part of the answer."""
+_TIMEOUTS: Final = (5.0, 30.0)  # seconds to connect, and for each read
 _LARGEST_PAGE: Final = 100
 _LONGEST_WAIT: Final = timedelta(minutes=1)
-_AWAY: Final = frozenset({429, 502, 503, 504})
-_UNDONE: Final = frozenset({429, 503})
-"""Of those, the ones that say that nothing was done."""
+_RETRYABLE: Final = frozenset({429, 502, 503, 504})
+_NOT_PROCESSED: Final = frozenset({429, 503})
 
 
 class Connection:
-    """A way to one server.
-
-    Args:
-        url: of the dashboard, without ``/api/v1``.
-        token: from ``fencepost token create``.
-        retries: how often a request may be made again.
-
-    Raises:
-        ValueError: no header can carry the token.
-    """
+    """An authenticated session with one server. See ``Fencepost`` for the arguments."""
 
     def __init__(self, url: str, token: str, *, retries: int) -> None:
         self._url = url.strip().rstrip("/")
@@ -51,40 +40,37 @@ class Connection:
         self._policy = RetryPolicy(retries + 1, timedelta(seconds=0.25), timedelta(seconds=10))
         self._random = SystemRandom()
         self._session = requests.Session()
-        # A function, so that no entry of a .netrc takes the token's place.
+        # Set as auth, not as a header, so that a .netrc entry cannot override the token.
         self._session.auth = self._authorize
         self._session.headers["User-Agent"] = f"fencepost-client/{__version__}"
 
     def close(self) -> None:
-        """Close what is open."""
+        """Close pooled connections."""
         self._session.close()
 
-    def send(self, method: str, path: str, **options: Any) -> requests.Response:  # noqa: ANN401  # those of requests
-        """Make a request, and make it again where no harm can come of it.
-
-        That is: when it reads, publishes under a key, or surely did nothing.
-
-        Raises:
-            NoAnswerError: none came.
-            ApiError: it was a refusal.
-        """
+    def send(self, method: str, path: str, **options: Any) -> requests.Response:  # noqa: ANN401
+        """Send a request, retrying reads, idempotent publishes and requests that had no effect."""
         is_safe = method == "GET" or path.startswith(f"{PREFIX}/events")
         attempt = 1
         while True:
             is_last = attempt == self._policy.max_attempts
-            asked = None
+            retry_after = None
             try:
                 response = self._request(method, path, options)
             except requests.RequestException as error:
-                if is_last or not (is_safe or _never_left(error)):
+                if is_last or not (is_safe or _failed_to_connect(error)):
                     raise NoAnswerError(f"{method} {path}: {error}") from error
             else:
                 if response.ok and not response.is_redirect:
                     return response
-                if is_last or response.status_code not in (_AWAY if is_safe else _UNDONE):
+                if is_last or response.status_code not in (
+                    _RETRYABLE if is_safe else _NOT_PROCESSED
+                ):
                     raise error_of(response)
-                asked = parse_retry_after(response.headers.get("Retry-After"), datetime.now(UTC))
-            wait = max(self._policy.delay(attempt, self._random), asked or timedelta())
+                retry_after = parse_retry_after(
+                    response.headers.get("Retry-After"), datetime.now(UTC)
+                )
+            wait = max(self._policy.delay(attempt, self._random), retry_after or timedelta())
             threading.Event().wait(min(wait, _LONGEST_WAIT).total_seconds())
             attempt += 1
 
@@ -95,31 +81,31 @@ class Connection:
             raise requests.ConnectionError("the answer was cut off")
         return response
 
-    # A shape is given for the type that it gives the answer: newer servers say more, and older
-    # ones less, so nothing is held against it.
+    # ``_shape`` only types the result. Responses are not validated, because newer servers return
+    # more fields and older ones fewer.
 
-    def get(self, _shape: type[Shape], *place: object, **params: object) -> Shape:
-        """Read what is at a place of the API: ``"deliveries", id, "timeline"``."""
-        return cast("Shape", self.send("GET", _path(place), params=params).json())
+    def get(self, _shape: type[Shape], *segments: object, **params: object) -> Shape:
+        """GET the path made of ``segments``, such as ``"deliveries", id, "timeline"``."""
+        return cast("Shape", self.send("GET", _path(segments), params=params).json())
 
-    def post(self, _shape: type[Shape], *place: object, **fields: object) -> Shape:
-        """Have something done; fields that are None are left out."""
+    def post(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
+        """POST the fields that are not None."""
         body = {name: value for name, value in fields.items() if value is not None}
-        return cast("Shape", self.send("POST", _path(place), json=body).json())
+        return cast("Shape", self.send("POST", _path(segments), json=body).json())
 
-    def patch(self, _shape: type[Shape], *place: object, **fields: object) -> Shape:
-        """Change something; a field that is None gets its default."""
-        return cast("Shape", self.send("PATCH", _path(place), json=fields).json())
+    def patch(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
+        """PATCH the fields. None resets a field to its default."""
+        return cast("Shape", self.send("PATCH", _path(segments), json=fields).json())
 
-    def delete(self, *place: object) -> None:
-        """Remove something."""
-        self.send("DELETE", _path(place))
+    def delete(self, *segments: object) -> None:
+        """DELETE a resource."""
+        self.send("DELETE", _path(segments))
 
-    def list(self, _shape: type[Shape], *place: object, **params: object) -> Iterator[Shape]:
-        """Go through a list from its start to its end, part by part."""
+    def list(self, _shape: type[Shape], *segments: object, **params: object) -> Iterator[Shape]:
+        """Iterate over all pages of a list."""
         window: dict[str, object] = {"limit": _LARGEST_PAGE}
         while True:
-            page = self.get(dict[str, Any], *place, **params, **window)
+            page = self.get(dict[str, Any], *segments, **params, **window)
             yield from page["data"]
             if page["next"] is None:
                 return
@@ -130,36 +116,32 @@ class Connection:
         return request
 
 
-def _path(place: Iterable[object]) -> str:
-    return "/".join([PREFIX, *(quote(str(part), safe="") for part in place)])
+def _path(segments: Iterable[object]) -> str:
+    return "/".join([PREFIX, *(quote(str(part), safe="") for part in segments)])
 
 
-def _never_left(error: requests.RequestException) -> bool:
-    """Tell whether there was no connection that the request could have taken."""
+def _failed_to_connect(error: requests.RequestException) -> bool:
     reason = getattr(error.args[0], "reason", None) if error.args else None
     return isinstance(error, requests.ConnectTimeout) or isinstance(reason, NewConnectionError)
 
 
-# What the client raises: one error for each kind of answer that is none.
-
-
 class NoAnswerError(FencepostError):
-    """No answer came, though it was asked for again where that is safe.
+    """No response arrived, even after any safe retries.
 
-    What was published under an idempotency key can be published again; whether anything else was
-    done has to be looked up.
+    An event with an idempotency key can be published again. For any other request, check whether it
+    took effect.
     """
 
 
 class ApiError(FencepostError):
-    """The API refused, and said why: the base of all errors that are answers.
+    """Base class for error responses.
 
     Attributes:
-        status: of the answer.
-        code: stable; what a program branches on.
-        field: the field, parameter or header at fault, where it is one.
-        line: of a batch, from 1, where it is one event's fault.
-        request_id: what the server's log has it under.
+        status: The HTTP status.
+        code: A stable, machine-readable error code.
+        field: The invalid field, parameter or header, if any.
+        line: The invalid line of a batch, if any, starting at 1.
+        request_id: Identifies the request in the server log.
     """
 
     def __init__(
@@ -181,7 +163,7 @@ class ApiError(FencepostError):
 
 
 class InvalidRequestError(ApiError):
-    """The request cannot be accepted as it stands: mend it."""
+    """The request is invalid. Retrying it unchanged will not help."""
 
 
 class UnauthenticatedError(ApiError):
@@ -189,26 +171,26 @@ class UnauthenticatedError(ApiError):
 
 
 class ForbiddenError(ApiError):
-    """The token is good, but not for this."""
+    """The token's role or scopes do not allow this request."""
 
 
 class NotFoundError(ApiError):
-    """There is no such thing, or no longer."""
+    """The resource does not exist."""
 
 
 class ConflictError(ApiError):
-    """The thing is in a state that does not allow this; nothing was changed."""
+    """The resource's state does not allow this request. Nothing was changed."""
 
 
 class TooManyRequestsError(ApiError):
-    """It was asked for too often, and waiting as told did not help."""
+    """The request was still rate limited after retrying."""
 
 
 class UnavailableError(ApiError):
-    """The server or its database is away, and still was after some tries."""
+    """The server or its database was still unavailable after retrying."""
 
 
-_KINDS: Final[dict[int, type[ApiError]]] = {
+_ERRORS: Final[dict[int, type[ApiError]]] = {
     400: InvalidRequestError,
     401: UnauthenticatedError,
     403: ForbiddenError,
@@ -227,8 +209,8 @@ _KINDS: Final[dict[int, type[ApiError]]] = {
 
 
 def error_of(response: Response) -> ApiError:
-    """Read a problem document; a proxy's page becomes an error with the code ``http_error``."""
-    kind = _KINDS.get(response.status_code, ApiError)
+    """Build an error from a problem document. Any other body gets the code ``http_error``."""
+    kind = _ERRORS.get(response.status_code, ApiError)
     try:
         problem = response.json()
         return kind(

@@ -1,4 +1,4 @@
-"""Which deliveries are meant: a query string, a stored scope and a command's options alike."""
+"""Filters for deliveries and the audit log, and signed pagination cursors."""
 
 from __future__ import annotations
 
@@ -24,34 +24,39 @@ NAMES: Final = (
     "id", "sub", "state", "phase", "type", "from", "to", "code", "err",
     "min_attempts", "max_attempts", "min_ms", "q", "replay", "worker", "fenced", "discarded",
 )  # fmt: skip
-"""The parameters of a filter; lists take ``after before limit`` besides."""
-
 _REPEATABLE: Final = frozenset({"id", "sub", "state", "type", "code", "err"})
+AUDIT_NAMES: Final = ("actor", "action", "target", "outcome", "from", "to")
+
+
+Outcome: TypeAlias = Literal["done", "denied", "refused"]
+OUTCOMES: Final[tuple[str, ...]] = get_args(Outcome)
+
+MOST_ATTEMPTS: Final = 2**31 - 1
+LONGEST_TEXT: Final = 200
+MOST_VALUES: Final = 100  # per parameter
+
+Value = TypeVar("Value")
+Row = TypeVar("Row")
+
+_UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
+AGO: Final = r"^-([0-9]{1,6}[sm]|[0-9]{1,5}h|[0-9]{1,4}d)$"
+CODE: Final = r"^(none|[1-9]xx|[1-9][0-9]{2}(-[1-9][0-9]{2})?)$"
+_AGO: Final = re.compile(AGO)
+_CODE: Final = re.compile(CODE)
+_OFFSET: Final = re.compile(r"(:\d\d(?:\.\d+)?) (\d\d:\d\d)$")
+"""A UTC offset whose unescaped ``+`` was decoded from a URL as a space."""
+_UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
+_FIRST_YEAR: Final = 1970
+_MAC_BYTES: Final = 16
+_MAX_CURSOR_LENGTH: Final = 400
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeliveryFilter:
-    """Conditions that all must hold; of one with several values, any. Empty: everything.
+    """Selects deliveries. Every field that is set must match, on any one of its values.
 
-    Attributes:
-        id: these deliveries.
-        sub: of these subscriptions.
-        state: in these states now.
-        phase: doing this now.
-        type: whose event type matches one of these globs.
-        since: ``from``, inclusive: a moment, or a time before now. What is compared is when the
-            delivery was made, or, where ``state`` is the DLQ alone, when it entered the DLQ.
-        until: ``to``, exclusive; likewise.
-        code: whose last answer had one of these status codes.
-        err: whose last failure was of one of these classes.
-        min_attempts: with at least so many attempts in total.
-        max_attempts: with at most so many.
-        min_ms: that ended, so many milliseconds after they were received or later.
-        q: whose id or event id begins so, or whose event has exactly this idempotency key.
-        replay: last touched by this bulk replay.
-        worker: with a trail row of this worker.
-        fenced: True: with a late write that fencing refused; False: without; None: either.
-        discarded: True: given up by an operator; False: not so; None: either.
+    ``shapes.DeliveryFilter`` describes the fields. ``since`` (``from``) is inclusive and ``until``
+    (``to``) is exclusive. A timedelta counts back from now.
     """
 
     id: tuple[UUID, ...] = ()
@@ -80,25 +85,19 @@ class DeliveryFilter:
         known_only: bool = False,
         also: Collection[str] = (),
     ) -> DeliveryFilter:
-        """Read a query string.
+        """Parse a query string, ignoring the names in ``also``, or raise ``InvalidInputError``.
 
-        The arguments are those of ``filter_values.sort_out``.
-
-        Raises:
-            InvalidInputError: names the parameter.
+        Pages set ``known_only`` to skip unknown names and the empty values that forms send. The API
+        rejects both, so that a misspelled filter cannot select everything.
         """
-        given = sort_out(
+        given = _select_params(
             params, known=NAMES, repeatable=_REPEATABLE, known_only=known_only, also=also
         )
         return cls._from_lists(given)
 
     @classmethod
     def from_json(cls, data: object) -> DeliveryFilter:
-        """Read the JSON form: an object of the same parameters, a string or a list each.
-
-        Raises:
-            InvalidInputError: names the parameter, or ``filter``.
-        """
+        """Parse the JSON form, in which each parameter is a string or a list of strings."""
         if not isinstance(data, Mapping):
             raise InvalidInputError("filter", "filter must be an object")
         params: dict[str, list[str]] = {}
@@ -120,12 +119,12 @@ class DeliveryFilter:
         def one(name: str) -> str | None:
             return given[name][0] if name in given else None
 
-        found = cls(
+        result = cls(
             id=ids("id", many("id")),
             sub=ids("sub", many("sub")),
             state=states("state", many("state")),
             phase=phase("phase", one("phase")),
-            type=types("type", many("type"), most=MOST_VALUES),
+            type=tuple(sorted(check_globs(many("type"), field="type", most=MOST_VALUES))),
             since=moment("from", one("from")),
             until=moment("to", one("to")),
             code=codes("code", many("code")),
@@ -139,14 +138,14 @@ class DeliveryFilter:
             fenced=flag("fenced", one("fenced")),
             discarded=flag("discarded", one("discarded")),
         )
-        if _is_after(found.since, found.until):
+        if _is_after(result.since, result.until):
             raise InvalidInputError("from", "from is later than to")
-        if (found.min_attempts or 0) > (found.max_attempts or MOST_ATTEMPTS):
+        if (result.min_attempts or 0) > (result.max_attempts or MOST_ATTEMPTS):
             raise InvalidInputError("min_attempts", "min_attempts is more than max_attempts")
-        return found
+        return result
 
     def to_params(self) -> dict[str, list[str]]:
-        """Give the canonical parameters: in the order of ``NAMES``, only those that are set."""
+        """Return the parameters that are set, in canonical form and order."""
         lists: dict[str, list[str]] = {
             "id": [str(value) for value in self.id],
             "sub": [str(value) for value in self.sub],
@@ -169,35 +168,35 @@ class DeliveryFilter:
         return {name: lists[name] for name in NAMES if lists[name]}
 
     def to_json(self) -> dict[str, list[str]]:
-        """Give the form that a replay stores: what ``from_json`` reads."""
+        """Return the form that bulk actions store and ``from_json`` parses."""
         return self.to_params()
 
     def in_words(self) -> str:
-        """Say the scope in one line: ``state dlq, sub 0190… or 0191…``; ``everything`` for none."""
+        """Describe the filter in one line, such as ``state dlq, sub 0190… or 0191…``."""
         parts = (f"{name} {' or '.join(values)}" for name, values in self.to_params().items())
         return ", ".join(parts) or "everything"
 
     def fingerprint(self) -> str:
-        """Give a short text that differs between filters: cursors are bound to it."""
+        """Return a short hash that ties cursors to this filter."""
         canonical = json.dumps(self.to_params(), separators=(",", ":")).encode()
         return base64.urlsafe_b64encode(hashlib.sha256(canonical).digest()[:12]).decode()
 
     @property
     def is_by_entry(self) -> bool:
-        """Dead letters alone: what counts is when they entered the DLQ, for order and range."""
+        """Whether only dead letters match, so that order and range use the time of DLQ entry."""
         return self.state == (State.DLQ,)
 
     @property
     def is_relative(self) -> bool:
-        """A bound moves with the clock."""
+        """Whether either time bound is relative to now."""
         return isinstance(self.since, timedelta) or isinstance(self.until, timedelta)
 
     def pinned(self, now: datetime) -> DeliveryFilter:
-        """Give the same filter with its relative bounds counted back from ``now``."""
+        """Return a copy with relative bounds resolved against ``now``."""
         return replace(self, since=_pin(self.since, now), until=_pin(self.until, now))
 
     def of_dead_letters(self) -> DeliveryFilter:
-        """Give what a bulk action means by it: where it names no state, the DLQ alone."""
+        """Default the state to the DLQ, as bulk actions do."""
         return self if self.state else replace(self, state=(State.DLQ,))
 
 
@@ -213,30 +212,12 @@ def _is_after(since: datetime | timedelta | None, until: datetime | timedelta | 
     return False
 
 
-# The values of a filter's parameters, read strictly: a fault names its parameter.
-
-MOST_ATTEMPTS: Final = 2**31 - 1
-LONGEST_TEXT: Final = 200
-MOST_VALUES: Final = 100
-"""Of one parameter."""
-
-Value = TypeVar("Value")
-
-_UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
-AGO: Final = r"^-([0-9]{1,6}[sm]|[0-9]{1,5}h|[0-9]{1,4}d)$"
-CODE: Final = r"^(none|[1-9]xx|[1-9][0-9]{2}(-[1-9][0-9]{2})?)$"
-
-_AGO: Final = re.compile(AGO)
-_CODE: Final = re.compile(CODE)
-_OFFSET: Final = re.compile(r"(:\d\d(?:\.\d+)?) (\d\d:\d\d)$")
-"""An offset whose ``+`` was written into an address as it is, where it means a space."""
-_UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
-_FIRST_YEAR: Final = 1970
+# Parsers for parameter values. Each raises InvalidInputError with the parameter's name.
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Codes:
-    """A range of status codes, both ends in it; 0 to 0 stands for "no answer came"."""
+    """An inclusive range of status codes. 0 to 0 means that there was no response."""
 
     low: int
     high: int
@@ -254,7 +235,7 @@ class Codes:
 NO_ANSWER: Final = Codes(0, 0)
 
 
-def sort_out(
+def _select_params(
     params: Mapping[str, Sequence[str]],
     *,
     known: Collection[str],
@@ -262,19 +243,6 @@ def sort_out(
     known_only: bool,
     also: Collection[str],
 ) -> dict[str, list[str]]:
-    """Take a filter's parameters out of a query string.
-
-    Args:
-        params: every value of every name, as Werkzeug's ``args.to_dict(flat=False)`` has it.
-        known: the filter's names.
-        repeatable: those of them that may be given several times.
-        known_only: for pages: pass over names that are no filter, and over the empty values
-            that a form sends. An API refuses both, lest a misspelt scope mean everything.
-        also: names that are somebody else's, such as ``after before limit``.
-
-    Raises:
-        InvalidInputError: names the parameter.
-    """
     given: dict[str, list[str]] = {}
     for name, values in params.items():
         if name in also or (known_only and name not in known):
@@ -290,44 +258,39 @@ def sort_out(
 
 
 def parse_id(text: str) -> UUID | None:
-    """Read a UUID in its usual form, and in no other; None for anything else."""
+    """Parse a UUID in its hyphenated form. Return None for anything else."""
     return UUID(text) if _UUID.fullmatch(text) else None
 
 
 def ids(name: str, texts: Iterable[str]) -> tuple[UUID, ...]:
-    """Read ids."""
-    return _each(texts, lambda text: _known(name, parse_id(text), "a UUID"))
+    """Parse ids."""
+    return _each(texts, lambda text: _require(name, parse_id(text), "a UUID"))
 
 
 def states(name: str, texts: Iterable[str]) -> tuple[State, ...]:
-    """Read states, written in lower case."""
+    """Parse lowercase state names."""
     known = {state.lower(): state for state in State}
-    wanted = f"one of {' '.join(known)}"
-    return _each(texts, lambda text: _known(name, known.get(text), wanted))
+    expected = f"one of {' '.join(known)}"
+    return _each(texts, lambda text: _require(name, known.get(text), expected))
 
 
 def phase(name: str, text: str | None) -> Phase | None:
-    """Read a phase."""
+    """Parse a phase."""
     known = {item.value: item for item in Phase}
-    return None if text is None else _known(name, known.get(text), f"one of {' '.join(known)}")
+    return None if text is None else _require(name, known.get(text), f"one of {' '.join(known)}")
 
 
 def error_classes(name: str, texts: Iterable[str]) -> tuple[ErrorClass, ...]:
-    """Read error classes."""
+    """Parse error classes."""
     known = {item.value: item for item in ErrorClass}
-    wanted = f"one of {' '.join(known)}"
-    return _each(texts, lambda text: _known(name, known.get(text), wanted))
-
-
-def types(name: str, texts: Sequence[str], *, most: int) -> tuple[str, ...]:
-    """Read globs over event types."""
-    return tuple(sorted(check_globs(texts, field=name, most=most)))
+    expected = f"one of {' '.join(known)}"
+    return _each(texts, lambda text: _require(name, known.get(text), expected))
 
 
 def codes(name: str, texts: Iterable[str]) -> tuple[Codes, ...]:
-    """Read status codes: ``503``, ``5xx``, ``400-499``, ``none``."""
-    wanted = "a status such as 503, 5xx or 400-499, or none"
-    return _each(texts, lambda text: _known(name, _codes(text), wanted))
+    """Parse status codes: ``503``, ``5xx``, ``400-499`` or ``none``."""
+    expected = "a status such as 503, 5xx or 400-499, or none"
+    return _each(texts, lambda text: _require(name, _codes(text), expected))
 
 
 def _codes(text: str) -> Codes | None:
@@ -336,18 +299,18 @@ def _codes(text: str) -> Codes | None:
     if not _CODE.fullmatch(text):
         return None
     first, last = text.replace("xx", "00"), text.replace("xx", "99")
-    found = Codes(int(first[:3]), int(last[-3:]))
-    return found if found.low <= found.high else None
+    parsed = Codes(int(first[:3]), int(last[-3:]))
+    return parsed if parsed.low <= parsed.high else None
 
 
 def moment(name: str, text: str | None) -> datetime | timedelta | None:
-    """Read an ISO 8601 moment, in UTC where it has no offset, or a time ago such as ``-15m``."""
+    """Parse an ISO 8601 timestamp (UTC by default) or a relative time such as ``-15m``."""
     if text is None:
         return None
     if _AGO.fullmatch(text):
         return timedelta(**{_UNITS[text[-1]]: int(text[1:-1])})
     try:
-        # An offset can push the first or last day of the calendar over its edge.
+        # Converting to UTC can overflow on the first or last representable day.
         at = datetime.fromisoformat(_OFFSET.sub(r"\1+\2", text))
         at = at.replace(tzinfo=UTC) if at.tzinfo is None else at.astimezone(UTC)
     except (ValueError, OverflowError):
@@ -355,13 +318,13 @@ def moment(name: str, text: str | None) -> datetime | timedelta | None:
     if at is None or at.year < _FIRST_YEAR:
         raise InvalidInputError(
             name,
-            f"{name} must be a moment such as 2026-11-30T16:55:00Z, or a time ago: -15m -24h -7d",
+            f"{name} must be a time such as 2026-11-30T16:55:00Z, or a time ago: -15m -24h -7d",
         )
     return at
 
 
 def moment_texts(bound: datetime | timedelta | None) -> list[str]:
-    """Write a bound as ``moment`` reads it; nothing for none."""
+    """Format a bound as parameter values that ``moment`` can parse."""
     if bound is None:
         return []
     if isinstance(bound, datetime):
@@ -374,7 +337,7 @@ def moment_texts(bound: datetime | timedelta | None) -> list[str]:
 
 
 def count(name: str, text: str | None) -> int | None:
-    """Read a number of attempts."""
+    """Parse a non-negative integer."""
     if text is None:
         return None
     if not (text.isascii() and text.isdigit() and len(text) <= 10 and int(text) <= MOST_ATTEMPTS):  # noqa: PLR2004
@@ -383,53 +346,34 @@ def count(name: str, text: str | None) -> int | None:
 
 
 def text(name: str, value: str | None) -> str | None:
-    """Read text to look for, without the spaces around it."""
-    if value is None:
-        return None
-    return check_line(value, field=name, longest=LONGEST_TEXT)
+    """Validate and strip search text."""
+    return None if value is None else check_line(value, field=name, longest=LONGEST_TEXT)
 
 
 def flag(name: str, text: str | None) -> bool | None:
-    """Read ``0`` or ``1``."""
-    return None if text is None else _known(name, {"0": False, "1": True}.get(text), "0 or 1")
+    """Parse ``0`` or ``1``."""
+    return None if text is None else _require(name, {"0": False, "1": True}.get(text), "0 or 1")
 
 
-def _known(name: str, found: Value | None, wanted: str) -> Value:
-    if found is None:
-        raise InvalidInputError(name, f"{name} must be {wanted}")
-    return found
+def _require(name: str, parsed: Value | None, expected: str) -> Value:
+    if parsed is None:
+        raise InvalidInputError(name, f"{name} must be {expected}")
+    return parsed
 
 
 def _each(texts: Iterable[str], parse: Callable[[str], Value]) -> tuple[Value, ...]:
-    """Parse each, drop repetitions, and sort: the same values make the same filter."""
+    """Parse, deduplicate and sort, so that equivalent filters compare equal."""
     return tuple(sorted({parse(text) for text in texts}))  # type: ignore[type-var]
-
-
-# Which acts of the operator log are meant: a query string, as pages and API have it.
-
-AUDIT_NAMES: Final = ("actor", "action", "target", "outcome", "from", "to")
-
-Outcome: TypeAlias = Literal["done", "denied", "refused"]
-OUTCOMES: Final[tuple[str, ...]] = get_args(Outcome)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ActionFilter:
-    """Conditions that all must hold. Empty: everything.
+    """Selects audit log entries. Time bounds work as in ``DeliveryFilter``."""
 
-    Attributes:
-        actor: by this one, written as the log does: ``user dana``, ``token ci``.
-        action: this act, or all on one subject: ``delivery.replay``, ``delivery``.
-        target: done to the thing with this id.
-        outcome: ``done``, ``denied`` by role, or ``refused`` by the state of the thing.
-        since: ``from``, inclusive: a moment, or a time before now.
-        until: ``to``, exclusive; likewise.
-    """
-
-    actor: str | None = None
-    action: str | None = None
+    actor: str | None = None  # "user dana", "token ci"
+    action: str | None = None  # "delivery.replay", or "delivery" for the whole group
     target: str | None = None
-    outcome: str | None = None
+    outcome: str | None = None  # done, denied (by role) or refused (by the target's state)
     since: datetime | timedelta | None = None
     until: datetime | timedelta | None = None
 
@@ -441,13 +385,9 @@ class ActionFilter:
         known_only: bool = False,
         also: Collection[str] = (),
     ) -> ActionFilter:
-        """Read a query string; the arguments are those of ``filter_values.sort_out``.
-
-        Raises:
-            InvalidInputError: names the parameter.
-        """
-        found = sort_out(params, known=AUDIT_NAMES, known_only=known_only, also=also)
-        given = {name: value for name, (value,) in found.items()}
+        """Parse a query string, like ``DeliveryFilter.from_params``."""
+        values = _select_params(params, known=AUDIT_NAMES, known_only=known_only, also=also)
+        given = {name: value for name, (value,) in values.items()}
         outcome = given.get("outcome")
         if outcome is not None and outcome not in OUTCOMES:
             raise InvalidInputError("outcome", f"outcome must be one of {' '.join(OUTCOMES)}")
@@ -461,8 +401,8 @@ class ActionFilter:
         )
 
     def to_params(self) -> dict[str, str]:
-        """Give the canonical parameters: in the order of ``NAMES``, only those that are set."""
-        found = {
+        """Return the parameters that are set, in canonical form and order."""
+        values = {
             "actor": self.actor,
             "action": self.action,
             "target": self.target,
@@ -470,40 +410,28 @@ class ActionFilter:
             "from": next(iter(moment_texts(self.since)), None),
             "to": next(iter(moment_texts(self.until)), None),
         }
-        return {name: value for name, value in found.items() if value is not None}
+        return {name: value for name, value in values.items() if value is not None}
 
     def fingerprint(self) -> str:
-        """Give a short text that differs between filters: cursors are bound to it."""
+        """Return a short hash that ties cursors to this filter."""
         canonical = json.dumps(["actions", self.to_params()]).encode()
         return base64.urlsafe_b64encode(hashlib.sha256(canonical).digest()[:12]).decode()
 
 
-# Places in a list, and the signed text in which they travel through a browser.
-
-Row = TypeVar("Row")
-
-_MAC_BYTES: Final = 16
-_LONGEST: Final = 400
+# Pagination
 
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """The sort key of a row: a list continues right after it, or right before it."""
+    """A row's sort key, for keyset pagination."""
 
     id: UUID | int
-    at: datetime | None = None
-    """Aware; only in lists that are sorted by a moment first."""
+    at: datetime | None = None  # timezone-aware; only in lists sorted by time
 
 
 @dataclass(frozen=True, slots=True)
 class Page(Generic[Row]):
-    """A part of a list, in the list's own order.
-
-    Attributes:
-        rows: what is on the page.
-        next: where the following page starts, for ``after``; None at the end.
-        prev: where the page before it ends, for ``before``; None at the start.
-    """
+    """One page of a list. Pass ``next`` as ``after``, or ``prev`` as ``before``, to get another."""
 
     rows: Sequence[Row]
     next: Position | None
@@ -511,22 +439,13 @@ class Page(Generic[Row]):
 
 
 class Cursors:
-    """Write and read positions as opaque text that only this installation can have made.
-
-    Args:
-        secret: ``settings.secret()``.
-    """
+    """Encodes positions as opaque cursors, signed with a key derived from ``settings.secret()``."""
 
     def __init__(self, secret: bytes) -> None:
         self._key: Final = hmac.digest(secret, b"fencepost.cursor.v1", "sha256")
 
     def write(self, position: Position | None, *, scope: str) -> str | None:
-        """Give the text of a position; None for None.
-
-        Args:
-            position: from a ``Page``.
-            scope: what the list is of, e.g. ``filter.fingerprint()``: it is good for no other.
-        """
+        """Encode a cursor that is valid only for ``scope``, such as a filter's fingerprint."""
         if position is None:
             return None
         key = position.id if isinstance(position.id, int) else str(position.id)
@@ -535,16 +454,7 @@ class Cursors:
         return _encode(self._mac(data, scope) + data)
 
     def read(self, text: str | None, *, scope: str, field: str) -> Position | None:
-        """Read what ``write`` gave; None for None.
-
-        Args:
-            text: as it came back.
-            scope: of the list that is asked for now.
-            field: the parameter it came in, ``after`` or ``before``.
-
-        Raises:
-            InvalidInputError: it was altered, or belongs to a list with another filter.
-        """
+        """Decode a cursor. Raise ``InvalidInputError`` if it is altered or for another scope."""
         if text is None:
             return None
         blob = _decode(text)
@@ -569,8 +479,8 @@ def _encode(blob: bytes) -> str:
 
 
 def _decode(text: str) -> bytes:
-    """Give the bytes, or none at all for what ``_encode`` does not write."""
-    if len(text) > _LONGEST or not text.isascii():
+    """Reverse ``_encode``. Return empty bytes for anything it could not have produced."""
+    if len(text) > _MAX_CURSOR_LENGTH or not text.isascii():
         return b""
     try:
         blob = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))

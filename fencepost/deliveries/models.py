@@ -1,4 +1,4 @@
-"""The things Fencepost moves around: frozen, without behaviour."""
+"""Core dataclasses: deliveries, subscriptions, leases, bulk actions and accounts."""
 
 from __future__ import annotations
 
@@ -18,9 +18,12 @@ COUNT_CAP: Final = 10_000
 SILENT_AFTER: Final = timedelta(seconds=30)
 """A worker whose last heartbeat is older counts as gone."""
 
+FASTEST_REPLAY: Final = 1_000_000.0
+"""Deliveries per second per subscription. Higher than any database can requeue."""
+
 
 class ErrorClass(StrEnum):
-    """What kind of failure it was."""
+    """The category of a failure."""
 
     DNS = "dns"
     CONNECT = "connect"
@@ -45,7 +48,7 @@ class ErrorClass(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """The right to write a delivery's state: every guarded write presents all three."""
+    """The right to change a delivery's state. Every guarded write checks all three fields."""
 
     delivery_id: UUID
     worker_id: str
@@ -54,42 +57,35 @@ class Lease:
 
 @dataclass(frozen=True, slots=True)
 class Outgoing:
-    """One HTTP request, ready to leave: its ATTEMPTED row is committed."""
+    """An HTTP request that is ready to send because its ATTEMPTED row is committed."""
 
     lease: Lease
-    url: str
-    """As the subscription has it; the transport's guard judges it again."""
-    headers: tuple[tuple[str, str], ...]
-    """All of ours and the subscription's; not Host, Content-Length, Connection."""
+    url: str  # the transport's address guard checks it again
+    headers: tuple[tuple[str, str], ...]  # all except Host, Content-Length and Connection
     body: bytes = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """What one request came to: a status, or the class of failure, never neither.
+    """The result of a request, which always has a status or an error class.
 
     All text is safe to store: no NUL, no lone surrogate, bounded length.
     """
 
-    status: int | None
-    """100..999 as the status line said it; None when none arrived."""
-    error: ErrorClass | None = None
-    """Why there is no status."""
-    message: str | None = None
-    """One line for a person; with a status, what was wrong with its body."""
+    status: int | None  # 100 to 999, or None if no status line arrived
+    error: ErrorClass | None = None  # why there is no status
+    message: str | None = None  # human-readable; with a status, describes a faulty body
     headers: tuple[tuple[str, str], ...] = ()
-    body: bytes = field(default=b"", repr=False)
-    """At most 4 KiB of what was read, raw: never decoded."""
+    body: bytes = field(default=b"", repr=False)  # at most 4 KiB, never decoded
     body_truncated: bool = False
-    latency_ms: int = 0
-    """From the look-up to the last byte that was waited for."""
+    latency_ms: int = 0  # from the DNS lookup to the last byte read
     detail: Mapping[str, object] = field(default_factory=dict)
-    """JSON: ``ip``; ``dns_ms connect_ms tls_ms first_byte_ms`` as far as known."""
+    """``ip``, ``dns_ms``, ``connect_ms``, ``tls_ms`` and ``first_byte_ms``, where known."""
 
 
 @dataclass(frozen=True, slots=True)
 class Subscription:
-    """A subscription as people see it: nothing secret in it."""
+    """A subscription, without its secrets."""
 
     id: UUID
     name: str
@@ -143,7 +139,7 @@ class Delivery:
 
 @dataclass(frozen=True, slots=True)
 class TrailRow:
-    """One row of the trail: a move, or a fact that explains one."""
+    """One row of the trail: a state change, or a fact that explains one."""
 
     seq: int
     state: str
@@ -168,9 +164,6 @@ class FencedWrite:
     detail: Mapping[str, object] | None
 
 
-# What people look at, besides deliveries and subscriptions: frozen, without behaviour.
-
-
 @dataclass(frozen=True, slots=True)
 class Event:
     """What a producer published, without its payload."""
@@ -184,38 +177,24 @@ class Event:
     sealed_by: str | None
     only_subscription_id: UUID | None
     traceparent: str | None
-    """The trace that it was published in; see ``fencepost.events``."""
     erased_at: datetime | None
     created_at: datetime
-    is_fanned_out: bool
-    """Its deliveries exist; an event that nobody subscribed to has none."""
-
-
-FASTEST_REPLAY: Final = 1_000_000.0
-"""Deliveries per second to one subscription: more than any database requeues."""
+    is_fanned_out: bool  # True even if no subscription matched
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BulkAction(ABC):
-    """What somebody does to many deliveries at once, from its draft on: one of the kinds below.
+    """Base class for bulk replays and discards. The fields are the columns of their tables."""
 
-    The fields are the columns of the kind's table.
-    """
-
-    thing: ClassVar[LiteralString]
-    """What one is called; its table is ``webhook_<thing>s``."""
+    thing: ClassVar[LiteralString]  # the table is webhook_<thing>s
 
     id: UUID
     state: str
-    filter: Mapping[str, list[str]]
-    """As the list has it; moments absolute, states written out."""
+    filter: Mapping[str, list[str]]  # with absolute times and explicit states
     reason: str | None
-    matched: int
-    """Deliveries in the filter when the draft was made."""
-    eligible: int
-    """Of those, the ones that it can be done to."""
-    skipped: int
-    """Of the eligible, those that had left their state when their turn came."""
+    matched: int  # deliveries that matched the filter when drafted
+    eligible: int  # matched deliveries that can be acted on
+    skipped: int  # eligible deliveries that changed state before they were reached
     failure: str | None
     created_by: str
     created_at: datetime
@@ -227,72 +206,63 @@ class BulkAction(ABC):
     @property
     @abstractmethod
     def done(self) -> int:
-        """Of the eligible, those that it was done to."""
+        """The number of deliveries acted on so far."""
 
     @property
     def terms(self) -> Mapping[str, object]:
-        """How it is done, where there is a choice."""
+        """Options specific to this kind of action."""
         return {}
 
     @property
     def remaining(self) -> int:
-        """Those whose turn has not come; of a cancelled one, those whose turn never will."""
+        """The number of eligible deliveries not yet reached, even if the action was cancelled."""
         return self.eligible - self.done - self.skipped
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replay(BulkAction):
-    """Many deliveries are sent again."""
+    """A bulk replay."""
 
     thing = "replay"
 
     is_newest_first: bool
-    rate_per_second: float | None
-    """For each subscription; None: as fast as they can be requeued."""
-    already_delivered: int
-    """Of the eligible, those that were delivered when the draft was made."""
-    not_eligible: Mapping[str, int]
-    """The others, by the reason: ``removed erased discarded held waiting replayed``."""
+    rate_per_second: float | None  # per subscription; None means no limit
+    already_delivered: int  # eligible deliveries that were already delivered when drafted
+    not_eligible: Mapping[str, int]  # keys: removed, erased, discarded, held, waiting, replayed
     requeued: int
-    delivered: int
-    """Of the requeued, those delivered; a second old while many are, like the next two."""
-    failed: int
-    """Of the requeued, those in the DLQ again."""
-    passed_on: int
-    """Of the requeued, those that another replay took over before they ended."""
-    first_failures: Sequence[UUID]
-    """The first few of the requeued whose attempts failed."""
-    paused_reason: str | None
-    """Why it paused itself; None: it did not, or was resumed."""
+    delivered: int  # this and the next two can lag by a second under load
+    failed: int  # back in the DLQ
+    passed_on: int  # taken over by another replay before finishing
+    first_failures: Sequence[UUID]  # the first few requeued deliveries with a failed attempt
+    paused_reason: str | None  # set while the replay has paused itself
 
     @property
     def done(self) -> int:
-        """Those that are requeued."""
+        """The number of deliveries requeued."""
         return self.requeued
 
     @property
     def order(self) -> Literal["newest_first", "oldest_first"]:
-        """What is sent first: what entered the DLQ, or was made, last, or first."""
+        """The sending order, by time of DLQ entry or creation."""
         return "newest_first" if self.is_newest_first else "oldest_first"
 
     @property
     def terms(self) -> Mapping[str, object]:
-        """Pace and order."""
+        """The rate and order."""
         return {"rate_per_second": self.rate_per_second, "order": self.order}
 
     @property
     def in_flight(self) -> int:
-        """Of the requeued, those that wait, or are being sent."""
+        """The number of requeued deliveries that are waiting or being sent."""
         return self.requeued - self.delivered - self.failed - self.passed_on
 
 
 @dataclass(frozen=True, slots=True)
 class ReplayPart:
-    """What a bulk replay sends to one subscription."""
+    """A bulk replay's progress for one subscription."""
 
     subscription_id: UUID
-    name: str | None
-    """None: nothing is known of it any more."""
+    name: str | None  # None if the subscription no longer exists
     eligible: int
     requeued: int
     is_done: bool
@@ -300,7 +270,7 @@ class ReplayPart:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Discard(BulkAction):
-    """Many deliveries are given up."""
+    """A bulk discard."""
 
     thing = "discard"
 
@@ -308,13 +278,13 @@ class Discard(BulkAction):
 
     @property
     def done(self) -> int:
-        """Those that are given up."""
+        """The number of deliveries discarded."""
         return self.discarded
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """What a person or a token did, or was refused."""
+    """An audit log entry."""
 
     id: int
     actor: str
@@ -324,14 +294,13 @@ class Action:
     affected: int | None
     outcome: str
     request_id: str | None
-    address: str | None
-    """From where, where it was asked for over HTTP."""
+    address: str | None  # the client's, for HTTP requests
     created_at: datetime
 
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A person who may log in."""
+    """A dashboard user."""
 
     id: UUID
     name: str
@@ -342,29 +311,25 @@ class User:
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """A browser in which a user is logged in."""
+    """A browser session."""
 
     id: UUID
     address: str | None
-    agent: str | None
-    """As the browser called itself."""
-    by_link: bool
-    """Opened by a link, without a password."""
+    agent: str | None  # the User-Agent header
+    by_link: bool  # opened with a login link instead of a password
     created_at: datetime
     last_seen_at: datetime
-    is_current: bool
-    """The one that asks."""
+    is_current: bool  # the session making this request
 
 
 @dataclass(frozen=True, slots=True)
 class ApiToken:
-    """A program's access; its text was shown once."""
+    """An API token, without its secret text."""
 
     id: UUID
     name: str
     role: str
-    scopes: Sequence[str] | None
-    """The parts of the API that it is for; None: all that its role may."""
+    scopes: Sequence[str] | None  # None means everything the role allows
     created_at: datetime
     expires_at: datetime | None
     revoked_at: datetime | None
@@ -373,65 +338,40 @@ class ApiToken:
 
 @dataclass(frozen=True, slots=True)
 class Worker:
-    """A worker process as it reported itself, and as its leases tell.
-
-    Attributes:
-        node: where it runs; like all of the report None for one that only its leases tell of.
-        state: ``running``, ``draining`` or ``stopped``.
-        beat_at: its last report.
-        attempts_per_minute: over the five minutes before it; None: it does not say.
-        p95_ms: of those requests; None: there was none.
-        trouble: what keeps it from its work, such as a key that AWS KMS does not give; None:
-            nothing that it knows of.
-        leases: what it holds now.
-        oldest_at: since when the oldest of them is where it is; None: it holds none.
-        overdue: of the leases, those that ran out and were not taken back yet.
-        fenced_last_hour: its late writes that fencing refused.
-    """
+    """A worker's last report and current leases. Reported fields are None if it has no report."""
 
     worker_id: str
     node: str | None
     version: str | None
     transport: str | None
     concurrency: int | None
-    state: str | None
+    state: str | None  # running, draining or stopped
     started_at: datetime | None
     beat_at: datetime | None
-    attempts_per_minute: float | None
+    attempts_per_minute: float | None  # over the five minutes before beat_at, like p95_ms
     p95_ms: float | None
-    trouble: str | None
+    trouble: str | None  # what is blocking it, such as an unavailable KMS key
     trouble_since: datetime | None
     leases: int
-    oldest_at: datetime | None
-    overdue: int
+    oldest_at: datetime | None  # when its oldest leased delivery entered its current state
+    overdue: int  # leases that have expired but are not yet reaped
     fenced_last_hour: int
     fenced_last_day: int
 
 
 @dataclass(frozen=True, slots=True)
 class Keyless:
-    """Deliveries that wait for the same reason.
+    """Deliveries waiting for the same missing key."""
 
-    Attributes:
-        why: what is missing, and what to do about it.
-        count: 10,001 means that there are more than 10,000.
-        since: when the first of them was given back.
-    """
-
-    why: str
-    count: int
-    since: datetime
-
-
-# What a delivery is doing now, row by row; the filter of the same name asks the database.
+    why: str  # what is missing and how to fix it
+    count: int  # see COUNT_CAP
+    since: datetime  # when the first one was released
 
 
 def phase_of(delivery: Delivery, now: datetime) -> Phase | None:
-    """Say what a delivery is doing; None: nothing, it is delivered.
+    """Return a delivery's phase at database time ``now``, or None if it is delivered.
 
-    Args:
-        delivery: as it was read.
-        now: the database's clock at that time.
+    The ``phase`` filter applies the same rule in SQL.
     """
     state = delivery.current_state
     if state in HELD:

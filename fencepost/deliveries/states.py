@@ -1,4 +1,4 @@
-"""The states of a delivery, the facts that explain them, and the one table of legal moves."""
+"""The delivery state machine: states, trail facts and the table of legal transitions."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 
 
 class State(StrEnum):
-    """Where a delivery stands: ``webhook_deliveries.current_state``."""
+    """The values of ``webhook_deliveries.current_state``."""
 
     RECEIVED = "RECEIVED"
     ENCRYPTED = "ENCRYPTED"
@@ -22,7 +22,7 @@ class State(StrEnum):
 
 
 class Fact(StrEnum):
-    """What a trail row says when it explains a move instead of being one."""
+    """A trail row that explains a state change."""
 
     FAILED = "FAILED"
     LEASE_EXPIRED = "LEASE_EXPIRED"
@@ -32,7 +32,7 @@ class Fact(StrEnum):
 
 
 class Cause(StrEnum):
-    """Why a delivery moves; ``CAUSES`` says what each means."""
+    """The reason for a state change. ``CAUSES`` describes each one."""
 
     SEAL = "SEAL"
     CLAIM = "CLAIM"
@@ -52,18 +52,18 @@ class Cause(StrEnum):
 
 MEANINGS: Final[Mapping[State | Fact, str]] = MappingProxyType(
     {
-        State.RECEIVED: "taken in; its payload is not encrypted yet",
-        State.ENCRYPTED: "waits for its first attempt",
-        State.LEASED: "a worker has it, and prepares the request",
-        State.ATTEMPTED: "the request is on its way",
-        State.RETRIED: "waits for its next attempt",
+        State.RECEIVED: "accepted; the payload is not encrypted yet",
+        State.ENCRYPTED: "waiting for its first attempt",
+        State.LEASED: "a worker is preparing the request",
+        State.ATTEMPTED: "the request is in flight",
+        State.RETRIED: "waiting for its next attempt",
         State.DELIVERED: "the receiver answered 2xx",
-        State.DLQ: "a dead letter: nothing more happens unless somebody replays it",
-        Fact.FAILED: "what was wrong with the attempt, or why there could be none",
+        State.DLQ: "in the dead letter queue; not retried unless replayed",
+        Fact.FAILED: "the attempt failed or could not be made",
         Fact.LEASE_EXPIRED: "its worker died, froze or was cut off",
-        Fact.RELEASED: "its worker gave it back unsent",
-        Fact.REPLAYED: "an operator sends it again, or sooner",
-        Fact.DISCARDED: "an operator gave it up",
+        Fact.RELEASED: "the worker released it without sending",
+        Fact.REPLAYED: "an operator replayed it or sent it early",
+        Fact.DISCARDED: "an operator discarded it",
     }
 )
 
@@ -72,43 +72,36 @@ CAUSES: Final[Mapping[Cause, str]] = MappingProxyType(
     {
         Cause.SEAL: "its payload was encrypted",
         Cause.CLAIM: "a worker took the lease",
-        Cause.ATTEMPT: "the lease was checked and renewed; the request leaves",
+        Cause.ATTEMPT: "the lease was checked and renewed before sending",
         Cause.SUCCEED: "the receiver answered 2xx",
-        Cause.RETRY: "a failure that may pass, with attempts left",
-        Cause.EXHAUST: "a failure that may pass, after the last attempt",
-        Cause.REJECT: "a failure that no retry mends",
-        Cause.REFUSE: "it can never be sent as it stands: nothing was sent",
-        Cause.RELEASE: "it cannot be sent now: given back unsent",
-        Cause.EXPIRE: "the lease ran out",
-        Cause.ABANDON: "the lease ran out, after the last attempt or in a crash loop",
+        Cause.RETRY: "a retryable failure, with attempts left",
+        Cause.EXHAUST: "a retryable failure on the last attempt",
+        Cause.REJECT: "a permanent failure",
+        Cause.REFUSE: "the request can never be sent",
+        Cause.RELEASE: "it cannot be sent now and was released",
+        Cause.EXPIRE: "the lease expired",
+        Cause.ABANDON: "the lease expired on the last attempt or in a crash loop",
         Cause.SEND_NOW: "an operator moved the next attempt forward",
-        Cause.REPLAY: "an operator sends it again",
-        Cause.DISCARD: "an operator gave it up",
+        Cause.REPLAY: "an operator replayed it",
+        Cause.DISCARD: "an operator discarded it",
     }
 )
 
 
-WAITING: Final = frozenset({State.ENCRYPTED, State.RETRIED})
-"""May be claimed once due."""
-
+WAITING: Final = frozenset({State.ENCRYPTED, State.RETRIED})  # can be claimed once due
 HELD: Final = frozenset({State.LEASED, State.ATTEMPTED})
-"""A worker holds the lease: claim, heartbeat, reaper, CHECK and index all mean this set."""
+"""Under lease. The claim, heartbeat, reaper, CHECK constraint and index all use this set."""
+FINISHED: Final = frozenset({State.DELIVERED, State.DLQ})
+INITIAL: Final = frozenset({State.RECEIVED, State.ENCRYPTED})  # allowed for a new row
 
 
 class Phase(StrEnum):
-    """What a delivery is doing now, which its state and the clock tell together."""
+    """A delivery's current activity, derived from its state and the time."""
 
-    WAITING = "waiting"  # due, and in nobody's hands
+    WAITING = "waiting"  # due but not claimed
     SLEEPING = "sleeping"  # not due yet
-    INFLIGHT = "inflight"  # in a worker's hands
+    INFLIGHT = "inflight"  # leased by a worker
     PARKED = "parked"  # in the DLQ
-
-
-FINISHED: Final = frozenset({State.DELIVERED, State.DLQ})
-"""Nothing more happens by itself."""
-
-INITIAL: Final = frozenset({State.RECEIVED, State.ENCRYPTED})
-"""What a new row may be: sealed on arrival, or about to be."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,42 +140,32 @@ TRANSITIONS: Final[Mapping[tuple[State, Cause], Move]] = MappingProxyType(
         (State.DLQ, Cause.DISCARD): _move(State.DLQ, Fact.DISCARDED),
     }
 )
-"""Everything that may happen to a delivery.
-
-The database's guards, the worker, the dashboard's buttons and the diagram in
-docs/architecture.md are all made from this table.
-"""
+"""The source of the database guards, worker decisions, dashboard buttons and state diagram."""
 
 
 def move(state: State, cause: Cause) -> Move:
-    """Look up a legal move.
-
-    Raises:
-        KeyError: the move is not legal; the caller has a defect.
-    """
+    """Look up a transition. Raise ``KeyError`` if it is illegal."""
     return TRANSITIONS[state, cause]
 
 
-def next_state(state: State, cause: Cause) -> State:
-    """Say where ``cause`` takes a delivery in ``state``; KeyError when it is not legal."""
-    return TRANSITIONS[state, cause].to
-
-
 def causes_from(state: State) -> frozenset[Cause]:
-    """List what may happen to a delivery in ``state``."""
+    """Return the causes that are legal in ``state``."""
     return frozenset(cause for origin, cause in TRANSITIONS if origin is state)
 
 
 def legal_moves() -> Mapping[tuple[State, State], int]:
-    """Give every legal pair of states with the number of trail rows that it writes."""
-    return {(origin, found.to): len(found.rows) for (origin, _), found in TRANSITIONS.items()}
+    """Map each legal pair of states to the number of trail rows it writes."""
+    return {
+        (origin, transition.to): len(transition.rows)
+        for (origin, _), transition in TRANSITIONS.items()
+    }
 
 
 def as_mermaid() -> str:
     """Draw the table as a Mermaid state diagram, for docs/architecture.md."""
     labels: dict[tuple[State, State], list[str]] = {}
-    for (origin, cause), found in TRANSITIONS.items():
-        labels.setdefault((origin, found.to), []).append(_word(cause))
+    for (origin, cause), transition in TRANSITIONS.items():
+        labels.setdefault((origin, transition.to), []).append(_word(cause))
     lines = ["stateDiagram-v2", "    [*] --> RECEIVED: publish"]
     lines += [
         f"    {origin} --> {to}: {', '.join(causes)}" for (origin, to), causes in labels.items()
@@ -191,7 +174,7 @@ def as_mermaid() -> str:
 
 
 def states_as_markdown() -> str:
-    """Say what each state means, and each row that only explains a move."""
+    """Render the table of states and facts for the documentation."""
     lines = ["| | | |", "|---|---|---|"]
     lines += [
         f"| `{word}` | {'state' if word in set(State) else 'in the trail'} | {meaning} |"
@@ -201,8 +184,8 @@ def states_as_markdown() -> str:
 
 
 def causes_as_markdown() -> str:
-    """Explain the diagram's words: why, and which rows the trail gets for it."""
-    rows = {cause: found.rows for (_, cause), found in TRANSITIONS.items()}
+    """Render the table of causes and the trail rows they write."""
+    rows = {cause: transition.rows for (_, cause), transition in TRANSITIONS.items()}
     lines = ["| | because | in the trail |", "|---|---|---|"]
     lines += [
         f"| {_word(cause)} | {because} | {' '.join(f'`{row}`' for row in rows[cause])} |"

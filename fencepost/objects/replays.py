@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from fencepost import shapes
 from fencepost.deliveries.models import BulkAction, Discard, Replay, ReplayPart
 from fencepost.objects.values import moment
-from fencepost.shapes.replays import Bulk
+from fencepost.shapes import Bulk
 
 
 def replay_json(found: Replay) -> shapes.Replay:

@@ -1,84 +1,26 @@
-"""The JSON of the HTTP API, declared once: it types our code and the client's, and is the document.
+"""The JSON objects of the HTTP API, each declared once as a ``TypedDict``.
 
-Each object is a ``TypedDict``. mypy holds what is built against it; msgspec judges a request's body
-by it, and writes it as JSON Schema.
+They type the server and the client. msgspec validates request bodies against them and turns them,
+with their docstrings, into the OpenAPI schemas. ``convert`` builds them from our dataclasses.
 """
 
-from fencepost.shapes.alerts import Alert, Alerts
-from fencepost.shapes.deliveries import (
-    Answer,
-    Attempt,
-    DeadGroup,
-    DeadGroups,
-    Delivery,
-    Event,
-    Explanation,
-    FencedWrite,
-    Found,
-    FoundThings,
-    Payload,
-    Published,
-    PublishedBatch,
-    Row,
-    Segment,
-    Timeline,
-    Trail,
-)
-from fencepost.shapes.filters import (
-    ActionQuery,
-    DeadQuery,
-    DeliveryFilter,
-    DeliveryQuery,
-    SearchQuery,
-    StatsQuery,
-    Window,
-)
-from fencepost.shapes.operations import (
-    Action,
-    Course,
-    FencedDelivery,
-    Figures,
-    Key,
-    Keyless,
-    Keys,
-    Percentiles,
-    Stats,
-    Step,
-    Worker,
-    Workers,
-)
-from fencepost.shapes.people import (
-    NewUser,
-    RoleChange,
-    Session,
-    SessionChoice,
-    Token,
-    TokenWish,
-    TokenWithText,
-    User,
-    UserWithLogin,
-    UserWithSessions,
-)
-from fencepost.shapes.replays import (
-    Because,
-    DetailedReplay,
-    Discard,
-    Draft,
-    Replay,
-    ReplayDraft,
-    ReplayPart,
-    ReplayStart,
-    Start,
-)
-from fencepost.shapes.subscriptions import (
-    NewSubscription,
-    RevokedSecrets,
-    Rotation,
-    Subscription,
-    SubscriptionChange,
-    SubscriptionWithSecret,
-)
-from fencepost.shapes.values import Batch, Fault, IdempotencyKey, Listing, Opaque, TraceParent
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, Generic, Literal, TypeAlias, TypedDict, TypeVar
+
+from msgspec import Meta
+
+from fencepost import events
+from fencepost.accounts import LONGEST_NAME, LONGEST_TOKEN_DAYS, ROLES, SCOPES
+from fencepost.deliveries import filters, retry
+from fencepost.deliveries.filters import OUTCOMES
+from fencepost.deliveries.models import FASTEST_REPLAY, ErrorClass
+from fencepost.deliveries.states import Fact, Phase, State
+from fencepost.deliveries.timeline import SegmentKind, WaitedFor
+from fencepost.stats.alerts import AlertKind
+from fencepost.subscriptions import signing, spec
+from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
+from fencepost.text import LONGEST_REASON
 
 __all__ = [
     "Action",
@@ -151,3 +93,894 @@ __all__ = [
     "Worker",
     "Workers",
 ]
+
+Item = TypeVar("Item")
+
+DEFAULT_LIMIT: Final = 50
+MAX_LIMIT: Final = 100
+MAX_CURSOR: Final = 1024
+SEARCH_KINDS: Final = ("delivery", "event", "replay", "subscription", "worker")
+BULK_STATES: Final = ("DRAFT", "RUNNING", "PAUSED", "CANCELLED", "DONE", "FAILED")
+LINE: Final = {"format": "line"}
+"""Non-blank text without control characters, as accepted by ``check_line``."""
+
+# Common types
+
+Id: TypeAlias = Annotated[
+    str,
+    Meta(examples=["01936b2c-7a10-7000-8000-5f0c1f2a9b3d"], extra_json_schema={"format": "uuid"}),
+]
+Moment: TypeAlias = Annotated[
+    str,
+    Meta(
+        description="RFC 3339, in UTC",
+        examples=["2026-11-30T16:55:01.250000Z"],
+        extra_json_schema={"format": "date-time"},
+    ),
+]
+Count: TypeAlias = Annotated[int, Meta(ge=0)]
+StateName: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*State]})]
+Reason: TypeAlias = Annotated[
+    str,
+    Meta(
+        description="a one-line reason, shown in the timeline",
+        max_length=LONGEST_REASON,
+        examples=["the endpoint has been fixed"],
+        extra_json_schema=LINE,
+    ),
+]
+EventType: TypeAlias = Annotated[
+    str,
+    Meta(max_length=events.MAX_EVENT_TYPE, pattern=events.EVENT_TYPE, examples=["invoice.paid"]),
+]
+IdempotencyKey: TypeAlias = Annotated[
+    str,
+    Meta(
+        description="makes retries safe for as long as the event is retained",
+        pattern=events.KEY,
+        examples=["invoice-1-paid"],
+    ),
+]
+TraceParent: TypeAlias = Annotated[
+    str,
+    Meta(
+        description="the W3C Trace Context to propagate; ignored if invalid",
+        examples=["00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"],
+    ),
+]
+Opaque: TypeAlias = Annotated[str, Meta(description="arbitrary bytes", min_length=1)]
+Batch: TypeAlias = Annotated[
+    str,
+    Meta(
+        description="one JSON object per line: `event_type`, `payload` (or `payload_base64` and"
+        " `content_type`), and optionally `idempotency_key`",
+        examples=['{"event_type": "invoice.paid", "payload": {"invoice": 1}}\n'],
+    ),
+]
+Number: TypeAlias = Annotated[int, Meta(ge=1, le=999_999_999)]
+Detail: TypeAlias = dict[str, Any]
+
+
+class Problem(TypedDict):
+    """An RFC 9457 problem document."""
+
+    type: str
+    title: str
+    status: int
+    code: Annotated[str, Meta(description="a stable, machine-readable error code")]
+    detail: Annotated[str, Meta(description="a human-readable explanation")]
+    request_id: Annotated[str, Meta(description="identifies the request in the server log")]
+
+
+class Fault(Problem, total=False):
+    """A problem document, with the location of the error in the request."""
+
+    field: Annotated[str, Meta(description="the invalid field, parameter or header")]
+    line: Annotated[int, Meta(description="line number in an NDJSON body, starting at 1")]
+
+
+class Listing(TypedDict, Generic[Item]):
+    """One page of a list."""
+
+    data: list[Item]
+    next: Annotated[str | None, Meta(description="cursor for `after`; null at the end")]
+    prev: Annotated[str | None, Meta(description="cursor for `before`; null at the start")]
+
+
+# Filters and query strings
+
+Many: TypeAlias = Item | Annotated[list[Item], Meta(min_length=1, max_length=filters.MOST_VALUES)]
+"""One value, or a list of alternatives. In a query string, repeat the parameter."""
+
+Text: TypeAlias = Annotated[
+    str, Meta(min_length=1, max_length=filters.LONGEST_TEXT, extra_json_schema=LINE)
+]
+Flag: TypeAlias = Literal["0", "1"]
+Attempts: TypeAlias = Annotated[int, Meta(ge=0, le=filters.MOST_ATTEMPTS)]
+Cursor: TypeAlias = Annotated[str, Meta(min_length=1, max_length=MAX_CURSOR)]
+Glob: TypeAlias = Annotated[
+    str, Meta(max_length=events.LONGEST, pattern=events.GLOB, examples=["invoice.*"])
+]
+Bound: TypeAlias = Annotated[
+    str,
+    Meta(
+        description="an RFC 3339 timestamp, or a relative time such as -15m",
+        examples=["-24h"],
+        extra_json_schema={"anyOf": [{"format": "date-time"}, {"pattern": filters.AGO}]},
+    ),
+]
+
+Range = TypedDict("Range", {"from": Bound, "to": Bound}, total=False)
+"""``from`` is inclusive, ``to`` is not."""
+
+
+class Window(TypedDict, total=False):
+    """Pagination parameters. Omit both cursors to get the first page."""
+
+    limit: Annotated[int, Meta(ge=1, le=MAX_LIMIT, extra_json_schema={"default": DEFAULT_LIMIT})]
+    after: Annotated[Cursor, Meta(description="`next` from an earlier response")]
+    before: Annotated[Cursor, Meta(description="`prev` from an earlier response")]
+
+
+class DeadTraits(TypedDict, total=False):
+    """Conditions on dead letters. All must match."""
+
+    id: Annotated[Many[Id], Meta(description="delivery ids")]
+    sub: Annotated[Many[Id], Meta(description="subscription ids")]
+    type: Annotated[Many[Glob], Meta(description="event type patterns")]
+    code: Annotated[
+        Many[Annotated[str, Meta(pattern=filters.CODE, examples=["5xx"])]],
+        Meta(description="last response status: 503, 5xx, 400-499, or none"),
+    ]
+    err: Annotated[
+        Many[Annotated[str, Meta(extra_json_schema={"enum": [*ErrorClass]})]],
+        Meta(description="error class of the last failure"),
+    ]
+    min_attempts: Attempts
+    max_attempts: Attempts
+    min_ms: Annotated[
+        int,
+        Meta(ge=0, le=filters.MOST_ATTEMPTS, description="minimum time from received to finished"),
+    ]
+    q: Annotated[Text, Meta(description="delivery or event id prefix, or exact idempotency key")]
+    replay: Annotated[Id, Meta(description="last touched by this replay")]
+    worker: Annotated[Text, Meta(description="leased by this worker at any time")]
+    fenced: Annotated[Flag, Meta(description="whether the delivery has a fenced write")]
+
+
+class DeliveryTraits(DeadTraits, total=False):
+    """Conditions on deliveries. All must match."""
+
+    state: Many[Annotated[str, Meta(extra_json_schema={"enum": [each.lower() for each in State]})]]
+    phase: Annotated[str, Meta(description="current phase", extra_json_schema={"enum": [*Phase]})]
+    discarded: Annotated[Flag, Meta(description="whether an operator discarded the delivery")]
+
+
+class DeliveryFilter(DeliveryTraits, Range, total=False):
+    """Selects deliveries. All conditions must match.
+
+    ``from`` and ``to`` apply to the creation time or, if ``state`` is only ``dlq``, to the time the
+    delivery was dead-lettered.
+    """
+
+
+class DeliveryQuery(DeliveryFilter, Window, total=False):
+    """Parameters for listing deliveries."""
+
+    sort: Annotated[Literal["newest", "oldest"], Meta(description="sort order")]
+
+
+class DeadQuery(DeadTraits, Range, total=False):
+    """Parameters for grouping dead letters. `from` and `to` apply to when they entered the DLQ."""
+
+
+class SearchQuery(TypedDict):
+    """Search parameters."""
+
+    q: Annotated[Text, Meta(description="an id, idempotency key or name, or a prefix of one")]
+
+
+class StatsQuery(Range, total=False):
+    """Parameters for statistics. The default window is the last 24 hours."""
+
+    sub: Annotated[Id, Meta(description="subscription id")]
+
+
+class ActionTraits(TypedDict, total=False):
+    """Conditions on audit log entries. All must match."""
+
+    actor: Annotated[Text, Meta(examples=["token ci"])]
+    action: Annotated[Text, Meta(description="an action (delivery.replay) or group (delivery)")]
+    target: Annotated[Text, Meta(description="id of the affected object")]
+    outcome: Annotated[str, Meta(extra_json_schema={"enum": [*OUTCOMES]})]
+
+
+class ActionQuery(ActionTraits, Range, Window, total=False):
+    """Parameters for listing the audit log."""
+
+
+# Events and deliveries
+
+RowState: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*State, *Fact]})]
+Error: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*ErrorClass]})]
+Headers: TypeAlias = list[tuple[str, str]]
+
+
+class Published(TypedDict):
+    """A committed event."""
+
+    id: Id
+    duplicate: Annotated[bool, Meta(description="the key was used before; `id` is the original")]
+
+
+class PublishedBatch(TypedDict):
+    """The events of a batch, in the order they were sent."""
+
+    events: list[Published]
+
+
+class Delivery(TypedDict):
+    """One event on its way to one subscription."""
+
+    id: Id
+    event_id: Id
+    event_type: str
+    subscription_id: Id
+    state: StateName
+    attempt_count: Annotated[int, Meta(ge=0, description="requests so far, replays included")]
+    max_attempts: Count
+    next_attempt_at: Moment | None
+    worker_id: Annotated[str | None, Meta(description="the current or last lease holder")]
+    fencing_token: Count
+    lease_expires_at: Moment | None
+    last_status: int | None
+    last_error: Error | None
+    dead_reason: Annotated[str | None, Meta(description="why it is in the dead letter queue")]
+    dead_at: Moment | None
+    discarded_at: Moment | None
+    replay_id: Annotated[Id | None, Meta(description="the bulk replay that touched it last")]
+    created_at: Moment
+    updated_at: Moment
+
+
+class Event(TypedDict):
+    """What a producer published, without its payload."""
+
+    id: Id
+    event_type: str
+    content_type: str
+    payload_bytes: Count
+    idempotency_key: str | None
+    traceparent: Annotated[str | None, Meta(description="the publisher's W3C Trace Context")]
+    published_at: Moment
+    erased_at: Moment | None
+    deliveries: Annotated[list[Delivery] | None, Meta(description="null until fanned out")]
+
+
+class Row(TypedDict):
+    """One row of a delivery's trail: a state change, or a fact that explains one."""
+
+    seq: Annotated[int, Meta(ge=1)]
+    state: RowState
+    at: Moment
+    worker_id: str | None
+    fencing_token: Count | None
+    http_status_code: int | None
+    latency_ms: Count | None
+    error_message: str | None
+    detail: Detail | None
+
+
+class Segment(TypedDict):
+    """One interval of a delivery's timeline."""
+
+    kind: Annotated[str, Meta(extra_json_schema={"enum": [*SegmentKind]})]
+    start_ms: Annotated[int, Meta(description="since the first row")]
+    duration_ms: Count
+    worker_id: str | None
+    fencing_token: Count | None
+    attempt: Count | None
+    outcome: Annotated[str | None, Meta(description="the state of the row that ended it")]
+    waited_for: Annotated[str, Meta(extra_json_schema={"enum": [*WaitedFor]})] | None
+    is_open: bool
+    seq: Annotated[int | None, Meta(description="the row that started it")]
+
+
+class FencedWrite(TypedDict):
+    """A write that was refused because the worker had lost its lease."""
+
+    worker_id: str
+    fencing_token: Count
+    would_write: str
+    at: Moment
+    detail: Detail | None
+
+
+class Explanation(TypedDict):
+    """A human-readable explanation of a delivery's current state."""
+
+    state: str
+    next: str
+    next_at: Moment | None
+    causes: Annotated[list[str], Meta(description="failures and delays, most serious first")]
+
+
+class Trail(TypedDict):
+    """A delivery's trail rows, the intervals between them, and its fenced writes."""
+
+    rows: list[Row]
+    segments: list[Segment]
+    fenced: list[FencedWrite]
+
+
+class Timeline(Trail):
+    """A delivery's history, with an explanation of its current state."""
+
+    explanation: Explanation
+
+
+class Answer(TypedDict):
+    """The stored part of a receiver's response."""
+
+    status: int
+    headers: Headers
+    body_base64: str
+    is_truncated: bool
+
+
+class Attempt(TypedDict):
+    """One HTTP request of a delivery; headers and URL have their secrets masked."""
+
+    delivery_id: Id
+    attempt: Count
+    url: str
+    ip: str | None
+    headers: Headers
+    steps: Annotated[dict[str, float], Meta(description="milliseconds of each step")]
+    rows: list[Row]
+    response: Annotated[Answer | None, Meta(description="the stored response; operators only")]
+    response_fault: Annotated[str | None, Meta(description="why the response cannot be decrypted")]
+
+
+class Payload(TypedDict):
+    """A payload, exactly as it was published."""
+
+    event_id: Id
+    event_type: str
+    content_type: str
+    bytes: Count
+    sha256: str
+    payload_base64: str
+
+
+class DeadGroup(TypedDict):
+    """Dead letters with the same subscription and cause."""
+
+    subscription_id: Id
+    subscription: Annotated[str | None, Meta(description="its name")]
+    error: Annotated[str | None, Meta(description="the class of the last failure")]
+    status: Annotated[int | None, Meta(description="last response status; null if there was none")]
+    count: Count
+    first_at: Moment
+    last_at: Moment
+    sample_id: Annotated[Id, Meta(description="the most recent dead letter in the group")]
+    said: Annotated[str | None, Meta(description="the sample's error message")]
+    obstacle: Annotated[str | None, Meta(description="why the group cannot be replayed")]
+
+
+class DeadGroups(TypedDict):
+    """Dead letters grouped by cause, largest group first. Discarded ones are excluded."""
+
+    data: list[DeadGroup]
+    as_of: Annotated[Moment | None, Meta(description="when the counts were taken; null if now")]
+    newest: Annotated[int | None, Meta(description="how many were examined; null if all")]
+    is_cut: Annotated[bool, Meta(description="whether smaller groups were omitted")]
+
+
+class Found(TypedDict):
+    """A search result."""
+
+    kind: Annotated[str, Meta(extra_json_schema={"enum": [*SEARCH_KINDS]})]
+    id: Annotated[str, Meta(description="for a worker, its name")]
+    label: str
+    at: Moment | None
+
+
+class FoundThings(TypedDict):
+    """Search results. Prefix matches are omitted if there is an exact match."""
+
+    data: list[Found]
+
+
+# Bulk replays and discards
+
+ReplayRate: TypeAlias = Annotated[
+    float, Meta(gt=0, le=FASTEST_REPLAY, description="per subscription; null means no limit")
+]
+Order: TypeAlias = Literal["oldest_first", "newest_first"]
+Filter: TypeAlias = dict[str, list[str]]
+
+
+class Because(TypedDict, total=False):
+    """The reason for an action."""
+
+    reason: Reason | None
+
+
+class Draft(Because):
+    """The deliveries to act on. Without `state`, the filter selects dead letters."""
+
+    filter: DeliveryFilter
+
+
+class Start(Because, total=False):
+    """A request to start a draft."""
+
+    confirm: Annotated[
+        Annotated[int, Meta(ge=0, le=2**53 - 1)] | None,
+        Meta(description="if set, must equal `eligible`"),
+    ]
+
+
+class Pace(TypedDict, total=False):
+    """The rate and order of a bulk replay."""
+
+    rate_per_second: ReplayRate | None
+    order: Order | None
+
+
+class ReplayDraft(Draft, Pace):
+    """A request to draft a bulk replay."""
+
+
+class ReplayStart(Start, Pace):
+    """A request to start a replay. Omitted fields keep their drafted values."""
+
+
+class Bulk(TypedDict):
+    """Fields common to replays and discards."""
+
+    id: Id
+    state: Annotated[str, Meta(extra_json_schema={"enum": [*BULK_STATES]})]
+    filter: Annotated[Filter, Meta(description="same parameters as for listing deliveries")]
+    reason: str | None
+    matched: Annotated[int, Meta(description="deliveries in the filter when it was drafted")]
+    eligible: Annotated[int, Meta(description="matching deliveries that can be acted on")]
+    skipped: Annotated[int, Meta(description="eligible deliveries that changed or were refused")]
+    remaining: Count
+    failure: str | None
+    created_by: str
+    created_at: Moment
+    expires_at: Annotated[Moment, Meta(description="when the draft expires")]
+    started_by: str | None
+    started_at: Moment | None
+    finished_at: Moment | None
+
+
+class Discard(Bulk):
+    """A bulk discard or its draft."""
+
+    discarded: Count
+
+
+class ReplayPart(TypedDict):
+    """A bulk replay's counts for one subscription."""
+
+    subscription_id: Id
+    eligible: Count
+    requeued: Count
+
+
+class Replay(Bulk):
+    """A bulk replay or its draft."""
+
+    order: Order
+    rate_per_second: float | None
+    already_delivered: Annotated[int, Meta(description="eligible and delivered when drafted")]
+    not_eligible: Annotated[dict[str, int], Meta(description="ineligible deliveries by reason")]
+    requeued: Count
+    delivered: Count
+    failed: Count
+    passed_on: Annotated[int, Meta(description="taken over by another replay")]
+    in_flight: Count
+    first_failures: Annotated[list[Id], Meta(description="deliveries that failed again")]
+    paused_reason: str | None
+
+
+class DetailedReplay(Replay):
+    """A bulk replay, with counts for its largest subscriptions."""
+
+    subscriptions: list[ReplayPart]
+
+
+# Subscriptions
+
+SubscriptionName: TypeAlias = Annotated[
+    str, Meta(max_length=spec.LONGEST_NAME, extra_json_schema=LINE, examples=["billing"])
+]
+Url: TypeAlias = Annotated[
+    str,
+    Meta(
+        description="must be https with a public host, unless the operator allows otherwise",
+        max_length=MAX_URL_CHARACTERS,
+        examples=["https://example.com/webhooks"],
+        extra_json_schema={"format": "uri"},
+    ),
+]
+EventTypes: TypeAlias = Annotated[
+    list[Glob],
+    Meta(
+        description="event types to send; `*` matches any characters, including dots",
+        min_length=1,
+        max_length=spec.MOST_EVENT_TYPES,
+        extra_json_schema={"default": ["*"]},
+    ),
+]
+Scheme: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.SCHEMES]})]
+HeaderName: TypeAlias = Annotated[str, Meta(max_length=spec.MAX_NAME_CHARACTERS, pattern=spec.NAME)]
+CustomHeaders: TypeAlias = Annotated[
+    dict[HeaderName, Annotated[str, Meta(pattern=spec.VALUE)]], Meta(max_length=spec.MAX_HEADERS)
+]
+Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=spec.LONGEST_WAIT)]
+Preset: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*retry.PRESETS]})]
+Statuses: TypeAlias = Annotated[
+    list[Annotated[int, Meta(ge=300, le=599)]], Meta(max_length=spec.MOST_STATUSES)
+]
+
+
+class Terms(TypedDict, total=False):
+    """Optional subscription settings. Null selects the default."""
+
+    event_types: EventTypes | None
+    signature_scheme: Scheme | None
+    signature_header: Annotated[
+        HeaderName | None, Meta(description="header for the signature; fixed for `standard`")
+    ]
+    headers: Annotated[
+        CustomHeaders | None,
+        Meta(description="added to every request; masked values stay unchanged"),
+    ]
+    max_attempts: Annotated[int, Meta(ge=1, le=spec.MOST_ATTEMPTS)] | None
+    backoff_base_seconds: Seconds | None
+    backoff_cap_seconds: Seconds | None
+    retry_preset: Annotated[
+        Preset | None,
+        Meta(
+            description="null means no preset; the default for a new, unordered subscription"
+            f" without back-off settings is `{retry.DEFAULT_PRESET}`"
+        ),
+    ]
+    retry_statuses: Annotated[Statuses | None, Meta(description="additional statuses to retry")]
+    no_retry_statuses: Annotated[Statuses | None, Meta(description="dead-lettered immediately")]
+    max_in_flight: Annotated[int, Meta(ge=1, le=spec.MOST_IN_FLIGHT)] | None
+    rate_limit_per_second: Annotated[float, Meta(ge=spec.LOWEST_RATE, le=spec.HIGHEST_RATE)] | None
+    ordered: Annotated[bool | None, Meta(description="deliver one at a time, in publishing order")]
+
+
+class SubscriptionChange(Terms, total=False):
+    """The fields to update. Omitted fields are unchanged."""
+
+    name: SubscriptionName
+    url: Url
+
+
+class ExistingSecret(TypedDict, total=False):
+    """The secret that a receiver already uses."""
+
+    secret: Annotated[str | None, Meta(description="the signing secret; generated if omitted")]
+
+
+class NewSubscription(Terms, ExistingSecret):
+    """A request to create a subscription."""
+
+    name: SubscriptionName
+    url: Url
+
+
+class Rotation(TypedDict, total=False):
+    """A request to rotate a signing secret."""
+
+    overlap_seconds: Annotated[
+        float,
+        Meta(
+            description="how long the old secret stays valid",
+            ge=0,
+            le=signing.LONGEST_OVERLAP.total_seconds(),
+            extra_json_schema={"default": signing.OVERLAP.total_seconds()},
+        ),
+    ]
+
+
+class Subscription(TypedDict):
+    """An endpoint and the events it receives. Secrets are masked."""
+
+    id: Id
+    name: str
+    url: Annotated[str, Meta(description="possible tokens are masked, except for admins")]
+    event_types: list[str]
+    signature_scheme: Scheme
+    signature_header: str | None
+    headers: dict[str, str]
+    max_attempts: int
+    backoff_base_seconds: float
+    backoff_cap_seconds: float
+    retry_preset: str | None
+    retry_statuses: list[int]
+    no_retry_statuses: list[int]
+    max_in_flight: int | None
+    rate_limit_per_second: float | None
+    ordered: bool
+    state: Annotated[str, Meta(extra_json_schema={"enum": ["active", "paused"]})]
+    paused_reason: str | None
+    created_at: Moment
+    removed_at: Moment | None
+
+
+class SubscriptionWithSecret(Subscription):
+    """A subscription with its new signing secret, which is shown only once."""
+
+    secret: str
+
+
+class RevokedSecrets(Subscription):
+    """A subscription after its old secrets were revoked."""
+
+    revoked: Annotated[int, Meta(description="number of secrets revoked")]
+
+
+# Users and tokens
+
+Role: TypeAlias = Annotated[
+    str, Meta(description="each includes the previous one", extra_json_schema={"enum": [*ROLES]})
+]
+Scopes: TypeAlias = Annotated[
+    list[Annotated[str, Meta(extra_json_schema={"enum": [*SCOPES]})]],
+    Meta(description="allowed resources, by first path segment; null means all", min_length=1),
+]
+Name: TypeAlias = Annotated[
+    str, Meta(max_length=LONGEST_NAME, examples=["Dana"], extra_json_schema=LINE)
+]
+
+
+class RoleChange(TypedDict):
+    """The role to assign."""
+
+    role: Role
+
+
+class NewUser(RoleChange):
+    """A request to add a user."""
+
+    name: Name
+
+
+class User(TypedDict):
+    """A dashboard user."""
+
+    id: Id
+    name: str
+    role: Role
+    disabled_at: Moment | None
+    created_at: Moment
+
+
+class Session(TypedDict):
+    """A browser session."""
+
+    id: Id
+    address: str | None
+    agent: Annotated[str | None, Meta(description="the browser's User-Agent")]
+    created_at: Moment
+    last_seen_at: Moment
+
+
+class UserWithSessions(User):
+    """A user with their open sessions."""
+
+    sessions: list[Session]
+
+
+class UserWithLogin(User):
+    """A user with a login link, which is shown only once."""
+
+    login_url: Annotated[str, Meta(description="one-time link to set a password; valid for a day")]
+
+
+class SessionChoice(TypedDict, total=False):
+    """The session to end."""
+
+    session_id: Annotated[Id, Meta(description="omit to end all sessions")]
+
+
+class NewToken(RoleChange):
+    """The name and role of a new token."""
+
+    name: Name
+
+
+class TokenTerms(TypedDict, total=False):
+    """The scopes and lifetime of a new token."""
+
+    scopes: Scopes | None
+    days: Annotated[
+        Annotated[int, Meta(ge=1, le=LONGEST_TOKEN_DAYS)] | None,
+        Meta(description="days until it expires; null means never"),
+    ]
+
+
+class TokenWish(NewToken, TokenTerms):
+    """A request to create an API token."""
+
+
+class Token(TypedDict):
+    """An API token, without its secret text."""
+
+    id: Id
+    name: str
+    role: Role
+    scopes: list[str] | None
+    created_at: Moment
+    expires_at: Moment | None
+    revoked_at: Moment | None
+    last_used_at: Annotated[Moment | None, Meta(description="to the minute")]
+
+
+class TokenWithText(Token):
+    """An API token with its secret text, which is shown only once."""
+
+    token: str
+
+
+# Statistics, workers, keys, the audit log and alerts
+
+Rate: TypeAlias = Annotated[float | None, Meta(description="0 to 1; null if there is no data")]
+
+
+class Percentiles(TypedDict):
+    """Percentiles of a duration, in milliseconds."""
+
+    count: Count
+    p50_ms: float
+    p95_ms: float
+    p99_ms: float
+    max_ms: float
+
+
+Period = TypedDict("Period", {"from": Moment, "to": Moment})
+
+
+class Figures(TypedDict):
+    """Counts and durations for a period."""
+
+    retry_rate: Rate
+    first_try_rate: Rate
+    tries_per_delivery: float | None
+    segments: Annotated[dict[str, Percentiles], Meta(description="durations by segment kind")]
+    waits: Annotated[dict[str, Percentiles], Meta(description="waiting times by cause")]
+    attempts: Count
+    delivered: Count
+    failed: Count
+    lease_expiries: Count
+    dead_lettered: Count
+    dead_letter_reasons: dict[str, int]
+    replayed: Count
+    discarded: Count
+    fenced_writes: Count
+
+
+class Stats(Period, Figures):
+    """Statistics for a time window."""
+
+    as_of: Annotated[Moment, Meta(description="includes everything committed by this time")]
+    subscription_id: Id | None
+    received: Annotated[int, Meta(description="deliveries created")]
+    states: Annotated[dict[str, int], Meta(description="current states of those deliveries")]
+
+
+class Step(Figures):
+    """Statistics for one step of a time series."""
+
+    at: Annotated[Moment, Meta(description="start of the step")]
+    received: Count
+
+
+class Course(Period):
+    """Statistics for a time window, as a time series."""
+
+    subscription_id: Id | None
+    step_seconds: Annotated[float, Meta(description="step length; the last step is incomplete")]
+    data: list[Step]
+
+
+class Worker(TypedDict):
+    """A worker's last report and current leases."""
+
+    worker_id: str
+    health: Annotated[str, Meta(extra_json_schema={"enum": ["alive", "late", "silent", "stopped"]})]
+    node: str | None
+    version: str | None
+    transport: str | None
+    concurrency: int | None
+    started_at: Moment | None
+    beat_at: Moment | None
+    attempts_per_minute: float | None
+    p95_ms: float | None
+    trouble: Annotated[str | None, Meta(description="the problem blocking the worker, if any")]
+    trouble_since: Moment | None
+    leases: Count
+    oldest_lease_at: Moment | None
+    overdue_leases: Count
+    fenced_last_hour: Count
+    fenced_last_day: Count
+
+
+class FencedDelivery(FencedWrite):
+    """A fenced write with its delivery id."""
+
+    delivery_id: Id
+
+
+class Workers(TypedDict):
+    """Workers seen in the last few days, and the latest fenced writes."""
+
+    data: list[Worker]
+    fenced: list[FencedDelivery]
+
+
+class Key(TypedDict):
+    """An encryption key's id and role."""
+
+    setting: Annotated[str, Meta(description="the setting that configures the key")]
+    id: str
+    role: Literal["seals", "opens"]
+
+
+class Keyless(TypedDict):
+    """Deliveries waiting for a key. Waiting uses no attempts."""
+
+    why: Annotated[str, Meta(description="what is missing, and what to do about it")]
+    count: Annotated[int, Meta(description="counted up to 10,000")]
+    since: Moment
+
+
+class Keys(TypedDict):
+    """The server's keys, and the deliveries waiting for a key that no worker has."""
+
+    data: list[Key]
+    unavailable: Annotated[dict[str, str], Meta(description="AWS KMS errors by setting")]
+    waiting: list[Keyless]
+
+
+class Action(TypedDict):
+    """An audit log entry."""
+
+    id: int
+    actor: str
+    action: str
+    target: str
+    params: dict[str, Any] | None
+    affected: int | None
+    outcome: Annotated[str, Meta(extra_json_schema={"enum": [*OUTCOMES]})]
+    request_id: str | None
+    address: Annotated[str | None, Meta(description="the client's address; admins only")]
+    at: Moment
+
+
+class Alert(TypedDict):
+    """An alert. Also the payload of alert events."""
+
+    id: Annotated[Id, Meta(description="shared by the opening and closing events")]
+    kind: Annotated[str, Meta(extra_json_schema={"enum": [*AlertKind]})]
+    state: Literal["open", "closed"]
+    summary: Annotated[str, Meta(description="a human-readable description of the problem")]
+    subscription_id: Id | None
+    value: Annotated[float, Meta(description="last measurement: seconds, a count or a fraction")]
+    since: Annotated[Moment, Meta(description="when the problem began")]
+    opened_at: Moment
+    closed_at: Moment | None
+
+
+class Alerts(TypedDict):
+    """Open alerts followed by closed ones, newest first."""
+
+    data: list[Alert]

@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 from psycopg import Connection
 
-from fencepost.dashboard.access import routes
+from support.access import routes
 from support.dashboard import Api
 from support.factories import make_deliveries, make_subscription
 

@@ -38,7 +38,7 @@ def test_a_token_is_made_and_revoked(api: Api) -> None:
     assert made["scopes"] == ["events"]
     api.publish("a", b"1", headers=headers)
     refused = api.get("/deliveries", headers=headers, status=403)
-    assert refused["detail"] == "This token is for events alone."
+    assert refused["detail"] == "This token is limited to events."
     assert made["id"] in [each["id"] for each in api.get("/tokens")["data"]]
     assert api.post(f"/tokens/{made['id']}/revoke")["revoked_at"] is not None
     api.get("/events/x", headers=headers, status=401)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import socket
 from collections.abc import Iterator
 from typing import Annotated, Any, TypedDict
 
@@ -130,8 +131,8 @@ class Silent(io.RawIOBase):
         raise TimeoutError
 
 
-class Listening:
-    """Stands for gunicorn's socket: notes the limits that are set on it."""
+class Listening(socket.socket):
+    """An unopened stand-in for the client socket that records its timeouts."""
 
     def __init__(self) -> None:
         self.limits: list[float | None] = []

@@ -6,7 +6,6 @@ import json
 from datetime import UTC, datetime, timedelta, timezone
 from uuid import UUID
 
-from fencepost import objects
 from fencepost.deliveries.models import (
     Delivery,
     Event,
@@ -18,6 +17,7 @@ from fencepost.deliveries.models import (
 )
 from fencepost.deliveries.states import State
 from fencepost.deliveries.timeline import build
+from fencepost.shapes import convert
 
 AT = datetime(2026, 11, 30, 18, 55, 1, 123457, tzinfo=timezone(timedelta(hours=2)))
 ID = UUID("0198c9e4-3c5e-7b3a-9d2f-0a1b2c3d4e5f")
@@ -33,25 +33,25 @@ DELIVERY = Delivery(
 
 
 def test_a_moment_is_utc_to_the_microsecond() -> None:
-    assert objects.moment(AT) == "2026-11-30T16:55:01.123457Z"
-    assert objects.moment(AT.replace(microsecond=0)) == "2026-11-30T16:55:01.000000Z"
-    assert objects.moment(None) is None
+    assert convert.moment(AT) == "2026-11-30T16:55:01.123457Z"
+    assert convert.moment(AT.replace(microsecond=0)) == "2026-11-30T16:55:01.000000Z"
+    assert convert.moment(None) is None
 
 
 def test_a_subscription_shows_no_secret_but_once() -> None:
-    shown = objects.subscription_json(SUBSCRIPTION)
+    shown = convert.subscription_json(SUBSCRIPTION)
     names = """id name url event_types signature_scheme signature_header headers max_attempts
         backoff_base_seconds backoff_cap_seconds retry_preset retry_statuses no_retry_statuses
         max_in_flight rate_limit_per_second ordered state paused_reason created_at"""
     assert set(names.split()) <= shown.keys()
     assert "secret" not in shown
     assert shown["headers"] == {"X-A": "••••"}
-    assert objects.new_secret_json(SUBSCRIPTION, "s")["secret"] == "s"
+    assert convert.new_secret_json(SUBSCRIPTION, "s")["secret"] == "s"
     json.dumps(shown)
 
 
 def test_a_delivery_shows_numbers_as_numbers() -> None:
-    shown = objects.delivery_json(DELIVERY)
+    shown = convert.delivery_json(DELIVERY)
     names = """id event_id event_type subscription_id state attempt_count max_attempts
         next_attempt_at worker_id fencing_token lease_expires_at last_status last_error
         created_at updated_at"""
@@ -63,19 +63,19 @@ def test_a_delivery_shows_numbers_as_numbers() -> None:
 def test_an_event_has_no_list_until_it_is_fanned_out() -> None:
     about = (ID, "a.b", "text/plain", 3, None, "n", None, None, None, None, AT)
     event = Event(*about, is_fanned_out=False)
-    shown = objects.event_json(event, [])
+    shown = convert.event_json(event, [])
     assert {"id", "event_type", "published_at", "deliveries"} <= shown.keys()
     assert shown["deliveries"] is None
     done = Event(*about, is_fanned_out=True)
-    assert objects.event_json(done, [])["deliveries"] == []
-    assert objects.event_json(done, [DELIVERY])["deliveries"] == [objects.delivery_json(DELIVERY)]
+    assert convert.event_json(done, [])["deliveries"] == []
+    assert convert.event_json(done, [DELIVERY])["deliveries"] == [convert.delivery_json(DELIVERY)]
 
 
 def test_a_timeline_shows_rows_segments_and_what_was_fenced() -> None:
     row = TrailRow(1, "RECEIVED", AT, "n", 0, None, None, None, {"node": "n"})
     write = FencedWrite(ID, "w-0", 41, "DELIVERED", AT, None)
     timeline = build([row], delivery=DELIVERY, fenced=[write], now=AT)
-    shown = objects.trail_json(timeline)
+    shown = convert.trail_json(timeline)
     row_names = """seq state at worker_id fencing_token http_status_code latency_ms error_message
         detail"""
     assert set(shown["rows"][0]) == set(row_names.split())
@@ -94,7 +94,7 @@ def test_a_replay_shows_what_remains() -> None:
         not_eligible={"removed": 1}, requeued=5, delivered=2, failed=1, passed_on=1,
         first_failures=[ID], paused_reason=None,
     )  # fmt: skip
-    shown = objects.detailed_replay_json(replay, [ReplayPart(ID, "shop", 8, 5, is_done=False)])
+    shown = convert.detailed_replay_json(replay, [ReplayPart(ID, "shop", 8, 5, is_done=False)])
     names = "id state matched eligible requeued delivered failed skipped remaining"
     assert set(names.split()) <= shown.keys()
     assert (shown["remaining"], shown["in_flight"]) == (2, 1)

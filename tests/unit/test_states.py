@@ -17,7 +17,7 @@ from fencepost.deliveries.states import (
     as_mermaid,
     causes_from,
     legal_moves,
-    next_state,
+    move,
 )
 
 
@@ -63,7 +63,7 @@ def test_one_pair_of_states_always_writes_the_same_number_of_rows() -> None:
 def test_what_is_not_in_the_table_is_refused() -> None:
     for state, cause in set(product(State, Cause)) - set(TRANSITIONS):
         with pytest.raises(KeyError):
-            next_state(state, cause)
+            move(state, cause)
 
 
 def test_the_diagram_shows_every_move() -> None:

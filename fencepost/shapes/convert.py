@@ -1,0 +1,214 @@
+"""Convert dataclasses to the JSON objects used by the API, ``--json`` output and alert events.
+
+A shape decides which fields appear, and in what order. The functions here supply only the fields
+that are renamed or computed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime, timedelta
+from typing import TypeVar, cast, overload
+from uuid import UUID
+
+import msgspec
+
+from fencepost import shapes
+from fencepost.deliveries import models
+from fencepost.deliveries.dead_letters import DeadGroups
+from fencepost.deliveries.explanation import Explanation
+from fencepost.deliveries.timeline import Timeline
+from fencepost.stats.alerts import Alert
+from fencepost.stats.figures import Figures, Percentiles, Stats, TimeSeries, Window
+from fencepost.subscriptions.spec import MASK
+
+Shape = TypeVar("Shape")
+
+
+@overload
+def moment(at: datetime) -> str: ...
+@overload
+def moment(at: datetime | None) -> str | None: ...
+def moment(at: datetime | None) -> str | None:
+    """Format a time as RFC 3339 in UTC, always with microseconds (msgspec omits them if 0)."""
+    if at is None:
+        return None
+    return at.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
+
+
+def to_shape(shape: type[Shape], source: object, /, **overrides: object) -> Shape:
+    """Fill each field of ``shape`` from ``overrides`` or the same attribute of ``source``."""
+    fields = {
+        name: _json_value(overrides[name] if name in overrides else getattr(source, name))
+        for name in shape.__annotations__
+    }
+    return cast("Shape", fields)
+
+
+def _json_value(value: object) -> object:
+    if isinstance(value, datetime):
+        return moment(value)
+    if isinstance(value, Mapping):
+        return dict(value)
+    return msgspec.to_builtins(list(value) if isinstance(value, tuple) else value)
+
+
+def delivery_json(delivery: models.Delivery) -> shapes.Delivery:
+    """Convert a delivery."""
+    return to_shape(shapes.Delivery, delivery, state=delivery.current_state)
+
+
+def event_json(event: models.Event, deliveries: Iterable[models.Delivery]) -> shapes.Event:
+    """Convert an event. Its deliveries are null until it has been fanned out."""
+    listed = [delivery_json(each) for each in deliveries] if event.is_fanned_out else None
+    return to_shape(shapes.Event, event, published_at=event.created_at, deliveries=listed)
+
+
+def row_json(row: models.TrailRow) -> shapes.Row:
+    """Convert a trail row."""
+    return to_shape(shapes.Row, row, at=row.created_at)
+
+
+def fenced_json(write: models.FencedWrite) -> shapes.FencedWrite:
+    """Convert a fenced write."""
+    return to_shape(shapes.FencedWrite, write, at=write.noted_at)
+
+
+def trail_json(timeline: Timeline) -> shapes.Trail:
+    """Convert a timeline's rows, segments and fenced writes."""
+    return {
+        "rows": [row_json(row) for row in timeline.rows],
+        "segments": [to_shape(shapes.Segment, segment) for segment in timeline.segments],
+        "fenced": [fenced_json(write) for write in timeline.fenced],
+    }
+
+
+def timeline_json(timeline: Timeline, explanation: Explanation) -> shapes.Timeline:
+    """Convert a timeline with its explanation."""
+    return {**trail_json(timeline), "explanation": to_shape(shapes.Explanation, explanation)}
+
+
+def dead_groups_json(groups: DeadGroups) -> shapes.DeadGroups:
+    """Convert dead letters grouped by cause."""
+    data = [
+        to_shape(shapes.DeadGroup, group, error=group.error or None, status=group.status or None)
+        for group in groups.rows
+    ]
+    return to_shape(shapes.DeadGroups, groups, data=data)
+
+
+def replay_json(replay: models.Replay) -> shapes.Replay:
+    """Convert a bulk replay."""
+    return to_shape(shapes.Replay, replay)
+
+
+def detailed_replay_json(
+    replay: models.Replay, parts: Iterable[models.ReplayPart]
+) -> shapes.DetailedReplay:
+    """Convert a bulk replay with its counts per subscription."""
+    subscriptions = [to_shape(shapes.ReplayPart, part) for part in parts]
+    return {**replay_json(replay), "subscriptions": subscriptions}
+
+
+def discard_json(discard: models.Discard) -> shapes.Discard:
+    """Convert a bulk discard."""
+    return to_shape(shapes.Discard, discard)
+
+
+def subscription_json(sub: models.Subscription, *, url: str | None = None) -> shapes.Subscription:
+    """Convert a subscription. Pass ``url`` if the reader may see it unmasked."""
+    headers = dict.fromkeys(sub.header_names, MASK)
+    return to_shape(shapes.Subscription, sub, url=url or sub.endpoint_masked, headers=headers)
+
+
+def new_secret_json(
+    sub: models.Subscription, secret: str, *, url: str | None = None
+) -> shapes.SubscriptionWithSecret:
+    """Convert a subscription with its secret, which is shown only on creation and rotation."""
+    return {**subscription_json(sub, url=url), "secret": secret}
+
+
+def user_json(user: models.User) -> shapes.User:
+    """Convert a user."""
+    return to_shape(shapes.User, user)
+
+
+def user_with_sessions_json(
+    user: models.User, sessions: Iterable[models.Session]
+) -> shapes.UserWithSessions:
+    """Convert a user with their open sessions."""
+    return {**user_json(user), "sessions": [to_shape(shapes.Session, each) for each in sessions]}
+
+
+def token_json(token: models.ApiToken) -> shapes.Token:
+    """Convert an API token."""
+    return to_shape(shapes.Token, token)
+
+
+def new_token_json(token: models.ApiToken, text: str) -> shapes.TokenWithText:
+    """Convert an API token with its secret text, which is shown only on creation."""
+    return {"token": text, **token_json(token)}
+
+
+def alert_json(alert: Alert) -> shapes.Alert:
+    """Convert an alert."""
+    return to_shape(shapes.Alert, alert, state="closed" if alert.closed_at else "open")
+
+
+def action_json(action: models.Action, *, with_address: bool = False) -> shapes.Action:
+    """Convert an audit log entry. Only admins may see the client's address."""
+    address = action.address if with_address else None
+    return to_shape(shapes.Action, action, address=address, at=action.created_at)
+
+
+def worker_json(worker: models.Worker, *, health: str) -> shapes.Worker:
+    """Convert a worker's status."""
+    leases = {"oldest_lease_at": worker.oldest_at, "overdue_leases": worker.overdue}
+    return to_shape(shapes.Worker, worker, health=health, **leases)
+
+
+def stats_json(stats: Stats) -> shapes.Stats:
+    """Convert the statistics of a time window."""
+    return {
+        "from": moment(stats.window.since),
+        "to": moment(stats.window.until),
+        "as_of": moment(stats.as_of),
+        "subscription_id": None if stats.sub is None else str(stats.sub),
+        "received": stats.received,
+        "states": {state.value: count for state, count in stats.states.items()},
+        **_figures(stats.figures),
+    }
+
+
+def series_json(
+    series: TimeSeries, window: Window, *, step: timedelta, sub: UUID | None
+) -> shapes.Course:
+    """Convert a time series."""
+    return {
+        "from": moment(window.since),
+        "to": moment(window.until),
+        "subscription_id": None if sub is None else str(sub),
+        "step_seconds": step.total_seconds(),
+        "data": [
+            {"at": moment(at), "received": figures.received, **_figures(figures)}
+            for at, figures in series.steps
+        ],
+    }
+
+
+def _figures(figures: Figures) -> shapes.Figures:
+    return to_shape(
+        shapes.Figures,
+        figures,
+        segments={each.kind: _percentiles(each) for each in figures.percentiles()},
+        waits={each.kind: _percentiles(each) for each in figures.waits()},
+        dead_lettered=figures.dead,
+        dead_letter_reasons=figures.dead_by_reason,
+        fenced_writes=figures.fenced,
+    )
+
+
+def _percentiles(percentiles: Percentiles) -> shapes.Percentiles:
+    names = ("p50_ms", "p95_ms", "p99_ms", "max_ms")
+    rounded = {name: round(getattr(percentiles, name), 3) for name in names}
+    return to_shape(shapes.Percentiles, percentiles, **rounded)
