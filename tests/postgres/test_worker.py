@@ -64,8 +64,13 @@ def run(db_url: str, settings: Any) -> Any:
 both_transports = pytest.mark.parametrize("transport", ["requests", "curl"])
 
 
-def publish(db: Connection[Any], body: bytes = b'{"n": 1}', kind: str = "invoice.paid") -> UUID:
-    row = db.execute("SELECT webhook_publish(%s, %s)", (kind, body)).fetchone()
+def publish(
+    db: Connection[Any],
+    body: bytes = b'{"n": 1}',
+    kind: str = "invoice.paid",
+    content_type: str = "application/json",
+) -> UUID:
+    row = db.execute("SELECT webhook_publish(%s, %s, %s)", (kind, body, content_type)).fetchone()
     assert row is not None
     return UUID(str(row[0]))
 
@@ -431,12 +436,17 @@ def test_bytes_arrive_as_they_were_published(
 ) -> None:
     bodies = [
         b'{"b":1,  "a":1.10}\n', b'{"e":"\\u00e9 \xc3\xa9 \\/"}', b"9007199254740993",
-        b'{"a":1,"a":2}', b"[]", bytes(range(256)), b"",
+        b'{"a":1,"a":2}', b"[]",
     ]  # fmt: skip
+    types = dict.fromkeys(bodies, "application/json")
+    types |= dict.fromkeys([bytes(range(256)), b""], "application/octet-stream")
     with Receiver() as receiver, run(transport=transport):
         subscribe(db, endpoint_keyring, receiver.url)
-        events = {str(publish(db, body)): hashlib.sha256(body).hexdigest() for body in bodies}
-        receiver.wait_for(len(bodies))
+        events = {
+            str(publish(db, body, content_type=type_)): hashlib.sha256(body).hexdigest()
+            for body, type_ in types.items()
+        }
+        receiver.wait_for(len(types))
     assert {
         got.header("webhook-id"): hashlib.sha256(got.body).hexdigest() for got in receiver.requests
     } == events
