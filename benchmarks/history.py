@@ -1,74 +1,367 @@
-"""Make up a year of history in a migrated, empty database: quickly, and without a contradiction.
+"""Fill an empty, migrated database with a year of consistent synthetic history.
 
-``python benchmarks/history.py --deliveries 1000000``, with the settings of the programs that are to
-show it: FENCEPOST_DATABASE_URL, FENCEPOST_KEYS, FENCEPOST_ENDPOINT_KEYS. Nothing of it was ever
-sent; whoever runs a worker on it sends what is still to be sent.
+Usage: ``python benchmarks/history.py --deliveries 1000000``, with FENCEPOST_DATABASE_URL,
+FENCEPOST_KEYS and FENCEPOST_ENDPOINT_KEYS set. A worker started on the result will try to send its
+pending deliveries.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from typing import Any, Final
+from uuid import UUID, uuid5
 
-from history_figures import DAY
-from history_load import Writer, bulk
-from history_people import write_people
-from history_places import make_places
-from history_plan import Plan
-from psycopg import Connection
-from runs import BenchmarkError, tell
+import history_rows
+from history_model import FENCED_COLUMNS, Fates, Life, Plan, Subscription
+from history_rows import (
+    DAY,
+    HOUR,
+    NULL,
+    ROLLUP_COLUMNS,
+    Figures,
+    bigint,
+    copy,
+    integer,
+    jsonb,
+    moment,
+    raw,
+    row,
+    text,
+    texts,
+    uuid,
+)
+from psycopg import Connection, sql
 
+from fencepost import __version__
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import FencepostError
+from fencepost.events import to_like
+from fencepost.publish import uuid7
 from fencepost.settings import Settings
 from fencepost.store import rollups
 from fencepost.store.backlog import recount
 from fencepost.store.connections import connect
+from fencepost.store.rollups import MINUTES_KEPT
+from fencepost.subscriptions.signing import generate_secret
 
-_DAYS_AHEAD: Final = 366
-"""As far as partitions can be made from one day."""
+_NODE: Final = "producer-1"
+_JSON: Final = "application/json"
+_KEYED: Final = 0.05  # fraction of events with an idempotency key
+_EVENTS: Final = (
+    "id event_type content_type payload_bytes idempotency_key node sealed_by created_at"
+)
+
+_SUBSCRIPTION_COLUMNS = (
+    "id name endpoint_sealed endpoint_origin endpoint_masked event_types event_type_patterns"
+    " max_attempts state paused_reason paused_at removed_at created_at updated_at"
+)
+
+_ACTIONS: Final = (
+    "delivery.replay", "payload.reveal", "subscription.test", "subscription.update", "replay.draft",
+)  # fmt: skip
+_ACTORS: Final = ("user dana", "user kim", "user noor", "token ci", "token backoffice")
+
+_DAYS_AHEAD: Final = 366  # the most partitions one call can create
+
+
+@dataclass(slots=True)
+class Day:
+    """The rows for one day's events and their deliveries."""
+
+    events: list[bytes] = field(default_factory=list)
+    payloads: list[bytes] = field(default_factory=list)
+    keys: list[bytes] = field(default_factory=list)
+    deliveries: list[bytes] = field(default_factory=list)
+    trail: list[bytes] = field(default_factory=list)
+    fenced: list[bytes] = field(default_factory=list)
+    rollups: list[bytes] = field(default_factory=list)
+
+
+class Writer:
+    """Generates each day while the previous one is being copied."""
+
+    def __init__(self, plan: Plan, keyring: Keyring) -> None:
+        edge = plan.until - int(MINUTES_KEPT.total_seconds()) * 1_000_000
+        self.folded_upto: Final = edge - edge % HOUR
+        self._plan: Final = plan
+        self._keyring: Final = keyring
+        self._figures: Final = Figures(
+            [each.id for each in plan.all], minutes_from=self.folded_upto
+        )
+        self.fates: Final = Fates(plan, self._figures)
+        self._fields: Final = [uuid(each.id) for each in plan.all]
+        self.position = 0
+
+    def write(self, conn: Connection[Any], *, show: Callable[[int], None]) -> int:
+        """Write one transaction per day and return the number of deliveries."""
+        made = 0
+        with ThreadPoolExecutor(1) as threads:
+            running: Future[None] | None = None
+            for ends_at, times in self._plan.days_and_events():
+                day = self._day(ends_at, times)
+                if running is not None:
+                    running.result()
+                running = threads.submit(_copy_day, conn, day)
+                made += len(day.deliveries)
+                show(made)
+            if running is not None:
+                running.result()
+        return made
+
+    def _day(self, ends_at: int, times: Sequence[int]) -> Day:
+        day = Day()
+        for at in times:
+            self._event(day, at)
+        last = ends_at >= self._plan.until
+        day.rollups.extend(self._figures.take(ends_at + (HOUR if last else 0)))
+        day.fenced, self.fates.fenced[:] = list(self.fates.fenced), []
+        return day
+
+    def _event(self, day: Day, at: int) -> None:
+        rng, customer = self._plan.rng, self._plan.customer(at)
+        event_type = customer[0].types[int(rng.random() * 4)]
+        id_ = _uuid7(at, rng.getrandbits(74))
+        payload = _payload(event_type, self.position)
+        key_id, sealed = self._keyring.seal_payload(
+            payload, event_id=UUID(bytes=id_), content_type=_JSON, event_type=event_type
+        )
+        self.position += 1
+        key = NULL
+        if rng.random() < _KEYED:
+            key = text(f"{event_type.partition('.')[0]}-{self.position}")
+        day.events.append(row(
+            uuid(id_), text(event_type), text(_JSON), integer(len(payload)), key, text(_NODE),
+            text("producer"), moment(at),
+        ))  # fmt: skip
+        day.payloads.append(row(uuid(id_), text(key_id), raw(sealed)))
+        if key is not NULL:
+            day.keys.append(row(key, uuid(id_)))
+        event = uuid(id_) + text(event_type) + bigint(self.position)
+        sealed_at = at + 4000 + int(rng.random() * 26_000)
+        for to in customer:
+            if event_type in to.types and _is_there(to, at):
+                life = self._live(to, at, sealed_at=sealed_at, key_id=key_id)
+                day.trail.extend(life.trail)
+                day.deliveries.append(
+                    life.as_row(event, self._fields[to.number], max_attempts=to.max_attempts)
+                )
+
+    def _live(self, to: Subscription, at: int, *, sealed_at: int, key_id: str) -> Life:
+        id_ = _uuid7(sealed_at, self._plan.rng.getrandbits(74))
+        life = Life(id_, to.number, self._figures, until=self._plan.until)
+        worker = self.fates.worker_at(sealed_at)
+        life.receive(at, node=_NODE, sealed_at=sealed_at, worker=worker, key_id=key_id)
+        self.fates.live(life, to)
+        return life
+
+
+def _copy_day(conn: Connection[Any], day: Day) -> None:
+    with conn.transaction():
+        copy(conn, "webhook_events", _EVENTS, day.events)
+        copy(conn, "webhook_payloads", "event_id key_id sealed", day.payloads)
+        copy(conn, "webhook_idempotency_keys", "key event_id", day.keys)
+        copy(conn, "webhook_deliveries", history_rows.COLUMNS, day.deliveries)
+        copy(conn, "webhook_delivery_attempts", history_rows.TRAIL_COLUMNS, day.trail)
+        copy(conn, "webhook_fenced_writes", FENCED_COLUMNS, day.fenced)
+        copy(conn, "webhook_rollups", ROLLUP_COLUMNS, day.rollups)
+
+
+@contextmanager
+def bulk(conn: Connection[Any]) -> Iterator[None]:
+    """Defer building the list indexes, and allow deliveries to be inserted in any state."""
+    indexes = conn.execute(
+        "SELECT i.indexrelid::regclass::text, pg_get_indexdef(i.indexrelid) FROM pg_index i"
+        " WHERE i.indrelid = 'webhook_deliveries'::regclass AND NOT i.indisunique"
+    ).fetchall()
+    trigger = "ALTER TABLE webhook_deliveries {} TRIGGER webhook_deliveries_legal_start"
+    for name, _ in indexes:
+        conn.execute(sql.SQL("DROP INDEX {}").format(sql.Identifier(*name.split("."))))
+    conn.execute(trigger.format("DISABLE"))
+    try:
+        yield
+    finally:
+        conn.execute(trigger.format("ENABLE ALWAYS"))
+        conn.execute("SET maintenance_work_mem = '1GB'")
+        for _, statement in indexes:
+            conn.execute(statement)
+
+
+def _is_there(to: Subscription, at: int) -> bool:
+    return to.created_at <= at and (to.removed_at is None or at < to.removed_at)
+
+
+def _uuid7(at: int, roll: int) -> bytes:
+    high, low = roll >> 62, roll & (1 << 62) - 1
+    whole = at // 1000 << 80 | 7 << 76 | high << 64 | 2 << 62 | low
+    return whole.to_bytes(16, "big")
+
+
+def _payload(event_type: str, number: int) -> bytes:
+    return json.dumps({
+        "type": event_type, "number": number, "amount": number * 7919 % 100_000,
+        "currency": "EUR", "lines": [{"sku": f"A-{number % 997}", "quantity": number % 9 + 1}],
+        "note": "as agreed on the telephone " * (number % 5),
+    }).encode()  # fmt: skip
+
+
+def _write_subscriptions(conn: Connection[Any], plan: Plan, keyring: Keyring) -> None:
+    """Insert the subscriptions and their signing secrets."""
+    rows = [_subscription_row(sub, keyring) for sub in plan.all]
+    copy(conn, "webhook_subscriptions", _SUBSCRIPTION_COLUMNS, rows)
+    secrets = [_secret(sub, keyring) for sub in plan.all]
+    copy(conn, "webhook_signing_secrets", "id subscription_id sealed created_at", secrets)
+    down = [row(uuid(sub.id), moment(sub.down_since)) for sub in plan.all if sub.down_since]
+    copy(conn, "webhook_failing_subscriptions", "subscription_id since", down)
+
+
+def _subscription_row(sub: Subscription, keyring: Keyring) -> bytes:
+    sealed = keyring.seal(sub.url.encode(), context=("endpoint", str(UUID(bytes=sub.id))))
+    is_paused = sub.paused_at is not None
+    return row(
+        uuid(sub.id), text(sub.name), raw(sealed), text(sub.url.partition("/in/")[0]),
+        text(sub.url), texts(sub.types), texts([to_like(glob) for glob in sub.types]),
+        integer(sub.max_attempts), text("paused" if is_paused else "active"),
+        text("planned maintenance") if is_paused else NULL, moment(sub.paused_at),
+        moment(sub.removed_at), moment(sub.created_at), moment(sub.created_at),
+    )  # fmt: skip
+
+
+def _secret(sub: Subscription, keyring: Keyring) -> bytes:
+    sub_id = UUID(bytes=sub.id)
+    id_ = uuid5(sub_id, "secret")
+    context = ("signing-secret", str(sub_id), str(id_))
+    sealed = keyring.seal(generate_secret().encode(), context=context)
+    return row(uuid(id_.bytes), uuid(sub.id), raw(sealed), moment(sub.created_at))
+
+
+def _write_workers(conn: Connection[Any], plan: Plan, fates: Fates) -> None:
+    with conn.cursor() as cur:
+        cur.executemany(
+            "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency, state,"
+            " started_at, beat_at)"
+            " VALUES (%s, %s, %s, 'curl', 1000, %s, to_timestamp(%s), to_timestamp(%s))",
+            [
+                (name, node, __version__, "running" if runs else "stopped", began / 1e6,
+                 (plan.until if runs else began + 3 * 86_400_000_000) / 1e6)
+                for name, node, began, runs in fates.workers()
+            ],
+        )  # fmt: skip
+
+
+def _write_replays(conn: Connection[Any], plan: Plan, fates: Fates) -> None:
+    """Insert the bulk replays, all of them complete."""
+    rows, parts = [], []
+    for replay in plan.replays:
+        count = fates.requeued[replay.id]
+        of = UUID(bytes=plan.all[replay.subscription].id)
+        scope = {"sub": [str(of)], "state": ["dlq"]}
+        at = replay.at / 1e6
+        rows.append((
+            UUID(bytes=replay.id), json.dumps(scope), replay.reason, count, count, count,
+            fates.delivered[replay.id], fates.failed[replay.id],
+            replay.actor, at - 60, at + 840, replay.actor, at, at + 61,
+        ))  # fmt: skip
+        parts.append((UUID(bytes=replay.id), of, count, count))
+    with conn.cursor() as cur:
+        cur.executemany(
+            "INSERT INTO webhook_replays (id, state, filter, snapshot, reason, matched, eligible,"
+            " requeued, delivered, failed, created_by, created_at, expires_at, started_by,"
+            " started_at, finished_at)"
+            " VALUES (%s, 'DONE', %s, pg_current_snapshot(), %s, %s, %s, %s, %s, %s, %s,"
+            " to_timestamp(%s), to_timestamp(%s), %s, to_timestamp(%s), to_timestamp(%s))",
+            rows,
+        )
+        cur.executemany(
+            "INSERT INTO webhook_replay_parts (replay_id, subscription_id, eligible, requeued,"
+            " next_batch_at) VALUES (%s, %s, %s, %s, NULL)",
+            parts,
+        )
+
+
+def _write_discards(conn: Connection[Any], plan: Plan, fates: Fates) -> None:
+    """Insert a cancelled bulk discard before each replay."""
+    with conn.cursor() as cur:
+        cur.executemany(
+            "INSERT INTO webhook_discards (id, state, filter, snapshot, reason, matched, eligible,"
+            " created_by, created_at, expires_at, started_by, started_at, finished_at)"
+            " SELECT %s, 'CANCELLED', r.filter, r.snapshot, 'nobody needs them', %s, %s, %s,"
+            " at, at + interval '15 min', %s, at + interval '1 min', at + interval '1 min'"
+            " FROM webhook_replays r, LATERAL (SELECT r.created_at - interval '1 hour') AS a (at)"
+            " WHERE r.id = %s",
+            [
+                (uuid7(replay.at // 1000, plan.rng.randbytes(10)),
+                 *[fates.requeued[replay.id]] * 2, *[replay.actor] * 2, UUID(bytes=replay.id))
+                for replay in plan.replays
+            ],
+        )  # fmt: skip
+
+
+def _actions(plan: Plan) -> Iterator[bytes]:
+    """Yield random audit log rows."""
+    rng = plan.rng
+    times = sorted(
+        plan.start + int(rng.random() * (plan.until - plan.start))
+        for _ in range(max(50, plan.deliveries // 500))
+    )
+    for at in times:
+        action = rng.choice(_ACTIONS)
+        is_known = action.startswith("subscription")
+        target = UUID(bytes=rng.choice(plan.all).id if is_known else rng.randbytes(16))
+        outcome = rng.choices(("done", "denied", "refused"), (95, 2, 3))[0]
+        yield row(
+            text(rng.choice(_ACTORS)), text(action), text(str(target)),
+            jsonb({"reason": "asked for"}), bigint(1 if outcome == "done" else 0), text(outcome),
+            text(f"{rng.getrandbits(64):016x}"), moment(at),
+        )  # fmt: skip
+
+
+class BenchmarkError(FencepostError):
+    """The benchmark cannot run."""
+
+
+def log(line: str) -> None:
+    """Print progress to stderr."""
+    print(line, file=sys.stderr, flush=True)
 
 
 def make_history(
     conn: Connection[Any], plan: Plan, settings: Settings, *, show: Callable[[int], None]
 ) -> int:
-    """Write a history; give how many deliveries it has.
-
-    ``fencepost/store/verify.sql`` finds nothing afterwards, and the figures are those that
-    a worker would have kept.
-
-    Args:
-        conn: as the tables' owner, in autocommit; the database migrated and empty.
-        plan: what it consists of.
-        settings: with the keys that payloads and endpoints are sealed with.
-        show: told how many deliveries there are by now.
-
-    Raises:
-        BenchmarkError: there is history already.
-    """
+    """Write a history and return its number of deliveries. Needs the owner role and autocommit."""
     if conn.execute("SELECT FROM webhook_subscriptions LIMIT 1").fetchone():
-        raise BenchmarkError("this database has subscriptions: make one of its own")
+        raise BenchmarkError("this database already has subscriptions; use an empty one")
     _make_partitions(conn, plan)
     writer = Writer(plan, settings.keyring())
     with bulk(conn):
         with conn.transaction():
-            make_places(conn, plan, settings.endpoint_keyring())
+            _write_subscriptions(conn, plan, settings.endpoint_keyring())
         made = writer.write(conn, show=show)
         with conn.transaction():
-            write_people(conn, plan, writer.fates)
+            _write_workers(conn, plan, writer.fates)
+            _write_replays(conn, plan, writer.fates)
+            _write_discards(conn, plan, writer.fates)
+            columns = "actor action target params affected outcome request_id created_at"
+            copy(conn, "webhook_operator_actions", columns, _actions(plan))
             _note_counted(conn, plan, writer)
     conn.execute("VACUUM (ANALYZE)")
     with conn.transaction():
         recount(conn)
-    _add_up_days(conn)
+    while (day := rollups.read_progress(conn).whole_day) is not None:
+        with conn.transaction():
+            rollups.sum_up(conn, day)
     return made
 
 
 def _make_partitions(conn: Connection[Any], plan: Plan) -> None:
-    """Make the trail's partitions as they were at the time: the clock is told that it is then."""
-    (clock,) = _one(conn, "SELECT pg_get_functiondef('fencepost_now'::regproc)")
+    """Create the trail's past partitions by temporarily turning the database's clock back."""
+    (clock,) = fetch_row(conn, "SELECT pg_get_functiondef('fencepost_now'::regproc)")
     for day in range(0, plan.days + 1, _DAYS_AHEAD):
         with conn.transaction():
             seconds = (plan.start + day * DAY) / 1e6
@@ -81,20 +374,11 @@ def _make_partitions(conn: Connection[Any], plan: Plan) -> None:
 
 
 def continue_clock(conn: Connection[Any]) -> None:
-    """Let the database's clock go on from where the history ends, however long ago that was made.
-
-    Args:
-        conn: as the tables' owner.
-    """
-    (past,) = _one(conn, "SELECT (clock_timestamp() - max(beat_at))::text FROM webhook_workers")
+    """Set the database's clock to continue from the end of the history."""
+    (past,) = fetch_row(
+        conn, "SELECT (clock_timestamp() - max(beat_at))::text FROM webhook_workers"
+    )
     _replace_clock(conn, f"clock_timestamp() - interval ''{past}''")
-
-
-def _add_up_days(conn: Connection[Any]) -> None:
-    """Do what a worker would have done every night."""
-    while (day := rollups.read_progress(conn).whole_day) is not None:
-        with conn.transaction():
-            rollups.sum_up(conn, day)
 
 
 def _replace_clock(conn: Connection[Any], reading: str) -> None:
@@ -105,7 +389,7 @@ def _replace_clock(conn: Connection[Any], reading: str) -> None:
 
 
 def _note_counted(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
-    """Say that all of it is counted, and where the outbox goes on."""
+    """Mark the history as rolled up, and advance the outbox sequence past it."""
     conn.execute(
         "UPDATE webhook_rollup_progress SET pending = '{}', ran_at = fencepost_now(),"
         " upto = pg_snapshot_xmax(pg_current_snapshot())::text::bigint,"
@@ -115,38 +399,32 @@ def _note_counted(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
     conn.execute(f"ALTER TABLE webhook_outbox ALTER COLUMN id RESTART WITH {writer.position + 1}")
 
 
-def _one(conn: Connection[Any], statement: str) -> tuple[Any, ...]:
-    found = conn.execute(statement.encode()).fetchone()
-    if found is None:
-        raise LookupError("no row")
-    return tuple(found)
+def fetch_row(conn: Connection[Any], statement: str, *params: object) -> tuple[Any, ...]:
+    """Return the first row of a query that must have one."""
+    result = conn.execute(statement.encode(), params).fetchone()
+    if result is None:
+        raise LookupError(f"no row, the history may be too small: {statement}")
+    return tuple(result)
 
 
 def main() -> int:
-    """Read the command line, and write a history."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
+    """Parse the arguments and write a history."""
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--deliveries", type=int, default=1_000_000)
     parser.add_argument("--subscriptions", type=int, default=10_000)
     parser.add_argument("--days", type=int, default=365)
-    chosen = parser.parse_args()
-    plan = Plan(
-        deliveries=chosen.deliveries,
-        subscriptions=chosen.subscriptions,
-        days=chosen.days,
-        until=time.time_ns() // 1000,
-    )
+    args = parser.parse_args()
+    plan = Plan(**vars(args), until=time.time_ns() // 1000)
     try:
         settings = Settings.load(require=("database_url", "keys", "endpoint_keys"))
         url = settings.database_url or ""
         with connect(url, role="owner", schema=settings.schema, name="fencepost history") as conn:
             conn.execute("SET statement_timeout = 0")
             began = time.monotonic()
-            made = make_history(
-                conn, plan, settings, show=lambda done: tell(f"{done:,} deliveries")
-            )
-            tell(f"{made:,} deliveries in {time.monotonic() - began:.0f} s")
+            made = make_history(conn, plan, settings, show=lambda done: log(f"{done:,} deliveries"))
+            log(f"{made:,} deliveries in {time.monotonic() - began:.0f} s")
     except FencepostError as error:
-        tell(f"history: {error}")
+        log(f"history: {error}")
         return 1
     return 0
 

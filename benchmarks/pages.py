@@ -1,101 +1,480 @@
-"""How long every page, every region and every list of the API takes, on a year of history.
+"""Time every page, live region and API list through gunicorn, on a year of history.
 
-``python benchmarks/pages.py [--full]`` makes up a history of its own; ``--here`` takes the one in
-the database of the settings, made with ``history.py``.
+``python benchmarks/pages.py`` generates its own history. With ``--here`` it uses the one that
+``history.py`` wrote to the configured database, and sets that database's clock back to match.
 """
 
 from __future__ import annotations
 
 import argparse
+import html
 import http.client
+import math
 import os
+import re
+import socket
+import statistics
+import subprocess
+import sys
+import threading
 import time
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, ClassVar, Final, LiteralString
+from urllib.parse import urlencode, urlsplit
+from uuid import UUID
 
+import psycopg
 from flask import Flask
-from history import continue_clock, make_history
-from history_plan import Plan as HistoryPlan
-from pages_addresses import Address, addresses, regions_of
-from pages_plans import listening, plan_of
-from pages_samples import read_samples
-from pages_site import TIMES, Headers, Site, Timed, dashboard, headers_for, log_in
-from psycopg import Connection
-from runs import Size, tell
-from section import Goal, Section, as_markdown
+from history import BenchmarkError, continue_clock, fetch_row, log, make_history
+from history_model import Plan as HistoryPlan
+from psycopg import Connection, sql
+from psycopg.abc import Params
+from sqlalchemy import event
+from werkzeug.exceptions import HTTPException
+from werkzeug.routing import Rule
 
 from fencepost.bench.database import own_database
 from fencepost.bench.figures import Plan
 from fencepost.dashboard import create_app
+from fencepost.dashboard.models import db
+from fencepost.deliveries.filters import Cursors, DeliveryFilter, Position
 from fencepost.settings import Settings
+from fencepost.store import logins, people
 from fencepost.store.connections import connect
+
+_EACH: Final = {"each": 8}
+
+_DELIVERIES: Final[Mapping[str, LiteralString]] = {
+    "delivered": """
+        SELECT id FROM webhook_deliveries WHERE current_state = 'DELIVERED'
+         ORDER BY id DESC LIMIT %(each)s""",
+    "old": "SELECT id FROM webhook_deliveries ORDER BY id LIMIT %(each)s",
+    "dead": """
+        SELECT id FROM webhook_deliveries WHERE dead_at IS NOT NULL
+         ORDER BY dead_at DESC LIMIT %(each)s""",
+    "waiting": """
+        SELECT id FROM webhook_deliveries
+         WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL LIMIT %(each)s""",
+    "held": "SELECT id FROM webhook_deliveries WHERE worker_id IS NOT NULL LIMIT %(each)s",
+    "very long": """
+        SELECT d.id FROM webhook_deliveries d
+          JOIN (SELECT id FROM webhook_subscriptions ORDER BY max_attempts DESC LIMIT 1) s
+            ON s.id = d.subscription_id
+         WHERE d.dead_at IS NOT NULL ORDER BY d.seq DESC LIMIT %(each)s""",
+}
+_SUBSCRIPTIONS: Final[Mapping[str, LiteralString]] = {
+    "largest": "SELECT id FROM webhook_subscriptions WHERE name = 'acme-0'",
+    "failing": "SELECT id FROM webhook_subscriptions WHERE name = 'umbrella-3'",
+    "paused": "SELECT id FROM webhook_subscriptions WHERE state = 'paused' LIMIT 1",
+    "down": "SELECT subscription_id FROM webhook_failing_subscriptions LIMIT 1",
+    "small": "SELECT id FROM webhook_subscriptions ORDER BY id DESC OFFSET 10 LIMIT %(each)s",
+}
+_REPLAYS: Final = "SELECT id FROM webhook_replays ORDER BY requeued DESC LIMIT %(each)s"
+_DISCARDS: Final = "SELECT id FROM webhook_discards LIMIT %(each)s"
+_USERS: Final = "SELECT id FROM webhook_users LIMIT %(each)s"
+_EVENTS: Final = "SELECT event_id FROM webhook_deliveries ORDER BY id DESC LIMIT %(each)s"
+_DEEP: Final = """
+SELECT id FROM webhook_deliveries
+ WHERE id >= (SELECT fencepost_uuid7_floor(created_at + (fencepost_now() - created_at) * 0.2)
+                FROM webhook_deliveries ORDER BY id LIMIT 1)
+ ORDER BY id LIMIT 1"""
+_DEEP_DEAD: Final = """
+SELECT id, dead_at FROM webhook_deliveries
+ WHERE dead_at >= (SELECT dead_at + (fencepost_now() - dead_at) * 0.2 FROM webhook_deliveries
+                    WHERE dead_at IS NOT NULL ORDER BY dead_at LIMIT 1)
+ ORDER BY dead_at LIMIT 1"""
+
+Query = Mapping[str, str]
+
+_NOT_MEASURED: Final = {
+    "assets.file": "a file", "assets.favicon": "a file", "assets.robots": "a file",
+    "live.stream": "never ends", "session.link": "reads nothing",
+}  # fmt: skip
+_LISTS: Final = frozenset({"deliveries.index", "dlq.index", "api.list_deliveries"})
+_WINDOWED: Final = frozenset({
+    "overview.index", "subscriptions.index", "subscriptions.show", "api.read_stats",
+    "api.read_steps",
+})  # fmt: skip
+_WINDOWS: Final = ("-15m", "-24h", "-7d", "-30d", "-365d")
+_LOG: Final = {
+    "actor": {"actor": "user dana"},
+    "action": {"action": "delivery.replay"},
+    "nobody": {"actor": "user nobody"},
+    "an hour in the past": {"from": "-4000h", "to": "-3999h"},
+}
+_QUERIES: Final[Mapping[str, Mapping[str, Query]]] = {
+    "dlq.index": {"by cause": {"group": "signature"}, "one by one": {"group": "none"}},
+    "deliveries.show": {f"tab {tab}": {"tab": tab} for tab in ("attempts", "payload", "audit")},
+    "audit.index": _LOG,
+    "api.list_audit": _LOG,
+    "subscriptions.index": {
+        f"sort {by}": {"sort": by} for by in ("name", "retry_rate", "dlq", "p95")
+    },
+}
+_REGION: Final = re.compile(r'hx-get="(/_f/[^"]+)"')
+_NEXT: Final = re.compile(r'rel="next" href="([^"]+)"')
+
+Headers = Mapping[str, Mapping[str, str]]  # by path prefix
+
+TIMES: Final = 20
+_FEW: Final = 4
+_SECONDS: Final = 3.0  # after this long and _FEW requests, move on to the next address
+_TIMEOUT: Final = 30.0
+
 
 _TARGET_MS: Final = 150
 _PLANS: Final = 3
-_FILES: Final = (".csv", ".json")
+_FILES: Final = (".csv", ".json")  # downloads have no target: their time depends on their size
 
 
-def measure(size: Size) -> Section:
-    """Make up a history, and look at all of it."""
-    with own_database(Plan(), say=tell) as db:
-        count = size.pick(100_000, 10_000_000)
-        with db.connect("owner") as conn:
-            plan = HistoryPlan(deliveries=count, until=time.time_ns() // 1000)
-            make_history(conn, plan, db.settings, show=lambda done: tell(f"{done:,} deliveries"))
-        return look(db.settings, db.environ)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Samples:
+    """Ids and filter values from the history to build URLs with."""
+
+    deliveries: Mapping[str, Sequence[UUID]]
+    subscriptions: Mapping[str, Sequence[UUID]]
+    replays: Sequence[UUID]
+    discards: Sequence[UUID]
+    users: Sequence[UUID]
+    events: Sequence[UUID]
+    deep: UUID  # 80 to 90% of the way down the list
+    deep_dead: tuple[UUID, datetime]  # the same for the DLQ
+    key: str  # an idempotency key
+    worker: str
+    old_worker: str
 
 
-def look(settings: Settings, environ: Mapping[str, str], *, only: str = "") -> Section:
-    """Measure on the history that is there: all routes, or those that have a text in them."""
+def read_samples(conn: Connection[Any]) -> Samples:
+    """Pick samples of every kind that could make a page slow."""
+    deep_dead = fetch_row(conn, _DEEP_DEAD)
+    running = "SELECT worker_id FROM webhook_workers WHERE state = 'running' LIMIT 1"
+    claimer = "SELECT worker_id FROM webhook_delivery_attempts WHERE delivery_id = %s AND seq = 3"
+    oldest = _ids(conn, _DELIVERIES["old"])[0]
+    return Samples(
+        deliveries=_of_each(conn, _DELIVERIES),
+        subscriptions=_of_each(conn, _SUBSCRIPTIONS),
+        replays=_ids(conn, _REPLAYS),
+        discards=_ids(conn, _DISCARDS),
+        users=_ids(conn, _USERS),
+        events=_ids(conn, _EVENTS),
+        deep=fetch_row(conn, _DEEP)[0],
+        deep_dead=(deep_dead[0], deep_dead[1]),
+        key=fetch_row(conn, "SELECT key FROM webhook_idempotency_keys LIMIT 1")[0],
+        worker=fetch_row(conn, running)[0],
+        old_worker=fetch_row(conn, claimer, oldest)[0],
+    )
+
+
+def _of_each(
+    conn: Connection[Any], queries: Mapping[str, LiteralString]
+) -> Mapping[str, Sequence[UUID]]:
+    return {name: ids for name, query in queries.items() if (ids := _ids(conn, query))}
+
+
+def _ids(conn: Connection[Any], query: LiteralString) -> list[UUID]:
+    return [row[0] for row in conn.execute(query, _EACH).fetchall()]
+
+
+@dataclass(frozen=True, slots=True)
+class Address:
+    """A route, a label for the case being timed, and equivalent URLs to fetch in turn."""
+
+    rule: str
+    what: str
+    urls: Sequence[str]
+
+
+def addresses(app: Flask, samples: Samples, secret: bytes) -> Iterator[Address]:
+    """Yield the cases for every GET route of the app, so new routes are timed automatically."""
+    for rule in sorted(app.url_map.iter_rules(), key=str):
+        if "GET" not in (rule.methods or ()) or rule.endpoint in _NOT_MEASURED:
+            continue
+        for name, paths in _paths(rule, samples).items():
+            for question, query in _queries(rule.endpoint, samples, secret):
+                tail = f"?{urlencode(query)}" if query else ""
+                what = ", ".join(part for part in (name, question) if part)
+                yield Address(rule.rule, what, [path + tail for path in paths])
+
+
+def regions_of(app: Flask, page: str, body: str, what: str) -> Iterator[Address]:
+    """Yield the live regions and the next page that a page's HTML refers to."""
+    rules = app.url_map.bind("localhost")
+    for url in {html.unescape(each) for each in _REGION.findall(body)}:
+        parts = urlsplit(url)
+        try:
+            rule, _ = rules.match(parts.path, "GET", return_rule=True)
+        except HTTPException as error:
+            raise BenchmarkError(f"{page} refers to {url}, which has no route") from error
+        yield Address(rule.rule, f"of {page}{', ' + what if what else ''}", [url])
+    for url in _NEXT.findall(body)[:1]:
+        yield Address(page, ", ".join(filter(None, (what, "next page"))), [html.unescape(url)])
+
+
+def _paths(rule: Rule, samples: Samples) -> Mapping[str, Sequence[str]]:
+    """Fill in a rule's path arguments, once for each kind of sample."""
+    kinds: Mapping[str, Mapping[str, Sequence[object]]] = {
+        "delivery_id": samples.deliveries,
+        "subscription_id": samples.subscriptions,
+        "event_id": {"": samples.events},
+        "replay_id": {"": samples.replays},
+        "discard_id": {"": samples.discards},
+        "user_id": {"": samples.users},
+        "number": {"": ["1"]},
+        "name": {"": ["replay" if "deliver" in rule.rule else "test"]},
+    }
+    unknown = rule.arguments - set(kinds)
+    if unknown:
+        raise BenchmarkError(f"{rule.rule}: no sample for {', '.join(unknown)}")
+    paths: dict[str, list[str]] = {"": [rule.rule]}
+    for argument in sorted(rule.arguments):
+        place = re.compile(rf"<(?:[^<>]*:)?{argument}>")
+        paths = {
+            " ".join(filter(None, (name, kind))): [
+                place.sub(str(value), template) for template in templates for value in values
+            ]
+            for name, templates in paths.items()
+            for kind, values in kinds[argument].items()
+        }
+    return paths
+
+
+def _queries(endpoint: str, samples: Samples, secret: bytes) -> Iterator[tuple[str, Query]]:
+    """Yield the labelled query strings to try on a route."""
+    yield "", {}
+    largest = str(samples.subscriptions["largest"][0])
+    if endpoint in _LISTS:
+        yield from _filters(samples)
+        yield "deep", _deep(endpoint, {}, samples, secret)
+        yield "deep, of the largest", _deep(endpoint, {"sub": largest}, samples, secret)
+    if endpoint in _WINDOWED:
+        yield from ((f"from {since}", {"from": since}) for since in _WINDOWS)
+    if endpoint == "api.read_stats":
+        yield "of the largest", {"sub": largest}
+        yield "of the largest, a year", {"sub": largest, "from": "-365d"}
+    if endpoint == "search.index":
+        yield from ((name, {"q": text}) for name, text in _searched(samples))
+    yield from _QUERIES.get(endpoint, {}).items()
+
+
+def _filters(samples: Samples) -> Iterator[tuple[str, Query]]:
+    subs = {name: str(ids[0]) for name, ids in samples.subscriptions.items()}
+    yield from ((f"sub {name}", {"sub": id_}) for name, id_ in subs.items())
+    yield from (
+        (f"state {state}", {"state": state})
+        for state in ("encrypted", "leased", "attempted", "retried", "delivered", "dlq")
+    )
+    yield from ((f"code {code}", {"code": code}) for code in ("404", "503", "5xx", "299", "none"))
+    yield from ((f"err {err}", {"err": err}) for err in ("timeout", "http_4xx", "invalid_url"))
+    yield "type", {"type": "invoice.*"}
+    yield "type of a small one", {"type": "*.c7777"}
+    yield "no such type", {"type": "nothing.like.this"}
+    yield "q: a key", {"q": samples.key}
+    yield "q: an id", {"q": str(samples.deep)}
+    yield "q: nothing", {"q": "no-such-key"}
+    yield "worker", {"worker": samples.worker}
+    yield "worker of long ago", {"worker": samples.old_worker}
+    yield from ((f"from {since}", {"from": since}) for since in ("-15m", "-24h", "-30d"))
+    yield "an hour in the past", {"from": "-4000h", "to": "-3999h"}
+    yield "min_attempts", {"min_attempts": "4"}
+    yield "min_attempts, many", {"min_attempts": "900"}
+    yield "max_attempts", {"max_attempts": "0"}
+    yield "min_ms", {"min_ms": "60000"}
+    yield "discarded", {"discarded": "1"}
+    yield "replay", {"replay": str(samples.replays[0])}
+    yield "sub and state", {"sub": subs["largest"], "state": "delivered"}
+    yield "sub and code", {"sub": subs["largest"], "code": "404"}
+    yield "sub and err", {"sub": subs["failing"], "err": "timeout"}
+    yield "day and code", {"from": "-24h", "code": "404"}
+    yield "state and err", {"state": "retried", "err": "http_5xx"}
+    for order in ("newest", "oldest", "slowest", "most_attempts"):
+        yield f"sort {order}", {"sort": order}
+
+
+def _deep(endpoint: str, query: Query, samples: Samples, secret: bytes) -> Query:
+    """Return a query whose cursor points far down the list."""
+    params = {name: [value] for name, value in query.items()}
+    if endpoint == "dlq.index":
+        scope = DeliveryFilter.from_params({**params, "state": ["dlq"], "discarded": ["0"]})
+        place = Position(*samples.deep_dead)
+    else:
+        scope, place = DeliveryFilter.from_params(params), Position(samples.deep)
+    after = Cursors(secret).write(place, scope=scope.fingerprint()) or ""
+    return {**query, "after": after}
+
+
+def _searched(samples: Samples) -> Iterator[tuple[str, str]]:
+    yield "a key", samples.key
+    yield "the beginning of a key", samples.key[:-1]
+    yield "a delivery", str(samples.deep)
+    yield "the beginning of an id", str(samples.deep)[:8]
+    yield "a subscription", "acme"
+    yield "a worker", samples.worker
+    yield "nothing", "there-is-no-such-thing"
+
+
+@dataclass(frozen=True, slots=True)
+class Timed:
+    """An address's response times in milliseconds, and its worst status."""
+
+    address: Address
+    times: Sequence[float]
+    size: int
+    status: int
+
+    @property
+    def p95(self) -> float:
+        """The 95th percentile, by nearest rank."""
+        return sorted(self.times)[math.ceil(0.95 * len(self.times)) - 1]
+
+    def __str__(self) -> str:
+        figures = statistics.median(self.times), self.p95, max(self.times), self.size / 1024
+        columns = "".join(f"{figure:8.1f}" for figure in figures)
+        return f"{columns}  {self.status}  {self.address.rule}  {self.address.what}"
+
+
+class Site:
+    """An HTTP client for the dashboard on a loopback port."""
+
+    def __init__(self, port: int) -> None:
+        self.port: Final = port
+
+    def time(self, address: Address, headers: Headers) -> tuple[Timed, str]:
+        """Fetch an address repeatedly, and return the times and the first response body."""
+        times, statuses, first = [], [], ""
+        for turn in range(TIMES):
+            url = address.urls[turn % len(address.urls)]
+            began = time.perf_counter()
+            status, body = self.get(url, headers)
+            times.append((time.perf_counter() - began) * 1000)
+            statuses.append(status)
+            first = first or body
+            if status == http.client.UNPROCESSABLE_ENTITY:
+                break
+            if len(times) >= _FEW and sum(times) > _SECONDS * 1000:
+                break
+        if max(statuses) == http.client.INTERNAL_SERVER_ERROR:
+            raise BenchmarkError(f"{address.urls[0]} answers 500: {first[:500]}")
+        return Timed(address, times, len(first), max(statuses)), first
+
+    def get(self, url: str, headers: Headers) -> tuple[int, str]:
+        """Fetch a URL without following redirects."""
+        conn = http.client.HTTPConnection("127.0.0.1", self.port, timeout=_TIMEOUT)
+        try:
+            conn.request("GET", url, headers=headers_for(headers, url))
+            response = conn.getresponse()
+            return response.status, response.read().decode()
+        finally:
+            conn.close()
+
+
+@contextmanager
+def dashboard(environ: Mapping[str, str]) -> Iterator[Site]:
+    """Run the dashboard under gunicorn for the duration of the block."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    process = subprocess.Popen(
+        [sys.executable, "-P", "-m", "fencepost.dashboard"],
+        env={**environ, "FENCEPOST_BIND": f"127.0.0.1:{port}"},
+    )
+    site, pause = Site(port), threading.Event()
+    try:
+        until = time.monotonic() + _TIMEOUT
+        while not _is_ready(site):
+            if process.poll() is not None or time.monotonic() > until:
+                raise BenchmarkError("the dashboard did not start")
+            pause.wait(0.1)
+        yield site
+    finally:
+        process.terminate()
+        process.wait(_TIMEOUT)
+
+
+def _is_ready(site: Site) -> bool:
+    try:
+        return site.get("/readyz", {})[0] == http.client.OK
+    except OSError:
+        return False
+
+
+def log_in(owner: Connection[Any]) -> Headers:
+    """Create an admin session and an API token, and return their headers."""
+    name = f"bench-{time.time_ns()}"
+    with owner.transaction():
+        user = people.add_user(owner, name, password_hash="", role="admin", actor="bench")
+        session = logins.open_session(owner, user.id)
+        token = people.create_token(owner, name, role="admin", actor="bench")[1]
+    return {
+        "": {"Cookie": f"fencepost_session={session}"},
+        "/api": {"Authorization": f"Bearer {token}"},
+    }
+
+
+def headers_for(headers: Headers, url: str) -> dict[str, str]:
+    """Return the authentication headers for a URL."""
+    return dict(headers.get("/api" if url.startswith("/api") else "", {}))
+
+
+class _Recorder(psycopg.Cursor[Any]):
+    """A cursor that records each statement as (milliseconds, query, parameters)."""
+
+    statements: ClassVar[list[tuple[float, Any, Params | None]]] = []
+
+    def execute(self, query: Any, params: Params | None = None, **how: Any) -> _Recorder:  # noqa: ANN401
+        began = time.perf_counter()
+        try:
+            return super().execute(query, params, **how)
+        finally:
+            self.statements.append(((time.perf_counter() - began) * 1000, query, params))
+
+
+def _explain(app: Flask, conn: Connection[Any], url: str, headers: Headers) -> None:
+    """Request a URL in this process and print the plan of its slowest statement."""
+    _Recorder.statements.clear()
+    app.test_client(use_cookies=False).get(url, headers=headers_for(headers, url))
+    ms, query, params = max(_Recorder.statements, key=lambda statement: statement[0])
+    print(f"\n{url} runs {len(_Recorder.statements)} statements; the slowest takes {ms:.0f} ms:")
+    text = query.as_string(conn) if isinstance(query, sql.Composable) else query
+    with conn.transaction(force_rollback=True):
+        conn.execute("SET LOCAL statement_timeout = 0")
+        for (line,) in conn.execute(f"EXPLAIN (ANALYZE, BUFFERS) {text}".encode(), params):
+            print(line)
+
+
+def measure(settings: Settings, environ: Mapping[str, str], *, only: str) -> None:
+    """Time the routes that contain ``only``, and print the results and the slowest plans."""
     url = settings.database_url or ""
     app = create_app(settings)
+    with app.app_context():
+        event.listen(
+            db.engine, "connect", lambda dbapi, _: setattr(dbapi, "cursor_factory", _Recorder)
+        )
     with (
         connect(url, role="owner", schema=settings.schema, name="fencepost pages") as owner,
+        connect(url, role="dashboard", schema=settings.schema, name="fencepost pages") as conn,
         dashboard(environ) as site,
     ):
         owner.execute("SET statement_timeout = 0")
         continue_clock(owner)
         headers = log_in(owner)
-        found = _look_at_all(
-            app,
-            site,
-            headers,
-            [
-                each
-                for each in addresses(app, read_samples(owner), settings.secret())
-                if only in each.rule
-            ],
-        )
-        slowest = sorted(found, key=lambda timed: timed.p95)[-_PLANS:][::-1]
-        plans = [_explain(app, url, settings.schema, timed, headers) for timed in slowest]
-        counts = _counts(owner)
-    return Section(
-        title="Pages at size",
-        goals=[
-            _slowest("page or region", [each for each in found if not _is_api(each)]),
-            _slowest("answer of the API", [each for each in found if _is_api(each)]),
-        ],
-        method=f"On {counts}. Each address {TIMES} times, one after another, through gunicorn."
-        " Files to be downloaded take as long as what is in them, and have no target.\n\n"
-        + "\n\n".join(plans),
-        command="python benchmarks/pages.py [--full]",
-        columns=("route", "asked", "p50 ms", "p95 ms", "longest ms", "kB"),
-        rows=[timed.cells() for timed in found],
-    )
+        print(f"{_counts(owner)}\n  p50 ms  p95 ms  max ms      kB")
+        cases = addresses(app, read_samples(owner), settings.secret())
+        results = _time_all(app, site, headers, [case for case in cases if only in case.rule])
+        results.sort(key=lambda timed: timed.p95, reverse=True)
+        for timed in results[:_PLANS]:
+            _explain(app, conn, timed.address.urls[0], headers)
+    for label, is_api in (("page or region", False), ("API response", True)):
+        for timed in results:
+            rule = timed.address.rule
+            if rule.startswith("/api") == is_api and not rule.endswith(_FILES):
+                print(f"Slowest {label}: {rule}, p95 {timed.p95:.0f} ms (target {_TARGET_MS} ms)")
+                break
 
 
-def _slowest(what: str, found: Sequence[Timed]) -> Goal:
-    """Judge the slowest of some; files are left out."""
-    times = [each.p95 for each in found if not each.address.rule.endswith(_FILES)]
-    return Goal.at_most(f"p95 of the slowest {what}", max(times, default=None), _TARGET_MS, "ms")
-
-
-def _is_api(timed: Timed) -> bool:
-    return timed.address.rule.startswith("/api")
-
-
-def _look_at_all(app: Flask, site: Site, headers: Headers, waiting: list[Address]) -> list[Timed]:
-    found: list[Timed] = []
+def _time_all(app: Flask, site: Site, headers: Headers, waiting: list[Address]) -> list[Timed]:
+    results: list[Timed] = []
     seen: set[tuple[str, str]] = set()
     while waiting:
         address = waiting.pop(0)
@@ -104,61 +483,48 @@ def _look_at_all(app: Flask, site: Site, headers: Headers, waiting: list[Address
         seen.add((address.rule, address.what))
         timed, body = site.time(address, headers)
         if timed.status == http.client.UNPROCESSABLE_ENTITY:
-            continue  # it does not know this question
-        tell(f"{timed.p95:8.0f} ms  {address.rule}  {address.what}")
-        found.append(timed)
+            continue  # the route does not support this query
+        print(timed, flush=True)
+        results.append(timed)
         if not address.rule.startswith(("/api", "/_f")):
             waiting += [
                 each
                 for each in regions_of(app, address.rule, body, address.what)
-                if "the next one" not in address.what or not each.what.endswith("the next one")
+                if "next page" not in address.what or not each.what.endswith("next page")
             ]
-    return found
-
-
-def _explain(app: Flask, url: str, schema: str, timed: Timed, headers: Headers) -> str:
-    """Ask for an address once more in this process; give the plan of what took longest."""
-    with listening(app) as heard:
-        app.test_client(use_cookies=False).get(
-            timed.address.urls[0], headers=headers_for(headers, timed.address.urls[0])
-        )
-    longest = max(heard, key=lambda asked: asked.ms)
-    with connect(url, role="dashboard", schema=schema, name="fencepost pages") as conn:
-        conn.execute("SET statement_timeout = 0")
-        plan = plan_of(conn, longest)
-    head = (
-        f"`{timed.address.urls[0]}` asks {len(heard)} statements; the longest, {longest.ms:.0f} ms:"
-    )
-    return f"{head}\n\n```\n{plan}\n```"
+    return results
 
 
 def _counts(owner: Connection[Any]) -> str:
-    counts = [
-        (owner.execute(query).fetchone() or (0,))[0]
-        for query in (
-            "SELECT count(*) FROM webhook_deliveries",
-            "SELECT count(*) FROM webhook_delivery_attempts",
-            "SELECT count(*) FROM webhook_deliveries WHERE dead_at IS NOT NULL",
-            "SELECT count(*) FROM webhook_subscriptions",
-        )
-    ]
-    return "{:,} deliveries, {:,} rows of trails, {:,} dead letters, {:,} subscriptions".format(
-        *counts
+    tables = {
+        "deliveries": "webhook_deliveries",
+        "trail rows": "webhook_delivery_attempts",
+        "dead letters": "webhook_deliveries WHERE dead_at IS NOT NULL",
+        "subscriptions": "webhook_subscriptions",
+    }
+    return ", ".join(
+        f"{fetch_row(owner, f'SELECT count(*) FROM {table}')[0]:,} {label}"
+        for label, table in tables.items()
     )
 
 
 def main() -> None:
-    """Run alone, and print the chapter."""
+    """Parse the arguments and run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--full", action="store_true", help="ten million deliveries")
-    parser.add_argument("--only", default="", help="routes that have this text in them")
-    parser.add_argument("--here", action="store_true", help="on the database of the settings")
-    chosen = parser.parse_args()
-    if chosen.here:
+    parser.add_argument("--full", action="store_true", help="10,000,000 deliveries, not 100,000")
+    parser.add_argument("--only", default="", help="time only routes that contain this text")
+    parser.add_argument("--here", action="store_true", help="use the configured database")
+    args = parser.parse_args()
+    if args.here:
         settings = Settings.load(require=("database_url", "keys", "endpoint_keys", "secret_key"))
-        print(as_markdown(look(settings, os.environ, only=chosen.only)))
-    else:
-        print(as_markdown(measure(Size(chosen.full))))
+        measure(settings, os.environ, only=args.only)
+        return
+    with own_database(Plan(), say=log) as database:
+        count = 10_000_000 if args.full else 100_000
+        plan = HistoryPlan(deliveries=count, until=time.time_ns() // 1000)
+        with database.connect("owner") as conn:
+            make_history(conn, plan, database.settings, show=lambda n: log(f"{n:,} deliveries"))
+        measure(database.settings, database.environ, only=args.only)
 
 
 if __name__ == "__main__":

@@ -1,14 +1,13 @@
-"""What publishing adds to a producer's transaction, and how fast a batch is taken in."""
+"""Measure the time that publishing adds to a transaction, and the throughput of batches."""
 
 from __future__ import annotations
 
+import argparse
 import statistics
 import time
 from typing import Any, Final
 
 from psycopg import Connection
-from runs import Size, run_alone, tell
-from section import Goal, Section
 
 from fencepost.bench.database import Database, own_database
 from fencepost.bench.figures import Plan
@@ -18,38 +17,30 @@ from fencepost.publish import Producer, publish
 _BATCH: Final = 1000
 
 
-def measure(size: Size) -> Section:
-    """Time a transaction of one insert without and with an event; then batches of a thousand."""
+def main() -> None:
+    """Run both measurements on a temporary database and print the results."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--full", action="store_true", help="publish ten times as many events")
+    scale = 10 if parser.parse_args().full else 1
     plan = Plan()
-    with own_database(plan, say=tell) as db:
+    with own_database(plan, say=print) as db:
         with db.connect("owner") as owner:
             owner.execute("CREATE TABLE invoices (id bigint PRIMARY KEY, paid boolean)")
             owner.execute("GRANT INSERT ON invoices TO fencepost_producer")
-        without, with_event = _transactions(db, plan, size.pick(1000, 10_000))
-        count = size.pick(30_000, 300_000)
+        without, with_event = _transactions(db, plan, 1000 * scale)
+        count = 30_000 * scale
         with db.connect("producer") as conn:
             publish_many(conn, db.settings, plan, _BATCH, start=0, batch=_BATCH)
             began = time.perf_counter()
             publish_many(conn, db.settings, plan, count, start=_BATCH, batch=_BATCH)
             rate = count / (time.perf_counter() - began)
-    added = with_event - without
-    return Section(
-        title="Publishing",
-        goals=[
-            Goal.at_most("added to the producer's transaction", added, 1, "ms"),
-            Goal.at_least("batches of 1,000 taken in", rate, 15_000, "events/s"),
-        ],
-        method="A transaction that inserts one row, and one that publishes an event besides, take"
-        " turns; medians. Then one producer publishes batches of a thousand events, each in a"
-        " transaction, sealing included.",
-        command="python benchmarks/publish.py [--full]",
-        columns=("transaction ms", "with an event ms", "added ms", "batches of 1,000: events/s"),
-        rows=[[without, with_event, added, rate]],
-    )
+    print(f"median transaction   {without:.2f} ms, {with_event:.2f} ms with an event")
+    print(f"added by publishing  {with_event - without:.2f} ms")
+    print(f"batches of {_BATCH:,}     {rate:,.0f} events/s, including encryption")
 
 
 def _transactions(db: Database, plan: Plan, count: int) -> tuple[float, float]:
-    """Take turns, so that whatever else the machine does meets both."""
+    """Time one insert without and with an event, alternating so that noise affects both."""
     producer, plain, published = Producer.of(db.settings), [], []
     with db.connect("producer") as conn:
         for number, (event_type, payload) in enumerate(plan.events(count)):
@@ -70,4 +61,4 @@ def _insert(conn: Connection[Any], number: int) -> None:
 
 
 if __name__ == "__main__":
-    run_alone(measure)
+    main()

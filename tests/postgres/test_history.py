@@ -1,4 +1,4 @@
-"""A history that is made up is one that could have happened: ``benchmarks/history.py``."""
+"""The synthetic history of ``benchmarks/history.py`` is one that could really have happened."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from typing import Any
 import pytest
 from flask import Flask
 from history import make_history
-from history_plan import Plan
-from pages_addresses import addresses, regions_of
-from pages_samples import read_samples
+from history_model import Plan
+from pages import addresses, read_samples, regions_of
 from psycopg import Connection
 
 from conftest import MakeSettings
