@@ -1,4 +1,4 @@
-"""The benchmark's own database: a server of its own, or a database on the one that is set."""
+"""The benchmark's temporary database and the worker processes that run against it."""
 
 from __future__ import annotations
 
@@ -10,90 +10,68 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-import psycopg
 from psycopg import Connection, sql
 
 from fencepost.bench import figures
 from fencepost.bench.figures import Plan
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import FencepostError
-from fencepost.local.postgres import LOGIN, Embedded
+from fencepost.local.postgres import Embedded
 from fencepost.local.processes import describe_exit, module_argv, tethered
 from fencepost.settings import Settings
 from fencepost.store.connections import Role, connect, connect_as_login, errors_as_ours
 from fencepost.store.queries import load
 from fencepost.store.schema import migrate
 
-_PASSED_ON: Final = (
+_INHERITED: Final = (
     "CONCURRENCY", "CONNECT_SECONDS", "DEADLINE_SECONDS", "KEEP_RESPONSES", "LEASE_SECONDS",
     "MAX_IN_FLIGHT_PER_SUBSCRIPTION",
 )  # fmt: skip
-"""What a benchmark takes over from the environment, for its figures depend on it."""
+"""Settings inherited from the environment because they affect the results."""
 
-_LOG_FILES: Final = 32
-"""As many as some 100,000 deliveries fill."""
+_LOG_FILES: Final = 32  # WAL segments, enough for about 100,000 deliveries
+_SQL: Final = load("bench.sql")
+_START_TIMEOUT: Final = 60.0
+_DRAIN_MARGIN: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
 class Database:
-    """A migrated, empty database, and the environment of programs that work on it."""
+    """An empty, migrated database, and the environment for processes that use it."""
 
     settings: Settings
     environ: Mapping[str, str] = field(repr=False)
-    folder: Path
-    """For logs and configurations; gone afterwards."""
+    folder: Path  # temporary, for logs and configuration files
 
     def connect(self, role: Role) -> Connection[Any]:
-        """Open a connection in autocommit, without a limit on how long a statement takes."""
-        conn = connect(self._url, role=role, schema=self.settings.schema, name="fencepost bench")
+        """Connect in autocommit mode, without a statement timeout."""
+        url = self.environ["FENCEPOST_DATABASE_URL"]
+        conn = connect(url, role=role, schema=self.settings.schema, name="fencepost bench")
         conn.execute("SET statement_timeout = 0")
         return conn
-
-    def checkpoint(self) -> None:
-        """Write out what was loaded, as every server does now and then, where the login may ask."""
-        with (
-            suppress(psycopg.errors.InsufficientPrivilege),
-            connect_as_login(self._url) as conn,
-        ):
-            conn.execute("CHECKPOINT")
-
-    @property
-    def _url(self) -> str:
-        if self.settings.database_url is None:
-            raise ValueError("a database that answers has a URL")
-        return self.settings.database_url
 
 
 @contextmanager
 def own_database(plan: Plan, *, say: Callable[[str], None]) -> Iterator[Database]:
-    """Make a database for as long as the block takes, with fsync as its server has it.
-
-    Args:
-        plan: says which transport the settings name.
-        say: told when the server that is set cannot be used.
-
-    Raises:
-        SettingsError: the settings are at fault, or know no such transport.
-        DatabaseUnavailableError: no server answers.
-    """
-    chosen = Settings.load()
+    """Create a temporary database on the configured server, or else on an embedded one."""
+    configured = Settings.load()
     folder = Path(tempfile.mkdtemp(prefix="fencepost-bench-"))
     try:
         folder.chmod(0o711)  # nginx and PostgreSQL may run as other users
-        url = None if chosen.is_embedded else chosen.database_url
+        url = None if configured.is_embedded else configured.database_url
         if url is not None and not _may_create(url):
             say("this login may not create databases; using an embedded server instead")
             url = None
-        at = _on_embedded(folder) if url is None else _on_server(url)
-        with at as answering:
-            environ = _environ(plan, folder, answering)
+        server = _on_embedded(folder) if url is None else _on_server(url)
+        with server as database_url:
+            environ = _environ(plan, folder, database_url)
             settings = Settings.load(environ)
-            migrate(answering, settings.schema)
+            migrate(database_url, settings.schema)
             yield Database(settings, environ, folder)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
@@ -107,31 +85,25 @@ def _on_embedded(folder: Path) -> Iterator[str]:
 
 
 def _make_log_files(url: str) -> None:
-    """Give a new server what one that has run for a while has: files to write its log to.
+    """Preallocate WAL segments, as a server that has been running for a while would have.
 
-    Each is 16 MB of zeros, written and synced when the one before it is full, while every commit
-    waits, for up to a quarter of a second. After a checkpoint they are used again.
+    Creating one writes and syncs 16 MB of zeros, which stalls every commit for up to 250 ms. After
+    a checkpoint the segments are recycled.
     """
     with errors_as_ours(), connect_as_login(url) as conn:
         for _ in range(_LOG_FILES):
             conn.execute("SELECT pg_logical_emit_message(true, 'bench', ''), pg_switch_wal()")
         conn.execute("CHECKPOINT")
-        # For ``Database.checkpoint``.
-        conn.execute(sql.SQL("GRANT pg_checkpoint TO {}").format(sql.Identifier(LOGIN)))
 
 
 @contextmanager
 def _on_server(url: str) -> Iterator[str]:
     name = f"fencepost_bench_{secrets.token_hex(4)}"
-    statements = [sql.SQL(text).format(sql.Identifier(name)) for text in _MAKE_AND_DROP]
-    _execute(url, statements[0])
+    _execute(url, sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
     try:
-        yield f"{url}{'&' if '?' in url else '?'}dbname={name}"  # the last one named counts
+        yield f"{url}{'&' if '?' in url else '?'}dbname={name}"  # the last dbname wins
     finally:
-        _execute(url, statements[1])
-
-
-_MAKE_AND_DROP: Final = ("CREATE DATABASE {}", "DROP DATABASE {} WITH (FORCE)")
+        _execute(url, sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
 
 
 def _execute(url: str, statement: sql.Composed) -> None:
@@ -152,7 +124,7 @@ def _environ(plan: Plan, folder: Path, url: str) -> dict[str, str]:
     kept = {
         name: text
         for name, text in os.environ.items()
-        if not name.startswith("FENCEPOST_") or name.removeprefix("FENCEPOST_") in _PASSED_ON
+        if not name.startswith("FENCEPOST_") or name.removeprefix("FENCEPOST_") in _INHERITED
     }
     own = {
         "ALLOW_HTTP": "1",
@@ -168,50 +140,35 @@ def _environ(plan: Plan, folder: Path, url: str) -> dict[str, str]:
     return kept | {f"FENCEPOST_{name}": text for name, text in own.items()}
 
 
-# The workers that are measured: real processes, as ``fencepost worker`` starts them.
-
-_SQL: Final = load("bench.sql")
-_PATIENCE: Final = 60.0
-_DRAIN_MARGIN: Final = 30.0
-
-
 class WorkerError(FencepostError):
-    """A worker ended or did not start; the message ends with the end of its log."""
+    """A worker exited or failed to start."""
 
 
 class Workers:
-    """Worker processes that are all at work.
-
-    Args:
-        processes: each with its log.
-    """
+    """Running worker processes, keyed by log file."""
 
     def __init__(self, processes: dict[Path, subprocess.Popen[bytes]]) -> None:
         self._processes = processes
 
     def check(self) -> None:
-        """Raise WorkerError when one has ended."""
+        """Raise WorkerError if a worker has exited."""
         for log, process in self._processes.items():
             if (status := process.poll()) is not None:
                 raise WorkerError(f"a worker {describe_exit(status)}: {_end_of(log)}")
 
     def cpu_seconds(self) -> float:
-        """Give the processor time that all have used so far."""
+        """Return the total CPU time used so far."""
         return sum(figures.cpu_seconds(process.pid) for process in self._processes.values())
 
-    def peak_memory_mb(self) -> float | None:
-        """Give the most memory that any of them has occupied; None: nobody tells."""
-        return figures.peak_memory_mb(process.pid for process in self._processes.values())
+    def memory_mb(self, *, peak: bool = False) -> float | None:
+        """Return the current or peak RSS of the largest worker, or None if unknown."""
+        return figures.memory_mb((process.pid for process in self._processes.values()), peak=peak)
 
-    def memory_mb(self) -> float | None:
-        """Give what the largest of them occupies now; None: nobody tells."""
-        return figures.memory_mb(process.pid for process in self._processes.values())
-
-    def stop(self, patience: float) -> None:
-        """Ask all to finish, and kill those that do not within so many seconds."""
+    def stop(self, timeout: float) -> None:
+        """Terminate the workers, and kill any still running after ``timeout`` seconds."""
         for process in self._processes.values():
             process.terminate()
-        until = time.monotonic() + patience
+        until = time.monotonic() + timeout
         for process in self._processes.values():
             try:
                 process.wait(max(0, until - time.monotonic()))
@@ -222,22 +179,15 @@ class Workers:
 
 @contextmanager
 def workers(db: Database, count: int) -> Iterator[Workers]:
-    """Run workers for as long as the block takes, from when all are ready.
-
-    Raises:
-        WorkerError: one did not start.
-    """
-    logs = [db.folder / f"worker-{place + 1}.log" for place in range(count)]
-    found = Workers({log: _start(db, log) for log in logs})
+    """Start workers, wait until all are ready, and stop them when the block exits."""
+    logs = [db.folder / f"worker-{index + 1}.log" for index in range(count)]
+    pool = Workers({log: _start(db, log) for log in logs})
     try:
         with db.connect("owner") as conn:
-            _await(
-                found,
-                lambda: conn.execute(_SQL.count_running_workers).fetchone() == (count,),
-            )
-        yield found
+            _await(pool, lambda: conn.execute(_SQL.count_running_workers).fetchone() == (count,))
+        yield pool
     finally:
-        found.stop(db.settings.deadline_seconds + _DRAIN_MARGIN)
+        pool.stop(db.settings.deadline_seconds + _DRAIN_MARGIN)
 
 
 def _start(db: Database, log: Path) -> subprocess.Popen[bytes]:
@@ -247,12 +197,12 @@ def _start(db: Database, log: Path) -> subprocess.Popen[bytes]:
         )
 
 
-def _await(found: Workers, is_ready: Callable[[], bool]) -> None:
-    until, tick = time.monotonic() + _PATIENCE, threading.Event()
+def _await(pool: Workers, is_ready: Callable[[], bool]) -> None:
+    until, tick = time.monotonic() + _START_TIMEOUT, threading.Event()
     while not is_ready():
-        found.check()
+        pool.check()
         if time.monotonic() > until:
-            raise WorkerError("the workers are not ready in time")
+            raise WorkerError("timed out waiting for the workers to start")
         tick.wait(0.05)
 
 

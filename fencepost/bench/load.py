@@ -1,4 +1,4 @@
-"""Subscriptions and events for a benchmark, made by the doors that everybody uses."""
+"""Creates the benchmark's subscriptions and events."""
 
 from __future__ import annotations
 
@@ -26,63 +26,42 @@ from fencepost.store.subscriptions import add_subscription
 from fencepost.subscriptions.spec import read_spec
 
 _SQL: Final = load("bench.sql")
-TOMORROW: Final = timedelta(days=1)
-
-_AT_ONCE: Final = 1000
+_BATCH: Final = 1000
 _TICK: Final = 0.01
 
 
 def subscribe(db: Database, plan: Plan, to: Receivers) -> dict[str, UUID]:
-    """Make the plan's subscriptions, each for an event type of its own; give names and ids."""
-    keyring, made = db.settings.endpoint_keyring(), {}
+    """Create the plan's subscriptions and return their ids by name."""
+    keyring, ids = db.settings.endpoint_keyring(), {}
     with db.connect("dashboard") as conn, conn.transaction():
         for name in plan.names:
             fields = {"name": name, "url": to.url(name), "event_types": [f"bench.{name}"]}
             spec = read_spec(fields, db.settings.endpoint_rules)
-            made[name] = add_subscription(conn, keyring, spec, actor="bench")[0].id
-    return made
+            ids[name] = add_subscription(conn, keyring, spec, actor="bench")[0].id
+    return ids
 
 
 def add_due(
     db: Database, plan: Plan, count: int, *, start: int = 0, show: Callable[[int], None]
 ) -> None:
-    """Publish events and fan them out, as producers and a worker would, both at once.
-
-    Args:
-        db: where to; no worker runs there.
-        plan: invents them.
-        count: how many.
-        start: number of the first.
-        show: told how many there are by now.
-
-    Raises:
-        ProducerError: the producer failed.
-    """
+    """Publish and fan out ``count`` events, numbered from ``start``. No worker may be running."""
     done, pause = 0, threading.Event()
     with (
-        producing(db, plan, count, start=start, batch=_AT_ONCE) as producer,
+        producing(db, plan, count, start=start, batch=_BATCH) as producer,
         db.connect("worker") as conn,
     ):
         while done < count:
-            made = _fan_out(conn)
-            if not made:
+            fanned_out = _fan_out(conn)
+            if not fanned_out:
                 producer.check()
                 pause.wait(_TICK)
-            done += made
+            done += fanned_out
             show(done)
 
 
-def add_waiting(
-    db: Database, count: int, *, due_in: timedelta = TOMORROW, show: Callable[[int], None]
-) -> None:
-    """Add deliveries without payloads, spread over all subscriptions: to wait, not to be sent.
-
-    Args:
-        db: where to.
-        count: how many.
-        due_in: when the first is due; the others follow within an hour.
-        show: told how many there are by now.
-    """
+def add_waiting(db: Database, count: int, *, show: Callable[[int], None]) -> None:
+    """Add deliveries without payloads, due tomorrow and spread over all subscriptions."""
+    due_in = timedelta(days=1)
     with db.connect("owner") as conn:
         for done in range(0, count, 50_000):
             batch = min(50_000, count - done)
@@ -90,79 +69,40 @@ def add_waiting(
             show(done + batch)
 
 
-def bury(db: Database, *, show: Callable[[int], None]) -> None:
-    """Bring everything that waits into the DLQ; no worker runs there.
-
-    Args:
-        db: where.
-        show: told how many there are by now.
-    """
-    done = 0
-    with db.connect("owner") as conn:
-        while True:
-            with conn.transaction():
-                moved = conn.execute(_SQL.lease_waiting, {"limit": 20_000}).rowcount
-                conn.execute(_SQL.bury_leased)
-            if not moved:
-                return
-            done += moved
-            show(done)
-
-
 def _fan_out(conn: Connection[Any]) -> int:
-    """Fan one batch out; give how many events it had."""
+    """Fan out one batch and return its size."""
     with conn.transaction():
-        rows = fanout.lock_outbox(conn, _AT_ONCE)
+        rows = fanout.lock_outbox(conn, _BATCH)
         fanout.fan_out(conn, [(row, None) for row in rows], worker_id="bench")
     return len(rows)
 
 
-# A producer that runs beside a benchmark: what ``producer`` does, in a process of its own.
-
-_LARGE_TRANSACTION: Final = 100
-
-
 class ProducerError(FencepostError):
-    """The producer failed; the message ends with what it said."""
+    """The producer process failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Running:
-    """A producer that is at work, or done."""
+    """A producer process and its log."""
 
     process: subprocess.Popen[bytes]
     log: Path
 
     def check(self) -> None:
-        """Raise ProducerError when it has failed."""
+        """Raise ProducerError if the process has failed."""
         if self.process.poll():
-            said = self.log.read_text(encoding="utf-8", errors="replace")
-            raise ProducerError(f"the producer failed: {said[-300:]}")
+            output = self.log.read_text(encoding="utf-8", errors="replace")
+            raise ProducerError(f"the producer failed: {output[-300:]}")
 
 
 @contextmanager
 def producing(
-    db: Database,
-    plan: Plan,
-    count: int,
-    *,
-    start: int,
-    rate: float | None = None,
-    batch: int = _LARGE_TRANSACTION,
+    db: Database, plan: Plan, count: int, *, start: int, rate: float | None = None, batch: int = 100
 ) -> Iterator[Running]:
-    """Run a producer for as long as the block takes.
-
-    Args:
-        db: where it publishes.
-        plan: invents the events.
-        count: how many.
-        start: number of the first.
-        rate: events a second; None: as fast as it goes.
-        batch: events in a transaction, at most.
-    """
-    chosen = {"plan": json.dumps(asdict(plan)), "count": count, "start": start, "batch": batch}
+    """Run a producer process at ``rate`` events per second, or at full speed without one."""
+    arguments = {"plan": json.dumps(asdict(plan)), "count": count, "start": start, "batch": batch}
     paced = {} if rate is None else {"rate": rate}
-    options = [f"--{name}={value}" for name, value in (chosen | paced).items()]
+    options = [f"--{name}={value}" for name, value in (arguments | paced).items()]
     log = db.folder / "producer.log"
     with log.open("ab") as out:
         process = subprocess.Popen(  # noqa: S603 - our own program

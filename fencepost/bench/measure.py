@@ -1,4 +1,4 @@
-"""A run in three parts: drain a backlog, publish and deliver at once, deliver at a steady rate."""
+"""Runs the three parts of the benchmark, sampling CPU time and memory along the way."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Final, Protocol
+from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
@@ -17,7 +17,7 @@ from psycopg.rows import dict_row
 
 from fencepost.bench import figures, load
 from fencepost.bench.database import Database, Workers, workers
-from fencepost.bench.figures import WELL, Drained, Figures, Plan, Sample, Series, Steady, tell
+from fencepost.bench.figures import WELL, Drained, Figures, Plan, Sample, Series, Steady
 from fencepost.bench.load import Running, producing
 from fencepost.bench.receivers import Arrivals, Receivers
 from fencepost.errors import FencepostError
@@ -25,21 +25,26 @@ from fencepost.store.queries import load as load_sql
 from fencepost.store.verify import verify
 
 _SQL: Final = load_sql("bench.sql")
+_TICK: Final = 0.1
+_STALLED_AFTER: Final = 90.0  # seconds without a request
+
+WORKER: Final = "worker"
+STORE: Final = "store"
+RECEIVER: Final = "receiver"
+
+Watch = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
+"""Opens a progress display, given a label and a total."""
 
 
 def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
-    """Run the plan on an empty database.
-
-    Raises:
-        WorkerError, ProducerError, StalledError: something did not work; there are no figures then.
-    """
+    """Run the plan on an empty database."""
     subscriptions = load.subscribe(db, plan, to)
     with db.connect("owner") as conn:
         server = _server(conn)
         server.pop("now")
         run = _Run(db, plan, to, watch, subscriptions, conn, figures.postmaster(server.pop("pid")))
         run.prepare()
-        began = run.now()  # what was made to lie in the way has no payloads
+        began = run.now()  # excludes the sleeping backlog, which has no payloads to verify
         drained, published, steady, peak = run.all_parts()
         return Figures(
             plan=plan,
@@ -51,7 +56,7 @@ def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
             receiver_per_second=to.alone_per_second,
             server=server,
             broken=verify(conn, since=began).rows,
-            timeline=tell(conn, plan, random.SystemRandom()),
+            timeline=figures.sample_timeline(conn, plan, random.SystemRandom()),
         )
 
 
@@ -74,12 +79,12 @@ class _Run:
         return bool(self.plan.backlog) and not self.plan.is_sleeping
 
     def prepare(self) -> None:
-        """Make what waits before the first worker starts."""
+        """Create the backlog before any worker starts."""
         if self._drained:
-            with self.watch("Making the backlog", self._drained) as show:
+            with self.watch("Creating deliveries", self._drained) as show:
                 load.add_due(self.db, self.plan, self._drained, show=show)
         if self.plan.backlog:
-            with self.watch("Making what waits behind it", self.plan.backlog) as show:
+            with self.watch("Creating the extra backlog", self.plan.backlog) as show:
                 if self.plan.is_sleeping:
                     load.add_waiting(self.db, self.plan.backlog, show=show)
                 else:
@@ -87,28 +92,28 @@ class _Run:
                     load.add_due(self.db, self.plan, self.plan.backlog, start=start, show=show)
 
     def all_parts(self) -> tuple[Drained | None, float | None, Steady | None, float | None]:
-        """Start workers, let the parts of the plan follow each other, and stop the workers."""
+        """Start the workers, run the parts in order, and stop the workers."""
         drained, published, steady = None, None, None
         since, sampler = self.now(), Sampler(self.to, self.server)
-        with workers(self.db, self.plan.workers) as at_work:
-            sampler.at_work = at_work
+        with workers(self.db, self.plan.workers) as pool:
+            sampler.pool = pool
             follow = Follower(
                 conn=self.conn,
-                at_work=at_work,
+                pool=pool,
                 well=[id_ for name, id_ in self.subscriptions.items() if name.startswith(WELL)],
                 is_endless=self._is_endless,
                 watch=self.watch,
             )
             if self._drained:
-                series = follow("Draining", self.plan.well_ones(self._drained), sampler)
+                series = follow("Draining", self.plan.count_healthy(self._drained), sampler)
                 drained = self._figures_of(series, since)
-            # Nothing published now would come before a backlog that is due.
+            # New events would queue behind a backlog that is due.
             if "published" in self.plan.parts and not self._is_endless:
                 published = self._publish_and_deliver(follow)
             if "steady" in self.plan.parts and not self._is_endless:
                 reached = published or (drained.per_second if drained else None) or 0.0
                 steady = self._deliver_steadily(follow, self.plan.rate or reached / 2)
-            return drained, published, steady, at_work.peak_memory_mb()
+            return drained, published, steady, pool.memory_mb(peak=True)
 
     def _figures_of(self, series: Series, since: object) -> Drained:
         even = series.steady()
@@ -136,12 +141,12 @@ class _Run:
         return Steady(rate=rate, queue_wait_ms=wait, ingest_ms=ingest)
 
     def _publish(self, what: str, count: int, rate: float | None, follow: Follower) -> None:
-        start, sampler = self._drained, Sampler(self.to, self.server, follow.at_work)
+        start, sampler = self._drained, Sampler(self.to, self.server, follow.pool)
         with producing(self.db, self.plan, count, start=start, rate=rate) as producer:
-            follow(what, self.plan.well_ones(count, start=start), sampler, producer)
+            follow(what, self.plan.count_healthy(count, start=start), sampler, producer)
 
     def now(self) -> datetime:
-        """Give the database's time."""
+        """Return the database's time."""
         moment: datetime = _server(self.conn)["now"]
         return moment
 
@@ -151,41 +156,17 @@ def _server(conn: Connection[Any]) -> dict[str, Any]:
         return cur.execute(_SQL.read_server).fetchone() or {}
 
 
-# Waits for a part of a run to end, and samples it on the way.
-
-_TICK: Final = 0.1
-_STALLED_AFTER: Final = 90.0
-"""Seconds without one more request."""
-
-WORKER: Final = "worker"
-STORE: Final = "store"
-RECEIVER: Final = "receiver"
-
-
 class StalledError(FencepostError):
-    """Nothing is delivered any more, and something is left to deliver."""
-
-
-class Watch(Protocol):
-    """Shows how one part of a run goes on."""
-
-    def __call__(self, what: str, total: int) -> AbstractContextManager[Callable[[int], None]]:
-        """Begin to show the way to ``total``; what the block gets is told how many are done."""
+    """Deliveries remain, but no more requests are arriving."""
 
 
 @dataclass(slots=True)
 class Sampler:
-    """Takes samples of a part, the first one when it is made.
-
-    Attributes:
-        to: what receives.
-        server: PostgreSQL's first process; None: it runs elsewhere.
-        at_work: the workers; None: they have not started yet, and used nothing.
-    """
+    """Samples one part of a run, starting when it is created."""
 
     to: Receivers
-    server: int | None
-    at_work: Workers | None = None
+    server: int | None  # the postmaster's pid, if it is local
+    pool: Workers | None = None  # None until the workers start
     samples: list[Sample] = field(init=False, default_factory=list)
     _arrivals: Arrivals = field(init=False)
 
@@ -194,13 +175,13 @@ class Sampler:
         self.take()
 
     def take(self) -> Sample:
-        """Look at everything once."""
-        cpu = {RECEIVER: self.to.cpu_seconds()} if self.to.pid is not None else {}
+        """Record and return a sample."""
+        cpu = {RECEIVER: self.to.cpu_seconds()}
         if self.server is not None:
             cpu[STORE] = figures.cpu_seconds_of_all(self.server)
         if figures.is_measurable():
-            cpu[WORKER] = 0.0 if self.at_work is None else self.at_work.cpu_seconds()
-        memory = None if self.at_work is None else self.at_work.memory_mb()
+            cpu[WORKER] = 0.0 if self.pool is None else self.pool.cpu_seconds()
+        memory = None if self.pool is None else self.pool.memory_mb()
         now = time.monotonic()
         self.samples.append(Sample(at=now, done=self._arrivals(), cpu=cpu, memory_mb=memory))
         return self.samples[-1]
@@ -208,35 +189,22 @@ class Sampler:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Follower:
-    """Follows parts of one run.
-
-    Attributes:
-        conn: the owner's.
-        at_work: who must not die meanwhile.
-        well: subscriptions whose deliveries must all have an outcome in the end.
-        is_endless: there is more than will be waited for: do not ask for outcomes.
-        watch: shows how it goes on.
-    """
+    """Waits for each part of a run to finish."""
 
     conn: Connection[Any]
-    at_work: Workers
-    well: list[UUID]
-    is_endless: bool
+    pool: Workers
+    well: list[UUID]  # the healthy subscriptions, whose deliveries must all finish
+    is_endless: bool  # the backlog outlasts the run, so do not wait for outcomes
     watch: Watch
 
     def __call__(
         self, what: str, expected: int, sampler: Sampler, producer: Running | None = None
     ) -> Series:
-        """Wait until so many requests have come, and no outcome of theirs is missing.
-
-        Raises:
-            StalledError: no more comes.
-            WorkerError, ProducerError: one of those ended that the rest waits for.
-        """
+        """Wait until ``expected`` requests have arrived and their outcomes are recorded."""
         ticker, moved = threading.Event(), sampler.samples[0]
         with self.watch(what, expected) as show:
             while True:
-                self.at_work.check()
+                self.pool.check()
                 if producer is not None:
                     producer.check()
                 sample = sampler.take()
@@ -246,7 +214,7 @@ class Follower:
                 if sample.done > moved.done:
                     moved = sample
                 if sample.at - moved.at > _STALLED_AFTER:
-                    raise StalledError(f"{what}: {sample.done} of {expected}, and no more comes")
+                    raise StalledError(f"{what}: stalled at {sample.done} of {expected}")
                 ticker.wait(_TICK)
 
     def _is_settled(self) -> bool:

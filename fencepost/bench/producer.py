@@ -1,4 +1,4 @@
-"""A producer as a program of its own: publishes a plan's events, at once or at a steady pace."""
+"""The producer process: publishes a plan's events at full speed or at a fixed rate."""
 
 from __future__ import annotations
 
@@ -16,45 +16,44 @@ from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.settings import Settings
 from fencepost.store.connections import connect
 
-_TICK: Final = 0.01
-"""Seconds between two transactions of a steady producer."""
+_TICK: Final = 0.01  # seconds between transactions at a fixed rate
 
 
 def publish_many(
     conn: Connection[Any], settings: Settings, plan: Plan, count: int, *, start: int, batch: int
 ) -> None:
-    """Publish events as a producer does, in transactions of ``batch``, and no more."""
+    """Publish ``count`` events, at most ``batch`` per transaction."""
     producer = Producer.of(settings)
     events = plan.events(count, start=start)
-    while some := [NewEvent(*event) for event in islice(events, batch)]:
+    while chunk := [NewEvent(*event) for event in islice(events, batch)]:
         with conn.transaction():
-            publish_sealed_many(conn, some, producer=producer)
+            publish_sealed_many(conn, chunk, producer=producer)
 
 
 def main() -> None:
-    """Publish what the command line says."""
+    """Parse the arguments and publish."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--plan", type=lambda text: Plan(**json.loads(text)), required=True)
     parser.add_argument("--count", type=int, required=True)
     parser.add_argument("--start", type=int, required=True)
     parser.add_argument("--batch", type=int, required=True)
     parser.add_argument("--rate", type=float)
-    chosen = parser.parse_args()
+    args = parser.parse_args()
     settings = Settings.load()
     if settings.database_url is None:
         raise SystemExit("a producer needs FENCEPOST_DATABASE_URL")
     with connect(settings.database_url, role="producer", schema=settings.schema) as conn:
 
         def publish(count: int, start: int) -> None:
-            publish_many(conn, settings, chosen.plan, count, start=start, batch=chosen.batch)
+            publish_many(conn, settings, args.plan, count, start=start, batch=args.batch)
 
-        if chosen.rate is None:
-            publish(chosen.count, chosen.start)
+        if args.rate is None:
+            publish(args.count, args.start)
             return
         began, done, pause = time.monotonic(), 0, threading.Event()
-        while done < chosen.count:
-            wanted = min(chosen.count, int((time.monotonic() - began) * chosen.rate) + 1)
-            publish(wanted - done, chosen.start + done)
+        while done < args.count:
+            wanted = min(args.count, int((time.monotonic() - began) * args.rate) + 1)
+            publish(wanted - done, args.start + done)
             done = wanted
             pause.wait(_TICK)
 

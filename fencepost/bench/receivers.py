@@ -1,4 +1,4 @@
-"""Receivers for a benchmark: nginx where it is installed, else a small server of our own."""
+"""The benchmark's receivers: nginx if it is installed, otherwise ``responder``."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ from fencepost.bench.figures import FAILING, HANGING, Plan
 from fencepost.errors import FencepostError
 from fencepost.local.processes import tethered
 
-_PATIENCE: Final = 10.0
+_TIMEOUT: Final = 10.0
+_CONNECTIONS: Final = 64
+_STATUS_LINE: Final = b"HTTP/1.1 2"
 
 _NGINX: Final = """
 daemon off; worker_processes 1; pid {folder}/nginx.pid; error_log {folder}/nginx.log;
@@ -44,77 +46,56 @@ http {{
 
 
 class ReceiverError(FencepostError):
-    """A receiver did not start; the message ends with what it said."""
+    """A receiver failed to start or to report its request count."""
 
 
 @dataclass(frozen=True, slots=True)
 class Receivers:
-    """Where the events of a plan go.
-
-    Attributes:
-        kind: which program receives.
-        port: of the one that answers.
-        hanging_port: of the one that never does.
-        alone_per_second: how many requests it answers when nothing but a client runs.
-        failing_port: of the one that answers 503.
-        pid: of the one that answers; None: it is somebody else's.
-    """
+    """The running receivers. Fields without a prefix describe the healthy one."""
 
     kind: str
     port: int
     hanging_port: int
-    alone_per_second: float
-    failing_port: int = 0
-    pid: int | None = None
+    alone_per_second: float  # its throughput without Fencepost
+    failing_port: int
+    pid: int
 
     def url(self, name: str) -> str:
-        """Give the endpoint of a subscription."""
+        """Return a subscription's endpoint."""
         port = {HANGING: self.hanging_port, FAILING: self.failing_port}.get(name, self.port)
         return f"http://127.0.0.1:{port}/webhooks"
 
     def cpu_seconds(self) -> float:
-        """Give the processor time that the one which answers has used so far."""
-        return 0.0 if self.pid is None else figures.cpu_seconds_of_all(self.pid)
+        """Return the healthy receiver's CPU time so far."""
+        return figures.cpu_seconds_of_all(self.pid)
 
     def count(self) -> int:
-        """Count the requests so far, this one included, at the receiver that answers."""
-        with socket.create_connection(("127.0.0.1", self.port), timeout=_PATIENCE) as sock:
+        """Return the healthy receiver's request count, including this request."""
+        with socket.create_connection(("127.0.0.1", self.port), timeout=_TIMEOUT) as sock:
             sock.sendall(b"GET /-/count HTTP/1.1\r\nHost: receiver\r\nConnection: close\r\n\r\n")
-            said = b"".join(iter(lambda: sock.recv(4096), b""))
-        numbers = re.search(rb"(?:^|\s)\d+\s+\d+\s+(\d+)\s", said.partition(b"\r\n\r\n")[2])
+            output = b"".join(iter(lambda: sock.recv(4096), b""))
+        numbers = re.search(rb"(?:^|\s)\d+\s+\d+\s+(\d+)\s", output.partition(b"\r\n\r\n")[2])
         if numbers is None:
-            raise ReceiverError(f"the receiver does not count: {said[:200]!r}")
+            raise ReceiverError(f"the receiver returned no count: {output[:200]!r}")
         return int(numbers[1])
 
 
 class Arrivals:
-    """Counts the requests that come to the receiver that answers, from now on.
-
-    Args:
-        to: the receiver; nobody else may ask it to count meanwhile.
-    """
+    """Counts webhooks from now on. Nothing else may call ``Receivers.count`` meanwhile."""
 
     def __init__(self, to: Receivers) -> None:
         self._to = to
         self._not_ours = to.count()
 
     def __call__(self) -> int:
-        """Give how many have come by now."""
-        self._not_ours += 1  # the question is a request itself
+        """Return the number received so far."""
+        self._not_ours += 1  # asking for the count is a request too
         return self._to.count() - self._not_ours
 
 
 @contextmanager
 def receivers(plan: Plan, folder: Path) -> Iterator[Receivers]:
-    """Run the receivers for as long as the block takes.
-
-    Args:
-        plan: says how large the answers are, and whether a receiver hangs.
-        folder: for their files.
-
-    Raises:
-        ReceiverError: one did not start.
-    """
+    """Run the receivers for the duration of the block, with their files in ``folder``."""
     port, hanging_port, failing_port = _free_port(), _free_port(), _free_port()
     nginx = shutil.which("nginx", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
     with ExitStack() as stack:
@@ -163,14 +144,14 @@ def _program(argv: list[str], log: Path, port: int) -> Iterator[int]:
 
 
 def _await(process: subprocess.Popen[bytes], log: Path, port: int) -> None:
-    until, tick = time.monotonic() + _PATIENCE, threading.Event()
+    until, tick = time.monotonic() + _TIMEOUT, threading.Event()
     while True:
         try:
             socket.create_connection(("127.0.0.1", port), timeout=1).close()
         except OSError:
             if process.poll() is not None or time.monotonic() > until:
-                said = " ".join(log.read_text(encoding="utf-8", errors="replace").split())
-                raise ReceiverError(f"the receiver did not start: {said[-300:]}") from None
+                output = " ".join(log.read_text(encoding="utf-8", errors="replace").split())
+                raise ReceiverError(f"the receiver did not start: {output[-300:]}") from None
             tick.wait(0.02)
         else:
             return
@@ -182,22 +163,11 @@ def _free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-# How fast a receiver is when nothing but a client of it runs.
-#
-# Plain sockets, one request at a time on each, as workers send them. The client shares the machine,
-# so what it finds is the least that the receiver can do.
-
-_CONNECTIONS: Final = 64
-_STATUS_LINE: Final = b"HTTP/1.1 2"
-
-
 def requests_per_second(port: int, *, payload: int, seconds: float = 0.3) -> float:
-    """Measure a receiver on this machine: the middle one of three short tries.
+    """Measure a receiver alone, as the median of three short runs.
 
-    Args:
-        port: where it listens.
-        payload: bytes of each request's body.
-        seconds: how long each try takes.
+    Each socket has one request in flight, like a worker's. The client shares the machine, so the
+    result is a lower bound.
     """
     return statistics.median(_try(port, payload, seconds) for _ in range(3))
 
@@ -217,7 +187,7 @@ def _try(port: int, payload: int, seconds: float) -> float:
         while (took := time.monotonic() - began) < seconds:
             for key, _ in selector.select(timeout=seconds):
                 sock = cast("socket.socket", key.fileobj)
-                # The rest of a large answer comes in more pieces; the status line is in the first.
+                # A large response takes several reads; only the first has the status line.
                 if sock.recv(262_144).startswith(_STATUS_LINE):
                     answered += 1
                     sock.sendall(request)

@@ -1,6 +1,6 @@
-"""A receiver that does as little as it can, as a program: ``python responder.py --port N``.
+"""A minimal HTTP receiver: ``python responder.py --port N``.
 
-Run by its path, so that nothing of Fencepost is imported: it is measured against.
+It is run by path so that it imports nothing from Fencepost.
 """
 
 from __future__ import annotations
@@ -16,22 +16,12 @@ _END: Final = b"\r\n\r\n"
 _FAILING: Final = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n"
 
 
-class Counter:
-    """How many requests were answered."""
-
-    requests = 0
-
-
 class Responder(asyncio.Protocol):
-    """Reads requests of one connection and answers each at once, or never.
+    """Replies to each request on a connection with ``answer``, or hangs if that is None."""
 
-    Args:
-        counter: counts them.
-        answer: the whole answer; None: hang.
-    """
+    requests = 0  # across all connections
 
-    def __init__(self, counter: Counter, answer: bytes | None) -> None:
-        self._counter = counter
+    def __init__(self, answer: bytes | None) -> None:
         self._answer = answer
         self._unread = b""
 
@@ -40,7 +30,7 @@ class Responder(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        """Answer every request that is whole by now."""
+        """Reply to every complete request in the buffer."""
         if self._answer is None:
             return
         unread, answers = self._unread + data, []
@@ -56,9 +46,9 @@ class Responder(asyncio.Protocol):
             self._transport.write(b"".join(answers))
 
     def _answer_to(self, request: bytes) -> bytes:
-        self._counter.requests += 1
+        Responder.requests += 1
         if request.startswith(b"GET /-/count "):
-            body = b" 1 1 %d \n" % self._counter.requests
+            body = b" 1 1 %d \n" % Responder.requests
             self._transport.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body))
             asyncio.get_running_loop().call_soon(self._transport.close)
             return body
@@ -66,12 +56,9 @@ class Responder(asyncio.Protocol):
 
 
 async def serve(port: int, answer: bytes | None) -> None:
-    """Answer on this port for ever."""
-    counter = Counter()
+    """Serve forever."""
     loop = asyncio.get_running_loop()
-    server = await loop.create_server(
-        lambda: Responder(counter, answer), "127.0.0.1", port, backlog=8192
-    )
+    server = await loop.create_server(lambda: Responder(answer), "127.0.0.1", port, backlog=8192)
     await server.serve_forever()
 
 
@@ -82,15 +69,15 @@ def main() -> None:
     parser.add_argument("--body", type=int, default=0, help="bytes of each answer")
     parser.add_argument("--hang", action="store_true", help="never answer")
     parser.add_argument("--fail", action="store_true", help="answer 503")
-    chosen = parser.parse_args()
+    args = parser.parse_args()
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     answer = b"HTTP/1.1 204 No Content\r\n\r\n"
-    if chosen.body:
-        answer = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % chosen.body + b"x" * chosen.body
-    if chosen.fail:
+    if args.body:
+        answer = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % args.body + b"x" * args.body
+    if args.fail:
         answer = _FAILING
-    asyncio.run(serve(chosen.port, None if chosen.hang else answer))
+    asyncio.run(serve(args.port, None if args.hang else answer))
 
 
 if __name__ == "__main__":

@@ -16,9 +16,9 @@ _EXTRA: Final = frozenset(
 
 
 def main() -> None:
-    """Run the command line, or say in one line what is not installed."""
+    """Run the command line, or name the missing package if the server extra is not installed."""
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="backslashreplace")  # as stderr does from the start
+        sys.stdout.reconfigure(errors="backslashreplace")  # stderr does this by default
     logs.install(logging.WARNING)
     try:
         from fencepost.cli.root import cli  # noqa: PLC0415 - it needs the extra

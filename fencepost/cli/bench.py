@@ -1,4 +1,4 @@
-"""``fencepost bench``."""
+"""``fencepost bench``: options and report. The measuring is done in ``fencepost.bench``."""
 
 from __future__ import annotations
 
@@ -14,10 +14,9 @@ from fencepost.bench.receivers import receivers
 from fencepost.cli.root import Command
 from fencepost.cli.terminal import json_option, print_facts, print_json, progress, say
 
-_MOST_TROUBLED: Final = 0.9
-_SHARE: Final = click.FloatRange(0, _MOST_TROUBLED)
-_DELIVERIES: Final = {"requests": 20_000, "curl": 80_000}
-"""A drain of ten seconds or so."""
+_MAX_UNHEALTHY: Final = 0.9
+_SHARE: Final = click.FloatRange(0, _MAX_UNHEALTHY)
+_DELIVERIES: Final = {"requests": 20_000, "curl": 80_000}  # about ten seconds of work
 
 
 @click.command(
@@ -31,91 +30,60 @@ _DELIVERIES: Final = {"requests": 20_000, "curl": 80_000}
     ),
 )
 @click.option(
-    "--transport",
-    type=click.Choice(["requests", "curl"]),
-    default="requests",
-    show_default=True,
-    help="What sends the requests.",
+    "--transport", type=click.Choice(["requests", "curl"]), default="requests", help="HTTP client."
 )
-@click.option(
-    "--workers", type=click.IntRange(1, 64), default=1, show_default=True, help="Processes."
-)
+@click.option("--workers", type=click.IntRange(1, 64), default=1, help="Worker processes to run.")
 @click.option(
     "--part",
     "parts",
     type=click.Choice(PARTS),
     multiple=True,
     default=PARTS,
-    help="What to measure; may be given several times. Otherwise everything.",
+    help="Part to run. Repeatable.",
 )
 @click.option(
     "--deliveries",
     type=click.IntRange(1),
-    help="How many to drain; half as many are published then. Otherwise what takes some seconds.",
+    help="Deliveries to drain; `published` uses half as many. Default: about ten seconds of work.",
 )
-@click.option(
-    "--seconds",
-    type=click.FloatRange(0.1),
-    default=5.0,
-    show_default=True,
-    help="How long the part at a steady rate takes.",
-)
+@click.option("--seconds", type=click.FloatRange(0.1), default=5.0, help="Duration of `steady`.")
 @click.option(
     "--rate",
     type=click.FloatRange(0, min_open=True),
-    help="Events a second in that part; otherwise half of what was reached before.",
+    help="Events per second in `steady`. Default: half the rate of the previous part.",
 )
-@click.option(
-    "--payload",
-    type=click.IntRange(1, 262_144),
-    default=500,
-    show_default=True,
-    help="Bytes of each event.",
-)
+@click.option("--payload", type=click.IntRange(1, 262_144), default=500, help="Bytes per payload.")
 @click.option(
     "--response",
     type=click.IntRange(0, 1_000_000),
     default=0,
-    show_default=True,
-    help="Bytes of each answer's body; 0: status 204.",
+    help="Bytes per response body. With 0 the receiver returns 204.",
 )
 @click.option(
-    "--subscriptions",
-    type=click.IntRange(1, 100_000),
-    default=100,
-    show_default=True,
-    help="To receivers that are well.",
+    "--subscriptions", type=click.IntRange(1, 100_000), default=100, help="Healthy subscriptions."
 )
-@click.option(
-    "--failing", type=_SHARE, default=0.0, help="Share of the events for one that answers 503."
-)
-@click.option(
-    "--hanging", type=_SHARE, default=0.0, help="Share of the events for one that never answers."
-)
-@click.option("--backlog", type=click.IntRange(0), default=0, help="Deliveries that wait besides.")
-@click.option("--sleeping", is_flag=True, help="Those are due tomorrow, and not now.")
+@click.option("--failing", type=_SHARE, default=0.0, help="Fraction of events that get a 503.")
+@click.option("--hanging", type=_SHARE, default=0.0, help="Fraction of events that time out.")
+@click.option("--backlog", type=click.IntRange(0), default=0, help="Extra deliveries to queue.")
+@click.option("--sleeping", is_flag=True, help="Make the --backlog due tomorrow instead of now.")
 @json_option
-def bench_command(
-    *,
-    as_json: bool,
-    sleeping: bool,
-    deliveries: int | None,
-    **options: Any,  # noqa: ANN401 - click's
-) -> None:
-    """Measure how fast deliveries are on this machine.
+def bench_command(*, as_json: bool, sleeping: bool, deliveries: int | None, **options: Any) -> None:  # noqa: ANN401
+    """Measure delivery throughput and latency on this machine.
 
-    Makes a database of its own (embedded, or on the server that is set), a receiver and workers,
-    all of it real and gone afterwards. Three parts: drain, a backlog; published, events that are
-    published and delivered at once; steady, events at a rate that leaves room. Figures of different
-    machines cannot be compared; figures of one machine can. Exit status 1 when an invariant does
-    not hold.
+    Runs real workers and a receiver against a temporary database, either embedded or on the
+    configured server. Compare results only between runs on the same machine.
+
+    There are three parts: `drain` empties a backlog, `published` publishes and delivers at full
+    speed, and `steady` measures latency at a fixed rate.
+
+    Exits with 1 if the run violates an invariant.
     """
-    wanted = deliveries or _DELIVERIES[options["transport"]]
-    plan = Plan(is_sleeping=sleeping, deliveries=wanted, **options)
-    if plan.failing + plan.hanging > _MOST_TROUBLED:
-        raise click.UsageError("--failing and --hanging: together they take more than 0.9")
+    count = deliveries or _DELIVERIES[options["transport"]]
+    plan = Plan(is_sleeping=sleeping, deliveries=count, **options)
+    if plan.failing + plan.hanging > _MAX_UNHEALTHY:
+        raise click.UsageError("--failing and --hanging: they add up to more than 0.9")
     if plan.parts == ("steady",) and plan.rate is None:
-        raise click.UsageError("--part steady: alone it needs --rate")
+        raise click.UsageError("--part steady: needs --rate when run alone")
     if sleeping and not plan.backlog:
         raise click.UsageError("--sleeping: needs --backlog")
     if plan.transport == "curl" and find_spec("pycurl") is None:
@@ -124,7 +92,7 @@ def bench_command(
         say(f"The receiver ({to.kind}) answers {to.alone_per_second:,.0f} requests/s when alone.")
         figures = measure(db, plan, to, progress)
     if figures.is_limited_by_receiver:
-        say("The receiver is hardly faster than that: the figures are its own.")
+        say("The receiver is the bottleneck, so these results understate the throughput.")
     if as_json:
         print_json(figures.to_json())
     else:
@@ -132,13 +100,13 @@ def bench_command(
     if figures.broken:
         for rule, rows in figures.broken.items():
             say(f"{rule}: {len(rows)} rows, such as {rows[0]}")
-        raise click.ClickException("the run broke what must always hold; its figures mean nothing")
+        raise click.ClickException("the run violated an invariant; its results are invalid")
 
 
-def _print(found: Figures) -> None:
-    on, of, drained, steady = machine(), versions(), found.drained, found.steady
-    mark = " (the receiver is the limit)" if found.is_limited_by_receiver else ""
-    published = found.published_to_delivered_per_second
+def _print(figures: Figures) -> None:
+    host, packages, drained, steady = machine(), versions(), figures.drained, figures.steady
+    mark = " (the receiver is the limit)" if figures.is_limited_by_receiver else ""
+    published = figures.published_to_delivered_per_second
     print_facts(
         {
             "drained": _number(drained.per_second if drained else None, f"deliveries/s{mark}"),
@@ -152,18 +120,18 @@ def _print(found: Figures) -> None:
                 drained.postgres_cpu_us if drained else None
             ),
             "processor time, receiver": _per_delivery(drained.receiver_cpu_us if drained else None),
-            "memory of a worker": _number(found.worker_rss_mb, "MB at most"),
-            "receiver alone": f"{found.receiver_per_second:,.0f} requests/s ({found.receiver})",
-            "invariants": "broken" if found.broken else "hold",
-            "machine": f"{on['cores']} cores, {on['processor']}, {on['memory_mb']:,} MB",
-            "versions": f"PostgreSQL {found.server['version']}, "
-            + ", ".join(f"{name} {text}" for name, text in of.items()),
-            "PostgreSQL": f"fsync {found.server['fsync']},"
-            f" synchronous_commit {found.server['synchronous_commit']}",
+            "memory of a worker": _number(figures.worker_rss_mb, "MB at most"),
+            "receiver alone": f"{figures.receiver_per_second:,.0f} requests/s ({figures.receiver})",
+            "invariants": "broken" if figures.broken else "hold",
+            "machine": f"{host['cores']} cores, {host['processor']}, {host['memory_mb']:,} MB",
+            "versions": f"PostgreSQL {figures.server['version']}, "
+            + ", ".join(f"{name} {text}" for name, text in packages.items()),
+            "PostgreSQL": f"fsync {figures.server['fsync']},"
+            f" synchronous_commit {figures.server['synchronous_commit']}",
         }
     )
-    click.echo("\nOne of them, taken at random:")
-    for line in found.timeline:
+    click.echo("\nTimeline of a random delivery:")
+    for line in figures.timeline:
         click.echo(line)
 
 

@@ -1,4 +1,4 @@
-"""``fencepost delivery``: look at deliveries, send one again, give one up."""
+"""``fencepost delivery``: inspect, replay and discard single deliveries."""
 
 from __future__ import annotations
 
@@ -9,31 +9,29 @@ from uuid import UUID
 import click
 from psycopg import Connection
 
-from fencepost.cli.filtering import (
-    page_options,
-    print_deliveries,
-    scope_of,
-    scope_options,
-    state_option,
-)
+from fencepost.cli.filtering import page_options, print_deliveries, scope_of, scope_options
 from fencepost.cli.root import Group
 from fencepost.cli.session import actor, session
 from fencepost.cli.terminal import cell, json_option, print_facts, print_json
 from fencepost.deliveries.explanation import as_text, format_duration
 from fencepost.deliveries.models import Delivery
+from fencepost.deliveries.states import State
 from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
 from fencepost.objects import delivery_json, timeline_json
 from fencepost.store.deliveries import discard_delivery, list_of_event, replay_delivery
 from fencepost.store.timelines import read_story
 
-_REASON = click.option("--reason", metavar="TEXT", help="Why; shown in its timeline.")
+_REASON = click.option("--reason", metavar="TEXT", help="Reason to record in the timeline.")
 _ID = click.argument("delivery_id", metavar="ID", type=click.UUID)
 
 
 @click.group("delivery", cls=Group)
 def delivery_command() -> None:
-    """Look at deliveries and their timelines; send one again, or give it up."""
+    """Inspect, replay and discard deliveries.
+
+    A delivery is one event on its way to one subscription. To act on many, see `fencepost dlq`.
+    """
 
 
 @delivery_command.command(
@@ -43,15 +41,21 @@ def delivery_command() -> None:
         "fencepost delivery list --event-type 'invoice.*' --from -1h --error timeout --json",
     ),
 )
-@state_option
+@click.option(
+    "--state",
+    "states",
+    multiple=True,
+    type=click.Choice([state.lower() for state in State], case_sensitive=False),
+    help="Filter by current state. Repeatable.",
+)
 @scope_options
 @page_options
 @json_option
-def list_(limit: int, after: str | None, before: str | None, *, as_json: bool, **of: Any) -> None:  # noqa: ANN401 - options
-    """List deliveries, the newest first."""
-    with session() as at:
-        scope = scope_of(at, of)
-        print_deliveries(at, scope, limit=limit, after=after, before=before, as_json=as_json)
+def list_(limit: int, after: str | None, before: str | None, *, as_json: bool, **opts: Any) -> None:  # noqa: ANN401
+    """List deliveries, newest first."""
+    with session() as db:
+        scope = scope_of(db, opts)
+        print_deliveries(db, scope, limit=limit, after=after, before=before, as_json=as_json)
 
 
 @delivery_command.command(
@@ -60,24 +64,26 @@ def list_(limit: int, after: str | None, before: str | None, *, as_json: bool, *
 @_ID
 @json_option
 def show(delivery_id: UUID, *, as_json: bool) -> None:
-    """Tell a delivery's story: every state and fact, and where the time went.
+    """Show a delivery's state and timeline.
 
-    ID may be that of an event with one delivery, as `fencepost publish` prints it.
+    ID is a delivery id, or the id of an event that has exactly one delivery.
     """
-    with session(is_snapshot=True) as at:
-        story = read_story(at.conn, _only_delivery(at.conn, delivery_id))
-    found, timeline, subscription = story.delivery, story.timeline, story.about.subscription
+    with session(is_snapshot=True) as db:
+        story = read_story(db.conn, _only_delivery(db.conn, delivery_id))
+    delivery, timeline, subscription = story.delivery, story.timeline, story.about.subscription
     if as_json:
-        print_json({**delivery_json(found), "timeline": timeline_json(timeline, story.explanation)})
+        print_json(
+            {**delivery_json(delivery), "timeline": timeline_json(timeline, story.explanation)}
+        )
         return
     print_facts(
         {
-            "delivery": found.id,
-            "event": f"{found.event_id} ({found.event_type})",
+            "delivery": delivery.id,
+            "event": f"{delivery.event_id} ({delivery.event_type})",
             "to": f"{subscription.name} ({subscription.endpoint_masked})",
-            "state": _state(found),
-            "received": found.created_at,
-            "next attempt": found.next_attempt_at,
+            "state": _state(delivery),
+            "received": delivery.created_at,
+            "next attempt": delivery.next_attempt_at,
             "why": story.explanation.state,
             "next": story.explanation.next,
         }
@@ -92,7 +98,7 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
 
 
 def _only_delivery(conn: Connection[Any], id_: UUID) -> UUID:
-    """Give the delivery of an event that has one, and every other id as it is."""
+    """Resolve an event id to its only delivery. Any other id is returned unchanged."""
     deliveries = list_of_event(conn, id_)
     if len(deliveries) > 1:
         raise ConflictError(
@@ -101,10 +107,10 @@ def _only_delivery(conn: Connection[Any], id_: UUID) -> UUID:
     return deliveries[0].id if deliveries else id_
 
 
-def _state(found: Delivery) -> str:
-    used = f"{found.attempt_count} attempt{'' if found.attempt_count == 1 else 's'}"
-    why = f", {found.dead_reason}" if found.dead_reason else ""
-    return f"{found.current_state} after {used}{why}"
+def _state(delivery: Delivery) -> str:
+    used = f"{delivery.attempt_count} attempt{'' if delivery.attempt_count == 1 else 's'}"
+    why = f", {delivery.dead_reason}" if delivery.dead_reason else ""
+    return f"{delivery.current_state} after {used}{why}"
 
 
 def _where_the_time_went(timeline: Timeline) -> str:
@@ -117,25 +123,25 @@ def _where_the_time_went(timeline: Timeline) -> str:
         for kind, ms in spent.most_common()
         if ms
     ]
-    return f"{format_duration(timeline.total_ms)} in all: {', '.join(parts) or 'nothing'}"
+    return f"{format_duration(timeline.total_ms)} total: {', '.join(parts) or 'nothing'}"
 
 
 @delivery_command.command(
     "replay",
-    examples=("fencepost delivery replay 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f --reason mended",),
+    examples=("fencepost delivery replay 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f --reason fixed",),
 )
 @_ID
 @_REASON
 @json_option
 def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
-    """Send a delivery again: one that waits for a retry now, a finished one from the start.
+    """Send a delivery again.
 
-    It keeps its ids, so a receiver that deduplicates on webhook-id acts on it only if it has not
-    before.
+    A scheduled retry becomes due now; a finished delivery starts over. The ids stay the same, so a
+    receiver that deduplicates on webhook-id still processes the event only once.
     """
-    with session() as at:
-        found = replay_delivery(at.conn, delivery_id, actor=actor(), reason=reason)
-    _say(found, "is due now; a worker sends it", as_json=as_json)
+    with session() as db:
+        delivery = replay_delivery(db.conn, delivery_id, actor=actor(), reason=reason)
+    _print_result(delivery, "is due now; a worker will send it", as_json=as_json)
 
 
 @delivery_command.command(
@@ -146,14 +152,17 @@ def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
 @_REASON
 @json_option
 def discard(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
-    """Give a delivery up: it is not sent any more, and bulk replays pass over it."""
-    with session() as at:
-        found = discard_delivery(at.conn, delivery_id, actor=actor(), reason=reason)
-    _say(found, "is given up; it stays in the DLQ", as_json=as_json)
+    """Stop trying to send a delivery.
+
+    It is kept in the dead letter queue, and bulk replays skip it.
+    """
+    with session() as db:
+        delivery = discard_delivery(db.conn, delivery_id, actor=actor(), reason=reason)
+    _print_result(delivery, "is discarded; it stays in the DLQ", as_json=as_json)
 
 
-def _say(found: Delivery, what: str, *, as_json: bool) -> None:
+def _print_result(delivery: Delivery, what: str, *, as_json: bool) -> None:
     if as_json:
-        print_json(delivery_json(found))
+        print_json(delivery_json(delivery))
     else:
-        click.echo(f"{found.id} {what}.")
+        click.echo(f"{delivery.id} {what}.")

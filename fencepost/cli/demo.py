@@ -1,4 +1,4 @@
-"""``fencepost demo``."""
+"""``fencepost demo``: ``fencepost up`` plus three sample receivers and generated traffic."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ import click
 from psycopg import Connection
 
 from fencepost.cli.root import Command
-from fencepost.cli.run import Running, keep, pasteable, print_access, running
+from fencepost.cli.run import Running, pasteable, print_access, running, supervise
 from fencepost.cli.session import actor, open_connection
 from fencepost.cli.terminal import say
 from fencepost.deliveries.filters import DeliveryFilter
@@ -37,8 +37,9 @@ from fencepost.store.deliveries import count_by_state, list_deliveries
 from fencepost.store.keys import KeyShelf
 from fencepost.subscriptions.spec import read_change, read_spec
 
-_PAUSE: Final = 0.5
-"""Seconds between two events."""
+_PAUSE: Final = 0.5  # seconds between events
+_THROTTLED, _FAILING, _QUICK = 0.15, 0.6, 0.9  # cumulative fractions of the flaky requests
+_TRIES = 2  # attempts that may fail
 
 
 @click.command("demo", cls=Command, examples=("fencepost demo", "fencepost demo --seconds 30"))
@@ -46,30 +47,31 @@ _PAUSE: Final = 0.5
     "--seconds",
     type=click.FloatRange(1),
     metavar="N",
-    help="End after N seconds with a summary; exit status 1 unless there was a delivery at once,"
-    " one after failures, and a dead letter.",
+    help="Stop after N seconds. Exits with 1 unless a delivery succeeded after a retry and another"
+    " was dead-lettered by then.",
 )
 def demo_command(seconds: float | None) -> None:
-    """See it work: everything of `fencepost up`, with receivers, failures and traffic.
+    """Run a demo with sample receivers and traffic.
 
-    Three receivers on this machine: one is well, one is flaky, one is down. Two events a second
-    go to them, with delays short enough to watch them fail, back off, arrive, or end in the dead
-    letter queue. Ctrl-C stops everything; what was sent stays in FENCEPOST_HOME to be looked at.
+    Starts everything that `fencepost up` does, plus a healthy, a flaky and a broken receiver, and
+    publishes two events per second. Retry delays are short enough to watch.
+
+    Ctrl-C stops everything. The data stays in FENCEPOST_HOME.
     """
     environ = _environ()
     logs = Settings.load(environ).home / "logs"
-    say("Starting; the first time takes a few seconds more.")
-    with receivers() as found, running(environ, logs=logs) as at:
-        if at is None:
+    say("Starting; the first run takes a few seconds longer.")
+    with receivers() as targets, running(environ, logs=logs) as services:
+        if services is None:
             return
-        _subscribe(at, found)
-        print_access(at, token_name="demo")  # noqa: S106 - its name, not its text
-        _print_receivers(found)
+        _subscribe(services, targets)
+        print_access(services, token_name="demo")  # noqa: S106 - its name, not its text
+        _print_receivers(targets)
         click.echo(f"Logs       {logs}")
         click.echo("Ctrl-C stops everything.")
-        traffic = Traffic(at, seconds=seconds)
-        keep(at, every=traffic.step, pause=_PAUSE)
-        at.drain()  # what was in flight has its outcome by now
+        traffic = Traffic(services, seconds=seconds)
+        supervise(services, every=traffic.step, pause=_PAUSE)
+        services.drain()  # wait for requests in flight
         summary = traffic.summary()
     click.echo(summary.in_words())
     if seconds is not None and not summary.has_everything:
@@ -77,7 +79,7 @@ def demo_command(seconds: float | None) -> None:
 
 
 def _environ() -> dict[str, str]:
-    """Give the programs' environment: receivers on this machine may be called."""
+    """Return the environment for the child processes, with loopback endpoints allowed."""
     environ = dict(os.environ)
     environ.setdefault("FENCEPOST_ALLOW_NETWORKS", "127.0.0.0/8")
     environ.setdefault("FENCEPOST_ALLOW_HTTP", "1")
@@ -87,7 +89,7 @@ def _environ() -> dict[str, str]:
 
 
 def _free_address(settings: Settings) -> str:
-    """Give the usual address, or one with a free port where somebody listens there already."""
+    """Return the configured address, with a free port instead if its own is in use."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -97,86 +99,79 @@ def _free_address(settings: Settings) -> str:
         return f"{settings.bind.host}:{probe.getsockname()[1]}"
 
 
-def _print_receivers(found: Sequence[Receiver]) -> None:
-    for receiver in found:
+def _print_receivers(targets: Sequence[Receiver]) -> None:
+    for receiver in targets:
         click.echo(f"Receiver   {receiver.behaviour.name} at {receiver.url}")
-    down = found[-1]
-    click.echo(f"Fix it     curl -X POST {down.mend_url}")
+    down = targets[-1]
+    click.echo(f"Fix it     curl -X POST {down.fix_url}")
     click.echo(f"Replay     {pasteable('dlq replay', os.environ)}")
 
 
-def _subscribe(at: Running, found: Sequence[Receiver]) -> None:
-    """Subscribe the receivers, or tell last time's subscriptions their new ports.
-
-    Raises:
-        ConflictError: there are others, who would get the demo's events.
-    """
-    keyring, who = at.settings.endpoint_keyring(KeyShelf(at.settings, "dashboard")), actor()
-    rules = at.settings.endpoint_rules
-    with open_connection(at.settings, "dashboard") as conn, conn.transaction():
-        there = {one.name: one for one in store.list_subscriptions(conn, limit=200).rows}
-        strangers = there.keys() - {receiver.behaviour.name for receiver in found}
-        if strangers:
+def _subscribe(services: Running, targets: Sequence[Receiver]) -> None:
+    """Subscribe the receivers, or point the previous run's subscriptions at their new ports."""
+    keyring, who = (
+        services.settings.endpoint_keyring(KeyShelf(services.settings, "dashboard")),
+        actor(),
+    )
+    rules = services.settings.endpoint_rules
+    with open_connection(services.settings, "dashboard") as conn, conn.transaction():
+        existing = {one.name: one for one in store.list_subscriptions(conn, limit=200).rows}
+        others = existing.keys() - {receiver.behaviour.name for receiver in targets}
+        if others:
             raise ConflictError(
-                f"this database has a subscription of its own ({min(strangers)}), which would get"
+                f"this database has a subscription of its own ({min(others)}), which would get"
                 " the demo's events; give the demo another folder: FENCEPOST_HOME=/tmp/demo"
             )
-        for receiver in found:
-            about = receiver.behaviour
-            if about.name in there:
-                was = store.lock_subscription(conn, there[about.name].id)
-                change = read_change({"url": receiver.url}, was, rules)
-                store.update_subscription(conn, keyring, was.id, change, actor=who)
+        for receiver in targets:
+            behaviour = receiver.behaviour
+            if behaviour.name in existing:
+                current = store.lock_subscription(conn, existing[behaviour.name].id)
+                change = read_change({"url": receiver.url}, current, rules)
+                store.update_subscription(conn, keyring, current.id, change, actor=who)
                 continue
-            fields = {"name": about.name, "url": receiver.url, **about.terms}
-            spec = read_spec({**fields, "event_types": list(about.event_types)}, rules)
+            fields = {"name": behaviour.name, "url": receiver.url, **behaviour.terms}
+            spec = read_spec({**fields, "event_types": list(behaviour.event_types)}, rules)
             store.add_subscription(conn, keyring, spec, actor=who)
 
 
-# The demo's producer, and an eye on what comes of its events.
+# Traffic
 
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """What came of the traffic."""
+    """Delivery counts at the end of the demo."""
 
     published: int
     states: Mapping[State, int]
-    recovered: Delivery | None
-    """The newest that failed first and was delivered then."""
+    recovered: Delivery | None  # the newest delivery that succeeded on a retry
 
     @property
     def has_everything(self) -> bool:
-        """Say whether there is something of every kind to be seen."""
+        """Whether every kind of outcome has occurred."""
         delivered, dead = self.states[State.DELIVERED], self.states[State.DLQ]
         return bool(delivered and dead and self.recovered)
 
     def in_words(self) -> str:
-        """Word it in one line."""
-        standing = ", ".join(f"{count} {state}" for state, count in self.states.items() if count)
-        return f"Published {self.published} events; deliveries: {standing or 'none'}."
+        """Format the summary as one line."""
+        counts = ", ".join(f"{count} {state}" for state, count in self.states.items() if count)
+        return f"Published {self.published} events; deliveries: {counts or 'none'}."
 
 
 class Traffic:
-    """Events, one a step, for a time or without end.
+    """Publishes one event per step, and stops the demo after ``seconds`` if given."""
 
-    Args:
-        at: what is running.
-        seconds: until it asks everything to stop; None: somebody else does.
-    """
-
-    def __init__(self, at: Running, *, seconds: float | None) -> None:
-        self._at = at
+    def __init__(self, services: Running, *, seconds: float | None) -> None:
+        self._services = services
         self._until = None if seconds is None else time.monotonic() + seconds
-        self._producer = Producer.of(at.settings)
+        self._producer = Producer.of(services.settings)
         self._random = random.Random(7)  # noqa: S311 - the same events each time
         self._published = 0
         self._hinted: UUID | None = None
 
     def step(self) -> None:
-        """Publish one event; once there is a delivery worth a look, say which."""
+        """Publish one event, and point out the first delivery that succeeds on a retry."""
         if self._until is not None and time.monotonic() >= self._until:
-            self._at.stop.set()
+            self._services.stop.set()
             return
         event_type, payload = make_event(self._random)
         try:
@@ -189,23 +184,23 @@ class Traffic:
             say(f"{error} Trying again.")
 
     def summary(self) -> Summary:
-        """Count how everything stands."""
+        """Count deliveries by state."""
         with self._connection("dashboard") as conn:
             return Summary(self._published, count_by_state(conn), _recovered(conn))
 
     def _hint(self) -> None:
         with self._connection("dashboard") as conn:
-            found = _recovered(conn)
-        if found is None:
+            delivery = _recovered(conn)
+        if delivery is None:
             return
-        self._hinted = found.id
+        self._hinted = delivery.id
         click.echo("\nWorth a look, a delivery that failed, waited and then arrived:")
-        click.echo(f"  {self._at.url}/deliveries/{found.id}")
-        click.echo(f"  {pasteable(f'delivery show {found.id}', os.environ)}")
+        click.echo(f"  {self._services.url}/deliveries/{delivery.id}")
+        click.echo(f"  {pasteable(f'delivery show {delivery.id}', os.environ)}")
 
     @contextmanager
     def _connection(self, role: Role) -> Iterator[Connection[Any]]:
-        with errors_as_ours(), open_connection(self._at.settings, role) as conn:
+        with errors_as_ours(), open_connection(self._services.settings, role) as conn:
             yield conn
 
 
@@ -216,12 +211,12 @@ def _recovered(conn: Connection[Any]) -> Delivery | None:
     return rows[0] if rows else None
 
 
-# What ``fencepost demo`` shows: three receivers on this machine, and something to send them.
+# Receivers
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What a receiver does with a request, after ``delay`` seconds."""
+    """A response, sent after ``delay`` seconds."""
 
     status: int
     body: bytes = b""
@@ -231,14 +226,10 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Behaviour:
-    """A receiver to be: its name, what it listens to, and how it answers.
+    """A sample receiver and its subscription.
 
-    Attributes:
-        name: of the receiver and of its subscription.
-        event_types: globs.
-        terms: fields of its subscription besides, with delays short enough to watch.
-        answer: from ``webhook-id`` and ``Fencepost-Attempt`` to what it does; it must not
-            depend on anything else, so that a demo is the same each time.
+    ``terms`` holds extra subscription fields. ``answer`` must depend only on its arguments,
+    ``webhook-id`` and ``Fencepost-Attempt``, to keep the demo repeatable.
     """
 
     name: str
@@ -247,26 +238,22 @@ class Behaviour:
     answer: Callable[[str, int], Answer]
 
 
-def _chance(event_id: str) -> float:
-    """Draw a number from 0 to 1 that is the event's for ever."""
+def _fraction(event_id: str) -> float:
+    """Hash an id to a number between 0 and 1."""
     return int.from_bytes(hashlib.sha256(event_id.encode()).digest()[:4]) / 2**32
 
 
-def _well(event_id: str, _attempt: int) -> Answer:
-    return Answer(200, b'{"received": true}\n', delay=0.005 + 0.06 * _chance(event_id))
-
-
-_THROTTLED, _FAILING, _QUICK = 0.15, 0.6, 0.9  # shares of the requests, adding up
-_TRIES = 2  # that may fail
+def _healthy(event_id: str, _attempt: int) -> Answer:
+    return Answer(200, b'{"received": true}\n', delay=0.005 + 0.06 * _fraction(event_id))
 
 
 def _flaky(event_id: str, attempt: int) -> Answer:
-    luck = _chance(f"{event_id} {attempt}")
-    if attempt == 1 and luck < _THROTTLED:
+    roll = _fraction(f"{event_id} {attempt}")
+    if attempt == 1 and roll < _THROTTLED:
         return Answer(429, b"too many requests\n", headers={"Retry-After": "3"})
-    if attempt <= _TRIES and luck < _FAILING:
+    if attempt <= _TRIES and roll < _FAILING:
         return Answer(503, b"the upstream is restarting\n", delay=0.02)
-    return Answer(204, delay=0.01 if luck < _QUICK else 1.5)
+    return Answer(204, delay=0.01 if roll < _QUICK else 1.5)
 
 
 def _down(_event_id: str, _attempt: int) -> Answer:
@@ -274,7 +261,7 @@ def _down(_event_id: str, _attempt: int) -> Answer:
 
 
 BEHAVIOURS: Final = (
-    Behaviour("demo-well", ("*",), {}, _well),
+    Behaviour("demo-well", ("*",), {}, _healthy),
     Behaviour(
         "demo-flaky",
         ("invoice.*", "order.*"),
@@ -291,36 +278,28 @@ BEHAVIOURS: Final = (
 
 
 class Receiver:
-    """An HTTP server on a free port of this machine, served by threads of this process.
+    """A threaded HTTP server on a free loopback port.
 
-    ``POST /mend`` makes it answer 200 from then on: what is in the DLQ can be replayed then.
+    After ``POST /mend`` it always returns 200, so its dead letters can be replayed.
     """
 
     def __init__(self, behaviour: Behaviour) -> None:
         self.behaviour = behaviour
         self._stopping = threading.Event()
-        self._mended = threading.Event()
+        self._fixed = threading.Event()
         self._server = _Server(("127.0.0.1", 0), _handler(self._answer, self._stopping))
         self._thread = threading.Thread(
             target=self._server.serve_forever, args=(0.1,), name=behaviour.name, daemon=True
         )
-
-    @property
-    def url(self) -> str:
-        """Where it takes webhooks."""
-        return f"http://127.0.0.1:{self._server.server_port}/webhooks"
-
-    @property
-    def mend_url(self) -> str:
-        """Where a POST makes it well."""
-        return f"http://127.0.0.1:{self._server.server_port}/mend"
+        self.url = f"http://127.0.0.1:{self._server.server_port}/webhooks"
+        self.fix_url = f"http://127.0.0.1:{self._server.server_port}/mend"
 
     def start(self) -> None:
         """Serve until ``stop``."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Answer no more; requests that are being answered are cut short."""
+        """Stop serving, cutting any response delays short."""
         self._stopping.set()
         self._server.shutdown()
         self._server.server_close()
@@ -328,22 +307,22 @@ class Receiver:
 
     def _answer(self, path: str, event_id: str, attempt: int) -> Answer:
         if path == "/mend":
-            self._mended.set()
-            return Answer(200, f"{self.behaviour.name} is well again\n".encode())
-        if self._mended.is_set():
-            return _well(event_id, attempt)
+            self._fixed.set()
+            return Answer(200, f"{self.behaviour.name} is healthy again\n".encode())
+        if self._fixed.is_set():
+            return _healthy(event_id, attempt)
         return self.behaviour.answer(event_id, attempt)
 
 
 @contextmanager
 def receivers() -> Iterator[list[Receiver]]:
-    """Run all three for as long as the block takes."""
+    """Run the sample receivers for the duration of the block."""
     with ExitStack() as stack:
-        found = [Receiver(behaviour) for behaviour in BEHAVIOURS]
-        for receiver in found:
+        servers = [Receiver(behaviour) for behaviour in BEHAVIOURS]
+        for receiver in servers:
             receiver.start()
             stack.callback(receiver.stop)
-        yield found
+        yield servers
 
 
 class _Server(ThreadingHTTPServer):
@@ -357,7 +336,7 @@ def _handler(
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
         disable_nagle_algorithm = True  # head and body are two writes
-        timeout = 60  # of an idle connection
+        timeout = 60  # seconds an idle connection stays open
 
         def do_POST(self) -> None:
             self.rfile.read(int(self.headers.get("Content-Length") or 0))
@@ -374,13 +353,13 @@ def _handler(
             self.wfile.write(answer.body)
 
         def log_message(self, *_: Any) -> None:  # noqa: ANN401
-            """Say nothing: the dashboard tells the story."""
+            """Suppress the access log."""
 
     return Handler
 
 
 def make_event(random: Random) -> tuple[str, dict[str, object]]:
-    """Invent an event: its type and its payload."""
+    """Return a random event type and payload."""
     customer = f"cus_{random.randrange(1000):03d}"
     amount = random.randrange(500, 50_000)
     kind, about = random.choice(

@@ -1,10 +1,10 @@
-"""``fencepost dlq``: work through the dead letters."""
+"""``fencepost dlq``: list dead letters, and replay or discard them in bulk."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping
-from dataclasses import replace as replace_fields
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -14,7 +14,15 @@ from psycopg import Rollback
 from fencepost.cli.filtering import page_options, print_deliveries, scope_of, scope_options
 from fencepost.cli.root import Group
 from fencepost.cli.session import Session, actor, connected, session
-from fencepost.cli.terminal import confirm, json_option, print_json, progress, say
+from fencepost.cli.terminal import (
+    combine,
+    confirm,
+    json_option,
+    print_json,
+    progress,
+    say,
+    yes_option,
+)
 from fencepost.deliveries.explanation import in_words
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import BulkAction, Discard, Replay
@@ -25,60 +33,50 @@ from fencepost.store import bulk
 from fencepost.store.bulk import discard_batch, draft_discard, draft_replay
 from fencepost.store.health import is_worker_alive
 
-# How commands order what is done to many: count, ask for the exact number, start.
-
-F = TypeVar("F", bound=Callable[..., Any])
 B = TypeVar("B", bound=BulkAction)
+_DEFAULT_REASON: Final = "from the command line"
+_POLL_SECONDS: Final = 0.25
+
+_bulk_options = combine(
+    scope_options,
+    click.option("--reason", metavar="TEXT", help="Reason to record in each timeline."),
+    click.option("--dry-run", is_flag=True, help="Count the matches without changing anything."),
+    yes_option,
+    json_option,
+)
 
 
-def acting(command_: F) -> F:
-    """Give a command what every bulk action has."""
-    for option in (
-        json_option,
-        click.option("--yes", is_flag=True, help="Do not ask."),
-        click.option("--dry-run", is_flag=True, help="Count, and change nothing."),
-        click.option("--reason", metavar="TEXT", help="Why; shown in each timeline."),
-        scope_options,
-    ):
-        command_ = option(command_)
-    return command_
-
-
-def order(
-    at: Session, draft: Callable[[], B], in_words: Callable[[B], str], *, dry_run: bool, yes: bool
+def _confirm_and_start(
+    db: Session, draft: Callable[[], B], describe: Callable[[B], str], *, dry_run: bool, yes: bool
 ) -> B:
-    """Count, say how many there are, ask for the exact number, and start.
+    """Draft a bulk action, have the user confirm its count, and start it.
 
-    Returns:
-        What was started; the draft when nothing was to be started, which leaves nothing behind.
+    On a dry run, or if nothing is eligible, the draft is rolled back and returned.
     """
-    with at.conn.transaction():
-        found = draft()
-        if dry_run or not found.eligible:
+    with db.conn.transaction():
+        action = draft()
+        if dry_run or not action.eligible:
             raise Rollback
-    say(in_words(found))
-    if dry_run or not found.eligible:
-        return found
-    kind, count = type(found), found.eligible
+    say(describe(action))
+    if dry_run or not action.eligible:
+        return action
+    kind, count = type(action), action.eligible
     try:
-        confirm(f"{kind.thing} {count}", str(count), yes=yes, look="look with --dry-run, then")
+        confirm(f"{kind.thing} {count}", str(count), yes=yes, hint="preview with --dry-run, then")
     except (click.ClickException, click.Abort):
-        with at.conn.transaction():
-            bulk.move(at.conn, kind, found.id, "cancel", actor=actor())
+        with db.conn.transaction():
+            bulk.move(db.conn, kind, action.id, "cancel", actor=actor())
         raise
-    with at.conn.transaction():
-        return bulk.start(at.conn, kind, found.id, actor=actor(), confirm=count)
-
-
-# ``fencepost dlq``: work through the dead letters.
-
-_UNNAMED: Final = "from the command line"
-_LOOK_EVERY: Final = 0.25
+    with db.conn.transaction():
+        return bulk.start(db.conn, kind, action.id, actor=actor(), confirm=count)
 
 
 @click.group("dlq", cls=Group)
 def dlq_command() -> None:
-    """Work through the dead letters: what failed for good, or was given up."""
+    """List, replay and discard dead letters.
+
+    The dead letter queue (DLQ) holds the deliveries that will not be retried automatically.
+    """
 
 
 @dlq_command.command(
@@ -91,31 +89,32 @@ def dlq_command() -> None:
 @scope_options
 @page_options
 @json_option
-def list_(limit: int, after: str | None, before: str | None, *, as_json: bool, **of: Any) -> None:  # noqa: ANN401 - options
-    """List dead letters, the last to come in first; --from and --to mean when they came in.
+def list_(limit: int, after: str | None, before: str | None, *, as_json: bool, **opts: Any) -> None:  # noqa: ANN401
+    """List dead letters, newest first.
 
-    Those that were discarded are in `fencepost delivery list --state dlq`.
+    --from and --to refer to the time a delivery entered the DLQ. To include discarded deliveries,
+    use `fencepost delivery list --state dlq`.
     """
-    with session() as at:
-        scope = _dead(at, of)
-        print_deliveries(at, scope, limit=limit, after=after, before=before, as_json=as_json)
+    with session() as db:
+        scope = _dead(db, opts)
+        print_deliveries(db, scope, limit=limit, after=after, before=before, as_json=as_json)
 
 
-def _dead(at: Session, of: Mapping[str, Any]) -> DeliveryFilter:
-    return replace_fields(scope_of(at, of), state=(State.DLQ,), discarded=False)
+def _dead(db: Session, filters: Mapping[str, Any]) -> DeliveryFilter:
+    return replace(scope_of(db, filters), state=(State.DLQ,), discarded=False)
 
 
 @dlq_command.command(
     "replay",
     examples=(
         "fencepost dlq replay --subscription shop --dry-run",
-        "fencepost dlq replay --subscription shop --reason 'shop is mended' --yes",
+        "fencepost dlq replay --subscription shop --reason 'shop is fixed' --yes",
         "fencepost dlq replay --error timeout --from -24h --rate 50",
     ),
 )
-@acting
-@click.option("--rate", type=float, metavar="N", help="Per second, to each subscription.")
-@click.option("--newest-first", is_flag=True, help="The last to come in first.")
+@_bulk_options
+@click.option("--rate", type=float, metavar="N", help="Deliveries per second per subscription.")
+@click.option("--newest-first", is_flag=True, help="Replay the newest dead letters first.")
 def replay(
     *,
     reason: str | None,
@@ -124,33 +123,29 @@ def replay(
     dry_run: bool,
     yes: bool,
     as_json: bool,
-    **of: Any,  # noqa: ANN401 - options
+    **filters: Any,  # noqa: ANN401 - options
 ) -> None:
-    """Send all dead letters that match again, each with a fresh budget of attempts.
+    """Send all matching dead letters again.
 
-    Counts first, and asks for the exact number. Discarded ones stay where they are. A worker does
-    it: interrupting this command stops the watching, not the replay.
+    Shows the count and asks you to type it to confirm. Each delivery gets a full set of attempts;
+    discarded ones are skipped. Workers run the replay, so it continues if you interrupt this
+    command.
     """
-    with connected() as at:
-        found = order(
-            at,
-            partial(
-                draft_replay,
-                at.conn,
-                _dead(at, of),
-                reason=reason or _UNNAMED,
-                rate=rate,
-                newest_first=newest_first,
-                actor=actor(),
-            ),
-            _replay_counts,
-            dry_run=dry_run,
-            yes=yes,
+    with connected() as db:
+        draft = partial(
+            draft_replay,
+            db.conn,
+            _dead(db, filters),
+            reason=reason or _DEFAULT_REASON,
+            rate=rate,
+            newest_first=newest_first,
+            actor=actor(),
         )
-        if found.state == "DRAFT":
-            _print_counts(found, as_json=as_json)
+        action = _confirm_and_start(db, draft, _replay_counts, dry_run=dry_run, yes=yes)
+        if action.state == "DRAFT":
+            _print_counts(action, as_json=as_json)
         else:
-            _print_replay(_watch(at, found), as_json=as_json)
+            _print_replay(_watch(db, action), as_json=as_json)
 
 
 def _replay_counts(draft: Replay) -> str:
@@ -168,33 +163,33 @@ def _print_counts(draft: Replay, *, as_json: bool) -> None:
         click.echo("0 sent again")
 
 
-def _watch(at: Session, started: Replay) -> Replay:
-    """Follow a replay to its end; without a worker there is nothing to follow."""
-    found, tick = started, threading.Event()
+def _watch(db: Session, started: Replay) -> Replay:
+    """Show progress until the replay ends. Return early if no worker is running."""
+    action, tick = started, threading.Event()
     with progress("Sending again", started.eligible) as show:
-        while found.state in ("RUNNING", "PAUSED"):
-            if not found.requeued and not is_worker_alive(at.conn):
-                say(f"No worker is alive: replay {found.id} goes on as soon as one is.")
+        while action.state in ("RUNNING", "PAUSED"):
+            if not action.requeued and not is_worker_alive(db.conn):
+                say(f"No worker is alive: replay {action.id} will continue when one starts.")
                 break
-            tick.wait(_LOOK_EVERY)
-            found = bulk.get(at.conn, Replay, found.id)
-            show(found.requeued + found.skipped)
-            if found.paused_reason is not None:
+            tick.wait(_POLL_SECONDS)
+            action = bulk.get(db.conn, Replay, action.id)
+            show(action.requeued + action.skipped)
+            if action.paused_reason is not None:
                 raise ConflictError(
-                    f"Replay {found.id} paused itself: {found.paused_reason}."
-                    f" Resume it on its page, or with POST /api/v1/replays/{found.id}/resume."
+                    f"Replay {action.id} paused itself: {action.paused_reason}."
+                    f" Resume it on its page, or with POST /api/v1/replays/{action.id}/resume."
                 )
-    if found.state == "FAILED":
-        raise ConflictError(f"Replay {found.id} failed: {found.failure}")
-    return found
+    if action.state == "FAILED":
+        raise ConflictError(f"Replay {action.id} failed: {action.failure}")
+    return action
 
 
-def _print_replay(found: Replay, *, as_json: bool) -> None:
+def _print_replay(action: Replay, *, as_json: bool) -> None:
     if as_json:
-        print_json(replay_json(found))
+        print_json(replay_json(action))
         return
-    click.echo(f"replay {found.id}: {found.state}, {found.requeued} sent again,"
-               f" {found.skipped} passed over, {found.remaining} to go")  # fmt: skip
+    click.echo(f"replay {action.id}: {action.state}, {action.requeued} sent again,"
+               f" {action.skipped} skipped, {action.remaining} to go")  # fmt: skip
 
 
 @dlq_command.command(
@@ -204,62 +199,48 @@ def _print_replay(found: Replay, *, as_json: bool) -> None:
         "fencepost dlq discard --subscription gone --reason 'customer left' --yes",
     ),
 )
-@acting
-def discard(
-    *,
-    reason: str | None,
-    dry_run: bool,
-    yes: bool,
-    as_json: bool,
-    **of: Any,  # noqa: ANN401 - options
-) -> None:
-    """Give up all dead letters that match: they stay, and bulk replays pass over them.
+@_bulk_options
+def discard(*, reason: str | None, dry_run: bool, yes: bool, as_json: bool, **filters: Any) -> None:  # noqa: ANN401
+    """Discard all matching dead letters.
 
-    Counts first, and asks for the exact number. Interrupted, a worker goes on with it.
+    Shows the count and asks you to type it to confirm. Discarded deliveries are kept, but bulk
+    replays skip them. If you interrupt this command, a worker finishes the job.
     """
-    with connected() as at:
-        found = order(
-            at,
-            partial(
-                draft_discard,
-                at.conn,
-                _dead(at, of),
-                reason=reason or _UNNAMED,
-                actor=actor(),
-            ),
-            _discard_counts,
-            dry_run=dry_run,
-            yes=yes,
+    with connected() as db:
+        scope = _dead(db, filters)
+        draft = partial(
+            draft_discard, db.conn, scope, reason=reason or _DEFAULT_REASON, actor=actor()
         )
-        if found.state != "DRAFT":
-            found = _finish(at, found)
-        _print_discard(found, as_json=as_json)
+        action = _confirm_and_start(db, draft, _discard_counts, dry_run=dry_run, yes=yes)
+        if action.state != "DRAFT":
+            action = _finish(db, action)
+        _print_discard(action, as_json=as_json)
 
 
 def _discard_counts(draft: Discard) -> str:
     return f"{draft.matched} dead letters match, {draft.eligible} of them can be discarded."
 
 
-def _finish(at: Session, started: Discard) -> Discard:
-    """Make batch after batch, beside the workers: each is made by whoever comes first."""
-    found, tick = started, threading.Event()
+def _finish(db: Session, started: Discard) -> Discard:
+    """Process batches until the discard is done. Workers may take some of them."""
+    action, tick = started, threading.Event()
     with progress("Discarding", started.eligible) as show:
-        while found.state == "RUNNING":
-            with at.conn.transaction():
-                found = before = bulk.lock(at.conn, Discard, found.id)
-                if found.state == "RUNNING":
-                    found = discard_batch(at.conn, found)
-            show(found.discarded + found.skipped)
-            if found.state == "RUNNING" and found == before:  # it waits for locked deliveries
-                tick.wait(_LOOK_EVERY)
-    if found.state == "FAILED":
-        raise ConflictError(f"Discard {found.id} failed: {found.failure}")
-    return found
+        while action.state == "RUNNING":
+            with db.conn.transaction():
+                action = before = bulk.lock(db.conn, Discard, action.id)
+                if action.state == "RUNNING":
+                    action = discard_batch(db.conn, action)
+            show(action.discarded + action.skipped)
+            if action.state == "RUNNING" and action == before:  # waiting for locked deliveries
+                tick.wait(_POLL_SECONDS)
+    if action.state == "FAILED":
+        raise ConflictError(f"Discard {action.id} failed: {action.failure}")
+    return action
 
 
-def _print_discard(found: Discard, *, as_json: bool) -> None:
+def _print_discard(action: Discard, *, as_json: bool) -> None:
     if as_json:
-        print_json({name: getattr(found, name) for name in ("matched", "eligible", "discarded")})
+        print_json({name: getattr(action, name) for name in ("matched", "eligible", "discarded")})
     else:
-        skipped = f", {found.skipped} passed over" if found.skipped else ""
-        click.echo(f"{found.discarded} discarded{skipped}")
+        skipped = f", {action.skipped} skipped" if action.skipped else ""
+        click.echo(f"{action.discarded} discarded{skipped}")

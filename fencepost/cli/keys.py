@@ -1,4 +1,4 @@
-"""``fencepost keys``: which keys seal and open, and how one takes another's place."""
+"""``fencepost keys``: generate, list and rotate encryption keys."""
 
 from __future__ import annotations
 
@@ -33,86 +33,90 @@ _NEEDED: Final = ("keys", "endpoint_keys")
     "keys",
     cls=Group,
     examples=(
-        "fencepost keys generate   # a fresh key, to put behind the first",
-        "fencepost keys rotate     # once every program has it first",
-        "fencepost keys list       # nothing under the old key: take it away",
+        "fencepost keys generate   # a new key to append to the setting",
+        "fencepost keys rotate     # once it is the first key in every process",
+        "fencepost keys list       # check that the old key is unused",
     ),
 )
 def keys_command() -> None:
-    """Look at the keys that seal what is stored, and rotate them.
+    """Generate, list and rotate encryption keys.
 
-    The first key of FENCEPOST_KEYS and of FENCEPOST_ENDPOINT_KEYS seals, all of them open. A
-    fresh key goes behind the first in every program, then, when all of them can open with it,
-    first; what is stored already is wrapped anew, and then the old key can go.
+    In FENCEPOST_KEYS and FENCEPOST_ENDPOINT_KEYS, the first key encrypts and every key decrypts.
+
+    To rotate, append a new key in every process. Once they all have it, move it to the front and
+    run `fencepost keys rotate`. Then remove the old key.
     """
 
 
 @keys_command.command("generate", examples=("fencepost keys generate",))
 def generate() -> None:
-    """Print a fresh key as `id:base64key`, as the settings take it. It is stored nowhere."""
+    """Print a new key as `id:base64key`, without storing it."""
     click.echo(Keyring.generate())
 
 
 @keys_command.command("list", examples=("fencepost keys list", "fencepost keys list --json"))
 @json_option
 def list_keys(*, as_json: bool) -> None:
-    """List the keys and how much each of them wraps. Reads every sealed row.
+    """List the keys and how many rows use each.
 
-    `missing` wraps something and is not set: what it wraps waits until it is. Idempotency keys
-    are not wrapped anew: once the old key is taken away, an event under one of these that is
-    published again is refused until the key is back.
+    Scans every encrypted row. The role `seals` marks the key that encrypts, `opens` one that only
+    decrypts, and `missing` one that is in use but not configured; its deliveries wait for it.
+
+    Idempotency keys are not rotated. If you remove an old key, publishing again with an idempotency
+    key that depends on it is rejected until you restore the key.
     """
-    with connected(require=_NEEDED, role="owner") as at:
-        rings = _rings(at, is_for_looking=True)
-        found = [line for setting, ring in rings.items() for line in _lines(at, setting, ring)]
+    with connected(require=_NEEDED, role="owner") as db:
+        rings = _rings(db, is_for_looking=True)
+        lines = [line for setting, ring in rings.items() for line in _lines(db, setting, ring)]
         for setting, ring in rings.items():
             if ring.trouble is not None:
                 click.echo(f"fencepost: {setting}: {ring.trouble}", err=True)
     if as_json:
-        print_json({"data": [asdict(line) for line in found]})
+        print_json({"data": [asdict(line) for line in lines]})
         return
     print_table(
         ("setting", "key", "role", "wraps"),
-        [(line.setting, line.key, line.role, _worded(line.wraps)) for line in found],
+        [(line.setting, line.key, line.role, _format_counts(line.wraps)) for line in lines],
     )
 
 
 @keys_command.command("rotate", examples=("fencepost keys rotate",))
 @json_option
 def rotate(*, as_json: bool) -> None:
-    """Wrap everything that is stored under the first key of each setting.
+    """Rewrap all stored data with the first key of each setting.
 
-    Where that one is in AWS KMS, it first makes a new key, which every program finds by itself.
-    Payloads, URLs, headers, signing secrets and responses stay as they are: the keys beside them
-    are wrapped anew, in batches, while workers run. It can be stopped at any moment and run
-    again. Needs the rights of the tables' owner.
+    Only the data keys of payloads, URLs, headers, signing secrets and responses are re-encrypted.
+    With AWS KMS a new key is created first, and every process picks it up automatically.
+
+    Works in batches while workers run, and is safe to interrupt and rerun. Requires the privileges
+    of the tables' owner.
     """
     failures: Counter[str] = Counter()
     done: dict[str, int] = {}
-    with connected(require=_NEEDED, role="owner") as at:
-        rings = _rings(at)
-        counts = {kind: count_by_key(at.conn, kind, rings[kind.setting]) for kind in KINDS}
+    with connected(require=_NEEDED, role="owner") as db:
+        rings = _rings(db)
+        counts = {kind: count_by_key(db.conn, kind, rings[kind.setting]) for kind in KINDS}
         for setting, ring in rings.items():
-            _renew(at, ring, [counts[kind] for kind in KINDS if kind.setting == setting])
-        firsts = {setting: ring.sealing_id for setting, ring in rings.items()}
-        log_action(at.conn, actor=actor(), action="keys.rotate", target="-", params=firsts)
+            _renew(db, ring, [counts[kind] for kind in KINDS if kind.setting == setting])
+        active = {setting: ring.sealing_id for setting, ring in rings.items()}
+        log_action(db.conn, actor=actor(), action="keys.rotate", target="-", params=active)
         for kind in KINDS:
-            total = counts[kind].total() - counts[kind][firsts[kind.setting]]
-            done[kind.name] = _rewrap(at, rings[kind.setting], kind, total, failures)
+            total = counts[kind].total() - counts[kind][active[kind.setting]]
+            done[kind.name] = _rewrap(db, rings[kind.setting], kind, total, failures)
         if not failures:
-            note_rotated(at.conn, list(firsts.values()))
+            note_rotated(db.conn, list(active.values()))
     if as_json:
         print_json({"wrapped_anew": done, "failures": dict(failures)})
     else:
-        print_table(("what", "wrapped anew"), list(done.items()))
+        print_table(("what", "rewrapped"), list(done.items()))
     if failures:
         reasons = "; ".join(f"{count} times: {reason}" for reason, count in failures.items())
-        raise KeyUnavailableError(f"not everything could be wrapped anew: {reasons}")
+        raise KeyUnavailableError(f"some rows could not be rewrapped: {reasons}")
 
 
 @dataclass(frozen=True, slots=True)
 class _Line:
-    """One key: where it is set, what it is for, and how many of each kind it wraps."""
+    """A row of ``keys list``."""
 
     setting: str
     key: str
@@ -120,18 +124,18 @@ class _Line:
     wraps: dict[str, int]
 
 
-def _rings(at: Session, *, is_for_looking: bool = False) -> dict[str, Keyring]:
-    shelf = KeyShelf(at.settings, "owner", is_for_looking=is_for_looking)
+def _rings(db: Session, *, is_for_looking: bool = False) -> dict[str, Keyring]:
+    shelf = KeyShelf(db.settings, "owner", is_for_looking=is_for_looking)
     return {
-        "FENCEPOST_KEYS": at.settings.keyring(shelf),
-        "FENCEPOST_ENDPOINT_KEYS": at.settings.endpoint_keyring(shelf),
+        "FENCEPOST_KEYS": db.settings.keyring(shelf),
+        "FENCEPOST_ENDPOINT_KEYS": db.settings.endpoint_keyring(shelf),
     }
 
 
-def _lines(at: Session, setting: str, ring: Keyring) -> Iterator[_Line]:
-    """Tell of the keys of a setting in their order, then of those that it lacks."""
+def _lines(db: Session, setting: str, ring: Keyring) -> Iterator[_Line]:
+    """Yield a setting's keys in order, then the keys that are in use but not configured."""
     kinds = [kind for kind in (*KINDS, FINGERPRINTS) if kind.setting == setting]
-    counts = {kind.name: count_by_key(at.conn, kind, ring) for kind in kinds}
+    counts = {kind.name: count_by_key(db.conn, kind, ring) for kind in kinds}
     used = {key for of_kind in counts.values() for key in of_kind}
     seals = ring.sealing_id if ring.can_seal else None
     for key in dict.fromkeys((*ring.key_ids, *sorted(key for key in used if key is not None))):
@@ -145,26 +149,26 @@ def _wraps(counts: Mapping[str, Counter[str | None]], key: str | None) -> dict[s
     return {what: of_kind[key] for what, of_kind in counts.items() if of_kind[key]}
 
 
-def _worded(wraps: Mapping[str, int]) -> list[str]:
+def _format_counts(wraps: Mapping[str, int]) -> list[str]:
     return [f"{count} {what}" for what, count in wraps.items()]
 
 
-def _renew(at: Session, ring: Keyring, counts: Iterable[Counter[str | None]]) -> None:
-    """Where AWS KMS has the key that seals, make a new one; a rotation that was stopped goes on."""
+def _renew(db: Session, ring: Keyring, counts: Iterable[Counter[str | None]]) -> None:
+    """Create a new key if KMS holds the active one, unless resuming an interrupted rotation."""
     if ring.wrapped is None or not ring.is_kms_first:
         return
-    present = ring.sealing_id
-    is_complete = all(of_kind.keys() <= {present} for of_kind in counts)
-    if is_complete or is_rotated(at.conn, present):
+    current = ring.sealing_id
+    is_complete = all(of_kind.keys() <= {current} for of_kind in counts)
+    if is_complete or is_rotated(db.conn, current):
         ring.wrapped.renew()
 
 
-def _rewrap(at: Session, ring: Keyring, kind: Kind, total: int, failures: Counter[str]) -> int:
+def _rewrap(db: Session, ring: Keyring, kind: Kind, total: int, failures: Counter[str]) -> int:
     if not total:
         return 0
     done = seen = 0
-    with progress(f"Wrapping {kind.name} anew", total) as show:
-        for batch in rewrap(at.conn, ring, kind):
+    with progress(f"Rewrapping {kind.name}", total) as show:
+        for batch in rewrap(db.conn, ring, kind):
             failures.update(batch.failures)
             done += batch.done
             seen += batch.done + batch.failures.total()

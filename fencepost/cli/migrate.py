@@ -1,4 +1,4 @@
-"""``fencepost migrate``."""
+"""``fencepost migrate``: create or upgrade the schema."""
 
 from __future__ import annotations
 
@@ -21,29 +21,23 @@ from fencepost.store.schema import migrate
     ),
 )
 def migrate_command() -> None:
-    """Bring the database to this version's schema.
+    """Create or upgrade the database schema.
 
-    Makes roles, tables and functions where they are missing, and tells the database
-    FENCEPOST_REQUIRE_SEALED and FENCEPOST_MAX_PAYLOAD_BYTES; running it again is harmless. The
-    login must own the database and may need CREATEROLE, once. Workers and dashboards of the
-    release before go on working meanwhile.
+    Creates missing roles, tables and functions, and stores FENCEPOST_REQUIRE_SEALED and
+    FENCEPOST_MAX_PAYLOAD_BYTES in the database. Safe to rerun. Workers and dashboards of the
+    previous release keep working during the upgrade.
+
+    The database user must own the database, and may need CREATEROLE the first time.
     """
     with database(Settings.load()) as settings:
         revision = prepare(settings)
     click.echo(f"The schema {settings.schema} is at {revision}.")
 
 
-# How a command brings the database to what this version and these settings need.
-
-
 def prepare(settings: Settings) -> str:
-    """Migrate, and tell the producers' doors their limits; give the revision.
-
-    Args:
-        settings: of a database that answers.
-    """
+    """Migrate, store the publishing limits, and return the schema revision."""
     if settings.database_url is None:
-        raise ValueError("a database that answers has a URL")
+        raise ValueError("migrating needs a database URL")
     revision = migrate(settings.database_url, settings.schema)
     with open_connection(settings, "owner") as conn, conn.transaction():
         publishing.configure(

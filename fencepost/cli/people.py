@@ -1,9 +1,10 @@
-"""``fencepost user``: who may log in to the dashboard."""
+"""``fencepost user`` and ``fencepost token``: dashboard accounts and API tokens."""
 
 from __future__ import annotations
 
 import sys
 from datetime import timedelta
+from operator import attrgetter
 
 import click
 
@@ -24,7 +25,8 @@ _ROLE = click.option(
     "--role",
     type=click.Choice(ROLES),
     required=True,
-    help="viewer looks, operator replays and discards too, admin configures.",
+    help="A viewer can read, an operator can also publish, replay and discard, and an admin can"
+    " also change the configuration.",
 )
 _PASSWORD = click.option(
     "--password-stdin", is_flag=True, help="Read the password from standard input."
@@ -33,9 +35,9 @@ _PASSWORD = click.option(
 
 @click.group("user", cls=Group)
 def user_command() -> None:
-    """Say who may log in to the dashboard, and what they may do there.
+    """Manage dashboard users.
 
-    Whoever gets another role or password is logged out everywhere.
+    Changing a user's role or password ends all their sessions.
     """
 
 
@@ -50,25 +52,28 @@ def user_command() -> None:
 @_ROLE
 @_PASSWORD
 def add(name: str, role: str, *, password_stdin: bool) -> None:
-    """Add the user NAME; the password is asked for, at least 12 characters of it."""
+    """Add a user.
+
+    Prompts for a password of at least 12 characters.
+    """
     password_hash = hash_password(_password(from_stdin=password_stdin))
-    with session() as at:
-        user = people.add_user(at.conn, name, password_hash=password_hash, role=role, actor=actor())
+    with session() as db:
+        user = people.add_user(db.conn, name, password_hash=password_hash, role=role, actor=actor())
     click.echo(f"Added {user.name}, {user.role}.")
 
 
 @user_command.command("list", examples=("fencepost user list", "fencepost user list --json"))
 @json_option
 def user_list(*, as_json: bool) -> None:
-    """List everybody, disabled ones too."""
-    with session() as at:
-        found = people.list_users(at.conn)
+    """List all users, including disabled ones."""
+    with session() as db:
+        users = people.list_users(db.conn)
     if as_json:
-        print_json({"data": [user_json(one) for one in found], "next": None, "prev": None})
+        print_json({"data": [user_json(user) for user in users], "next": None, "prev": None})
         return
     print_table(
         ("name", "role", "disabled", "added", "id"),
-        [(one.name, one.role, one.disabled_at, one.created_at, one.id) for one in found],
+        [(user.name, user.role, user.disabled_at, user.created_at, user.id) for user in users],
     )
 
 
@@ -76,17 +81,17 @@ def user_list(*, as_json: bool) -> None:
 @_NAME
 @json_option
 def show(name: str, *, as_json: bool) -> None:
-    """Show the user NAME, and where they are logged in."""
-    with session() as at:
-        found = people.find_user(at.conn, name)
-        opened = list_sessions(at.conn, found.id)
+    """Show a user and their active sessions."""
+    with session() as db:
+        user = people.find_user(db.conn, name)
+        logins = list_sessions(db.conn, user.id)
     if as_json:
-        print_json(user_with_sessions_json(found, opened))
+        print_json(user_with_sessions_json(user, logins))
         return
-    print_facts(user_json(found))
+    print_facts(user_json(user))
     print_table(
-        ("logged in from", "since", "last used", "with"),
-        [(one.address, one.created_at, one.last_seen_at, one.agent) for one in opened],
+        ("logged in from", "since", "last used", "user agent"),
+        [(login.address, login.created_at, login.last_seen_at, login.agent) for login in logins],
     )
 
 
@@ -94,10 +99,10 @@ def show(name: str, *, as_json: bool) -> None:
 @_NAME
 @_ROLE
 def set_role(name: str, role: str) -> None:
-    """Give the user NAME another role."""
-    with session() as at:
-        found = people.find_user(at.conn, name)
-        changed = people.set_role(at.conn, found.id, role, actor=actor())
+    """Change a user's role."""
+    with session() as db:
+        user = people.find_user(db.conn, name)
+        changed = people.set_role(db.conn, user.id, role, actor=actor())
     click.echo(f"{changed.name} is {changed.role}.")
 
 
@@ -105,80 +110,72 @@ def set_role(name: str, role: str) -> None:
 @_NAME
 @_PASSWORD
 def set_password(name: str, *, password_stdin: bool) -> None:
-    """Give the user NAME another password."""
+    """Change a user's password."""
     password_hash = hash_password(_password(from_stdin=password_stdin))
-    with session() as at:
-        found = people.find_user(at.conn, name)
-        people.set_password(at.conn, found.id, password_hash, actor=actor())
-    click.echo(f"{found.name} has a new password.")
+    with session() as db:
+        user = people.find_user(db.conn, name)
+        people.set_password(db.conn, user.id, password_hash, actor=actor())
+    click.echo(f"{user.name} has a new password.")
 
 
 @user_command.command("link", examples=("fencepost user link dana",))
 @_NAME
 def link(name: str) -> None:
-    """Print a path that lets the user NAME in once, within a day, whatever their password.
+    """Print a one-time login link for a user.
 
-    They can choose another one then. Guesses of others cannot keep them out of it.
+    Append the printed path to the dashboard's URL. It is valid for a day, works even after too many
+    failed logins, and allows the user to choose a new password.
     """
-    with session() as at:
-        found = people.find_user(at.conn, name)
-        secret = people.make_link(at.conn, found.id, actor=actor())
+    with session() as db:
+        user = people.find_user(db.conn, name)
+        secret = people.make_link(db.conn, user.id, actor=actor())
     click.echo(f"/login/{secret}")
-    say("Put it behind the address of the dashboard.")
+    say("Append this path to the dashboard's URL.")
 
 
 @user_command.command("disable", examples=("fencepost user disable dana",))
 @_NAME
 def disable(name: str) -> None:
-    """Shut the user NAME out at once; what they did stays on record."""
-    with session() as at:
-        found = people.find_user(at.conn, name)
-        people.disable_user(at.conn, found.id, actor=actor())
-    click.echo(f"{found.name} is disabled.")
+    """Disable a user immediately, keeping their audit history."""
+    with session() as db:
+        user = people.find_user(db.conn, name)
+        people.disable_user(db.conn, user.id, actor=actor())
+    click.echo(f"{user.name} is disabled.")
 
 
 @user_command.command("enable", examples=("fencepost user enable dana",))
 @_NAME
 def enable(name: str) -> None:
-    """Let the user NAME in again."""
-    with session() as at:
-        found = people.find_user(at.conn, name)
-        people.enable_user(at.conn, found.id, actor=actor())
-    click.echo(f"{found.name} may log in.")
+    """Re-enable a disabled user."""
+    with session() as db:
+        user = people.find_user(db.conn, name)
+        people.enable_user(db.conn, user.id, actor=actor())
+    click.echo(f"{user.name} may log in.")
 
 
 @user_command.command("logout", examples=("fencepost user logout dana",))
 @_NAME
 def logout(name: str) -> None:
-    """Log the user NAME out everywhere."""
-    with session() as at:
-        found = people.find_user(at.conn, name)
-        ended = end_sessions(at.conn, found.id, actor=actor())
-    click.echo(f"{ended} session{'' if ended == 1 else 's'} of {found.name} ended.")
+    """End all of a user's sessions."""
+    with session() as db:
+        user = people.find_user(db.conn, name)
+        ended = end_sessions(db.conn, user.id, actor=actor())
+    click.echo(f"{ended} session{'' if ended == 1 else 's'} of {user.name} ended.")
 
 
 def _password(*, from_stdin: bool) -> str:
-    """Get a password without its ever being in an argument, where others could read it."""
+    """Read a password from a prompt or stdin. An argument would show in the process list."""
     if from_stdin:
         return sys.stdin.readline().rstrip("\r\n")
     if not sys.stdin.isatty():
         raise click.UsageError("no terminal to ask for the password: pipe it in, --password-stdin")
-    return str(
-        click.prompt(
-            f"Password (at least {SHORTEST} characters)",
-            hide_input=True,
-            confirmation_prompt=True,
-            err=True,
-        )
-    )
-
-
-# ``fencepost token``: how programs use the HTTP API.
+    prompt = f"Password (at least {SHORTEST} characters)"
+    return str(click.prompt(prompt, hide_input=True, confirmation_prompt=True, err=True))
 
 
 @click.group("token", cls=Group)
 def token_command() -> None:
-    """Say which programs may use the HTTP API, and for what."""
+    """Manage API tokens."""
 
 
 @token_command.command(
@@ -188,36 +185,31 @@ def token_command() -> None:
         "TOKEN=$(fencepost token create shop --role operator --scope events)",
     ),
 )
-@click.argument("name")
-@click.option(
-    "--role",
-    type=click.Choice(ROLES),
-    required=True,
-    help="viewer reads, operator publishes and replays too, admin configures.",
-)
+@_NAME
+@_ROLE
 @click.option(
     "--scope",
     "scopes",
     type=click.Choice(SCOPES),
     multiple=True,
-    help="For this part of the API alone; repeatable. Without it: all that the role may.",
+    help="Restrict the token to this part of the API. Repeatable. Default: all the role allows.",
 )
-@click.option("--days", type=click.IntRange(1, 3650), help="Until it expires; otherwise never.")
+@click.option("--days", type=click.IntRange(1, 3650), help="Days until expiry. Default: no expiry.")
 @json_option
 def create(
     name: str, role: str, scopes: tuple[str, ...], days: int | None, *, as_json: bool
 ) -> None:
-    """Make a token for the program NAME and print it: it is not shown again.
+    """Create an API token and print it.
 
-    Programs send it as `Authorization: Bearer TOKEN`.
+    The token is shown only once. Clients send it as `Authorization: Bearer TOKEN`.
     """
     life = None if days is None else timedelta(days=days)
-    with session() as at:
-        made, text = create_token(
-            at.conn, name, role=role, scopes=scopes or None, life=life, actor=actor()
+    with session() as db:
+        token, text = create_token(
+            db.conn, name, role=role, scopes=scopes or None, life=life, actor=actor()
         )
     if as_json:
-        print_json(new_token_json(made, text))
+        print_json(new_token_json(token, text))
     else:
         click.echo(text)
 
@@ -225,41 +217,29 @@ def create(
 @token_command.command("list", examples=("fencepost token list", "fencepost token list --json"))
 @json_option
 def token_list(*, as_json: bool) -> None:
-    """List all tokens, the newest first, revoked and expired ones too."""
-    with session() as at:
-        found = list_tokens(at.conn)
+    """List all tokens, including revoked and expired ones."""
+    with session() as db:
+        tokens = list_tokens(db.conn)
     if as_json:
-        print_json({"data": [token_json(one) for one in found], "next": None, "prev": None})
+        print_json({"data": [token_json(token) for token in tokens], "next": None, "prev": None})
         return
-    print_table(
-        ("name", "role", "scopes", "last used", "expires", "revoked", "id"),
-        [
-            (
-                one.name,
-                one.role,
-                one.scopes,
-                one.last_used_at,
-                one.expires_at,
-                one.revoked_at,
-                one.id,
-            )
-            for one in found
-        ],
-    )
+    fields = attrgetter("name", "role", "scopes", "last_used_at", "expires_at", "revoked_at", "id")
+    columns = ("name", "role", "scopes", "last used", "expires", "revoked", "id")
+    print_table(columns, [fields(token) for token in tokens])
 
 
 @token_command.command("revoke", examples=("fencepost token revoke ci",))
 @click.argument("which", metavar="NAME|ID")
 def revoke(which: str) -> None:
-    """End every token of a program at once, or the one with an id."""
-    with session() as at:
-        found = [one for one in list_tokens(at.conn) if _is_meant(one, which)]
-        if not found:
+    """Revoke one token by id, or all tokens with a name."""
+    with session() as db:
+        tokens = [token for token in list_tokens(db.conn) if _matches(token, which)]
+        if not tokens:
             raise NotFoundError(f"There is no token {which!r} to revoke.")
-        for one in found:
-            revoke_token(at.conn, one.id, actor=actor())
-    click.echo(f"Revoked {len(found)} token{'' if len(found) == 1 else 's'} of {found[0].name}.")
+        for token in tokens:
+            revoke_token(db.conn, token.id, actor=actor())
+    click.echo(f"Revoked {len(tokens)} token{'' if len(tokens) == 1 else 's'} of {tokens[0].name}.")
 
 
-def _is_meant(one: ApiToken, which: str) -> bool:
-    return one.revoked_at is None and (one.name == which or one.id == parse_id(which))
+def _matches(token: ApiToken, which: str) -> bool:
+    return token.revoked_at is None and (token.name == which or token.id == parse_id(which))

@@ -1,4 +1,4 @@
-"""The group of all commands: it loads the one that is asked for, and words every error."""
+"""The root command group: lazy loading, help with examples, and error reporting."""
 
 from __future__ import annotations
 
@@ -13,67 +13,27 @@ import psycopg
 from fencepost import __version__
 from fencepost.errors import FencepostError, InvalidInputError, SettingsError
 
-# Commands whose help ends with examples.
-
-
-class _WithExamples:
-    examples: Sequence[str] = ()
-
-    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the examples below everything else."""
-        del ctx
-        if self.examples:
-            with formatter.section("Examples"):
-                for example in self.examples:
-                    formatter.write(f"{'':>{formatter.current_indent}}{example}\n")
-
-
-class Command(_WithExamples, click.Command):
-    """A command that shows how it is used.
-
-    Args:
-        examples: whole command lines, as they would be typed.
-        options: what ``click.Command`` takes.
-    """
-
-    def __init__(self, *args: Any, examples: Sequence[str] = (), **options: Any) -> None:  # noqa: ANN401 - click's
-        super().__init__(*args, **options)
-        self.examples = examples
-
-
-class Group(_WithExamples, click.Group):
-    """A group of such commands."""
-
-    command_class = Command
-
-    def __init__(self, *args: Any, examples: Sequence[str] = (), **options: Any) -> None:  # noqa: ANN401 - click's
-        super().__init__(*args, **options)
-        self.examples = examples
-
-
-# The group of all commands: it loads the one that is asked for, and words every error.
-
 COMMANDS: Final = {
-    "demo": ("demo", "See it work: receivers that fail, traffic, a dashboard."),
-    "up": ("run", "Run everything on this machine."),
-    "migrate": ("migrate", "Bring the database to this version's schema."),
-    "worker": ("run", "Run workers: they send the deliveries."),
+    "demo": ("demo", "Run a demo with sample receivers and traffic."),
+    "up": ("run", "Run the database, the dashboard and a worker together."),
+    "migrate": ("migrate", "Create or upgrade the database schema."),
+    "worker": ("run", "Run workers that send deliveries."),
     "dashboard": ("run", "Run the dashboard and the HTTP API."),
-    "units": ("run", "Write the systemd units of a server."),
+    "units": ("run", "Install the systemd units."),
     "publish": ("event", "Publish an event."),
-    "subscription": ("subscription", "Say who receives what, and where."),
-    "delivery": ("delivery", "Look at deliveries and their timelines; send one again."),
-    "dlq": ("dlq", "Work through the dead letters."),
-    "event": ("event", "Look at an event and what became of it."),
-    "stats": ("stats", "Counts, latencies and retry rates."),
+    "subscription": ("subscription", "Manage subscriptions: which URL receives which events."),
+    "delivery": ("delivery", "Inspect, replay and discard deliveries."),
+    "dlq": ("dlq", "List, replay and discard dead letters."),
+    "event": ("event", "Inspect events and erase their payloads."),
+    "stats": ("stats", "Show counts, latencies and retry rates."),
     "verify": ("verify", "Check that nothing was lost or written by a stale worker."),
-    "user": ("people", "Say who may log in."),
-    "token": ("people", "Say which programs may use the HTTP API."),
-    "keys": ("keys", "Look at the keys that seal, and rotate them."),
-    "bench": ("bench", "Measure how fast deliveries are on this machine."),
-    "doctor": ("doctor", "Find what is wrong with this installation."),
+    "user": ("people", "Manage dashboard users."),
+    "token": ("people", "Manage API tokens."),
+    "keys": ("keys", "Generate, list and rotate encryption keys."),
+    "bench": ("bench", "Measure delivery throughput and latency on this machine."),
+    "doctor": ("doctor", "Diagnose problems with this installation."),
 }
-"""Name to module of this package and help line; the module holds it as ``<name>_command``."""
+"""Each command's module and summary. The module defines it as ``<name>_command``."""
 
 _NOT_OUR_SCHEMA: Final = (
     psycopg.errors.UndefinedTable,
@@ -86,11 +46,33 @@ FAILED: Final = 1
 MISUSED: Final = 2
 
 
+class Command(click.Command):
+    """A command whose help ends with example command lines."""
+
+    def __init__(self, *args: Any, examples: Sequence[str] = (), **options: Any) -> None:  # noqa: ANN401 - click's
+        super().__init__(*args, **options)
+        self.examples = examples
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the examples below everything else."""
+        del ctx
+        if self.examples:
+            with formatter.section("Examples"):
+                for example in self.examples:
+                    formatter.write(f"{'':>{formatter.current_indent}}{example}\n")
+
+
+class Group(Command, click.Group):
+    """A group whose subcommands accept ``examples``."""
+
+    command_class = Command
+
+
 class Root(Group):
-    """Loads commands when they are run, and turns what goes wrong into one line and a status."""
+    """Imports commands on demand, and turns errors into a message and an exit status."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """List the names in the order in which people meet them."""
+        """Return the command names in the order a new user needs them."""
         del ctx
         return list(COMMANDS)
 
@@ -109,7 +91,7 @@ class Root(Group):
             formatter.write_dl([(name, line) for name, (_, line) in COMMANDS.items()])
 
     def main(self, *args: Any, **options: Any) -> NoReturn:  # noqa: ANN401 - click's
-        """Run and exit: 0 done, 1 it failed or is not there, 2 wrong usage."""
+        """Run a command and exit with 0, ``FAILED`` or ``MISUSED``."""
         options["standalone_mode"] = False
         try:
             sys.exit(super().main(*args, **options) or 0)
@@ -122,8 +104,8 @@ class Root(Group):
         except click.ClickException as error:
             _fail(error.format_message(), error.exit_code)
         except click.Abort:
-            _fail("stopped; what was done before stays done", FAILED)
-        except SettingsError as error:  # a fault, a line
+            _fail("interrupted; completed steps were not undone", FAILED)
+        except SettingsError as error:  # one line per invalid setting
             _fail(str(error), MISUSED)
         except InvalidInputError as error:
             _fail(_one_line(error), MISUSED)
@@ -144,27 +126,27 @@ def _one_line(error: Exception) -> str:
 
 
 def _reason(error: psycopg.Error) -> str:
-    said = " ".join((error.diag.message_primary or str(error)).split())
+    message = " ".join((error.diag.message_primary or str(error)).split())
     if isinstance(error, _NOT_OUR_SCHEMA):
-        return f"the schema is not the one this version needs ({said}); run: fencepost migrate"
-    return f"the database refused: {said}"
+        return f"the schema is not the one this version needs ({message}); run: fencepost migrate"
+    return f"the database refused: {message}"
 
 
 @click.group(
     cls=Root,
     examples=(
-        "fencepost demo      # see it work, with receivers that fail",
-        "fencepost up        # run it on this machine",
-        "fencepost doctor    # find what is wrong",
+        "fencepost demo                # try it with sample traffic",
+        "fencepost up                  # run it on this machine",
+        "fencepost dlq replay --help   # options and examples of any command",
     ),
-    context_settings={"help_option_names": ["-h", "--help"]},
+    context_settings={"help_option_names": ["-h", "--help"], "show_default": True},
 )
 @click.version_option(__version__, prog_name="fencepost", message="%(prog)s %(version)s")
 def cli() -> None:
-    """Webhooks that are never lost, each with its whole timeline.
+    """Send webhooks reliably from PostgreSQL, with a timeline for every delivery.
 
-    Settings are environment variables (FENCEPOST_DATABASE_URL and so on, see docs/reference.md), or
-    the same names in the file that FENCEPOST_CONFIG names.
+    Settings come from environment variables such as FENCEPOST_DATABASE_URL, or from the file named
+    by FENCEPOST_CONFIG. See docs/reference.md for the full list.
 
-    Exit status: 0 done, 1 the thing failed or is not there, 2 wrong usage.
+    Exit status: 0 on success, 1 on failure or if not found, 2 for invalid usage or settings.
     """

@@ -1,4 +1,4 @@
-"""Fencepost as a whole on this machine: database, dashboard and one worker, until a signal."""
+"""Commands that run the services: ``up``, ``worker``, ``dashboard`` and ``units``."""
 
 from __future__ import annotations
 
@@ -44,49 +44,44 @@ from fencepost.store.people import (
 )
 
 DRAIN_MARGIN: Final = 30.0
-"""Seconds that programs have beyond the deadline of the last request, before they are killed."""
+"""Seconds a process gets after the last request's deadline before it is killed."""
 
-_PATIENCE: Final = 60.0
-"""Seconds until dashboard and worker must be ready."""
-
-_LOOK_EVERY: Final = 0.1
+_START_TIMEOUT: Final = 60.0  # seconds
+_POLL_SECONDS: Final = 0.1
+ADMIN: Final = "admin"
+_TOKEN_LIFETIME: Final = timedelta(days=1)
 
 
 class StartError(FencepostError):
-    """A program did not become ready; everything was stopped again."""
+    """A process failed to start, and the others were stopped."""
 
 
 @dataclass(frozen=True, slots=True)
 class Running:
-    """What is running, and how to be asked to stop it."""
+    """Handle on the running database, dashboard and worker."""
 
     settings: Settings
     supervisor: Supervisor
     stop: StopSignal
     logs: Path | None
     drain: Callable[[], None]
-    """Ends the programs and waits until they have; the database stays. Harmless when repeated."""
+    """Stops the dashboard and worker and waits for them, leaving the database up. Idempotent."""
 
     @property
     def url(self) -> str:
-        """Where the dashboard answers, for a browser on this machine."""
+        """The dashboard's URL for a browser on this machine."""
         return base_url(self.settings)
 
 
 def base_url(settings: Settings) -> str:
-    """Give the dashboard's address; one that listens everywhere is reached by loopback."""
+    """Return the dashboard's URL, using loopback for a wildcard address."""
     bind = settings.bind
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bind.host, bind.host)  # noqa: S104 - compared
     return f"http://[{host}]:{bind.port}" if ":" in host else f"http://{host}:{bind.port}"
 
 
 def pasteable(command: str, environ: Mapping[str, str]) -> str:
-    """Return a command line that works in another shell opened in the same folder.
-
-    Args:
-        command: what follows ``fencepost``.
-        environ: of this process; a home that was chosen for it alone is repeated.
-    """
+    """Return ``fencepost <command>`` in a form that works in another shell in this directory."""
     program = sys.argv[0]
     if Path(program).name != "fencepost":
         program = f"{shlex.quote(sys.executable)} -m fencepost"
@@ -98,63 +93,44 @@ def pasteable(command: str, environ: Mapping[str, str]) -> str:
 
 @contextmanager
 def running(environ: Mapping[str, str], *, logs: Path | None = None) -> Iterator[Running | None]:
-    """Run database, dashboard and a worker for as long as the block takes; leave nothing behind.
+    """Run the database, the dashboard and a worker for the duration of the block.
 
-    Args:
-        environ: of the programs, settings included.
-        logs: a folder for what they write; None: to our own output.
-
-    Yields:
-        What is running; None when a signal came before it was ready.
-
-    Raises:
-        SettingsError: the settings are at fault.
-        ConflictError: the dashboard's address is taken.
-        StartError: a program ended instead of becoming ready.
+    Output goes to files in ``logs`` if given. Yields None if a signal interrupts the startup.
     """
-    chosen = Settings.load(environ, require=("keys", "endpoint_keys", "secret_key"))
-    _check_free(chosen)
-    with StopSignal() as stop, database(chosen) as settings:
+    configured = Settings.load(environ, require=("keys", "endpoint_keys", "secret_key"))
+    _check_free(configured)
+    with StopSignal() as stop, database(configured) as settings:
         prepare(settings)
         if logs is not None:
             logs.mkdir(mode=0o700, parents=True, exist_ok=True)
         programs = [
-            Program(
-                name,
-                module_argv(f"fencepost.{name}"),
-                environ,
-                None if logs is None else logs / f"{name}.log",
-            )
+            Program(name, module_argv(f"fencepost.{name}"), environ, logs and logs / f"{name}.log")
             for name in ("dashboard", "worker")
         ]
         supervisor = Supervisor(programs, say=say)
         with ExitStack() as started:
             started.callback(_drain, supervisor, stop, settings)
-            at = Running(settings, supervisor, stop, logs, started.close)
-            yield at if _start(at) else None
+            services = Running(settings, supervisor, stop, logs, started.close)
+            yield services if _start(services) else None
 
 
 def _drain(supervisor: Supervisor, stop: StopSignal, settings: Settings) -> None:
-    say("Stopping; what is in flight may end. Again to leave at once.")
-    patience = settings.deadline_seconds + DRAIN_MARGIN
-    supervisor.stop(patience, is_urgent=lambda: stop.is_urgent)
+    say("Stopping; waiting for requests in flight. Press Ctrl-C again to exit immediately.")
+    timeout = settings.deadline_seconds + DRAIN_MARGIN
+    supervisor.stop(timeout, is_urgent=lambda: stop.is_urgent)
 
 
-def keep(at: Running, *, every: Callable[[], None] = lambda: None, pause: float = 0.25) -> None:
-    """Restart what dies, until a signal.
-
-    Args:
-        at: what is running.
-        every: called again and again in between.
-        pause: seconds between two calls.
-    """
-    while not at.stop.wait(pause):
-        at.supervisor.mend()
+def supervise(
+    services: Running, *, every: Callable[[], None] = lambda: None, pause: float = 0.25
+) -> None:
+    """Restart dead processes and call ``every`` each ``pause`` seconds, until a signal arrives."""
+    while not services.stop.wait(pause):
+        services.supervisor.mend()
         every()
 
 
 def _check_free(settings: Settings) -> None:
-    """Find a taken address before anything is started; a later one is the dashboard's to tell."""
+    """Fail before anything is started if the dashboard's address is in use."""
     bind = settings.bind
     family = socket.AF_INET6 if ":" in bind.host else socket.AF_INET
     with socket.socket(family) as probe:
@@ -168,22 +144,24 @@ def _check_free(settings: Settings) -> None:
             ) from error
 
 
-def _start(at: Running) -> bool:
-    """Wait for the dashboard's answer and the new worker's first sign; False: a signal came."""
+def _start(services: Running) -> bool:
+    """Start the dashboard and worker and wait until they are ready. Return False on a signal."""
     waited = 0.0
-    with open_connection(at.settings, "dashboard") as conn:
+    with open_connection(services.settings, "dashboard") as conn:
         before = {worker.worker_id for worker in read_workers(conn)}
-        at.supervisor.start()
-        while not (_answers(at.settings) and _is_working(conn, before)):
-            for name, status in at.supervisor.dead:
+        services.supervisor.start()
+        while not (_is_ready(services.settings) and _is_working(conn, before)):
+            for name, status in services.supervisor.dead:
                 why = (
-                    "its output above says why" if at.logs is None else f"see {at.logs}/{name}.log"
+                    "see its output above"
+                    if services.logs is None
+                    else f"see {services.logs}/{name}.log"
                 )
                 raise StartError(f"{name} {describe_exit(status)}; {why}")
-            if waited >= _PATIENCE:
-                raise StartError(f"dashboard and worker are not ready after {_PATIENCE:g} s")
-            waited += _LOOK_EVERY
-            if at.stop.wait(_LOOK_EVERY):
+            if waited >= _START_TIMEOUT:
+                raise StartError(f"dashboard and worker are not ready after {_START_TIMEOUT:g} s")
+            waited += _POLL_SECONDS
+            if services.stop.wait(_POLL_SECONDS):
                 return False
     return True
 
@@ -192,7 +170,7 @@ def _is_working(conn: Connection[Any], before: set[str]) -> bool:
     return any(worker.worker_id not in before for worker in read_workers(conn))
 
 
-def _answers(settings: Settings) -> bool:
+def _is_ready(settings: Settings) -> bool:
     """Ask the dashboard whether it is ready to serve."""
     host = base_url(settings).removeprefix("http://")
     connection = http.client.HTTPConnection(host, timeout=5)
@@ -200,9 +178,6 @@ def _answers(settings: Settings) -> bool:
         connection.request("GET", "/readyz")
         return connection.getresponse().status == http.client.OK
     return False
-
-
-# ``fencepost up``.
 
 
 @click.command(
@@ -214,51 +189,46 @@ def _answers(settings: Settings) -> bool:
     ),
 )
 def up_command() -> None:
-    """Run everything on this machine: database, dashboard and one worker.
+    """Run the database, the dashboard and a worker together.
 
-    The database is an embedded PostgreSQL in FENCEPOST_HOME, unless FENCEPOST_DATABASE_URL names
-    another; its schema is brought up to date first. Prints the dashboard's address, a link for
-    one login as admin and an API token. What dies is started again; Ctrl-C or SIGTERM stops
-    everything. Other commands work meanwhile in any shell with the same settings.
+    Uses an embedded PostgreSQL in FENCEPOST_HOME unless FENCEPOST_DATABASE_URL is set, and migrates
+    it first. Prints the dashboard's URL, a one-time admin login link and an API token.
+
+    Crashed processes are restarted; Ctrl-C or SIGTERM stops everything. You can run other commands
+    from any shell with the same settings.
     """
-    with running(os.environ) as at:
-        if at is None:
+    with running(os.environ) as services:
+        if services is None:
             return
-        print_access(at, token_name="up")  # noqa: S106 - its name, not its text
+        print_access(services, token_name="up")  # noqa: S106 - its name, not its text
         click.echo("Ctrl-C stops everything.")
-        keep(at)
-
-
-# ``fencepost worker``.
+        supervise(services)
 
 
 @click.command(
     "worker",
     cls=Command,
-    examples=(
-        "fencepost worker",
-        "fencepost worker --processes 2 --name eu-west",
-    ),
+    examples=("fencepost worker", "fencepost worker --processes 2 --name eu-west"),
 )
 @click.option(
     "--processes",
     type=click.IntRange(1, 64),
     default=1,
-    show_default=True,
-    help="Workers to run, each a process; one that dies is started again.",
+    help="Number of worker processes. With more than one, crashed workers are restarted.",
 )
 @click.option(
     "--transport",
     type=click.Choice(["requests", "curl"]),
-    help="What sends the requests; otherwise FENCEPOST_TRANSPORT.",
+    help="HTTP client. Default: FENCEPOST_TRANSPORT.",
 )
-@click.option("--name", help="In front of the random suffix of worker ids; otherwise the node's.")
+@click.option("--name", help="Prefix for worker ids. Default: the node name.")
 def worker_command(processes: int, transport: str | None, name: str | None) -> None:
-    """Run workers: they claim deliveries, send them and record what happened.
+    """Run workers that send deliveries.
 
-    The first SIGTERM or Ctrl-C lets what is in flight end and gives the rest back, the second
-    leaves at once: leases run out then, and another worker takes over. With several processes,
-    the n-th serves FENCEPOST_WORKER_BIND at that port plus n - 1.
+    On SIGTERM or Ctrl-C, workers finish the requests in flight and release their other leases. A
+    second signal exits immediately; other workers take over when the leases expire.
+
+    Multiple processes serve metrics on consecutive ports, starting at FENCEPOST_WORKER_BIND.
     """
     environ = dict(os.environ)
     if transport is not None:
@@ -266,10 +236,10 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
     settings = Settings.load(environ, require=("keys", "endpoint_keys"))
     argv = module_argv("fencepost.worker", *(() if name is None else ("--name", name)))
     if processes == 1:
-        os.execve(argv[0], argv, environ)  # noqa: S606 - no shell is the point
+        os.execve(argv[0], argv, environ)  # noqa: S606 - deliberately without a shell
     programs = [
-        Program(f"worker {place + 1}", argv, _numbered(environ, settings, place))
-        for place in range(processes)
+        Program(f"worker {index + 1}", argv, _numbered(environ, settings, index))
+        for index in range(processes)
     ]
     logs.set_format(settings.log_format)
     supervisor = Supervisor(programs, say=logging.getLogger(__name__).warning)
@@ -279,19 +249,16 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
             while not stop.wait(0.2):
                 supervisor.mend()
         finally:
-            patience = settings.deadline_seconds + DRAIN_MARGIN
-            supervisor.stop(patience, is_urgent=lambda: stop.is_urgent)
+            timeout = settings.deadline_seconds + DRAIN_MARGIN
+            supervisor.stop(timeout, is_urgent=lambda: stop.is_urgent)
 
 
-def _numbered(environ: Mapping[str, str], settings: Settings, place: int) -> dict[str, str]:
-    """Give each process an address of its own for its metrics."""
+def _numbered(environ: Mapping[str, str], settings: Settings, index: int) -> dict[str, str]:
+    """Return the environment for one worker process, with its own metrics port."""
     bind = settings.worker_bind
     if bind is None or bind.port == 0:
         return dict(environ)
-    return {**environ, "FENCEPOST_WORKER_BIND": str(replace(bind, port=bind.port + place))}
-
-
-# ``fencepost dashboard``.
+    return {**environ, "FENCEPOST_WORKER_BIND": str(replace(bind, port=bind.port + index))}
 
 
 @click.command(
@@ -300,31 +267,18 @@ def _numbered(environ: Mapping[str, str], settings: Settings, place: int) -> dic
     examples=("fencepost dashboard", "FENCEPOST_BIND=0.0.0.0:8080 fencepost dashboard"),
 )
 def dashboard_command() -> None:
-    """Run the dashboard and the HTTP API, on FENCEPOST_BIND.
+    """Run the dashboard and the HTTP API.
 
-    SIGTERM ends it in order: open requests are answered, live pages told to reconnect.
+    Listens on FENCEPOST_BIND. On SIGTERM, open requests finish and live pages reconnect.
     """
     argv = module_argv("fencepost.dashboard")
-    os.execv(argv[0], argv)  # noqa: S606 - no shell is the point
+    os.execv(argv[0], argv)  # noqa: S606 - deliberately without a shell
 
 
-# The way in that ``up`` and ``demo`` print: an admin, a link for one login, a token.
-
-ADMIN: Final = "admin"
-_LIFE_OF_TOKEN: Final = timedelta(days=1)
-
-
-def print_access(at: Running, *, token_name: str) -> str:
-    """Print where the dashboard is and how to get in; give the API token.
-
-    The token of an earlier run ends: it was printed to a terminal that is gone.
-
-    Args:
-        at: what is running.
-        token_name: what the token is called.
-    """
+def print_access(services: Running, *, token_name: str) -> None:
+    """Print the dashboard's URL, a login link and an API token, revoking the last run's token."""
     who = actor()
-    with open_connection(at.settings, "dashboard") as conn, conn.transaction():
+    with open_connection(services.settings, "dashboard") as conn, conn.transaction():
         try:
             admin = find_user(conn, ADMIN)
         except NotFoundError:
@@ -333,15 +287,11 @@ def print_access(at: Running, *, token_name: str) -> str:
         for old in list_tokens(conn):
             if old.name == token_name and old.revoked_at is None:
                 revoke_token(conn, old.id, actor=who)
-        _, token = create_token(conn, token_name, role="admin", life=_LIFE_OF_TOKEN, actor=who)
+        _, token = create_token(conn, token_name, role="admin", life=_TOKEN_LIFETIME, actor=who)
     life = format_duration(LINK_LIFE.total_seconds() * 1000)
-    click.echo(f"Dashboard  {at.url}")
-    click.echo(f"Log in     {at.url}/login/{link}  (once, within {life})")
+    click.echo(f"Dashboard  {services.url}")
+    click.echo(f"Log in     {services.url}/login/{link}  (once, within {life})")
     click.echo(f"API token  {token}  (for a day)")
-    return token
-
-
-# ``fencepost units``.
 
 
 @click.command(
@@ -353,17 +303,17 @@ def print_access(at: Running, *, token_name: str) -> str:
     "--root",
     type=click.Path(file_okay=False, path_type=Path),
     default="/",
-    help="Write below this folder, for a package or an image.",
+    help="Install under this directory, for building a package or an image.",
 )
 def units_command(root: Path) -> None:
-    """Write the systemd units of worker, dashboard and migration.
+    """Install the systemd units for the worker, dashboard and migration.
 
-    They run this installation of Fencepost as the user fencepost, whom systemd-sysusers creates.
-    Prints what it writes, and replaces what an earlier release wrote.
+    The units run this installation as the user fencepost, which systemd-sysusers creates.
+    Overwrites the units of an earlier release and prints each path.
     """
     program = Path(sysconfig.get_path("scripts")) / "fencepost"
     for unit in sorted(resource("deploy/systemd").iterdir()):
-        place = (
+        target = (
             "etc/sysusers.d/fencepost.conf"
             if unit.suffix == ".sysusers"
             else f"etc/systemd/system/{unit.name}"
@@ -372,8 +322,8 @@ def units_command(root: Path) -> None:
             "/opt/fencepost/bin/fencepost", str(program)
         )
         try:
-            (root / place).parent.mkdir(parents=True, exist_ok=True)
-            (root / place).write_text(text, encoding="utf-8")
+            (root / target).parent.mkdir(parents=True, exist_ok=True)
+            (root / target).write_text(text, encoding="utf-8")
         except OSError as error:
-            raise SettingsError(f"cannot write {root / place}: {error.strerror}") from None
-        click.echo(root / place)
+            raise SettingsError(f"cannot write {root / target}: {error.strerror}") from None
+        click.echo(root / target)

@@ -1,4 +1,4 @@
-"""What a command works with: the settings, and a connection to the database."""
+"""Settings and database connections for commands."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from fencepost.store.keys import KeyShelf
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """An open connection, acting for the person at the terminal, inside one transaction."""
+    """A command's database connection, with its settings and role."""
 
     conn: Connection[Any]
     settings: Settings
@@ -31,7 +31,7 @@ class Session:
 
     @property
     def endpoint_keyring(self) -> Keyring:
-        """The keys that seal what belongs to endpoints."""
+        """The keyring for endpoint URLs, headers and signing secrets."""
         return self.settings.endpoint_keyring(KeyShelf(self.settings, self.role))
 
 
@@ -39,30 +39,20 @@ class Session:
 def session(
     *, require: Collection[str] = (), role: Role = "dashboard", is_snapshot: bool = False
 ) -> Iterator[Session]:
-    """Open a transaction: committed when the block ends well, else rolled back.
-
-    An embedded database that nobody runs is started for as long as it takes.
-
-    Args:
-        require: the keys of ``Settings.load`` that the command cannot do without.
-        role: whose rights it needs.
-        is_snapshot: several reads see one moment.
-
-    Raises:
-        SettingsError: the settings are at fault; a line each.
-        NotFoundError: there is no database yet.
-        DatabaseUnavailableError: it does not answer.
-    """
-    with connected(require=require, role=role) as one:
+    """Like ``connected``, in one transaction. With ``is_snapshot``, all reads are consistent."""
+    with connected(require=require, role=role) as current:
         if is_snapshot:
-            one.conn.isolation_level = IsolationLevel.REPEATABLE_READ
-        with one.conn.transaction():
-            yield one
+            current.conn.isolation_level = IsolationLevel.REPEATABLE_READ
+        with current.conn.transaction():
+            yield current
 
 
 @contextmanager
 def connected(*, require: Collection[str] = (), role: Role = "dashboard") -> Iterator[Session]:
-    """Open a connection in autocommit, for commands of several transactions."""
+    """Load the settings, including those in ``require``, and connect in autocommit mode.
+
+    An embedded database that is not running is started for the duration of the block.
+    """
     settings = Settings.load(require=require)
     if settings.is_embedded and not has_database(settings.home):
         raise NotFoundError(
@@ -70,20 +60,15 @@ def connected(*, require: Collection[str] = (), role: Role = "dashboard") -> Ite
             " (or set FENCEPOST_HOME or FENCEPOST_DATABASE_URL)"
         )
     with (
-        database(settings) as answering,
+        database(settings) as resolved,
         errors_as_ours(),
-        open_connection(answering, role) as conn,
+        open_connection(resolved, role) as conn,
     ):
-        yield Session(conn, answering, role)
+        yield Session(conn, resolved, role)
 
 
 def open_connection(settings: Settings, role: Role) -> Connection[Any]:
-    """Open a connection in autocommit, with the rights of a role.
-
-    Args:
-        settings: of a database that answers.
-        role: whose rights.
-    """
+    """Connect to a running database as ``role``, in autocommit mode."""
     if settings.database_url is None:
         raise ValueError("a session needs a database URL")
     logs.set_format(settings.log_format)
@@ -91,7 +76,7 @@ def open_connection(settings: Settings, role: Role) -> Connection[Any]:
 
 
 def actor() -> str:
-    """Name the person at the terminal, as the operators' log shows them."""
+    """Return the current user's name for the audit log."""
     try:
         return f"cli {getpass.getuser()}"
     except (KeyError, OSError):  # a container's user without a name

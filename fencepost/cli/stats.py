@@ -1,4 +1,4 @@
-"""``fencepost stats``."""
+"""``fencepost stats``: counts and latency percentiles for a time range."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _COUNTS: Final = {
     "lease expiries": "lease_expiries",
     "fenced writes": "fenced",
 }
-"""How they are shown, and what they are called."""
+"""Maps each printed label to its attribute."""
 
 
 @click.command(
@@ -37,41 +37,44 @@ _COUNTS: Final = {
     cls=Command,
     examples=("fencepost stats", "fencepost stats --subscription shop --from -1h --json"),
 )
-@click.option("--subscription", metavar="S", help="Name or id; otherwise all.")
-@click.option("--from", "since", metavar="T", help="Otherwise 24 hours before the end.")
-@click.option("--to", "until", metavar="T", help="Otherwise now.")
+@click.option("--subscription", metavar="NAME|ID", help="Filter by subscription.")
+@click.option("--from", "since", metavar="TIME", help="Start. Default: 24 hours before the end.")
+@click.option("--to", "until", metavar="TIME", help="End. Default: now.")
 @json_option
 def stats_command(
     subscription: str | None, since: str | None, until: str | None, *, as_json: bool
 ) -> None:
-    """Count what happened in a window of time, and say how long each stretch took."""
+    """Show counts, latencies and retry rates.
+
+    TIME is absolute (2026-11-30T16:00Z) or relative to now (-15m, -24h, -7d).
+    """
     bounds = {"from": since, "to": until}
     try:
         window = DeliveryFilter.from_params({name: [t] for name, t in bounds.items() if t})
     except InvalidInputError as error:
         raise click.BadParameter(str(error), param_hint=f"--{error.field}") from error
-    with session(is_snapshot=True) as at:
-        sub = None if subscription is None else find_subscription(at.conn, subscription).id
-        found = read_stats(at.conn, sub=sub, since=window.since, until=window.until)
+    with session(is_snapshot=True) as db:
+        sub = None if subscription is None else find_subscription(db.conn, subscription).id
+        stats = read_stats(db.conn, sub=sub, since=window.since, until=window.until)
     if as_json:
-        print_json(stats_json(found))
+        print_json(stats_json(stats))
     else:
-        _print(found)
+        _print(stats)
 
 
-def _print(found: Stats) -> None:
-    standing = ", ".join(f"{count} {state}" for state, count in found.states.items() if count)
-    figures = found.figures
+def _print(stats: Stats) -> None:
+    states = ", ".join(f"{count} {state}" for state, count in stats.states.items() if count)
+    figures = stats.figures
     reasons = ", ".join(f"{count} {reason}" for reason, count in figures.dead_by_reason.items())
     print_facts(
         {
-            "from": found.window.since,
-            "to": found.window.until,
-            "as of": found.as_of,
-            "deliveries": f"{found.received} ({standing})" if standing else found.received,
+            "from": stats.window.since,
+            "to": stats.window.until,
+            "as of": stats.as_of,
+            "deliveries": f"{stats.received} ({states})" if states else stats.received,
             "retry rate": _percent(figures.retry_rate),
             "first try": _percent(figures.first_try_rate),
-            **{shown: getattr(figures, name) for shown, name in _COUNTS.items()},
+            **{label: getattr(figures, name) for label, name in _COUNTS.items()},
             "dead letters": reasons or None,
         }
     )
@@ -79,7 +82,7 @@ def _print(found: Stats) -> None:
         waits = [
             replace(one, kind=f"waiting for {one.kind}")
             for one in figures.waits()
-            if one.kind != WaitedFor.PAUSED  # held, and there already
+            if one.kind != WaitedFor.PAUSED  # already listed as "held"
         ]
         click.echo()
         print_table(

@@ -1,4 +1,4 @@
-"""``fencepost subscription``: who receives what, and where."""
+"""``fencepost subscription``: manage subscriptions and their signing secrets."""
 
 from __future__ import annotations
 
@@ -12,7 +12,15 @@ import click
 
 from fencepost.cli.root import Group
 from fencepost.cli.session import Session, actor, session
-from fencepost.cli.terminal import confirm, json_option, print_facts, print_json, print_table, say
+from fencepost.cli.terminal import (
+    confirm,
+    json_option,
+    print_facts,
+    print_json,
+    print_table,
+    say,
+    yes_option,
+)
 from fencepost.deliveries import retry
 from fencepost.deliveries.models import Subscription
 from fencepost.errors import ConflictError, SettingsError
@@ -31,7 +39,10 @@ _WHICH = click.argument("which", metavar="SUBSCRIPTION")
 
 @click.group("subscription", cls=Group)
 def subscription_command() -> None:
-    """Say who receives what, and where. SUBSCRIPTION is a name or an id."""
+    """Manage subscriptions: which URL receives which events.
+
+    Commands that take a SUBSCRIPTION accept its name or its id.
+    """
 
 
 @subscription_command.command(
@@ -49,37 +60,39 @@ def subscription_command() -> None:
     "event_types",
     multiple=True,
     metavar="GLOB",
-    help="What it receives, as in invoice.*; repeatable; otherwise everything.",
+    help="Event types to send, such as 'invoice.*'. Repeatable. Default: all.",
 )
 @click.option(
     "--signature-scheme",
     type=click.Choice(signing.SCHEMES),
-    help="How requests are signed; otherwise by Standard Webhooks.",
+    help="How requests are signed. Default: Standard Webhooks.",
 )
-@click.option("--signature-header", metavar="NAME", help="For the schemes that have a choice.")
+@click.option("--signature-header", metavar="NAME", help="Header name, if the scheme allows one.")
 @click.option(
     "--header",
     "headers",
     multiple=True,
     metavar="'NAME: VALUE'|@FILE",
-    help="Sent with every request; repeatable. Secret values belong in a file of such lines.",
+    help="Header to send with every request. Repeatable. Put secrets in a file, one per line.",
 )
-@click.option(
-    "--secret-file", type=click.File("rb"), help="The secret that receivers already have."
-)
-@click.option("--max-attempts", type=int, help="Before the dead letter queue.")
-@click.option("--backoff-base-seconds", type=float, help="The delay after the first failure.")
-@click.option("--backoff-cap-seconds", type=float, help="The longest delay.")
+@click.option("--secret-file", type=click.File("rb"), help="Use the signing secret in this file.")
+@click.option("--max-attempts", type=int, help="Attempts before a delivery goes to the DLQ.")
+@click.option("--backoff-base-seconds", type=float, help="Delay after the first failure.")
+@click.option("--backoff-cap-seconds", type=float, help="Maximum delay between attempts.")
 @click.option(
     "--retry-preset",
     type=click.Choice(list(retry.PRESETS)),
-    help="A known schedule; three-days unless attempts or delays are given.",
+    help="Named retry schedule. Default: three-days, unless you set attempts or delays.",
 )
 @click.option(
-    "--retry-status", "retry_statuses", type=int, multiple=True, help="Try again on it, too."
+    "--retry-status", "retry_statuses", type=int, multiple=True, help="Extra HTTP status to retry."
 )
 @click.option(
-    "--no-retry-status", "no_retry_statuses", type=int, multiple=True, help="Give up on it."
+    "--no-retry-status",
+    "no_retry_statuses",
+    type=int,
+    multiple=True,
+    help="HTTP status not to retry.",
 )
 @click.option(
     "--if-missing",
@@ -93,23 +106,25 @@ def add(
     secret_file: BinaryIO | None,
     if_missing: bool,
     as_json: bool,
-    **given: Any,  # noqa: ANN401 - options
+    **options: Any,  # noqa: ANN401 - options
 ) -> None:
-    """Add a subscription: URL receives the events published from now on.
+    """Add a subscription.
 
-    Prints its signing secret, which is not shown again. A second subscription with the same name
-    and URL is refused.
+    URL receives the events published from now on. The signing secret is printed only once. A second
+    subscription with the same name and URL is rejected.
+
+    --retry-status and --no-retry-status are repeatable.
     """
-    fields = {name: value for name, value in given.items() if value not in (None, ())}
+    fields = {name: value for name, value in options.items() if value not in (None, ())}
     fields |= {name: list(value) for name, value in fields.items() if isinstance(value, tuple)}
     if headers:
         fields["headers"] = _headers(headers)
     if secret_file is not None:
         fields["secret"] = _decode(secret_file.read(), "--secret-file").strip()
-    with session(require=("endpoint_keys",)) as at:
-        spec = read_spec(fields, at.settings.endpoint_rules)
-        keyring = at.endpoint_keyring
-        if (existing := store.find_duplicate(at.conn, keyring, spec)) is not None:
+    with session(require=("endpoint_keys",)) as db:
+        spec = read_spec(fields, db.settings.endpoint_rules)
+        keyring = db.endpoint_keyring
+        if (existing := store.find_duplicate(db.conn, keyring, spec)) is not None:
             if not if_missing:
                 raise ConflictError(
                     f"{existing.name!r} already exists with this URL; a second one would send"
@@ -118,7 +133,7 @@ def add(
                 )
             _print_existing(existing, as_json=as_json)
             return
-        added, secret = store.add_subscription(at.conn, keyring, spec, actor=actor())
+        added, secret = store.add_subscription(db.conn, keyring, spec, actor=actor())
     if as_json:
         print_json(new_secret_json(added, secret))
     else:
@@ -141,16 +156,16 @@ def _decode(data: bytes, option: str) -> str:
         raise click.BadParameter(str(error), param_hint=option) from None
 
 
-def _headers(given: tuple[str, ...]) -> Mapping[str, str]:
+def _headers(options: tuple[str, ...]) -> Mapping[str, str]:
     lines: list[str] = []
-    for text in given:
+    for text in options:
         if text.startswith("@"):
             try:
-                found = _decode(Path(text[1:]).read_bytes(), "--header")
+                content = _decode(Path(text[1:]).read_bytes(), "--header")
             except (OSError, ValueError) as error:
                 message = f"cannot read {text[1:]}"
                 raise click.BadParameter(message, param_hint="--header") from error
-            lines += [line for line in found.split("\n") if line.strip()]
+            lines += [line for line in content.split("\n") if line.strip()]
         else:
             lines.append(text)
     headers: dict[str, str] = {}
@@ -166,91 +181,90 @@ def _headers(given: tuple[str, ...]) -> Mapping[str, str]:
 @subscription_command.command(
     "list", examples=("fencepost subscription list", "fencepost subscription list --json")
 )
-@click.option("--removed", "with_removed", is_flag=True, help="Those that were removed, too.")
+@click.option("--removed", "with_removed", is_flag=True, help="Include removed subscriptions.")
 @json_option
 def list_(*, with_removed: bool, as_json: bool) -> None:
-    """List subscriptions, the newest first."""
-    with session() as at:
-        found = list(_all(at, with_removed=with_removed))
+    """List subscriptions, newest first."""
+    with session() as db:
+        subs = _all(db, with_removed=with_removed)
     if as_json:
-        print_json({"data": [subscription_json(one) for one in found], "next": None, "prev": None})
+        print_json({"data": [subscription_json(sub) for sub in subs], "next": None, "prev": None})
         return
     print_table(
         ("name", "state", "event types", "url", "id"),
-        [(one.name, _state(one), one.event_types, one.endpoint_masked, one.id) for one in found],
+        [(sub.name, _state(sub), sub.event_types, sub.endpoint_masked, sub.id) for sub in subs],
     )
 
 
-def _all(at: Session, *, with_removed: bool) -> list[Subscription]:
-    found: list[Subscription] = []
-    page = store.list_subscriptions(at.conn, limit=200, with_removed=with_removed)
-    found += page.rows
+def _all(db: Session, *, with_removed: bool) -> list[Subscription]:
+    page = store.list_subscriptions(db.conn, limit=200, with_removed=with_removed)
+    subs = list(page.rows)
     while page.next is not None:
         page = store.list_subscriptions(
-            at.conn, limit=200, after=page.next, with_removed=with_removed
+            db.conn, limit=200, after=page.next, with_removed=with_removed
         )
-        found += page.rows
-    return found
+        subs += page.rows
+    return subs
 
 
-def _state(one: Subscription) -> str:
-    return "removed" if one.removed_at is not None else one.state
+def _state(sub: Subscription) -> str:
+    return "removed" if sub.removed_at is not None else sub.state
 
 
 @subscription_command.command("show", examples=("fencepost subscription show shop",))
 @_WHICH
 @json_option
 def show(which: str, *, as_json: bool) -> None:
-    """Show a subscription, and where its deliveries stand.
+    """Show a subscription and its delivery counts.
 
-    Its URL is whole to whoever has the keys (FENCEPOST_ENDPOINT_KEYS), and masked to others.
+    The URL is masked unless FENCEPOST_ENDPOINT_KEYS can decrypt it.
     """
-    with session(is_snapshot=True) as at:
-        found = store.find_subscription(at.conn, which)
-        counts = count_by_state(at.conn, found.id)
-        url = _whole_url(at, found.id)
+    with session(is_snapshot=True) as db:
+        sub = store.find_subscription(db.conn, which)
+        counts = count_by_state(db.conn, sub.id)
+        url = _unmasked_url(db, sub.id)
     if as_json:
         deliveries = {state.value: count for state, count in counts.items()}
-        print_json({**subscription_json(found, url=url), "deliveries": deliveries})
+        print_json({**subscription_json(sub, url=url), "deliveries": deliveries})
         return
-    shown = subscription_json(found, url=url) | {
-        "headers": found.header_names or None,
-        "created_at": found.created_at,
-        "removed_at": found.removed_at,
+    facts = subscription_json(sub, url=url) | {
+        "headers": sub.header_names or None,
+        "created_at": sub.created_at,
+        "removed_at": sub.removed_at,
     }
-    print_facts({name.replace("_", " "): value for name, value in shown.items()})
-    standing = (f"{count} {state}" for state, count in counts.items() if count)
-    click.echo(f"deliveries: {', '.join(standing) or 'none'}")
+    print_facts({name.replace("_", " "): value for name, value in facts.items()})
+    states = (f"{count} {state}" for state, count in counts.items() if count)
+    click.echo(f"deliveries: {', '.join(states) or 'none'}")
 
 
-def _whole_url(at: Session, subscription_id: UUID) -> str | None:
+def _unmasked_url(db: Session, subscription_id: UUID) -> str | None:
     try:
-        keyring = at.endpoint_keyring
+        keyring = db.endpoint_keyring
     except SettingsError:
         return None
-    return open_urls(at.conn, keyring, [subscription_id]).get(subscription_id)
+    return open_urls(db.conn, keyring, [subscription_id]).get(subscription_id)
 
 
 @subscription_command.command(
-    "pause", examples=("fencepost subscription pause shop --reason 'moving house'",)
+    "pause", examples=("fencepost subscription pause shop --reason maintenance",)
 )
 @_WHICH
-@click.option("--reason", metavar="TEXT", help="Shown to everybody.")
+@click.option("--reason", metavar="TEXT", help="Reason for the pause, visible to all users.")
 def pause(which: str, reason: str | None) -> None:
-    """Hold a subscription's deliveries until it is resumed; nothing is lost."""
-    with session() as at:
-        found = store.find_subscription(at.conn, which)
-        paused = store.pause_subscription(at.conn, found.id, reason=reason, actor=actor())
+    """Hold a subscription's deliveries until it is resumed."""
+    with session() as db:
+        sub = store.find_subscription(db.conn, which)
+        paused = store.pause_subscription(db.conn, sub.id, reason=reason, actor=actor())
     click.echo(f"{paused.name} is paused: {paused.paused_reason}. Its deliveries are held.")
 
 
 @subscription_command.command("resume", examples=("fencepost subscription resume shop",))
 @_WHICH
 def resume(which: str) -> None:
-    """Send a paused subscription's held deliveries, and the new ones again."""
-    with session() as at:
-        found = store.find_subscription(at.conn, which)
-        resumed = store.resume_subscription(at.conn, found.id, actor=actor())
+    """Resume a subscription and send its held deliveries."""
+    with session() as db:
+        sub = store.find_subscription(db.conn, which)
+        resumed = store.resume_subscription(db.conn, sub.id, actor=actor())
     click.echo(f"{resumed.name} is active.")
 
 
@@ -266,16 +280,18 @@ def resume(which: str) -> None:
     "--overlap-hours",
     type=click.FloatRange(0, 720),
     default=signing.OVERLAP.total_seconds() / 3600,
-    show_default=True,
-    help="For so long the old secret signs beside the new one.",
+    help="How long the old secret stays valid.",
 )
 @json_option
 def rotate(which: str, overlap_hours: float, *, as_json: bool) -> None:
-    """Make a new signing secret and print it; it is not shown again."""
-    with session(require=("endpoint_keys",)) as at:
-        found = store.find_subscription(at.conn, which)
-        keyring, overlap = at.endpoint_keyring, timedelta(hours=overlap_hours)
-        rotated, secret = rotate_secret(at.conn, keyring, found.id, overlap=overlap, actor=actor())
+    """Create a new signing secret and print it once.
+
+    During the overlap, requests are signed with both the old and the new secret.
+    """
+    with session(require=("endpoint_keys",)) as db:
+        sub = store.find_subscription(db.conn, which)
+        keyring, overlap = db.endpoint_keyring, timedelta(hours=overlap_hours)
+        rotated, secret = rotate_secret(db.conn, keyring, sub.id, overlap=overlap, actor=actor())
     if as_json:
         print_json(new_secret_json(rotated, secret))
     else:
@@ -287,25 +303,25 @@ def rotate(which: str, overlap_hours: float, *, as_json: bool) -> None:
 )
 @_WHICH
 def revoke(which: str) -> None:
-    """End every signing secret but the newest at once."""
-    with session() as at:
-        found = store.find_subscription(at.conn, which)
-        ended = revoke_secret(at.conn, found.id, actor=actor())
-    click.echo(f"{ended} older secret{'' if ended == 1 else 's'} of {found.name} ended.")
+    """Immediately revoke all signing secrets but the newest."""
+    with session() as db:
+        sub = store.find_subscription(db.conn, which)
+        ended = revoke_secret(db.conn, sub.id, actor=actor())
+    click.echo(f"Revoked {ended} older secret{'' if ended == 1 else 's'} of {sub.name}.")
 
 
 @subscription_command.command("test", examples=("fencepost subscription test shop",))
 @_WHICH
 @json_option
 def test(which: str, *, as_json: bool) -> None:
-    """Publish a fencepost.test event to this subscription alone, and print its id.
+    """Send a test event to one subscription.
 
-    A worker sends it like any other: see what came of it with `fencepost event show ID`.
+    Publishes a fencepost.test event and prints its id. See the result with `fencepost event show`.
     """
-    with session(require=("keys",)) as at:
-        found = store.find_subscription(at.conn, which)
-        producer = Producer.of(at.settings)
-        event_id = publish_test(at.conn, found.id, producer=producer, actor=actor())
+    with session(require=("keys",)) as db:
+        sub = store.find_subscription(db.conn, which)
+        producer = Producer.of(db.settings)
+        event_id = publish_test(db.conn, sub.id, producer=producer, actor=actor())
     if as_json:
         print_json({"id": str(event_id)})
     else:
@@ -314,11 +330,14 @@ def test(which: str, *, as_json: bool) -> None:
 
 @subscription_command.command("remove", examples=("fencepost subscription remove shop --yes",))
 @_WHICH
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@yes_option
 def remove(which: str, *, yes: bool) -> None:
-    """Remove a subscription. What still waits for it goes to the DLQ; its history stays."""
-    with session() as at:
-        found = store.find_subscription(at.conn, which)
-        confirm(f"remove it ({found.endpoint_masked})", found.name, yes=yes)
-        removed = store.remove_subscription(at.conn, found.id, actor=actor())
+    """Remove a subscription.
+
+    Its pending deliveries go to the DLQ, and its history is kept.
+    """
+    with session() as db:
+        sub = store.find_subscription(db.conn, which)
+        confirm(f"remove it ({sub.endpoint_masked})", sub.name, yes=yes)
+        removed = store.remove_subscription(db.conn, sub.id, actor=actor())
     click.echo(f"{removed.name} is removed.")

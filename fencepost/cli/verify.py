@@ -1,4 +1,4 @@
-"""``fencepost verify``."""
+"""``fencepost verify``: check the stored data against the invariants."""
 
 from __future__ import annotations
 
@@ -19,14 +19,9 @@ from fencepost.store.schema import check_revision
 from fencepost.store.verify import RULES, Verified, verify
 from fencepost.text import format_moment
 
-_SAMPLE: Final = 200_000
-"""Of more deliveries, or events, about so many are judged: within seconds, not minutes."""
-
-_PRINTED: Final = 10
-"""Offending rows of a rule; ``--json`` has more of them."""
-
-_REST: Final = 0.5
-"""After each statement, of the time that it took: what is live has its turn."""
+_SAMPLE: Final = 200_000  # larger tables are sampled, so a run takes seconds
+_PRINTED: Final = 10  # violations printed per rule; --json has more
+_REST: Final = 0.5  # pause after each statement, as a fraction of its duration
 
 
 @click.command(
@@ -36,25 +31,26 @@ _REST: Final = 0.5
 )
 @click.option(
     "--since",
-    metavar="T",
-    help="Only what was made or has moved since T: 2026-11-30T16:00Z, or -15m, -24h, -7d.",
+    metavar="TIME",
+    help="Check only rows created or changed since TIME: 2026-11-30T16:00Z, -15m or -7d.",
 )
 @click.option(
     "--all",
     "wants_all",
     is_flag=True,
-    help=f"Every delivery and event, also when there are more than {_SAMPLE:,} of them.",
+    help=f"Check every delivery and event instead of a sample of about {_SAMPLE:,}.",
 )
 @json_option
 @click.pass_context
 def verify_command(
     ctx: click.Context, *, since: str | None, wants_all: bool, as_json: bool
 ) -> None:
-    """Check that nothing was lost, and nothing written by a stale worker.
+    """Check that nothing was lost or written by a stale worker.
 
-    Compares deliveries, their trails and their events by rules that hold whatever happened. It
-    changes nothing and can run beside workers: it reads a little at a time, and rests in between.
-    Of very many it judges a sample, and says so. Exit status 1 when a rule does not hold.
+    Checks deliveries, trails and events against the invariants. It only reads, in small throttled
+    batches, so it is safe to run in production. Large databases are sampled by default.
+
+    Exits with 1 if an invariant is violated.
     """
     if since is not None and wants_all:
         raise click.UsageError("--since and --all exclude each other", ctx)
@@ -63,57 +59,57 @@ def verify_command(
     except InvalidInputError as error:
         raise click.BadParameter(str(error), param_hint="--since") from error
     pause = threading.Event()
-    with connected() as at:
-        check_revision(at.conn)
-        start = read_clock(at.conn) - bound if isinstance(bound, timedelta) else bound
-        found = verify(
-            at.conn,
+    with connected() as db:
+        check_revision(db.conn)
+        start = read_clock(db.conn) - bound if isinstance(bound, timedelta) else bound
+        result = verify(
+            db.conn,
             since=start,
             most=None if wants_all else _SAMPLE,
-            watch=lambda what, total: progress(f"Judging {what}", total),
+            watch=lambda what, total: progress(f"Checking {what}", total),
             rest=lambda took: pause.wait(_REST * took),
         )
     if as_json:
-        print_json(_as_json(found, start))
+        print_json(_as_json(result, start))
     else:
-        _print(found)
-        click.echo(_coverage(found, start))
-    if found.broken:
+        _print(result)
+        click.echo(_coverage(result, start))
+    if result.broken:
         ctx.exit(FAILED)
 
 
-def _print(found: Verified) -> None:
+def _print(result: Verified) -> None:
     width = max(map(len, RULES))
     for rule in RULES.values():
-        broken = found.broken[rule.name]
+        broken = result.broken[rule.name]
         click.echo(f"{'broken' if broken else 'ok':<6}  {rule.name:<{width}}  {rule.says}")
-        for row in found.rows.get(rule.name, ())[:_PRINTED]:
+        for row in result.rows.get(rule.name, ())[:_PRINTED]:
             click.echo(" " * 8 + "  ".join(f"{name} {cell(value)}" for name, value in row.items()))
         if broken > _PRINTED:
             click.echo(" " * 8 + f"and {broken - _PRINTED:,} more")
 
 
-def _coverage(found: Verified, since: datetime | None) -> str:
-    counts = " and ".join(f"{found.judged[what]:,} {what}" for what in found.there)
+def _coverage(result: Verified, since: datetime | None) -> str:
+    counts = " and ".join(f"{result.judged[what]:,} {what}" for what in result.there)
     if since is not None:
-        return f"Judged {counts} that were made or have moved since {format_moment(since)}."
-    if found.coverage == "all":
-        return f"Judged all {counts}."
-    there = " and ".join(f"{count:,}" for count in found.there.values())
-    return f"Judged a sample of {counts}, out of about {there}; --all judges each."
+        return f"Checked {counts} created or changed since {format_moment(since)}."
+    if result.coverage == "all":
+        return f"Checked all {counts}."
+    totals = " and ".join(f"{count:,}" for count in result.there.values())
+    return f"Checked a sample of {counts}, out of about {totals}; --all checks everything."
 
 
-def _as_json(found: Verified, since: datetime | None) -> dict[str, object]:
+def _as_json(result: Verified, since: datetime | None) -> dict[str, object]:
     return {
-        "coverage": found.coverage,
+        "coverage": result.coverage,
         "since": objects.moment(since),
-        "judged": {what: found.judged[what] for what in found.there},
+        "judged": {what: result.judged[what] for what in result.there},
         "rules": [
             {
                 "rule": rule.name,
                 "says": rule.says,
-                "broken": found.broken[rule.name],
-                "rows": found.rows.get(rule.name, []),
+                "broken": result.broken[rule.name],
+                "rows": result.rows.get(rule.name, []),
             }
             for rule in RULES.values()
         ],

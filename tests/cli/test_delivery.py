@@ -32,7 +32,7 @@ def test_show_tells_the_story_line_by_line(fencepost: Commands, stage: Stage) ->
     assert "DELIVERED after 2 attempts" in printed
     received = r"^received +\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}Z$"
     assert re.search(received, printed, re.MULTILINE)
-    assert "in all: " in printed
+    assert " total: " in printed
     assert re.search(r"^why +shop answered 200 on attempt 2", printed, re.MULTILINE)
     assert "- Attempt 1 ended with HTTP 503." in printed
 
@@ -129,7 +129,7 @@ def test_replay_and_discard(fencepost: Commands, stage: Stage) -> None:
     assert again["state"] == "RETRIED"
     assert "mended" in fencepost.run("delivery", "show", found).stdout
     given_up = fencepost.run("delivery", "discard", found, "--reason", "too late")
-    assert "is given up" in given_up.stdout
+    assert "is discarded" in given_up.stdout
     shown = fencepost.json("delivery", "show", found)
     assert shown["state"] == "DLQ"
     assert shown["discarded_at"] is not None

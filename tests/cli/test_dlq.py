@@ -65,7 +65,7 @@ def test_a_replay_sends_again_what_matches_and_nothing_else(
     stage.dead(shop.id, 5)
     stage.dead(other.id, 2)
     done = fencepost.run("dlq", "replay", "--subscription", "shop", "--yes", "--reason", "mended")
-    assert "DONE, 5 sent again, 0 passed over, 0 to go" in done.stdout
+    assert "DONE, 5 sent again, 0 skipped, 0 to go" in done.stdout
     assert "5 dead letters match" in done.stderr
     assert "Sending again: 5 of 5" in done.stderr
     assert counts(stage) == {"RETRIED": 5, "DLQ": 2}

@@ -81,7 +81,7 @@ def test_a_guard_that_is_off_is_a_problem_with_its_mend(
 ) -> None:
     owner.execute("ALTER TABLE webhook_deliveries ENABLE TRIGGER webhook_deliveries_legal_move")
     (found,) = findings(fencepost, allow_networks=None)
-    mend = found.split("To mend it: ")[1]
+    mend = found.split("Fix: ")[1]
     owner.execute(mend)
     assert findings(fencepost, allow_networks=None) == []
 
@@ -101,7 +101,7 @@ def test_what_waits_too_long(fencepost: Commands, owner: Connection[Any]) -> Non
     )
     found = findings(fencepost, allow_networks=None)
     assert any(line.startswith("problem  outbox: an event has waited 5 m") for line in found)
-    assert any(line.startswith("problem  leases: one ran out 2 h 00 m ago") for line in found)
+    assert any(line.startswith("problem  leases: a lease expired 2 h 00 m ago") for line in found)
 
 
 @pytest.mark.usefixtures("healthy")
@@ -114,7 +114,7 @@ def test_keys_that_do_not_open_what_is_stored(fencepost: Commands, owner: Connec
     )
     found = findings(fencepost, allow_networks=None)
     assert any("keys that are not set: k-lost" in line for line in found)
-    assert any("the URL of subscription orders cannot be opened" in line for line in found)
+    assert any("the URL of subscription orders cannot be decrypted" in line for line in found)
 
 
 def test_a_database_that_is_away_is_the_finding(fencepost: Commands) -> None:
@@ -165,7 +165,7 @@ def test_a_transaction_that_stays_open(
     for (grantor,) in owner.execute(granted, (right,)).fetchall():
         owner.execute(revoke.format(sql.Identifier(right), sql.Identifier(grantor)))
     (found,) = findings(fencepost, allow_networks=None)
-    owner.execute(found.split("To mend it: ")[1])
+    owner.execute(found.split("Fix: ")[1])
     assert findings(fencepost, allow_networks=None) == []
 
 

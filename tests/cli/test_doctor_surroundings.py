@@ -51,7 +51,7 @@ def test_dead_rows_and_what_they_leave_behind_have_their_mends(
     assert swollen
     for found in swollen:
         assert "the index public.webhook_outbox_" in found
-        mend = found.rpartition("To mend it: ")[2]
+        mend = found.rpartition("Fix: ")[2]
         assert mend.startswith("REINDEX INDEX CONCURRENTLY public.webhook_outbox_")
         owner.execute(mend)
     assert findings(fencepost, allow_networks=None) == []
@@ -74,7 +74,7 @@ def test_a_replica_that_is_none_is_named(
 ) -> None:
     del owner
     for url, why in (
-        (db_url, "it is no standby"),
+        (db_url, "it is not a standby"),
         ("postgresql://fencepost@127.0.0.1:1/away", "The database cannot be reached"),
     ):
         (found,) = findings(fencepost, allow_networks=None, replica_url=url)
@@ -100,12 +100,14 @@ def test_a_way_out_that_is_shut_is_told_from_one_receiver_that_is_down(
     assert of_egress() == []
     fail(owner, "dns")
     (found,) = of_egress()
-    assert "no receiver answered within the last hour; 'dns' kept 1 of the last deliveries" in found
+    assert (
+        "no receiver answered within the last hour; 1 recent deliveries failed with 'dns'" in found
+    )
     fail(owner, "http_5xx", 500)
     assert of_egress() == []
     fail(owner, "address_forbidden")
     (found,) = of_egress()
-    assert "of to address_forbidden for one, lead to addresses" in found
+    assert "of to address_forbidden, were blocked" in found
 
 
 def test_a_newer_schema_that_serves_is_a_warning(

@@ -101,8 +101,8 @@ def test_rotation_prints_the_new_secret_and_revocation_ends_the_old(fencepost: C
     assert second.startswith("whsec_")
     assert second != first
     revoked = ("subscription", "revoke-secret", "shop")
-    assert fencepost.run(*revoked).stdout == "1 older secret of shop ended.\n"
-    assert fencepost.run(*revoked).stdout == "0 older secrets of shop ended.\n"
+    assert fencepost.run(*revoked).stdout == "Revoked 1 older secret of shop.\n"
+    assert fencepost.run(*revoked).stdout == "Revoked 0 older secrets of shop.\n"
     third = fencepost.json("subscription", "rotate-secret", "shop", "--overlap-hours", "0")
     assert third["secret"] not in (first, second)
 

@@ -46,7 +46,7 @@ def claimed(owner: Connection[Any]) -> list[UUID]:
 def test_a_line_for_each_rule_says_that_it_holds(fencepost: Commands) -> None:
     *lines, last = fencepost.run("verify").stdout.splitlines()
     assert [line.split()[:2] for line in lines] == [["ok", name] for name in RULES]
-    assert last == "Judged all 300 deliveries and 300 events."
+    assert last == "Checked all 300 deliveries and 300 events."
 
 
 def test_what_breaks_a_rule_is_shown_and_is_a_failure(
@@ -73,7 +73,7 @@ def test_since_a_moment_it_judges_what_has_moved(
     publish(owner, "invoice.paid", 2)
     with owner.transaction():
         fan_out(owner)
-    assert "Judged 12 deliveries and 2 events" in fencepost.run("verify", "--since", "-1h").stdout
+    assert "Checked 12 deliveries and 2 events" in fencepost.run("verify", "--since", "-1h").stdout
     owner.execute("ALTER TABLE webhook_deliveries DISABLE TRIGGER USER")
     owner.execute("UPDATE webhook_deliveries SET seq = 9 WHERE id = %s", (claimed[0],))
     fencepost.run_quietly("verify", "--since", "-1h", status=1)
@@ -102,5 +102,5 @@ def test_a_busy_server_is_asked_for_less_at_once(
         return invariants.judge_deliveries(conn, stretch)
 
     monkeypatch.setattr(verification, "judge_deliveries", judge)
-    assert "Judged all 300 deliveries" in fencepost.run("verify").stdout
+    assert "Checked all 300 deliveries" in fencepost.run("verify").stdout
     assert sizes[:3] == [100, 50, 50]
