@@ -434,7 +434,9 @@ def _explain(app: Flask, conn: Connection[Any], url: str, headers: Headers) -> N
     """Request a URL in this process and print the plan of its slowest statement."""
     _Recorder.statements.clear()
     app.test_client(use_cookies=False).get(url, headers=headers_for(headers, url))
-    ms, query, params = max(_Recorder.statements, key=lambda statement: statement[0])
+    # Connection pings and SET cannot be explained.
+    reads = [each for each in _Recorder.statements if "SELECT" in str(each[1])]
+    ms, query, params = max(reads, key=lambda statement: statement[0])
     print(f"\n{url} runs {len(_Recorder.statements)} statements; the slowest takes {ms:.0f} ms:")
     text = query.as_string(conn) if isinstance(query, sql.Composable) else query
     with conn.transaction(force_rollback=True):
