@@ -109,10 +109,8 @@ def _print_receivers(targets: Sequence[Receiver]) -> None:
 
 def _subscribe(services: Running, targets: Sequence[Receiver]) -> None:
     """Subscribe the receivers, or point the previous run's subscriptions at their new ports."""
-    keyring, who = (
-        services.settings.endpoint_keyring(KeyShelf(services.settings, "dashboard")),
-        actor(),
-    )
+    keyring = services.settings.endpoint_keyring(KeyShelf(services.settings, "dashboard"))
+    who = actor()
     rules = services.settings.endpoint_rules
     with open_connection(services.settings, "dashboard") as conn, conn.transaction():
         existing = {one.name: one for one in store.list_subscriptions(conn, limit=200).rows}

@@ -56,7 +56,7 @@ class Finding:
     level: Literal["ok", "warning", "problem"]
     subject: str
     message: str
-    fix: str | None = None
+    mend: str | None = None
 
 
 @click.command("doctor", cls=Command, examples=("fencepost doctor", "fencepost doctor --json"))
