@@ -1,4 +1,4 @@
-# What each target does stands behind its name; `make` alone lists them.
+# `make` alone lists the targets.
 # Needs Python 3.11 or later, make and a shell; PYTHON chooses the Python.
 
 VENV := .venv
@@ -8,13 +8,12 @@ DEMO := $(VENV)/fencepost-demo
 PG15_BIN ?= /usr/lib/postgresql/15/bin
 PYTEST := $(BIN)/python -m pytest
 CODE := fencepost worker dashboard migrations tests scripts benchmarks examples
-PEERS := $(VENV)/peers
-# Tests that kill processes and tests with a browser want a process of their own for each folder.
+# Tests that kill processes or drive a browser get one pytest run per folder.
 APART := tests/chaos tests/acceptance
 BROWSER := tests/browser
-# What they measure would be another's doing, too, if others ran beside them.
+# These measure timing, so nothing runs beside them.
 ALONE := tests/chaos/test_limits.py tests/chaos/test_ramp.py
-# Of those with a browser, what shows most in a few seconds.
+# The quickest browser tests.
 GLANCE := $(BROWSER)/test_policy.py $(BROWSER)/test_pages.py
 CHROMIUM := @sh scripts/program.sh chromium chromium-browser google-chrome google-chrome-stable
 # Tests that need more of PostgreSQL than the packaged one has: TLS.
@@ -22,13 +21,13 @@ ENCRYPTED := tests/encrypted
 # Tests whose hosts are network namespaces, which only root can make.
 HOSTS := tests/hosts
 AS_ROOT := $(if $(filter-out 0,$(shell id -u)),sudo -E env PYTHONDONTWRITEBYTECODE=1)
-# What a worker does at the worst moments must not depend on what it sends with.
+# Workers in tests send with requests, whose sockets conftest.py can confine to loopback. These run with both.
 ALSO_WITH_CURL := tests/chaos/test_crashes.py tests/acceptance/test_split_brain.py tests/postgres/test_worker.py
-# What depends most on the versions of Python and of libraries.
+# The tests that depend most on the versions of Python and libraries.
 ELSEWHERE := tests/unit tests/transport tests/postgres/test_worker.py $(wildcard tests/postgres/test_publish*.py)
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-pg15 test-lowest test-newest test-servers conformance model mutants chaos browser soak screenshots lint format docs constraints bench
+.PHONY: help setup demo check test test-pg15 test-lowest test-newest test-servers conformance model mutants chaos browser soak screenshots lint format docs constraints bench
 
 help:
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/make \1\t\2/p' Makefile | expand -t 20
@@ -47,6 +46,11 @@ $(DEMO): $(INSTALLED_FROM)
 
 demo: $(DEMO) ## run everything on an embedded PostgreSQL, with receivers and traffic
 	@$(BIN)/fencepost demo
+
+check: setup ## the quick checks: ruff, unit tests, leases and fencing
+	$(BIN)/ruff check $(CODE)
+	$(BIN)/ruff format --check $(CODE)
+	$(PYTEST) -q -n auto --maxprocesses 4 tests/unit tests/postgres/test_leases.py
 
 test: setup ## every test but those of `make browser`, PostgreSQL, PgBouncer and a real Chromium included
 	$(CHROMIUM)
@@ -84,25 +88,25 @@ test-servers: setup ## the tests on PostgreSQL on versions 16 and 17, with a new
 	        $(PYTEST) -n auto --maxprocesses 4 --dist loadgroup tests/postgres || exit 1; \
 	done
 
-conformance: setup ## the HTTP API against its document: 200 hostile requests to each route, and more in a row
+conformance: setup ## fuzz the HTTP API against its OpenAPI document
 	TEST_EXAMPLES=200 $(PYTEST) -s tests/api/test_conformance.py
 
-model: setup ## workers, people and faults in any order, and every rule after each step; STORIES=300
+model: setup ## random sequences of workers, operators and faults; STORIES=300
 	TEST_MODEL='$(or $(STORIES),300)' $(PYTEST) -s tests/postgres/test_model.py
 
-mutants: setup ## one fault at a time in a copy of the code: which test notices? SAMPLE=5 for a few
+mutants: setup ## check that the tests catch injected bugs; SAMPLE=5 for a few
 	PYTHONPATH=tests nice $(BIN)/python -m mutants $(if $(SAMPLE),--sample $(SAMPLE))
 
-chaos: setup ## every fault of docs/reliability.md, and what came of it; SEED=7 for the same chances again
+chaos: setup ## inject every fault of the catalogue and report the results; SEED=7 repeats a run
 	$(CHROMIUM)
 	AS_ROOT='$(AS_ROOT)' $(BIN)/python tests/trial_runs.py $(if $(SEED),--seed $(SEED))
 
-browser: setup ## what the dashboard promises, in a real Chromium, and axe-core on every page
+browser: setup ## the dashboard in Chromium, with axe-core on every page
 	$(CHROMIUM)
 	@sh scripts/program.sh curl
 	$(PYTEST) $(BROWSER)
 
-soak: setup ## a million deliveries under random faults, accounted for in docs/reliability.md; an hour or less
+soak: setup ## a million deliveries under random faults, in under an hour; DELIVERIES=20000 for fewer
 	$(BIN)/python tests/soak.py $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED))
 
 screenshots: setup ## every page in both themes, 1280 and 320 pixels wide, into screenshots/; and the one of the README
@@ -117,21 +121,15 @@ lint: setup ## ruff, mypy, import contracts, spelling, templates
 	$(BIN)/codespell $(CODE) templates static Makefile .ci $(wildcard *.md docs/*.md)
 	$(BIN)/djlint --quiet --lint templates
 
-format: setup ## what ruff can mend by itself
+format: setup ## fix and format with ruff
 	$(BIN)/ruff check --fix $(CODE)
 	$(BIN)/ruff format $(CODE)
 
-docs: setup ## write diagrams and tables in the documents anew, from the code
-	PYTHONPATH=tests $(BIN)/python scripts/generated.py
+docs: setup ## regenerate the docs' tables and diagrams
+	$(BIN)/python scripts/generated.py
 
-bench: setup $(PEERS)/bin/celery ## how fast it is, beside others, into docs/benchmarks.md; FULL=1 takes hours
-	PEERS_PYTHON='$(abspath $(PEERS))/bin/python' $(BIN)/python benchmarks/report.py $(if $(FULL),--full)
-	@$(MAKE) docs
-
-$(PEERS)/bin/celery: benchmarks/requirements.txt
-	@$(BIN)/python -m venv $(PEERS)
-	@PIP_DISABLE_PIP_VERSION_CHECK=1 $(PEERS)/bin/python -m pip install --quiet -r $<
-	@touch $@
+bench: setup ## measure throughput and latency on this machine
+	$(BIN)/fencepost bench
 
 constraints: ## pin the newest versions of everything
 	@PYTHON='$(PYTHON)' sh scripts/constraints.sh constraints.txt
