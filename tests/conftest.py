@@ -1,6 +1,5 @@
 """What all tests share: a real PostgreSQL for each process that runs tests, keys, settings.
 
-This folder is on the tests' path, for ``receiver``, ``factories`` and ``waiting``.
 ``TEST_PG_BIN`` chooses another PostgreSQL than the embedded one: the folder of its programs;
 ``TEST_TRANSPORT`` what workers send with; ``TEST_FSYNC=on`` lets it wait for the disk.
 """
@@ -20,8 +19,10 @@ from typing import Any, Protocol
 
 import psycopg
 import pytest
+from flask import Flask
 from hypothesis import HealthCheck
 from hypothesis import settings as examples
+from jinja2 import FileSystemBytecodeCache
 from psycopg import Connection, sql
 
 from fencepost.encryption.keyring import Keyring
@@ -72,6 +73,13 @@ class MakeSettings(Protocol):
 
     def __call__(self, database_url: str | None = None, **settings: object) -> Settings:
         """Name settings as their fields are: ``settings(db_url, lease_seconds=1)``."""
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _compile_templates_once(tmp_path_factory):
+    """Share compiled templates between the applications that tests create."""
+    cache = FileSystemBytecodeCache(str(tmp_path_factory.mktemp("templates")))
+    Flask.jinja_options = {"bytecode_cache": cache}
 
 
 # keys and settings

@@ -61,13 +61,13 @@ class ReplayStep:
         db: StepConnection,
         *,
         worker_id: str,
-        trickle: ReplayThrottle,
+        throttle: ReplayThrottle,
         on_new: Callable[[], None],
         clock: Callable[[], float],
     ) -> None:
         self._db = db
         self._worker_id = worker_id
-        self._throttle = trickle
+        self._throttle = throttle
         self._on_new = on_new
         self._clock = clock
         self._folded_at = -math.inf

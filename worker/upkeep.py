@@ -52,7 +52,7 @@ def large_steps(
     """Return the steps with heavy statements. They take turns, leaving CPU for live traffic."""
     keep = timedelta(days=settings.retention_days)
     return RoundRobin(
-        ReplayStep(db, worker_id=worker_id, trickle=throttle, on_new=on_new, clock=clock),
+        ReplayStep(db, worker_id=worker_id, throttle=throttle, on_new=on_new, clock=clock),
         RollupStep(db, keep=keep),
         DiscardStep(db),
         CountDead(db),

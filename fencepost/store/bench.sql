@@ -23,38 +23,6 @@ INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, worker_id, fenci
 SELECT m.id, r.seq, r.state, 'bench', 0, t.now
   FROM made m CROSS JOIN t CROSS JOIN (VALUES (1, 'RECEIVED'), (2, 'ENCRYPTED')) AS r(seq, state);
 
--- name: lease_waiting
--- The first of two steps that move waiting deliveries to the DLQ.
-WITH
-t AS MATERIALIZED (SELECT fencepost_now() AS now),
-moved AS (
-    UPDATE webhook_deliveries d
-       SET current_state = 'LEASED', worker_id = 'bench', fencing_token = d.fencing_token + 1, seq = d.seq + 1,
-           lease_expires_at = t.now + interval '1 hour', moved_in = pg_current_xact_id(), updated_at = t.now
-      FROM t
-     WHERE d.id IN (SELECT w.id FROM webhook_deliveries w
-                     WHERE w.worker_id IS NULL AND w.next_attempt_at IS NOT NULL LIMIT %(limit)s)
-    RETURNING d.id, d.seq, d.fencing_token
-)
-INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, worker_id, fencing_token, created_at)
-SELECT m.id, m.seq, 'LEASED', 'bench', m.fencing_token, t.now FROM moved m CROSS JOIN t;
-
--- name: bury_leased
-WITH
-t AS MATERIALIZED (SELECT fencepost_now() AS now),
-moved AS (
-    UPDATE webhook_deliveries d
-       SET current_state = 'DLQ', worker_id = NULL, lease_expires_at = NULL, next_attempt_at = NULL, seq = d.seq + 2,
-           dead_at = t.now, dead_reason = 'invalid_url', last_error = 'invalid_url',
-           moved_in = pg_current_xact_id(), updated_at = t.now
-      FROM t
-     WHERE d.worker_id = 'bench'
-    RETURNING d.id, d.seq, d.fencing_token
-)
-INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, worker_id, fencing_token, created_at)
-SELECT m.id, m.seq - r.before, r.state, 'bench', m.fencing_token, t.now
-  FROM moved m CROSS JOIN t CROSS JOIN (VALUES (1, 'FAILED'), (0, 'DLQ')) AS r(before, state);
-
 -- name: count_unfinished
 SELECT count(*)
   FROM webhook_deliveries d

@@ -64,7 +64,7 @@ def test_an_idempotency_key_gives_the_first_event(fencepost: Commands) -> None:
     ("args", "says"),
     [
         (("in voice", "--data", "{}"), "an event type must be"),
-        (("fencepost.test", "--data", "{}"), "Fencepost's own"),
+        (("fencepost.test", "--data", "{}"), "are reserved"),
         (("invoice.paid", "--data", "{"), "not JSON"),
         (("invoice.paid", "--data", "@/nowhere"), "cannot read /nowhere: No such file"),
         (("invoice.paid",), "--data"),

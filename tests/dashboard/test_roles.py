@@ -9,11 +9,11 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
+from fencepost.dashboard.access import Route, as_markdown, routes
 from flask import Flask
 from flask.testing import FlaskClient
 
 import fencepost.store
-from fencepost.dashboard.access import Route, as_markdown, routes
 from fencepost.dashboard.auth import PUBLIC, Role, name_act, requires
 from support.stage import Stage
 

@@ -119,9 +119,9 @@ def test_another_authority_is_refused_in_words(
 @pytest.mark.parametrize(
     ("sslmode", "told"),
     [
-        ("disable", "warning  database: nothing on the way to db.test is encrypted. To mend it:"),
-        ("require", "warning  database: the way to db.test is encrypted, but nobody asks"),
-        ("verify-full", "ok       database: the way to db.test is encrypted, and its certificate"),
+        ("disable", "warning  database: the connection to db.test is not encrypted. Fix:"),
+        ("require", "warning  database: the connection to db.test is encrypted, but the server"),
+        ("verify-full", "ok       database: the connection to db.test is encrypted and verified"),
     ],
 )
 def test_the_doctor_says_how_safe_the_way_is(

@@ -16,7 +16,7 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.store.deliveries import replay_delivery
 from fencepost.store.leases import Claimed, Claims, Room, attempt_many, claim_due, reap_expired
 from fencepost.store.settlements import Settlement, settle_many
-from support.factories import make_deliveries, make_subscription, pass_time, stop_time
+from support.factories import make_deliveries, make_subscription, pass_time
 from support.waiting import eventually
 
 LEASE = timedelta(seconds=30)
@@ -85,13 +85,19 @@ def test_a_rate_holds_in_any_ten_seconds_over_all_workers(
     make_deliveries(db, sub, rate * 45)
     chance, starts = random.Random(rate * workers), []
     began = last = claim(db, slots=1).now
+    # A clock that reads a setting: with stop_time, each of a thousand claims is planned again.
+    db.execute(
+        "CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE sql STABLE"
+        " RETURN current_setting('test.now')::timestamptz;"
+        " SET LOCAL plan_cache_mode = force_generic_plan"
+    )
     while last - began < timedelta(seconds=30):
-        # Whoever looks, looks when it was told to, or a little later.
+        # A worker claims when it was told to, or a little later.
+        db.execute("SELECT set_config('test.now', %s, true)", (last.isoformat(),))
         found = claim(db, f"w{chance.randrange(workers)}", slots=200)
         starts += [(last - began).total_seconds()] * len(found.claimed)
         wait = found.ready_in or (0.0 if found.claimed else 0.25)
         last += timedelta(seconds=min(0.25, max(0.02, wait)) * chance.uniform(1, 1.2))
-        stop_time(db, last)
     for begin in range(2, 20):
         seen = sum(begin <= start < begin + 10 for start in starts)
         assert 0.9 * rate * 10 <= seen <= 1.1 * rate * 10

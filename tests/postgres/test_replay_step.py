@@ -13,7 +13,7 @@ from psycopg import Connection
 from fencepost.deliveries.models import Replay
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError
-from fencepost.store import bulk, deliveries
+from fencepost.store import audit, bulk
 from fencepost.store.audit import list_actions
 from fencepost.worker.bulk import IDLE_SECONDS, ReplayStep
 from fencepost.worker.loop import StepConnection
@@ -64,7 +64,7 @@ def test_it_keeps_its_pace_across_workers_and_pauses(
         return count
 
     def tick(seconds: int) -> None:
-        deliveries.log_action(db, actor="clock", action="tick", target="-", affected=seconds)
+        audit.log_action(db, actor="clock", action="tick", target="-", affected=seconds)
         db.commit()
 
     assert replay_step() == 0

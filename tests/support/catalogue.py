@@ -262,18 +262,6 @@ FAULTS: Final = read("""
 """By what fails; a note says how it is caused."""
 
 
-def as_markdown() -> str:
-    """Give the table for the documentation: each fault, and what its tests say."""
-    lines = []
-    for subject, trials in FAULTS.items():
-        lines += [f"| {subject} | how | what holds |", "| --- | --- | --- |"]
-        for trial in trials:
-            holds = "; ".join(f"[{test.says}](../tests/{test.path})" for test in trial.tests)
-            lines.append(f"| {trial.what} | {trial.note} | {holds or trial.why_not} |")
-        lines.append("")
-    return "\n".join(lines).rstrip()
-
-
 # What went wrong for others, and the tests that try it here.
 #
 # Each is a public report, or a weakness that can be read in a project's source. Tests that were

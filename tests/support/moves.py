@@ -137,7 +137,7 @@ def make_step(link: StepConnection) -> ReplayStep:
     return ReplayStep(
         link,
         worker_id="w-1",
-        trickle=ReplayThrottle(lambda: 0.0),
+        throttle=ReplayThrottle(lambda: 0.0),
         on_new=lambda: None,
         clock=lambda: 60.0 * next(minutes),
     )
