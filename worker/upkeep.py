@@ -11,9 +11,9 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.objects import alert_json
 from fencepost.publish import Producer, publish_own
 from fencepost.settings import Settings
+from fencepost.shapes.convert import alert_json
 from fencepost.store import alerts, backlog, fanout, rollups, workers
 from fencepost.store.connections import begin_batch, limit_statements
 from fencepost.store.refused import forget_refused

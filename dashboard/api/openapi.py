@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import re
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
 from http import HTTPStatus
@@ -45,6 +44,16 @@ _HEADERS: Final[Mapping[int, Document]] = {
 _PATH_TYPES: Final[Mapping[str, Any]] = {"event_type": EventType, "number": Number}
 _PATH_ALIASES: Final = {"event_id": "event", "event_type": "event"}
 """OpenAPI treats paths that differ only in parameter names as one, so they must share a name."""
+_TAGS: Final = {
+    "exchanges": {"read_attempt", "reveal_payload"},
+    "health": {"healthz", "metrics", "readyz"},
+    "ingest": {"publish_event", "publish_batch"},
+    "lookups": {"dlq", "search"},
+    "openapi": {"openapi.json"},
+    "people": {"users"},
+}
+"""Resources and operations with a tag other than their path. Generated clients depend on tags."""
+
 _PLACEHOLDER: Final = re.compile(r"<(?:\w+:)?(\w+)>")
 
 blueprint = Blueprint("openapi", __name__)
@@ -54,12 +63,12 @@ blueprint = Blueprint("openapi", __name__)
 def describe_api(app: Flask) -> Document:
     """Build the OpenAPI document. Cached because it takes about 0.1 s."""
     paths: dict[str, Document] = {}
-    tags: dict[str, str | None] = {}
+    tags: set[str] = set()
     schemas = _Schemas()
     rules = filter(is_for_programs, app.url_map.iter_rules())
     for rule in sorted(rules, key=lambda rule: rule.rule):
         view = app.view_functions[rule.endpoint]
-        tags[_tag(view)] = inspect.getdoc(sys.modules[view.__module__])
+        tags.add(_tag(rule, view))
         path = paths.setdefault(_PLACEHOLDER.sub(_in_braces, rule.rule), {})
         for method in (rule.methods or set()) - {"HEAD", "OPTIONS"}:
             path[method.lower()] = _operation(rule, view, schemas)
@@ -68,7 +77,7 @@ def describe_api(app: Flask) -> Document:
         "info": {"title": "Fencepost", "version": __version__, "description": _INTRODUCTION},
         "servers": [{"url": "/"}],
         "security": [{"token": []}],
-        "tags": [{"name": name, "description": text} for name, text in sorted(tags.items())],
+        "tags": [{"name": name} for name in sorted(tags)],
         "paths": paths,
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
@@ -106,7 +115,7 @@ def _operation(rule: Rule, view: View, schemas: _Schemas) -> Document:
     needs = "" if role == PUBLIC else f"\n\nNeeds the role {role}."
     operation: Document = {
         "operationId": view.__name__,
-        "tags": [_tag(view)],
+        "tags": [_tag(rule, view)],
         "summary": summary.rstrip("."),
         "description": f"{more.strip()}{needs}".strip(),
         "parameters": [*_path_parameters(rule), *_query(view), *_headers_sent(view)],
@@ -122,8 +131,11 @@ def _operation(rule: Rule, view: View, schemas: _Schemas) -> Document:
     return operation
 
 
-def _tag(view: View) -> str:
-    return view.__module__.rpartition(".")[2]
+def _tag(rule: Rule, view: View) -> str:
+    resource = rule.rule.removeprefix("/api/v1").split("/")[1]
+    return next(
+        (tag for tag, names in _TAGS.items() if names & {resource, view.__name__}), resource
+    )
 
 
 def _in_braces(match: re.Match[str]) -> str:

@@ -11,7 +11,6 @@ from uuid import UUID
 from flask import Response, abort, g, jsonify, make_response, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost import objects
 from fencepost.dashboard import actions
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.auth import Role, requires
@@ -39,6 +38,7 @@ from fencepost.errors import (
     KeyUnavailableError,
     UndecryptableError,
 )
+from fencepost.shapes import convert
 from fencepost.store import deliveries
 from fencepost.store.audit import list_actions
 from fencepost.store.deliveries import get_delivery, read_trail
@@ -166,7 +166,7 @@ def _region(delivery_id: str, template: str, block: str) -> Response:
 def as_json(delivery_id: str) -> Response:
     """Give the whole timeline as the API does, to a browser that is logged in."""
     told = read_story(connection(), read_id(delivery_id, "delivery"))
-    return jsonify(objects.timeline_json(told.timeline, told.explanation))
+    return jsonify(convert.timeline_json(told.timeline, told.explanation))
 
 
 @blueprint.get("/deliveries/<delivery_id>/trail.csv")
@@ -175,7 +175,7 @@ def as_csv(delivery_id: str) -> Response:
     """Give every row of the trail for a spreadsheet."""
     conn = connection()
     delivery = get_delivery(conn, read_id(delivery_id, "delivery"))
-    rows = [objects.row_json(row) for row in read_trail(conn, delivery.id)]
+    rows = [convert.row_json(row) for row in read_trail(conn, delivery.id)]
     lines = [{**row, "detail": waterfall.as_json(row["detail"])}.values() for row in rows]
     return csv_file([csv_lines([*rows[:1], *lines])], name=f"delivery-{delivery.id}")
 

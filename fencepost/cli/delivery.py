@@ -18,7 +18,7 @@ from fencepost.deliveries.models import Delivery
 from fencepost.deliveries.states import State
 from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
-from fencepost.objects import delivery_json, timeline_json
+from fencepost.shapes.convert import delivery_json, timeline_json
 from fencepost.store.deliveries import discard_delivery, list_of_event, replay_delivery
 from fencepost.store.timelines import read_story
 

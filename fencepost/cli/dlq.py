@@ -28,7 +28,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import BulkAction, Discard, Replay
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError
-from fencepost.objects import replay_json
+from fencepost.shapes.convert import replay_json
 from fencepost.store import bulk
 from fencepost.store.bulk import discard_batch, draft_discard, draft_replay
 from fencepost.store.health import is_worker_alive

@@ -24,8 +24,8 @@ from fencepost.cli.terminal import (
     yes_option,
 )
 from fencepost.events import trace_id
-from fencepost.objects import event_json
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
+from fencepost.shapes.convert import event_json
 from fencepost.store.deliveries import list_of_event
 from fencepost.store.events import erase_event, get_event
 

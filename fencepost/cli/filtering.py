@@ -14,7 +14,7 @@ from fencepost.deliveries.filters import Cursors, DeliveryFilter
 from fencepost.deliveries.models import Delivery, ErrorClass
 from fencepost.deliveries.states import WAITING
 from fencepost.errors import InvalidInputError
-from fencepost.objects import delivery_json
+from fencepost.shapes.convert import delivery_json
 from fencepost.store.deliveries import list_deliveries
 from fencepost.store.subscriptions import find_subscription, get_subscription
 

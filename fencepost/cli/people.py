@@ -15,7 +15,7 @@ from fencepost.cli.terminal import json_option, print_facts, print_json, print_t
 from fencepost.deliveries.filters import parse_id
 from fencepost.deliveries.models import ApiToken
 from fencepost.errors import NotFoundError
-from fencepost.objects import new_token_json, token_json, user_json, user_with_sessions_json
+from fencepost.shapes.convert import new_token_json, token_json, user_json, user_with_sessions_json
 from fencepost.store import people
 from fencepost.store.logins import end_sessions, list_sessions
 from fencepost.store.people import create_token, list_tokens, revoke_token

@@ -14,7 +14,7 @@ from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.timeline import WaitedFor
 from fencepost.errors import InvalidInputError
-from fencepost.objects import stats_json
+from fencepost.shapes.convert import stats_json
 from fencepost.stats.figures import Stats
 from fencepost.store.figures import read_stats
 from fencepost.store.subscriptions import find_subscription

@@ -24,9 +24,9 @@ from fencepost.cli.terminal import (
 from fencepost.deliveries import retry
 from fencepost.deliveries.models import Subscription
 from fencepost.errors import ConflictError, SettingsError
-from fencepost.objects import new_secret_json, subscription_json
 from fencepost.publish import Producer
 from fencepost.settings.table import decode
+from fencepost.shapes.convert import new_secret_json, subscription_json
 from fencepost.store import subscriptions as store
 from fencepost.store.deliveries import count_by_state
 from fencepost.store.publishing import publish_test

@@ -8,12 +8,12 @@ from typing import Final
 
 import click
 
-from fencepost import objects
 from fencepost.cli.root import FAILED, Command
 from fencepost.cli.session import connected
 from fencepost.cli.terminal import cell, json_option, print_json, progress
 from fencepost.deliveries.filters import moment
 from fencepost.errors import InvalidInputError
+from fencepost.shapes import convert
 from fencepost.store.lists import read_clock
 from fencepost.store.schema import check_revision
 from fencepost.store.verify import RULES, Verified, verify
@@ -102,7 +102,7 @@ def _coverage(result: Verified, since: datetime | None) -> str:
 def _as_json(result: Verified, since: datetime | None) -> dict[str, object]:
     return {
         "coverage": result.coverage,
-        "since": objects.moment(since),
+        "since": convert.moment(since),
         "judged": {what: result.judged[what] for what in result.there},
         "rules": [
             {

@@ -40,7 +40,7 @@ class Measure(IntEnum):
     TOTAL = 12  # from being received to DELIVERED or DLQ, of deliveries that no operator touched
 
 
-BY_KIND: Final = MappingProxyType(
+BY_KIND: Final[Mapping[SegmentKind, Measure]] = MappingProxyType(
     {kind: Measure[kind.name] for kind in SegmentKind if kind is not SegmentKind.FENCED}
 )
 """``fenced`` is omitted because it measures a worker's time, not the delivery's."""

@@ -15,7 +15,7 @@ from support.dashboard import Api
 HOSTS = {
     34: "127.1 2130706433 0x7f000001 0x7f.1 0177.0.0.1 017700000001 127.000.000.001 1.1",
     35: "0 0.0.0.0 [::]",
-    36: "localhost:8080 LOCALHOST:8080 a.localhost:8080 localhost. ip6-localhost ip6-loopback",
+    36: "localhost:8080 LOCALHOST:8080 a.localhost:8080 localhost.:8080 ip6-localhost ip6-loopback",
     37: "127.0.0.1. 10.0.0.1.",
     38: "[::1] [0:0:0:0:0:0:0:1] [::ffff:10.0.0.1] [::ffff:a00:1]",
     39: "[::127.0.0.1] [::7f00:1] [::ffff:0:127.0.0.1]",

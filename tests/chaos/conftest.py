@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import psycopg
@@ -60,15 +61,22 @@ def books(db: Connection[Any], payments: Payments, endpoint_keyring: Keyring) ->
 
 
 @pytest.fixture
-def durable(tmp_path: Path) -> Iterator[Embedded]:
+def servers():
+    """A folder that the user postgres can reach. Every start of pytest locks it out of tmp_path."""
+    with TemporaryDirectory(prefix="fencepost-servers-") as folder:
+        yield Path(folder)
+
+
+@pytest.fixture
+def durable(servers: Path) -> Iterator[Embedded]:
     """A server of its own, with fsync on."""
-    with Embedded(tmp_path / "durable") as server:
+    with Embedded(servers / "durable") as server:
         migrate(server.url())
         yield server
 
 
 @pytest.fixture
-def standby(durable: Embedded, tmp_path: Path) -> Iterator[Standby]:
+def standby(durable: Embedded, servers: Path) -> Iterator[Standby]:
     """A standby that follows ``durable``."""
-    with following(durable, tmp_path / "second") as server:
+    with following(durable, servers / "second") as server:
         yield server

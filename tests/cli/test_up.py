@@ -155,8 +155,8 @@ def test_up_runs_everything_mends_it_and_leaves_nothing(
     assert up.run("event", "show", event_id).returncode == 0
 
     running = processes_of(home)
-    (worker,) = [pid for pid, command in running.items() if "-m worker" in command]
-    assert any("-m dashboard" in command for command in running.values())
+    (worker,) = [pid for pid, command in running.items() if "-m fencepost.worker" in command]
+    assert any("-m fencepost.dashboard" in command for command in running.values())
     os.kill(worker, signal.SIGKILL)
     up.says("worker was killed by SIGKILL; starting it again in 1 s")
     eventually(lambda: "1 alive" in up.run("doctor").stdout or "2 alive" in up.run("doctor").stdout)
@@ -180,7 +180,9 @@ def test_up_that_is_stopped_while_it_starts_leaves_nothing(
     environ_of_home: dict[str, str], home: Path
 ) -> None:
     up = Command(environ_of_home, "up")
-    eventually(lambda: any("-m worker" in command for command in processes_of(home).values()))
+    eventually(
+        lambda: any("-m fencepost.worker" in command for command in processes_of(home).values())
+    )
     assert up.end(signal.SIGINT) == 0
     wait_until_nothing_runs(home)
 
@@ -274,7 +276,7 @@ def test_several_workers_work_and_stop_together(environ: Any, db_url: str) -> No
 def test_one_worker_is_the_command_itself(environ: Any, db_url: str) -> None:
     worker = Command(environ(db_url), "worker")
     cmdline = Path(f"/proc/{worker.process.pid}/cmdline")
-    eventually(lambda: b"-m\0worker" in cmdline.read_bytes())
+    eventually(lambda: b"-m\0fencepost.worker" in cmdline.read_bytes())
     worker.says("worker.started")
     assert worker.end() == 0
 

@@ -9,12 +9,12 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from fencepost.dashboard.access import Route, as_markdown, routes
 from flask import Flask
 from flask.testing import FlaskClient
 
 import fencepost.store
 from fencepost.dashboard.auth import PUBLIC, Role, name_act, requires
+from support.access import Route, as_markdown, routes
 from support.stage import Stage
 
 ID = str(UUID(int=7))
@@ -77,7 +77,7 @@ def test_every_route_is_open_to_those_it_says_and_closed_to_all_others(
     askers = {role: ask(role) for role in (None, *Role)}
     # Without a password to check, "another password" is refused for what it lacks.
     stage.conn.execute("UPDATE webhook_sessions SET by_link = true")
-    lines = ["| | nobody | viewer | operator | admin |", "|---|---|---|---|---|"]
+    lines = ["| | anonymous | viewer | operator | admin |", "|---|---|---|---|---|"]
     for route in routes(app):
         if route.path == "/logout":  # which would do it
             lines.append(f"| `{route.method} {route.path}` | ✓ | ✓ | ✓ | ✓ |")
@@ -177,7 +177,7 @@ def test_a_token_for_a_part_of_the_api_is_for_nothing_else(app: Flask, stage: St
         "SELECT params FROM webhook_operator_actions WHERE outcome = 'denied'"
         " AND action = 'delivery.replay'"
     )
-    assert params == {"denied": "This token is for events, stats alone."}
+    assert params == {"denied": "This token is limited to events, stats."}
 
 
 @pytest.mark.parametrize("header", ["Bearer fp_1_2", "Basic abc", "Bearer", ""])

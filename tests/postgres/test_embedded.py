@@ -30,7 +30,7 @@ MakeServer = Callable[..., Embedded]
 USER = """
 import sys
 from pathlib import Path
-from fencepost.embedded import Embedded
+from fencepost.local.postgres import Embedded
 home, bin_dir, *configuration = sys.argv[1:]
 configuration = dict(zip(configuration[::2], configuration[1::2]))
 server = Embedded(Path(home), Path(bin_dir) if bin_dir else None, configuration=configuration)

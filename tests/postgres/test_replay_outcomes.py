@@ -12,7 +12,7 @@ from psycopg import Connection
 
 from fencepost.deliveries.models import Replay
 from fencepost.deliveries.states import Cause, State
-from fencepost.objects import replay_json
+from fencepost.shapes.convert import replay_json
 from fencepost.store import bulk, deliveries
 from fencepost.store.audit import list_actions
 from fencepost.store.leases import reap_expired

@@ -14,7 +14,7 @@ from psycopg import Connection
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import Replay
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
-from fencepost.objects import detailed_replay_json
+from fencepost.shapes.convert import detailed_replay_json
 from fencepost.store import bulk, deliveries
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.moves import DANA, EVE, bury, deliver, draft, lease, start

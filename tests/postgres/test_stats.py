@@ -15,7 +15,7 @@ from psycopg import Connection
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.deliveries.timeline import build
-from fencepost.objects import stats_json
+from fencepost.shapes.convert import stats_json
 from fencepost.stats.figures import Figures
 from fencepost.stats.histograms import RELATIVE_ERROR
 from fencepost.store import deliveries

@@ -14,8 +14,8 @@ from psycopg.rows import dict_row
 from fencepost.deliveries.models import Subscription
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, NotInTransactionError
-from fencepost.objects import subscription_json
 from fencepost.publish import Producer
+from fencepost.shapes.convert import subscription_json
 from fencepost.store import events, subscriptions
 from fencepost.store.audit import list_actions
 from fencepost.store.fanout import fan_out, lock_outbox

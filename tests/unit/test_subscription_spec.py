@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from fencepost.deliveries.models import Subscription
 from fencepost.errors import InvalidInputError
-from fencepost.objects import subscription_json
+from fencepost.shapes.convert import subscription_json
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.spec import (
