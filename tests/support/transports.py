@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 import ssl
 import struct
@@ -9,9 +10,7 @@ import threading
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import lru_cache
 from ipaddress import ip_network
-from pathlib import Path
 from typing import Protocol, Self
 
 import trustme
@@ -20,7 +19,6 @@ from fencepost.deliveries.models import Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport.base import Transport
 from fencepost.worker.transport.curl import CurlTransport
-from fencepost.worker.transport.guard import verifying_context
 from fencepost.worker.transport.requests import RequestsTransport
 from fencepost.worker.transport.resolver import Resolver
 
@@ -31,19 +29,8 @@ PATIENCE = 20.0
 Names = Mapping[str, Sequence[str] | Callable[[], Sequence[str]]]
 
 
-@lru_cache
-def _tls(trust: Path | None) -> ssl.SSLContext:
-    return verifying_context(trust)
-
-
-def requests_transport(
-    resolver: Resolver, rules: EndpointRules, *, trust: Path | None = None, **options: object
-) -> Transport:
-    return RequestsTransport(resolver, rules, tls=_tls(trust), **options)  # type: ignore[arg-type]
-
-
 TRANSPORTS: Mapping[str, Callable[..., Transport]] = {
-    "requests": requests_transport,
+    "requests": RequestsTransport,
     "curl": CurlTransport,
 }
 
@@ -235,7 +222,9 @@ class PeerServer:
         while True:
             try:
                 connection, _ = self._listener.accept()
-            except OSError:
+            except OSError as error:
+                if error.errno == errno.EMFILE and not self.is_over.wait(0.01):
+                    continue  # a test has taken all descriptors for a moment
                 return
             self.connections += 1
             thread = threading.Thread(

@@ -14,8 +14,7 @@ import pytest
 
 from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.worker.transport import curl
-from fencepost.worker.transport.authorities import Authorities
+from fencepost.worker.transport import base
 from fencepost.worker.transport.curl import CurlTransport
 from fencepost.worker.transport.resolver import Resolver
 from support.transports import (
@@ -60,6 +59,29 @@ def test_a_connection_is_closed_as_soon_as_the_other_side_does(serve: Serve) -> 
     assert client.post(server.url).status == 200
     eventually(lambda: len(list(Path("/dev/fd").iterdir())) <= before)
     client.close()
+
+
+@pytest.mark.parametrize(
+    "line", [b"no colon", b"X-Nul: \0", b"Content-Length: 2, 3", b"Content-Length : 2"]
+)
+def test_a_header_that_libcurl_cannot_read_leaves_the_status(serve: Serve, line: bytes) -> None:
+    head = b"HTTP/1.1 201 Created\r\nX-\xe9: v\r\nX-Latin: \xe9\x80\r\n"
+    server = serve(answering(head + line + b"\r\n\r\nok"))
+    client = made(resolving({}), deadline=1.0)
+    replies = [client.post(server.url) for _ in range(2)]
+    client.close()
+    for reply in replies:
+        assert (reply.status, reply.error, reply.body_truncated) == (201, None, True)
+        assert reply.headers[0] == ("X-Latin", r"\xe9\x80")
+    assert (len(server.requests), server.connections) == (2, 2)
+
+
+@pytest.mark.parametrize("line", [b"HTTP/1.9 201 Created", b"HTTP/1.1 201 \0"])
+def test_a_status_line_that_libcurl_rejects_is_a_bad_response(serve: Serve, line: bytes) -> None:
+    client = made(resolving({}))
+    reply = client.post(serve(answering(line + b"\r\n\r\n")).url)
+    client.close()
+    assert (reply.status, reply.error) == (None, ErrorClass.BAD_RESPONSE)
 
 
 def test_one_thread_does_it_all(serve: Serve) -> None:
@@ -167,7 +189,7 @@ def test_a_defect_in_the_loop_is_no_end_to_it(
 ) -> None:
     server = serve(answering(OK))
     client = made(resolving({}))
-    monkeypatch.setattr(curl, "_PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(base, "_PAUSE_SECONDS", 0.01)
     broken = [True]
     turn = CurlTransport._turn  # noqa: SLF001
 
@@ -192,13 +214,13 @@ def test_a_transport_that_never_sent_closes() -> None:
 
 
 def test_the_authorities_of_the_system_and_certifi_stand_in_one_file(tmp_path: Path) -> None:
-    authorities = Authorities()
-    path = Path(authorities.path)
+    transport = CurlTransport(resolving({}), RULES, deadline=1, connect=1, concurrency=1)
+    path = Path(transport.ca_file.name)
     found = path.read_bytes()
     assert found.count(b"BEGIN CERTIFICATE") == found.count(b"END CERTIFICATE") > 50
-    authorities.close()
+    transport.close(wait=0)
     assert not path.exists()
     chosen = tmp_path / "own.pem"
     chosen.write_text("own")
-    Authorities(chosen).close()
+    made(resolving({}), trust=chosen).close()
     assert chosen.exists()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,8 +12,12 @@ import pytest
 
 from fencepost.errors import FencepostError
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.worker.transport.local_faults import LocalFaultError
-from fencepost.worker.transport.resolver import AddressForbiddenError, LookupFailedError, Resolver
+from fencepost.worker.transport.errors import (
+    AddressForbiddenError,
+    LocalFaultError,
+    LookupFailedError,
+)
+from fencepost.worker.transport.resolver import Resolver
 from support.waiting import eventually
 
 RULES = EndpointRules()
@@ -41,6 +46,13 @@ class Names:
         return PUBLIC
 
 
+def resolve(resolver: Resolver, host: str, port: int, *, within: float) -> tuple[str, ...]:
+    """Wait for a lookup as a transport does."""
+    lookup, now = resolver.begin(host), time.monotonic()
+    lookup.is_answered.wait(min(within, (lookup.started_at or now) + resolver.budget - now))
+    return resolver.finish(lookup, port)
+
+
 @pytest.fixture
 def names() -> Iterator[Names]:
     made = Names()
@@ -49,15 +61,15 @@ def names() -> Iterator[Names]:
 
 
 def test_all_addresses_come_back_each_once(names: Names) -> None:
-    assert Resolver(RULES, look_up=names).resolve("a.test", 443, within=1) == tuple(PUBLIC)
+    assert resolve(Resolver(RULES, look_up=names), "a.test", 443, within=1) == tuple(PUBLIC)
     twice = Resolver(RULES, look_up=lambda _: PUBLIC * 2)
-    assert twice.resolve("a.test", 443, within=1) == tuple(PUBLIC)
+    assert resolve(twice, "a.test", 443, within=1) == tuple(PUBLIC)
 
 
 def test_a_success_is_not_remembered(names: Names) -> None:
     resolver = Resolver(RULES, look_up=names)
     for _ in range(3):
-        resolver.resolve("a.test", 443, within=1)
+        resolve(resolver, "a.test", 443, within=1)
     assert names.asked == ["a.test"] * 3
 
 
@@ -65,12 +77,12 @@ def test_a_failure_is_remembered_for_a_moment(names: Names) -> None:
     resolver = Resolver(RULES, look_up=names, remember=60)
     for _ in range(3):
         with pytest.raises(LookupFailedError, match="Name or service not known"):
-            resolver.resolve("none.test", 443, within=1)
+            resolve(resolver, "none.test", 443, within=1)
     assert names.asked == ["none.test"]
     forgetful = Resolver(RULES, look_up=names, remember=0)
     for _ in range(3):
         with pytest.raises(LookupFailedError):
-            forgetful.resolve("none.test", 443, within=1)
+            resolve(forgetful, "none.test", 443, within=1)
     assert len(names.asked) == 4
 
 
@@ -88,24 +100,24 @@ def test_a_failure_is_remembered_for_a_moment(names: Names) -> None:
 )
 def test_every_failure_has_its_class(names: Names, host: str, error: type[FencepostError]) -> None:
     with pytest.raises(error):
-        Resolver(RULES, look_up=names).resolve(host, 443, within=1)
+        resolve(Resolver(RULES, look_up=names), host, 443, within=1)
 
 
 def test_numbers_are_not_looked_up(names: Names) -> None:
-    assert Resolver(RULES, look_up=names).resolve("1.1.1.1", 443, within=1) == ("1.1.1.1",)
+    assert resolve(Resolver(RULES, look_up=names), "1.1.1.1", 443, within=1) == ("1.1.1.1",)
     assert names.asked == []
 
 
 def test_a_forbidden_answer_names_the_address() -> None:
     resolver = Resolver(RULES, look_up=lambda _: ["1.1.1.1", "10.0.0.1"])
     with pytest.raises(AddressForbiddenError, match=r"a\.test leads to 10\.0\.0\.1, a private"):
-        resolver.resolve("a.test", 443, within=1)
+        resolve(resolver, "a.test", 443, within=1)
 
 
 def test_who_asks_for_the_same_host_shares_one_question(names: Names) -> None:
     resolver = Resolver(RULES, look_up=names)
     with ThreadPoolExecutor(8) as pool:
-        asking = [pool.submit(resolver.resolve, "hang.test", 443, within=10) for _ in range(8)]
+        asking = [pool.submit(resolve, resolver, "hang.test", 443, within=10) for _ in range(8)]
         eventually(lambda: names.asked == ["hang.test"])
         names.go_on.set()
         answers = {future.result() for future in asking}
@@ -117,18 +129,20 @@ def test_a_hanging_question_costs_its_budget_once(names: Names) -> None:
     resolver = Resolver(RULES, look_up=names, budget=0.1)
     for _ in range(50):  # 50 times the budget would be 5 s
         with pytest.raises(LookupFailedError, match="in time"):
-            resolver.resolve("hang.test", 443, within=5)
+            resolve(resolver, "hang.test", 443, within=5)
     assert names.asked == ["hang.test"]
 
 
 def test_questions_are_bounded_and_a_place_that_comes_free_is_taken(names: Names) -> None:
     resolver = Resolver(RULES, look_up=names, max_lookups=2, budget=10)
     with ThreadPoolExecutor(3) as pool:
-        hanging = [pool.submit(resolver.resolve, f"hang{n}.test", 443, within=10) for n in range(2)]
+        hanging = [
+            pool.submit(resolve, resolver, f"hang{n}.test", 443, within=10) for n in range(2)
+        ]
         eventually(lambda: len(names.asked) == 2)
         with pytest.raises(LocalFaultError, match="too many"):
-            resolver.resolve("late.test", 443, within=0.05)
-        waiting = pool.submit(resolver.resolve, "a.test", 443, within=10)
+            resolve(resolver, "late.test", 443, within=0.05)
+        waiting = pool.submit(resolve, resolver, "a.test", 443, within=10)
         names.go_on.set()
         assert waiting.result() == tuple(PUBLIC)
         for future in hanging:
@@ -140,15 +154,15 @@ def test_names_that_hung_leave_half_of_the_threads_to_others(names: Names) -> No
     hosts = [f"hang{number}.test" for number in range(4)]
     for host in hosts:
         with pytest.raises(LookupFailedError):
-            resolver.resolve(host, 443, within=1)
+            resolve(resolver, host, 443, within=1)
     names.go_on.set()
-    eventually(lambda: not resolver.open_lookups)
+    eventually(lambda: not resolver.running)
     names.go_on.clear()
     for host in hosts:  # known to hang: only two of them may try
         with pytest.raises((LookupFailedError, LocalFaultError)):
-            resolver.resolve(host, 443, within=0.05)
-    assert resolver.open_lookups == 2
-    assert resolver.resolve("a.test", 443, within=1) == tuple(PUBLIC)
+            resolve(resolver, host, 443, within=0.05)
+    assert len(resolver.running) == 2
+    assert resolve(resolver, "a.test", 443, within=1) == tuple(PUBLIC)
 
 
 def test_asking_without_waiting_tells_when_the_answer_is_there(names: Names) -> None:

@@ -1,1 +1,32 @@
-"""How requests leave: the protocol, and one implementation a module."""
+"""HTTP transports: libcurl, and ``requests`` as the fallback."""
+
+from __future__ import annotations
+
+import resource
+import sys
+from contextlib import suppress
+
+from fencepost.errors import SettingsError
+from fencepost.settings import Settings
+from fencepost.worker.transport.base import Transport
+from fencepost.worker.transport.requests import RequestsTransport
+from fencepost.worker.transport.resolver import Resolver
+
+
+def make_transport(settings: Settings) -> Transport:
+    """Create the configured transport. Raise SettingsError if its library is missing."""
+    kind: type[Transport] = RequestsTransport
+    if settings.transport == "curl":
+        try:
+            from fencepost.worker.transport.curl import CurlTransport  # noqa: PLC0415
+        except ImportError as error:
+            message = "FENCEPOST_TRANSPORT: curl needs pycurl; pip install 'fencepost[server,curl]'"
+            raise SettingsError(message) from error
+        kind = CurlTransport
+        sys.setswitchinterval(0.0005)  # the only sending thread must not wait 5 ms for the GIL
+    # Each connection takes two descriptors, and many systems ship a low soft limit.
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    rules, deadline = settings.endpoint_rules, settings.deadline_seconds
+    return kind(Resolver(rules), rules, deadline, settings.connect_seconds, settings.concurrency)

@@ -1,49 +1,546 @@
-"""What every transport promises, however it sends."""
+"""What both transports share: the queue, deadlines, checked connections and response limits.
+
+One thread runs an event loop that opens every socket. The HTTP library gets a connected socket and
+cannot open another, so it can neither reach an unchecked address nor silently resend a request.
+"""
 
 from __future__ import annotations
 
+import errno
+import logging
+import os
+import re
+import select
+import socket
+import threading
+from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable
-from typing import Final, Protocol
+from contextlib import suppress
+from dataclasses import InitVar, dataclass
+from enum import StrEnum
+from functools import lru_cache, partial
+from itertools import chain, zip_longest
+from math import inf
+from pathlib import Path
+from selectors import EVENT_READ, EVENT_WRITE, DefaultSelector
+from time import monotonic
+from typing import ClassVar, Final, Protocol
+from urllib.parse import urlsplit
 
-from fencepost.deliveries.models import Lease, Outgoing, Reply
+from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.deliveries.retry import clean_bytes, clean_text
+from fencepost.errors import InvalidInputError
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.spec import is_name, is_value
+from fencepost.subscriptions.urls import Endpoint, check_url
+from fencepost.worker.transport import errors
+from fencepost.worker.transport.errors import TransportError
+from fencepost.worker.transport.resolver import Lookup, Resolver
 
-Done = Callable[[Outgoing, Reply], None]
+log = logging.getLogger(__name__)
 
 MAX_BODY_READ: Final = 64 * 1024
 MAX_BODY_KEPT: Final = 4 * 1024
+MAX_HEAD_BYTES: Final = 256 * 1024  # includes interim responses
+MAX_LINE_BYTES: Final = 64 * 1024
+MAX_HEADERS: Final = 100
+MAX_NAME: Final = 100
+MAX_VALUE: Final = 1000
+MAX_ADDRESSES: Final = 4  # tried per host
+MAX_IDLE_SECONDS: Final = 1.5  # gunicorn closes idle connections after 2 s, others later
+MAX_AGE_SECONDS: Final = 30.0  # of a connection, and so of the DNS answer behind it
+
+_TICK_SECONDS: Final = 0.01  # least time between two scans for timeouts
+_PAUSE_SECONDS: Final = 0.1  # after a bug in the loop
+_INTERIM: Final = frozenset(range(100, 200)) - {101}  # no upgrade was requested, so 101 is final
+_STATUS_LINE: Final = re.compile(rb"HTTP/1\.(\S*)[ \t]+([1-9][0-9]{2})(?:[ \t].*)?\r?\n")
+_HEADER_NAME: Final = re.compile(rb"([!-9;-~]+)[ \t]*:")
+_KEEP_ALIVE: Final = re.compile(r"\btimeout\s*=\s*\"?([0-9]{1,9})", re.IGNORECASE)
+
+Done = Callable[[Outgoing, Reply], None]
 
 
-class Transport(Protocol):
-    """Sends requests, one for each ``Outgoing``, never a second one.
+class Phase(StrEnum):
+    """How far a request has come, as worded in error messages."""
 
-    The address check, the total deadline and the limits on what is read hold whatever a
-    receiver does; ``tests/transport`` runs the same trials against every transport.
-    """
+    QUEUED = "waiting for its turn"
+    LOOK_UP = "looking the name up"
+    CONNECT = "connecting"
+    TLS = "negotiating TLS"
+    SEND = "sending the request"
+    HEAD = "waiting for the answer"
+    BODY = "reading the answer's body"
 
-    @property
-    def capacity(self) -> int:
-        """How many requests can be in flight at once; more than that wait."""
+
+class Call:
+    """One request in flight, and what has arrived of its response."""
+
+    endpoint: Endpoint
+    target: str  # path and query
+    addresses: list[str]  # not tried yet
+
+    def __init__(self, outgoing: Outgoing, done: Done) -> None:
+        self.outgoing = outgoing
+        self.done = done
+        self.phase = Phase.QUEUED
+        self.started_at = self.phase_at = monotonic()
+        self.phase_ends_at = self.connects_by = inf
+        self.lookup: Lookup | None = None
+        self.connection: Connection | None = None
+        self.detail: dict[str, object] = {}
+        self.status: int | None = None  # set once the final head is complete
+        self.status_seen: int | None = None
+        self.headers: dict[str, list[tuple[str, str]]] = {}  # by lower-case name
+        self.body = b""
+        self.body_size = self._head_size = self._line_count = 0
+        self._last_header: list[tuple[str, str]] | None = None
+        self._is_http_10 = False
+
+    def enter(self, phase: Phase, timing: str | None = None) -> None:
+        """Begin a phase, and record the duration of the previous one as ``timing``."""
+        now = monotonic()
+        if timing:
+            self.detail[timing] = round((now - self.phase_at) * 10_000) / 10
+        self.phase_ends_at, self.phase, self.phase_at = inf, phase, now
+
+    def add_head(self, lines: list[bytes]) -> None:  # noqa: C901
+        """Record lines of the response head. Interim responses and junk lines are skipped."""
+        if not self._head_size:
+            self.enter(Phase.HEAD, "first_byte_ms")
+        for line in lines:
+            size = len(line)
+            self._head_size += size
+            if size > MAX_LINE_BYTES or self._head_size > MAX_HEAD_BYTES:
+                raise errors.bad_response("its head is too long")
+            if self.status_seen is None:
+                if not (match := _STATUS_LINE.fullmatch(line)):
+                    raise errors.bad_response("it has no status line")
+                self._is_http_10, self.status_seen = match[1] == b"0", int(match[2])
+            elif line in {b"\r\n", b"\n"}:
+                if self.status_seen not in _INTERIM:
+                    self.status, self.phase = self.status_seen, Phase.BODY
+                    return
+                self.status_seen, self.headers, self._line_count = None, {}, 0
+            else:
+                self._line_count += 1
+                if self._line_count > MAX_HEADERS:
+                    raise errors.bad_response(f"it has more than {MAX_HEADERS} headers")
+                key, name, value = _split_cached(line) if size < MAX_VALUE else _split(line)
+                if key:
+                    self._last_header = self.headers.setdefault(key, [])
+                    self._last_header.append((name, value))
+                elif value and self._last_header:
+                    name, start = self._last_header[-1]
+                    self._last_header[-1] = name, f"{start} {value}"[:MAX_VALUE]
+
+    def add_body(self, data: bytes) -> bool:
+        """Record part of the response body. Return whether to read on."""
+        self.body += data[: MAX_BODY_KEPT - len(self.body)]
+        self.body_size += len(data)
+        return self.body_size < MAX_BODY_READ
+
+    def header(self, key: str) -> str:
+        """Return a response header's values in lower case, joined by commas."""
+        headers = self.headers.get(key)
+        return ", ".join([value for _, value in headers]).lower() if headers else ""
+
+    def keeps_connection(self) -> bool:
+        """Return whether the response allows reuse and leaves no doubt about where it ends."""
+        connection = self.header("connection")
+        closes = "keep-alive" not in connection if self._is_http_10 else "close" in connection
+        if closes or self.status in {None, 101, 205} or self.body_size >= MAX_BODY_READ:
+            return False
+        length, coding = self.header("content-length"), self.header("transfer-encoding")
+        if self.status in {204, 304}:
+            return not coding and length in {"", "0"}
+        return coding == "chunked" and not length if coding else length.isdigit()
+
+    def reply(self, error: BaseException | None) -> Reply:
+        """Build the result. Once the head is complete, its status counts despite any error."""
+        latency = round((monotonic() - self.started_at) * 1000)
+        status, detail, message = self.status, self.detail.copy(), None
+        if error or status is None:
+            error = error or TransportError("the connection was closed without an answer")
+            kind, message = errors.describe(error, self.phase, in_handshake=self.phase is Phase.TLS)
+            message = clean_text(message)
+            if status is None:
+                message += f" (the status line said {self.status_seen})" if self.status_seen else ""
+                return Reply(None, kind, message, latency_ms=latency, detail=detail)
+        headers = tuple(chain.from_iterable(self.headers.values()))
+        is_truncated = error is not None or self.body_size > MAX_BODY_KEPT
+        return Reply(status, None, message, headers, self.body, is_truncated, latency, detail)
+
+
+def _split(line: bytes) -> tuple[str, str, str]:
+    """Return a header's key, name and value, safe to store. A folded line has only a value."""
+    if match := _HEADER_NAME.match(line):
+        name, line = match[1][:MAX_NAME].decode(), line[match.end() :]
+    else:
+        name, line = "", line if line.startswith((b" ", b"\t")) else b""
+    value = line.strip().decode("latin-1")
+    if len(value) > MAX_VALUE or not (value.isascii() and value.isprintable()):
+        value = clean_bytes(line.strip(), limit=MAX_VALUE)
+    return name.lower(), name, value
+
+
+_split_cached = lru_cache(maxsize=4096)(_split)  # receivers repeat most of their headers
+_is_name = lru_cache(maxsize=4096)(is_name)
+
+
+def idle_seconds(keep_alive: str | None) -> float:
+    """Return how long a connection may idle: the Keep-Alive timeout less a round-trip margin."""
+    match = keep_alive and _KEEP_ALIVE.search(keep_alive)
+    return max(int(match[1]) - 1, int(match[1]) / 2) if match else MAX_IDLE_SECONDS
+
+
+def _parse_url(rules: EndpointRules, url: str) -> tuple[Endpoint, str]:
+    endpoint = check_url(url, rules)
+    parts = urlsplit(endpoint.url)
+    return endpoint, (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+
+
+def _check_headers(headers: tuple[tuple[str, str], ...]) -> None:
+    names = {name.lower() for name, value in headers if _is_name(name) and is_value(value)}
+    if len(names) < len(headers):
+        raise InvalidInputError("headers", "a header is repeated or cannot be sent as it is")
+
+
+class Client(Protocol):
+    """An HTTP library bound to one connection. It works on a duplicate of the socket."""
+
+    def start(self, call: Call) -> None:
+        """Begin the exchange, and have the transport's ``finish`` called when it ends."""
+
+    def close(self) -> None:
+        """Release the library's resources, even during an exchange."""
+
+
+class Connection:
+    """A socket to a checked address. The loop can shut it down whatever the library is doing."""
+
+    def __init__(self, call: Call, ip: str) -> None:
+        self.socket = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET)
+        self.socket.setblocking(False)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.poller = select.poll()
+        self.poller.register(self.socket, select.POLLIN)
+        self.ip = ip
+        self.key = call.endpoint.origin, call.endpoint.host
+        self.expires_at = monotonic() + MAX_AGE_SECONDS
+        self.call: Call | None = call
+        self.client: Client | None = None
+        self.events = 0  # what the selector watches for
+
+
+@dataclass(eq=False)
+class Transport(ABC):
+    """Sends each request at most once. Other threads may call send, abort, close and post."""
+
+    name: ClassVar[str]
+    resolver: Resolver
+    rules: EndpointRules
+    deadline: float  # seconds from the lookup to the last byte
+    connect: float  # seconds of those for TCP and TLS
+    concurrency: InitVar[int]
+    trust: Path | None = None  # a CA file to use instead of the system's and certifi's
+
+    def __post_init__(self, concurrency: int) -> None:
+        self.capacity = concurrency  # requests in flight; further ones are queued
+        self._parse_url = lru_cache(maxsize=4096)(partial(_parse_url, self.rules))
+        self._queued: deque[Call] = deque()
+        self._running: set[Call] = set()
+        self._lost: deque[Lease] = deque()
+        self._tasks: deque[Callable[[], None]] = deque()
+        self._idle: dict[Connection, float] = {}  # with expiry times, oldest first
+        self._idle_by_host: dict[tuple[str, str], dict[Connection, None]] = {}
+        self._scans_at = self._stops_at = inf
+        self._is_closed = self._is_woken = False
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._selector = DefaultSelector()
+        self._wake_reader, self._wake_writer = socket.socketpair()
+        self._selector.register(self._wake_reader, EVENT_READ)
+        self._make_client = self._set_up()
+
+    @abstractmethod
+    def _set_up(self) -> Callable[[Connection, Endpoint], Client]:
+        """Initialize the library, and return its client factory."""
+
+    @abstractmethod
+    def _tear_down(self) -> None: ...
+
+    def _drive(self, _ready: list[Connection], /) -> float:
+        """Run a non-blocking library. Return the seconds until it must run again."""
+        return inf
 
     def send(self, outgoing: Outgoing, done: Done) -> None:
-        """Send one request; never blocks and never raises.
-
-        Args:
-            outgoing: its ATTEMPTED row is committed.
-            done: called exactly once, from a thread of the transport, with the status line that
-                came back or with the class of failure; from ``send`` itself only when no thread
-                can be started at all. It must not block: others' answers may wait behind it.
-        """
+        """Queue a request. ``done`` is called once, from any thread, and must not block."""
+        call = Call(outgoing, done)
+        with self._lock:
+            if not self._is_closed:
+                self._thread = self._thread or start_thread(self.name, self._run)
+                if self._thread:
+                    self._queued.append(call)
+                    self._wake()
+                    return
+        reason = "the transport is closed" if self._is_closed else "no thread could be started"
+        refuse = partial(_report, call, Reply(None, ErrorClass.LOCAL_ERROR, reason))
+        if not start_thread(self.name, refuse):
+            refuse()
 
     def abort(self, lease: Lease) -> None:
-        """Cut a request off whose lease was lost.
-
-        Its ``done`` is called with RESET, "lease lost", unless its status line is there
-        already. Nothing happens when it has ended, or was never sent.
-        """
+        """End the request of a lost lease: as RESET, unless its status has already arrived."""
+        self._lost.append(lease)
+        self._wake()
 
     def close(self, *, wait: float) -> None:
-        """Let what is in flight end, for ``wait`` seconds; then cut it off.
+        """Wait up to ``wait`` seconds, then abort what is left. Later requests get LOCAL_ERROR."""
+        with self._lock:
+            self._stops_at = min(self._stops_at, monotonic() + wait)
+            self._is_closed |= self._thread is None
+        if self._thread:
+            self._wake()
+            self._thread.join()
+        self._tear_down()
+        for resource in (self._selector, self._wake_writer, self._wake_reader):
+            resource.close()
 
-        Every ``done`` has been called when it returns. What is sent later ends at once as
-        LOCAL_ERROR.
-        """
+    def post(self, task: Callable[[], None]) -> None:
+        """Run a task in the loop's thread."""
+        self._tasks.append(task)
+        self._wake()
+
+    def _wake(self) -> None:
+        if not self._is_woken:
+            self._is_woken = True
+            with suppress(OSError):  # already closed
+                self._wake_writer.send(b"\0")
+
+    def _run(self) -> None:
+        calls = self._queued, self._running
+        while self._stops_at == inf or (any(calls) and monotonic() < self._stops_at):
+            try:
+                self._turn()
+            except Exception:  # every request in flight depends on this thread
+                log.exception("transport.turn_failed")
+                threading.Event().wait(_PAUSE_SECONDS)
+        with self._lock:
+            self._is_closed = True
+        for call in [*self._queued, *self._running]:
+            self.finish(call, TransportError(f"the worker stopped while {call.phase}"))
+        for connection in list(self._idle):
+            self._discard(connection)
+
+    def _turn(self) -> None:
+        if self._lost:
+            self._abort_lost()
+        for _ in range(min(len(self._queued), self.capacity - len(self._running))):
+            self._step(self._begin, self._queued.popleft())
+        longest = 60 if self._stops_at == inf else _TICK_SECONDS
+        wait = min(self._drive([]), self._scans_at - monotonic(), longest)
+        has_work = self._tasks or (self._queued and len(self._running) < self.capacity)
+        self._drive(self._select(0 if has_work else wait))
+        while self._tasks:
+            self._tasks.popleft()()
+        if monotonic() >= self._scans_at:
+            self._scan()
+
+    def _select(self, wait: float) -> list[Connection]:
+        ready = []
+        for key, _ in self._selector.select(wait):
+            connection = key.data
+            if connection is None:
+                self._wake_reader.recv(4096)
+                self._is_woken = False  # only after reading, or a wake-up could be lost
+            elif connection.call is None:  # idle: the receiver closed it or sent stray bytes
+                self._discard(connection)
+            elif connection.client is None:
+                self._step(self._connected, connection.call, connection)
+            else:
+                ready.append(connection)
+        return ready
+
+    def _abort_lost(self) -> None:
+        leases = {self._lost.popleft() for _ in range(len(self._lost))}
+        for call in [*self._queued.copy(), *self._running]:
+            if call.outgoing.lease in leases:
+                self.finish(call, TransportError("lease lost"))
+
+    def _scan(self) -> None:
+        """Handle every timeout that is due, and schedule the next scan."""
+        now = monotonic()
+        for call in list(self._running):
+            if now >= call.started_at + self.deadline:
+                self.finish(call, errors.timeout(f"the total deadline passed while {call.phase}"))
+            elif now < call.phase_ends_at:
+                continue
+            elif call.lookup:
+                self._step(self._resolved, call)
+            elif call.phase is Phase.CONNECT:
+                self._step(self._connect_failed, call, errno.ETIMEDOUT)
+            else:
+                self.finish(call, errors.timeout(f"the time to connect passed while {call.phase}"))
+        for connection in [idle for idle, until in self._idle.items() if until <= now]:
+            self._discard(connection)
+        due = (min(call.started_at + self.deadline, call.phase_ends_at) for call in self._running)
+        self._scans_at = max(now + _TICK_SECONDS, min(chain(due, self._idle.values()), default=inf))
+
+    def _limit_phase(self, call: Call, ends_at: float) -> None:
+        call.phase_ends_at = ends_at
+        self._scans_at = min(self._scans_at, ends_at)
+
+    def _step(self, step: Callable[..., None], call: Call, *args: object) -> None:
+        try:
+            step(call, *args)
+        except Exception as error:  # noqa: BLE001 - becomes the reply
+            self.finish(call, error)
+
+    def _begin(self, call: Call) -> None:
+        self._running.add(call)
+        call.phase = Phase.SEND
+        now = call.started_at = call.phase_at = monotonic()
+        self._scans_at = min(self._scans_at, now + self.deadline)
+        _check_headers(call.outgoing.headers)
+        call.endpoint, call.target = self._parse_url(call.outgoing.url)
+        while idle := self._idle_by_host.get((call.endpoint.origin, call.endpoint.host)):
+            connection = next(reversed(idle))
+            if now < self._take(connection) and connection.client and not connection.poller.poll(0):
+                call.connection, connection.call = connection, call
+                call.detail = {"reused": True, "ip": connection.ip}
+                connection.client.start(call)
+                return
+            self._discard(connection)
+        self._resolve(call)
+
+    def _resolve(self, call: Call) -> None:
+        call.detail = {"reused": False}
+        call.enter(Phase.LOOK_UP)
+        resolved = partial(self._step, self._resolved, call)
+        call.lookup = self.resolver.begin(call.endpoint.host, partial(self.post, resolved))
+        self._limit_phase(call, (call.lookup.started_at or monotonic()) + self.resolver.budget)
+        if call.lookup.is_answered.is_set():
+            resolved()
+
+    def _resolved(self, call: Call) -> None:
+        lookup, call.lookup = call.lookup, None
+        if lookup is None:
+            return
+        ips = self.resolver.finish(lookup, call.endpoint.port)
+        # Alternate between IPv6 and IPv4, since either may be broken (RFC 8305).
+        preferred = [ip for ip in ips if (":" in ip) == (":" in ips[0])]
+        pairs = zip_longest(preferred, [ip for ip in ips if (":" in ip) != (":" in ips[0])])
+        call.addresses = [ip for ip in chain(*pairs) if ip][:MAX_ADDRESSES]
+        call.enter(Phase.CONNECT, "dns_ms")
+        call.connects_by = call.phase_at + self.connect
+        self._connect(call)
+
+    def _connect(self, call: Call) -> None:
+        # Split the time, so that an address that drops packets leaves some for the others.
+        now = monotonic()
+        self._limit_phase(call, now + (call.connects_by - now) / len(call.addresses))
+        ip = call.detail["ip"] = call.addresses.pop(0)
+        if reason := self.rules.refusal(ip, call.endpoint.port):
+            raise errors.AddressForbiddenError(f"{ip} is {reason}")
+        try:
+            call.connection = Connection(call, ip)
+            with suppress(BlockingIOError):
+                call.connection.socket.connect((ip, call.endpoint.port))
+            self.watch(call.connection, EVENT_WRITE)
+        except OSError as error:
+            if errors.is_local_fault(error):
+                raise
+            self._connect_failed(call, error.errno or errno.EIO)
+
+    def _connect_failed(self, call: Call, code: int) -> None:
+        if call.connection:
+            self._discard(call.connection)
+        if not call.addresses:
+            kind = ErrorClass.TIMEOUT if code == errno.ETIMEDOUT else ErrorClass.CONNECT
+            reason = "no answer" if code == errno.ETIMEDOUT else os.strerror(code)
+            raise TransportError(f"{call.detail['ip']} port {call.endpoint.port}: {reason}", kind)
+        self._connect(call)
+
+    def _connected(self, call: Call, connection: Connection) -> None:
+        if code := connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            self._connect_failed(call, code)
+            return
+        self.watch(connection, 0)
+        call.enter(Phase.TLS if call.endpoint.scheme == "https" else Phase.SEND, "connect_ms")
+        if call.phase is Phase.TLS:
+            self._limit_phase(call, call.connects_by)
+        connection.client = self._make_client(connection, call.endpoint)
+        connection.client.start(call)
+
+    def finish(self, call: Call, error: BaseException | None, *, reusable: bool = False) -> None:
+        """End a call and report its reply, unless it has already ended."""
+        calls = self._queued if call.phase is Phase.QUEUED else self._running
+        if call not in calls:
+            return
+        connection = call.connection
+        if connection and isinstance(error, errors.StaleConnectionError) and call.detail["reused"]:
+            self._discard(connection)
+            self._step(self._resolve, call)
+            return
+        reply = call.reply(error)
+        calls.remove(call)
+        try:
+            if call.lookup:
+                self.resolver.leave(call.lookup)
+                call.lookup = None
+            elif connection and reusable and not error and call.keeps_connection():
+                self._keep(connection, idle_seconds(call.header("keep-alive")))
+            elif connection:
+                self._discard(connection)
+        finally:
+            _report(call, reply)
+
+    def watch(self, connection: Connection, events: int) -> None:
+        """Set the selector events to wait for on a connection."""
+        if connection.events:
+            self._selector.unregister(connection.socket)
+        if events:
+            self._selector.register(connection.socket, events, connection)
+        connection.events = events
+
+    def _keep(self, connection: Connection, seconds: float) -> None:
+        connection.call = None
+        until = self._idle[connection] = min(monotonic() + seconds, connection.expires_at)
+        self._idle_by_host.setdefault(connection.key, {})[connection] = None
+        self._scans_at = min(self._scans_at, until)
+        if len(self._idle) > self.capacity:
+            self._discard(next(iter(self._idle)))
+
+    def _take(self, connection: Connection) -> float:
+        """Remove a connection from the idle pool, and return when it expires."""
+        del self._idle_by_host[connection.key][connection]
+        if not self._idle_by_host[connection.key]:
+            del self._idle_by_host[connection.key]
+        return self._idle.pop(connection)
+
+    def _discard(self, connection: Connection) -> None:
+        if connection in self._idle:
+            self._take(connection)
+        self.watch(connection, 0)
+        with connection.socket, suppress(OSError):  # not connected
+            connection.socket.shutdown(socket.SHUT_RDWR)
+        if connection.client:
+            connection.client.close()
+        if connection.call:
+            connection.call.connection = None
+        connection.call = connection.client = None
+
+
+def start_thread(name: str, target: Callable[[], None]) -> threading.Thread | None:
+    """Start a daemon thread. Return None if the process cannot have another."""
+    thread = threading.Thread(target=target, name=name, daemon=True)
+    with suppress(RuntimeError):
+        thread.start()
+    return thread if thread.ident else None
+
+
+def _report(call: Call, reply: Reply) -> None:
+    try:
+        call.done(call.outgoing, reply)
+    except Exception:
+        log.exception("transport.done_failed delivery=%s", call.outgoing.lease.delivery_id)

@@ -1,242 +1,199 @@
-"""The fast transport: one thread, thousands of requests, on connections that libcurl opens."""
+"""The default transport: libcurl speaks HTTP and TLS, for thousands of requests in one thread."""
 
 from __future__ import annotations
 
-import logging
-import threading
-import time
-from collections import OrderedDict, deque
+import os
+import re
+import ssl
+import tempfile
+from contextlib import suppress
 from functools import partial
+from math import inf
 from pathlib import Path
-from typing import Final, cast
+from selectors import EVENT_READ, EVENT_WRITE
+from typing import IO, Final, cast
 
-from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
-from fencepost.subscriptions.egress import EndpointRules
-from fencepost.worker.transport.answers import failed
-from fencepost.worker.transport.authorities import Authorities
-from fencepost.worker.transport.base import Done
-from fencepost.worker.transport.calls import Call, Cut
-from fencepost.worker.transport.curl_connection import CurlConnection, Means
-from fencepost.worker.transport.curl_dialling import CurlDialler, Dial
-from fencepost.worker.transport.curl_handles import CurlHandles
-from fencepost.worker.transport.curl_loop import CurlLoop
-from fencepost.worker.transport.exchange import Exchange
-from fencepost.worker.transport.keepalive import IdleConnections
-from fencepost.worker.transport.request_bytes import RequestWriter
-from fencepost.worker.transport.resolver import Resolver
+import certifi
+import pycurl
 
-log = logging.getLogger(__name__)
+from fencepost.deliveries.models import ErrorClass
+from fencepost.subscriptions.urls import Endpoint
+from fencepost.worker.transport import errors
+from fencepost.worker.transport.base import Call, Connection, Phase, Transport
 
-_SWEEP_SECONDS: Final = 1.0
-_IDLE_SECONDS: Final = 60.0
-_PAUSE_SECONDS: Final = 0.1
+_CERTIFICATE: Final = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
+_HEADERS: Final = ["Accept-Encoding: identity", "Expect:"]  # no value: libcurl omits its own
+_LOCAL: Final = {pycurl.E_FAILED_INIT, pycurl.E_OUT_OF_MEMORY, pycurl.E_SSL_CACERT_BADFILE}
+_BAD_HEADER: Final = {pycurl.E_FTP_WEIRD_SERVER_REPLY, pycurl.E_BAD_CONTENT_ENCODING}
+_CLOSED: Final = {pycurl.E_GOT_NOTHING, pycurl.E_COULDNT_CONNECT}  # or reconnecting was refused
+_BROKEN: Final = {pycurl.E_SEND_ERROR, pycurl.E_RECV_ERROR, pycurl.E_PARTIAL_FILE}
 
 
-class CurlTransport:
-    """Sends on connections that libcurl dials and secures; what is said on them is ours.
+class CurlTransport(Transport):
+    """Drives libcurl's multi interface from the event loop."""
 
-    libcurl's own HTTP is not used: it sends a request again when a connection that was used
-    before dies under it, which cannot be switched off, and it gives up on answers that the other
-    transport takes. It costs more than twice as much, too.
+    name = "curl"
 
-    Args:
-        resolver: looks names up; one for all transports of a process.
-        rules: what may be sent to.
-        deadline: seconds a request may take, from the look-up to the last byte.
-        connect: seconds of these for the connection and its TLS handshake.
-        concurrency: requests in flight at once.
-        trust: a file of certificate authorities; None: the system's and certifi's.
-    """
+    def _set_up(self) -> partial[_Client]:
+        self.ca_file = self.trust.open("rb") if self.trust else _bundle_authorities()
+        self.connections: dict[int, Connection] = {}  # by libcurl's descriptor
+        self.active: dict[pycurl.Curl, _Client] = {}
+        self.multi = pycurl.CurlMulti()
+        self.multi.setopt(pycurl.M_SOCKETFUNCTION, self._on_socket)
+        self.multi.setopt(pycurl.M_MAXCONNECTS, self.capacity)
+        return partial(_Client, self)
 
-    def __init__(
-        self,
-        resolver: Resolver,
-        rules: EndpointRules,
-        *,
-        deadline: float,
-        connect: float,
-        concurrency: int,
-        trust: Path | None = None,
-    ) -> None:
-        self.capacity = concurrency
-        self._deadline = deadline
-        self._writer = RequestWriter(rules)
-        self._authorities = Authorities(trust)
-        self._loop = CurlLoop()
-        means = Means(self._loop, CurlHandles(self._authorities.path), rules)
-        self._dialler = CurlDialler(resolver, means, connect=connect)
-        self._idle = IdleConnections(limit=concurrency)
-        self._waiting: deque[Call] = deque()
-        # All take equally long at most: whichever began first is due first.
-        self._running: OrderedDict[Call, Dial | Exchange | None] = OrderedDict()
-        self._lost: set[Lease] = set()
-        self._changed = threading.Condition()
-        self._unanswered = 0
-        self._is_closed = False
-        self._is_over = False
-        self._sweeps_at = 0.0
-        self._mishap = threading.Event()  # never set: it is there to wait on
-        self._thread: threading.Thread | None = None
+    def _tear_down(self) -> None:
+        self.multi.close()
+        self.ca_file.close()
 
-    def send(self, outgoing: Outgoing, done: Done) -> None:
-        """Hand a request to the loop; see ``Transport``."""
-        call = Call(outgoing, done)
-        with self._changed:
-            if self._is_closed:
-                why = "the transport is closed"
-            elif not self._has_thread():
-                why = "no thread could be started"
-            else:
-                self._unanswered += 1
-                self._loop.post(partial(self._waiting.append, call))
-                return
-        _refuse(call, why)
+    def _on_socket(self, what: int, fd: int, _multi: object, _data: object) -> None:
+        # Sockets stay watched for reading between requests, which saves two system calls each.
+        events = EVENT_READ | EVENT_WRITE if what & pycurl.POLL_OUT else EVENT_READ
+        if connection := self.connections.get(fd):
+            if connection.events != events:
+                self.watch(connection, events)
+            if what == pycurl.POLL_IN and connection.call and connection.call.phase is Phase.SEND:
+                connection.call.phase = Phase.HEAD
 
-    def abort(self, lease: Lease) -> None:
-        """Cut a request off whose lease was lost; see ``Transport``."""
-        self._loop.post(partial(self._lost.add, lease))
+    def _drive(self, ready: list[Connection], /) -> float:
+        for connection in ready:
+            self.multi.socket_action(cast("_Client", connection.client).fd, 0)
+        if self.multi.timeout() == 0:
+            self.multi.socket_action(pycurl.SOCKET_TIMEOUT, 0)
+        _, succeeded, failed = self.multi.info_read()
+        for handle in succeeded:
+            self.active[handle].update(pycurl.E_OK)
+        for handle, code, message in failed:
+            self.active[handle].update(code, message)
+        for client in [one for one in self.active.values() if one.lines or one.in_handshake]:
+            client.update(None)
+        timeout_ms: int = self.multi.timeout()
+        return timeout_ms / 1000 if timeout_ms >= 0 else inf
 
-    def close(self, *, wait: float) -> None:
-        """Let what is in flight end, then cut it off; see ``Transport``."""
-        with self._changed:
-            self._changed.wait_for(lambda: not self._unanswered, wait)
-            is_first, self._is_closed = not self._is_closed, True
-        if not is_first:
-            return
-        self._loop.post(self._stop)
-        if self._thread is not None:
-            self._thread.join()
-        self._idle.close()
-        self._loop.close()
-        self._authorities.close()
 
-    def _has_thread(self) -> bool:
-        """Start the loop's thread with the first request."""
-        if self._thread is None:
-            thread = threading.Thread(target=self._run, name="curl", daemon=True)
-            try:
-                thread.start()
-            except RuntimeError:  # can't start new thread
-                return False
-            self._thread = thread
-        return True
+class _Client:
+    """An easy handle whose private connection cache holds exactly one connection."""
 
-    def _run(self) -> None:
-        while not self._is_over:
-            try:
-                self._turn()
-            except Exception:
-                # A defect must not end the thread: every request in flight hangs on it.
-                log.exception("transport.turn_failed")
-                self._mishap.wait(_PAUSE_SECONDS)
+    def __init__(self, transport: CurlTransport, connection: Connection, to: Endpoint) -> None:
+        self._transport, self._connection = transport, connection
+        self._socket = connection.socket.dup()
+        self.lines: list[bytes] = []
+        self.in_handshake = to.scheme == "https"
+        self._cache = pycurl.CurlShare()
+        self._cache.setopt(pycurl.SH_SHARE, pycurl.LOCK_DATA_CONNECT)
+        self.fd = self._socket.fileno()
+        self.handle = handle = pycurl.Curl()
+        ip = f"[{connection.ip}]" if ":" in connection.ip else connection.ip
+        handle.setopt(pycurl.SHARE, self._cache)
+        handle.setopt(pycurl.URL, to.origin)
+        handle.setopt(pycurl.CONNECT_TO, [f"::{ip}:"])  # prevents a second lookup
+        # libcurl reconnects to resend a request. By then detach() returns -1, which stops it.
+        handle.setopt(pycurl.OPENSOCKETFUNCTION, lambda *_: self._socket.detach())
+        handle.setopt(pycurl.SOCKOPTFUNCTION, lambda *_: pycurl.SOCKOPT_ALREADY_CONNECTED)
+        handle.setopt(pycurl.NOSIGNAL, 1)
+        handle.setopt(pycurl.PROXY, "")  # ignore the environment
+        handle.setopt(pycurl.HTTP_VERSION, pycurl.CURL_HTTP_VERSION_1_1)
+        handle.setopt(pycurl.SSLVERSION, pycurl.SSLVERSION_TLSv1_2)  # or later
+        handle.setopt(pycurl.CAINFO, transport.ca_file.name)
+        handle.unsetopt(pycurl.CAPATH)
+        handle.setopt(pycurl.HEADERFUNCTION, self.lines.append)
+        handle.setopt(pycurl.WRITEFUNCTION, self._on_body)
+        transport.connections[self.fd] = connection
+        transport.watch(connection, EVENT_READ)
 
-    def _turn(self) -> None:
-        """Begin what there is room for, wait for anything to happen, end what is due."""
-        while self._waiting and len(self._running) < self.capacity:
-            self._begin(self._waiting.popleft())
-        first = next(iter(self._running), None)
-        until = self._sweeps_at if len(self._idle) else time.monotonic() + _IDLE_SECONDS
-        self._loop.turn(until if first is None else min(until, first.ends_at))
-        self._cut_lost()
-        now = time.monotonic()
-        while (first := next(iter(self._running), None)) and first.ends_at <= now:
-            self._cut(first, Cut.DEADLINE)
-        if now >= self._sweeps_at:
-            self._idle.sweep()
-            self._sweeps_at = now + _SWEEP_SECONDS
+    def start(self, call: Call) -> None:
+        handle, outgoing = self.handle, call.outgoing
+        handle.setopt(pycurl.REQUEST_TARGET, call.target)
+        headers = [f"{name}: {value}" if value else f"{name};" for name, value in outgoing.headers]
+        handle.setopt(pycurl.HTTPHEADER, headers + _HEADERS)
+        handle.setopt(pycurl.POSTFIELDS, outgoing.body)
+        self._transport.multi.add_handle(handle)
+        self._transport.active[handle] = self
 
-    def _begin(self, call: Call) -> None:
-        call.start(self._deadline)
-        self._running[call] = None
+    def _on_body(self, data: bytes) -> int:
+        return len(data) if self._connection.call and self._connection.call.add_body(data) else 0
+
+    def update(self, code: int | None, message: str = "") -> None:
+        """Record the progress of the transfer. ``code`` is libcurl's result once it has ended."""
+        call, transport = cast("Call", self._connection.call), self._transport
+        if self.in_handshake and self.handle.getinfo(pycurl.REQUEST_SIZE):
+            self.in_handshake = False
+            call.enter(Phase.HEAD, "tls_ms")
         try:
-            endpoint, request = self._writer.write(call.outgoing)
-            kept = self._idle.take((endpoint.scheme, endpoint.host, endpoint.port))
-        except Exception as error:  # noqa: BLE001 - nothing may escape: a lease hangs on it
-            self._end(call, failed(call, error))
+            if self.lines and call.status is None:
+                call.add_head(self.lines)
+        except errors.TransportError as error:
+            transport.finish(call, error)
             return
-        call.detail["reused"] = kept is not None
-        if kept is not None:
-            connection = cast("CurlConnection", kept)
-            call.detail["ip"] = connection.ip
-            self._exchange(call, request, connection)
-        else:
-            dial = Dial(self._dialler, call, endpoint, partial(self._dialled, call, request))
-            self._running[call] = dial
-            dial.begin()
+        self.lines.clear()
+        if code == pycurl.E_OK:
+            reusable = call.endpoint.scheme == "http" or self._is_drained()
+            del transport.active[self.handle]
+            transport.multi.remove_handle(self.handle)
+            transport.finish(call, None, reusable=reusable)
+        elif code == pycurl.E_WRITE_ERROR or call.status == 101:  # noqa: PLR2004
+            transport.finish(call, None)  # the body limit was reached, or HTTP has ended
+        elif code is not None:
+            transport.finish(call, self._error(call, code, message))
 
-    def _dialled(
-        self,
-        call: Call,
-        request: bytes,
-        connection: CurlConnection | None,
-        failure: Exception | None,
-    ) -> None:
-        if connection is None:
-            self._end(call, failed(call, failure))
-        else:
-            self._exchange(call, request, connection)
+    def _is_drained(self) -> bool:
+        """Check TLS's buffer for stray bytes, which libcurl would take for the next response."""
+        self.handle.setopt(pycurl.CONNECT_ONLY, 1)  # allows recv()
+        try:
+            self.handle.recv(1)
+        except (BlockingIOError, pycurl.error) as error:
+            return isinstance(error, BlockingIOError)
+        finally:
+            self.handle.setopt(pycurl.CONNECT_ONLY, 0)
+        return False
 
-    def _exchange(self, call: Call, request: bytes, connection: CurlConnection) -> None:
-        exchange = Exchange(call, connection, request, self._answered)
-        self._running[call] = exchange
-        exchange.begin()
+    def _error(self, call: Call, code: int, message: str) -> Exception | None:  # noqa: PLR0911
+        number = self.handle.getinfo(pycurl.OS_ERRNO)
+        reason = message.rpartition("::")[2]  # without OpenSSL's prefix
+        if code in _LOCAL:
+            return errors.LocalFaultError(f"libcurl could not be used: {message}")
+        if code == pycurl.E_PEER_FAILED_VERIFICATION:
+            reason = "Hostname mismatch" if "subject name" in reason else reason.split(": ")[-1]
+            return errors.TransportError(f"the certificate is not valid: {reason}", ErrorClass.TLS)
+        if code == pycurl.E_COULDNT_CONNECT and not self.handle.getinfo(pycurl.REQUEST_SIZE):
+            return errors.StaleConnectionError("the connection was closed")
+        if call.status:
+            is_delimited = call.header("content-length") or call.header("transfer-encoding")
+            # A body that ends with its connection often lacks TLS's closing alert.
+            is_complete = "eof" in reason.lower() and not is_delimited
+            return None if is_complete else errors.TransportError("the answer was cut off")
+        if self.in_handshake or ("SSL routines" in message and "eof" not in reason):
+            return ssl.SSLError(ssl.SSL_ERROR_SSL, reason)
+        if code in _CLOSED or (code in _BROKEN and "Too large" not in message):
+            return OSError(number, os.strerror(number)) if number and code in _BROKEN else None
+        is_conflict = "Content-Length" in message and "content-length" in call.headers
+        if code in _BAD_HEADER and call.status_seen and not is_conflict:
+            call.add_head([b"\n"])  # libcurl stops at a malformed header, but the status counts
+        return errors.bad_response("its head is malformed")
 
-    def _answered(self, exchange: Exchange) -> None:
-        connection = exchange.connection
-        if exchange.leaves_connection_clean:
-            connection.on_ready = None
-            self._idle.put(connection.origin, connection, exchange.idle_seconds)
-        else:
-            connection.close()
-        self._end(exchange.call, exchange.reply())
-
-    def _cut(self, call: Call, why: Cut) -> None:
-        call.cut = why
-        match self._running.get(call):
-            case Exchange() as exchange:
-                self._answered(exchange)
-            case stage:
-                if stage is not None:
-                    stage.abandon()
-                self._end(call, failed(call, None))
-
-    def _cut_lost(self) -> None:
-        """Cut off whose lease was lost, all that are known of at once."""
-        if self._lost:
-            lost, self._lost = self._lost, set()
-            for call in [*self._waiting, *self._running]:
-                if call.outgoing.lease in lost:
-                    self._cut(call, Cut.LEASE)
-
-    def _stop(self) -> None:
-        for call in [*self._waiting, *self._running]:
-            self._cut(call, Cut.CLOSED)
-        self._is_over = True
-
-    def _end(self, call: Call, reply: Reply) -> None:
-        """Answer for a call, once."""
-        if call in self._running:
-            del self._running[call]
-        else:
-            self._waiting.remove(call)
-        _tell(call, reply)
-        with self._changed:
-            self._unanswered -= 1
-            if not self._unanswered:
-                self._changed.notify_all()
+    def close(self) -> None:
+        transport = self._transport
+        if transport.connections.get(self.fd) is self._connection:
+            del transport.connections[self.fd]
+        if transport.active.pop(self.handle, None):
+            transport.multi.remove_handle(self.handle)
+        if self.fd not in transport.connections:
+            transport.multi.socket_action(self.fd, 0)  # completes libcurl's TLS shutdown
+        self.handle.close()
+        self._cache.close()
+        self._socket.close()
 
 
-def _tell(call: Call, reply: Reply) -> None:
-    try:
-        call.done(call.outgoing, reply)
-    except Exception:
-        log.exception("transport.done_failed delivery=%s", call.outgoing.lease.delivery_id)
-
-
-def _refuse(call: Call, why: str) -> None:
-    """Answer for a call that no loop will see, from a thread of its own where one is to be had."""
-    reply = Reply(None, ErrorClass.LOCAL_ERROR, why)
-    try:
-        threading.Thread(target=_tell, args=(call, reply), daemon=True).start()
-    except RuntimeError:  # can't start new thread
-        _tell(call, reply)
+def _bundle_authorities() -> IO[bytes]:
+    """Write the system's and certifi's CAs to one file: libcurl caches a file, but no folder."""
+    system = ssl.get_default_verify_paths()
+    folder = Path(system.capath).iterdir() if system.capath else ()
+    certificates: set[bytes] = set()
+    for path in (certifi.where(), system.cafile, *folder):
+        with suppress(OSError):  # a dangling link
+            certificates.update(_CERTIFICATE.findall(Path(path).read_bytes()) if path else ())
+    file = tempfile.NamedTemporaryFile(prefix="fencepost-", suffix=".pem")  # noqa: SIM115
+    file.write(b"\n".join(sorted(certificates)) + b"\n")
+    file.flush()
+    return file

@@ -1,136 +1,179 @@
-"""The default transport: threads, each performing one request with ``requests``."""
+"""The fallback transport: an ``HTTPAdapter`` of ``requests``, one thread per request in flight."""
 
 from __future__ import annotations
 
+import http.client
+import io
 import logging
 import ssl
 import threading
-from typing import cast
+from functools import cache, partial
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any
 
+import certifi
 import requests
-from requests.structures import CaseInsensitiveDict
+import urllib3
+from requests.adapters import HTTPAdapter
 
-from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
-from fencepost.subscriptions.egress import EndpointRules
-from fencepost.worker.transport.answers import failed
-from fencepost.worker.transport.base import Done
-from fencepost.worker.transport.calls import Cut
-from fencepost.worker.transport.crew import Crew
-from fencepost.worker.transport.deadlines import SocketCall, Watch
-from fencepost.worker.transport.dialling import Dialler
-from fencepost.worker.transport.guard import (
-    GuardedAdapter,
-    GuardedRequest,
-    GuardedResponse,
-    verifying_context,
-)
-from fencepost.worker.transport.keepalive import IdleConnections
-from fencepost.worker.transport.request_bytes import RequestWriter
-from fencepost.worker.transport.resolver import Resolver
-from fencepost.worker.transport.sendable import check_sendable
-
-log = logging.getLogger(__name__)
+from fencepost.subscriptions.urls import Endpoint
+from fencepost.worker.transport import base, errors
+from fencepost.worker.transport.base import Call, Connection, Phase
 
 
-class RequestsTransport:
-    """Sends prepared requests through a session whose only adapter is guarded.
+class RequestsTransport(base.Transport):
+    """Runs each exchange in a pool of threads that grows on demand."""
 
-    Args:
-        resolver: looks names up; one for all transports of a process.
-        rules: what may be sent to.
-        deadline: seconds a request may take, from the look-up to the last byte.
-        connect: seconds of these for the connection and its TLS handshake.
-        concurrency: requests in flight at once, and so threads; they start when needed.
-        tls: verifies certificates; None: against the system's authorities and certifi's.
-    """
+    name = "requests"
 
-    def __init__(
-        self,
-        resolver: Resolver,
-        rules: EndpointRules,
-        *,
-        deadline: float,
-        connect: float,
-        concurrency: int,
-        tls: ssl.SSLContext | None = None,
-    ) -> None:
-        # Its warnings name paths, and paths can carry tokens.
-        logging.getLogger("urllib3").setLevel(logging.CRITICAL)
-        self.capacity = concurrency
-        self._deadline = deadline
-        self._idle = IdleConnections(limit=concurrency)
-        self._watch = Watch(self._idle.sweep)
-        self._crew = Crew(self._perform, self._strand, size=concurrency)
-        self._session = _session(
-            GuardedAdapter(
-                Dialler(resolver, connect=connect, expect=self._watch.expect),
-                self._idle,
-                RequestWriter(rules),
-                tls or verifying_context(),
-            )
-        )
+    def _set_up(self) -> partial[_Adapter]:
+        logging.getLogger("urllib3").setLevel(logging.CRITICAL)  # logged paths can contain tokens
+        self.tls = _tls_context(self.trust)
+        self._jobs: SimpleQueue[_Adapter | None] = SimpleQueue()
+        self._threads: list[threading.Thread] = []
+        self.busy: set[_Adapter] = set()
+        return partial(_Adapter, self)
 
-    def send(self, outgoing: Outgoing, done: Done) -> None:
-        """Hand a request to a thread; see ``Transport``."""
-        call = SocketCall(outgoing, done)
-        self._watch.begin(call)
-        if not self._crew.put(call):
-            reply = Reply(None, ErrorClass.LOCAL_ERROR, "the transport is closed")
-            threading.Thread(target=self._end, args=(call, reply), daemon=True).start()
+    def _tear_down(self) -> None:
+        self._jobs.put(None)
+        for thread in self._threads:
+            thread.join()
+        while self._tasks:
+            self._tasks.popleft()()
 
-    def abort(self, lease: Lease) -> None:
-        """Cut a request off whose lease was lost; see ``Transport``."""
-        self._watch.cut(lease, Cut.LEASE)
+    def submit(self, adapter: _Adapter) -> None:
+        """Run an adapter's exchange in a free thread."""
+        if len(self._threads) < min(len(self.busy) + 1, self.capacity):
+            if not (thread := base.start_thread(f"send {len(self._threads)}", self._work)):
+                raise errors.LocalFaultError("no thread could be started")
+            self._threads.append(thread)
+        self.busy.add(adapter)
+        self._jobs.put(adapter)
 
-    def close(self, *, wait: float) -> None:
-        """Let what is in flight end, then cut it off; see ``Transport``."""
-        self._watch.wait_empty(wait)
-        self._watch.cut_all(Cut.CLOSED)
-        self._watch.wait_empty()
-        self._crew.close()
-        self._session.close()
-        self._idle.close()
-        self._watch.close()
+    def _work(self) -> None:
+        while adapter := self._jobs.get():
+            try:
+                adapter.exchange()
+                self.post(partial(self._done, adapter, None))
+            except Exception as error:  # noqa: BLE001 - becomes the reply
+                self.post(partial(self._done, adapter, _unwrap(error)))
+        self._jobs.put(None)  # stops the next thread
 
-    def _perform(self, call: SocketCall) -> None:
-        call.start(self._deadline)
-        self._watch.expect(call)
-        try:
-            call.check()
-            response = self._session.send(
-                _prepare(call), stream=True, allow_redirects=False, proxies={}
-            )
-            reply = cast("GuardedResponse", response).answer.reply()
-        except BaseException as error:  # noqa: BLE001 - nothing may escape: a lease hangs on it
-            reply = failed(call, error)
-        self._end(call, reply)
-
-    def _strand(self, call: SocketCall) -> None:
-        self._end(call, Reply(None, ErrorClass.LOCAL_ERROR, "no thread could be started"))
-
-    def _end(self, call: SocketCall, reply: Reply) -> None:
-        self._watch.end(call)
-        try:
-            call.done(call.outgoing, reply)
-        except Exception:
-            log.exception("transport.done_failed delivery=%s", call.outgoing.lease.delivery_id)
+    def _done(self, adapter: _Adapter, error: BaseException | None) -> None:
+        self.busy.remove(adapter)
+        if adapter.call.connection is None:  # aborted in the meantime
+            adapter.close()
+        # Stray bytes that TLS has already decrypted do not show on the socket.
+        has_excess = isinstance(adapter.socket, ssl.SSLSocket) and adapter.socket.pending()
+        self.finish(adapter.call, error, reusable=not has_excess)
 
 
-def _session(adapter: GuardedAdapter) -> requests.Session:
-    """Make a session with one way out, whatever the URL; threads share it, and none changes it."""
-    session = requests.Session()
-    session.trust_env = False
-    session.adapters.clear()
-    session.mount("", adapter)
-    return session
+class _Adapter(HTTPAdapter):
+    """An adapter pinned to one socket. With no session, there are no redirects or cookies."""
+
+    call: Call
+
+    def __init__(self, transport: RequestsTransport, connection: Connection, to: Endpoint) -> None:
+        super().__init__()
+        self.socket = connection.socket.dup()
+        self.socket.setblocking(True)  # the loop enforces the deadlines
+        self._transport = transport
+        self._pool = urllib3.HTTPConnectionPool(connection.ip, to.port, adapter=self)
+        self._pool.ConnectionCls = _PinnedConnection
+
+    def get_connection_with_tls_context(self, *_: object, **__: object) -> Any:  # noqa: ANN401
+        return self._pool
+
+    def start(self, call: Call) -> None:
+        self.call = call
+        self._transport.submit(self)
+
+    def exchange(self) -> None:
+        call, endpoint = self.call, self.call.endpoint
+        if call.phase is Phase.TLS:
+            name = endpoint.host.removesuffix(".")
+            self.socket = self._transport.tls.wrap_socket(self.socket, server_hostname=name)
+            call.enter(Phase.SEND, "tls_ms")
+        request = requests.PreparedRequest()
+        request.method, request.url, request.body = "POST", endpoint.origin, call.outgoing.body
+        # Firewalls with the OWASP core rules reject requests without Accept.
+        request.prepare_headers({"Host": endpoint.origin.partition("://")[2], "Accept": "*/*"})
+        request.headers.update(call.outgoing.headers)
+        request.headers["Content-Length"] = str(len(call.outgoing.body))
+        with self.send(request, stream=True) as response:
+            while (data := response.raw.read1(16 * 1024)) and call.add_body(data):
+                pass
+
+    def close(self) -> None:
+        if self not in self._transport.busy:
+            self._pool.close()
+            self._pool.conn_kw.clear()  # breaks a reference cycle that holds the payload
+            self.socket.close()
 
 
-def _prepare(call: SocketCall) -> GuardedRequest:
-    """Judge a request and prepare it as it is: nothing of it may be changed or added to."""
-    outgoing = call.outgoing
-    check_sendable(outgoing.headers)
-    request = GuardedRequest()
-    request.call = call
-    request.method, request.url, request.body = "POST", outgoing.url, outgoing.body
-    request.headers = CaseInsensitiveDict(outgoing.headers)
-    return request
+class _PinnedConnection(urllib3.connection.HTTPConnection):
+    def __init__(self, *, adapter: _Adapter, **options: Any) -> None:  # noqa: ANN401
+        super().__init__(**options)
+        self._adapter = adapter
+
+    def connect(self) -> None:
+        if self._adapter.call.detail["reused"]:
+            raise errors.StaleConnectionError("the connection was closed")
+        self.sock = self._adapter.socket
+
+    def putrequest(self, method: str, _url: str, *args: bool, **options: bool) -> None:  # type: ignore[override]
+        call = self._adapter.call
+        self.response_class = partial(_Response, call)  # type: ignore[assignment]
+        super().putrequest(method, call.target, *args, **options)  # requests would normalize it
+
+
+class _Response(http.client.HTTPResponse):
+    """Filters the head: http.client takes a 103 for final, and drops headers after a bad line."""
+
+    def __init__(self, call: Call, *args: Any, **options: Any) -> None:  # noqa: ANN401
+        super().__init__(*args, **options)
+        self._call = call
+
+    def begin(self) -> None:
+        call, stream = self._call, self.fp
+        call.enter(Phase.HEAD)
+        while call.status is None:
+            line = stream.readline(base.MAX_LINE_BYTES + 1)
+            if not line.endswith(b"\n") and len(line) <= base.MAX_LINE_BYTES:
+                raise errors.TransportError("the connection was closed without an answer")
+            call.add_head([line])
+        lengths = {length.strip() for length in call.header("content-length").split(",")}
+        if call.status in {101, 204, 304}:
+            framing = "Content-Length: 0"
+        elif call.header("transfer-encoding") == "chunked":
+            framing = "Transfer-Encoding: chunked"
+        elif len(lengths) == 1:
+            framing = f"Content-Length: {lengths.pop()}"
+        else:
+            call.status = None
+            raise errors.bad_response("it has conflicting lengths")
+        self.fp = io.BufferedReader(io.BytesIO(f"HTTP/1.1 {call.status}\n{framing}\n\n".encode()))
+        super().begin()
+        self.fp = stream
+
+
+@cache
+def _tls_context(trust: Path | None) -> ssl.SSLContext:
+    context = ssl.create_default_context(cafile=trust)
+    if trust is None:
+        context.load_verify_locations(certifi.where())
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.set_alpn_protocols(["http/1.1"])
+    # Verify as libcurl does. Python's defaults for both flags changed in 3.13.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
+
+
+def _unwrap(error: BaseException) -> BaseException:
+    """Return the error inside the wrappers of requests and urllib3, which quote the URL."""
+    wrappers = requests.RequestException, urllib3.exceptions.HTTPError
+    while isinstance(error, wrappers) and (cause := error.__cause__ or error.__context__):
+        error = cause
+    return error
