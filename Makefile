@@ -21,8 +21,8 @@ ENCRYPTED := tests/encrypted
 # Tests whose hosts are network namespaces, which only root can make.
 HOSTS := tests/hosts
 AS_ROOT := $(if $(filter-out 0,$(shell id -u)),sudo -E env PYTHONDONTWRITEBYTECODE=1)
-# Workers in tests send with requests, whose sockets conftest.py can confine to loopback. These run with both.
-ALSO_WITH_CURL := tests/chaos/test_crashes.py tests/acceptance/test_split_brain.py tests/postgres/test_worker.py
+# These run again with the fallback transport.
+ALSO_WITH_REQUESTS := tests/chaos/test_crashes.py tests/acceptance/test_split_brain.py tests/postgres/test_worker.py
 # The tests that depend most on the versions of Python and libraries.
 ELSEWHERE := tests/unit tests/transport tests/postgres/test_worker.py $(wildcard tests/postgres/test_publish*.py)
 
@@ -37,7 +37,7 @@ setup: $(SETUP) ## .venv with Fencepost, editable, and all its extras
 INSTALLED_FROM := pyproject.toml constraints.txt fencepost/__init__.py scripts/setup.sh
 
 $(SETUP): $(INSTALLED_FROM)
-	@PYTHON='$(PYTHON)' sh scripts/setup.sh $(VENV) server,embedded,curl,kms,dev
+	@PYTHON='$(PYTHON)' sh scripts/setup.sh $(VENV) server,embedded,kms,dev
 	@touch $@ $(DEMO)
 
 $(DEMO): $(INSTALLED_FROM)
@@ -62,7 +62,7 @@ test: setup ## every test but those of `make browser`, PostgreSQL, PgBouncer and
 	$(PYTEST) tests/acceptance
 	$(PYTEST) $(GLANCE)
 	$(AS_ROOT) $(PYTEST) -p no:cacheprovider $(HOSTS)
-	TEST_TRANSPORT=curl $(PYTEST) -n auto --maxprocesses 4 $(ALSO_WITH_CURL)
+	TEST_TRANSPORT=requests $(PYTEST) -n auto --maxprocesses 4 $(ALSO_WITH_REQUESTS)
 
 test-pg15: setup ## the tests on PostgreSQL again, on the oldest version that is supported, and over TLS
 	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n auto --maxprocesses 4 --dist loadgroup tests/postgres $(ENCRYPTED)
@@ -72,14 +72,14 @@ test-lowest: $(VENV)/lowest/bin/pytest ## a part of the tests with the lowest ve
 
 $(VENV)/lowest/bin/pytest: pyproject.toml scripts/lowest.py | $(SETUP)
 	@$(BIN)/python scripts/lowest.py >$(VENV)/lowest.txt
-	@PYTHON=$(BIN)/python sh scripts/setup.sh $(VENV)/lowest server,embedded,curl,kms,test $(VENV)/lowest.txt
+	@PYTHON=$(BIN)/python sh scripts/setup.sh $(VENV)/lowest server,embedded,kms,test $(VENV)/lowest.txt
 
 test-newest: $(VENV)/newest/bin/pytest ## the unit, transport and publishing tests on the newest Python; needs micromamba
 	$(VENV)/newest/bin/python -m pytest -n auto --maxprocesses 4 $(ELSEWHERE)
 
 $(VENV)/newest/bin/pytest: pyproject.toml constraints.txt
 	@micromamba create -y -q -p $(VENV)/python -c conda-forge python
-	@PYTHON=$(VENV)/python/bin/python sh scripts/setup.sh $(VENV)/newest server,embedded,curl,kms,test
+	@PYTHON=$(VENV)/python/bin/python sh scripts/setup.sh $(VENV)/newest server,embedded,kms,test
 
 test-servers: setup ## the tests on PostgreSQL on versions 16 and 17, with a newer PgBouncer; needs micromamba and Debian
 	@sh scripts/servers.sh $(VENV)/servers

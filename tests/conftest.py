@@ -109,7 +109,7 @@ def environ(tmp_path: Path) -> Environ:
             "home": tmp_path / "home",
             "keys": KEYS,
             "secret_key": SECRET_KEY,
-            "transport": os.environ.get("TEST_TRANSPORT", "requests"),
+            "transport": os.environ.get("TEST_TRANSPORT", "curl"),
             **settings,
         }
         if database_url is not None:

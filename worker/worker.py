@@ -29,8 +29,8 @@ from fencepost.worker.loop import LONGEST_PAUSE, Loop, Step, StepConnection, pau
 from fencepost.worker.prepare import Preparer
 from fencepost.worker.send import AttemptLog, Sender
 from fencepost.worker.settle import Settle
+from fencepost.worker.transport import make_transport
 from fencepost.worker.transport.base import Transport
-from fencepost.worker.transport.choice import make_transport
 from fencepost.worker.upkeep import large_steps, small_steps
 
 log = logging.getLogger(__name__)

@@ -13,6 +13,7 @@ from fencepost.bench.measure import measure
 from fencepost.bench.receivers import receivers
 from fencepost.cli.root import Command
 from fencepost.cli.terminal import json_option, print_facts, print_json, progress, say
+from fencepost.settings import default_transport
 
 _MAX_UNHEALTHY: Final = 0.9
 _SHARE: Final = click.FloatRange(0, _MAX_UNHEALTHY)
@@ -30,7 +31,10 @@ _DELIVERIES: Final = {"requests": 20_000, "curl": 80_000}  # about ten seconds o
     ),
 )
 @click.option(
-    "--transport", type=click.Choice(["requests", "curl"]), default="requests", help="HTTP client."
+    "--transport",
+    type=click.Choice(["requests", "curl"]),
+    default=default_transport(),
+    help="HTTP client.",
 )
 @click.option("--workers", type=click.IntRange(1, 64), default=1, help="Worker processes to run.")
 @click.option(

@@ -10,6 +10,7 @@ import re
 import socket
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
+from importlib import import_module
 from pathlib import Path
 from secrets import token_urlsafe
 from typing import Any, Final
@@ -89,8 +90,8 @@ class Settings:
     log_format: str = setting(read.choice("logfmt", "json"), "`logfmt` or `json`", default="logfmt")
     transport: str = setting(
         read.choice("requests", "curl"),
-        "HTTP client: `requests`, or `curl` (needs the `curl` extra)",
-        default="requests",
+        "HTTP client: `curl` or `requests`",
+        shown="`curl` if pycurl 7.46 or later is installed, else `requests`",
     )
     deadline_seconds: float = setting(
         read.seconds(0.1, 300), "total timeout per attempt, with DNS", default="15", unit="seconds"
@@ -263,12 +264,23 @@ def _conflicts(values: Mapping[str, Any]) -> list[str]:
     return errors
 
 
+def default_transport() -> str:
+    """Return ``curl`` if a recent enough pycurl can be loaded, else ``requests``."""
+    try:
+        version = re.findall(r"\d+", import_module("pycurl").version)
+    except ImportError:
+        return "requests"
+    return "curl" if (int(version[0]), int(version[1])) >= (7, 46) else "requests"
+
+
 def _fill_defaults(values: dict[str, Any]) -> None:
     """Fill in the defaults that depend on other settings or on the machine."""
     if not values["trusted_hosts"]:
         values["trusted_hosts"] = _names_of(values["bind"].host)
     if values["node_name"] is None:
         values["node_name"] = _host_name()
+    if values["transport"] is None:
+        values["transport"] = default_transport()
     if values["concurrency"] is None:
         values["concurrency"] = _CONCURRENCY[values["transport"]]
     if values["allow_http"] is None:

@@ -18,8 +18,7 @@ from fencepost.deliveries.retry import classify
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.settlements import Settlement, settle_many
-from fencepost.worker.transport.answers import Answer
-from fencepost.worker.transport.calls import Call
+from fencepost.worker.transport.base import Call
 from support.stage import Stage
 
 HOSTILE = b"<script>alert(1)</script>"
@@ -28,13 +27,12 @@ LINE = st.binary(max_size=60).map(lambda line: line.replace(b"\n", b"").replace(
 
 def read_as_a_worker_does(raw: bytes) -> Reply:
     """Give what a transport makes of the bytes of an answer."""
-    answer = Answer(Call(Outgoing(Lease(uuid4(), "w", 1), "https://a.test/", (), b""), print))
-    try:
-        answer.take(raw)
-        answer.take(b"")
-    except Exception as error:  # noqa: BLE001 - as the transports do
-        answer.failure = error
-    return answer.reply()
+    call = Call(Outgoing(Lease(uuid4(), "w", 1), "https://a.test/", (), b""), print)
+    while call.status is None:
+        line, _, raw = raw.partition(b"\n")
+        call.add_head([line + b"\n"])
+    call.add_body(raw)
+    return call.reply(None)
 
 
 def keep(stage: Stage, keyring: Keyring, reply: Reply) -> str:

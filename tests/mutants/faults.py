@@ -112,26 +112,29 @@ FAULTS: Final = [
     ),
     Fault(
         "the transport tries again by itself",
-        "worker/transport/requests.py",
-        '            reply = cast("GuardedResponse", response).answer.reply()\n',
-        '            reply = cast("GuardedResponse", response).answer.reply()\n'
-        "            if reply.status == 503:\n"
-        "                response = self._session.send(\n"
-        "                    _prepare(call), stream=True, allow_redirects=False, proxies={}\n"
-        "                )\n"
-        '                reply = cast("GuardedResponse", response).answer.reply()\n',
+        "worker/transport/base.py",
+        "            _report(call, reply)\n",
+        "            if reply.status == 503 and not hasattr(call, 'again'):\n"
+        "                second = Call(call.outgoing, call.done)\n"
+        "                second.again = True\n"
+        "                self._queued.append(second)\n"
+        "            else:\n"
+        "                _report(call, reply)\n",
         ("tests/transport/test_answers.py", _CASES, _WORKER),
     ),
     Fault(
         "a redirect is followed",
-        "worker/transport/requests.py",
-        '            reply = cast("GuardedResponse", response).answer.reply()\n',
-        '            reply = cast("GuardedResponse", response).answer.reply()\n'
-        '            if location := dict(reply.headers).get("Location"):\n'
-        "                request = _prepare(call)\n"
-        "                request.url = requests.compat.urljoin(request.url, location)\n"
-        "                response = self._session.send(request, stream=True)\n"
-        '                reply = cast("GuardedResponse", response).answer.reply()\n',
+        "worker/transport/base.py",
+        "            _report(call, reply)\n",
+        "            if call.header('location') and not hasattr(call, 'again'):\n"
+        "                first, url = call.outgoing, call.header('location')\n"
+        "                url = call.endpoint.origin + url if url[0] == '/' else url\n"
+        "                moved = Outgoing(first.lease, url, first.headers, first.body)\n"
+        "                second = Call(moved, lambda _, last: call.done(first, last))\n"
+        "                second.again = True\n"
+        "                self._queued.append(second)\n"
+        "            else:\n"
+        "                _report(call, reply)\n",
         ("tests/transport/test_answers.py",),
     ),
     Fault(

@@ -19,7 +19,7 @@ from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.prepare import Preparer
 from fencepost.worker.send import Sender
-from fencepost.worker.transport.choice import make_transport
+from fencepost.worker.transport import make_transport
 from support.factories import DUE, make_deliveries, make_subscription
 
 

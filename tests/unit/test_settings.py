@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import sys
 import threading
 import traceback
 from collections.abc import Mapping
@@ -32,10 +33,19 @@ def test_nothing_set_means_the_embedded_database_and_the_documented_defaults() -
     assert settings.database_url is None
     assert settings.home == Path.cwd() / ".fencepost"
     assert settings.allow_http
-    assert (settings.concurrency, settings.deadline_seconds) == (64, 15.0)
+    assert (settings.concurrency, settings.deadline_seconds) == (1000, 15.0)
+    assert settings.transport == "curl"
     assert settings.bind == Address("127.0.0.1", 8080)
     assert settings.worker_bind is None
     assert settings.heartbeat_seconds == pytest.approx(10)
+
+
+def test_without_a_usable_pycurl_the_default_is_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pycurl.version", "PycURL/7.45.3 libcurl/8.5.0")
+    assert Settings.load({}).transport == "requests"
+    monkeypatch.setitem(sys.modules, "pycurl", None)
+    settings = Settings.load({})
+    assert (settings.transport, settings.concurrency) == ("requests", 64)
 
 
 def test_a_database_url_forbids_plain_http_unless_asked_for() -> None:
