@@ -1,4 +1,4 @@
-"""The pages that all bulk actions have: the draft and its question, the start, and the end."""
+"""View logic shared by bulk replays and discards: draft, confirm, start and cancel."""
 
 from __future__ import annotations
 
@@ -22,43 +22,38 @@ B = TypeVar("B", bound=BulkAction)
 
 
 def find(kind: type[B], id_: str) -> B:
-    """Give the bulk action whose id stands in the path; NotFoundError when there is none."""
+    """Return the bulk action with the id from the URL, or raise NotFoundError."""
     return bulk.get(connection(), kind, read_id(id_, kind.thing))
 
 
-def scope_in_words(found: BulkAction) -> str:
-    """Say what it is done to."""
-    return in_words(DeliveryFilter.from_json(dict(found.filter)))
+def scope_in_words(action: BulkAction) -> str:
+    """Describe which deliveries a bulk action covers."""
+    return in_words(DeliveryFilter.from_json(dict(action.filter)))
 
 
 def draft(make: Callable[..., BulkAction]) -> BaseResponse:
-    """Fix what the form means, count it exactly, and lead to the question."""
+    """Create a draft from the submitted form and redirect to its confirmation page."""
     scope = read_scope(request.form)
     with transaction(timeout=PREVIEW_TIMEOUT) as conn:
-        found = make(conn, scope, actor=str(g.actor))
-    # htmx follows as well, and asks for the fragment of the same page.
-    return BaseResponse(status=303, headers={"Location": _url(found)})
+        action = make(conn, scope, actor=str(g.actor))
+    # htmx follows the redirect too, and gets the dialog fragment.
+    return BaseResponse(status=303, headers={"Location": _url(action)})
 
 
 def ask(
-    found: BulkAction, *, faults: Mapping[str, str] | None, status: int, **more: object
+    action: BulkAction, *, faults: Mapping[str, str] | None, status: int, **more: object
 ) -> Response:
-    """Ask whether a draft is to be started.
+    """Render a draft's confirmation form.
 
-    Args:
-        found: the draft.
-        faults: what was wrong with the form, by field.
-        status: of the answer.
-        more: ``effect``, what happens to each delivery; ``reasons``, why it cannot happen to the
-            others; and what the kind's own templates need.
+    ``more`` must include ``effect`` (what happens to a delivery) and ``reasons`` (for skips).
     """
     return render(
         "bulk/draft.html",
         status=status,
-        bulk=found,
-        url=_url(found),
-        scope_in_words=scope_in_words(found),
-        is_expired=found.expires_at <= g.now,
+        bulk=action,
+        url=_url(action),
+        scope_in_words=scope_in_words(action),
+        is_expired=action.expires_at <= g.now,
         faults=faults,
         given=request.form,
         confirm_from=CONFIRM_FROM,
@@ -69,47 +64,43 @@ def ask(
 def start(
     kind: type[B], id_: str, begin: Callable[..., B], show: Callable[..., Response]
 ) -> BaseResponse:
-    """Start a draft: what it is done to is the draft's scope, whatever the form says.
+    """Start a draft by calling ``begin``, or render its form again with ``show`` on an error.
 
-    Args:
-        kind: of bulk action.
-        id_: as it stands in the path.
-        begin: called with a connection, the draft, and ``actor``, ``reason`` and ``confirm``.
-        show: gives the page again, with ``faults`` by field and the ``status`` of the answer.
+    The scope always comes from the draft, never from the form.
     """
     typed = read_typed(request.form.get("confirm", ""))
-    found, reason = find(kind, id_), request.form.get("reason")
+    action, reason = find(kind, id_), request.form.get("reason")
     try:
-        check_typed(found.eligible, typed)
+        check_typed(action.eligible, typed)
         with acting(
-            f"{kind.thing}.start", found.id, asked={"reason": reason}, timeout=PREVIEW_TIMEOUT
+            f"{kind.thing}.start", action.id, asked={"reason": reason}, timeout=PREVIEW_TIMEOUT
         ) as (conn, actor):
-            begin(conn, found, actor=actor, reason=reason, confirm=typed)
+            begin(conn, action, actor=actor, reason=reason, confirm=typed)
     except InvalidInputError as error:
-        return show(found, faults={error.field: str(error)}, status=422)
+        return show(action, faults={error.field: str(error)}, status=422)
     except ConflictError:
-        found = find(kind, id_)
-        if found.state != "DRAFT":
+        action = find(kind, id_)
+        if action.state != "DRAFT":
             raise
-        return show(found, status=409)  # it has expired, or can be done to nothing
-    return go(_url(found))
+        return show(action, status=409)  # expired, or nothing is eligible
+    return go(_url(action))
 
 
 def confirm_cancel(kind: type[BulkAction], id_: str) -> Response:
-    """Ask before a bulk action is ended."""
-    found = find(kind, id_)
-    return render("bulk/cancel.html", bulk=found, url=_url(found))
+    """Ask for confirmation before cancelling a bulk action."""
+    action = find(kind, id_)
+    return render("bulk/cancel.html", bulk=action, url=_url(action))
 
 
 def move(kind: type[BulkAction], id_: str, verb: bulk.Move) -> BaseResponse:
-    """Pause it, go on with it, or end it."""
-    wanted = read_id(id_, kind.thing)
-    with acting(f"{kind.thing}.{verb}", wanted) as (conn, actor):
-        found = bulk.move(conn, kind, wanted, verb, actor=actor)
-    # A draft that was dropped has no page worth going to.
-    return go(url_for("dlq.index") if found.started_at is None else _url(found))
+    """Pause, resume or cancel a bulk action."""
+    action_id = read_id(id_, kind.thing)
+    with acting(f"{kind.thing}.{verb}", action_id) as (conn, actor):
+        action = bulk.move(conn, kind, action_id, verb, actor=actor)
+    # A cancelled draft has no progress to show.
+    return go(url_for("dlq.index") if action.started_at is None else _url(action))
 
 
-def _url(found: BulkAction) -> str:
-    ids: dict[str, Any] = {f"{found.thing}_id": found.id}
-    return url_for(f"{found.thing}s.show", **ids)
+def _url(action: BulkAction) -> str:
+    ids: dict[str, Any] = {f"{action.thing}_id": action.id}
+    return url_for(f"{action.thing}s.show", **ids)

@@ -1,4 +1,4 @@
-"""What a reader sees when something is wrong: a page that says what, never a traceback."""
+"""Error pages and login redirects. Users never see a traceback."""
 
 from __future__ import annotations
 
@@ -32,17 +32,21 @@ from fencepost.text import keep_lines
 
 log = logging.getLogger(__name__)
 
+_PLAIN_TEXT: Final = {"Content-Type": "text/plain; charset=utf-8"}
+
+HOME: Final = "/overview"
+_HIDDEN: Final = re.compile(r"[\x00-\x20\x7f]")
 _TITLES: Final = {
-    400: "That request could not be read",
+    400: "Bad request",
     401: "Log in first",
     403: "Not allowed",
     404: "Not found",
-    405: "Not done this way",
-    409: "It has changed meanwhile",
+    405: "Method not allowed",
+    409: "Conflict with the current state",
     413: "Too large",
-    422: "Something is not valid",
+    422: "Invalid input",
     429: "Too many tries",
-    500: "Something broke",
+    500: "Internal error",
     503: "Not available right now",
 }
 _STATUS_OF: Final[tuple[tuple[type[FencepostError], int], ...]] = (
@@ -57,7 +61,7 @@ _STATUS_OF: Final[tuple[tuple[type[FencepostError], int], ...]] = (
 
 
 def init_app(app: Flask) -> None:
-    """Answer every error in the form that its reader can use."""
+    """Register the error handlers."""
     app.register_error_handler(HTTPException, _http)
     app.register_error_handler(FencepostError, _ours)
     app.register_error_handler(psycopg.Error, _driver)
@@ -66,23 +70,16 @@ def init_app(app: Flask) -> None:
 
 
 def status_of(error: FencepostError) -> int:
-    """Give the HTTP status of an error that we raised on purpose."""
+    """Return the HTTP status for a Fencepost error."""
     return next((status for kind, status in _STATUS_OF if isinstance(error, kind)), 500)
 
 
 def answer(status: int, message: str, *, field: str | None = None) -> Response:
-    """Say what is wrong: as a page to a browser, as one line to htmx, which shows it as a banner.
-
-    Args:
-        status: 400..599.
-        message: one or two sentences; what to do about it is among them.
-        field: the parameter that is at fault.
-    """
+    """Return an error page, or plain text for htmx. ``field`` names the invalid parameter."""
     if status == 401:  # noqa: PLR2004
-        return _to_login() if _is_person() else _no_login()
+        return _to_login() if _wants_page() else _no_login()
     if is_htmx():
-        plain = {"Content-Type": "text/plain; charset=utf-8"}
-        response = make_response(keep_lines(message), status, plain)
+        response = make_response(keep_lines(message), status, _PLAIN_TEXT)
     else:
         page = render_template(
             "errors/error.html",
@@ -99,14 +96,14 @@ def answer(status: int, message: str, *, field: str | None = None) -> Response:
     return response
 
 
-def _is_person() -> bool:
-    """Tell a browser's page from a program: a scraper, or the stream of a page."""
+def _wants_page() -> bool:
+    """Distinguish a page request from a scraper or an event stream."""
     wants_page = "text/html" in request.headers.get("Accept", "text/html")
     return wants_page and "Authorization" not in request.headers
 
 
 def _no_login() -> Response:
-    headers = {"Content-Type": "text/plain; charset=utf-8", "WWW-Authenticate": "Bearer"}
+    headers = {**_PLAIN_TEXT, "WWW-Authenticate": "Bearer"}
     return make_response("Log in, or send a valid token.\n", 401, headers)
 
 
@@ -118,9 +115,8 @@ def _to_login() -> Response:
 
 
 def _http(error: HTTPException) -> Response:
-    if isinstance(error, SecurityError):  # no address of ours can be built for such a host
-        plain = {"Content-Type": "text/plain; charset=utf-8"}
-        return make_response("This server does not answer to that host name.\n", 400, plain)
+    if isinstance(error, SecurityError):  # url_for() does not work with an untrusted host
+        return make_response("This server does not answer to that host name.\n", 400, _PLAIN_TEXT)
     status = error.code or 500
     if status < 400:  # noqa: PLR2004  # a redirect that Flask raises
         return make_response(error.get_response())
@@ -136,7 +132,8 @@ def _ours(error: FencepostError) -> Response:
     if status == 500:  # noqa: PLR2004
         return _defect(error)
     if isinstance(error, DatabaseUnavailableError) and not isinstance(error, TooSlowError):
-        _drop_connection()
+        db.session().invalidate()  # SQLAlchemy may not know that the connection is dead
+        g.pop("actor", None)
     field = error.field if isinstance(error, InvalidInputError) else None
     return answer(status, str(error), field=field)
 
@@ -147,36 +144,24 @@ def _driver(error: Exception) -> Response:
         return _ours(ours)
     cause = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(cause, psycopg.errors.ReadOnlySqlTransaction):
-        return answer(503, "The database takes no changes right now.")
-    if isinstance(cause, psycopg.OperationalError):  # a lock, a deadlock: the next try may do
+        return answer(503, "The database is read-only right now.")
+    if isinstance(cause, psycopg.OperationalError):  # lock timeout or deadlock; a retry may work
         return answer(503, "The database is busy with the same rows; try again.")
     return _defect(error)
 
 
 def _defect(error: Exception) -> Response:
-    """Log it with its traceback under an id, and tell the reader the id and nothing more."""
+    """Log the traceback under an incident id, and show the user only that id."""
     incident = secrets.token_hex(4)
     log.error("web.defect incident=%s path=%s", incident, request.path, exc_info=error)
-    return answer(500, f"This is a defect of ours. The log has it as {incident}.")
-
-
-def _drop_connection() -> None:
-    """Throw away the session's connection, which SQLAlchemy may not know to be dead."""
-    db.session().invalidate()
-    g.pop("actor", None)
-
-
-# Where a login leads: back to the page that asked for it, and never to another site.
-
-HOME: Final = "/overview"
-_HIDDEN: Final = re.compile(r"[\x00-\x20\x7f]")
+    return answer(500, f"An unexpected error occurred. It was logged as {incident}.")
 
 
 def safe_next(wanted: str | None, root: str = "") -> str:
-    """Return a path of the dashboard below ``root``; anything doubtful leads to the overview.
+    """Return ``wanted`` if it is a dashboard path below ``root``, otherwise the overview.
 
-    A check of the host alone is not enough: ``////evil.example`` has none, and
-    Werkzeug sends it on as ``//evil.example``.
+    Checking the host is not enough: ``////evil.example`` has none, but Werkzeug redirects to it as
+    ``//evil.example``.
     """
     home = root + HOME
     if wanted is None or not wanted.startswith("/") or wanted[1:2] in {"/", "\\"}:
@@ -192,10 +177,7 @@ def safe_next(wanted: str | None, root: str = "") -> str:
 
 
 def login_url() -> str:
-    """Give the login page's address that leads back to what is asked for now.
-
-    A region or a form is no place to come back to: then the page that shows it is.
-    """
+    """Return a login URL that leads back to the current page, never to a fragment or a POST."""
     root = request.script_root
     shown = request.headers.get("HX-Current-URL")
     if shown is not None:
@@ -205,5 +187,5 @@ def login_url() -> str:
         wanted = root + request.full_path.removesuffix("?")
     else:
         wanted = root + HOME
-    found = safe_next(wanted, root)
-    return url_for("session.login", next=None if found == root + HOME else found)
+    target = safe_next(wanted, root)
+    return url_for("session.login", next=None if target == root + HOME else target)

@@ -1,4 +1,4 @@
-"""One attempt in full: what was sent, what came back, and how long each step took."""
+"""The request and response of one attempt, with bodies decoded for display."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from types import MappingProxyType
 from typing import Final
 
 from fencepost import events
@@ -23,19 +22,57 @@ from fencepost.subscriptions.spec import MASK
 from fencepost.text import keep_lines, one_line
 
 _OUTCOMES: Final = frozenset({State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED})
-_STEPS: Final[Mapping[str, str]] = MappingProxyType(
-    {
-        "dns_ms": "Name look-up",
-        "connect_ms": "Connect",
-        "tls_ms": "TLS",
-        "first_byte_ms": "First byte",
-    }
+_STEPS: Final[Mapping[str, str]] = {
+    "dns_ms": "DNS lookup",
+    "connect_ms": "Connect",
+    "tls_ms": "TLS",
+    "first_byte_ms": "First byte",
+}
+
+MOST_UNPACKED: Final = 256 * 1024  # limit on decompressed bytes
+_FORMS: Final = {"gzip": (31,), "x-gzip": (31,), "deflate": (15, -15)}
+"""The zlib ``wbits`` to try. Some servers send deflate without the header RFC 9110 requires."""
+
+_MARKS: Final = (
+    (codecs.BOM_UTF8, "utf-8-sig"),
+    (codecs.BOM_UTF32_LE, "utf-32"),  # first, because it starts with the UTF-16 BOM
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
 )
+_CHARSET: Final = re.compile(r"charset\s*=\s*[\"']?([\w.:-]+)", re.ASCII | re.IGNORECASE)
+_DECLARED: Final = re.compile(
+    rb"(?:charset|encoding)\s*=\s*[\"']?([\w.:-]+)", re.ASCII | re.IGNORECASE
+)
+_DECLARED_WITHIN: Final = 1024
+_TEXTUAL: Final = re.compile(r"\A\s*(?:\Z|text/)|json|xml|javascript|urlencoded", re.IGNORECASE)
+_SUPERSETS: Final = {
+    "ascii": "cp1252", "iso8859-1": "cp1252", "shift_jis": "cp932", "gb2312": "gb18030",
+    "gbk": "gb18030", "euc_kr": "cp949",
+}  # fmt: skip
+"""The supersets that browsers use for these charsets (encoding.spec.whatwg.org)."""
+_NOT_OF_THE_WEB: Final = frozenset(
+    {"idna", "punycode", "raw-unicode-escape", "unicode-escape", "utf-7"}
+)
+_LONGEST_CHARACTER: Final = 4
+_CONTROLS: Final = re.compile("[\x00-\x06\x0e-\x1a\x1c-\x1f\x7f]")
+_MOST_CONTROLS: Final = 0.1
+_MOST_HEX: Final = 4096
+_LINE: Final = 16
+_PRINTABLE: Final = range(0x20, 0x7F)
+_MOST_QUOTED: Final = 160
+_TITLE: Final = re.compile(r"<title[^>]*>(.*?)</title>", re.IGNORECASE | re.DOTALL)
+
+_JSON: Final = json.JSONDecoder(parse_int=str, parse_float=str)  # accepts numbers of any size
+_JSON_PARTS: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|[][{},:]|[^][{},:"\s]+')
+_OPENING: Final = frozenset("[{")
+_CLOSING: Final = frozenset("]}")
+_MOST_NESTED: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A step of a request, and how long it took."""
+    """The duration of one phase of a request."""
 
     name: str
     label: str
@@ -44,33 +81,21 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """One attempt.
-
-    Attributes:
-        number: of the attempt.
-        sent: its ATTEMPTED row.
-        outcome: the row that says how it ended; None while it is open.
-        after: the row that says what followed.
-        steps: of the request, as far as the transport knew them.
-        ip: the address that was called.
-        headers: of the request, with what is secret masked.
-        body: of the answer, as far as it was kept and may be seen.
-        response: the answer itself; likewise.
-    """
+    """One attempt's request, response and timings."""
 
     number: int
-    sent: TrailRow
-    outcome: TrailRow | None
-    after: TrailRow | None
+    sent: TrailRow  # the ATTEMPTED row
+    outcome: TrailRow | None  # None while in flight
+    after: TrailRow | None  # the row that followed the outcome
     steps: tuple[Step, ...]
     ip: str | None
-    headers: tuple[tuple[str, str], ...]
-    response: Response | None
+    headers: tuple[tuple[str, str], ...]  # of the request, with secrets masked
+    response: Response | None  # None if it was not kept or the user may not see it
     body: Content | None
 
     @property
     def url(self) -> str:
-        """Where it went, masked as in its row."""
+        """The masked URL that was called."""
         return str((self.sent.detail or {}).get("url") or "")
 
 
@@ -83,16 +108,7 @@ def read_exchange(
     subscription: Subscription,
     response: Response | None,
 ) -> Exchange:
-    """Put together what is known of one attempt.
-
-    Args:
-        rows: of the attempt, from its claim on.
-        number: of the attempt.
-        delivery: whose it is.
-        event: what was sent.
-        subscription: where it went, as it is set now.
-        response: the answer; None where it was not kept, or may not be seen.
-    """
+    """Assemble an attempt from its trail rows, starting at its claim."""
     place = next(index for index, row in enumerate(rows) if row.state == State.ATTEMPTED)
     sent, rest = rows[place], rows[place + 1 :]
     outcome = rest[0] if rest and rest[0].state in _OUTCOMES else None
@@ -112,7 +128,7 @@ def read_exchange(
 
 
 def encoding_of(response: Response) -> Encoding:
-    """Return what the headers of an answer say about its body."""
+    """Return the body encoding that a response's headers declare."""
 
     def header(name: str) -> str:
         return ", ".join(value for key, value in response.headers if key.lower() == name)
@@ -130,7 +146,7 @@ def _steps(detail: Mapping[str, object]) -> Iterator[Step]:
 def _headers(
     sent: TrailRow, number: int, delivery: Delivery, event: Event, subscription: Subscription
 ) -> Iterator[tuple[str, str]]:
-    """Rebuild the request's headers; signatures and custom values are not for showing."""
+    """Reconstruct the request headers, masking signatures and custom values."""
     yield "Content-Type", event.content_type
     yield "Content-Length", str(event.payload_bytes)
     yield "webhook-id", str(event.id)
@@ -147,7 +163,7 @@ def _headers(
 
 
 def headers_to_copy(delivery: Delivery, event: Event, number: int) -> list[tuple[str, str]]:
-    """Give the headers that a request sent by hand has besides the signed ones."""
+    """Return the unsigned headers for sending a request manually."""
     return [
         ("Content-Type", event.content_type),
         ("Fencepost-Delivery", str(delivery.id)),
@@ -156,70 +172,26 @@ def headers_to_copy(delivery: Delivery, event: Event, number: int) -> list[tuple
     ]
 
 
-# The text in a body, decoded as its headers say, or as a browser would without them.
-
-MOST_UNPACKED: Final = 256 * 1024
-"""Bytes that are taken out of a compressed body."""
-_FORMS: Final = {"gzip": (31,), "x-gzip": (31,), "deflate": (15, -15)}
-"""What zlib calls them. Some servers send deflate without the header that RFC 9110 wants."""
-
-_MARKS: Final = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark it begins with
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
-_CHARSET: Final = re.compile(r"charset\s*=\s*[\"']?([\w.:-]+)", re.ASCII | re.IGNORECASE)
-_DECLARED: Final = re.compile(
-    rb"(?:charset|encoding)\s*=\s*[\"']?([\w.:-]+)", re.ASCII | re.IGNORECASE
-)
-_DECLARED_WITHIN: Final = 1024
-_TEXTUAL: Final = re.compile(r"\A\s*(?:\Z|text/)|json|xml|javascript|urlencoded", re.IGNORECASE)
-_SUPERSETS: Final = {
-    "ascii": "cp1252", "iso8859-1": "cp1252", "shift_jis": "cp932", "gb2312": "gb18030",
-    "gbk": "gb18030", "euc_kr": "cp949",
-}  # fmt: skip
-"""What is sent under these names, and what browsers read it as (encoding.spec.whatwg.org)."""
-_NOT_OF_THE_WEB: Final = frozenset(
-    {"idna", "punycode", "raw-unicode-escape", "unicode-escape", "utf-7"}
-)
-_LONGEST_CHARACTER: Final = 4
-_CONTROLS: Final = re.compile("[\x00-\x06\x0e-\x1a\x1c-\x1f\x7f]")
-_MOST_CONTROLS: Final = 0.1
+# Decoding: follow the headers, or guess as a browser would
 
 
 @dataclass(frozen=True, slots=True)
 class Encoding:
-    """What is known about the bytes of a body.
+    """How a body is encoded."""
 
-    Attributes:
-        content_type: the header, which may name a charset; empty where there is none.
-        coding: the header Content-Encoding; several codings in the order they were applied.
-        is_cut: the bytes are only the beginning of the body.
-    """
-
-    content_type: str = ""
-    coding: str = ""
-    is_cut: bool = False
+    content_type: str = ""  # may name a charset
+    coding: str = ""  # the Content-Encoding header
+    is_cut: bool = False  # the body is truncated
 
 
 @dataclass(frozen=True, slots=True)
 class Decoded:
-    """A body as it can be read.
+    """A decoded body."""
 
-    Attributes:
-        data: decompressed where that was possible.
-        is_unpacked: it was.
-        is_cut: there is more in it than was decompressed.
-        text: without a byte order mark; None for binary data.
-        charset: the encoding of the text.
-    """
-
-    data: bytes
+    data: bytes  # decompressed if possible
     is_unpacked: bool
-    is_cut: bool
-    text: str | None
+    is_cut: bool  # only part of it was decompressed
+    text: str | None  # without a BOM; None for binary data
     charset: str | None
 
 
@@ -231,7 +203,7 @@ def decode(data: bytes, encoding: Encoding) -> Decoded:
 
 
 def _unpack(data: bytes, coding: str) -> tuple[bytes, bool]:
-    """Decompress what came of a body, and tell whether there is more; else return it as it is."""
+    """Return the data, decompressed if possible, and whether any input was left over."""
     for form in _FORMS.get(coding, ()):
         unpacking = zlib.decompressobj(form)
         try:
@@ -257,7 +229,7 @@ def _read(data: bytes, content_type: str, *, is_cut: bool) -> tuple[str, str] | 
 
 
 def _charsets(data: bytes, content_type: str) -> Iterator[str]:
-    """Find the encodings to try, the likeliest first."""
+    """Yield the charsets to try, most likely first."""
     yield from (charset for mark, charset in _MARKS if data.startswith(mark))
     if header := _CHARSET.search(content_type):
         yield header[1]
@@ -276,80 +248,56 @@ def _try(data: bytes, charset: str, *, is_cut: bool) -> str | None:
         if is_cut and 0 < len(data) - error.start < _LONGEST_CHARACTER:
             return _try(data[: error.start], charset, is_cut=False)
         return None
-    except (LookupError, ValueError):  # unknown, or no encoding of text
+    except (LookupError, ValueError):  # unknown, or not a text encoding
         return None
 
 
-# Bodies as a page shows them: text where they are text, hex where they are not.
+# Display: text where possible, otherwise hex
 
-_MOST_HEX: Final = 4096
-_LINE: Final = 16
-_PRINTABLE: Final = range(0x20, 0x7F)
-_MOST_QUOTED: Final = 160
-_TITLE: Final = re.compile(r"<title[^>]*>(.*?)</title>", re.IGNORECASE | re.DOTALL)
-
-_JSON: Final = json.JSONDecoder(parse_int=str, parse_float=str)  # numbers of any size pass
-_JSON_PARTS: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|[][{},:]|[^][{},:"\s]+')
-_OPENING: Final = frozenset("[{")
-_CLOSING: Final = frozenset("]}")
-_MOST_NESTED: Final = 64
 _UNKNOWN: Final = Encoding()
 
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """A body, ready to be looked at.
-
-    Attributes:
-        size: in bytes, as it came.
-        sha256: of the same bytes, in hex.
-        text: what the bytes say; None for binary data.
-        pretty: JSON text with other white space between its tokens; None where there is no need.
-        hex: a dump of the beginning; None for text.
-        is_cut: what is shown stops before the end.
-        coding: what it was compressed with; empty for nothing.
-        is_unpacked: it was decompressed, and what is shown is the content.
-        charset: the encoding of the text, unless it is UTF-8.
-        is_exact: the bytes of the text as a page shows it, in UTF-8, are those that came.
-    """
+    """A body prepared for display. ``size`` and ``sha256`` describe the original bytes."""
 
     size: int
     sha256: str
-    text: str | None
-    pretty: str | None
-    hex: str | None
-    is_cut: bool
+    text: str | None  # None for binary data
+    pretty: str | None  # indented JSON, if that differs from the text
+    hex: str | None  # a dump of the start of binary data
+    is_cut: bool  # only the beginning is shown
     coding: str
     is_unpacked: bool
-    charset: str | None
-    is_exact: bool
+    charset: str | None  # None for UTF-8
+    is_exact: bool  # the displayed text, in UTF-8, equals the original bytes
 
     @property
     def fits_a_command(self) -> bool:
-        """Whether a page can hand it to a shell unchanged: HTML turns a carriage return around."""
+        """Whether it survives copying from a page to a shell. HTML normalizes carriage returns."""
         return self.is_exact and "\r" not in (self.text or "")
 
 
 def read_content(data: bytes, encoding: Encoding = _UNKNOWN) -> Content:
-    """Prepare a body for a page; ``data`` is what came."""
-    found = decode(data, encoding)
-    text = found.text
+    """Prepare a body for display."""
+    decoded = decode(data, encoding)
+    text = decoded.text
     return Content(
         size=len(data),
         sha256=hashlib.sha256(data).hexdigest(),
         text=text,
         pretty=None if text is None else _indent(text),
-        hex=None if text is not None else "\n".join(_dump(found.data[:_MOST_HEX])),
-        is_cut=found.is_cut or (text is None and len(found.data) > _MOST_HEX),
+        hex=None if text is not None else "\n".join(_dump(decoded.data[:_MOST_HEX])),
+        is_cut=decoded.is_cut or (text is None and len(decoded.data) > _MOST_HEX),
         coding=encoding.coding,
-        is_unpacked=found.is_unpacked,
-        charset=None if found.charset in {"utf-8", "utf-8-sig"} else found.charset,
+        is_unpacked=decoded.is_unpacked,
+        charset=None if decoded.charset in {"utf-8", "utf-8-sig"} else decoded.charset,
         is_exact=text is not None and text == keep_lines(text) and text.encode() == data,
     )
 
 
 def quote(data: bytes, encoding: Encoding = _UNKNOWN) -> str | None:
-    """Return the first words of an answer in one line, of an HTML page its title; None: binary."""
+    """Return a one-line excerpt of a body (the title, for HTML), or None if it is binary."""
     text = decode(data, encoding).text
     if text is None:
         return None
@@ -380,7 +328,7 @@ def _indent(text: str) -> str | None:
 
 
 def _dump(data: bytes) -> Iterator[str]:
-    """Write lines of an offset, sixteen bytes and what is printable of them."""
+    """Yield the lines of a hex dump."""
     for at in range(0, len(data), _LINE):
         line = data[at : at + _LINE]
         pairs = " ".join(f"{byte:02x}" for byte in line)

@@ -1,4 +1,4 @@
-"""Lists of deliveries: the query string read, the page of rows, and the addresses around it."""
+"""Delivery lists: pagination, match counts and CSV export."""
 
 from __future__ import annotations
 
@@ -36,58 +36,55 @@ from fencepost.text import format_moment, keep_lines
 
 LIMITS: Final = sorted(map(int, PREFERENCES["rows"].values))
 MOST_NEW: Final = 100
-END: Final = "end"
-"""In a cursor's place: before the end is the last page. No cursor is so short."""
+END: Final = "end"  # ``before=end`` requests the last page; real cursors are longer
+_DIGITS: Final = 3  # significant digits of an estimate
+
+MOST_ROWS: Final = 100_000  # per CSV file; spreadsheets struggle with more
+BATCH: Final = 1_000  # rows per export query, about 10 ms
+_COUNT_TIMEOUT: Final = "500 ms"  # after this, the file name omits the total
+_EVERYTHING: Final = 2**62
+_FORMULA: Final = tuple("=+-@\t\r\n＝＋－＠")  # noqa: RUF001  # Excel accepts full-width too
+_BYTE_ORDER_MARK: Final = "\ufeff"  # without it, Excel assumes the locale's encoding
+_HEAD: Final = (
+    "delivery_id", "event_id", "event_type", "subscription_id", "subscription", "state", "attempts",
+    "last_status", "last_error", "dead_reason", "received_at", "entered_dlq_at",
+)  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """One page of a list of deliveries.
+    """One page of a delivery list, newest first."""
 
-    Attributes:
-        scope: the filter, with what the page itself fixes.
-        params: the filter as the reader chose it, for the form and for links.
-        rows: the page's deliveries, newest first.
-        matched: how many the filter matches.
-        looked_to: where looking ended before the page was full; None: it is full, or the last.
-        url: the canonical address of this page of the list.
-        pinned_url: the whole address of the list, its times fixed: for somebody else, later.
-        mark: differs between filters.
-        top: the cursor of what is newer than this page; None when the list is empty.
-        names: of the subscriptions that occur.
-    """
-
-    scope: DeliveryFilter
-    params: Mapping[str, list[str]]
+    scope: DeliveryFilter  # includes conditions that the page imposes
+    params: Mapping[str, list[str]]  # only the user's filter, for forms and links
     chips: Sequence[Chip]
     rows: Sequence[Delivery]
     matched: ListCount
-    looked_to: datetime | None
+    looked_to: datetime | None  # where the scan stopped, if it ended before filling the page
     url: str
     clear_url: str
     newest_url: str | None
     prev_url: str | None
     next_url: str | None
     oldest_url: str | None
-    pinned_url: str
-    mark: str
-    top: str | None
-    limit: int
-    names: Mapping[UUID, str]
+    pinned_url: str  # absolute and with fixed times, for sharing
+    mark: str  # the filter's fingerprint
+    top: str | None  # cursor of the first row
+    names: Mapping[UUID, str]  # subscription names
 
     @property
     def selectable(self) -> Mapping[str, list[str]]:
-        """Give the filter as bulk actions need it: to them no state means the DLQ alone."""
+        """The filter with explicit states, because bulk actions default to the DLQ."""
         return replace(self.scope, state=self.scope.state or tuple(State)).to_params()
 
     @property
     def is_top(self) -> bool:
-        """Whether the list began with this page as it was read: what is above it came since."""
+        """Whether this was the first page when it was loaded."""
         return self.prev_url is None and (bool(self.rows) or self.newest_url is None)
 
     @property
     def news(self) -> News:
-        """Say that nothing is new yet."""
+        """The initial, zero count of new rows."""
         return News(0, self.top)
 
 
@@ -99,17 +96,10 @@ def read_listing(
     usual: timedelta | None = None,
     kept: Mapping[str, Any] | None = None,
 ) -> Listing:
-    """Read the page of a list that the query string asks for.
+    """Load the page that the query string asks for. Raises InvalidInputError.
 
-    Args:
-        conn: reads only.
-        endpoint: of the list.
-        is_dlq: it is that of the dead letters, whatever states are asked for.
-        usual: how far back it goes where nothing at all is asked for; ``from=`` is any time.
-        kept: parameters of the page that are no filter, for all addresses of the list.
-
-    Raises:
-        InvalidInputError: names the parameter that cannot be read.
+    ``usual`` is the time window if there is no filter at all; ``from=`` means all time. ``kept``
+    holds parameters other than filters that every link preserves.
     """
     wanted = read_filter()
     if usual is not None and wanted == DeliveryFilter() and "from" not in request.args:
@@ -142,13 +132,14 @@ def read_listing(
         return url_for(endpoint, **{**query, **cursor})
 
     names = names_of({*scope.sub, *(row.subscription_id for row in page.rows)})
+    stop = page.next if len(page.rows) < limit else None
     return Listing(
         scope=scope,
         params=params,
         chips=[] if is_usual else chips(endpoint, params, names, kept),
         rows=page.rows,
         matched=count_list(conn, scope),
-        looked_to=_moment(page.next) if page.next and len(page.rows) < limit else None,
+        looked_to=(stop.at or time_of(cast("UUID", stop.id))) if stop else None,
         url=address(after=after or None, before=before or None),
         clear_url=url_for(endpoint, **kept),
         newest_url=address() if after or before else None,
@@ -158,39 +149,25 @@ def read_listing(
         pinned_url=pinned_url(conn, endpoint, chosen, kept),
         mark=mark,
         top=cursors.write(_first(page, scope), scope=mark),
-        limit=limit,
         names=names,
     )
 
 
 @dataclass(frozen=True, slots=True)
 class News:
-    """How many rows a list has gained since it was read.
+    """The number of rows added to a list since it was loaded."""
 
-    Attributes:
-        count: up to ``MOST_NEW``, which stands for "or more".
-        top: the cursor of the list's first row as it was read.
-    """
-
-    count: int
-    top: str | None
+    count: int  # capped at MOST_NEW
+    top: str | None  # cursor of the first row at load time
 
     @property
     def in_words(self) -> str:
-        """Say how many; beyond the limit that there are more."""
+        """The label of the button that shows the new rows."""
         return f"{self.count}{'+' if self.count >= MOST_NEW else ''} new, show"
 
 
 def read_news(conn: Connection[Any], scope: DeliveryFilter) -> News:
-    """Count what stands above the row whose cursor is in ``top``.
-
-    Args:
-        conn: reads only.
-        scope: of the list.
-
-    Raises:
-        InvalidInputError: the cursor belongs to another list.
-    """
+    """Count the rows newer than the ``top`` cursor, which must belong to this list."""
     top = request.args.get("top") or None
     before = Cursors(runtime().secret).read(top, scope=scope.fingerprint(), field="top")
     page = deliveries.list_deliveries(conn, scope, limit=MOST_NEW, before=before)
@@ -204,13 +181,6 @@ def _first(page: Page[Delivery], scope: DeliveryFilter) -> Position | None:
     return Position(row.id, row.dead_at if scope.is_by_entry else None)
 
 
-def _moment(place: Position) -> datetime:
-    """Say when the row at a place was made, or entered the DLQ, as the list has it."""
-    if place.at is not None:
-        return place.at
-    return time_of(cast("UUID", place.id))
-
-
 def _limit() -> int:
     text = request.args.get("limit") or str(rows_per_page())
     if text not in PREFERENCES["rows"].values:
@@ -218,58 +188,49 @@ def _limit() -> int:
     return int(text)
 
 
-# How many rows a list has: exact as far as it counts, and about so many beyond.
-
-_DIGITS: Final = 3
-"""Of an estimate: what follows them changes while it is read."""
+# Match counts
 
 
 @dataclass(frozen=True, slots=True)
 class ListCount:
-    """How many rows match.
+    """The number of rows that match a filter."""
 
-    Attributes:
-        count: up to ``COUNT_CAP``; one more stands for "more than that".
-        is_whole: False: so many were found as far as was looked; there may be more.
-        about: how many, where they are more than ``COUNT_CAP`` and the figures tell; else None.
-    """
-
-    count: int
-    is_whole: bool
-    about: int | None = None
+    count: int  # COUNT_CAP + 1 means "more than COUNT_CAP"
+    is_whole: bool  # False if the scan stopped early
+    about: int | None = None  # an estimate from the statistics, for counts above the cap
 
     @property
     def in_words(self) -> str:
-        """Say how many there are."""
+        """The count as a sentence."""
         if self.about is not None:
             return f"About {self.about:,} match."
         if self.count > COUNT_CAP:
             return f"More than {COUNT_CAP:,} match."
         if not (self.count or self.is_whole):
             return "None found yet."
-        found = f"{self.count:,} {'matches' if self.count == 1 else 'match'}."
-        return found if self.is_whole else f"At least {found}"
+        text = f"{self.count:,} {'matches' if self.count == 1 else 'match'}."
+        return text if self.is_whole else f"At least {text}"
 
     @property
     def in_short(self) -> str:
-        """Say it in a button: with a plus where there may be more."""
+        """The count for a button, with a plus sign if there may be more."""
         written = presentation.capped(self.count, COUNT_CAP)
         return written if self.is_whole else f"{written}+"
 
 
 def count_list(conn: Connection[Any], scope: DeliveryFilter) -> ListCount:
-    """Count what a list's filter matches."""
-    found = count_in_reach(conn, scope, COUNT_CAP)
-    about = _received(conn, scope) if found.count > COUNT_CAP else None
-    return ListCount(found.count, found.is_whole, about)
+    """Count the deliveries that match a filter."""
+    matches = count_in_reach(conn, scope, COUNT_CAP)
+    about = _received(conn, scope) if matches.count > COUNT_CAP else None
+    return ListCount(matches.count, matches.is_whole, about)
 
 
 def _received(conn: Connection[Any], scope: DeliveryFilter) -> int | None:
-    """Add up from the figures what was received; None where the filter asks for anything else."""
+    """Estimate the count from the statistics, if the filter is only by time and subscription."""
     if scope.since is None:
-        return None  # figures stay when deliveries are deleted
-    told = DeliveryFilter(sub=scope.sub, since=scope.since, until=scope.until)
-    if scope != told:
+        return None  # the statistics also count deleted deliveries
+    supported = DeliveryFilter(sub=scope.sub, since=scope.since, until=scope.until)
+    if scope != supported:
         return None
     pinned = scope.pinned(g.now)
     window = Window(pinned.since, pinned.until or g.now)  # type: ignore[arg-type]  # pinned
@@ -278,49 +239,21 @@ def _received(conn: Connection[Any], scope: DeliveryFilter) -> int | None:
     return round(count, _DIGITS - len(str(count))) if count > COUNT_CAP else None
 
 
-# CSV files for spreadsheets; lists of deliveries are streamed page by page.
-
-MOST_ROWS: Final = 100_000
-"""In one file: beyond that, spreadsheets give up."""
-
-BATCH: Final = 1_000
-"""Read at once, in some 10 ms; no connection is held while the reader takes its time."""
-
-_COUNT_TIMEOUT: Final = "500 ms"
-"""What is left out of the file's name rather than waited for: until then nothing is answered."""
-
-_EVERYTHING: Final = 2**62
-_FORMULA: Final = tuple("=+-@\t\r\n＝＋－＠")  # noqa: RUF001  # Excel reads the wide ones alike
-_BYTE_ORDER_MARK: Final = "\ufeff"
-"""Without it, Excel takes UTF-8 for the encoding of its country."""
-_HEAD: Final = (
-    "delivery_id", "event_id", "event_type", "subscription_id", "subscription", "state", "attempts",
-    "last_status", "last_error", "dead_reason", "received_at", "entered_dlq_at",
-)  # fmt: skip
+# CSV export
 
 
 def as_csv(scope: DeliveryFilter, *, name: str) -> Response:
-    """Answer with what matches, in the order of the list; the file's name says if it was cut.
-
-    Args:
-        scope: which deliveries.
-        name: of the file, without its ending.
-    """
+    """Stream the matching deliveries as CSV. The file name shows whether it was truncated."""
     scope = pin(connection(), scope)
     total = _count(scope)
     if total is None or total > MOST_ROWS:
         name += f"-first-{MOST_ROWS}" + ("" if total is None else f"-of-{total}")
-    first = _read(scope, None)  # what goes wrong with it is an answer still
+    first = _read(scope, None)  # before streaming, so a failure still gets an error page
     return csv_file(stream_with_context(_lines(scope, first)), name=name)
 
 
 def csv_file(parts: Iterable[str], *, name: str) -> Response:
-    """Answer with a file that spreadsheets open as it is meant.
-
-    Args:
-        parts: of the file, from ``csv_lines``.
-        name: of the file, without its ending.
-    """
+    """Return chunks from ``csv_lines`` as a download called ``<name>.csv``."""
     response = Response(chain([_BYTE_ORDER_MARK], parts), content_type="text/csv; charset=utf-8")
     response.headers["Content-Disposition"] = f'attachment; filename="{name}.csv"'
     response.headers["Cache-Control"] = "no-store"
@@ -328,20 +261,20 @@ def csv_file(parts: Iterable[str], *, name: str) -> Response:
 
 
 def csv_lines(rows: Iterable[Iterable[object]]) -> str:
-    """Write rows as RFC 4180 has them, with line ends of CR and LF."""
+    """Format rows as RFC 4180 CSV, with CRLF line endings."""
     text = io.StringIO()
     csv.writer(text).writerows(map(cell, row) for row in rows)
     return text.getvalue()
 
 
 def cell(value: object) -> str:
-    """Write a cell so that no spreadsheet takes it for a formula, and no terminal for a command."""
+    """Escape a cell against spreadsheet formulas and terminal control sequences."""
     text = "" if value is None else keep_lines(str(value))
     return f"'{text}" if isinstance(value, str) and text.startswith(_FORMULA) else text
 
 
 def _count(scope: DeliveryFilter) -> int | None:
-    """Count exactly; None: that would take too long."""
+    """Return the exact count, or None if counting takes too long."""
     try:
         with transaction(timeout=_COUNT_TIMEOUT, conn=runtime().replica.connection()) as conn:
             return deliveries.count_capped(conn, scope, _EVERYTHING)
@@ -359,7 +292,7 @@ def _lines(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
     left = MOST_ROWS
     while True:
         names = names_of({row.subscription_id for row in page.rows})
-        db.session.remove()  # the connection is somebody else's until the next batch
+        db.session.remove()  # release the connection while the client downloads
         yield csv_lines(
             (
                 row.id, row.event_id, row.event_type, row.subscription_id,

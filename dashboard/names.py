@@ -1,4 +1,4 @@
-"""The names of subscriptions and the keys of events, for pages that have only their ids."""
+"""Parses ids and choices in URLs, and looks up display names for ids."""
 
 from __future__ import annotations
 
@@ -8,18 +8,20 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 from uuid import UUID
 
+from flask import request
 from sqlalchemy import select
 
 from fencepost.dashboard.models import Event, Subscription, db
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import InvalidInputError, NotFoundError
 
-MOST_CHOICES: Final = 500
-"""In the filter's list; with more than that the page of a subscription has the link."""
+MOST_CHOICES: Final = 500  # in a filter; other subscriptions link to it from their own page
+_MAX_PACKED_IDS: Final = 100
+_WIDTH: Final = 22  # 16 bytes in base64 without padding
 
 
 def names_of(ids: Collection[UUID]) -> Mapping[UUID, str]:
-    """Look up names; one that was never there is left out."""
+    """Return subscription names by id, omitting unknown ids."""
     if not ids:
         return {}
     query = select(Subscription.id, Subscription.name).where(Subscription.id.in_(ids))
@@ -27,7 +29,7 @@ def names_of(ids: Collection[UUID]) -> Mapping[UUID, str]:
 
 
 def keys_of(events: Collection[UUID]) -> Mapping[UUID, str]:
-    """Look up the idempotency keys of events; those without one are left out."""
+    """Return idempotency keys by event id, omitting events without one."""
     if not events:
         return {}
     query = select(Event.id, Event.idempotency_key).where(
@@ -37,7 +39,7 @@ def keys_of(events: Collection[UUID]) -> Mapping[UUID, str]:
 
 
 def choices() -> Sequence[tuple[UUID, str]]:
-    """List the subscriptions that can be chosen in a filter, by name."""
+    """Return the subscriptions to offer in a filter, sorted by name."""
     query = (
         select(Subscription.id, Subscription.name)
         .where(Subscription.removed_at.is_(None))
@@ -47,49 +49,43 @@ def choices() -> Sequence[tuple[UUID, str]]:
     return [(row.id, row.name) for row in db.session.execute(query)]
 
 
-# Ids in addresses: one in a path, and a page's worth of them in a short parameter.
-
-_MOST: Final = 100
-_WIDTH: Final = 22  # 16 bytes in base64 without padding
-
-
 def read_id(text: str, thing: str) -> UUID:
-    """Read the id in a path.
-
-    Raises:
-        NotFoundError: it is no id, so there is no such thing either.
-    """
-    found = parse_id(text)
-    if found is None:
+    """Parse an id from a URL path. A malformed id raises NotFoundError."""
+    id_ = parse_id(text)
+    if id_ is None:
         raise NotFoundError(f"There is no {thing} {text[:80]}.")
-    return found
+    return id_
 
 
 def read_attempt_number(text: str) -> int:
-    """Read the number of an attempt in a path.
-
-    Raises:
-        NotFoundError: it is no number that an attempt could have.
-    """
+    """Parse an attempt number from a URL path. A malformed one raises NotFoundError."""
     if not (text.isascii() and text.isdecimal() and len(text) < 10):  # noqa: PLR2004
         raise NotFoundError(f"There is no attempt {text[:80]}.")
     return int(text)
 
 
+def one_of(name: str, values: Sequence[str]) -> str:
+    """Return a query parameter that must be one of ``values``. The first is the default."""
+    given = request.args.get(name) or values[0]
+    if given not in values:
+        raise InvalidInputError(name, f"{name} is one of {', '.join(filter(None, values))}")
+    return given
+
+
 def pack_ids(ids: Iterable[UUID]) -> str:
-    """Write ids close together: a hundred fit into a request line."""
+    """Encode ids compactly, so that a hundred fit in a request line."""
     return "".join(base64.urlsafe_b64encode(each.bytes).decode()[:_WIDTH] for each in ids)
 
 
 def unpack_ids(text: str) -> list[UUID]:
-    """Read what ``pack_ids`` wrote; InvalidInputError for anything else."""
+    """Decode the output of ``pack_ids``. Raises InvalidInputError."""
     parts = [text[at : at + _WIDTH] for at in range(0, len(text), _WIDTH)]
     try:
-        if len(parts) > _MOST:
-            parts = [""]  # no id
+        if len(parts) > _MAX_PACKED_IDS:
+            parts = [""]  # rejected below
         return [
             UUID(bytes=base64.b64decode(part + "==", altchars=b"-_", validate=True))
             for part in parts
         ]
     except (ValueError, binascii.Error) as error:
-        raise InvalidInputError("ids", "these are not the ids of a page") from error
+        raise InvalidInputError("ids", "invalid list of ids") from error

@@ -1,8 +1,8 @@
-"""The stretch of time that a page of figures shows, and the steps in which it draws it."""
+"""The time period of a statistics page, and the step size of its charts."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, cast
@@ -10,6 +10,7 @@ from uuid import UUID
 
 from flask import g, request
 
+from fencepost.dashboard.names import one_of
 from fencepost.deliveries import filters as read
 from fencepost.errors import InvalidInputError
 from fencepost.stats.figures import MEASURES, TOTAL, Window, floor
@@ -33,57 +34,44 @@ _STEPS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """What the address of a page of figures asks for.
+    """The query parameters of a statistics page."""
 
-    Attributes:
-        since: as it was asked for: a moment, or a time before now.
-        until: likewise; None: now.
-        window: the same in moments.
-        step: of the charts, so that there are at most 60.
-        sub: of one subscription; None: of all.
-        seg: the segment whose percentiles are drawn.
-    """
-
-    since: datetime | timedelta
-    until: datetime | timedelta | None
-    window: Window
+    since: datetime | timedelta  # absolute, or relative to now
+    until: datetime | timedelta | None  # None means now
+    window: Window  # the same bounds as timestamps
     step: timedelta
-    sub: UUID | None
-    seg: str
+    sub: UUID | None  # None means all subscriptions
+    seg: str  # the segment whose percentiles are charted
 
     @property
     def length(self) -> timedelta:
-        """Say how long it is."""
+        """The length of the period."""
         return self.window.until - self.window.since
 
     @property
     def before(self) -> Window:
-        """Give the stretch of the same length that ends where this one begins."""
+        """The preceding window of the same length."""
         return Window(self.window.since - self.length, self.window.since)
 
     @property
     def drawn(self) -> Window:
-        """Give the window of the charts: it begins with a whole step, so that bars stand still."""
+        """The chart window, aligned to a step so that bars do not shift between refreshes."""
         return Window(first_step(self.window, self.step), self.window.until)
 
     def minutes_of(self, created_at: datetime | None) -> float:
-        """Say for how many minutes figures can be there: they begin with a whole minute.
-
-        Args:
-            created_at: of what they are about; there are none from before it.
-        """
+        """Return the minutes of data: from a whole minute, but not before ``created_at``."""
         since = self.window.since.replace(second=0, microsecond=0)
         since = max(since, created_at or since)
         return max(1.0, (self.window.until - since) / timedelta(minutes=1))
 
     @property
     def text(self) -> str:
-        """Write the beginning as the address has it."""
+        """The start, formatted for a URL."""
         return read.moment_texts(self.since)[0]
 
     @property
     def in_words(self) -> str:
-        """Say which stretch it is."""
+        """The period's label."""
         if self.until is None and self.text in CHOICES:
             return CHOICES[self.text]
         since, until = self.window.since.astimezone(UTC), self.window.until.astimezone(UTC)
@@ -91,13 +79,13 @@ class Period:
 
     @property
     def choices(self) -> Mapping[str, str]:
-        """Give what the form offers: what was asked for among it."""
+        """The periods to offer in the form, including this one."""
         if self.until is None and self.text in CHOICES:
             return CHOICES
         return {**CHOICES, self.text: self.in_words}
 
     def params(self, **other: str | None) -> dict[str, Any]:
-        """Give the canonical parameters, ``other`` in their place; defaults are dropped."""
+        """Return the canonical query parameters, overridden by ``other``, without defaults."""
         given: dict[str, str | None] = {
             "sub": None if self.sub is None else str(self.sub),
             "from": self.text,
@@ -111,20 +99,13 @@ class Period:
         }
 
     def list_params(self) -> dict[str, str]:
-        """Give the parameters with which a list of deliveries shows the same stretch."""
-        found = {"from": self.text}
-        return found if self.until is None else found | {"to": read.moment_texts(self.until)[0]}
+        """Return the parameters that filter a delivery list to this period."""
+        params = {"from": self.text}
+        return params if self.until is None else params | {"to": read.moment_texts(self.until)[0]}
 
 
 def read_period(sub: UUID | None = None) -> Period:
-    """Read the query string.
-
-    Args:
-        sub: what the page itself fixes.
-
-    Raises:
-        InvalidInputError: names the parameter.
-    """
+    """Parse the query string, with ``sub`` taking precedence. Raises InvalidInputError."""
     since = read.moment("from", request.args.get("from") or None) or DEFAULT
     until = read.moment("to", request.args.get("to") or None)
     seg = one_of("seg", (TOTAL, *(kind for kind in MEASURES if kind != TOTAL)))
@@ -137,29 +118,17 @@ def read_period(sub: UUID | None = None) -> Period:
     return Period(since, until, window, step_of(window), sub, seg)
 
 
-def one_of(name: str, values: Sequence[str]) -> str:
-    """Read a parameter that has few values; the first holds where none is given.
-
-    Raises:
-        InvalidInputError: names the parameter.
-    """
-    given = request.args.get(name) or values[0]
-    if given not in values:
-        raise InvalidInputError(name, f"{name} is one of {' '.join(filter(None, values))}")
-    return given
-
-
 def _pin(bound: datetime | timedelta, now: datetime) -> datetime:
     return now - bound if isinstance(bound, timedelta) else bound
 
 
 def first_step(window: Window, step: timedelta) -> datetime:
-    """Give the beginning of the step in which a window begins: a whole one of the calendar."""
+    """Return the start of the calendar-aligned step in which a window begins."""
     return floor(window.since, step)
 
 
 def step_of(window: Window) -> timedelta:
-    """Give the length of the steps that a window is told in: at most 60 of them."""
+    """Return a step size that divides a window into at most 60 steps."""
     length = window.until - window.since
-    found = next((step for step in _STEPS if step * _MOST_STEPS >= length), None)
-    return found or _STEPS[-1] * -(-length // (_STEPS[-1] * _MOST_STEPS))
+    fitting = next((step for step in _STEPS if step * _MOST_STEPS >= length), None)
+    return fitting or _STEPS[-1] * -(-length // (_STEPS[-1] * _MOST_STEPS))

@@ -1,4 +1,4 @@
-"""Opening a payload for somebody: who looked is on record first, also when it cannot be opened."""
+"""Access to encrypted data (payloads, endpoint URLs, responses) and the ids of its keys."""
 
 from __future__ import annotations
 
@@ -24,45 +24,37 @@ from fencepost.store.timelines import Revealed, open_response, read_attempt, rev
 
 
 def reveal(delivery_id: UUID) -> Revealed:
-    """Open the payload of a delivery.
+    """Decrypt a delivery's payload. The access is audited even if decryption fails.
 
-    Raises:
-        NotFoundError: there is no such delivery, or its payload was erased.
-        ConflictError: it cannot be opened.
+    Raises NotFoundError if the delivery or payload is gone, ConflictError if decryption fails.
     """
     with acting("payload.reveal", delivery_id) as (conn, actor):
         try:
             return reveal_payload(conn, runtime().keyring, delivery_id, actor=actor)
         except (KeyUnavailableError, UndecryptableError) as error:
-            raise ConflictError(f"The payload cannot be opened: {error}.") from error
-
-
-# Endpoint URLs as their reader may see them: whole to admins, masked to everybody else.
+            raise ConflictError(f"The payload cannot be decrypted: {error}.") from error
 
 
 def whole_urls(ids: Collection[UUID]) -> dict[UUID, str]:
-    """Give the whole URLs of subscriptions to an admin, and none to anybody else."""
+    """Return the unmasked endpoint URLs if the user is an admin, otherwise nothing."""
     if not g.actor.role.may(Role.ADMIN):
         return {}
     return open_urls(connection(), runtime().endpoint_keyring, ids)
 
 
 def whole_url(subscription_id: UUID) -> str | None:
-    """Give one of them; None: it stays masked."""
+    """Return one unmasked URL, or None if it must stay masked."""
     return whole_urls([subscription_id]).get(subscription_id)
 
 
-# Which keys this process seals and opens with: their ids, never the keys.
-
-
 def keyrings() -> Mapping[str, Keyring]:
-    """Give both, by the setting that names them."""
-    found = runtime()
-    return {"FENCEPOST_KEYS": found.keyring, "FENCEPOST_ENDPOINT_KEYS": found.endpoint_keyring}
+    """Return both keyrings by setting name."""
+    state = runtime()
+    return {"FENCEPOST_KEYS": state.keyring, "FENCEPOST_ENDPOINT_KEYS": state.endpoint_keyring}
 
 
 def list_keys() -> list[Key]:
-    """List the keys that are here by setting, the one that seals first. AWS KMS is not asked."""
+    """List the loaded key ids of each setting, the active one first, without calling AWS KMS."""
     return [
         {"setting": setting, "id": key_id, "role": "opens" if place else "seals"}
         for setting, ring in keyrings().items()
@@ -71,34 +63,23 @@ def list_keys() -> list[Key]:
 
 
 def list_troubles() -> dict[str, str]:
-    """Say for which settings AWS KMS has not given what it was asked for, and why."""
+    """Return the current AWS KMS error of each setting that has one."""
     return {setting: ring.trouble for setting, ring in keyrings().items() if ring.trouble}
 
 
-# What receivers said when they failed, in a line: the first thing that whoever is on call asks.
-
-
 @dataclass(frozen=True, slots=True)
-class Complaint:
-    """How a subscription failed last.
-
-    Attributes:
-        delivery_id: whose attempt it was.
-        attempt: its number; None where no request left.
-        at: when the delivery came into its state.
-        outcome: the status line, or the error.
-        words: the first ones of the answer, for those who may see answers.
-    """
+class LastFailure:
+    """The most recent failure of a subscription."""
 
     delivery_id: UUID
-    attempt: int | None
-    at: datetime
-    outcome: str
-    words: str | None
+    attempt: int | None  # None if no request was sent
+    at: datetime  # when the delivery entered its current state
+    outcome: str  # the status line or error
+    words: str | None  # an excerpt of the response, if the user may see it
 
 
-def read_complaint(sub: UUID) -> Complaint | None:
-    """Find how a subscription failed last; None: nothing of it failed that is not delivered."""
+def read_last_failure(sub: UUID) -> LastFailure | None:
+    """Return the last failure among a subscription's undelivered deliveries, if any."""
     conn = connection()
     found = read_last_failures(conn, [sub]).get(sub)
     if found is None:
@@ -107,22 +88,18 @@ def read_complaint(sub: UUID) -> Complaint | None:
     try:
         rows = read_attempt(conn, found.delivery_id, found.attempt)
     except NotFoundError:
-        return Complaint(found.delivery_id, None, found.at, outcome, None)
+        return LastFailure(found.delivery_id, None, found.at, outcome, None)
     said = next((row.error_message for row in rows if row.state == Fact.FAILED), None)
-    words = read_words(found.delivery_id, found.attempt)
-    return Complaint(found.delivery_id, found.attempt, found.at, said or outcome, words)
+    words = read_excerpt(found.delivery_id, found.attempt)
+    return LastFailure(found.delivery_id, found.attempt, found.at, said or outcome, words)
 
 
-def read_words(delivery_id: UUID, attempt: int) -> str | None:
-    """Give the first words of what was answered to an attempt.
-
-    None where there are none, where the answer was not kept or cannot be opened, and for those
-    who may not see answers.
-    """
+def read_excerpt(delivery_id: UUID, attempt: int) -> str | None:
+    """Return the start of an attempt's response, if it is available and the user may see it."""
     if not g.actor.role.may(Role.OPERATOR):
         return None
     try:
         found = open_response(connection(), runtime().endpoint_keyring, delivery_id, attempt)
     except (KeyUnavailableError, UndecryptableError):
-        return None  # the page of the attempt says why
+        return None  # the attempt's page shows the reason
     return quote(found.body, encoding_of(found)) if found else None

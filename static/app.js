@@ -1,21 +1,21 @@
-/* What the pages do beyond plain HTML: times, copying, dialogs, shortcuts, messages.
-   Everything here can be missing: each link and form works without it. */
+/* Progressive enhancement: times, copying, dialogs, shortcuts and messages.
+   Every link and form works without this script. */
 "use strict";
 
 (() => {
   const root = document.documentElement;
   const byId = (id) => document.getElementById(id);
   const all = (selector, within = document) => [...within.querySelectorAll(selector)];
-  /* The server writes what the reader likes into <html>; /settings writes the same cookies. */
+  /* The server puts preferences on <html>; /settings writes the same cookies. */
   const keep = (name, value) => {
     root.dataset[name] = value;
     document.cookie = `fencepost_${name}=${value}; path=/; max-age=31536000; samesite=lax`;
   };
 
-  /* ---- times: against the server's clock, in the form that the reader chose ---- */
+  /* ---- times: by the server's clock, in the user's format ---- */
 
   const FORMS = ["relative", "local", "UTC"];
-  const [visit] = performance.getEntriesByType("navigation"); // the page was written when it began to come
+  const [visit] = performance.getEntriesByType("navigation"); // the first byte approximates the render time
   const arrived = visit ? performance.timeOrigin + visit.responseStart : Date.now();
   let offset = Date.parse(root.dataset.now) - arrived; // server minus browser
   const now = () => Date.now() + (Number.isFinite(offset) ? offset : 0);
@@ -25,10 +25,11 @@
   function duration(ms) {
     const s = ms / 1000;
     if (s < 1) return `${Math.round(ms)} ms`;
-    if (s < 60) return `${s.toFixed(2)} s`;
-    if (s < 3600) return `${Math.floor(s / 60)} m ${pad((s % 60).toFixed(1), 4)} s`;
-    if (s < 86400) return `${Math.floor(s / 3600)} h ${pad(Math.floor((s % 3600) / 60))} m`;
-    return `${Math.floor(s / 86400)} d ${pad(Math.floor((s % 86400) / 3600))} h`;
+    if (s < 60) return `${+s.toFixed(2)} s`;
+    const n = Math.round(s);
+    if (n < 3600) return `${Math.floor(n / 60)} m${n % 60 ? ` ${pad(n % 60)} s` : ""}`;
+    if (n < 86400) return `${Math.floor(n / 3600)} h ${pad(Math.floor((n % 3600) / 60))} m`;
+    return `${Math.floor(n / 86400)} d ${pad(Math.floor((n % 86400) / 3600))} h`;
   }
 
   function absolute(moment, { utc, exact }) {
@@ -129,21 +130,21 @@
 
   document.body.addEventListener("toast", ({ detail }) => toast(detail.text ?? detail.value));
 
-  /* Of regions that refresh themselves, regions.js takes care. */
+  /* regions.js handles errors in live regions. */
   const isFilter = (element) => element?.matches?.("form.bar");
   const isRegion = (element) => element?.dataset && "asOf" in element.dataset;
 
   document.addEventListener("htmx:response:error", ({ detail: { ctx } }) => {
     const status = ctx.response.status;
     if (status === 401 || (status === 422 && !isFilter(ctx.sourceElement))) return;
-    if (ctx.sourceElement?.hasAttribute?.(`hx-status:${status}`)) return; // it shows the answer itself
+    if (ctx.sourceElement?.hasAttribute?.(`hx-status:${status}`)) return; // it handles this status
     if (!isRegion(ctx.sourceElement)) {
       alarm(ctx.text.slice(0, 300) || `That did not work (${status}).`);
     }
   });
   document.addEventListener("htmx:error", ({ detail: { ctx } }) => {
     if (!ctx || isRegion(ctx.sourceElement)) return;
-    alarm("The server did not answer. Nothing is known to have changed; try again.");
+    alarm("The server did not respond. Reload to see the current state, then try again.");
   });
   document.addEventListener("htmx:after:request", ({ detail: { ctx } }) => {
     if (isFilter(ctx.sourceElement) && ctx.response.status < 400) alarm("");
@@ -190,7 +191,7 @@
     if (!button) return;
     if (button.dataset.copy) copy(button);
     else if ("close" in button.dataset) {
-      if (!button.closest("dialog")) return; // on a page of its own it is a link back
+      if (!button.closest("dialog")) return; // outside a dialog it is a plain link
       event.preventDefault();
       button.closest("dialog").close();
     } else if (button.id === "theme") nextTheme();
@@ -198,7 +199,7 @@
     else byId("help").showModal();
   });
 
-  /* ---- dialogs: a page's own form, shown over the page that asked for it ---- */
+  /* ---- dialogs ---- */
 
   document.addEventListener("htmx:after:swap", ({ detail: { ctx } }) => {
     const modal = byId("modal");
@@ -214,7 +215,7 @@
     refresh();
   });
 
-  /* ---- shortcuts: single keys, never while typing, and they can be switched off ---- */
+  /* ---- shortcuts: optional, and ignored while typing ---- */
 
   const GO = { o: "/overview", d: "/deliveries", q: "/dlq", s: "/subscriptions", r: "/replays", w: "/workers", a: "/audit" };
   let wantsPlace = 0;
@@ -268,7 +269,7 @@
     choice.addEventListener("change", () => keep("shortcuts", choice.checked ? "on" : "off"));
   }
 
-  /* ---- start, and after every change of the page ---- */
+  /* ---- setup, on load and after each swap ---- */
 
   function refresh() {
     showTimes();

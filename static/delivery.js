@@ -1,10 +1,10 @@
-/* Open bars of a waterfall grow; a region whose axis has no room left asks to be drawn anew. */
+/* Grows a waterfall's open bars, and refreshes it when they reach the end of the axis. */
 "use strict";
 
 document.addEventListener("fencepost:tick", ({ detail: now }) => {
   for (const bar of document.querySelectorAll("[data-grows]")) {
     const { grows, from, room } = bar.dataset;
-    // Drawn anew, a bar keeps its element.
+    // A bar keeps its element across redraws.
     if (bar.drawnFrom !== from) Object.assign(bar, { drawn: now, drawnFrom: from });
     const width = Number(from) + (Number(grows) * (now - bar.drawn)) / 1000;
     bar.setAttribute("width", `${Math.min(width, room)}%`);

@@ -1,5 +1,5 @@
-/* A list that follows what is new, where the reader asked for it and nothing of theirs would move:
-   at the top, with nothing selected, focused or pointed at. Otherwise it says how much is new. */
+/* "Follow" mode: loads new rows automatically, but only while the list is scrolled to the top
+   and nothing is selected, focused or hovered. */
 "use strict";
 
 (() => {

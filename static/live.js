@@ -1,5 +1,5 @@
-/* Live updates: one EventSource per visible tab. It carries signals; the page then asks for its
-   regions again, because each of them listens on <body> for the events that are fired here. */
+/* Live updates: one EventSource per visible tab. Its signals become events on <body>,
+   which make the regions reload. */
 "use strict";
 
 (() => {
@@ -13,12 +13,12 @@
   const PAUSED = "fencepost.paused";
 
   let source = null;
-  let opened = ""; // the topics that it was opened with
+  let opened = ""; // the current stream's topics
   let last = ""; // id of the newest event: a new EventSource does not remember it
   let failures = 0;
   let input = Date.now();
   const timers = {};
-  // Without HTTP/2 all tabs share six connections: a hidden one leaves its own to one that opens.
+  // Without HTTP/2, tabs share six connections, so hidden tabs yield to new ones.
   const tabs = new BroadcastChannel("live");
   tabs.onmessage = () => document.hidden && !isPaused() && rest();
 
@@ -52,7 +52,7 @@
     if (!pill) return;
     pill.textContent = state;
     pill.setAttribute("aria-pressed", String(state === "paused"));
-    // Not the first state, nor a break that may be over before it is read out.
+    // Do not announce the initial state or a brief interruption.
     if (before && state !== "reconnecting" && state !== "hidden" && pill.dataset.said !== state) {
       if (pill.dataset.said) byId("announce").textContent = `Live updates: ${state}`;
       pill.dataset.said = state;
@@ -90,7 +90,7 @@
     listen();
   }
 
-  /* After a time in which nothing was asked for, the page has to be refreshed as a whole. */
+  /* Refresh everything after a gap in updates. */
   function openAnew() {
     last = "";
     open();
@@ -106,7 +106,7 @@
     after("silence", SILENCE, () => lost(true));
   }
 
-  /* The browser tries again by itself after a broken connection, but never after a refusal. */
+  /* Browsers reconnect after a dropped connection, but not after an error status. */
   function lost(isOver) {
     if (isPaused() || document.hidden) return;
     show(failures ? "polling" : "reconnecting");
@@ -117,7 +117,7 @@
     after("retry", wait, open);
   }
 
-  /* Every 5 s while somebody is at it, every minute when nobody has touched the page for one. */
+  /* Poll every 5 s, or every minute once the user has been idle that long. */
   function poll() {
     after("poll", Date.now() - input > IDLE ? IDLE : SOON, () => {
       if (isPaused() || root.dataset.live === "live") return;

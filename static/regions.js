@@ -1,5 +1,5 @@
-/* Regions that refresh themselves: what one shows stays until there is something newer, and says
-   how old it is when it cannot be refreshed. A pause asks for nothing, whatever was under way. */
+/* Live regions keep their content when a refresh fails, and report its age.
+   No requests are made while updates are paused. */
 "use strict";
 
 (() => {
@@ -18,7 +18,7 @@
     region.asked = region.getAttribute("hx-get");
     return !isPaused();
   });
-  // What was asked for before a filter changed the region tells of something else now.
+  // Drop responses to requests made before the filter changed.
   on("before:swap", (region) => region.asked === region.getAttribute("hx-get"));
   on("response:error", (region, { status }) => {
     if (status !== 401) stale(region, status);

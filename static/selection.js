@@ -1,5 +1,5 @@
-/* Selecting rows of a list: the page by its head, ranges with Shift, all that match by the filter.
-   Without this the checkboxes are plain fields of a form, and work all the same. */
+/* Row selection: the whole page, a range with Shift, or everything that matches the filter.
+   Without this script the checkboxes still work as plain form fields. */
 "use strict";
 
 (() => {
@@ -36,7 +36,7 @@
     const all = byId("pick-all");
     const head = byId("pick-page");
     const isWhole = picked === rows.length;
-    // All that match are more than the page, and were asked for in so many words.
+    // "All that match" goes beyond this page, so it must be chosen explicitly.
     if (!isWhole) all.checked = false;
     const some = all.checked ? `all ${form.dataset.all}` : picked;
     head.checked = isWhole;
@@ -73,7 +73,7 @@
     if (target.id === "pick-page" || target.id === "pick-all" || target.name === "pick") show();
   });
 
-  /* Before the page's own shortcuts: what stands in the focused row comes first. */
+  /* Actions in the focused row take precedence over the page's shortcuts. */
   document.addEventListener(
     "keydown",
     (event) => {
@@ -85,7 +85,7 @@
       const row = target.closest("tbody tr");
       const box = row?.querySelector("input[name=pick]");
       const replay = row?.querySelector("[data-replay]");
-      const isX = key.toLowerCase() === "x" && box; // whatever Caps Lock makes of it
+      const isX = key.toLowerCase() === "x" && box; // ignore Caps Lock
       if (isX && event.shiftKey) setRange(box, true);
       else if (isX) set(box, !box.checked);
       else if (key === "Escape" && boxes().some((each) => each.checked)) clear();
@@ -97,7 +97,7 @@
     true,
   );
 
-  /* Another filter is another list; a refresh of the same one keeps what is selected. */
+  /* A new filter clears the selection; a refresh keeps it. */
   document.addEventListener("htmx:after:swap", () => {
     const now = byId("selection")?.dataset.scope;
     if (now !== scope) clear();

@@ -1,4 +1,4 @@
-"""The time axis of a waterfall: milliseconds to percent, to scale or with long pauses cut short."""
+"""The time axis of a waterfall, either linear or with long idle periods shortened."""
 
 from __future__ import annotations
 
@@ -12,12 +12,10 @@ from fencepost.dashboard import presentation
 
 Interval = tuple[int, int]
 
-_BREAK_WIDTH: Final = 5.0
-"""Percent of the axis that a cut takes, whatever its length."""
+_BREAK_WIDTH: Final = 5.0  # percent of the axis per cut, whatever its duration
 _BREAKS_TOGETHER: Final = 45.0
 _TICKS: Final = 5
-_TICK_GAP: Final = 9.0
-"""Percent between two labels, so that they do not run into each other."""
+_TICK_GAP: Final = 9.0  # minimum percent between labels, to avoid overlap
 _STEPS: Final = tuple(
     [base * 10**power for power in range(4) for base in (1, 2, 5)]
     + [seconds * 1000 for seconds in (10, 15, 30)]
@@ -29,7 +27,7 @@ _STEPS: Final = tuple(
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """A moment that is named on the axis."""
+    """A labelled position on the axis."""
 
     x: float
     label: str
@@ -37,7 +35,7 @@ class Tick:
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """A stretch that is not to scale."""
+    """An interval that is not drawn to scale."""
 
     x: float
     width: float
@@ -45,13 +43,7 @@ class Cut:
 
 
 class Axis:
-    """Maps moments to places, 0 to 100.
-
-    Args:
-        start: the first moment, milliseconds.
-        end: the last one.
-        cuts: stretches that take a fixed width; in order, without overlap.
-    """
+    """Maps milliseconds to 0..100. The ``cuts``, sorted and disjoint, each get a fixed width."""
 
     def __init__(self, start: int, end: int, cuts: Sequence[Interval] = ()) -> None:
         self.start, self.end = start, max(end, start + 1)
@@ -79,7 +71,7 @@ class Axis:
         self._places.append(place)
 
     def x(self, time: int) -> float:
-        """Give the place of a moment."""
+        """Return the position of a time, in percent."""
         time = min(max(time, self.start), self.end)
         after = min(bisect_right(self._times, time), len(self._times) - 1)
         before = max(after - 1, 0)
@@ -89,24 +81,19 @@ class Axis:
         return round(self._places[before] + share * gap, 3)
 
     def percent_per_second(self, time: int) -> float:
-        """Say how fast a bar grows whose end is at that moment: not at all within a cut."""
+        """Return the growth rate of a bar that ends at ``time``; zero inside a cut."""
         is_cut = any(a < time <= b for a, b in self._cuts)
         return 0.0 if is_cut else round(self._per_ms * 1000, 6)
 
     @property
-    def is_to_scale(self) -> bool:
-        """Whether nothing is cut."""
-        return not self._cuts
-
-    @property
     def cuts(self) -> Iterator[Cut]:
-        """Give what is not to scale."""
+        """The intervals that are not to scale."""
         for a, b in self._cuts:
             yield Cut(self.x(a), round(self._width, 3), presentation.milliseconds(b - a))
 
     @property
     def ticks(self) -> Iterator[Tick]:
-        """Name round moments, as many as there is room for, none within a cut."""
+        """As many ticks at round times as fit, avoiding the cuts."""
         scaled = 100.0 / self._per_ms if self._per_ms else 0.0
         step = next((each for each in _STEPS if each * _TICKS >= scaled), _STEPS[-1])
         last = -_TICK_GAP
@@ -118,7 +105,7 @@ class Axis:
                 last = x
 
     def _round_moments(self, step: int) -> Iterator[int]:
-        """Go through the stretches between the cuts; each begins with its own first moment."""
+        """Yield the start of each uncut interval and the multiples of ``step`` in it."""
         ends = [self.start, *(each for cut in self._cuts for each in cut), self.end]
         for a, b in list(pairwise(ends))[::2]:
             if b > a:
@@ -127,7 +114,7 @@ class Axis:
 
 
 def without(intervals: Iterable[Interval], busy: Sequence[Interval]) -> Iterator[Interval]:
-    """Take what is busy out of intervals; what is left of each, in order."""
+    """Subtract the ``busy`` intervals from ``intervals``."""
     for start, end in intervals:
         at = start
         for a, b in sorted(busy):

@@ -1,11 +1,10 @@
-"""The charts of a page of figures: what is counted, and how it is called."""
+"""The charts on the overview and subscription pages, and the definitions of their metrics."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import cached_property
-from types import MappingProxyType
 from typing import Final
 
 from fencepost.dashboard import presentation
@@ -17,63 +16,86 @@ from fencepost.deliveries.models import SILENT_AFTER
 from fencepost.deliveries.timeline import SegmentKind
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Percentiles, TimeSeries
 from fencepost.stats.histograms import RELATIVE_ERROR
-from fencepost.store.backlog import (
-    DEATH_WINDOW,
-    FIRST_TRY_WINDOW,
-    LEAST_ATTEMPTS,
-    LEAST_SHARE,
-    NEWEST,
-)
+from fencepost.store import backlog
 from fencepost.store.figures import read_course, read_figures
 from fencepost.store.workers import LATE_AFTER
 
-ENOUGH: Final = 20
-"""Of fewer durations, the 95th and the 99th percentile are the longest one, whatever it was."""
+ENOUGH: Final = 20  # with fewer samples, p95 and p99 are just the maximum
 
-OUTCOMES: Final[Mapping[str, str]] = MappingProxyType(
-    {"delivered": "delivered", "failed": "failed, tried again", "dead": "to the DLQ"}
-)
-PERCENTILES: Final[Mapping[str, str]] = MappingProxyType({"p50": "p50", "p95": "p95", "p99": "p99"})
-RETRIES: Final[Mapping[str, str]] = MappingProxyType({"retries": "retry rate"})
+OUTCOMES: Final[Mapping[str, str]] = {
+    "delivered": "delivered",
+    "failed": "failed, retried",
+    "dead": "to the DLQ",
+}
+PERCENTILES: Final[Mapping[str, str]] = {"p50": "p50", "p95": "p95", "p99": "p99"}
+RETRIES: Final[Mapping[str, str]] = {"retries": "retry rate"}
 
-SEGMENTS: Final[Mapping[str, str]] = MappingProxyType(
-    {kind: presentation.SEGMENTS[kind].label for kind in SegmentKind if kind in MEASURES}
-    | {TOTAL: "from being received to the end"}
-)
+SEGMENTS: Final[Mapping[str, str]] = {
+    kind: presentation.SEGMENTS[kind].label for kind in SegmentKind if kind in MEASURES
+} | {TOTAL: "end to end"}
 
-_MARKS: Final[Mapping[float, str]] = MappingProxyType(
-    {
-        0.1: "0.1 ms", 1: "1 ms", 10: "10 ms", 100: "100 ms", 1e3: "1 s", 1e4: "10 s", 6e4: "1 m",
-        6e5: "10 m", 3.6e6: "1 h", 3.6e7: "10 h", 3.6e8: "4 d", 3.6e9: "42 d", 3.6e10: "1 y",
-    }
-)  # fmt: skip
+_MARKS: Final[Mapping[float, str]] = {
+    0.1: "0.1 ms", 1: "1 ms", 10: "10 ms", 100: "100 ms", 1e3: "1 s", 1e4: "10 s", 6e4: "1 m",
+    6e5: "10 m", 3.6e6: "1 h", 3.6e7: "10 h", 3.6e8: "4 d", 3.6e9: "42 d", 3.6e10: "1 y",
+}  # fmt: skip
+
+DEFINITIONS: Final[Mapping[str, str]] = {
+    "delivered": "Successful deliveries per minute in this period, not counting the time "
+    "before the subscription existed.",
+    "first_try": "Share of first attempts that succeeded in this period. The change is "
+    "relative to the previous period of the same length.",
+    "waiting": "Due, but not yet claimed by a worker. Deliveries of paused subscriptions are "
+    "held, and do not count as the oldest.",
+    "sleeping": "Not due yet, usually because a retry is scheduled.",
+    "in_flight": "Claimed by a worker or being sent. p95 is request latency in this period.",
+    "fenced": "Writes refused in the last hour because the worker had lost its lease.",
+    "dlq": "Dead letters that have not been discarded, and how many arrived in the last hour.",
+    "workers": f"Alive: last heartbeat within {LATE_AFTER.seconds} s. Late: within "
+    f"{SILENT_AFTER.seconds} s. Silent: within the last hour.",
+    "failing": "A subscription is failing if one of its deliveries entered the DLQ in the last "
+    f"{backlog.DEATH_WINDOW.seconds // 60} minutes and is still there, or if less than "
+    f"{backlog.LEAST_SHARE:.0%} of first attempts succeeded in the last "
+    f"{backlog.FIRST_TRY_WINDOW.seconds // 60} minutes "
+    f"(minimum {backlog.LEAST_ATTEMPTS} attempts).",
+    "retry_rate": "Share of the attempts finished in this period that were retries.",
+    "tries": "Attempts in this period per delivery that succeeded or entered the DLQ.",
+    "p95": "95th percentile of the end-to-end time of deliveries that finished in this "
+    f"period, accurate to {RELATIVE_ERROR:.0%}.",
+    "last_error": f"The most recent failure among the newest {backlog.NEWEST} failed deliveries "
+    "and the newest dead letter.",
+    "outcomes": "Attempts by outcome, at the time they finished. Failures that are retried "
+    "are counted separately from those that go to the DLQ.",
+    "percentiles": "Duration of each stage that finished in this period, accurate to "
+    f"{RELATIVE_ERROR:.0%}. p95 and p99 need at least {ENOUGH} samples.",
+}
+CHART_CONTEXT: Final = {"defined": DEFINITIONS, "segments": SEGMENTS, "enough": ENOUGH}
+"""Template variables for every page with charts or statistics."""
 
 
 class Charts:
-    """The charts of a period, read when a template draws the first.
-
-    Args:
-        period: which stretch of time, and of what.
-    """
+    """The charts for a period, loaded on first use."""
 
     def __init__(self, period: Period) -> None:
         self._period = period
 
     @cached_property
     def course(self) -> TimeSeries:
-        """Read the period as a whole, and step by step the segment that is drawn."""
+        """Totals for the period, and per-step figures for the selected segment."""
         conn, period = connection(), self._period
-        told = read_course(
+        series = read_course(
             conn, period.window, period.step, period.sub, begins_at=period.drawn.since,
             of=MEASURES[period.seg],
         )  # fmt: skip
-        return replace(told, whole=read_figures(conn, period.window, period.sub))
+        return replace(series, whole=read_figures(conn, period.window, period.sub))
 
     @cached_property
     def outcomes(self) -> Bars:
-        """Draw how many attempts and claims ended how."""
+        """Stacked bars of attempt outcomes."""
         return lines_and_bars.stack(
-            [(at, _outcomes(figures)) for at, figures in self.course.steps],
+            [
+                (at, {"delivered": each.delivered, "failed": each.set_back, "dead": each.dead})
+                for at, each in self.course.steps
+            ],
             keys=OUTCOMES,
             step=self._period.step,
             until=self._period.window.until,
@@ -81,11 +103,13 @@ class Charts:
 
     @cached_property
     def durations(self) -> Lines:
-        """Draw how long the chosen segment took."""
+        """Percentile lines for the selected segment."""
         slots = []
         for at, figures in self.course.steps:
-            found = figures.percentiles_of(self._period.seg)
-            slots.append((at, percentile_values(found), found.count if found else 0))
+            percentiles = figures.percentiles_of(self._period.seg)
+            slots.append(
+                (at, percentile_values(percentiles), percentiles.count if percentiles else 0)
+            )
         values = [value for _, each, _ in slots for value in each.values() if value is not None]
         return lines_and_bars.trace(
             slots,
@@ -97,12 +121,9 @@ class Charts:
 
     @cached_property
     def retries(self) -> Lines:
-        """Draw which share of the attempts were retries."""
+        """The retry rate over time."""
         return lines_and_bars.trace(
-            [
-                (at, {"retries": figures.retry_rate}, figures.ended)
-                for at, figures in self.course.steps
-            ],
+            [(at, {"retries": each.retry_rate}, each.ended) for at, each in self.course.steps],
             keys=RETRIES,
             step=self._period.step,
             scale=lines_and_bars.linear(1, write=lambda share: f"{100 * share:.0f} %"),
@@ -111,63 +132,17 @@ class Charts:
 
     @property
     def figures(self) -> Figures:
-        """Give the period as a whole."""
+        """Totals for the period."""
         return self.course.whole
 
 
-def percentile_values(found: Percentiles | None) -> Mapping[str, float | None]:
-    """Give what can be said of durations: of too few, no high percentile."""
-    if found is None:
+def percentile_values(percentiles: Percentiles | None) -> Mapping[str, float | None]:
+    """Return p50, p95 and p99. The last two are None if there are too few samples."""
+    if percentiles is None:
         return dict.fromkeys(PERCENTILES)
-    has_enough = found.count >= ENOUGH
+    has_enough = percentiles.count >= ENOUGH
     return {
-        "p50": found.p50_ms,
-        "p95": found.p95_ms if has_enough else None,
-        "p99": found.p99_ms if has_enough else None,
+        "p50": percentiles.p50_ms,
+        "p95": percentiles.p95_ms if has_enough else None,
+        "p99": percentiles.p99_ms if has_enough else None,
     }
-
-
-def _outcomes(figures: Figures) -> Mapping[str, int]:
-    return {
-        "delivered": figures.delivered,
-        "failed": figures.set_back,
-        "dead": figures.dead,
-    }
-
-
-# What each figure means, in the words that stand beside it.
-
-DEFINITIONS: Final[Mapping[str, str]] = MappingProxyType(
-    {
-        "delivered": "Deliveries that were acknowledged in this period, for each minute of it "
-        "since there is a subscription.",
-        "first_try": "Of the deliveries whose first attempt ended in this period, the share that "
-        "this attempt delivered. The change is from the period of the same length before.",
-        "waiting": "Due now, and in no worker's hands. Held are those of them whose subscription "
-        "is paused; the oldest is the one that fell due first, held ones aside.",
-        "sleeping": "Not due yet: mostly waiting for another try.",
-        "in_flight": "In a worker's hands: claimed, or with the request out. p95 is how long "
-        "requests took that ended in this period.",
-        "fenced": "Writes of workers that had lost their lease, refused in the last hour.",
-        "dlq": "Dead letters that nobody discarded. In brackets those of them that came in the "
-        "last hour.",
-        "workers": f"Alive is who reported within {LATE_AFTER.seconds} s, late within "
-        f"{SILENT_AFTER.seconds} s, silent who did not and was there in the last hour.",
-        "failing": f"A subscription fails when something of it came into the DLQ in the last "
-        f"{DEATH_WINDOW.seconds // 60} minutes and is still there, or when less than "
-        f"{LEAST_SHARE:.0%} of the first attempts of the last {FIRST_TRY_WINDOW.seconds // 60} "
-        f"minutes delivered, given at least {LEAST_ATTEMPTS} attempts.",
-        "retry_rate": "Of the attempts that ended in this period, the share that were not their "
-        "delivery's first.",
-        "tries": "Attempts that ended in this period, for each delivery that was acknowledged or "
-        "came into the DLQ in it.",
-        "p95": "95 of 100 deliveries that ended in this period took no longer, from being received "
-        f"to the end; within {RELATIVE_ERROR:.0%}.",
-        "last_error": f"The last failure among the newest {NEWEST} deliveries that failed and "
-        "the newest dead letter.",
-        "outcomes": "Attempts by how they ended, at the time when they did. Failures after which "
-        "a delivery is tried again stand apart from those that end in the DLQ.",
-        "percentiles": "How long each visit took that ended in this period, within "
-        f"{RELATIVE_ERROR:.0%}. Of fewer than {ENOUGH}, high percentiles say nothing.",
-    }
-)

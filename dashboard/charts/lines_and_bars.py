@@ -1,8 +1,4 @@
-"""Charts as plain geometry: the same numbers are drawn, named where one points, and tabled.
-
-Places are percent of the plot, so that it can be as wide as its page; y counts from the top.
-Nothing here knows what is counted.
-"""
+"""Geometry of line and bar charts. Positions are in percent, with y measured from the top."""
 
 from __future__ import annotations
 
@@ -14,13 +10,21 @@ from itertools import groupby
 from typing import Final
 
 _DAY: Final = timedelta(days=1)
-_LEAST: Final = 1.2
-"""Percent of the plot's height: what is not nothing can be seen."""
+_LEAST: Final = 1.2  # minimum height in percent, so that small values stay visible
+_MOST_TICKS: Final = 6
+_TICK_STEPS: Final = (
+    *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
+    *(timedelta(hours=hours) for hours in (1, 2, 3, 6, 12)),
+    *(timedelta(days=days) for days in (1, 2, 5, 10, 30, 90, 365)),
+)
+_EDGE: Final = 5.0  # percent; a label closer to the edge would be clipped
+
+Format = Callable[[float], str]
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One of the numbers that a bar is stacked of."""
+    """One section of a stacked bar."""
 
     key: str
     value: int
@@ -30,33 +34,21 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Bar:
-    """One step of time.
-
-    Attributes:
-        at: its beginning.
-        parts: from the bottom up; those that are nothing included.
-        title: all of it in words.
-        is_growing: it has not ended yet.
-    """
+    """The bar for the time step that starts at ``at``."""
 
     at: datetime
     x: float
     width: float
-    parts: tuple[Part, ...]
+    parts: tuple[Part, ...]  # bottom to top, including zeros
     title: str
-    is_growing: bool
+    is_growing: bool  # the step has not ended yet
 
 
 @dataclass(frozen=True, slots=True)
 class Bars:
-    """Stacked bars over time.
+    """Stacked bars over time."""
 
-    Attributes:
-        keys: what is stacked, from the bottom up, each with its name.
-        totals: of each key over all bars.
-    """
-
-    keys: Mapping[str, str]
+    keys: Mapping[str, str]  # series and their labels, bottom to top
     bars: tuple[Bar, ...]
     x_ticks: tuple[Tick, ...]
     y_ticks: tuple[Tick, ...]
@@ -65,35 +57,24 @@ class Bars:
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """One step of time, with a value for each line; None: nothing to be said.
-
-    Attributes:
-        count: how many the values are made of.
-        y: where each value stands.
-    """
+    """The value of each line in one time step, or None where there is no data."""
 
     at: datetime
     x: float
     width: float
     values: Mapping[str, float | None]
     y: Mapping[str, float | None]
-    count: int
+    count: int  # sample size
     title: str
 
 
 @dataclass(frozen=True, slots=True)
 class Lines:
-    """Lines over time.
+    """Lines over time."""
 
-    Attributes:
-        keys: the lines, each with its name.
-        paths: of each key the SVG path, in a box of 100 by 100; broken where nothing is known.
-        write: how a value is written.
-    """
-
-    keys: Mapping[str, str]
+    keys: Mapping[str, str]  # series and their labels
     points: tuple[Point, ...]
-    paths: Mapping[str, str]
+    paths: Mapping[str, str]  # SVG paths in a 100 by 100 box, with gaps for missing data
     x_ticks: tuple[Tick, ...]
     y_ticks: tuple[Tick, ...]
     write: Format
@@ -106,21 +87,14 @@ def stack(
     step: timedelta,
     until: datetime,
 ) -> Bars:
-    """Stack numbers, step by step.
-
-    Args:
-        slots: the beginning and the numbers of every step, in order.
-        keys: which numbers, from the bottom up, and how they are called.
-        step: how long each is.
-        until: when the last one is cut off.
-    """
+    """Lay out a stacked bar for each ``(start, values)`` slot. The data ends at ``until``."""
     highest = max((sum(numbers[key] for key in keys) for _, numbers in slots), default=0)
     scale = linear(highest, write=lambda value: f"{value:,.0f}")
     bars = []
     for (at, numbers), (x, width) in zip(slots, _places(len(slots)), strict=True):
         is_growing = at + step > until
-        said = ", ".join(f"{numbers[key]:,} {name}" for key, name in keys.items())
-        title = _title(at, step, f"{said} so far" if is_growing else said)
+        summary = ", ".join(f"{numbers[key]:,} {name}" for key, name in keys.items())
+        title = f"{span(at, step)}: {summary}{' so far' if is_growing else ''}"
         bars.append(Bar(at, x, width, tuple(_pile(numbers, keys, scale)), title, is_growing))
     return Bars(
         keys=keys,
@@ -139,15 +113,7 @@ def trace(
     scale: Scale,
     write: Format,
 ) -> Lines:
-    """Draw lines, step by step.
-
-    Args:
-        slots: the beginning of every step, its values, and how many these are made of.
-        keys: the lines, and how they are called.
-        step: how long each is.
-        scale: ``linear`` or ``logarithmic``.
-        write: how a value is written.
-    """
+    """Lay out lines through ``(start, values, sample size)`` slots. ``write`` formats a value."""
     points = tuple(
         Point(
             at=at,
@@ -156,7 +122,7 @@ def trace(
             values=values,
             y={key: _height(values[key], scale) for key in keys},
             count=count,
-            title=_title(at, step, _said(keys, values, count, write)),
+            title=f"{span(at, step)}: {_summarize(keys, values, count, write)}",
         )
         for (at, values, count), (x, width) in zip(slots, _places(len(slots)), strict=True)
     )
@@ -171,16 +137,12 @@ def trace(
 
 
 def spark(values: Sequence[int]) -> str:
-    """Give the path of a line without axes, in a box of 100 by 100; empty of fewer than two."""
-    highest = max(values, default=0) or 1
-    last = len(values) - 1
-    places = (
-        f"{100 * n / last:.2f} {100 - 100 * value / highest:.2f}"
-        for n, value in enumerate(values)
-        if last
-    )
-    joined = "L".join(places)
-    return f"M{joined}" if joined else ""
+    """Return a sparkline's path in a 100 by 100 box; empty for fewer than two values."""
+    highest, last = max(values, default=0) or 1, len(values) - 1
+    if last < 1:
+        return ""
+    points = ((100 * n / last, 100 - 100 * value / highest) for n, value in enumerate(values))
+    return "M" + "L".join(f"{x:.2f} {y:.2f}" for x, y in points)
 
 
 def _places(count: int) -> Iterator[tuple[float, float]]:
@@ -189,7 +151,7 @@ def _places(count: int) -> Iterator[tuple[float, float]]:
 
 
 def _pile(numbers: Mapping[str, int], keys: Iterable[str], scale: Scale) -> Iterator[Part]:
-    """Stack from the bottom up; what is above always has room to be seen."""
+    """Stack values bottom to top, leaving room for every non-zero part."""
     bottom, below = 100.0, 0
     above = sum(numbers[key] > 0 for key in keys)
     for key in keys:
@@ -202,20 +164,16 @@ def _pile(numbers: Mapping[str, int], keys: Iterable[str], scale: Scale) -> Iter
         bottom = top
 
 
-def _said(
+def _summarize(
     keys: Mapping[str, str], values: Mapping[str, float | None], count: int, write: Format
 ) -> str:
     known = ((name, values[key]) for key, name in keys.items())
     told = [f"{name} {write(value)}" for name, value in known if value is not None]
-    return ", ".join([*told, f"n {count:,}"]) if count else "nothing ended"
-
-
-def _title(at: datetime, step: timedelta, said: str) -> str:
-    return f"{span(at, step)}: {said}"
+    return ", ".join([*told, f"n {count:,}"]) if count else "no data"
 
 
 def span(at: datetime, step: timedelta) -> str:
-    """Write a step of time, in UTC: its beginning, and its end where that is not a minute on."""
+    """Format a time step in UTC, omitting the end of a one-minute step."""
     begin = at.astimezone(UTC)
     if step <= timedelta(minutes=1):
         return f"{begin:%H:%MZ}"
@@ -229,7 +187,7 @@ def _height(value: float | None, scale: Scale) -> float | None:
 
 
 def _path(points: Sequence[Point], key: str) -> str:
-    """Join what stands side by side; what stands alone becomes a dash as long as its step."""
+    """Connect adjacent points. An isolated point becomes a dash one step wide."""
     path = []
     for is_known, run in groupby(points, key=lambda point: point.y[key] is not None):
         if not is_known:
@@ -243,25 +201,12 @@ def _path(points: Sequence[Point], key: str) -> str:
     return "".join(path)
 
 
-# Where values and moments stand in a chart, and which of them are named.
-#
-# Places are percent of the plot; y counts from the top.
-
-_MOST_TICKS: Final = 6
-_TICK_STEPS: Final = (
-    *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
-    *(timedelta(hours=hours) for hours in (1, 2, 3, 6, 12)),
-    *(timedelta(days=days) for days in (1, 2, 5, 10, 30, 90, 365)),
-)
-_EDGE: Final = 5.0
-"""Percent of the plot: a label nearer to its end would be cut off."""
-
-Format = Callable[[float], str]
+# Scales and ticks
 
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """A value or a moment that is named at the side of the plot."""
+    """A labelled position on an axis."""
 
     at: float
     label: str
@@ -269,33 +214,25 @@ class Tick:
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """Maps values to places.
-
-    Attributes:
-        y: of a value.
-        ticks: the values that are named.
-    """
+    """Maps values to vertical positions."""
 
     y: Callable[[float], float]
     ticks: tuple[Tick, ...]
 
 
 def linear(highest: float, *, write: Format) -> Scale:
-    """Make a scale from nothing to a round number that is not below the highest value."""
+    """Return a scale from zero to a round number of at least ``highest``."""
     top = _round_up(highest)
     ticks = (Tick(0.0, write(top)), Tick(50.0, write(top / 2)), Tick(100.0, write(0)))
-    # Half of one is no number of things.
+    # Skip the middle tick if it would be a fractional count.
     shown = ticks if top % 2 == 0 or top < 1 else ticks[::2]
     return Scale(y=lambda value: round(100 - 100 * value / top, 2), ticks=shown)
 
 
 def logarithmic(values: Iterable[float], *, named: Mapping[float, str]) -> Scale:
-    """Make a scale on which each step is so many times the one before.
+    """Return a log scale that fits ``values``; those up to zero are drawn at the bottom.
 
-    Args:
-        values: what has to fit; those up to 0 stand at the bottom.
-        named: the values that may be named, ascending, with their labels; the scale begins and
-            ends at one of them.
+    ``named`` maps possible ticks, ascending, to labels. The scale starts and ends on a tick.
     """
     marks, given = list(named), [value for value in values if value > 0]
     low = max((mark for mark in marks if given and mark <= min(given)), default=marks[0])
@@ -314,7 +251,7 @@ def logarithmic(values: Iterable[float], *, named: Mapping[float, str]) -> Scale
 
 
 def name_moments(begins: Sequence[datetime], step: timedelta) -> Iterator[Tick]:
-    """Name round moments, no more than there is room for."""
+    """Yield as many ticks at round times as fit."""
     if not begins:
         return
     first, whole = begins[0], step * len(begins)
@@ -329,7 +266,7 @@ def name_moments(begins: Sequence[datetime], step: timedelta) -> Iterator[Tick]:
 
 
 def _round_up(highest: float) -> float:
-    """Give the next of 1, 2, 4, 5, 10, 20 … that is not below."""
+    """Round up to one of 1, 2, 4, 5, 10, 20 and so on."""
     if highest <= 0:
         return 1.0
     power = 10.0 ** math.floor(math.log10(highest))

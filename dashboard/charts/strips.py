@@ -1,4 +1,4 @@
-"""The deliveries of one event side by side: each on one line, all on one axis of time."""
+"""The deliveries of one event, drawn one per line on a shared time axis."""
 
 from __future__ import annotations
 
@@ -11,37 +11,29 @@ from uuid import UUID
 from fencepost.dashboard import presentation
 from fencepost.dashboard.charts.axis import Axis, Cut, Interval, Tick, without
 from fencepost.dashboard.presentation import Look
-from fencepost.deliveries.states import Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
 
 _IDLE: Final = frozenset({SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD})
-_LONG: Final = 3
-"""A stretch in which nobody does anything is cut when it is so many times all the rest."""
-_MARKED: Final = frozenset({State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED, Fact.RELEASED})
+_LONG: Final = 3  # cut an idle period that is this many times longer than all activity
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """One segment.
-
-    Attributes:
-        start_ms: since the first of all deliveries was received.
-        end: how it ended, where that is worth a sign.
-    """
+    """One segment of a strip."""
 
     kind: SegmentKind
     look: Look
     x: float
     width: float
-    start_ms: int
+    start_ms: int  # since the first of the deliveries was received
     duration_ms: int
     title: str
-    end: Look | None
+    end: Look | None  # the outcome icon
 
 
 @dataclass(frozen=True, slots=True)
 class Strip:
-    """One delivery; ``says`` tells the same in words."""
+    """One delivery. ``says`` is its text alternative."""
 
     marks: tuple[Mark, ...]
     says: str
@@ -49,32 +41,19 @@ class Strip:
 
 @dataclass(frozen=True, slots=True)
 class Strips:
-    """All of them.
-
-    Attributes:
-        of: by delivery.
-        ticks: of the axis that they share.
-        cuts: what of it is not to scale.
-        can_compress: there are long stretches in which nobody does anything.
-        is_open: something is still going on.
-    """
+    """The strips by delivery id, and their shared axis."""
 
     of: Mapping[UUID, Strip]
     ticks: tuple[Tick, ...]
     cuts: tuple[Cut, ...]
-    can_compress: bool
-    is_open: bool
+    can_compress: bool  # there are long idle periods
+    is_open: bool  # a delivery is still in progress
 
 
 def draw(timelines: Mapping[UUID, Timeline], *, is_compressed: bool = False) -> Strips:
-    """Place deliveries on one axis: from the first that was received to the last that ended.
+    """Lay out deliveries on one axis, from the first receipt to the last outcome.
 
-    Whoever is parked is past its end, and is not drawn; while all are, until a replay, the axis
-    is cut.
-
-    Args:
-        timelines: by delivery.
-        is_compressed: cut also what is long and spent waiting.
+    Periods in which all are parked are always cut. ``is_compressed`` also cuts long waits.
     """
     origins = [each.origin for each in timelines.values() if each.origin is not None]
     origin = min(origins, default=None)
@@ -110,10 +89,10 @@ def _after(timeline: Timeline, origin: datetime | None) -> int:
 
 
 def _long(gaps: Iterator[Interval], end: int) -> Iterator[Interval]:
-    """Choose the gaps that hide the rest."""
-    found = list(gaps)
-    busy = max(1, end - sum(stop - start for start, stop in found))
-    return (gap for gap in found if gap[1] - gap[0] > _LONG * busy)
+    """Return the gaps that are long enough to dwarf everything else."""
+    candidates = list(gaps)
+    busy = max(1, end - sum(stop - start for start, stop in candidates))
+    return (gap for gap in candidates if gap[1] - gap[0] > _LONG * busy)
 
 
 def _strip(timeline: Timeline, segments: list[tuple[int, Segment]], axis: Axis) -> Strip:
@@ -123,21 +102,17 @@ def _strip(timeline: Timeline, segments: list[tuple[int, Segment]], axis: Axis) 
             continue
         start = offset + segment.start_ms
         x = axis.x(start)
-        ending = timeline.ended_by(segment)
         label = presentation.segment_label(segment)
         took = presentation.milliseconds(segment.duration_ms)
-        marks.append(
-            Mark(
-                kind=segment.kind,
-                look=presentation.SEGMENTS[segment.kind],
-                x=x,
-                width=round(axis.x(start + segment.duration_ms) - x, 3),
-                start_ms=start,
-                duration_ms=segment.duration_ms,
-                title=f"{label} {took}{' so far' if segment.is_open else ''}",
-                end=presentation.STATES[ending.state]
-                if ending and ending.state in _MARKED
-                else None,
-            )
+        mark = Mark(
+            kind=segment.kind,
+            look=presentation.SEGMENTS[segment.kind],
+            x=x,
+            width=round(axis.x(start + segment.duration_ms) - x, 3),
+            start_ms=start,
+            duration_ms=segment.duration_ms,
+            title=f"{label} {took}{' so far' if segment.is_open else ''}",
+            end=presentation.outcome_icon(timeline.ended_by(segment)),
         )
+        marks.append(mark)
     return Strip(tuple(marks), ", then ".join(mark.title for mark in marks))

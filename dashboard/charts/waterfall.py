@@ -1,4 +1,4 @@
-"""Where each stage of a story stands on the page: rows of bars on one time axis."""
+"""A delivery's timeline as its page shows it: stages, waterfall bars and trail lines."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Final
 from fencepost.dashboard import presentation
 from fencepost.dashboard.charts.axis import Axis, Cut, Interval, Tick, without
 from fencepost.dashboard.presentation import Look
+from fencepost.deliveries import explanation
 from fencepost.deliveries.explanation import FENCED_OUT, describe, describe_fenced, format_offset
 from fencepost.deliveries.models import FencedWrite, TrailRow
 from fencepost.deliveries.states import Fact, State
@@ -21,48 +22,38 @@ from fencepost.text import format_moment
 _IDLE: Final = frozenset(
     {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD, SegmentKind.PARKED}
 )
-_LONG: Final = 3
-"""An idle stretch is cut when it is longer than so many times all that was active."""
-_SLIVER: Final = 0.4
-"""Percent of the axis: a bar below it is hard to see, about three pixels."""
+_LONG: Final = 3  # cut an idle period that is this many times longer than all activity
+_SLIVER: Final = 0.4  # percent (about three pixels); a narrower bar is hard to see
 _HEADROOM: Final = 0.06
 _LEAST_HEADROOM_MS: Final = 4_000
-_ENDS: Final = frozenset({State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED, Fact.RELEASED})
+_WAITS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
+_LEASED_KINDS: Final = frozenset({SegmentKind.PREPARING, SegmentKind.IN_FLIGHT})
+_LEASED_STATES: Final = frozenset({State.LEASED, State.ATTEMPTED})
+_OPERATOR_FACTS: Final = frozenset({Fact.REPLAYED, Fact.DISCARDED})
+_MOST_STAGES: Final = 40
+_FIRST_STAGES, _LAST_STAGES = 4, 24
 
 
 @dataclass(frozen=True, slots=True)
 class Bar:
-    """One segment.
+    """The bar for one segment. Positions are in percent of the axis."""
 
-    Attributes:
-        key: of its element.
-        look: its tone; bars differ by their fill as well.
-        label: what it was doing.
-        offset: when it began, since receipt.
-        took: how long.
-        x: where it begins, percent.
-        width: likewise.
-        end: how it ended, where that is worth a mark.
-        since: when it began, of one that has not ended yet.
-        growth: how many percent it grows a second.
-    """
-
-    key: str
+    key: str  # element id
     segment: Segment
     look: Look
     label: str
-    offset: str
+    offset: str  # start time, relative to receipt
     took: str
     x: float
     width: float
-    end: Look | None
-    since: datetime | None
-    growth: float
+    end: Look | None  # the outcome icon
+    since: datetime | None  # start time, if the segment is still open
+    growth: float  # percent per second
 
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """One stage with its bars; an act of a person has none, but a place."""
+    """A stage and its bars. An operator action has no bars, only a position."""
 
     key: str
     stage: Stage
@@ -72,13 +63,13 @@ class Group:
 
     @property
     def has_head(self) -> bool:
-        """Whether its title stands on a line of its own."""
+        """Whether the title gets its own row."""
         return len(self.bars) != 1 or self.stage.worker_id is not None
 
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """Stages that are left out."""
+    """A placeholder for collapsed stages."""
 
     folded: Folded
     x: float
@@ -87,27 +78,15 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Waterfall:
-    """The whole picture.
-
-    Attributes:
-        rows: groups, and gaps between them.
-        ticks: of the axis.
-        cuts: what of the axis is not to scale.
-        is_compressed: long idle stretches are cut.
-        can_compress: cutting them would make something visible that is not.
-        now_x: where now is; None when nothing that is open grows.
-        room_ms: how long an open bar can grow before the page must be drawn anew.
-        attempts: the numbers of all attempts, for stepping through them.
-    """
+    """The complete chart."""
 
     rows: tuple[Group | Gap, ...]
     ticks: tuple[Tick, ...]
     cuts: tuple[Cut, ...]
-    is_compressed: bool
-    can_compress: bool
-    now_x: float | None
-    room_ms: int | None
-    attempts: tuple[int, ...]
+    can_compress: bool  # cutting idle periods would reveal bars that are too narrow to see
+    now_x: float | None  # position of the current time, if a bar is growing
+    room_ms: int | None  # how long that bar can grow before the chart must be redrawn
+    attempts: tuple[int, ...]  # all attempt numbers, for navigation
 
 
 def draw(
@@ -117,31 +96,26 @@ def draw(
     attempt: int | None = None,
     is_whole: bool = False,
 ) -> Waterfall:
-    """Place a story on an axis.
+    """Lay out a timeline, or only one ``attempt`` of it.
 
-    Args:
-        timeline: the story.
-        is_compressed: cut long idle stretches.
-        attempt: show this attempt alone, on an axis of its own; None: everything.
-        is_whole: leave nothing out of a very long story.
+    ``is_compressed`` cuts long idle periods. ``is_whole`` keeps a long timeline from collapsing.
     """
-    told = stages(timeline)
-    attempts = sorted({stage.attempt for stage in told if stage.attempt and stage.was_sent})
+    shown = stages(timeline)
+    attempts = sorted({stage.attempt for stage in shown if stage.attempt and stage.was_sent})
     if attempt is not None:
-        told = of_attempt(told, attempt)
-    segments = [segment for stage in told for _, segment in stage.segments]
+        shown = of_attempt(shown, attempt)
+    segments = [segment for stage in shown for _, segment in stage.segments]
     axis = _axis(segments, is_compressed=is_compressed)
-    # Compared with the longest, what would be cut is what hides the rest.
+    # Offer compression only if an active bar is too narrow and there is something to cut.
     would_cut = is_compressed or (any(
         segment.kind not in _IDLE and 100 * segment.duration_ms < _SLIVER * (axis.end - axis.start)
         for segment in segments
     ) and bool(_cuts(segments, is_compressed=True)))  # fmt: skip
     growing = [each.end_ms for each in segments if each.is_open and not _is_cut(each)]
     return Waterfall(
-        rows=tuple(_rows(timeline, told if is_whole else list(fold(told)), axis)),
+        rows=tuple(_rows(timeline, shown if is_whole else list(fold(shown)), axis)),
         ticks=tuple(axis.ticks),
         cuts=tuple(axis.cuts),
-        is_compressed=is_compressed,
         can_compress=would_cut,
         now_x=axis.x(growing[0]) if growing else None,
         room_ms=axis.end - growing[0] if growing else None,
@@ -154,18 +128,18 @@ def _axis(segments: Sequence[Segment], *, is_compressed: bool) -> Axis:
         return Axis(0, 1)
     start, end = segments[0].start_ms, max(segment.end_ms for segment in segments)
     if any(segment.is_open and not _is_cut(segment) for segment in segments):
-        # Room to grow until the page is drawn anew.
+        # Leave room for the open bar to grow until the next redraw.
         end += max(_LEAST_HEADROOM_MS, int((end - start) * _HEADROOM))
     return Axis(start, end, _cuts(segments, is_compressed=is_compressed))
 
 
 def _is_cut(segment: Segment) -> bool:
-    """Say whether a segment is never to scale: it lasts for as long as nobody does anything."""
+    """Return whether a segment is always cut, because it can last indefinitely."""
     return segment.kind is SegmentKind.PARKED
 
 
 def _cuts(segments: Sequence[Segment], *, is_compressed: bool) -> list[Interval]:
-    """Find what is not drawn to scale: in order, and without what runs beside it."""
+    """Return the intervals to cut, in order, except where a fenced worker was running."""
     active = [each for each in segments if each.kind not in _IDLE and each.duration_ms]
     long = _LONG * max(1, sum(each.duration_ms for each in active))
     idle = [
@@ -179,8 +153,8 @@ def _cuts(segments: Sequence[Segment], *, is_compressed: bool) -> list[Interval]
     return list(without(idle, lanes))
 
 
-def _rows(timeline: Timeline, told: Sequence[Stage | Folded], axis: Axis) -> Iterator[Group | Gap]:
-    for number, stage in enumerate(told):
+def _rows(timeline: Timeline, shown: Sequence[Stage | Folded], axis: Axis) -> Iterator[Group | Gap]:
+    for number, stage in enumerate(shown):
         if isinstance(stage, Folded):
             x = axis.x(stage.start_ms)
             yield Gap(stage, x, round(axis.x(stage.end_ms) - x, 3))
@@ -200,11 +174,7 @@ def _rows(timeline: Timeline, told: Sequence[Stage | Folded], axis: Axis) -> Ite
 def _bar(timeline: Timeline, index: int, segment: Segment, axis: Axis) -> Bar:
     x, ending = axis.x(segment.start_ms), timeline.ended_by(segment)
     began = timedelta(milliseconds=segment.start_ms)
-    end = None
-    if segment.kind is SegmentKind.FENCED:
-        end = presentation.STATES["FENCED_OUT"]
-    elif ending is not None and ending.state in _ENDS:
-        end = presentation.STATES[ending.state]
+    is_fenced = segment.kind is SegmentKind.FENCED
     return Bar(
         key=f"bar-{index}",
         segment=segment,
@@ -214,66 +184,45 @@ def _bar(timeline: Timeline, index: int, segment: Segment, axis: Axis) -> Bar:
         took=presentation.milliseconds(segment.duration_ms),
         x=x,
         width=round(axis.x(segment.end_ms) - x, 3),
-        end=end,
+        end=presentation.STATES[FENCED_OUT] if is_fenced else presentation.outcome_icon(ending),
         since=timeline.origin + began if segment.is_open and timeline.origin else None,
         growth=axis.percent_per_second(segment.end_ms) if segment.is_open else 0.0,
     )
 
 
-# A timeline as the delivery page tells it: stages, each with its bars, and what people did.
-
-_WAITS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
-_OF_A_VISIT: Final = frozenset({SegmentKind.PREPARING, SegmentKind.IN_FLIGHT})
-_INTO_A_VISIT: Final = frozenset({State.LEASED, State.ATTEMPTED})
-_ACTS: Final = frozenset({Fact.REPLAYED, Fact.DISCARDED})
-_MOST_STAGES: Final = 40
-_FIRST_STAGES, _LAST_STAGES = 4, 24
+# Stages
 
 
 @dataclass(slots=True)
 class Stage:
-    """A part of the story that belongs together: one claim with its wait, one sleep, one act.
-
-    Attributes:
-        title: a few words.
-        look: how it came out.
-        said: the outcome in words.
-        note: what else there is to know.
-        segments: with their places in the timeline, in order.
-        worker_id: who held it.
-        fencing_token: of that holder.
-        attempt: the attempt that it is or waits for.
-        act_ms: when, where it is what somebody did and took no time.
-        is_lane: it runs beside the others: a worker without its lease.
-        was_sent: a request left.
-    """
+    """A group of related segments: a claim and its wait, a sleep, or an operator action."""
 
     title: str
     look: Look
-    said: str = ""
+    outcome: str = ""
     note: str = ""
-    segments: list[tuple[int, Segment]] = field(default_factory=list)
+    segments: list[tuple[int, Segment]] = field(default_factory=list)  # with timeline indexes
     worker_id: str | None = None
     fencing_token: int | None = None
     attempt: int | None = None
-    act_ms: int | None = None
-    is_lane: bool = False
+    act_ms: int | None = None  # the time of a stage that has no duration
+    is_lane: bool = False  # a fenced worker, running in parallel with other stages
     was_sent: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Folded:
-    """Stages in the middle of a long story, told in one line."""
+    """A summary of the collapsed middle of a long timeline."""
 
     count: int
-    said: str
+    summary: str
     start_ms: int
     end_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """How much of the whole time went into one kind of segment, and its place in the bar."""
+    """The share of the total time spent in one kind of segment."""
 
     look: Look
     kind: SegmentKind
@@ -285,35 +234,36 @@ class Share:
 
 def stages(timeline: Timeline) -> list[Stage]:
     """Divide a timeline into its stages, in order."""
-    told: list[Stage] = []
+    result: list[Stage] = []
     late = {(each.worker_id, each.fencing_token) for each in timeline.fenced}
     for index, segment in enumerate(timeline.segments):
         ending = timeline.ended_by(segment)
-        stage = told[-1] if told and _goes_on(told[-1], segment) else None
+        stage = result[-1] if result and _continues(result[-1], segment) else None
         if stage is None:
             stage = _open(timeline, segment)
-            told.append(stage)
+            result.append(stage)
         stage.segments.append((index, segment))
-        if segment.kind in _OF_A_VISIT:
+        if segment.kind in _LEASED_KINDS:
             stage.worker_id, stage.fencing_token = segment.worker_id, segment.fencing_token
             stage.was_sent |= segment.kind is SegmentKind.IN_FLIGHT
-        if segment.kind in _OF_A_VISIT | _WAITS:
-            stage.title, stage.look, stage.said = _came_out(segment, ending)
+        if segment.kind in _LEASED_KINDS | _WAITS:
+            stage.title, stage.look, stage.outcome = _outcome(segment, ending)
         if ending is None:
             continue
-        if ending.state in _ACTS:
-            told.append(_act(timeline, ending))
-        elif ending.state == Fact.LEASE_EXPIRED and _lease(ending) not in late:
-            told.append(_no_further_sign(segment))
-    return told
+        lease = (ending.worker_id or "", ending.fencing_token or 0)
+        if ending.state in _OPERATOR_FACTS:
+            result.append(_operator_stage(timeline, ending))
+        elif ending.state == Fact.LEASE_EXPIRED and lease not in late:
+            result.append(_lost_worker(segment))
+    return result
 
 
-def _goes_on(stage: Stage, segment: Segment) -> bool:
-    """Say whether a segment belongs to the stage before it: a wait, its claim, its request."""
-    if segment.kind not in _OF_A_VISIT or not stage.segments:
+def _continues(stage: Stage, segment: Segment) -> bool:
+    """Return whether a segment continues the stage's sequence of wait, claim and request."""
+    if segment.kind not in _LEASED_KINDS or not stage.segments:
         return False
     before = stage.segments[-1][1]
-    return before.kind in _WAITS | _OF_A_VISIT and before.outcome in _INTO_A_VISIT
+    return before.kind in _WAITS | _LEASED_KINDS and before.outcome in _LEASED_STATES
 
 
 def _open(timeline: Timeline, segment: Segment) -> Stage:
@@ -321,20 +271,18 @@ def _open(timeline: Timeline, segment: Segment) -> Stage:
     stage = Stage(look.label.capitalize(), look, attempt=segment.attempt)
     match segment.kind:
         case SegmentKind.INGEST:
-            stage.title, stage.note = (
-                "Taken in",
-                f"by {segment.worker_id}" if segment.worker_id else "",
-            )
+            stage.title = "Received"
+            stage.note = f"by {segment.worker_id}" if segment.worker_id else ""
         case SegmentKind.SLEEPING:
             stage.title, stage.note = "Sleeping", _why_asleep(timeline, segment)
         case SegmentKind.PARKED:
-            stage.title = "Parked" if segment.is_open else "Parked in between"
+            stage.title = "Parked" if segment.is_open else "Was parked"
         case SegmentKind.FENCED:
             stage.title, stage.is_lane = f"{segment.worker_id} without its lease", True
             stage.worker_id, stage.fencing_token = segment.worker_id, segment.fencing_token
             stage.look = presentation.STATES[FENCED_OUT]
-            stage.said = (
-                "noticed that its lease was gone"
+            stage.outcome = (
+                "detected the lost lease"
                 if segment.outcome == "heartbeat"
                 else f"{segment.outcome} refused"
             )
@@ -347,15 +295,15 @@ def _why_asleep(timeline: Timeline, segment: Segment) -> str:
     first = timeline.rows[0].seq
     place = (segment.seq or first) - first
     row = timeline.rows[place]
-    said = describe(row, before=timeline.rows[place - 1] if place else None)
-    why = said.partition("(")[2].rstrip(")") if "(" in said else ""
+    text = describe(row, before=timeline.rows[place - 1] if place else None)
+    why = text.partition("(")[2].rstrip(")") if "(" in text else ""
     due = (row.detail or {}).get("due_at")
     if not isinstance(due, str):
         return why
-    return f"{why} until {format_moment(presentation.read_moment(due))[11:19]}Z".strip()
+    return f"{why} until {format_moment(datetime.fromisoformat(due))[11:19]}Z".strip()
 
 
-def _came_out(segment: Segment, ending: TrailRow | None) -> tuple[str, Look, str]:
+def _outcome(segment: Segment, ending: TrailRow | None) -> tuple[str, Look, str]:
     title = f"Attempt {segment.attempt}"
     if ending is None:
         look = presentation.SEGMENTS[segment.kind]
@@ -371,7 +319,7 @@ def _came_out(segment: Segment, ending: TrailRow | None) -> tuple[str, Look, str
         case Fact.LEASE_EXPIRED:
             said = "lease lost"
         case Fact.RELEASED:
-            said = f"given back: {str(detail.get('reason')).replace('_', ' ')}"
+            said = f"released: {str(detail.get('reason')).replace('_', ' ')}"
         case Fact.REPLAYED | Fact.DISCARDED:
             title, said = f"Before attempt {segment.attempt}", "ended by an operator"
         case _:
@@ -381,21 +329,17 @@ def _came_out(segment: Segment, ending: TrailRow | None) -> tuple[str, Look, str
     return title, look, said
 
 
-def _act(timeline: Timeline, row: TrailRow) -> Stage:
+def _operator_stage(timeline: Timeline, row: TrailRow) -> Stage:
+    title = "Replayed" if row.state == Fact.REPLAYED else "Discarded"
     at = timeline.offset_ms(row.created_at)
-    return Stage(
-        "Replayed" if row.state == Fact.REPLAYED else "Discarded",
-        presentation.STATES[row.state],
-        note=describe(row),
-        act_ms=at,
-    )
+    return Stage(title, presentation.STATES[row.state], note=describe(row), act_ms=at)
 
 
-def _no_further_sign(segment: Segment) -> Stage:
+def _lost_worker(segment: Segment) -> Stage:
     return Stage(
         f"{segment.worker_id} without its lease",
         presentation.STATES[FENCED_OUT],
-        said="no further sign of it",
+        outcome="never reported back",
         attempt=segment.attempt,
         worker_id=segment.worker_id,
         fencing_token=segment.fencing_token,
@@ -404,13 +348,9 @@ def _no_further_sign(segment: Segment) -> Stage:
     )
 
 
-def _lease(row: TrailRow) -> tuple[str, int]:
-    return row.worker_id or "", row.fencing_token or 0
-
-
 @dataclass(frozen=True, slots=True)
 class Sending:
-    """One request in a list of them; ``ended`` is None while it is open."""
+    """A row of the attempts tab. ``ended`` is None while the request is in flight."""
 
     stage: Stage
     sent: TrailRow
@@ -419,51 +359,43 @@ class Sending:
 
 
 def sending(timeline: Timeline, stage: Stage) -> Sending:
-    """Give what a list of attempts shows of a stage in which a request left."""
+    """Return the row of the attempts tab for a stage that sent a request."""
     flight = next(each for _, each in stage.segments if each.kind is SegmentKind.IN_FLIGHT)
-    place = (flight.seq or 0) - timeline.rows[0].seq
-    return Sending(
-        stage,
-        sent=timeline.rows[place],
-        ended=timeline.ended_by(flight),
-        took=presentation.milliseconds(flight.duration_ms),
-    )
+    sent = timeline.rows[(flight.seq or 0) - timeline.rows[0].seq]
+    took = presentation.milliseconds(flight.duration_ms)
+    return Sending(stage, sent, timeline.ended_by(flight), took)
 
 
-def of_attempt(told: Sequence[Stage], attempt: int) -> list[Stage]:
-    """Choose what belongs to one attempt: its claims with their waits, and lanes beside them."""
+def of_attempt(all_stages: Sequence[Stage], attempt: int) -> list[Stage]:
+    """Return the stages of one attempt, including fenced workers but not sleeps."""
     return [
         stage
-        for stage in told
+        for stage in all_stages
         if stage.attempt == attempt
         and all(segment.kind is not SegmentKind.SLEEPING for _, segment in stage.segments)
     ]
 
 
-def fold(told: Sequence[Stage]) -> Iterator[Stage | Folded]:
-    """Leave the middle of a very long story out, but for one line that counts it."""
-    if len(told) <= _MOST_STAGES:
-        yield from told
+def fold(all_stages: Sequence[Stage]) -> Iterator[Stage | Folded]:
+    """Collapse the middle of a very long timeline into one summary."""
+    if len(all_stages) <= _MOST_STAGES:
+        yield from all_stages
         return
-    hidden = told[_FIRST_STAGES:-_LAST_STAGES]
+    hidden = all_stages[_FIRST_STAGES:-_LAST_STAGES]
     segments = [segment for stage in hidden for _, segment in stage.segments]
-    said = Counter(stage.said for stage in hidden if stage.said)
-    yield from told[:_FIRST_STAGES]
+    outcomes = Counter(stage.outcome for stage in hidden if stage.outcome)
+    yield from all_stages[:_FIRST_STAGES]
     yield Folded(
         count=len(hidden),
-        said=", ".join(f"{count} times {what}" for what, count in said.most_common(3)),
+        summary=", ".join(f"{count} times {what}" for what, count in outcomes.most_common(3)),
         start_ms=segments[0].start_ms if segments else 0,
         end_ms=segments[-1].end_ms if segments else 0,
     )
-    yield from told[-_LAST_STAGES:]
-
-
-_SMALLEST_SHARE: Final = 0.4
-"""Percent of the bar; what is shorter is still to be seen."""
+    yield from all_stages[-_LAST_STAGES:]
 
 
 def shares(timeline: Timeline) -> Sequence[Share]:
-    """Say where the time went, the segments of each kind together, in the order of the legend."""
+    """Return the total time per kind of segment, in order of first occurrence."""
     totals: dict[SegmentKind, int] = {}
     for segment in timeline.segments:
         if segment.kind is not SegmentKind.FENCED:
@@ -471,59 +403,45 @@ def shares(timeline: Timeline) -> Sequence[Share]:
     whole = sum(totals.values())
     if not whole:
         return []
-    found, x = [], 0.0
-    widths = {kind: max(_SMALLEST_SHARE, 100 * spent / whole) for kind, spent in totals.items()}
+    result, x = [], 0.0
+    widths = {kind: max(_SLIVER, 100 * spent / whole) for kind, spent in totals.items()}
     scale = 100 / sum(widths.values())
     for kind, spent in totals.items():
         width = widths[kind] * scale
         look = presentation.SEGMENTS[kind]
         took = presentation.milliseconds(spent)
-        found.append(Share(look, kind, took, 100 * spent / whole, round(x, 3), round(width, 3)))
+        result.append(Share(look, kind, took, 100 * spent / whole, round(x, 3), round(width, 3)))
         x += width
-    return found
+    return result
 
 
-# The rows of a trail in words, with refused writes where they arrived.
+# Trail lines
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One row of the trail, or a late write that was refused.
+    """A trail row or a refused write, ready for display."""
 
-    Attributes:
-        key: of its element.
-        look: of its state.
-        offset: since the first row.
-        at: the database's clock.
-        text: what happened.
-        worker_id: who wrote it, or would have.
-        fencing_token: as presented.
-        row: the row itself; None for a refused write.
-        detail: as JSON.
-        is_backwards: its clock is behind that of the row before it.
-    """
-
-    key: str
+    key: str  # element id
     look: Look
     offset: str
     at: datetime
     text: str
     worker_id: str | None
     fencing_token: int | None
-    row: TrailRow | None
-    detail: str
-    is_backwards: bool = False
+    row: TrailRow | None  # None for a refused write
+    detail: str  # JSON
+    is_backwards: bool = False  # its timestamp is earlier than the previous row's
 
 
 def lines(timeline: Timeline) -> Iterator[Line]:
-    """Go through a trail; a refused write stands before the first row that is later."""
+    """Yield the trail rows, with refused writes inserted in time order."""
     if timeline.origin is None:
         return
-    late = list(timeline.fenced)
-    before: TrailRow | None = None
-    for row in timeline.rows:
-        while late and late[0].noted_at < row.created_at:
-            yield _refused(late.pop(0), timeline.origin)
+    for row, before in explanation.interleave(timeline.rows, timeline.fenced):
+        if isinstance(row, FencedWrite):
+            yield _refused(row, timeline.origin)
+            continue
         yield Line(
             key=f"row-{row.seq}",
             look=presentation.STATES[row.state],
@@ -536,9 +454,6 @@ def lines(timeline: Timeline) -> Iterator[Line]:
             detail=as_json(row.detail),
             is_backwards=before is not None and row.created_at < before.created_at,
         )
-        before = row
-    for write in late:
-        yield _refused(write, timeline.origin)
 
 
 def _refused(write: FencedWrite, origin: datetime) -> Line:
@@ -556,5 +471,5 @@ def _refused(write: FencedWrite, origin: datetime) -> Line:
 
 
 def as_json(detail: object) -> str:
-    """Write what a row keeps besides its columns; nothing for nothing."""
+    """Format a row's detail as JSON, or as an empty string if there is none."""
     return json.dumps(detail, ensure_ascii=False, default=str) if detail else ""

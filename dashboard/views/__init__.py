@@ -9,7 +9,7 @@ from flask import Flask
 
 
 def register(app: Flask) -> None:
-    """Give the application all of them; what one subject spreads over files, it has once."""
-    views = [import_module(f"{__name__}.{found.name}") for found in iter_modules(__path__)]
+    """Register each blueprint once, even if several modules share it."""
+    views = [import_module(f"{__name__}.{module.name}") for module in iter_modules(__path__)]
     for blueprint in dict.fromkeys(view.blueprint for view in views):
         app.register_blueprint(blueprint)

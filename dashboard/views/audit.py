@@ -1,9 +1,9 @@
-"""``/audit``: what people and tokens did, and what they were refused."""
+"""``/audit``: the log of actions by users and tokens, including refused ones."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
@@ -25,26 +25,21 @@ from fencepost.store.audit import list_actions
 
 blueprint = Blueprint("audit", __name__)
 
+# The blueprint that shows each kind of target. Its id parameter is ``<kind>_id``.
 _PAGES: Final = {
-    "delivery": ("deliveries.show", "delivery_id"),
-    "deliveries": ("deliveries.show", "delivery_id"),
-    "replay": ("replays.show", "replay_id"),
-    "replays": ("replays.show", "replay_id"),
-    "subscription": ("subscriptions.show", "subscription_id"),
-    "subscriptions": ("subscriptions.show", "subscription_id"),
-    "discard": ("discards.show", "discard_id"),
-    "discards": ("discards.show", "discard_id"),
-    "event": ("events.show", "event_id"),
-    "events": ("events.show", "event_id"),
-    "user": ("people.show", "user_id"),
+    "delivery": "deliveries",
+    "replay": "replays",
+    "subscription": "subscriptions",
+    "discard": "discards",
+    "event": "events",
+    "user": "people",
 }
-"""By the subject of an act."""
 
 
 @blueprint.get("/audit")
 @requires("viewer")
 def index() -> Response:
-    """List acts, the newest first."""
+    """List audit entries, newest first."""
     scope = ActionFilter.from_params(request.args.to_dict(flat=False), known_only=True)
     cursors, mark = Cursors(runtime().secret), scope.fingerprint()
     after, before = request.args.get("after"), request.args.get("before")
@@ -58,11 +53,12 @@ def index() -> Response:
         before=cursors.read(before or None, scope=mark, field="before"),
     )
     chosen: dict[str, Any] = dict(scope.to_params())
+    names = names_of({id_ for row in page.rows if (id_ := parse_id(row.target)) is not None})
     return render_list(
         "audit/index.html",
         url=url_for(".index", **chosen, after=after or None, before=before or None),
         chosen=chosen,
-        entries=_entries(page.rows),
+        entries=[_entry(row, names) for row in page.rows],
         newest_url=url_for(".index", **chosen) if after or before else None,
         prev_url=_at(chosen, before=cursors.write(page.prev, scope=mark)),
         next_url=_at(chosen, after=cursors.write(page.next, scope=mark)),
@@ -72,57 +68,44 @@ def index() -> Response:
 
 
 def _at(chosen: dict[str, Any], **cursor: str | None) -> str | None:
-    if not any(cursor.values()):
-        return None
-    return url_for(".index", **{**chosen, **cursor})
+    return url_for(".index", **{**chosen, **cursor}) if any(cursor.values()) else None
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One act, as its row shows it.
-
-    Attributes:
-        url: of the page of what it was done to, where it has one.
-        name: of that, where it has one.
-        reason: why, in the words of who did it.
-        asked: what else was asked for, in a line.
-    """
+    """An audit entry prepared for display."""
 
     row: Action
-    url: str | None
-    name: str | None
+    url: str | None  # of the target's page
+    name: str | None  # of the target
     reason: str | None
-    asked: str
-
-
-def _entries(rows: Sequence[Action]) -> Sequence[Entry]:
-    names = names_of({id_ for row in rows if (id_ := parse_id(row.target)) is not None})
-    return [_entry(row, names) for row in rows]
+    params: str
 
 
 def _entry(row: Action, names: Mapping[UUID, str]) -> Entry:
     given = {name: value for name, value in (row.params or {}).items() if value is not None}
-    reason, page = given.pop("reason", None), _PAGES.get(_subject(row))
+    reason, kind = given.pop("reason", None), _target_kind(row)
     id_ = parse_id(row.target)
-    values: dict[str, Any] = {} if page is None else {page[1]: id_}
+    values: dict[str, Any] = {f"{kind}_id": id_}
     return Entry(
         row,
-        url=url_for(page[0], **values) if page and id_ else None,
+        url=url_for(f"{_PAGES[kind]}.show", **values) if kind and id_ else None,
         name=names.get(id_) if id_ else None,
         reason=None if reason is None else str(reason),
-        asked=", ".join(
-            f"{name.replace('_', ' ')}: {_say(name, each)}" for name, each in given.items()
+        params=", ".join(
+            f"{name.replace('_', ' ')}: {_format_param(name, each)}" for name, each in given.items()
         ),
     )
 
 
-def _subject(row: Action) -> str:
-    """Say what an act was about; what was denied is logged under the name of its route."""
-    return row.action.partition(".")[0].removeprefix("api.")
+def _target_kind(row: Action) -> str | None:
+    """Return the kind of target. Denied requests are logged under their route's name."""
+    prefix = row.action.partition(".")[0]
+    return next((kind for kind, name in _PAGES.items() if prefix in (kind, name)), None)
 
 
-def _say(name: str, value: object) -> str:
+def _format_param(name: str, value: object) -> str:
     if name == "filter":
-        with suppress(InvalidInputError):  # of a version that knew another one
+        with suppress(InvalidInputError):  # written by a version with different filters
             return DeliveryFilter.from_json(value).in_words()
     return value if isinstance(value, str) else json.dumps(value)

@@ -20,7 +20,7 @@ blueprint = Blueprint("deliveries", __name__)
 @blueprint.get("/deliveries")
 @requires("viewer")
 def index() -> Response:
-    """List deliveries, newest first; those of the last day where nothing is asked for."""
+    """List deliveries, newest first, within the preferred time window by default."""
     listing = read_listing(connection(), "deliveries.index", usual=layout.usual_window())
     return render_list(
         "deliveries/list.html",
@@ -37,15 +37,11 @@ def index() -> Response:
 @blueprint.get("/_f/deliveries/rows")
 @requires("viewer")
 def rows() -> Response:
-    """Refresh the rows that are shown, wherever they would stand by now.
-
-    They are named one by one: a row that the filter matches no longer stays, with its new
-    state, and one that it matches since does not push the others away.
-    """
+    """Refresh the visible rows by id, so that none moves or disappears when its state changes."""
     scope, shown = read_filter(), request.args.get("ids", "")
-    found = refresh_deliveries(connection(), scope, unpack_ids(shown))
-    rows = [row for row, _ in found]
-    gone = frozenset(row.id for row, matches in found if not matches)
+    current = refresh_deliveries(connection(), scope, unpack_ids(shown))
+    rows = [row for row, _ in current]
+    gone = frozenset(row.id for row, matches in current if not matches)
     return render_region(
         "deliveries/list.html",
         "rows",
@@ -62,7 +58,7 @@ def rows() -> Response:
 @blueprint.get("/_f/deliveries/new")
 @requires("viewer")
 def new_rows() -> Response:
-    """Count what has come in since the list was read; the list itself does not move."""
+    """Count the deliveries received since the list was loaded."""
     scope = read_filter()
     news = read_news(connection(), scope)
     return render_region(

@@ -1,4 +1,4 @@
-"""``/deliveries/<id>``: one delivery, why it is where it is, and everything that led there."""
+"""``/deliveries/<id>``: a delivery's timeline, attempts, payload and actions."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from fencepost.dashboard.exchange import (
 )
 from fencepost.dashboard.htmx import go, render, render_region
 from fencepost.dashboard.lists import csv_file, csv_lines
-from fencepost.dashboard.names import read_attempt_number, read_id
-from fencepost.dashboard.revealing import read_words
+from fencepost.dashboard.names import one_of, read_attempt_number, read_id
+from fencepost.dashboard.revealing import read_excerpt
 from fencepost.dashboard.revealing import reveal as open_payload
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.views.deliveries import blueprint
@@ -39,20 +39,12 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.shapes import convert
-from fencepost.store import deliveries
+from fencepost.store import deliveries, timelines
 from fencepost.store.audit import list_actions
 from fencepost.store.deliveries import get_delivery, read_trail
 from fencepost.store.events import get_event
 from fencepost.store.refused import read_refusals
-from fencepost.store.timelines import (
-    ROWS_AT_ONCE,
-    Revealed,
-    Story,
-    open_response,
-    read_attempt,
-    read_story,
-)
-from fencepost.store.timelines import Response as Answer
+from fencepost.store.timelines import ROWS_AT_ONCE, Revealed, Story, read_story
 from fencepost.subscriptions import signing
 
 TABS: Final = {
@@ -62,30 +54,30 @@ TABS: Final = {
     "audit": "Audit",
 }
 _SCALES: Final = ("linear", "compressed")
+_SUFFIXES: Final = {"application/json": "json", "text/plain": "txt", "application/xml": "xml"}
+
+MOST_INLINE: Final = 8_192  # bytes; a command reads a larger body from a file
+_STANDARD_KEY: Final = (
+    'KEY=hexkey:$(printf %s "${WEBHOOK_SECRET#whsec_}" | openssl base64 -d -A'
+    " | od -An -v -tx1 | tr -d ' \\n')"
+)  # fmt: skip
+_TEXT_KEY: Final = 'KEY="key:$WEBHOOK_SECRET"'
+_DIGEST: Final = 'openssl dgst -sha256 -mac HMAC -macopt "$KEY"'
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
-    """What the address asks for.
-
-    Attributes:
-        tab: which part of the page.
-        scale: of the time axis.
-        attempt: the one that the axis shows alone; None: all.
-        before: the rows with a smaller ``seq``; None: the newest.
-        all: leave no stage of a long story out.
-        until: when the open bars of the page as it was drawn reach its end, milliseconds.
-    """
+class ViewOptions:
+    """The query parameters of a delivery's page."""
 
     tab: str = "timeline"
     scale: str = "linear"
-    attempt: int | None = None
-    before: int | None = None
-    all: bool = False
-    until: int | None = None
+    attempt: int | None = None  # show only this attempt
+    before: int | None = None  # show the rows below this ``seq`` instead of the newest
+    all: bool = False  # do not collapse a long timeline
+    until: int | None = None  # when the open bars reach the end of the axis, in epoch milliseconds
 
     def params(self, **other: object) -> dict[str, Any]:
-        """Give the parameters of an address that differs from this one in ``other``."""
+        """Return the query parameters, overridden by ``other``, without defaults."""
         given = {
             "tab": self.tab, "scale": self.scale, "attempt": self.attempt, "before": self.before,
             "all": 1 if self.all else None, **other,
@@ -98,23 +90,16 @@ class Asked:
         }
 
 
-def read_asked() -> Asked:
-    """Read the address; InvalidInputError names the parameter that is at fault."""
-    return Asked(
-        tab=_one_of("tab", tuple(TABS)),
-        scale=_one_of("scale", _SCALES),
+def read_options() -> ViewOptions:
+    """Parse the query string. Raises InvalidInputError."""
+    return ViewOptions(
+        tab=one_of("tab", tuple(TABS)),
+        scale=one_of("scale", _SCALES),
         attempt=_number("attempt"),
         before=_number("before"),
         all=request.args.get("all") == "1",
         until=_number("until"),
     )
-
-
-def _one_of(name: str, values: tuple[str, ...]) -> str:
-    given = request.args.get(name) or values[0]
-    if given not in values:
-        raise InvalidInputError(name, f"{name} is one of {', '.join(values)}.")
-    return given
 
 
 def _number(name: str) -> int | None:
@@ -129,10 +114,10 @@ def _number(name: str) -> int | None:
 @blueprint.get("/deliveries/<delivery_id>")
 @requires("viewer")
 def show(delivery_id: str) -> Response:
-    """Show one delivery: the tab that the address names."""
-    asked = read_asked()
-    found = read_page(read_id(delivery_id, "delivery"), asked)
-    return render(f"deliveries/{asked.tab}.html", **found)
+    """Show one tab of a delivery."""
+    view = read_options()
+    context = read_page(read_id(delivery_id, "delivery"), view)
+    return render(f"deliveries/{view.tab}.html", **context)
 
 
 @blueprint.get("/_f/deliveries/<delivery_id>/timeline")
@@ -145,34 +130,34 @@ def timeline_region(delivery_id: str) -> Response:
 @blueprint.get("/_f/deliveries/<delivery_id>/head")
 @requires("viewer")
 def head_region(delivery_id: str) -> Response:
-    """Refresh what stands above the other tabs."""
+    """Refresh the summary above the other tabs."""
     return _region(delivery_id, "deliveries/_tab.html", "head")
 
 
 def _region(delivery_id: str, template: str, block: str) -> Response:
-    asked = read_asked()
-    found = read_page(read_id(delivery_id, "delivery"), asked)
-    told: Story = found["story"]
+    view = read_options()
+    context = read_page(read_id(delivery_id, "delivery"), view)
+    story: Story = context["story"]
     version = (
-        told.delivery.seq, len(told.timeline.fenced), told.explanation, found["obstacle"],
-        found["refusals"], request.query_string, str(g.actor.role),
-        asked.until is not None and _milliseconds(told.about.now) >= asked.until,
+        story.delivery.seq, len(story.timeline.fenced), story.explanation, context["obstacle"],
+        context["refusals"], request.query_string, str(g.actor.role),
+        view.until is not None and _milliseconds(story.about.now) >= view.until,
     )  # fmt: skip
-    return render_region(template, block, version=version, **found)
+    return render_region(template, block, version=version, **context)
 
 
 @blueprint.get("/deliveries/<delivery_id>/timeline.json")
 @requires("viewer")
 def as_json(delivery_id: str) -> Response:
-    """Give the whole timeline as the API does, to a browser that is logged in."""
-    told = read_story(connection(), read_id(delivery_id, "delivery"))
-    return jsonify(convert.timeline_json(told.timeline, told.explanation))
+    """Return the timeline in the API's format to a logged-in browser."""
+    story = read_story(connection(), read_id(delivery_id, "delivery"))
+    return jsonify(convert.timeline_json(story.timeline, story.explanation))
 
 
 @blueprint.get("/deliveries/<delivery_id>/trail.csv")
 @requires("viewer")
 def as_csv(delivery_id: str) -> Response:
-    """Give every row of the trail for a spreadsheet."""
+    """Export the trail as CSV."""
     conn = connection()
     delivery = get_delivery(conn, read_id(delivery_id, "delivery"))
     rows = [convert.row_json(row) for row in read_trail(conn, delivery.id)]
@@ -183,114 +168,100 @@ def as_csv(delivery_id: str) -> Response:
 @blueprint.get("/deliveries/<delivery_id>/attempts/<number>")
 @requires("viewer")
 def attempt(delivery_id: str, number: str) -> Response:
-    """Show one attempt: the request, the answer, and how long each step took."""
+    """Show one attempt's request, response and timings."""
     which = read_attempt_number(number)
-    found = read_page(read_id(delivery_id, "delivery"), Asked(tab="attempts"))
-    told: Story = found["story"]
+    context = read_page(read_id(delivery_id, "delivery"), ViewOptions(tab="attempts"))
+    story: Story = context["story"]
     conn = connection()
-    rows = read_attempt(conn, told.delivery.id, which)
-    answer, fault = _answer(told.delivery.id, which)
+    rows = timelines.read_attempt(conn, story.delivery.id, which)
+    answer, fault = _read_response(story.delivery.id, which)
     exchange = read_exchange(
         rows,
         which,
-        delivery=told.delivery,
-        event=get_event(conn, told.delivery.event_id),
-        subscription=told.about.subscription,
+        delivery=story.delivery,
+        event=get_event(conn, story.delivery.event_id),
+        subscription=story.about.subscription,
         response=answer,
     )
     then = explanation.describe(exchange.after, before=exchange.outcome) if exchange.after else ""
-    return render("deliveries/attempt.html", exchange=exchange, fault=fault, then=then, **found)
+    return render("deliveries/attempt.html", exchange=exchange, fault=fault, then=then, **context)
 
 
-def _answer(delivery_id: UUID, number: int) -> tuple[Answer | None, str | None]:
-    """Open the kept answer for those who may see it; else say why it cannot be shown."""
+def _read_response(delivery_id: UUID, number: int) -> tuple[timelines.Response | None, str | None]:
+    """Return the stored response, or the reason it cannot be shown."""
     if not g.actor.role.may(Role.OPERATOR):
-        return None, "Answers are shown to operators."
+        return None, "Only operators can view responses."
     try:
-        return open_response(connection(), runtime().endpoint_keyring, delivery_id, number), None
+        return timelines.open_response(
+            connection(), runtime().endpoint_keyring, delivery_id, number
+        ), None
     except (KeyUnavailableError, UndecryptableError) as error:
-        return None, f"The answer cannot be opened: {error}."
+        return None, f"The response cannot be decrypted: {error}."
 
 
-def read_page(delivery_id: UUID, asked: Asked) -> dict[str, Any]:
-    """Read what all tabs of a delivery show, and what the one that is asked for needs."""
+def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
+    """Load the template context for the summary and the selected tab."""
     conn = connection()
-    told = read_story(conn, delivery_id, before=asked.before, limit=ROWS_AT_ONCE)
-    delivery, about = told.delivery, told.about
+    story = read_story(conn, delivery_id, before=view.before, limit=ROWS_AT_ONCE)
+    delivery, about = story.delivery, story.about
     obstacle = explanation.why_not_sendable(about)
-    found: dict[str, Any] = {
-        "asked": asked,
-        "story": told,
+    context: dict[str, Any] = {
+        "view": view,
+        "story": story,
         "delivery": delivery,
         "subscription": about.subscription,
-        "timeline": told.timeline,
+        "timeline": story.timeline,
         "obstacle": obstacle,
         "refusals": read_refusals(conn, delivery.id),
         "is_held": explanation.is_held(delivery, about),
-        "words": read_words(delivery.id, delivery.attempt_count) if delivery.last_error else None,
-        "actions": actions.of_delivery(
-            delivery.current_state,
-            is_discarded=delivery.discarded_at is not None,
-            is_sendable=obstacle is None,
-        ),
+        "words": read_excerpt(delivery.id, delivery.attempt_count) if delivery.last_error else None,
+        "actions": _available_actions(story),
         "tabs": TABS,
         "link": url_for(
-            "deliveries.show", delivery_id=delivery.id, _external=True, **asked.params()
+            "deliveries.show", delivery_id=delivery.id, _external=True, **view.params()
         ),
     }
-    match asked.tab:
+    match view.tab:
         case "timeline":
             drawn = waterfall.draw(
-                told.timeline,
-                is_compressed=asked.scale == "compressed",
-                attempt=asked.attempt,
-                is_whole=asked.all,
+                story.timeline,
+                is_compressed=view.scale == "compressed",
+                attempt=view.attempt,
+                is_whole=view.all,
             )
-            found |= {
+            context |= {
                 "fall": drawn,
-                "until": _until(about.now, drawn.room_ms),
-                "shares": waterfall.shares(told.timeline),
-                "lines": list(waterfall.lines(told.timeline)),
-                "text": explanation.as_text(told.timeline.rows, told.timeline.fenced),
+                "until": None
+                if drawn.room_ms is None
+                else _milliseconds(about.now) + drawn.room_ms,
+                "shares": waterfall.shares(story.timeline),
+                "lines": list(waterfall.lines(story.timeline)),
+                "text": explanation.as_text(story.timeline.rows, story.timeline.fenced),
             }
         case "attempts":
-            stages = waterfall.stages(told.timeline)
-            found["sent"] = [
-                waterfall.sending(told.timeline, one) for one in stages if one.was_sent
+            stages = waterfall.stages(story.timeline)
+            context["sent"] = [
+                waterfall.sending(story.timeline, one) for one in stages if one.was_sent
             ]
         case "payload":
-            found["event"] = get_event(conn, delivery.event_id)
-            found["by_api"] = replay_through_api(request.url_root.rstrip("/"), delivery.id)
+            context["event"] = get_event(conn, delivery.event_id)
+            context["by_api"] = replay_through_api(request.url_root.rstrip("/"), delivery.id)
         case _:
-            found["lines"] = list(waterfall.lines(told.timeline))
-            found["as_json"] = waterfall.as_json
-            found["acts"] = list_actions(conn, ActionFilter(target=str(delivery.id))).rows
-    return found
-
-
-def _until(now: datetime, room_ms: int | None) -> int | None:
-    return None if room_ms is None else _milliseconds(now) + room_ms
+            context["lines"] = list(waterfall.lines(story.timeline))
+            context["as_json"] = waterfall.as_json
+            context["acts"] = list_actions(conn, ActionFilter(target=str(delivery.id))).rows
+    return context
 
 
 def _milliseconds(moment: datetime) -> int:
     return int(moment.timestamp() * 1000)
 
 
-# Commands to copy: a request sent by hand, a replay through the API. No secret is in them.
-
-MOST_INLINE: Final = 8_192
-"""Bytes of a body that a command carries itself; a larger one comes from a file."""
-
-_STANDARD_KEY: Final = (
-    'KEY=hexkey:$(printf %s "${WEBHOOK_SECRET#whsec_}" | openssl base64 -d -A'
-    " | od -An -v -tx1 | tr -d ' \\n')"
-)  # fmt: skip
-_TEXT_KEY: Final = 'KEY="key:$WEBHOOK_SECRET"'
-_DIGEST: Final = 'openssl dgst -sha256 -mac HMAC -macopt "$KEY"'
+# Shell commands to copy. They never contain secrets.
 
 
 def quote(text: str) -> str:
-    """Quote for a shell so that nothing in it is more than a character."""
+    """Quote text for a POSIX shell."""
     return "'" + text.replace("'", "'\\''") + "'"
 
 
@@ -304,19 +275,13 @@ def send_by_hand(
     body: str | None,
     file_name: str,
 ) -> str:
-    """Write the commands that send a request again, signed anew with a secret of the reader's.
+    """Return shell commands that sign a request with the user's secret and send it.
 
-    Args:
-        url: as people see it; what is masked in it is for the reader to fill in.
-        scheme: of the signature.
-        signature_header: where it goes.
-        message_id: the ``webhook-id``.
-        headers: the others, without the timestamp.
-        body: exactly; None: it is read from a file, which is not written here.
-        file_name: of that file.
+    The user fills in the masked parts of ``url``. If ``body`` is None or too large, the commands
+    read it from ``file_name``. ``headers`` must not include the timestamp.
     """
     is_inline = body is not None and len(body.encode()) <= MOST_INLINE
-    masked = "  # complete what is masked" if "***" in url else ""
+    masked = "  # fill in the masked parts" if "***" in url else ""
     body_out = 'printf %s "$BODY"' if is_inline else 'cat "$BODY"'
     lines = [
         "# export WEBHOOK_SECRET=… first: it is not shown here",
@@ -343,64 +308,60 @@ def send_by_hand(
 
 
 def replay_through_api(base_url: str, delivery_id: object) -> str:
-    """Write the command that replays a delivery."""
-    return "\n".join(
-        [
-            f"curl -sS -X POST {quote(f'{base_url}/api/v1/deliveries/{delivery_id}/replay')} \\",
-            '  -H "Authorization: Bearer $FENCEPOST_TOKEN" -H "Content-Type: application/json" \\',
-            '  --data \'{"reason": ""}\'',
-        ]
+    """Return the command that replays a delivery."""
+    return (
+        f"curl -sS -X POST {quote(f'{base_url}/api/v1/deliveries/{delivery_id}/replay')} \\\n"
+        '  -H "Authorization: Bearer $FENCEPOST_TOKEN" -H "Content-Type: application/json" \\\n'
+        '  --data \'{"reason": ""}\''
     )
 
 
-# What an operator can do to one delivery: replay it, discard it, look at its payload.
-
-_SUFFIXES: Final = {"application/json": "json", "text/plain": "txt", "application/xml": "xml"}
+# Operator actions
 
 
 @blueprint.get("/deliveries/<delivery_id>/confirm/<name>")
 @requires("operator")
 def confirm(delivery_id: str, name: str) -> Response:
-    """Ask before something is done to a delivery."""
-    return _ask(read_id(delivery_id, "delivery"), name)
+    """Ask for confirmation of an action."""
+    return _confirmation(read_id(delivery_id, "delivery"), name)
 
 
 @blueprint.post("/deliveries/<delivery_id>/<any(replay, discard):name>")
 @requires("operator")
 def act(delivery_id: str, name: str) -> BaseResponse:
-    """Do it, and show what became of it."""
-    found = read_id(delivery_id, "delivery")
+    """Replay or discard a delivery."""
+    id_ = read_id(delivery_id, "delivery")
     do = deliveries.replay_delivery if name == "replay" else deliveries.discard_delivery
     reason = request.form.get("reason")
     try:
-        with acting(f"delivery.{name}", found, asked={"reason": reason}) as (conn, actor):
-            do(conn, found, actor=actor, reason=reason)
+        with acting(f"delivery.{name}", id_, asked={"reason": reason}) as (conn, actor):
+            do(conn, id_, actor=actor, reason=reason)
     except InvalidInputError as error:
-        return _ask(found, name, faults={error.field: str(error)}, status=422)
-    return go(url_for("deliveries.show", delivery_id=found))
+        return _confirmation(id_, name, faults={error.field: str(error)}, status=422)
+    return go(url_for("deliveries.show", delivery_id=id_))
 
 
 @blueprint.post("/deliveries/<delivery_id>/payload/reveal")
 @requires("operator")
 def reveal(delivery_id: str) -> Response:
-    """Show the payload, or hand it out as a file; who looked is on record before it is shown."""
-    wanted = read_id(delivery_id, "delivery")
+    """Show or download the payload, after recording the access in the audit log."""
+    id_ = read_id(delivery_id, "delivery")
     fault, revealed = None, None
     try:
-        revealed = open_payload(wanted)
+        revealed = open_payload(id_)
     except ConflictError as error:
         fault = str(error)
     if revealed is not None and request.form.get("as") == "file":
         return _as_file(revealed)
-    found = read_page(wanted, Asked(tab="payload"))
+    context = read_page(id_, ViewOptions(tab="payload"))
     if revealed is not None:
         content = read_content(revealed.payload, Encoding(revealed.event.content_type))
-        found |= {"content": content, "command": _command(found["story"], revealed, content)}
-    return render("deliveries/payload.html", status=409 if fault else 200, fault=fault, **found)
+        context |= {"content": content, "command": _command(context["story"], revealed, content)}
+    return render("deliveries/payload.html", status=409 if fault else 200, fault=fault, **context)
 
 
-def _command(told: Story, revealed: Revealed, content: Content) -> str:
-    event, subscription = revealed.event, told.about.subscription
+def _command(story: Story, revealed: Revealed, content: Content) -> str:
+    event, subscription = revealed.event, story.about.subscription
     return send_by_hand(
         url=subscription.endpoint_masked,
         scheme=subscription.signature_scheme,
@@ -408,7 +369,7 @@ def _command(told: Story, revealed: Revealed, content: Content) -> str:
             subscription.signature_scheme, subscription.signature_header
         ),
         message_id=str(event.id),
-        headers=headers_to_copy(told.delivery, event, told.delivery.attempt_count + 1),
+        headers=headers_to_copy(story.delivery, event, story.delivery.attempt_count + 1),
         body=content.text if content.fits_a_command else None,
         file_name=_file_name(revealed),
     )
@@ -426,22 +387,24 @@ def _file_name(revealed: Revealed) -> str:
     return f"event-{revealed.event.id}.{_SUFFIXES.get(media_type, 'bin')}"
 
 
-def _ask(
+def _available_actions(story: Story) -> list[actions.Action]:
+    return actions.of_delivery(
+        story.delivery.current_state,
+        is_discarded=story.delivery.discarded_at is not None,
+        is_sendable=explanation.why_not_sendable(story.about) is None,
+    )
+
+
+def _confirmation(
     delivery_id: UUID, name: str, *, faults: Mapping[str, str] | None = None, status: int = 200
 ) -> Response:
     if name not in {action.name for action in actions.OF_DELIVERIES.values()}:
         abort(404)
     told = read_story(connection(), delivery_id, limit=1)
-    obstacle = explanation.why_not_sendable(told.about)
-    possible = actions.of_delivery(
-        told.delivery.current_state,
-        is_discarded=told.delivery.discarded_at is not None,
-        is_sendable=obstacle is None,
-    )
     context: dict[str, Any] = {
         "delivery": told.delivery,
-        "action": next((one for one in possible if one.name == name), None),
-        "obstacle": obstacle,
+        "action": next((one for one in _available_actions(told) if one.name == name), None),
+        "obstacle": explanation.why_not_sendable(told.about),
         "name": name,
         "faults": faults,
         "reason": request.form.get("reason", ""),

@@ -1,4 +1,4 @@
-"""``/discards``: what would be given up, counted exactly; the question; the progress."""
+"""``/discards``: drafting, confirming and following a bulk discard."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ blueprint = Blueprint("discards", __name__)
 @blueprint.post("/discards")
 @requires("operator")
 def draft() -> BaseResponse:
-    """Fix what would be given up, count it exactly, and ask."""
+    """Create a draft and ask for confirmation."""
     return bulk_pages.draft(bulk.draft_discard)
 
 
 @blueprint.get("/discards/<discard_id>")
 @requires("viewer")
 def show(discard_id: str) -> Response:
-    """Show a draft's question, or a discard's progress."""
+    """Show a draft's confirmation form, or a discard's progress."""
     return _show(bulk_pages.find(Discard, discard_id))
 
 
@@ -36,48 +36,48 @@ def show(discard_id: str) -> Response:
 @requires("viewer")
 def progress(discard_id: str) -> Response:
     """Refresh the progress."""
-    found = bulk_pages.find(Discard, discard_id)
-    return render_region("discards/show.html", "progress", version=found, **_context(found))
+    discard = bulk_pages.find(Discard, discard_id)
+    return render_region("discards/show.html", "progress", version=discard, **_context(discard))
 
 
 @blueprint.post("/discards/<discard_id>/start")
 @requires("operator")
 def start(discard_id: str) -> BaseResponse:
-    """Start it: what is given up is the draft's scope, whatever the form says."""
+    """Start a drafted discard."""
     return bulk_pages.start(Discard, discard_id, _begin, _show)
 
 
 @blueprint.get("/discards/<discard_id>/confirm/cancel")
 @requires("operator")
 def confirm_cancel(discard_id: str) -> Response:
-    """Ask before a discard is ended."""
+    """Ask for confirmation before cancelling."""
     return bulk_pages.confirm_cancel(Discard, discard_id)
 
 
 @blueprint.post("/discards/<discard_id>/cancel")
 @requires("operator")
 def cancel(discard_id: str) -> BaseResponse:
-    """End it: what is given up already stays so."""
+    """Cancel a discard. Deliveries that it already discarded are not restored."""
     return bulk_pages.move(Discard, discard_id, "cancel")
 
 
-def _begin(conn: Connection[Any], found: Discard, **given: Any) -> Discard:  # noqa: ANN401
-    return bulk.start(conn, Discard, found.id, **given)
+def _begin(conn: Connection[Any], discard: Discard, **given: Any) -> Discard:  # noqa: ANN401
+    return bulk.start(conn, Discard, discard.id, **given)
 
 
 def _show(
-    found: Discard, *, faults: Mapping[str, str] | None = None, status: int = 200
+    discard: Discard, *, faults: Mapping[str, str] | None = None, status: int = 200
 ) -> Response:
-    if found.state != "DRAFT":
-        return render("discards/show.html", status=status, **_context(found))
+    if discard.state != "DRAFT":
+        return render("discards/show.html", status=status, **_context(discard))
     return bulk_pages.ask(
-        found,
+        discard,
         faults=faults,
         status=status,
-        effect="They are given up for good: nothing is deleted, and bulk replays pass over them.",
-        reasons="on their way, delivered, or discarded already",
+        effect="They will never be sent again, and bulk replays skip them. Nothing is deleted.",
+        reasons="in progress, delivered or already discarded",
     )
 
 
-def _context(found: Discard) -> Mapping[str, object]:
-    return {"discard": found, "scope_in_words": bulk_pages.scope_in_words(found)}
+def _context(discard: Discard) -> Mapping[str, object]:
+    return {"discard": discard, "scope_in_words": bulk_pages.scope_in_words(discard)}

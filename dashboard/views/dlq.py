@@ -1,10 +1,10 @@
-"""``/dlq``: the dead letters by what they died of, or one by one, and what to do about them."""
+"""``/dlq``: dead letters, grouped by cause or as a flat list."""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
@@ -35,22 +35,22 @@ from fencepost.store.lists import read_clock
 blueprint = Blueprint("dlq", __name__)
 
 _ONE_BY_ONE: Final = {"group": "none"}
-_OF_A_LIST: Final = frozenset({"after", "before", "limit"})
+_PAGING_PARAMS: Final = frozenset({"after", "before", "limit"})
 _MARK_LENGTH: Final = 8
+HOUR: Final = timedelta(hours=1)
+WEEK: Final = timedelta(days=7)
 
 
 @blueprint.get("/dlq")
 @requires("viewer")
 def index() -> Response:
-    """Show the dead letters that nobody gave up, grouped by cause or as a list."""
-    # What only a list has asks for the list.
-    is_paged = not _OF_A_LIST.isdisjoint(request.args)
+    """Show the dead letters that have not been discarded."""
+    # Pagination parameters imply the flat list.
+    is_paged = not _PAGING_PARAMS.isdisjoint(request.args)
     group = request.args.get("group") or ("none" if is_paged else "signature")
-    if group == "none":
-        return _list()
-    if group != "signature":
+    if group not in {"signature", "none"}:
         raise InvalidInputError("group", "group is one of signature, none")
-    return _groups()
+    return _list() if group == "none" else _groups()
 
 
 def _list() -> Response:
@@ -73,33 +73,33 @@ def _groups() -> Response:
     conn, chosen = connection(), _chosen()
     params = chosen.to_params()
     query: dict[str, Any] = dict(params)
-    found = _grouped(chosen)
+    context = _grouped(chosen)
     return render_list(
         "dlq/groups.html",
         url=url_for("dlq.index", **query),
-        **found,
+        **context,
         **_frame(params),
         pinned_url=pinned_url(conn, "dlq.index", chosen, {}),
     )
 
 
 def _grouped(chosen: DeliveryFilter, before: Sequence[str] = ()) -> dict[str, Any]:
-    """Read the groups; those in ``before`` stay where they are."""
+    """Load the groups, keeping the order of those in ``before``."""
     conn, params = connection(), chosen.to_params()
-    found = read_groups(conn, chosen)
+    grouped = read_groups(conn, chosen)
     return {
-        "found": found,
-        "groups": shown_groups(found, dead_letters(chosen), before=before),
+        "grouped": grouped,
+        "groups": shown_groups(grouped, dead_letters(chosen), before=before),
         "scope": dead_letters(chosen).to_params(),
         "chips": chips("dlq.index", params, names_of(set(chosen.sub)), {}),
-        "past": None if found.rows else read_past(conn),
+        "past": None if grouped.rows else read_past(conn),
         "params": params,
         "kept": {},
     }
 
 
 def _frame(params: Mapping[str, list[str]]) -> dict[str, Any]:
-    """Give what both forms of the page have around their rows."""
+    """Return the context that both views share."""
     conn = connection()
     return {
         "totals": read_totals(conn),
@@ -111,7 +111,7 @@ def _frame(params: Mapping[str, list[str]]) -> dict[str, Any]:
 @blueprint.get("/dlq/export.csv")
 @requires("viewer")
 def export() -> Response:
-    """Hand out the dead letters that match as a file."""
+    """Export the matching dead letters as CSV."""
     return as_csv(dead_letters(_chosen()), name="dead-letters")
 
 
@@ -119,68 +119,55 @@ def export() -> Response:
 @requires("viewer")
 @shared
 def totals() -> Response:
-    """Refresh the numbers of the head."""
-    found = read_totals(connection())
-    return render_region("dlq/_page.html", "totals", version=found, totals=found)
+    """Refresh the totals in the heading."""
+    counts = read_totals(connection())
+    return render_region("dlq/_page.html", "totals", version=counts, totals=counts)
 
 
 @blueprint.get("/_f/dlq/groups")
 @requires("viewer")
 def groups() -> Response:
-    """Refresh the groups: those that are on the page stay where they are."""
+    """Refresh the groups without reordering the visible ones."""
     marks = request.args.get("shown", "")
     before = [marks[at : at + _MARK_LENGTH] for at in range(0, len(marks), _MARK_LENGTH)]
-    found = _grouped(_chosen(), before)
-    return render_region("dlq/groups.html", "groups", version=(found["found"], marks), **found)
+    context = _grouped(_chosen(), before)
+    return render_region(
+        "dlq/groups.html", "groups", version=(context["grouped"], marks), **context
+    )
 
 
 @blueprint.get("/_f/dlq/new")
 @requires("viewer")
 def new_rows() -> Response:
-    """Count what has entered the DLQ since the list was read; the list itself does not move."""
+    """Count the dead letters added since the list was loaded."""
     news = read_news(connection(), dead_letters(_chosen()))
     params = {**_chosen().to_params(), **_ONE_BY_ONE}
     return render_region("dlq/list.html", "new_rows", version=news, news=news, params=params)
 
 
 def _chosen() -> DeliveryFilter:
-    """Read the filter without what the page itself fixes."""
-    wanted = read_filter().to_params()
-    return DeliveryFilter.from_params(
-        {name: values for name, values in wanted.items() if name not in {"state", "discarded"}}
-    )
-
-
-# What the page of the dead letters shows besides a list: totals, groups, what cannot be sent.
-
-HOUR: Final = timedelta(hours=1)
-WEEK: Final = timedelta(days=7)
+    """Parse the filter, ignoring the conditions that this page imposes."""
+    return replace(read_filter(), state=(), discarded=None)
 
 
 @dataclass(frozen=True, slots=True)
 class Totals:
-    """How many there are, and how many of them have come lately.
+    """The size of the DLQ."""
 
-    Attributes:
-        count: exact up to ``COUNT_CAP``; more than that is as of then.
-        as_of: when they were counted; None: just now.
-        latest: of those that entered within the last hour.
-    """
-
-    count: int
-    as_of: datetime | None
-    latest: int
+    count: int  # exact up to COUNT_CAP
+    as_of: datetime | None  # set if the count is from an earlier time
+    latest: int  # entries in the last hour
 
     @property
     def in_words(self) -> str:
-        """Say how many, and how exact that is."""
+        """The count, qualified if it is not exact."""
         if self.as_of is not None:
             return f"about {self.count:,}"
         return f"more than {COUNT_CAP:,}" if self.count > COUNT_CAP else f"{self.count:,}"
 
 
 def read_totals(conn: Connection[Any]) -> Totals:
-    """Count them all, whatever the filter."""
+    """Count all dead letters, regardless of the filter."""
     count, as_of = count_dead(conn)
     recent = dead_letters(DeliveryFilter(since=HOUR))
     return Totals(count, as_of, count_capped(conn, recent, COUNT_CAP) if count else 0)
@@ -188,19 +175,14 @@ def read_totals(conn: Connection[Any]) -> Totals:
 
 @dataclass(frozen=True, slots=True)
 class Past:
-    """What is left to tell of an empty DLQ.
+    """Recent history, shown when the DLQ is empty."""
 
-    Attributes:
-        last_at: when a delivery entered it last; None: never, as far as is known.
-        replayed: in the last seven days.
-    """
-
-    last_at: datetime | None
-    replayed: int
+    last_at: datetime | None  # the last known entry
+    replayed: int  # in the last seven days
 
 
 def read_past(conn: Connection[Any]) -> Past:
-    """Read from the figures what once was there."""
+    """Load the DLQ's recent history from the statistics."""
     now = read_clock(conn)
     week = read_figures(conn, Window(now - WEEK, now), of=())
     return Past(read_last_entry(conn), week.replayed)
@@ -208,29 +190,18 @@ def read_past(conn: Connection[Any]) -> Past:
 
 @dataclass(frozen=True, slots=True)
 class ShownGroup:
-    """A group as a row of the page.
-
-    Attributes:
-        mark: of its key: short, and fit for the id of an element.
-        params: the filter that finds its rows; None where no filter does.
-    """
+    """A row of the grouped view."""
 
     group: DeadGroup
-    mark: str
-    params: Mapping[str, Sequence[str]] | None
+    mark: str  # a short hash of the group's key, used in element ids
+    params: Mapping[str, Sequence[str]] | None  # the filter that selects the group, if any
 
 
 def shown_groups(
-    found: DeadGroups, chosen: DeliveryFilter, *, before: Sequence[str] = ()
+    grouped: DeadGroups, chosen: DeliveryFilter, *, before: Sequence[str] = ()
 ) -> list[ShownGroup]:
-    """Put the groups in order: the largest first, but none that is shown already moves.
-
-    Args:
-        found: the groups.
-        chosen: the filter of the page.
-        before: the marks that are on the page, from top to bottom.
-    """
-    rows = [_shown(group, chosen) for group in found.rows]
+    """Order the groups: the visible ones (``before``) as they are, then new ones by size."""
+    rows = [_shown(group, chosen) for group in grouped.rows]
     places = {mark: place for place, mark in enumerate(before)}
     return sorted(rows, key=lambda row: places.get(row.mark, len(places)))
 
@@ -238,20 +209,17 @@ def shown_groups(
 def _shown(group: DeadGroup, chosen: DeliveryFilter) -> ShownGroup:
     key = f"{group.subscription_id} {group.error} {group.status}"
     scope = group.scope(chosen)
-    return ShownGroup(
-        group,
-        hashlib.sha256(key.encode()).hexdigest()[:8],
-        None if scope is None else scope.to_params(),
-    )
+    mark = hashlib.sha256(key.encode()).hexdigest()[:_MARK_LENGTH]
+    return ShownGroup(group, mark, None if scope is None else scope.to_params())
 
 
 def obstacles(rows: Collection[Delivery]) -> Mapping[UUID, str]:
-    """Say of each delivery that cannot be sent again why; the others are left out."""
+    """Return the reason for each delivery that cannot be replayed."""
     removed = _ids(Subscription, {row.subscription_id for row in rows}, Subscription.removed_at)
     erased = _ids(Event, {row.event_id for row in rows}, Event.erased_at)
-    found = {row.id: "payload erased" for row in rows if row.event_id in erased}
+    reasons = {row.id: "payload erased" for row in rows if row.event_id in erased}
     gone = {row.id: "subscription removed" for row in rows if row.subscription_id in removed}
-    return found | gone
+    return reasons | gone
 
 
 def _ids(model: Any, wanted: Collection[UUID], moment: Any) -> set[UUID]:  # noqa: ANN401 - a column

@@ -1,4 +1,4 @@
-"""``/events/<id>``: what was published, and the deliveries that came of it."""
+"""``/events/<id>``: an event and its deliveries."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from fencepost.dashboard.auth import requires
 from fencepost.dashboard.charts import strips
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.htmx import render, render_region
-from fencepost.dashboard.names import names_of, read_id
-from fencepost.dashboard.periods import one_of
+from fencepost.dashboard.names import names_of, one_of, read_id
 from fencepost.events import trace_id
 from fencepost.store import deliveries, events
 from fencepost.store.refused import read_refusals
@@ -19,33 +18,26 @@ from fencepost.store.timelines import read_timelines
 
 blueprint = Blueprint("events", __name__)
 
-MOST_SHOWN: Final = 50
-"""Deliveries on the page; the list of deliveries has all of them."""
-_REDRAWN_EVERY: Final = 2
-"""Seconds, while something of it is going on."""
+MOST_SHOWN: Final = 50  # deliveries on the page; the delivery list shows the rest
+_REDRAWN_EVERY: Final = 2  # seconds, while a delivery is in progress
 
 
 @blueprint.get("/events/<event_id>")
 @requires("viewer")
 def show(event_id: str) -> Response:
-    """Show one event; its payload is not on the page."""
+    """Show an event, without its payload."""
     return render("events/show.html", **_read(event_id))
 
 
 @blueprint.get("/_f/events/<event_id>/deliveries")
 @requires("viewer")
 def show_deliveries(event_id: str) -> Response:
-    """Refresh what became of it."""
-    found = _read(event_id)
-    moment = g.now.timestamp() // _REDRAWN_EVERY if found["strips"].is_open else None
-    version = (
-        found["event"].is_fanned_out,
-        found["rows"],
-        found["scale"],
-        found["refusals"],
-        moment,
-    )
-    return render_region("events/show.html", "deliveries", version=version, **found)
+    """Refresh the event's deliveries."""
+    context = _read(event_id)
+    moment = g.now.timestamp() // _REDRAWN_EVERY if context["strips"].is_open else None
+    is_fanned_out = context["event"].is_fanned_out
+    version = (is_fanned_out, context["rows"], context["scale"], context["refusals"], moment)
+    return render_region("events/show.html", "deliveries", version=version, **context)
 
 
 def _read(event_id: str) -> dict[str, Any]:

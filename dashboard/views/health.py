@@ -28,15 +28,31 @@ from fencepost.store.settlements import read_keyless
 
 blueprint = Blueprint("health", __name__)
 
+LATELY: Final = timedelta(minutes=5)  # the window of the percentiles
+
+COUNTERS: Final = {
+    "received": "Deliveries created.",
+    "attempts": "Requests sent.",
+    "retries": "Attempts after a delivery's first.",
+    "delivered": "Successful deliveries.",
+    "failed": "Failed attempts and claims.",
+    "lease_expiries": "Expired leases that were reclaimed.",
+    "dead": "Deliveries moved to the DLQ, excluding discards.",
+    "replayed": "Deliveries replayed by operators.",
+    "discarded": "Deliveries discarded by operators.",
+    "fenced": "Late writes refused by fencing.",
+}
+"""Help texts by ``Figures`` attribute."""
+
 
 class Health(TypedDict):
-    """All is well."""
+    """The check passed."""
 
     status: Literal["ok"]
 
 
 class Unready(TypedDict):
-    """Not now, and why."""
+    """The service is not ready."""
 
     status: Literal["unavailable"]
     reason: str
@@ -45,14 +61,14 @@ class Unready(TypedDict):
 @blueprint.get("/healthz")
 @public
 def healthz() -> Health:
-    """Say that this process answers."""
+    """Check that the process is running."""
     return {"status": "ok"}
 
 
 @blueprint.get("/readyz")
 @public
 def readyz() -> Health | tuple[Unready, Literal[503]]:
-    """Say whether it can work: the database answers and has the schema that is needed."""
+    """Check that the database is reachable and has the required schema."""
     try:
         with errors_as_ours():
             check_revision(connection())
@@ -64,98 +80,72 @@ def readyz() -> Health | tuple[Unready, Literal[503]]:
 @blueprint.get("/metrics")
 @requires("viewer")
 def metrics() -> Response:
-    """Give totals, and how deliveries stand now, in Prometheus' text format."""
+    """Return metrics in the Prometheus text format."""
     registry = CollectorRegistry()
     registry.register(Numbers())
     return Response(generate_latest(registry), content_type=CONTENT_TYPE_LATEST)
 
 
-# What Prometheus reads: totals and states of the whole system, the same from every process.
-
-LATELY: Final = timedelta(minutes=5)
-"""What the percentiles are of."""
-
-COUNTERS: Final = {
-    "received": "Deliveries made.",
-    "attempts": "Requests that left.",
-    "retries": "Attempts that were not the first of their delivery.",
-    "delivered": "Deliveries that ended well.",
-    "failed": "Attempts, and claims, that failed.",
-    "lease_expiries": "Leases that were taken back.",
-    "dead": "Entries into the DLQ, other than by an operator.",
-    "replayed": "Deliveries that operators sent again.",
-    "discarded": "Deliveries that operators gave up.",
-    "fenced": "Late writes that fencing refused.",
-}
-"""By the names of ``Figures``."""
-
-
 class Numbers(Collector):
-    """Read at every scrape: what a process keeps by itself is wrong in all others."""
+    """Reads metrics from the database on each scrape, so that all processes agree."""
 
     def collect(self) -> Iterable[Metric]:
-        """Give everything, for some ten milliseconds of the database."""
-        yield from _totals()
+        """Yield all metrics. This takes tens of milliseconds of database time."""
+        totals = read_totals(connection())
+        for name, description in COUNTERS.items():
+            yield CounterMetricFamily(f"fencepost_{name}", description, value=getattr(totals, name))
         yield from _standing()
         yield from _percentiles()
         yield _gauge("live_streams", "Open streams of this process.", runtime().hub.viewers)
 
 
-def _gauge(name: str, told: str, value: float) -> GaugeMetricFamily:
-    # An age is below nothing when the database's clock was set back.
-    return GaugeMetricFamily(f"fencepost_{name}", told, value=max(0.0, value))
-
-
-def _totals() -> Iterator[Metric]:
-    totals = read_totals(connection())
-    for name, told in COUNTERS.items():
-        yield CounterMetricFamily(f"fencepost_{name}", told, value=getattr(totals, name))
+def _gauge(name: str, description: str, value: float) -> GaugeMetricFamily:
+    # An age can be negative if the database clock was set back.
+    return GaugeMetricFamily(f"fencepost_{name}", description, value=max(0.0, value))
 
 
 def _standing() -> Iterator[Metric]:
     conn = connection()
-    now, found = g.now, read_standing(conn)
+    now, counts = g.now, read_standing(conn)
     states = GaugeMetricFamily(
-        "fencepost_deliveries", "Deliveries by what they do now; beyond 10,000 not counted on.",
+        "fencepost_deliveries", "Deliveries by current phase, capped at 10,000.",
         labels=["doing"],
     )  # fmt: skip
-    for doing in ("waiting", "held", "sleeping", "in_flight"):
-        states.add_metric([doing], getattr(found, doing))
+    for phase in ("waiting", "held", "sleeping", "in_flight"):
+        states.add_metric([phase], getattr(counts, phase))
     yield states
-    yield _gauge("dead_letters", "Deliveries in the DLQ that nobody gave up.", _count_dead())
-    waited = timedelta() if found.oldest_due_at is None else now - found.oldest_due_at
+    yield _gauge("dead_letters", "Deliveries in the DLQ that are not discarded.", _count_dead())
+    waited = timedelta() if counts.oldest_due_at is None else now - counts.oldest_due_at
     yield _gauge(
-        "oldest_due_seconds", "How long the delivery waits that waits longest.",
+        "oldest_due_seconds", "How long the oldest due delivery has waited.",
         waited.total_seconds(),
     )  # fmt: skip
     yield _gauge(
-        "outbox_oldest_seconds", "How long the oldest event waits to meet its subscriptions.",
+        "outbox_oldest_seconds", "How long the oldest event has waited for fan-out.",
         health.oldest_in_outbox(conn) or 0.0,
     )  # fmt: skip
     yield _gauge(
-        "deliveries_without_key", "Deliveries that wait for a key which no worker has.",
+        "deliveries_without_key", "Deliveries waiting for a key that no worker has.",
         sum(each.count for each in read_keyless(conn)),
     )  # fmt: skip
     silence = SILENT_AFTER.total_seconds()
     alive = [each for each in health.read_workers(conn) if each.silent_seconds < silence]
-    yield _gauge("workers", "Workers that were heard within a minute.", len(alive))
+    yield _gauge("workers", "Workers with a recent heartbeat.", len(alive))
     yield _gauge(
         "clock_skew_seconds", "The largest difference between a worker's clock and the database's.",
         max((abs(each.clock_ahead or 0) for each in alive), default=0),
     )  # fmt: skip
     yield _gauge(
         "oldest_transaction_seconds",
-        "How long the oldest transaction of the database runs: dead rows wait for its end.",
+        "Age of the oldest open transaction, which keeps dead rows from being vacuumed.",
         health.oldest_transaction(conn),
     )
-    yield _gauge(
-        "figures_behind_seconds", "How old the totals are.",
-        (now - read_as_of(conn)).total_seconds(),
-    )  # fmt: skip
+    age = now - read_as_of(conn)
+    yield _gauge("figures_behind_seconds", "Age of the totals.", age.total_seconds())
 
 
 def _count_dead() -> int:
-    """Count few now, and many as a worker did lately; where none did, all of them."""
+    """Count dead letters. For a large DLQ, use a worker's recent count if there is one."""
     count, as_of = backlog.count_dead(connection())
     if as_of is None and count > backlog.FEW:
         every = select(func.count()).where(is_in(State.DLQ), Delivery.discarded_at.is_(None))
@@ -166,7 +156,7 @@ def _count_dead() -> int:
 def _percentiles() -> Iterator[Metric]:
     family = GaugeMetricFamily(
         "fencepost_segment_seconds",
-        "How long deliveries spent in each stretch of their way, over the last five minutes.",
+        "How long deliveries spent in each segment, over the last five minutes.",
         labels=["segment", "quantile"],
     )
     for each in read_figures(connection(), Window(g.now - LATELY, g.now)).percentiles():

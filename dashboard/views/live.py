@@ -1,4 +1,4 @@
-"""``/live``: the stream of signals to one open page."""
+"""``/live``: server-sent events that prompt an open page to refresh."""
 
 from __future__ import annotations
 
@@ -28,92 +28,88 @@ _MOST_TOPICS: Final = 16
 _BEAT_SECONDS: Final = 15.0
 _LIFE_SECONDS: Final = 13 * 60
 _LIFE_SPREAD_SECONDS: Final = 4 * 60
-_GLANCE_SECONDS: Final = 1.0
+_POLL_SECONDS: Final = 1.0
 _UNANSWERED_MS: Final = 15_000
 
 
 @blueprint.get("/live")
 @requires("viewer")
 def stream() -> Response:
-    """Open a stream of the topics in ``t``, as many as this process has room for."""
+    """Open a stream for the topics in ``t``, unless this process is at its stream limit."""
     topics = frozenset(filter(None, request.args.get("t", "").split(",")))
     if not all(_TOPIC.fullmatch(topic) for topic in topics) or len(topics) > _MOST_TOPICS:
-        raise InvalidInputError("t", "These are not topics of a page.")
+        raise InvalidInputError("t", "Invalid or too many topics.")
     hub = runtime().hub
     client = client_socket()
     viewer = hub.join(topics, mark=_mark(), session=session_key())
     if viewer is None:
         if client is not None:
-            _hear_no_more(client)  # the next try may come to another process, which has room
+            _disable_keep_alive(client)  # so that the retry can reach a less busy process
         return Response("All streams are taken.\n", 503, {"Retry-After": "15"}, "text/plain")
     build: str = current_app.extensions["fencepost_assets"].build
     response = Response(_events(hub, viewer, build, client), mimetype="text/event-stream")
-    # Not in the generator's own "finally": one that was never started would not run it.
+    # A "finally" in the generator would not run if the generator never started.
     response.call_on_close(lambda: hub.leave(viewer))
     response.headers["X-Accel-Buffering"] = "no"
     return response
 
 
 def _mark() -> int | None:
-    """Read where the page stands: the browser's own header, or the page's word after a new start.
-
-    What is no mark is passed over; then the page is told to refresh everything.
-    """
+    """Return the last event id the page saw. Without a valid one, the page refreshes fully."""
     text = request.headers.get("Last-Event-ID") or request.args.get("last", "")
     return int(text) if _MARK.fullmatch(text) else None
 
 
 def _events(hub: Hub, viewer: Viewer, build: str, client: socket.socket | None) -> Iterator[str]:
-    """Write signals as they come and a heartbeat when none does; end after a quarter of an hour.
+    """Yield signals and heartbeats for about 15 minutes.
 
-    The page opens the next one at once: its login is checked again, the load is spread,
-    and a deploy drains. Heartbeats are events, so that the page sees them. A thread is
-    free again within a second after its client has left, and soon after one fell silent.
+    The page then reconnects, which rechecks its login, spreads the load and lets a deploy drain.
+    Heartbeats are events so that scripts see them. A disconnect frees the thread within a second.
     """
     if client is not None:
-        _give_up_on_silence(client)
+        _set_ack_timeout(client)
     ends = time.monotonic() + _LIFE_SECONDS + secrets.randbelow(_LIFE_SPREAD_SECONDS)
-    beat_due = time.monotonic() + 1  # by then the hub has looked at the database's clock
+    beat_due = time.monotonic() + 1  # by then the hub has read the database clock
     yield "retry: 2000\n\n"
     while time.monotonic() < ends:
         rest = max(0.0, beat_due - time.monotonic())
-        told = hub.wait(viewer, seconds=min(rest, _GLANCE_SECONDS))
-        for name, data in told.signals.items():
-            yield _event(name, data, told.mark)
-        if told.is_over:
+        update = hub.wait(viewer, seconds=min(rest, _POLL_SECONDS))
+        for name, data in update.signals.items():
+            yield _event(name, data, update.mark)
+        if update.is_over:
             break
         if time.monotonic() >= beat_due:
             now = hub.now()
             beat = {"now": now.isoformat() if now else None, "build": build}
-            yield _event("hb", beat, told.mark)
+            yield _event("hb", beat, update.mark)
             beat_due = time.monotonic() + _BEAT_SECONDS
-        if client is not None and _has_left(client):
+        if client is not None and _is_disconnected(client):
             return
     yield _event("bye", {}, None)
     if client is not None:
-        _hear_no_more(client)
+        _disable_keep_alive(client)
 
 
 def _event(name: str, data: Mapping[str, Any], mark: int | None) -> str:
-    """Write one event; its id is good in every process: a number of the database's own."""
+    """Format an event. Its id comes from the database, so it is valid in every process."""
     id_ = "" if mark is None else f"id: {mark}\n"
     return f"event: {name}\n{id_}data: {json.dumps(data, separators=(',', ':'))}\n\n"
 
 
-def _give_up_on_silence(client: socket.socket) -> None:
-    """Let a connection end when nobody acknowledges what is sent: heartbeats find out."""
+def _set_ack_timeout(client: socket.socket) -> None:
+    """Drop the connection if the client stops acknowledging heartbeats."""
     if hasattr(socket, "TCP_USER_TIMEOUT") and client.family != socket.AF_UNIX:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNANSWERED_MS)
 
 
-def _hear_no_more(client: socket.socket) -> None:
-    """Let the connection end with this answer: kept alive, it would hold on to this process."""
-    with suppress(OSError):  # it has ended already
+def _disable_keep_alive(client: socket.socket) -> None:
+    """Close the connection after this response, so it does not stay tied to this process."""
+    with suppress(OSError):  # already closed
         client.shutdown(socket.SHUT_RD)
 
 
-def _has_left(client: socket.socket) -> bool:
-    """Tell whether the other side has closed the connection, without waiting for anything."""
+def _is_disconnected(client: socket.socket) -> bool:
+    """Return whether the client has closed the connection, without blocking."""
     try:
         return not client.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     except BlockingIOError:

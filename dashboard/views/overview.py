@@ -1,4 +1,4 @@
-"""``/overview``: how it goes, in numbers that each lead to the list behind them."""
+"""``/overview``: system status, key metrics, charts and open alerts."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
-from types import MappingProxyType
 from typing import Any, Final, cast
 from uuid import UUID
 
@@ -18,7 +17,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost.dashboard import names
 from fencepost.dashboard.auth import public, requires
 from fencepost.dashboard.charts import lines_and_bars
-from fencepost.dashboard.charts.figures import DEFINITIONS, ENOUGH, SEGMENTS, Charts
+from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.htmx import render_list, render_region, shared
 from fencepost.dashboard.layout import Navigation
@@ -40,16 +39,18 @@ from fencepost.store.workers import health_of, list_workers
 blueprint = Blueprint("overview", __name__)
 
 _ROWS: Final = 20
-_MINUTE: Final = timedelta(minutes=1)
-"""Charts move on with it."""
-_MOMENT: Final = timedelta(seconds=10)
-"""What waits changes with the clock alone."""
+_MINUTE: Final = timedelta(minutes=1)  # charts advance at this interval
+_MOMENT: Final = timedelta(seconds=10)  # deliveries fall due without any write
+_RECENT: Final = timedelta(minutes=5)  # a success this recent counts as "Delivering"
+_LONG_WAIT: Final = timedelta(minutes=1)
+_NAMED: Final = 3  # failing subscriptions listed by name
+_FORGOTTEN_AFTER: Final = timedelta(hours=1)  # workers silent for longer are hidden
 
 
 @blueprint.get("/")
 @public
 def home() -> BaseResponse:
-    """Lead to the overview."""
+    """Redirect to the overview."""
     return redirect(url_for("overview.index"))
 
 
@@ -59,7 +60,7 @@ def index() -> Response:
     """Show the overview."""
     period = read_period()
     charts = Charts(period)
-    tiles = _about_tiles(period, charts.course)
+    tiles = _tiles_context(period, charts.course)
     return render_list(
         "overview/index.html",
         url=url_for(".index", **period.params()),
@@ -67,7 +68,7 @@ def index() -> Response:
         **_frame(period),
         **tiles,
         charts=charts,
-        **_about_tables(period, tiles["overview"]),
+        **_tables_context(period, tiles["overview"]),
     )
 
 
@@ -75,11 +76,13 @@ def index() -> Response:
 @requires("viewer")
 @shared
 def tiles() -> Response:
-    """Refresh the sentence and the tiles."""
+    """Refresh the status line and the tiles."""
     period = read_period()
-    found = _about_tiles(period)
-    version = (found["overview"].version, str(g.actor.role))
-    return render_region("overview/index.html", "tiles", version=version, **_frame(period), **found)
+    context = _tiles_context(period)
+    version = (context["overview"].version, str(g.actor.role))
+    return render_region(
+        "overview/index.html", "tiles", version=version, **_frame(period), **context
+    )
 
 
 @blueprint.get("/_f/overview/charts")
@@ -102,12 +105,12 @@ def charts() -> Response:
 def tables() -> Response:
     """Refresh the workers and the subscriptions."""
     period = read_period()
-    found = _about_tables(period)
-    rows = [(worker.worker_id, worker.leases, health) for worker, health in found["crew"].rows]
+    context = _tables_context(period)
+    rows = [(worker.worker_id, worker.leases, health) for worker, health in context["fleet"].rows]
     pulse = read_pulse(connection(), period.window)
     version = (period.params(), pulse, rows, _ticks(_MOMENT))
     return render_region(
-        "overview/index.html", "tables", version=version, **_frame(period), **found
+        "overview/index.html", "tables", version=version, **_frame(period), **context
     )
 
 
@@ -115,26 +118,19 @@ def tables() -> Response:
 @requires("viewer")
 @shared
 def nav_count() -> Response:
-    """Refresh the count beside "DLQ" in every page's frame."""
+    """Refresh the DLQ count in the navigation bar."""
     nav = Navigation()
-    return render_region("_nav_count.html", "count", version=nav.dead, nav=nav)
+    return render_region("layout.html", "nav_count", version=nav.dead, nav=nav)
 
 
 def _frame(period: Period) -> dict[str, Any]:
     def link(**other: str) -> str:
         return url_for(".index", **period.params(**other))
 
-    return {
-        "period": period,
-        "link": link,
-        "defined": DEFINITIONS,
-        "segments": SEGMENTS,
-        "enough": ENOUGH,
-        "is_empty": is_empty(),
-    }
+    return {"period": period, "link": link, "is_empty": is_empty(), **CHART_CONTEXT}
 
 
-def _about_tiles(period: Period, course: TimeSeries | None = None) -> dict[str, Any]:
+def _tiles_context(period: Period, course: TimeSeries | None = None) -> dict[str, Any]:
     newest = select(Subscription.id).where(Subscription.removed_at.is_(None))
     return {
         "overview": read_overview(period, g.now, course),
@@ -143,161 +139,128 @@ def _about_tiles(period: Period, course: TimeSeries | None = None) -> dict[str, 
     }
 
 
-def _about_tables(period: Period, told: Overview | None = None) -> dict[str, Any]:
-    """Give what the tables are made of; with the tiles, of what these have read already."""
+def _tables_context(period: Period, told: Overview | None = None) -> dict[str, Any]:
+    """Return the context for the tables, reusing the tiles' data if available."""
     failing = None if told is None else told.census.ids_failing
     return {
-        "crew": read_crew(g.now) if told is None else told.crew,
+        "fleet": read_fleet(g.now) if told is None else told.fleet,
         "read_table": partial(read_table, period, limit=_ROWS, failing=failing),
     }
 
 
 def _ticks(length: timedelta) -> int:
-    """Number the stretches of that length since the beginning of time."""
+    """Return a counter that increases once per ``length``."""
     return int(cast("datetime", g.now).timestamp() // length.total_seconds())
 
 
-# What the tiles of the overview show, and the sentence above them.
-
-_RECENT: Final = timedelta(minutes=5)
-"""Whoever delivered something so lately is delivering."""
-_LONG_WAIT: Final = timedelta(minutes=1)
-_NAMED: Final = 3
-"""Of those that fail."""
-_FORGOTTEN_AFTER: Final = timedelta(hours=1)
-"""A worker that fell silent before that is not waited for any more."""
+# Tiles and status line
 
 
 @dataclass(frozen=True, slots=True)
-class Crew:
-    """The workers, as a tile and a table show them.
-
-    Attributes:
-        rows: who is there or should be, each with its health; stopped ones are not among them.
-        last_beat: when one reported last; None when none ever did.
-    """
+class Fleet:
+    """The workers that should be running, each with its health."""
 
     rows: Sequence[tuple[Worker, str]]
-    last_beat: datetime | None
+    last_beat: datetime | None  # the most recent heartbeat of any worker
 
     @property
     def working(self) -> int:
-        """Count those that report, be it late."""
+        """The number of workers that are alive or late."""
         return sum(health in {"alive", "late"} for _, health in self.rows)
 
     @property
     def alive(self) -> int:
-        """Count those that report in time."""
+        """The number of workers whose heartbeat is on time."""
         return sum(health == "alive" for _, health in self.rows)
 
     @property
     def troubled(self) -> Mapping[str, Sequence[Worker]]:
-        """Give those that run and cannot do their work, by what keeps them from it."""
-        found: defaultdict[str, list[Worker]] = defaultdict(list)
+        """Running workers that cannot deliver, grouped by reason."""
+        by_reason: defaultdict[str, list[Worker]] = defaultdict(list)
         for worker, health in self.rows:
             if worker.trouble is not None and health in {"alive", "late"}:
-                found[worker.trouble].append(worker)
-        return found
+                by_reason[worker.trouble].append(worker)
+        return by_reason
 
     @property
     def overdue(self) -> Sequence[tuple[Worker, str]]:
-        """Give those that do not."""
+        """The workers that are late or silent."""
         return [row for row in self.rows if row[1] != "alive"]
 
 
 @dataclass(frozen=True, slots=True)
-class Census:
-    """How many subscriptions there are, and how they do.
-
-    Attributes:
-        since: when the first one was added, be it removed by now.
-        ids_failing: of those that fail, the worst first.
-        worst: the first few of these, by name.
-    """
+class SubscriptionCounts:
+    """Subscription counts by state."""
 
     total: int
     paused: int
-    since: datetime | None
-    ids_failing: Sequence[UUID]
-    worst: Mapping[UUID, str]
+    since: datetime | None  # when the first was added, even if it has been removed
+    ids_failing: Sequence[UUID]  # worst first
+    worst: Mapping[UUID, str]  # names of the first few
 
     @property
     def failing(self) -> int:
-        """Count those that fail."""
+        """The number of failing subscriptions."""
         return len(self.ids_failing)
 
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """What is said in the tiles.
-
-    Attributes:
-        figures: of the period.
-        before: of the period of the same length before it.
-        recent: delivered in the last minutes.
-        trend: of what was delivered, as the path of a line.
-        in_flight: how long requests took in the period; None when none ended.
-    """
+    """The data behind the tiles."""
 
     period: Period
     now: datetime
     standing: Backlog
     figures: Figures
-    before: Figures
-    recent: int
-    trend: str
-    in_flight: Percentiles | None
+    before: Figures  # the previous period of the same length
+    recent: int  # deliveries that succeeded within _RECENT
+    trend: str  # SVG path of the sparkline
+    in_flight: Percentiles | None  # request latency
     fenced: Fenced
-    crew: Crew
-    census: Census
+    fleet: Fleet
+    census: SubscriptionCounts
     keyless: Sequence[Keyless]
     refused: Sequence[Refused]
     alerts: Sequence[AlertNote]
 
     @property
     def per_minute(self) -> float:
-        """Give what was delivered, by the minute."""
+        """Successful deliveries per minute."""
         return self.figures.delivered / self.period.minutes_of(self.census.since)
 
     @property
     def first_try_change(self) -> float | None:
-        """Give the change of the share of first tries that delivered, in percentage points."""
+        """The change in the first-attempt success rate, in percentage points."""
         now, before = self.figures.first_try_rate, self.before.first_try_rate
         return None if now is None or before is None else 100 * (now - before)
 
     @property
     def verdict(self) -> str:
-        """Say in a word or two whether deliveries are made."""
-        if not self.crew.working:
+        """A short statement of whether deliveries are being sent."""
+        if not self.fleet.working:
             return "Not delivering."
         if self.recent or self.standing.in_flight:
             return "Delivering."
         if self.keyless:
-            return "Deliveries wait for a key, and none was made in the last 5 minutes."
+            return "Deliveries are waiting for a key, and none succeeded in the last 5 minutes."
         oldest = self.standing.oldest_due_at
         if oldest is not None and self.now - oldest > _LONG_WAIT:
-            return "Deliveries wait, and none was made in the last 5 minutes."
+            return "Deliveries are waiting, and none succeeded in the last 5 minutes."
         return "Nothing to deliver right now."
 
     @property
     def version(self) -> object:
-        """Give what tells one state of the tiles from another; a beat alone is no news."""
+        """A value that changes with the tiles' content, but not with every heartbeat."""
         return (
             self.period.params(), self.standing, self.figures, self.before, self.recent, self.trend,
-            self.fenced, self.census, self.crew.working, self.keyless, sorted(self.crew.troubled),
+            self.fenced, self.census, self.fleet.working, self.keyless, sorted(self.fleet.troubled),
             self.alerts, self.refused,
-            [(worker.worker_id, health) for worker, health in self.crew.rows], self.verdict,
+            [(worker.worker_id, health) for worker, health in self.fleet.rows], self.verdict,
         )  # fmt: skip
 
 
 def read_overview(period: Period, now: datetime, course: TimeSeries | None = None) -> Overview:
-    """Read it all.
-
-    Args:
-        period: which stretch of time, and of what.
-        now: the database's clock.
-        course: of the period, where it has been read already.
-    """
+    """Load the data for the tiles. Pass ``course`` if the time series is already loaded."""
     conn, sub = connection(), period.sub
     if course is None:
         course = read_course(
@@ -312,14 +275,14 @@ def read_overview(period: Period, now: datetime, course: TimeSeries | None = Non
         figures=course.whole,
         before=read_figures(conn, period.before, sub, of=()),
         recent=recent.delivered,
-        # Not of the step that is still growing: it would always fall.
+        # Omit the unfinished step, which would always look like a drop.
         trend=lines_and_bars.spark(
             [each.delivered for at, each in course.steps if at + period.step <= now]
         ),
         in_flight=course.whole.percentiles_of(SegmentKind.IN_FLIGHT),
         fenced=count_fenced(conn, sub),
-        crew=read_crew(now),
-        census=read_census(),
+        fleet=read_fleet(now),
+        census=count_subscriptions(),
         keyless=read_keyless(conn),
         refused=read_refused(conn),
         alerts=to_notes(read_open(conn)),
@@ -327,18 +290,18 @@ def read_overview(period: Period, now: datetime, course: TimeSeries | None = Non
 
 
 def is_empty() -> bool:
-    """Say whether nothing has been published to a subscription yet."""
+    """Return whether there are no deliveries at all."""
     return db.session.scalar(select(Delivery.id).limit(1)) is None
 
 
-def read_crew(now: datetime) -> Crew:
-    """Read who is at work."""
+def read_fleet(now: datetime) -> Fleet:
+    """Load the workers that should be running."""
     rows = [(row, health_of(row, now)) for row in list_workers(connection())]
     beats = [row.beat_at for row, _ in rows if row.beat_at is not None]
-    return Crew(list(_expected(rows, now)), max(beats, default=None))
+    return Fleet(list(_expected(rows, now)), max(beats, default=None))
 
 
-def read_census() -> Census:
+def count_subscriptions() -> SubscriptionCounts:
     """Count the subscriptions."""
     is_there = Subscription.removed_at.is_(None)
     query = select(
@@ -350,7 +313,7 @@ def read_census() -> Census:
     failing = read_failing(connection())
     names = names_of(failing[:_NAMED])
     worst = {each: names[each] for each in failing[:_NAMED] if each in names}
-    return Census(total, paused, since, failing, worst)
+    return SubscriptionCounts(total, paused, since, failing, worst)
 
 
 def _expected(rows: Sequence[tuple[Worker, str]], now: datetime) -> Iterator[tuple[Worker, str]]:
@@ -360,57 +323,46 @@ def _expected(rows: Sequence[tuple[Worker, str]], now: datetime) -> Iterator[tup
             yield row, health
 
 
-# The open alerts as the overview tells of them: one note for each kind, and the list behind it.
+# Alerts
 
 
 @dataclass(frozen=True, slots=True)
-class Behind:
-    """A page that lists what an alert is about; without an endpoint there is none."""
+class AlertLink:
+    """A link to the page behind an alert. An empty endpoint means there is no link."""
 
     name: str = ""
     endpoint: str = ""
     params: Mapping[str, str] = field(default_factory=dict)
 
 
-_LISTS: Final[Mapping[AlertKind, Behind]] = MappingProxyType(
-    {
-        AlertKind.DLQ_GROWING: Behind("Dead letters", "dlq.index", {"from": "-1h"}),
-        AlertKind.RETRIES_HIGH: Behind(
-            "Who retries most", "subscriptions.index", {"sort": "retry_rate"}
-        ),
-        AlertKind.QUEUE_OLD: Behind("What waits", "deliveries.index", {"phase": "waiting"}),
-        AlertKind.SUBSCRIPTION_FAILING: Behind("Subscriptions", "subscriptions.index"),
-        AlertKind.CLOCK_WRONG: Behind("Workers", "workers.index"),
-        AlertKind.TRANSACTION_OLD: Behind(),
-    }
-)
-"""Paused subscriptions are counted by the overview's first sentence, with a link to them."""
+_LISTS: Final[Mapping[AlertKind, AlertLink]] = {
+    AlertKind.DLQ_GROWING: AlertLink("Dead letters", "dlq.index", {"from": "-1h"}),
+    AlertKind.RETRIES_HIGH: AlertLink("Retry rates", "subscriptions.index", {"sort": "retry_rate"}),
+    AlertKind.QUEUE_OLD: AlertLink("Pending deliveries", "deliveries.index", {"phase": "waiting"}),
+    AlertKind.SUBSCRIPTION_FAILING: AlertLink("Subscriptions", "subscriptions.index"),
+    AlertKind.CLOCK_WRONG: AlertLink("Workers", "workers.index"),
+    AlertKind.TRANSACTION_OLD: AlertLink(),
+}
+"""Alerts about paused subscriptions are omitted, because the status line covers them."""
 
 
 @dataclass(frozen=True, slots=True)
 class AlertNote:
-    """What is wrong.
-
-    Attributes:
-        text: of the first alert of its kind.
-        others: how many more there are.
-        since: when the first began to be wrong.
-        behind: where to look.
-    """
+    """The first open alert of a kind, and the number of others like it."""
 
     text: str
     others: int
     since: datetime
-    behind: Behind
+    link: AlertLink
 
 
 def to_notes(alerts: Iterable[Alert]) -> Sequence[AlertNote]:
-    """Put the alerts of a kind into one note: a broken way out fails a thousand subscriptions."""
-    found: dict[AlertKind, list[Alert]] = {}
+    """Merge alerts by kind, since one network outage can fail a thousand subscriptions."""
+    by_kind: dict[AlertKind, list[Alert]] = {}
     for alert in alerts:
-        found.setdefault(alert.kind, []).append(alert)
+        by_kind.setdefault(alert.kind, []).append(alert)
     return [
         AlertNote(each[0].summary, len(each) - 1, each[0].since, _LISTS[kind])
-        for kind, each in found.items()
+        for kind, each in by_kind.items()
         if kind in _LISTS
     ]

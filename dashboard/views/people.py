@@ -1,14 +1,10 @@
-"""``/settings/users``: who may log in, and as what."""
+"""``/settings/users``: user accounts and roles."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from types import MappingProxyType
-from typing import Any, Final
-from uuid import UUID
+from collections.abc import Mapping
 
 from flask import Blueprint, Response, g, request, url_for
-from psycopg import Connection
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.accounts import ROLES, hash_nothing
@@ -27,24 +23,19 @@ blueprint = Blueprint("people", __name__, url_prefix="/settings/users")
 @blueprint.get("")
 @requires("admin")
 def index() -> Response:
-    """List everybody."""
+    """List all users."""
     return _list()
 
 
 @blueprint.post("")
 @requires("admin")
 def add() -> Response:
-    """Add somebody, and show the link by which they come in and choose a password."""
-    form, nothing = request.form, hash_nothing()
+    """Add a user and show their one-time login link."""
+    name, role = request.form.get("name", ""), request.form.get("role", "")
+    no_password = hash_nothing()
     try:
         with acting("user.add") as (conn, actor):
-            added = people.add_user(
-                conn,
-                form.get("name", ""),
-                password_hash=nothing,
-                role=form.get("role", ""),
-                actor=actor,
-            )
+            added = people.add_user(conn, name, password_hash=no_password, role=role, actor=actor)
             link = people.make_link(conn, added.id, actor=actor)
     except InvalidInputError as error:
         return _list(faults={error.field: str(error)}, status=422)
@@ -54,12 +45,12 @@ def add() -> Response:
 @blueprint.get("/<user_id>")
 @requires("admin")
 def show(user_id: str) -> Response:
-    """Show somebody, and where they are logged in."""
-    wanted = read_id(user_id, "user")
+    """Show a user and their sessions."""
+    id_ = read_id(user_id, "user")
     return render(
         "settings/user.html",
-        user=people.get_user(connection(), wanted),
-        sessions=logins.list_sessions(connection(), wanted),
+        user=people.get_user(connection(), id_),
+        sessions=logins.list_sessions(connection(), id_),
         roles=ROLES,
     )
 
@@ -67,44 +58,32 @@ def show(user_id: str) -> Response:
 @blueprint.post("/<user_id>/reset-password")
 @requires("admin")
 def reset_password(user_id: str) -> Response:
-    """Take their password away, and show the link by which they choose another."""
-    wanted, nothing = read_id(user_id, "user"), hash_nothing()
-    with acting("user.reset_password", wanted) as (conn, actor):
-        found, link = people.reset_password(conn, wanted, nothing, actor=actor)
-    return _show_link(found, link, is_new=False)
+    """Invalidate a user's password and show a one-time login link."""
+    id_, unusable_hash = read_id(user_id, "user"), hash_nothing()
+    with acting("user.reset_password", id_) as (conn, actor):
+        user, link = people.reset_password(conn, id_, unusable_hash, actor=actor)
+    return _show_link(user, link, is_new=False)
 
 
 @blueprint.post("/<user_id>/<any('set-role', disable, enable, 'end-sessions'):name>")
 @requires("admin")
 def change(user_id: str, name: str) -> BaseResponse:
-    """Change what they may do, or end their sessions."""
-    wanted = read_id(user_id, "user")
-    with acting(f"user.{name.replace('-', '_')}", wanted) as (conn, actor):
-        _CHANGES[name](conn, wanted, actor=actor)
-    if wanted == g.actor.id:
-        return go(url_for("overview.home"))  # they may not see this page any more
-    return go(url_for(".show", user_id=wanted))
-
-
-def _end_sessions(conn: Connection[Any], user_id: UUID, *, actor: str) -> None:
-    if chosen := request.form.get("session_id"):
-        logins.end_session(conn, user_id, read_id(chosen, "session"), actor=actor)
-    else:
-        logins.end_sessions(conn, user_id, actor=actor)
-
-
-def _set_role(conn: Connection[Any], user_id: UUID, *, actor: str) -> None:
-    people.set_role(conn, user_id, request.form.get("role", ""), actor=actor)
-
-
-_CHANGES: Final[Mapping[str, Callable[..., object]]] = MappingProxyType(
-    {
-        "set-role": _set_role,
-        "disable": people.disable_user,
-        "enable": people.enable_user,
-        "end-sessions": _end_sessions,
-    }
-)
+    """Change a user's role or status, or end their sessions."""
+    id_ = read_id(user_id, "user")
+    with acting(f"user.{name.replace('-', '_')}", id_) as (conn, actor):
+        if name == "set-role":
+            people.set_role(conn, id_, request.form.get("role", ""), actor=actor)
+        elif name == "disable":
+            people.disable_user(conn, id_, actor=actor)
+        elif name == "enable":
+            people.enable_user(conn, id_, actor=actor)
+        elif session_id := request.form.get("session_id"):
+            logins.end_session(conn, id_, read_id(session_id, "session"), actor=actor)
+        else:
+            logins.end_sessions(conn, id_, actor=actor)
+    if id_ == g.actor.id:
+        return go(url_for("overview.home"))  # they may have lost access to this page
+    return go(url_for(".show", user_id=id_))
 
 
 def _list(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Response:

@@ -7,15 +7,8 @@ from typing import Final
 from flask import Blueprint, Response, make_response, redirect, render_template, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.dashboard.auth import (
-    begin_session,
-    by_session,
-    client,
-    end_session,
-    known_device,
-    public,
-    remember_device,
-)
+from fencepost.dashboard import auth
+from fencepost.dashboard.auth import public
 from fencepost.dashboard.database import transaction
 from fencepost.dashboard.errors import safe_next
 from fencepost.deliveries.models import User
@@ -29,8 +22,8 @@ _WRONG: Final = "The name or the password is wrong."
 @blueprint.get("/login")
 @public
 def login() -> BaseResponse:
-    """Show the form, unless somebody is logged in."""
-    if by_session() is not None:
+    """Show the login form, or redirect a user who is logged in."""
+    if auth.by_session() is not None:
         return redirect(_next_page(), 303)
     return _form()
 
@@ -38,22 +31,24 @@ def login() -> BaseResponse:
 @blueprint.post("/login")
 @public
 def log_in() -> BaseResponse:
-    """Check name and password; an unknown name gets the same answer in the same time."""
+    """Log in. An unknown name gets the same response and timing as a wrong password."""
     name, password = request.form.get("name", ""), request.form.get("password", "")
-    found = logins.log_in(transaction, name, password, client=client(), device=known_device())
-    if found.wait_seconds:
-        response = _form(f"Too many tries. Wait {found.wait_seconds} s, then try again.", 429)
-        response.headers["Retry-After"] = str(found.wait_seconds)
+    result = logins.log_in(
+        transaction, name, password, client=auth.client(), device=auth.known_device()
+    )
+    if result.wait_seconds:
+        response = _form(f"Too many tries. Wait {result.wait_seconds} s, then try again.", 429)
+        response.headers["Retry-After"] = str(result.wait_seconds)
         return response
-    if found.user is None or found.session is None:
+    if result.user is None or result.session is None:
         return _form(_WRONG, 422)
-    return _enter(found.user, found.session, _next_page())
+    return _enter(result.user, result.session)
 
 
 @blueprint.get("/login/<token>")
 @public
-def link(token: str) -> Response:  # noqa: ARG001  # only the POST looks at it
-    """Ask before a one-time link is used up: who only looks ahead must not spend it."""
+def link(token: str) -> Response:  # noqa: ARG001  # only the POST uses it
+    """Ask before using a one-time link, so that link previews do not consume it."""
     return make_response(render_template("session/link.html"))
 
 
@@ -62,11 +57,11 @@ def link(token: str) -> Response:  # noqa: ARG001  # only the POST looks at it
 def use_link(token: str) -> BaseResponse:
     """Log in by a one-time link."""
     with transaction() as conn:
-        found = logins.use_login_link(conn, token, client=client())
-    if found.user is None or found.session is None:
+        result = logins.use_login_link(conn, token, client=auth.client())
+    if result.user is None or result.session is None:
         fault = "This link was used already, or has expired."
         return make_response(render_template("session/link.html", fault=fault), 422)
-    return _enter(found.user, found.session, _next_page())
+    return _enter(result.user, result.session)
 
 
 @blueprint.post("/logout")
@@ -74,7 +69,7 @@ def use_link(token: str) -> BaseResponse:
 def logout() -> BaseResponse:
     """End the session."""
     response = make_response(redirect(url_for("session.login"), 303))
-    end_session(response)
+    auth.end_session(response)
     return response
 
 
@@ -92,8 +87,8 @@ def _form(fault: str | None = None, status: int = 200) -> Response:
     return make_response(page, status)
 
 
-def _enter(user: User, session: str, url: str) -> Response:
-    response = make_response(redirect(url, 303))
-    begin_session(response, session)
-    remember_device(response, user.id)
+def _enter(user: User, session: str) -> Response:
+    response = make_response(redirect(_next_page(), 303))
+    auth.begin_session(response, session)
+    auth.remember_device(response, user.id)
     return response

@@ -1,4 +1,4 @@
-"""``/settings``: how this browser shows the pages, who is logged in where, and the keys' ids."""
+"""``/settings``: display preferences, password, sessions and key ids."""
 
 from __future__ import annotations
 
@@ -8,15 +8,8 @@ from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.accounts import hash_password
-from fencepost.dashboard import layout
-from fencepost.dashboard.auth import (
-    begin_session,
-    client,
-    known_device,
-    remember_device,
-    requires,
-    session_key,
-)
+from fencepost.dashboard import auth, layout
+from fencepost.dashboard.auth import requires
 from fencepost.dashboard.database import connection, transaction
 from fencepost.dashboard.htmx import go, render
 from fencepost.dashboard.names import read_id
@@ -31,19 +24,19 @@ blueprint = Blueprint("settings", __name__)
 @blueprint.get("/settings")
 @requires("viewer")
 def index() -> Response:
-    """Show what can be chosen."""
+    """Show the settings page."""
     return show()
 
 
 def show(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Response:
-    """Show the page, with what is wrong in its forms."""
-    opened = list_sessions(connection(), g.actor.id, current=session_key())
+    """Render the settings page with any form errors."""
+    sessions = list_sessions(connection(), g.actor.id, current=auth.session_key())
     return render(
         "settings/index.html",
         status=status,
         preferences=layout.PREFERENCES,
-        sessions=opened,
-        needs_password=not any(one.is_current and one.by_link for one in opened),
+        sessions=sessions,
+        needs_password=not any(one.is_current and one.by_link for one in sessions),
         faults=faults or {},
         keys=list_keys(),
         troubles=list_troubles(),
@@ -53,35 +46,32 @@ def show(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Respo
 @blueprint.post("/settings")
 @requires("viewer")
 def save() -> BaseResponse:
-    """Keep what was chosen; what stands for no choice leaves no cookie."""
-    answer = go(url_for(".index", saved=1))
+    """Store the preferences in cookies. Default values need no cookie."""
+    response = go(url_for(".index", saved=1))
     for name, value in layout.read_form().items():
         if value == layout.PREFERENCES[name].default:
-            answer.delete_cookie(layout.cookie(name), samesite="Lax")
+            response.delete_cookie(layout.cookie(name), samesite="Lax")
             continue
-        answer.set_cookie(
+        response.set_cookie(
             layout.cookie(name),
             value,
-            max_age=layout.SECONDS,
+            max_age=layout.YEAR_SECONDS,
             secure=request.is_secure,
             samesite="Lax",
         )
-    return answer
-
-
-# What people do about their own login: another password, and an end to other browsers.
+    return response
 
 
 @blueprint.post("/settings/password")
 @requires("viewer")
 def change_password() -> BaseResponse:
-    """Take another password, and log out everywhere else.
+    """Change the password and end all other sessions.
 
-    Who came by a link has none to tell. Whoever else sits at this browser needs the old one.
+    The current password is required unless this session came from a one-time link.
     """
     with transaction() as conn:
-        opened = logins.list_sessions(conn, g.actor.id, current=session_key())
-    if not any(one.is_current and one.by_link for one in opened):
+        sessions = logins.list_sessions(conn, g.actor.id, current=auth.session_key())
+    if not any(one.is_current and one.by_link for one in sessions):
         fault = _check(request.form.get("current", ""))
         if fault is not None:
             return show(faults={"current": fault}, status=422)
@@ -91,30 +81,32 @@ def change_password() -> BaseResponse:
         return show(faults={error.field: str(error)}, status=422)
     with transaction() as conn:
         people.set_password(conn, g.actor.id, password_hash, actor=str(g.actor))
-        session = logins.open_session(conn, g.actor.id, client=client())
-    answer = go(url_for("settings.index", saved=1))
-    begin_session(answer, session)
-    remember_device(answer, g.actor.id)
-    return answer
+        session = logins.open_session(conn, g.actor.id, client=auth.client())
+    response = go(url_for("settings.index", saved=1))
+    auth.begin_session(response, session)
+    auth.remember_device(response, g.actor.id)
+    return response
 
 
 @blueprint.post("/settings/end-sessions")
 @requires("viewer")
 def end_sessions() -> BaseResponse:
-    """End one session of the reader's, or all but this one."""
+    """End one of the user's sessions, or all except the current one."""
     with transaction() as conn:
         if chosen := request.form.get("session_id"):
-            wanted = read_id(chosen, "session")
-            logins.end_session(conn, g.actor.id, wanted, actor=str(g.actor))
+            session_id = read_id(chosen, "session")
+            logins.end_session(conn, g.actor.id, session_id, actor=str(g.actor))
         else:
-            logins.end_sessions(conn, g.actor.id, actor=str(g.actor), but=session_key())
+            logins.end_sessions(conn, g.actor.id, actor=str(g.actor), but=auth.session_key())
     return go(url_for("settings.index", saved=1))
 
 
 def _check(password: str) -> str | None:
-    """Say what is wrong with the password that they gave as theirs; None: nothing."""
+    """Verify the current password. Return an error message if that fails."""
     name = g.actor.name
-    found = logins.check_login(transaction, name, password, client=client(), device=known_device())
-    if found.wait_seconds:
-        return f"Too many tries. Wait {found.wait_seconds} s, then try again."
-    return None if found.user is not None else "This is not your password."
+    result = logins.check_login(
+        transaction, name, password, client=auth.client(), device=auth.known_device()
+    )
+    if result.wait_seconds:
+        return f"Too many tries. Wait {result.wait_seconds} s, then try again."
+    return None if result.user is not None else "The current password is wrong."

@@ -1,78 +1,80 @@
-"""``/subscriptions``: the list with its figures, and the page of one of them."""
+"""``/subscriptions``: the list, each subscription's page, and the forms that change it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import re
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from functools import partial
-from types import MappingProxyType
 from typing import Any, Final
 from uuid import UUID
 
-from flask import Blueprint, Response, g, request, url_for
+from flask import Blueprint, Response, abort, g, request, url_for
 from sqlalchemy import func, select
+from werkzeug.exceptions import Forbidden
+from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard import actions
+from fencepost.dashboard.acting import acting
 from fencepost.dashboard.auth import requires
-from fencepost.dashboard.charts.figures import DEFINITIONS, ENOUGH, SEGMENTS, Charts
+from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
 from fencepost.dashboard.database import connection
-from fencepost.dashboard.htmx import render_list, render_region, shared
+from fencepost.dashboard.htmx import go, render, render_list, render_region, shared
 from fencepost.dashboard.models import Subscription as SubscriptionRow
 from fencepost.dashboard.models import db
-from fencepost.dashboard.names import read_id
-from fencepost.dashboard.periods import Period, one_of, read_period
+from fencepost.dashboard.names import one_of, read_id
+from fencepost.dashboard.periods import Period, read_period
 from fencepost.dashboard.presentation import minute
-from fencepost.dashboard.revealing import read_complaint, whole_url
+from fencepost.dashboard.revealing import read_last_failure, whole_url
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import ActionFilter, Cursors, DeliveryFilter
 from fencepost.deliveries.models import Subscription
 from fencepost.deliveries.retry import PRESETS, RetryPolicy
+from fencepost.errors import InvalidInputError
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Percentiles
-from fencepost.store import deliveries, subscriptions
+from fencepost.store import backlog, deliveries, subscriptions
 from fencepost.store.audit import list_actions
-from fencepost.store.backlog import (
-    ANSWERED,
-    Failure,
-    StandingOfOne,
-    count_answers,
-    read_failing,
-    read_groups,
-    read_last_failures,
-    read_standing,
-    read_standing_of_each,
-)
 from fencepost.store.figures import read_figures_of_each, read_pulse
+from fencepost.store.publishing import publish_test
 from fencepost.store.subscriptions import has_old_secrets
 from fencepost.subscriptions import signing
+from fencepost.subscriptions.spec import read_change, read_spec
 
 blueprint = Blueprint("subscriptions", __name__)
 
 _SCOPE: Final = "subscriptions"
 _SHOW: Final = "subscriptions/show.html"
-_ROWS: Final = 100
-"""Of the table, where it is sorted by a figure: who is beyond them does well."""
+_ROWS: Final = 100  # shown when sorting by a metric, worst first
+SORTS: Final = ("failing", "name", "retry_rate", "p95", "dlq")
+STATES: Final = ("failing", "paused")
+NEWEST: Final = "newest"  # the only order that supports pagination
+_MOST_SORTED: Final = 1_000  # sorting by a metric considers only this many, by name
+_RECENT_DELIVERIES: Final = 20
+_ATTEMPTS_SHOWN: Final = 12
+_FIELDS: Final = (
+    "event_types", "signature_scheme", "signature_header", "retry_preset", "max_attempts",
+    "rate_limit_per_second", "max_in_flight", "ordered",
+)  # fmt: skip
+"""The optional fields. Name and URL are always submitted."""
+_NUMBERS: Final = frozenset({"max_attempts", "rate_limit_per_second", "max_in_flight"})
 
 
 @blueprint.get("/subscriptions")
 @requires("viewer")
 def index() -> Response:
-    """List subscriptions with their figures: some sorted by one of them, or all by their age."""
-    found = _list()
-    return render_list(
-        "subscriptions/list.html", url=found["here"], table=found.pop("read_table")(), **found
-    )
+    """List the top subscriptions by a metric, or page through all of them by age."""
+    context = _list()
+    return render_list("subscriptions/list.html", url=context["here"], **context)
 
 
 @blueprint.get("/_f/subscriptions")
 @requires("viewer")
 @shared
 def list_region() -> Response:
-    """Refresh their figures."""
-    found = _list()
-    table = found.pop("read_table")()
-    version = (table, found["here"], str(g.actor.role))
-    return render_region("subscriptions/list.html", "rows", version=version, table=table, **found)
+    """Refresh the table."""
+    context = _list()
+    version = (context["table"], context["here"], str(g.actor.role))
+    return render_region("subscriptions/list.html", "rows", version=version, **context)
 
 
 @blueprint.get("/subscriptions/<subscription_id>")
@@ -81,33 +83,33 @@ def show(subscription_id: str) -> Response:
     """Show one subscription."""
     frame = _frame(subscription_id)
     id_, period = frame["id"], frame["period"]
-    found = frame | read_state(id_) | read_lists(id_, period)
-    return render_list(_SHOW, url=frame["link"](), charts=Charts(period), **found)
+    context = frame | read_state(id_) | read_lists(id_, period)
+    return render_list(_SHOW, url=frame["link"](), charts=Charts(period), **context)
 
 
 @blueprint.get("/_f/subscriptions/<subscription_id>/state")
 @requires("viewer")
 @shared
 def state_region(subscription_id: str) -> Response:
-    """Refresh what it is, and how it stands."""
+    """Refresh the settings and backlog."""
     frame = _frame(subscription_id)
-    found = read_state(frame["id"])
-    version = (found, frame["period"].params(), str(g.actor.role))
-    return render_region(_SHOW, "state", version=version, **frame | found)
+    context = read_state(frame["id"])
+    version = (context, frame["period"].params(), str(g.actor.role))
+    return render_region(_SHOW, "state", version=version, **frame | context)
 
 
 @blueprint.get("/_f/subscriptions/<subscription_id>/charts")
 @requires("viewer")
 @shared
 def charts_region(subscription_id: str) -> Response:
-    """Refresh its charts."""
+    """Refresh the charts."""
     frame = _frame(subscription_id)
     id_, period = frame["id"], frame["period"]
-    found = subscriptions.get_subscription(connection(), id_, with_removed=True)
+    subscription = subscriptions.get_subscription(connection(), id_, with_removed=True)
     pulse = read_pulse(connection(), period.drawn, id_)
     version = (pulse, minute(g.now), period.params())
     return render_region(
-        _SHOW, "charts", version=version, subscription=found, charts=Charts(period), **frame
+        _SHOW, "charts", version=version, subscription=subscription, charts=Charts(period), **frame
     )
 
 
@@ -115,30 +117,27 @@ def charts_region(subscription_id: str) -> Response:
 @requires("viewer")
 @shared
 def lists_region(subscription_id: str) -> Response:
-    """Refresh its answers, its dead letters and its newest deliveries."""
+    """Refresh the responses, dead letters and newest deliveries."""
     frame = _frame(subscription_id)
-    found = read_lists(frame["id"], frame["period"])
-    newest = [(row.id, row.seq) for row in found["rows"]]
-    version = (found["answers"], found["groups"], newest, frame["period"].params())
-    return render_region(_SHOW, "lists", version=version, **frame | found)
+    context = read_lists(frame["id"], frame["period"])
+    newest = [(row.id, row.seq) for row in context["rows"]]
+    version = (context["answers"], context["groups"], newest, frame["period"].params())
+    return render_region(_SHOW, "lists", version=version, **frame | context)
 
 
 def _frame(subscription_id: str) -> dict[str, Any]:
-    """Read the address: which subscription, and which stretch of time."""
+    """Return the context that all regions of a subscription's page share."""
     id_ = read_id(subscription_id, "subscription")
     period = read_period(id_)
 
     def link(**other: str | None) -> str:
         return url_for(".show", subscription_id=id_, **period.params(**{"sub": None, **other}))
 
-    return {
-        "id": id_, "period": period, "link": link, "defined": DEFINITIONS,
-        "segments": SEGMENTS, "enough": ENOUGH,
-    }  # fmt: skip
+    return {"id": id_, "period": period, "link": link, **CHART_CONTEXT}
 
 
 def _list() -> dict[str, Any]:
-    """Read what is asked for, and how to read the table."""
+    """Load the template context for the list."""
     period = read_period()
     sort = one_of("sort", (*SORTS, NEWEST))
     state = one_of("state", ("", *STATES)) or None
@@ -147,13 +146,12 @@ def _list() -> dict[str, Any]:
         shown = {"seg": None, "state": state, "sort": None if sort == "failing" else sort, **other}
         return url_for(".index", **period.params(**shown))
 
-    found: dict[str, Any] = {
+    context: dict[str, Any] = {
         "period": period, "link": link, "sort": sort, "state": state, "here": link(),
-        "defined": DEFINITIONS, "enough": ENOUGH, "prev": None, "next": None,
+        "prev": None, "next": None, **CHART_CONTEXT,
     }  # fmt: skip
     if sort != NEWEST:
-        read = partial(read_table, period, sort=sort, state=state, limit=_ROWS)
-        return found | {"read_table": read}
+        return context | {"table": read_table(period, sort=sort, state=state, limit=_ROWS)}
     cursors = Cursors(runtime().secret)
     after, before = request.args.get("after") or None, request.args.get("before") or None
     page = subscriptions.list_subscriptions(
@@ -161,32 +159,23 @@ def _list() -> dict[str, Any]:
         after=cursors.read(after, scope=_SCOPE, field="after"),
         before=cursors.read(before, scope=_SCOPE, field="before"),
     )
-    return found | {
-        "read_table": partial(read_rows, [row.id for row in page.rows], period),
+    rows = _read_rows(
+        [row.id for row in page.rows], set(backlog.read_failing(connection())), period
+    )
+    return context | {
+        "table": Table(rows, len(page.rows), NEWEST),
         "here": link(after=after, before=before),
         "next": link(after=cursors.write(page.next, scope=_SCOPE)) if page.next else None,
         "prev": link(before=cursors.write(page.prev, scope=_SCOPE)) if page.prev else None,
     }
 
 
-# The table of subscriptions: how each does, in the order that is asked for.
-
-STATES: Final = ("failing", "paused")
-NEWEST: Final = "newest"
-"""The one order in which all of them can be paged through."""
-_MOST_SORTED: Final = 1_000
-"""Sorting by a figure reads that of every subscription; beyond so many, of the first by name."""
+# The table of subscriptions
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One subscription.
-
-    Attributes:
-        per_minute: what was delivered.
-        total: how long its deliveries took as a whole; None when none ended.
-        failure: the last one that is known.
-    """
+    """A subscription and its statistics."""
 
     id: UUID
     name: str
@@ -194,21 +183,15 @@ class Row:
     state: str
     is_failing: bool
     figures: Figures
-    per_minute: float
-    total: Percentiles | None
-    standing: StandingOfOne
-    failure: Failure | None
+    per_minute: float  # successful deliveries
+    total: Percentiles | None  # end-to-end time
+    standing: backlog.StandingOfOne
+    failure: backlog.Failure | None  # the most recent one
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """Some subscriptions.
-
-    Attributes:
-        rows: in order.
-        total: how many there are of the state that was asked for.
-        sort: how they are sorted.
-    """
+    """The rows to show, out of ``total`` matching subscriptions."""
 
     rows: Sequence[Row]
     total: int
@@ -216,7 +199,7 @@ class Table:
 
     @property
     def is_cut(self) -> bool:
-        """Whether there are more."""
+        """Whether some subscriptions are not shown."""
         return len(self.rows) < self.total
 
 
@@ -228,26 +211,12 @@ def read_table(
     limit: int,
     failing: Sequence[UUID] | None = None,
 ) -> Table:
-    """Read the table.
-
-    Args:
-        period: of the figures; with its ``sub`` that one alone.
-        sort: a name in ``SORTS``.
-        state: one of ``STATES``; None: all.
-        limit: how many rows.
-        failing: those that fail, where that is known already.
-    """
+    """Load the table. Pass ``failing`` if the failing subscriptions are already known."""
     if failing is None:
-        failing = read_failing(connection())
+        failing = backlog.read_failing(connection())
     wanted, total = _find(period.sub, state, failing)
-    ids = SORTS[sort](wanted, failing, period)[:limit]
+    ids = _sorted(wanted, sort, failing, period)[:limit]
     return Table(_read_rows(ids, set(failing), period), total, sort)
-
-
-def read_rows(ids: Sequence[UUID], period: Period) -> Table:
-    """Read the rows of these subscriptions, in this order."""
-    rows = _read_rows(ids, set(read_failing(connection())), period)
-    return Table(rows, len(ids), NEWEST)
 
 
 def _find(
@@ -265,57 +234,36 @@ def _find(
     return db.session.scalars(named).all(), total
 
 
-def _by_failing(ids: Sequence[UUID], failing: Sequence[UUID], _: Period) -> Sequence[UUID]:
-    known = set(ids)
-    first = [each for each in failing if each in known]
-    return [*first, *(each for each in ids if each not in set(first))]
-
-
-def _by_name(ids: Sequence[UUID], _: Sequence[UUID], __: Period) -> Sequence[UUID]:
-    return ids
-
-
-def _by_retry_rate(ids: Sequence[UUID], _: Sequence[UUID], period: Period) -> Sequence[UUID]:
-    found = read_figures_of_each(connection(), period.window, ids, of=())
-    return _highest_first(ids, {each: figures.retry_rate for each, figures in found.items()})
-
-
-def _by_p95(ids: Sequence[UUID], _: Sequence[UUID], period: Period) -> Sequence[UUID]:
-    found = read_figures_of_each(connection(), period.window, ids, of=MEASURES[TOTAL])
-    totals = {each: figures.percentiles_of(TOTAL) for each, figures in found.items()}
-    return _highest_first(
-        ids, {each: total.p95_ms if total else None for each, total in totals.items()}
-    )
-
-
-def _by_dead(ids: Sequence[UUID], _: Sequence[UUID], __: Period) -> Sequence[UUID]:
-    found = read_standing_of_each(connection(), ids)
-    return _highest_first(ids, {each: one.dead for each, one in found.items()})
-
-
-def _highest_first(ids: Sequence[UUID], values: Mapping[UUID, float | None]) -> Sequence[UUID]:
-    """Sort; whoever has no value comes last, and equals stay in the order of their names."""
-    return sorted(ids, key=lambda each: -(-1.0 if (value := values[each]) is None else value))
-
-
-Sort = Callable[[Sequence[UUID], Sequence[UUID], Period], Sequence[UUID]]
-SORTS: Final[Mapping[str, Sort]] = MappingProxyType(
-    {
-        "failing": _by_failing,
-        "name": _by_name,
-        "retry_rate": _by_retry_rate,
-        "p95": _by_p95,
-        "dlq": _by_dead,
-    }
-)
-"""``failing`` is the default: those first, then by name."""
+def _sorted(
+    ids: Sequence[UUID], sort: str, failing: Sequence[UUID], period: Period
+) -> Sequence[UUID]:
+    """Sort ids that are in name order by a metric: worst first, missing values last."""
+    conn = connection()
+    scores: Mapping[UUID, float | None]
+    match sort:
+        case "failing":
+            scores = {id_: len(failing) - rank for rank, id_ in enumerate(failing)}
+        case "retry_rate":
+            figures = read_figures_of_each(conn, period.window, ids, of=())
+            scores = {id_: each.retry_rate for id_, each in figures.items()}
+        case "p95":
+            figures = read_figures_of_each(conn, period.window, ids, of=MEASURES[TOTAL])
+            totals = {id_: each.percentiles_of(TOTAL) for id_, each in figures.items()}
+            scores = {id_: total.p95_ms for id_, total in totals.items() if total}
+        case "dlq":
+            scores = {
+                id_: each.dead for id_, each in backlog.read_standing_of_each(conn, ids).items()
+            }
+        case _:
+            return ids
+    return sorted(ids, key=lambda id_: 1.0 if (score := scores.get(id_)) is None else -score)
 
 
 def _read_rows(ids: Sequence[UUID], failing: set[UUID], period: Period) -> Sequence[Row]:
     conn = connection()
     figures = read_figures_of_each(conn, period.window, ids, of=MEASURES[TOTAL])
-    standing = read_standing_of_each(conn, ids)
-    failures = read_last_failures(conn, ids)
+    standing = backlog.read_standing_of_each(conn, ids)
+    failures = backlog.read_last_failures(conn, ids)
     query = select(
         SubscriptionRow.id,
         SubscriptionRow.name,
@@ -339,55 +287,57 @@ def _read_rows(ids: Sequence[UUID], failing: set[UUID], period: Period) -> Seque
     ]
 
 
-# What the page of one subscription shows.
-
-_NEWEST: Final = 20
+# The page of one subscription
 
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """A pause: since when, and who made it; None: a worker, for what the receiver answered."""
+    """When and by whom a subscription was paused. ``actor`` is None if a worker paused it."""
 
     since: datetime | None
     actor: str | None
 
 
 def read_state(id_: UUID) -> dict[str, Any]:
-    """Read what it is, and how it stands."""
+    """Load a subscription's settings, status and backlog."""
     conn = connection()
-    found = subscriptions.get_subscription(conn, id_, with_removed=True)
+    subscription = subscriptions.get_subscription(conn, id_, with_removed=True)
     return {
-        "subscription": found,
+        "subscription": subscription,
         "whole_url": whole_url(id_),
-        "pause": _read_pause(id_) if found.state == "paused" else None,
-        "is_failing": id_ in read_failing(conn),
-        "complaint": read_complaint(id_),
-        "standing": read_standing(conn, id_),
-        "strip": draw_strip(found),
+        "pause": _read_pause(id_) if subscription.state == "paused" else None,
+        "is_failing": id_ in backlog.read_failing(conn),
+        "failure": read_last_failure(id_),
+        "standing": backlog.read_standing(conn, id_),
+        "strip": draw_strip(subscription),
         "actions": actions.of_subscription(
-            found, g.actor.role, has_old_secrets=has_old_secrets(conn, id_)
+            subscription, g.actor.role, has_old_secrets=has_old_secrets(conn, id_)
         ),
-        "signature_header": signing.header_name(found.signature_scheme, found.signature_header),
+        "signature_header": signing.header_name(
+            subscription.signature_scheme, subscription.signature_header
+        ),
     }
 
 
 def read_lists(id_: UUID, period: Period) -> dict[str, Any]:
-    """Read what was answered, what died, and what is new."""
+    """Load a subscription's responses, dead letters and newest deliveries."""
     conn = connection()
     own = DeliveryFilter(sub=(id_,))
-    answers = count_answers(conn, id_, period.window)
+    answers = backlog.count_answers(conn, id_, period.window)
     return {
         "subscription": subscriptions.get_subscription(conn, id_, with_removed=True),
         "period": period,
         "answers": answers,
-        "newest": ANSWERED if sum(each.count for each in answers) >= ANSWERED else None,
-        "groups": read_groups(conn, own),
-        "rows": deliveries.list_deliveries(conn, own, limit=_NEWEST).rows,
+        "newest": backlog.ANSWERED
+        if sum(each.count for each in answers) >= backlog.ANSWERED
+        else None,
+        "groups": backlog.read_groups(conn, own),
+        "rows": deliveries.list_deliveries(conn, own, limit=_RECENT_DELIVERIES).rows,
     }
 
 
 def _read_pause(id_: UUID) -> Pause:
-    """Find who paused it, in the log of what people did since it was last resumed."""
+    """Look up the current pause in the audit log."""
     since = db.session.scalar(select(SubscriptionRow.paused_at).where(SubscriptionRow.id == id_))
     acts = list_actions(
         connection(),
@@ -397,47 +347,28 @@ def _read_pause(id_: UUID) -> Pause:
     return Pause(since, acts.rows[0].actor if acts.rows else None)
 
 
-# The attempts of a budget on a strip: how long after the one before each comes.
-
-_MOST_SHOWN: Final = 12
-
-
 @dataclass(frozen=True, slots=True)
 class Try:
-    """One attempt.
-
-    Attributes:
-        number: from 1.
-        after: the wait before it, without jitter; None for the first.
-        at: how long after the first attempt it comes at the latest.
-    """
+    """An attempt in the retry schedule."""
 
     number: int
-    after: timedelta | None
-    at: timedelta
+    after: timedelta | None  # the wait before it, without jitter
+    at: timedelta  # its latest time, relative to the first attempt
 
 
 @dataclass(frozen=True, slots=True)
 class Strip:
-    """All attempts of a budget.
-
-    Attributes:
-        tries: the first of them.
-        left_out: how many more there are.
-        ends_after: how long after the first attempt the last one comes, at the latest.
-        horizon: none is made later than this after the first; None: whenever it is due.
-        jitter: the smallest and the largest part of a wait that is really waited.
-    """
+    """A retry schedule. Times are relative to the first attempt."""
 
     tries: Sequence[Try]
-    left_out: int
-    ends_after: timedelta
-    horizon: timedelta | None
-    jitter: tuple[float, float]
+    left_out: int  # attempts beyond those in ``tries``
+    ends_after: timedelta  # the latest time of the last attempt
+    horizon: timedelta | None  # no attempt is made after this
+    jitter: tuple[float, float]  # the range of factors applied to each wait
 
 
 def draw_strip(subscription: Subscription) -> Strip:
-    """Lay a subscription's attempts out, as long as no receiver asks for a longer wait."""
+    """Compute the retry schedule, assuming the receiver never asks for a longer wait."""
     policy = RetryPolicy(
         max_attempts=subscription.max_attempts,
         base=timedelta(seconds=subscription.backoff_base_seconds),
@@ -452,5 +383,192 @@ def draw_strip(subscription: Subscription) -> Strip:
         tries.append(Try(number, step, at))
     ends = at if horizon is None else min(at, horizon)
     return Strip(
-        tries[:_MOST_SHOWN], max(0, len(tries) - _MOST_SHOWN), ends, horizon, policy.jitter
+        tries[:_ATTEMPTS_SHOWN], max(0, len(tries) - _ATTEMPTS_SHOWN), ends, horizon, policy.jitter
     )
+
+
+# Actions
+
+
+@blueprint.get("/subscriptions/<subscription_id>/confirm/<name>")
+@requires("operator")
+def confirm(subscription_id: str, name: str) -> Response:
+    """Ask for confirmation of an action."""
+    return _confirmation(read_id(subscription_id, "subscription"), name)
+
+
+@blueprint.post("/subscriptions/<subscription_id>/<any(pause, resume, test):name>")
+@requires("operator")
+def act(subscription_id: str, name: str) -> BaseResponse:
+    """Pause or resume a subscription, or send it a test event."""
+    id_ = read_id(subscription_id, "subscription")
+    url = url_for(".show", subscription_id=id_)
+    try:
+        with acting(f"subscription.{name}", id_) as (conn, actor):
+            if name == "pause":
+                reason = request.form.get("reason", "").strip() or None
+                subscriptions.pause_subscription(conn, id_, reason=reason, actor=actor)
+            elif name == "resume":
+                subscriptions.resume_subscription(conn, id_, actor=actor)
+            else:
+                event_id = publish_test(conn, id_, producer=runtime().producer(), actor=actor)
+                url = url_for("events.show", event_id=event_id)
+    except InvalidInputError as error:
+        return _confirmation(id_, name, faults={error.field: str(error)}, status=422)
+    return go(url)
+
+
+@blueprint.post("/subscriptions/<subscription_id>/rotate-secret")
+@requires("admin")
+def rotate(subscription_id: str) -> Response:
+    """Create a new signing secret and show it once."""
+    id_ = read_id(subscription_id, "subscription")
+    with acting("subscription.rotate_secret", id_) as (conn, actor):
+        subscription, secret = subscriptions.rotate_secret(
+            conn, runtime().endpoint_keyring, id_, actor=actor
+        )
+    return render(
+        "subscriptions/secret.html", subscription=subscription, secret=secret, is_new=False
+    )
+
+
+@blueprint.post("/subscriptions/<subscription_id>/<any('revoke-secret', remove):name>")
+@requires("admin")
+def administer(subscription_id: str, name: str) -> BaseResponse:
+    """Revoke a subscription's old secrets, or remove the subscription."""
+    id_ = read_id(subscription_id, "subscription")
+    with acting(f"subscription.{name.replace('-', '_')}", id_) as (conn, actor):
+        if name == "remove":
+            subscriptions.remove_subscription(conn, id_, actor=actor)
+        else:
+            subscriptions.revoke_secret(conn, id_, actor=actor)
+    return go(url_for(".show", subscription_id=id_))
+
+
+def _confirmation(
+    id_: UUID, name: str, *, faults: Mapping[str, str] | None = None, status: int = 200
+) -> Response:
+    action = next((each for each in actions.OF_SUBSCRIPTIONS if each.name == name), None)
+    if action is None:
+        abort(404)
+    if not g.actor.role.may(action.role):
+        raise Forbidden(f"This needs the role {action.role}.")
+    found = subscriptions.get_subscription(connection(), id_)
+    standing = backlog.read_standing(connection(), id_)
+    return render(
+        "subscriptions/confirm.html",
+        status=status,
+        subscription=found,
+        action=action,
+        standing=standing,
+        faults=faults,
+        reason=request.form.get("reason", ""),
+    )
+
+
+# Creating and editing
+
+
+@blueprint.get("/subscriptions/new")
+@requires("admin")
+def new() -> Response:
+    """Show the form for a new subscription."""
+    return _form({})
+
+
+@blueprint.post("/subscriptions")
+@requires("admin")
+def add() -> Response:
+    """Create a subscription and show its secret once."""
+    try:
+        spec = read_spec(_changed({}), runtime().settings.endpoint_rules)
+        with acting("subscription.add") as (conn, actor):
+            added, secret = subscriptions.add_subscription(
+                conn, runtime().endpoint_keyring, spec, actor=actor
+            )
+    except InvalidInputError as error:
+        return _form(request.form, fault=error)
+    return render(
+        "subscriptions/secret.html", subscription=added, secret=secret, is_new=True, status=201
+    )
+
+
+@blueprint.get("/subscriptions/<subscription_id>/edit")
+@requires("admin")
+def edit(subscription_id: str) -> Response:
+    """Show the edit form."""
+    subscription = subscriptions.get_subscription(
+        connection(), read_id(subscription_id, "subscription")
+    )
+    return _form(_form_values(subscription), id_=subscription.id)
+
+
+@blueprint.post("/subscriptions/<subscription_id>/update")
+@requires("admin")
+def change(subscription_id: str) -> BaseResponse:
+    """Update only the fields that the user changed."""
+    id_ = read_id(subscription_id, "subscription")
+    try:
+        with acting("subscription.update", id_) as (conn, actor):
+            current = subscriptions.lock_subscription(conn, id_)
+            rules = runtime().settings.endpoint_rules
+            changes = read_change(_changed(_form_values(current)), current, rules)
+            subscriptions.update_subscription(
+                conn, runtime().endpoint_keyring, id_, changes, actor=actor
+            )
+    except InvalidInputError as error:
+        return _form(request.form, id_=id_, fault=error)
+    return go(url_for(".show", subscription_id=id_))
+
+
+def _form(
+    given: Mapping[str, str], *, id_: UUID | None = None, fault: InvalidInputError | None = None
+) -> Response:
+    return render(
+        "subscriptions/form.html",
+        status=422 if fault else 200,
+        id=id_,
+        given=given,
+        faults={fault.field: str(fault)} if fault else {},
+        schemes=signing.SCHEMES,
+        presets=list(PRESETS),
+    )
+
+
+def _form_values(found: Subscription) -> Mapping[str, str]:
+    """Return a subscription's form values, with the URL masked."""
+    rate = found.rate_limit_per_second
+    return {
+        "name": found.name,
+        "url": found.endpoint_masked,
+        "event_types": " ".join(found.event_types),
+        "signature_scheme": found.signature_scheme,
+        "signature_header": found.signature_header or "",
+        "retry_preset": found.retry_preset or "",
+        "max_attempts": str(found.max_attempts),
+        "rate_limit_per_second": "" if rate is None else f"{rate:g}",
+        "max_in_flight": str(found.max_in_flight or ""),
+        "ordered": "1" if found.ordered else "",
+    }
+
+
+def _changed(shown: Mapping[str, str]) -> dict[str, Any]:
+    """Return the submitted fields that differ from ``shown``. Cleared ones reset to defaults."""
+    given = {name: request.form.get(name, "").strip() for name in ("name", "url", *_FIELDS)}
+    fields: dict[str, Any] = {"name": given["name"], "url": given["url"]}
+    for name in _FIELDS:
+        if given[name] != shown.get(name, ""):
+            fields[name] = _value(name, given[name])
+    return fields
+
+
+def _value(name: str, text: str) -> object:
+    if name == "ordered":
+        return bool(text)
+    if not text:
+        return None
+    if name == "event_types":
+        return text.replace(",", " ").split()
+    if name in _NUMBERS and re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", text):
+        return float(text) if "." in text else int(text)
+    return text  # an invalid number is rejected later, with its field name

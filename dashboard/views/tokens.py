@@ -1,4 +1,4 @@
-"""``/settings/tokens``: which programs may use the API, and for what."""
+"""``/settings/tokens``: API tokens."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def index() -> Response:
 @blueprint.post("")
 @requires("admin")
 def create() -> Response:
-    """Make one, and show it this once."""
+    """Create a token and show it once."""
     form = request.form
     try:
         with acting("token.create") as (conn, actor):
@@ -50,7 +50,7 @@ def create() -> Response:
 @blueprint.post("/<token_id>/revoke")
 @requires("admin")
 def revoke(token_id: str) -> BaseResponse:
-    """End one at once."""
+    """Revoke a token immediately."""
     wanted = read_id(token_id, "token")
     with acting("token.revoke", wanted) as (conn, actor):
         people.revoke_token(conn, wanted, actor=actor)
@@ -61,7 +61,7 @@ def _life(days: str) -> timedelta | None:
     if not days:
         return None
     if not (days.isascii() and days.isdecimal() and len(days) <= 4):  # noqa: PLR2004 - 3650 at most
-        raise InvalidInputError("life", "give a whole number of days, or nothing")
+        raise InvalidInputError("life", "enter a whole number of days, or leave it empty")
     return timedelta(days=int(days))
 
 

@@ -1,4 +1,4 @@
-"""``/workers``: who is at work, what each holds, and what fencing refused."""
+"""``/workers``: worker health, leases and fenced writes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ blueprint = Blueprint("workers", __name__)
 @blueprint.get("/workers")
 @requires("viewer")
 def index() -> Response:
-    """Show all workers of the last days."""
+    """List the workers seen in the last few days."""
     return render("workers/index.html", **_read(g.now))
 
 
@@ -27,9 +27,9 @@ def index() -> Response:
 @requires("viewer")
 @shared
 def table() -> Response:
-    """Refresh them."""
-    found = _read(g.now)
-    return render_region("workers/index.html", "table", version=found, **found)
+    """Refresh the tables."""
+    context = _read(g.now)
+    return render_region("workers/index.html", "table", version=context, **context)
 
 
 def _read(now: datetime) -> Mapping[str, Any]:

@@ -1,4 +1,4 @@
-"""Dead letters that died of the same: those of one subscription with one error and one status."""
+"""Dead letters grouped by subscription, error class and HTTP status."""
 
 from __future__ import annotations
 
@@ -10,46 +10,33 @@ from uuid import UUID
 from fencepost.deliveries.filters import Codes, DeliveryFilter
 from fencepost.deliveries.models import ErrorClass
 
-_ERASED = "Their payloads were erased: there is nothing to send."
-_REMOVED = "The subscription was removed: there is nowhere to send them."
-
 
 @dataclass(frozen=True, slots=True)
 class DeadGroup:
-    """Dead letters that share subscription, error class and status.
-
-    Attributes:
-        subscription: its name; None when there never was one with this id.
-        error: an error class; empty where none was noted.
-        status: of the last answer; 0 when none came.
-        count: as exact as ``DeadGroups`` says.
-        first_at: when the first of them entered the DLQ.
-        last_at: when the last did.
-        sample_id: the last to enter.
-        said: what its last failure said.
-        is_removed: the subscription was.
-    """
+    """Dead letters with the same subscription, error class and status."""
 
     subscription_id: UUID
-    subscription: str | None
-    error: str
-    status: int
+    subscription: str | None  # its name, or None if the id is unknown
+    error: str  # an error class, or empty if none was recorded
+    status: int  # of the last response, or 0 if there was none
     count: int
-    first_at: datetime
+    first_at: datetime  # when the first one entered the DLQ
     last_at: datetime
-    sample_id: UUID
-    said: str | None
-    is_removed: bool
+    sample_id: UUID  # the most recent entry
+    said: str | None  # the sample's last error message
+    is_removed: bool  # the subscription was removed
 
     @property
     def obstacle(self) -> str | None:
-        """Say why none of them can be sent again; None when they may."""
+        """The reason the group cannot be replayed, if any."""
         if self.is_removed:
-            return _REMOVED
-        return _ERASED if self.error == ErrorClass.PAYLOAD_ERASED else None
+            return "The subscription was removed: there is nowhere to send them."
+        if self.error == ErrorClass.PAYLOAD_ERASED:
+            return "Their payloads were erased: there is nothing to send."
+        return None
 
     def scope(self, chosen: DeliveryFilter) -> DeliveryFilter | None:
-        """Narrow the filter that the groups are of to this one; None when no filter can say it."""
+        """Narrow ``chosen`` to this group. Return None if no filter can express it."""
         if not self.error:
             return None
         return replace(
@@ -62,15 +49,9 @@ class DeadGroup:
 
 @dataclass(frozen=True, slots=True)
 class DeadGroups:
-    """The groups of what a filter matches, the largest first.
-
-    Attributes:
-        as_of: when they were counted; None: just now.
-        newest: only so many of the latest to enter were looked at; None: all.
-        is_cut: there are smaller ones besides.
-    """
+    """The groups that match a filter, largest first."""
 
     rows: Sequence[DeadGroup]
-    as_of: datetime | None = None
-    newest: int | None = None
-    is_cut: bool = False
+    as_of: datetime | None = None  # set if the counts are from an earlier time
+    newest: int | None = None  # set if only this many recent entries were counted
+    is_cut: bool = False  # smaller groups were left out

@@ -1,4 +1,4 @@
-"""What a delivery was doing between two rows of its trail: one rule, for timelines and figures."""
+"""Splits a delivery's trail into time segments, by rules that the statistics share."""
 
 from __future__ import annotations
 
@@ -16,36 +16,36 @@ from fencepost.deliveries.states import Fact, State
 class SegmentKind(StrEnum):
     """What a delivery was doing."""
 
-    INGEST = "ingest"  # taken in, not sealed yet
+    INGEST = "ingest"  # received, not encrypted yet
     WAITING = "waiting"  # due, but no worker has claimed it
     SLEEPING = "sleeping"  # not due yet
     HELD = "held"  # due, but its subscription is paused
     PREPARING = "preparing"  # leased, no request yet
-    IN_FLIGHT = "in_flight"  # the request is out
-    FENCED = "fenced"  # beside the others: a worker ran on without its lease
-    PARKED = "parked"  # finished, until somebody replays it
+    IN_FLIGHT = "in_flight"  # the request was sent
+    FENCED = "fenced"  # overlaps the others: a worker kept running after losing its lease
+    PARKED = "parked"  # finished, unless it is replayed
 
 
 class WaitedFor(StrEnum):
-    """What a wait waited for, as the claim that ended it recorded."""
+    """The reason for a wait, as recorded by the claim that ended it."""
 
-    WORKER = "worker"  # no worker looked
-    SLOT = "slot"  # as many in flight as may be
+    WORKER = "worker"  # no worker was available
+    SLOT = "slot"  # the concurrency limit
     RATE = "rate"  # the rate limit
     ORDER = "order"  # an older delivery of an ordered subscription
     PAUSED = "paused"  # the subscription was paused
 
 
 class Part(StrEnum):
-    """Which part of the time from one row to the next."""
+    """A part of the time between two trail rows."""
 
     WHOLE = "whole"
-    UNTIL_DUE = "until_due"  # none unless it fell due later
-    SINCE_DUE = "since_due"  # none when it ended before it fell due
+    UNTIL_DUE = "until_due"  # absent if the delivery was already due
+    SINCE_DUE = "since_due"  # absent if the next row came before the due time
 
 
 class Rule(NamedTuple):
-    """After a row of ``state``, for this part of the time until the next, it was ``kind``."""
+    """Assigns ``kind`` to one part of the time that follows a row in ``state``."""
 
     state: State
     part: Part
@@ -63,10 +63,9 @@ RULES: Final = (
     Rule(State.DELIVERED, Part.WHOLE, SegmentKind.PARKED),
     Rule(State.DLQ, Part.WHOLE, SegmentKind.PARKED),
 )
-"""Everything there is, in the order of time. A fact has no rule: it ended the segment before
-it, and the row after it, of the same statement, begins the next.
+"""In time order. ``divide`` applies them to one trail; ``store.rollups`` turns them into SQL.
 
-``timeline`` applies this table to one trail, ``store.rollups`` writes it into its SQL.
+Facts have no rule: a fact ends a segment, and the row written with it starts the next.
 """
 
 
@@ -79,38 +78,25 @@ class Span(NamedTuple):
 
 
 def divide(
-    state: State,
-    *,
-    begin: datetime,
-    end: datetime,
-    due: datetime | None,
-    waited_for: str | None,
+    state: State, *, begin: datetime, end: datetime, due: datetime | None, waited_for: str | None
 ) -> tuple[Span, ...]:
-    """Divide the time that follows a row.
+    """Split the time from a row (``begin``) to the next row or now (``end``) into spans.
 
-    Args:
-        state: of the row.
-        begin: when the row was written.
-        end: when the next one was, or now.
-        due: when a claim may come; None: from ``begin`` on.
-        waited_for: as the next row says; of a wait that lasts, what is known of it now.
-
-    Returns:
-        In order and without a gap; never empty. Only a ``begin`` that is after ``end`` (a clock
-        went backwards) makes one that runs backwards.
+    A ``due`` of None means due immediately. The spans are contiguous, and there is at least one. A
+    span runs backwards only if ``begin`` is after ``end`` because the clock was set back.
     """
-    found = []
+    spans = []
     for rule in RULES:
         if rule.state is not state:
             continue
         if rule.part is Part.UNTIL_DUE:
             if due is not None and due > begin:
-                found.append(Span(rule.kind, begin, min(due, end)))
+                spans.append(Span(rule.kind, begin, min(due, end)))
         elif rule.part is Part.WHOLE or due is None or due <= begin:
-            found.append(Span(_held(rule.kind, waited_for), begin, end))
+            spans.append(Span(_held(rule.kind, waited_for), begin, end))
         elif due <= end:
-            found.append(Span(_held(rule.kind, waited_for), due, end))
-    return tuple(found)
+            spans.append(Span(_held(rule.kind, waited_for), due, end))
+    return tuple(spans)
 
 
 def _held(kind: SegmentKind, waited_for: str | None) -> SegmentKind:
@@ -118,71 +104,51 @@ def _held(kind: SegmentKind, waited_for: str | None) -> SegmentKind:
     return SegmentKind.HELD if is_held else kind
 
 
-# Trail rows to segments of time: one function for page, API and command line.
-
-
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """One stretch of a delivery's time.
+    """A period that a delivery spent on one activity.
 
-    Attributes:
-        kind: what it was doing.
-        start_ms: since the first row of the trail.
-        duration_ms: never negative; an open segment's runs until the timeline's ``now``.
-        worker_id: who held it; for ``ingest`` the node; None while nobody did.
-        fencing_token: of that holder.
-        attempt: the attempt it belongs to or waits for; None for ``ingest`` and ``parked``.
-        outcome: the state of the row that ended it; for ``fenced`` what would have been written;
-            None for an open segment and for a sleep that ended because its time had come.
-        waited_for: of a wait that is over: ``worker``, ``slot``, ``rate``, ``order`` or
-            ``paused``, as the claim recorded it.
-        seq: of the row that began it; for ``fenced`` of the row that says that its lease ran out,
-            None where no row does.
-        is_open: it has not ended yet.
+    ``outcome`` is the state of the row that ended it, or None if it is open or is a sleep that ran
+    to its due time. For a fenced segment, ``outcome`` is the refused write and ``seq`` is the row
+    that records the lease expiry, if there is one.
     """
 
     kind: SegmentKind
-    start_ms: int
-    duration_ms: int
-    worker_id: str | None = None
+    start_ms: int  # since the first trail row
+    duration_ms: int  # never negative; an open segment lasts until now
+    worker_id: str | None = None  # the lease holder, or the node for ``ingest``
     fencing_token: int | None = None
-    attempt: int | None = None
+    attempt: int | None = None  # None for ``ingest`` and ``parked``
     outcome: str | None = None
-    waited_for: str | None = None
-    seq: int | None = None
+    waited_for: str | None = None  # a ``WaitedFor`` value, once the wait is over
+    seq: int | None = None  # of the row that started it
     is_open: bool = False
 
     @property
     def end_ms(self) -> int:
-        """When it ended, or ``now``, since the first row of the trail."""
+        """The end of the segment, measured from the first trail row."""
         return self.start_ms + self.duration_ms
 
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """The story of one delivery, or an excerpt of it.
+    """The history of one delivery, or an excerpt of it.
 
-    Attributes:
-        origin: when the first row of the trail was written; None for an empty trail.
-        rows: the trail, in the order of ``seq``.
-        segments: in order; all but the ``fenced`` ones follow each other without a gap, a fenced
-            one stands right after the segment whose lease ran out.
-        fenced: the late writes that were refused, in the order of their arrival.
-        total_ms: what the segments that are not ``fenced`` add up to.
+    Segments are contiguous, except that a fenced one follows the segment whose lease expired.
     """
 
-    origin: datetime | None
+    origin: datetime | None  # time of the first trail row; None if the trail is empty
     rows: tuple[TrailRow, ...]
     segments: tuple[Segment, ...]
-    fenced: tuple[FencedWrite, ...]
-    total_ms: int
+    fenced: tuple[FencedWrite, ...]  # in order of arrival
+    total_ms: int  # excludes fenced segments
 
     def offset_ms(self, moment: datetime) -> int:
-        """Count the milliseconds from the first row of the trail."""
+        """Return the milliseconds since the first trail row."""
         return 0 if self.origin is None else (moment - self.origin) // timedelta(milliseconds=1)
 
     def ended_by(self, segment: Segment) -> TrailRow | None:
-        """Give the row that ended a segment: None where it is open or its time had come."""
+        """Return the row that ended a segment, if any."""
         if segment.outcome is None or segment.seq is None or segment.kind is SegmentKind.FENCED:
             return None
         return self.rows[segment.seq + 1 - self.rows[0].seq]
@@ -190,17 +156,11 @@ class Timeline:
 
 @dataclass(frozen=True, slots=True)
 class Excerpt:
-    """Where the rows at hand stand in a trail that is too long to be told at once.
+    """The position of one page of rows within a long trail."""
 
-    Attributes:
-        origin: when the first row of the whole trail was written.
-        attempts: how many requests had left before the first row at hand.
-        is_last: the newest row is among them.
-    """
-
-    origin: datetime
-    attempts: int
-    is_last: bool
+    origin: datetime  # time of the first row of the whole trail
+    attempts: int  # made before this page
+    is_last: bool  # the page includes the newest row
 
 
 _FACTS: Final = frozenset(Fact)
@@ -218,30 +178,25 @@ def build(
     is_paused: bool = False,
     excerpt: Excerpt | None = None,
 ) -> Timeline:
-    """Turn a trail into segments.
+    """Build a timeline from trail rows sorted by ``seq``.
 
-    Args:
-        rows: the delivery's trail in the order of ``seq``.
-        delivery: tells when the newest row falls due, should the row itself not say.
-        fenced: the delivery's refused late writes.
-        now: the database's clock, aware; only open segments depend on it.
-        is_paused: whether the subscription is paused now: then an open wait is ``held``.
-        excerpt: which part of the trail ``rows`` are; None: all of it. Only the late writes
-            that belong to leases of that part are told.
+    ``now`` (the database clock) and ``is_paused`` affect only the open segment. ``delivery``
+    supplies the due time if the newest row lacks one. With ``excerpt``, only the refused writes of
+    leases in ``rows`` are included.
     """
     late = tuple(sorted(fenced, key=lambda write: write.noted_at))
     if not rows:
         return Timeline(None, (), (), late, 0)
     whole = Excerpt(rows[0].created_at, attempts=0, is_last=True)
     at = excerpt or whole
-    tape = _Tape(at.origin, now, begins=rows[0].created_at)
+    chain = _SegmentList(at.origin, begins=rows[0].created_at)
     attempts = at.attempts
     for row, ending in zip_longest(rows, rows[1:]):
         attempts += row.state == State.ATTEMPTED
         if row.state in _FACTS:
-            continue  # it ended the segment before it, and the row after it starts the next
+            continue  # a fact ends a segment; the following row starts the next one
         if ending is None and (row.state == State.DELIVERED or not at.is_last):
-            break  # nothing grows after delivery; what a later row ended is told with that row
+            break  # either delivered, or the segment belongs to the next page
         waited_for = _waited_for(ending, is_paused=is_paused)
         *before, last = divide(
             State(row.state),
@@ -251,54 +206,42 @@ def build(
             waited_for=waited_for,
         )
         for span in before:
-            tape.add_until(_begin(row, span.kind, attempts), span.end)
-        was_wait = ending is not None and last.kind in _WAITS
+            chain.add_until(_begin(row, span.kind, attempts), span.end)
         segment = _begin(row, last.kind, attempts)
-        tape.add(segment, ending, waited_for=waited_for if was_wait else None)
+        if ending is None:
+            chain.add_until(segment, now, is_open=True)
+        else:
+            reason = waited_for if last.kind in _WAITS else None
+            chain.add_until(segment, ending.created_at, outcome=ending.state, waited_for=reason)
     if excerpt is not None:
         leases = {(row.worker_id, row.fencing_token) for row in rows}
         late = tuple(each for each in late if (each.worker_id, each.fencing_token) in leases)
-    return Timeline(at.origin, tuple(rows), _with_fenced(tape, late), late, tape.told_ms)
+    return Timeline(at.origin, tuple(rows), _with_fenced(chain, late), late, chain.total_ms)
 
 
-class _Tape:
-    """Segments end to end: each starts where the last one ended, and none runs backwards."""
+class _SegmentList:
+    """Contiguous segments: each starts where the previous one ended, and none runs backwards."""
 
-    def __init__(self, origin: datetime, now: datetime, *, begins: datetime) -> None:
+    def __init__(self, origin: datetime, *, begins: datetime) -> None:
         self._origin = origin
-        self._now = now
         self._begins_ms = self.end_ms = self.milliseconds(begins)
         self.segments: list[Segment] = []
 
     @property
-    def told_ms(self) -> int:
-        """What its segments add up to."""
+    def total_ms(self) -> int:
+        """The combined duration of the segments."""
         return self.end_ms - self._begins_ms
 
     def milliseconds(self, moment: datetime) -> int:
-        """Count from the first row, rounded down, so that neighbours meet exactly."""
+        """Return the offset from the first row, rounded down so that segments meet exactly."""
         return (moment - self._origin) // timedelta(milliseconds=1)
 
-    def add(self, segment: Segment, ending: TrailRow | None, *, waited_for: str | None) -> None:
-        """Append what ended with ``ending``, or is still open."""
-        if ending is None:
-            self.add_until(segment, self._now, is_open=True)
-        else:
-            told = {"outcome": ending.state, "waited_for": waited_for}
-            self.add_until(segment, ending.created_at, **told)
-
-    def add_until(self, segment: Segment, moment: datetime, **told: Any) -> None:  # noqa: ANN401
-        """Append what ended at ``moment``; when that is past already, it took no time.
-
-        Args:
-            segment: of which place and length are not known yet.
-            moment: its end.
-            told: what else its end tells of it.
-        """
+    def add_until(self, segment: Segment, moment: datetime, **fields: Any) -> None:  # noqa: ANN401
+        """Append a segment that ends at ``moment``, with zero length if that has passed."""
         start = self.end_ms
         self.end_ms = max(start, self.milliseconds(moment))
         length = self.end_ms - start
-        self.segments.append(replace(segment, start_ms=start, duration_ms=length, **told))
+        self.segments.append(replace(segment, start_ms=start, duration_ms=length, **fields))
 
 
 def _begin(row: TrailRow, kind: SegmentKind, attempts: int) -> Segment:
@@ -328,15 +271,15 @@ def _due_at(row: TrailRow, delivery: Delivery) -> datetime | None:
 def _waited_for(ending: TrailRow | None, *, is_paused: bool) -> str | None:
     if ending is None:
         return WaitedFor.PAUSED if is_paused else None
-    found = (ending.detail or {}).get("waited_for")
-    return found if isinstance(found, str) else None
+    reason = (ending.detail or {}).get("waited_for")
+    return reason if isinstance(reason, str) else None
 
 
-def _with_fenced(tape: _Tape, late: Sequence[FencedWrite]) -> tuple[Segment, ...]:
-    """Put each refused write right after the segment during which its lease ran out."""
-    segments = list(tape.segments)
+def _with_fenced(chain: _SegmentList, late: Sequence[FencedWrite]) -> tuple[Segment, ...]:
+    """Insert each refused write after the segment during which its lease expired."""
+    segments = list(chain.segments)
     for write in reversed(late):
-        start, attempt, place = tape.milliseconds(write.noted_at), None, len(segments)
+        start, attempt, place = chain.milliseconds(write.noted_at), None, len(segments)
         seq = None
         for index, held in enumerate(segments):
             if (held.worker_id, held.fencing_token) == (write.worker_id, write.fencing_token):
@@ -346,7 +289,7 @@ def _with_fenced(tape: _Tape, late: Sequence[FencedWrite]) -> tuple[Segment, ...
         fenced = Segment(
             SegmentKind.FENCED,
             start_ms=start,
-            duration_ms=max(0, tape.milliseconds(write.noted_at) - start),
+            duration_ms=max(0, chain.milliseconds(write.noted_at) - start),
             worker_id=write.worker_id,
             fencing_token=write.fencing_token,
             attempt=attempt,

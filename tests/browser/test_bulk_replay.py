@@ -150,7 +150,7 @@ def test_a_count_that_has_expired_is_made_again_in_the_dialog(site: Site, page: 
     page.allow("409")  # type: ignore[attr-defined]
     dialog.get_by_label("Reason").fill("mended")
     dialog.get_by_test_id("replay-start").click()
-    expect(dialog.get_by_role("heading")).to_have_text("This count has expired")
+    expect(dialog.get_by_role("heading")).to_have_text("This draft has expired")
     expect(dialog.get_by_test_id("replay-recount")).to_be_focused()
     expect(page.locator("#alerts")).to_be_empty()
     assert started(stage, replay) == (0, 0)

@@ -91,7 +91,7 @@ def test_typing_is_only_typing(page: Page, dead: UUID) -> None:
 @pytest.mark.usefixtures("dead")
 def test_keys_work_after_a_click_into_a_box(page: Page) -> None:
     page.goto("/deliveries")
-    page.locator("label.toggle", has_text="dead").click()
+    page.locator("label.toggle", has_text="in DLQ").click()
     page.wait_for_url("**state=dlq**")
     page.keyboard.press("j")
     expect(page.locator("#rows [data-main]").first).to_be_focused()

@@ -38,7 +38,7 @@ def test_a_timeline_grows_without_a_reload(site: Site, page: Page) -> None:
     expect(page.locator("[data-seg=in_flight] .open-bar")).to_be_visible()
     stage.settle(lease, 503)
     expect(rows).to_have_count(6)
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("retried")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("retry scheduled")
     stage.send(delivery, 200, "worker-b")
     expect(rows).to_have_count(9)
     expect(page.get_by_test_id("delivery-state")).to_contain_text("delivered")
@@ -138,7 +138,7 @@ def test_a_list_stays_where_it_is_and_says_what_is_new(site: Site, page: Page) -
     where = page.evaluate("scrollY")
     page.get_by_text("More filters").evaluate("e => e.parentElement.open = true")
     stage.send(first, 503)
-    expect(page.get_by_test_id(f"row-{first}")).to_contain_text("retried")
+    expect(page.get_by_test_id(f"row-{first}")).to_contain_text("retry scheduled")
     stage.deliveries(sub.id, 2)
     expect(page.locator("#new-rows")).to_contain_text("2 new, show")
     assert page.locator("#rows tr").count() == 30
@@ -168,7 +168,7 @@ def test_a_pause_stops_every_request(site: Site, page: Page) -> None:
     assert not [url for url in asked if "/live?" in url or "/_f/" in url]
     page.keyboard.press("p")
     live(page)
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("retried")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("retry scheduled")
 
 
 @pytest.mark.check(5)
@@ -202,7 +202,7 @@ def test_a_region_that_cannot_be_refreshed_says_how_old_it_is(
     expect(banner).to_contain_text(
         re.compile(r"Could not refresh \(503\). Showing data as of \d\d:")
     )
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("encrypted")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("pending")
     page.unroute("**/_f/deliveries/**")
     expect(page.get_by_test_id("delivery-state")).to_contain_text("delivered")
     expect(banner).to_be_empty()

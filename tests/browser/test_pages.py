@@ -93,7 +93,7 @@ def test_a_state_stands_on_the_line_of_the_text_beside_it(site: Site, page: Page
     site.stage.dead(site.stage.subscription().id, 1)
     page.goto("/deliveries?state=dlq")
     bottoms = page.locator("#rows tr").first.evaluate(
-        """(row) => ['.state', '[data-label="Last answer"]'].map((selector) => {
+        """(row) => ['.state', '[data-label="Response"]'].map((selector) => {
           const range = document.createRange();
           range.selectNodeContents(row.querySelector(selector));
           return range.getBoundingClientRect().bottom;

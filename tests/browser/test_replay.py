@@ -90,7 +90,7 @@ def test_one_is_replayed_with_the_keyboard_alone(site: Site, page: Page) -> None
     expect(dialog.get_by_label("Reason")).to_be_focused()
     page.keyboard.type("g q j k")  # typing triggers nothing
     page.keyboard.press("Enter")
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("retried")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("retry scheduled")
     expect(page.locator("#lines")).to_contain_text("g q j k")
     assert count(site, "webhook_deliveries WHERE current_state = 'RETRIED'"
                  " AND subscription_id = %s", sub.id) == 1  # fmt: skip

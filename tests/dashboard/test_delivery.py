@@ -97,9 +97,11 @@ def test_an_attempt_shows_its_request_without_secrets(
 
 
 def test_a_viewer_sees_no_answer_and_no_payload(viewer: FlaskClient, delivery: UUID) -> None:
-    assert "shown to operators" in viewer.get(f"/deliveries/{delivery}/attempts/1").text
+    assert (
+        "Only operators can view responses" in viewer.get(f"/deliveries/{delivery}/attempts/1").text
+    )
     page = viewer.get(f"/deliveries/{delivery}?tab=payload").text
-    assert "Operators can look at it" in page
+    assert "Operators can view the payload" in page
     assert "Reveal" not in page
 
 
@@ -108,7 +110,7 @@ def test_a_payload_that_cannot_be_opened_says_so(
 ) -> None:
     answer = post(operator, f"/deliveries/{delivery}/payload/reveal")
     assert answer.status_code == 409
-    assert "cannot be opened" in answer.text
+    assert "cannot be decrypted" in answer.text
     outcome = "SELECT outcome FROM webhook_operator_actions WHERE action = 'payload.reveal'"
     assert stage.value(outcome) == "refused"
 
@@ -151,4 +153,4 @@ def test_a_large_body_comes_from_a_file() -> None:
         headers=[], body="x" * 9_000, file_name="event-1.json",
     )  # fmt: skip
     assert "BODY='event-1.json'" in command
-    assert "# complete what is masked" in command
+    assert "# fill in the masked parts" in command

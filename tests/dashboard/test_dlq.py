@@ -99,7 +99,7 @@ def test_many_say_as_of_when_they_were_counted(
 def test_an_empty_queue_tells_its_past(viewer: FlaskClient, stage: Stage) -> None:
     page = viewer.get("/dlq").text
     assert "Nothing in the DLQ." in page
-    assert "when its budget of attempts is spent" in page
+    assert "when they run out of attempts" in page
     stage.conn.execute(
         "INSERT INTO webhook_rollups SELECT '00000000-0000-0000-0000-000000000000', 1,"
         " date_trunc('minute', fencepost_now()), 0, 0, 0, 0, 0, 0, 0, 0, 1, 7, 0, 0, '{}', '{}'"
@@ -115,7 +115,7 @@ def test_an_empty_choice_lists_the_filters(viewer: FlaskClient, stage: Stage) ->
     for group in ("signature", "none"):
         page = viewer.get(f"/dlq?group={group}&code=418&type=a.*").text
         assert "No dead letters match." in page
-        assert "limited to event type a.*, answer 418." in page
+        assert "Filtered by event type a.*, response 418." in page
         assert "Clear the filters" in page
 
 
@@ -178,7 +178,7 @@ def test_picked_rows_are_drafted_and_only_those(
         assert answer.status_code == 303
         page = operator.get(answer.location).text
         assert f'data-testid="{thing}-eligible">3<' in page
-        assert "3 picked dead letters" in page
+        assert "3 selected dead letters" in page
         everything = operator.get(post(operator, path, **fields, pick=picked, all="1").location)
         assert f'data-testid="{thing}-eligible">5<' in everything.text
 

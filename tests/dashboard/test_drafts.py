@@ -93,7 +93,7 @@ def test_an_old_draft_is_counted_again_and_not_started(
     url = draft(operator, f"{thing}s")
     expire_drafts(stage)
     for answer in (operator.get(url), post(operator, f"{url}/start", reason="r", confirm="1")):
-        assert "<h1>This count has expired</h1>" in answer.text
+        assert "<h1>This draft has expired</h1>" in answer.text
         assert f"{thing}-start" not in answer.text
     assert answer.status_code == 409
     fields = re.findall(r'type="hidden" name="([a-z]+)" value="([^"]+)"', answer.text)
@@ -113,7 +113,7 @@ def test_who_may_not_start_a_draft_is_shown_its_numbers_and_no_form(
     for _ in range(2):
         page = viewer.get(url).text
         assert f'<strong data-testid="{thing}-eligible">2</strong>' in page
-        assert "An operator can start it" in page
+        assert "An operator can start this draft" in page
         assert f"{url}/start" not in page
         assert f"{thing}-recount" not in page
         expire_drafts(stage)
@@ -141,7 +141,7 @@ def test_an_empty_scope_has_nothing_to_start(
         ),
         (
             "discard", "UPDATE webhook_deliveries SET discarded_at = fencepost_now()",
-            "on their way, delivered, or discarded already",
+            "in progress, delivered or already discarded",
         ),
     ],
 )  # fmt: skip
@@ -181,7 +181,7 @@ def test_a_draft_says_who_gets_how_many_in_which_order_and_how_long_it_takes(
     assert "<li>big: 40</li><li>small: 2</li>" in page
     assert '<span data-testid="replay-reasons">1 discarded</span>' in page
     for rate, told in (
-        ("", "at once, sent as fast as receivers answer"), ("20", "about 2 s"),
+        ("", "requeued immediately, sent as fast as receivers respond"), ("20", "about 2 s"),
         ("0.5", "about 1 m"), ("fast", ""), ("-1", ""),
     ):  # fmt: skip
         assert f">{told}</span>" in operator.get(f"/_f{url}/estimate?rate={rate}").text

@@ -99,5 +99,5 @@ def test_a_payload_is_told_to_operators_and_put_on_record(
 def test_a_payload_that_cannot_be_opened_is_a_conflict_on_record(ask: Ask, stage: Stage) -> None:
     answer = ask("/payload/reveal", method="POST")
     assert answer.status_code == 409
-    assert "cannot be opened" in answer.text
+    assert "cannot be decrypted" in answer.text
     assert stage.value("SELECT outcome FROM webhook_operator_actions ORDER BY id DESC") == "refused"

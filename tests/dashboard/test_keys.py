@@ -48,7 +48,7 @@ def test_the_overview_says_what_waits_for_a_key_and_since_when(
     (waiting,) = read_keyless(stage.conn)
     assert (waiting.why, waiting.count, waiting.since) == (WHY, 2, noted.since)
     page = viewer.get("/overview").text
-    assert "2 deliveries wait for a key" in page
+    assert "2 deliveries are waiting for a key" in page
     assert WHY in page
     told = unescape(viewer.get(f"/deliveries/{first}").text)
     assert "It has waited since " in told
@@ -71,11 +71,13 @@ def test_workers_without_keys_are_no_help(viewer: FlaskClient, stage: Stage) -> 
         " WHERE worker_id = 'ill'",
         (trouble,),
     )
-    assert "1 of 2 workers cannot do" in viewer.get("/overview").text
+    assert "1 of 2 workers cannot deliver" in viewer.get("/overview").text
     assert trouble in viewer.get("/workers").text
     assert trouble not in viewer.get(f"/deliveries/{delivery}").text
     stage.conn.execute("UPDATE webhook_workers SET state = 'stopped' WHERE worker_id = 'well'")
-    assert f"No worker claims anything now: {trouble}" in viewer.get(f"/deliveries/{delivery}").text
+    assert (
+        f"No worker can claim deliveries: {trouble}" in viewer.get(f"/deliveries/{delivery}").text
+    )
 
 
 def test_the_ids_of_keys_are_shown_and_never_the_keys(

@@ -43,8 +43,8 @@ def test_a_row_that_matches_no_longer_stays_and_says_so(viewer: FlaskClient, sta
     rows = viewer.get(region(page, "rows"), headers=HX).text
     assert shown(rows) == [other, one]
     assert re.findall(r'row-([^"]+)" class="gone"', rows) == [str(one)]
-    assert "retried" in rows
-    assert "sleeping" in rows
+    assert "retry scheduled" in rows
+    assert ">due<" not in rows
 
 
 def test_a_row_has_its_key_and_what_it_is_doing(viewer: FlaskClient, stage: Stage) -> None:
@@ -79,11 +79,11 @@ def test_what_is_new_is_counted_above_the_first_page_alone(
 def test_an_empty_list_says_why_and_what_to_do(viewer: FlaskClient) -> None:
     assert "Nothing has been published" in viewer.get("/deliveries").text
     page = viewer.get("/deliveries?from=-1h&type=nothing.at_all").text
-    assert "limited to event type nothing.at_all, since last hour." in page
+    assert "Filtered by event type nothing.at_all, since last hour." in page
     assert "Nothing has been published" not in page
     assert link(page, "Clear the filters") == "/deliveries"
-    assert link(page, "look through 30 days") == "/deliveries?type=nothing.at_all&from=-30d"
-    assert "look through" not in viewer.get("/deliveries?type=nothing.at_all").text
+    assert link(page, "search the last 30 days") == "/deliveries?type=nothing.at_all&from=-30d"
+    assert "search the last" not in viewer.get("/deliveries?type=nothing.at_all").text
 
 
 def test_a_list_that_is_asked_for_nothing_shows_the_last_day(
@@ -97,7 +97,7 @@ def test_a_list_that_is_asked_for_nothing_shows_the_last_day(
     assert "Nothing was received in the last 24 hours." in empty
     assert '<option value="-1d" selected>' in empty
     assert 'aria-label="Active filters"' not in empty
-    always = link(empty, "Look at any time")
+    always = link(empty, "Show all time")
     assert shown(viewer.get(always).text) == [old]
     (new,) = stage.deliveries(sub.id)
     assert shown(viewer.get("/deliveries").text) == [new]
@@ -142,11 +142,11 @@ def test_a_list_that_is_looked_through_says_how_far_and_goes_on(
     monkeypatch.setattr(deliveries, "LOOKED_AT", 6)
     first = viewer.get("/deliveries?type=rare.*").text
     assert first.count("None found yet.") == 2
-    assert "Looked back to" in first
+    assert "Searched back to" in first
     assert shown(first) == []
-    second = viewer.get(link(first, "Look further back")).text
+    second = viewer.get(link(first, "Search further back")).text
     assert shown(second) == sorted(old, reverse=True)
-    assert "Looked back to" not in second
+    assert "Searched back to" not in second
     common = viewer.get("/deliveries?max_attempts=9").text
     assert len(shown(common)) == 6
     assert "At least 6 match." in common
@@ -161,10 +161,10 @@ def test_dead_letters_that_are_looked_through_lead_to_their_list(
     monkeypatch.setattr(deliveries, "APART_LOOKED_AT", 6)
     groups = viewer.get("/dlq?type=nothing").text
     assert "None found yet." in groups
-    assert "Looked through the latest 6." in groups
+    assert "Searched the latest 6." in groups
     first = viewer.get(link(groups, "List them one by one")).text
     assert "None found yet." in first
-    assert "No dead letters match." in viewer.get(link(first, "Look further back")).text
+    assert "No dead letters match." in viewer.get(link(first, "Search further back")).text
 
 
 def test_a_link_to_a_list_has_moments(viewer: FlaskClient, stage: Stage) -> None:
@@ -197,7 +197,7 @@ def test_what_is_selected_is_replayed_and_nothing_else(
     draft = operator.get(answer.location).text
     assert 'replay-eligible">2<' in draft
     assert "Send 1 again although it was delivered" in draft
-    assert "2 picked deliveries<" in draft
+    assert "2 selected deliveries<" in draft
     every = operator.get(post(operator, "/replays", **chosen, all="1").location).text
     assert 'replay-eligible">3<' in every
     assert re.search(r">deliveries: from 20\S+Z<", every)

@@ -16,4 +16,4 @@ def test_everything_in_a_trail_has_a_look(name: str) -> None:
 
 def test_every_segment_and_state_has_words() -> None:
     assert set(presentation.SEGMENTS) == set(SegmentKind)
-    assert set(presentation.STATE_MEANING) == set(State)
+    assert set(presentation.STATUSES) == set(State)

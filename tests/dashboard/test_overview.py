@@ -155,7 +155,7 @@ def test_a_chart_draws_what_its_table_says_and_both_what_was_counted(
     *steps, together = rows_of(page, "outcomes-table")
     minute = (now - 5 * MINUTE).strftime("%Y-%m-%d %H:%MZ")
     assert [minute, "35", "3", "2"] in steps
-    assert together == ["Together", "38", "3", "2"]
+    assert together == ["Total", "38", "3", "2"]
     drawn = re.findall(r'class="k-(\w+)"[^>]*data-n="(\d+)"', page)
     tabled = [(key, cell) for row in steps
               for key, cell in zip(("delivered", "failed", "dead"), row[1:], strict=True)
@@ -222,7 +222,7 @@ def test_a_newcomer_is_led_to_the_first_delivery(
 ) -> None:
     admin, viewer = as_role("admin"), as_role("viewer")
     page = admin.get("/overview").text
-    assert "No worker has ever reported" in page
+    assert "No worker has been started yet" in page
     assert 'href="/subscriptions/new"' in page
     assert "curl http://localhost/api/v1/events/invoice.paid" in page
     assert "Send a test event" not in page
@@ -244,12 +244,12 @@ def test_it_says_when_no_worker_reports(viewer: FlaskClient, stage: Stage) -> No
         )
     page = viewer.get("/overview").text
     alarm = page.split('role="alert">')[-1].split("</p>")[0]
-    assert "No worker has reported since" in alarm
+    assert "The last worker heartbeat was" in alarm
     assert "Not delivering." in page
     assert "0 <small>of 2 alive</small>" in page
     stage.beat("w-1")
     page = viewer.get("/overview").text
-    assert "No worker has reported" not in page
+    assert "The last worker heartbeat" not in page
     assert 'silent: <span class="mono">w-2' in page
 
 

@@ -55,7 +55,7 @@ def test_another_password_needs_the_old_one_and_ends_other_sessions(
     for current in ("", "wrong"):
         answer = post(viewer, "/settings/password", current=current, password=NEW)
         assert answer.status_code == 422
-        assert "This is not your password." in answer.text
+        assert "The current password is wrong." in answer.text
     assert elsewhere.get("/overview").status_code == 200
     answer = post(viewer, "/settings/password", current=PASSWORD, password=NEW)
     assert answer.status_code == 303
@@ -75,7 +75,7 @@ def test_people_see_and_end_their_sessions(
     for client in others:
         post(client, "/login", name="viewer person", password=PASSWORD)
     page = here.get("/settings").text
-    assert page.count(">this one<") == 1
+    assert page.count(">current<") == 1
     assert page.count("127.0.0.1") >= 3
     ids = re.findall(r'name="session_id" value="([^"]+)"', page)
     assert len(ids) == 3

@@ -60,7 +60,7 @@ def test_the_whole_key_comes_before_those_that_go_on(
         key(stage, text, event)
     assert found(viewer, "inv-1") == f"/events/{event}"
     page = viewer.get("/search?q=inv").text
-    assert "3 things begin with" in page
+    assert "3 results for" in page
     assert page.index("inv-1<") < page.index("inv-10<") < page.index("inv-11~<")
 
 
@@ -75,7 +75,7 @@ def test_the_beginning_of_event_types_leads_to_their_deliveries(viewer: FlaskCli
     page = viewer.get("/search?q=order.").text
     assert '<a href="/deliveries?type=order.*">Deliveries of order.*</a>' in page
     for text in ("", "an order", "<b>"):
-        assert "An event type?" not in viewer.get("/search", query_string={"q": text}).text
+        assert "Is it an event type?" not in viewer.get("/search", query_string={"q": text}).text
 
 
 @pytest.mark.parametrize("text", ["", "ord_88213x", "\0", "%", "<img src=x>", "ключ", "'"])

@@ -22,7 +22,7 @@ from support.trails import Trail, failed_once, fenced_out, late, taken_in
 
 
 def told(timeline: Timeline) -> list[tuple[str, str, int]]:
-    return [(stage.title, stage.said, len(stage.segments)) for stage in stages(timeline)]
+    return [(stage.title, stage.outcome, len(stage.segments)) for stage in stages(timeline)]
 
 
 def bars(drawn: Waterfall) -> list[Bar]:
@@ -38,12 +38,12 @@ def dead() -> Trail:
 def test_a_success_at_the_first_try() -> None:
     trail = taken_in().add(20, "LEASED", "a", 1).add(30, "ATTEMPTED", "a", 1)
     trail.add(90, "DELIVERED", "a", 1, status=204)
-    assert told(trail.build(999)) == [("Taken in", "", 1), ("Attempt 1", "delivered 204", 3)]
+    assert told(trail.build(999)) == [("Received", "", 1), ("Attempt 1", "delivered 204", 3)]
 
 
 def test_a_retry_sleeps_between_its_attempts() -> None:
     assert told(dead().build(99_999)) == [
-        ("Taken in", "", 1), ("Attempt 1", "failed: 503", 3), ("Sleeping", "", 1),
+        ("Received", "", 1), ("Attempt 1", "failed: 503", 3), ("Sleeping", "", 1),
         ("Attempt 2", "failed: 503", 3), ("Parked", "", 1),
     ]  # fmt: skip
     asleep = stages(failed_once().build(500))[2]
@@ -53,12 +53,12 @@ def test_a_retry_sleeps_between_its_attempts() -> None:
 def test_a_fenced_out_worker_has_a_lane_with_its_old_token() -> None:
     timeline = fenced_out().build(99_999, late(33_200, "a1", 41))
     lane = stages(timeline)[2]
-    assert (lane.is_lane, lane.said) == (True, "DELIVERED refused")
+    assert (lane.is_lane, lane.outcome) == (True, "DELIVERED refused")
     assert (lane.worker_id, lane.fencing_token) == ("a1", 41)
     noticed = stages(fenced_out().build(99_999, late(33_200, "a1", 41, "heartbeat")))[2]
-    assert noticed.said == "noticed that its lease was gone"
+    assert noticed.outcome == "detected the lost lease"
     silent = stages(fenced_out().build(99_999))[2]
-    assert (silent.is_lane, silent.said, silent.act_ms) == (True, "no further sign of it", 30_380)
+    assert (silent.is_lane, silent.outcome, silent.act_ms) == (True, "never reported back", 30_380)
 
 
 def test_a_release_and_a_claim_that_died_sent_nothing() -> None:
@@ -66,8 +66,8 @@ def test_a_release_and_a_claim_that_died_sent_nothing() -> None:
     trail.add(25, "RETRIED", "a", 1, delay_ms=0).add(30, "LEASED", "b", 2)
     trail.add(60, "LEASE_EXPIRED", "b", 2).add(60, "RETRIED", "c", 2, delay_ms=0)
     found = [stage for stage in stages(trail.build(70)) if stage.worker_id and not stage.is_lane]
-    assert [(one.title, one.said, one.was_sent) for one in found] == [
-        ("Before attempt 1", "given back: draining", False),
+    assert [(one.title, one.outcome, one.was_sent) for one in found] == [
+        ("Before attempt 1", "released: draining", False),
         ("Before attempt 1", "lease lost", False),
     ]
 
@@ -77,7 +77,7 @@ def test_what_people_did_stands_where_they_did_it() -> None:
     trail.add(50_000, "RETRIED", "user al", delay_ms=0)
     act = next(stage for stage in stages(trail.build(50_100)) if stage.act_ms is not None)
     assert (act.title, act.act_ms) == ("Replayed", 50_000)
-    assert act.note == "Sent again by user al: mended"
+    assert act.note == "Replayed by user al: mended"
     waiting = taken_in().add(500, "DISCARDED", "al", operator="al").add(500, "DLQ", "al")
     assert [one[0] for one in told(waiting.build(600))][1:3] == ["Before attempt 1", "Discarded"]
 
@@ -86,7 +86,7 @@ def test_a_pause_is_held_and_an_ordered_wait_says_so() -> None:
     held = draw(taken_in().build(5_000, is_paused=True))
     assert bars(held)[-1].label == "held, subscription paused"
     trail = taken_in().add(900, "LEASED", "a", 1, waited_for="order")
-    assert bars(draw(trail.build(950)))[1].label == "waiting for its turn"
+    assert bars(draw(trail.build(950)))[1].label == "waiting for an earlier delivery"
 
 
 def test_every_segment_is_drawn_once_in_its_place() -> None:
@@ -155,7 +155,7 @@ def test_the_middle_of_a_very_long_story_is_one_line() -> None:
     (gap,) = [row for row in draw(timeline).rows if not isinstance(row, Group)]
     assert isinstance(gap.folded, Folded)
     assert len(draw(timeline).rows) == 29
-    assert gap.folded.said == f"{gap.folded.count} times given back: paused"
+    assert gap.folded.summary == f"{gap.folded.count} times released: paused"
     assert len(draw(timeline, is_whole=True).rows) == len(stages(timeline))
 
 

@@ -51,14 +51,14 @@ def test_every_segment_stands_where_its_time_is(*, is_compressed: bool) -> None:
                 assert mark.width == pytest.approx(100 * mark.duration_ms / 60_000, abs=0.01)
         for before, after in pairwise(m for m in marks if m.kind != "fenced"):
             assert after.x == pytest.approx(before.x + before.width, abs=0.01)
-    assert "request in flight 100 ms, then sleeping 15.00 s" in strips.of[ONE].says
+    assert "request in flight 100 ms, then sleeping 15 s" in strips.of[ONE].says
     assert strips.is_open
 
 
 def test_the_axis_is_cut_while_everybody_is_parked() -> None:
     strips = draw({ONE: dead_then_replayed().build(2_000_000), OTHER: well().build(2_000_000)})
     (cut,) = strips.cuts
-    assert cut.took == "16 m 40.0 s"
+    assert cut.took == "16 m 40 s"
     assert not strips.is_open
     flights = [mark for mark in strips.of[ONE].marks if mark.kind == "in_flight"]
     assert [mark.duration_ms for mark in flights] == [100, 100]
@@ -70,7 +70,7 @@ def test_what_is_spent_waiting_is_cut_when_it_hides_the_rest() -> None:
     assert draw(told).can_compress
     assert not draw(told).cuts
     (cut,) = draw(told, is_compressed=True).cuts
-    assert cut.took.startswith("49 m")
+    assert cut.took == "50 m"
     assert not draw({OTHER: well().build(1_000)}).can_compress
 
 
@@ -119,7 +119,7 @@ def test_a_wide_event_shows_the_first_and_leads_to_the_rest(
     monkeypatch.setattr("fencepost.dashboard.views.events.MOST_SHOWN", 2)
     page = viewer.get(f"/events/{event}?scale=compressed").text
     assert page.count('<tbody id="delivery-') == 2
-    assert "2 of them are shown." in page
+    assert "Showing the first 2." in page
     assert f"/deliveries?q={event}" in page
     assert viewer.get(f"/events/{event}?scale=silly").status_code == 422
 

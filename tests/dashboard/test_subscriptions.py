@@ -91,7 +91,7 @@ def test_a_row_says_what_the_figures_say(viewer: FlaskClient, three: Any, stage:
 
 def test_only_those_of_a_state_are_shown(viewer: FlaskClient, three: Any, stage: Stage) -> None:
     assert names(viewer.get("/subscriptions?state=failing").text) == ["torn"]
-    assert "None is paused." in viewer.get("/subscriptions?state=paused").text
+    assert "No paused subscriptions." in viewer.get("/subscriptions?state=paused").text
     stage.conn.execute(
         "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x',"
         " paused_at = fencepost_now() WHERE id = %s",

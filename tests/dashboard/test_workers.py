@@ -12,7 +12,7 @@ from support.stage import Stage
 
 def test_a_newcomer_is_told_how_to_start_one(viewer: FlaskClient) -> None:
     page = viewer.get("/workers").text
-    assert "No worker reports itself" in page
+    assert "No worker is running" in page
     assert "fencepost worker" in page
 
 
@@ -61,7 +61,7 @@ def test_it_says_how_much_a_worker_gets_done(viewer: FlaskClient, stage: Stage) 
 
     def shown(worker: str) -> list[str]:
         row = page.split(f'<tr id="row-{worker}"')[1].split("</tr>")[0]
-        cells = [row.split(f'data-label="{name}"')[1] for name in ("Attempts a minute", "p95")]
+        cells = [row.split(f'data-label="{name}"')[1] for name in ("Attempts/min", "p95")]
         return [re.sub("<[^>]*>", "", cell.split("</td>")[0].partition(">")[2]) for cell in cells]
 
     assert shown("busy") == ["1,482", "212 ms"]

@@ -37,8 +37,8 @@ def dead(reason: str, **more: Any) -> dict[str, Any]:
 
 def test_a_success_says_when_and_that_it_is_over() -> None:
     told = explained(fenced_out(), 99_999, of={"last_status": 200})
-    assert told.state == "orders answered 200 on attempt 2, 31.42 s after it was taken in."
-    assert told.next == "Nothing more, unless somebody replays it."
+    assert told.state == "orders answered 200 on attempt 2, 31.42 s after it was received."
+    assert told.next == "Nothing more, unless it is replayed."
 
 
 def test_the_first_try_that_works_has_no_causes() -> None:
@@ -68,14 +68,14 @@ def test_a_backoff_without_a_worker_warns() -> None:
     ("more", "says"),
     [
         ({}, "The next worker with a free slot claims it."),
-        ({"workers": 0, "last_beat": None}, "No worker has ever reported itself."),
-        ({"behind": UUID(int=5)}, f"It waits for its turn behind {UUID(int=5)}."),
+        ({"workers": 0, "last_beat": None}, "No worker has been started yet."),
+        ({"behind": UUID(int=5)}, f"It is queued behind {UUID(int=5)}."),
         ({"rate_limit_per_second": 2.5, "max_in_flight": 3}, "2.5 per second, 3 in flight."),
     ],
 )
 def test_a_due_delivery_says_what_it_waits_for(more: dict[str, Any], says: str) -> None:
     told = explained(taken_in(), 4_000, of={"next_attempt_at": at(12)}, **more)
-    assert told.state == "It is encrypted and waits for its first attempt."
+    assert told.state == "It is encrypted and waiting for its first attempt."
     assert told.next.startswith("Attempt 1 is due. ")
     assert told.next.endswith(says)
 
@@ -84,7 +84,7 @@ def test_a_held_one_says_why_and_until_when() -> None:
     more = {"state": "paused", "paused_reason": "theirs is down"}
     told = explained(failed_once(), 60_000, of={"next_attempt_at": at(15_130)}, **more)
     assert told.state.endswith("It is held: its subscription is paused (theirs is down).")
-    assert told.next == "Attempt 2 is made when somebody resumes it."
+    assert told.next == "Attempt 2 is made when it is resumed."
     about = circumstances(0, **more)
     assert is_held(delivery(failed_once().rows), about)
     assert not is_held(delivery(fenced_out().rows), about)
@@ -107,21 +107,21 @@ def test_one_in_a_workers_hands_says_whose_and_for_how_long() -> None:
     trail = taken_in().add(20, "LEASED", "a", 1)
     of = {"worker_id": "a", "lease_expires_at": at(30_020)}
     told = explained(trail, 20, of=of)
-    assert told.state == "a has claimed it and prepares attempt 1."
-    assert told.next.startswith("Its lease holds until 2026-11-30 16:53:50.021Z;")
+    assert told.state == "a has claimed it and is preparing attempt 1."
+    assert told.next.startswith("Its lease expires at 2026-11-30 16:53:50.021Z.")
     trail.add(30, "ATTEMPTED", "a", 1)
     told = explained(trail, 31_020, of=of)
-    assert told.state == "a waits for the answer to attempt 1."
-    assert told.next.startswith("Its lease ran out at 2026-11-30 16:53:50.021Z")
+    assert told.state == "a is waiting for the response to attempt 1."
+    assert told.next.startswith("Its lease expired at 2026-11-30 16:53:50.021Z")
     assert "No worker" in explained(trail, 31_020, of=of, workers=0).next
 
 
 @pytest.mark.parametrize(
     ("reason", "says"),
     [
-        ("budget_spent", "its budget of attempts is spent (the last outcome: 503)."),
-        ("not_retryable", "refused it in a way that no retry mends (the last outcome: 503)."),
-        ("crash_loop", "Every worker that took it died"),
+        ("budget_spent", "no attempts remain (last outcome: 503)."),
+        ("not_retryable", "Not retried: the endpoint returned 503."),
+        ("crash_loop", "Every worker that claimed it crashed"),
         ("something_new", "It was dead-lettered: something_new"),
     ],
 )
@@ -129,16 +129,16 @@ def test_a_dead_letter_says_why(reason: str, says: str) -> None:
     trail = failed_once().add(20_000, "FAILED", "a", 2).add(20_000, "DLQ", "a", 2, reason=reason)
     told = explained(trail, 90_000, of=dead(reason, last_status=503))
     assert says in told.state
-    assert told.next == "It stays in the DLQ until somebody replays or discards it."
+    assert told.next == "It stays in the DLQ until it is replayed or discarded."
 
 
 def test_a_discarded_one_is_not_offered_again() -> None:
     trail = failed_once().add(500, "DISCARDED", "cli al", operator="al", reason="old")
     trail.add(500, "DLQ", "cli al", reason="discarded: old")
     told = explained(trail, 900, of=dead("discarded: old", discarded_at=at(500)))
-    assert told.state == "An operator gave it up: old."
+    assert told.state == "An operator discarded it: old."
     assert told.next.startswith("Nothing more")
-    assert told.causes[-1] == "Given up by al: old."
+    assert told.causes[-1] == "Discarded by al: old."
 
 
 def test_every_state_has_an_explanation() -> None:
@@ -153,13 +153,13 @@ def test_an_expiry_names_the_old_holder_and_what_became_of_it() -> None:
     trail = fenced_out()
     refused = list(causes(trail.build(99_999, late(33_200, "a1", 41))))
     assert refused[0] == (
-        "The lease of a1 (token 41) ran out while its request was open; 2.82 s later its write"
+        "The lease of a1 (token 41) expired while its request was in flight; 2.82 s later its write"
         " of DELIVERED was refused."
     )
-    assert refused[1].startswith("The receiver may have seen it more than once: no answer to attem")
+    assert refused[1].startswith("The receiver may have seen it more than once: attempt 1 had no")
     noticed = list(causes(trail.build(99_999, late(33_200, "a1", 41, "heartbeat"))))
     assert "it noticed 2.82 s later" in noticed[0]
-    assert "no further sign" in next(causes(trail.build(99_999)))
+    assert "never reported back" in next(causes(trail.build(99_999)))
 
 
 def test_many_expiries_are_counted() -> None:
@@ -169,8 +169,8 @@ def test_many_expiries_are_counted() -> None:
         trail.add(start, "LEASED", "a", token).add(start + 50, "LEASE_EXPIRED", "a", token)
         trail.add(start + 50, "RETRIED", "b", token, delay_ms=0)
     told = list(causes(trail.build(999)))
-    assert sum("ran out before its request left" in cause for cause in told) == 3
-    assert "2 more leases ran out without an outcome." in told
+    assert sum("expired before its request was sent" in cause for cause in told) == 3
+    assert "2 more leases expired without an outcome." in told
     assert not any("more than once" in cause for cause in told), "nothing was sent"
 
 
@@ -189,7 +189,7 @@ def test_failures_of_one_kind_are_one_cause() -> None:
         "5 attempts (1, 2, 3, 5, …) ended with HTTP 503.",
         "Attempt 4 ended with timeout: no answer within 15 s.",
     ]
-    assert "no answer to attempt 4 is known" in told[2]
+    assert "attempt 4 had no recorded response" in told[2]
 
 
 def test_attempts_are_named_as_people_do() -> None:
@@ -212,11 +212,11 @@ def test_attempts_are_named_as_people_do() -> None:
 @pytest.mark.parametrize(
     ("waited_for", "says"),
     [
-        ("worker", "It waited 5 s for a worker: none was running"),
-        ("slot", "It waited 5 s for a free slot"),
+        ("worker", "It waited 5 s for a worker."),
+        ("slot", "It waited 5 s for the concurrency limit"),
         ("rate", "It waited 5 s for the rate limit"),
-        ("order", "It waited 5 s for its turn"),
-        ("paused", "It was held 5 s because its subscription was paused"),
+        ("order", "It waited 5 s for an earlier delivery"),
+        ("paused", "It waited 5 s for its subscription to be resumed"),
     ],
 )
 def test_a_long_wait_says_what_for(waited_for: str, says: str) -> None:
@@ -236,7 +236,7 @@ def test_what_waits_for_a_key_says_for_which_and_since_when() -> None:
     told = explained(trail, 90_000, of={"next_attempt_at": at(80_000)}, trouble="no keys")
     since = "2026-11-30 16:54:20.001Z"
     assert told.state == f"It has waited since {since} for a key: key k1 is gone: put it back."
-    assert told.next == "Attempt 2 is due. No worker claims anything now: no keys."
+    assert told.next == "Attempt 2 is due. No worker can claim deliveries: no keys."
 
 
 def test_releases_and_replays_are_told() -> None:
@@ -248,7 +248,7 @@ def test_releases_and_replays_are_told() -> None:
     trail.add(700, "REPLAYED", "user al", operator="user al", reason="key is back")
     trail.add(700, "RETRIED", "user al", delay_ms=0)
     assert list(causes(trail.build(701)))[-2:] == [
-        "It was given back unsent 2 times: the key that sealed it is not to be had.",
-        "Sent again by user al: key is back.",
+        "It was released unsent 2 times: its encryption key is unavailable.",
+        "Replayed by user al: key is back.",
     ]
-    assert explained(trail, 701, of={"next_attempt_at": at(700)}).state == "user al sends it again."
+    assert explained(trail, 701, of={"next_attempt_at": at(700)}).state == "user al replayed it."

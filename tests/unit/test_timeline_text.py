@@ -61,13 +61,16 @@ def test_the_first_seeds_timeline() -> None:
         row(15_210, "DELIVERED", "wrk-109", 2, status=200, latency=82),
     ]
     assert as_text(rows, ()) == [
-        "[00:00.000] RECEIVED  - Payload taken in by node gw-us-east-1a",
+        "[00:00.000] RECEIVED  - Payload received by node gw-us-east-1a",
         "[00:00.004] ENCRYPTED - Encrypted by its producer (key id: ...8f2a)",
         "[00:00.012] LEASED    - Worker wrk-402 claimed lease (30 s), token=1, waited for a worker",
         "[00:00.015] ATTEMPTED - POST https://api.client.example/webhook (attempt 1)",
         "[00:00.120] FAILED    - Endpoint returned HTTP 503 (latency 105 ms)",
         "[00:00.122] RETRIED   - Rescheduled for +15 s (backoff with jitter)",
-        "[00:15.125] LEASED    - Worker wrk-109 claimed lease (30 s), token=2, waited for its turn",
+        (
+            "[00:15.125] LEASED    - Worker wrk-109 claimed lease (30 s), token=2,"
+            " waited for an earlier delivery"
+        ),
         "[00:15.128] ATTEMPTED - POST https://api.client.example/webhook (attempt 2)",
         "[00:15.210] DELIVERED - HTTP 200 OK (latency 82 ms)",
     ]
@@ -84,9 +87,9 @@ def test_a_refused_write_stands_where_it_arrived() -> None:
         "FENCED_OUT",
     ]
     assert as_text(rows, (early,))[1] == (
-        "[00:00.200] FENCED_OUT - Worker a was refused: it would have written FAILED, stale token=1"
+        "[00:00.200] FENCED_OUT - Worker a was not allowed to write FAILED, stale token=1"
     )
-    assert "found its lease lost" in as_text(rows, (after,))[2]
+    assert "lost its lease" in as_text(rows, (after,))[2]
 
 
 def test_no_rows_are_no_story() -> None:
@@ -112,24 +115,24 @@ def test_no_rows_are_no_story() -> None:
         (row(0, "DLQ", reason="crash_loop"), "Dead-lettered: crash_loop"),
         (
             row(0, "LEASE_EXPIRED", "a", 4),
-            "The lease of worker a ran out without an outcome, token=4",
+            "The lease of worker a expired without an outcome, token=4",
         ),
         (
             row(0, "RELEASED", "a", 4, reason="draining"),
-            "Given back unsent by worker a: the worker is stopping",
+            "Released unsent by worker a: the worker is stopping",
         ),
-        (row(0, "RELEASED", "a", 4, reason="other"), "Given back unsent by worker a: other"),
-        (row(0, "REPLAYED", operator="al", reason="mended"), "Sent again by al: mended"),
-        (row(0, "REPLAYED", operator="al", replay_id="7"), "Sent again by al in replay 7"),
-        (row(0, "DISCARDED", operator="al", reason="too old"), "Given up by al: too old"),
-        (row(0, "RETRIED", delay_ms=0), "Rescheduled, due at once"),
+        (row(0, "RELEASED", "a", 4, reason="other"), "Released unsent by worker a: other"),
+        (row(0, "REPLAYED", operator="al", reason="mended"), "Replayed by al: mended"),
+        (row(0, "REPLAYED", operator="al", replay_id="7"), "Replayed by al in replay 7"),
+        (row(0, "DISCARDED", operator="al", reason="too old"), "Discarded by al: too old"),
+        (row(0, "RETRIED", delay_ms=0), "Rescheduled, due immediately"),
         (
             row(0, "RETRIED", delay_ms=120_000, reason="retry_after"),
             "Rescheduled for +2 m (the endpoint asked to wait)",
         ),
         (
             row(0, "RETRIED", delay_ms=1_500, reason="local_error"),
-            "Rescheduled for +1.5 s (a fault of our own, which uses no attempt)",
+            "Rescheduled for +1.5 s (local error, not counted as an attempt)",
         ),
         (
             row(0, "FAILED", status=302, latency=5, error="302 Found to http://x/, not followed"),
