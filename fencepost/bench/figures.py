@@ -48,7 +48,7 @@ HANGING: Final = "hanging"
 class Plan:
     """The parameters of a run. See ``fencepost bench --help``."""
 
-    transport: str = "requests"
+    transport: str = "curl"
     workers: int = 1
     parts: tuple[Part, ...] = PARTS
     deliveries: int = 20_000

@@ -15,17 +15,17 @@ event     {event} \(invoice\.paid\)
 to        orders \(http://127\.0\.0\.1:\d+/hook\)
 state     DELIVERED after 2 attempts
 received  \d{{4}}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{{3}}Z
-why       orders answered 200 on attempt 2, [\d.]+ s after it was taken in\.
-next      Nothing more, unless somebody replays it\.
-- The lease of {a} \(token 1\) ran out while its request was open; .*
-- The receiver may have seen it more than once: no answer to attempt 1 is known, .*
+why       orders answered 200 on attempt 2, [\d.]+ s after it was received\.
+next      Nothing more, unless it is replayed\.
+- The lease of {a} \(token 1\) expired while its request was in flight; .*
+- The receiver may have seen it more than once: attempt 1 had no recorded response, .*
 
-{at} RECEIVED  - Payload taken in by node \S+
+{at} RECEIVED  - Payload received by node \S+
 {at} ENCRYPTED - Encrypted by its producer \(key id: \S+\)
 {at} LEASED    - Worker {a} claimed lease \(2 s\), token=1, waited for a worker
 {at} ATTEMPTED - POST http://127\.0\.0\.1:\d+/hook \(attempt 1\)
-{at} LEASE_EXPIRED - The lease of worker {a} ran out without an outcome, token=1
-{at} RETRIED   - Rescheduled, due at once
+{at} LEASE_EXPIRED - The lease of worker {a} expired without an outcome, token=1
+{at} RETRIED   - Rescheduled, due immediately
 {at} LEASED    - Worker {b} claimed lease \(2 s\), token=2, waited for a worker
 {at} ATTEMPTED - POST http://127\.0\.0\.1:\d+/hook \(attempt 2\)
 {at} DELIVERED - HTTP 200 OK \(latency \d+ ms\)
@@ -34,9 +34,7 @@ next      Nothing more, unless somebody replays it\.
 [\d.]+ s in all: .*
 """.strip()
 # Its heartbeat or its answer, whichever came first.
-LATE = (
-    "(was refused: it would have written DELIVERED|found its lease lost while its request was open)"
-)
+LATE = "(was not allowed to write DELIVERED|lost its lease while its request was in flight)"
 
 
 def test_delivery_show_tells_the_story_of_a_worker_that_was_stopped(fencepost: Fencepost) -> None:

@@ -82,8 +82,8 @@ def test_a_timeline_has_rows_segments_and_fenced_writes(
     assert all(row.keys() == TIMELINE_ROW for row in found["rows"])
     assert [segment["kind"] for segment in found["segments"]] == ["ingest", "waiting", "fenced"]
     assert all(segment.keys() == SEGMENT for segment in found["segments"])
-    assert found["explanation"]["state"] == "It is encrypted and waits for its first attempt."
-    assert "No worker has ever reported itself" in found["explanation"]["next"]
+    assert found["explanation"]["state"] == "It is encrypted and waiting for its first attempt."
+    assert "No worker has been started yet" in found["explanation"]["next"]
     assert [write["worker_id"] for write in found["fenced"]] == ["late"]
 
 

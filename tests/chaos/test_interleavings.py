@@ -152,12 +152,18 @@ def test_c19_a_worker_whose_heartbeats_are_too_slow_writes_nothing_it_has_lost(
         "CREATE TRIGGER slow BEFORE UPDATE ON webhook_deliveries FOR EACH ROW"
         " WHEN (OLD.seq = NEW.seq) EXECUTE FUNCTION slow()"
     )
-    with books.receiver(in_turn(Answer(delay=4), 200)) as receiver:
+    with books.receiver(in_turn(Answer(hold=True), 200)) as receiver:
         start("a", lease_seconds=1.5)
         books.order()
         receiver.wait_for(1)
+        # A worker keeps its leases while it can still report, so slow that down as well.
+        db.execute(
+            "CREATE TRIGGER slow BEFORE UPDATE ON webhook_workers FOR EACH ROW"
+            " WHEN (NEW.worker_id LIKE 'a%') EXECUTE FUNCTION slow()"
+        )
         start("b", lease_seconds=1.5)
         eventually(lambda: in_state(db, "DELIVERED"))
+        receiver.release()
         told = trail(db, only(db))
         note = eventually(
             lambda: db.execute(
