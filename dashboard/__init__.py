@@ -16,7 +16,7 @@ from fencepost.dashboard.models import db
 from fencepost.dashboard.runtime import Coalescer, Runtime
 from fencepost.resources import resource
 from fencepost.settings import Settings
-from fencepost.store.keys import KeyShelf
+from fencepost.store.keys import DatabaseKeyStore
 
 FORM_BYTES = 2 * 1024 * 1024  # the API sets its own limits
 _DELAY_PER_STREAM: Final = 0.01
@@ -49,11 +49,11 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     database.init_app(app, settings)
     with app.app_context():
         hub = Hub(DatabaseSource(db.engine), limit=streams)
-    shelf = KeyShelf(settings, "dashboard")
+    key_store = DatabaseKeyStore(settings, "dashboard")
     app.extensions["fencepost"] = Runtime(
         settings=settings,
-        keyring=settings.keyring(shelf),
-        endpoint_keyring=settings.endpoint_keyring(shelf),
+        keyring=settings.keyring(key_store),
+        endpoint_keyring=settings.endpoint_keyring(key_store),
         secret=settings.secret(),
         hub=hub,
         coalescer=Coalescer(lambda: min(_LONGEST_DELAY, hub.viewers * _DELAY_PER_STREAM)),

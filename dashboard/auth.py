@@ -225,7 +225,7 @@ def _log_denied(actor: Actor, denial: str) -> None:
         log_action(
             conn,
             actor=str(actor),
-            action=name_act(request.method, rule, arguments),
+            action=action_name(request.method, rule, arguments),
             target=next(iter(ids), "-")[:100],
             params={"denied": denial},
             affected=0,
@@ -233,7 +233,7 @@ def _log_denied(actor: Actor, denial: str) -> None:
         )
 
 
-def name_act(method: str, rule: str, arguments: Mapping[str, Any]) -> str:
+def action_name(method: str, rule: str, arguments: Mapping[str, Any]) -> str:
     """Derive a route's audit log action, such as ``subscription.rotate_secret``, from its rule."""
     path = rule.removeprefix("/api/v1").removeprefix("/settings")
     words = []

@@ -157,7 +157,7 @@ def _headers(
     yield "Fencepost-Token", str(sent.fencing_token)
     yield "Fencepost-Event-Type", delivery.event_type
     if event.traceparent and events.HEADER not in map(str.lower, subscription.header_names):
-        yield events.HEADER, events.carry_on(event.traceparent, delivery.id, number)
+        yield events.HEADER, events.child_traceparent(event.traceparent, delivery.id, number)
     for name in subscription.header_names:
         yield name, MASK
 

@@ -288,7 +288,7 @@ def trace_id(traceparent: str) -> str:
     return traceparent[3:35]
 
 
-def carry_on(traceparent: str, delivery_id: UUID, attempt: int) -> str:
+def child_traceparent(traceparent: str, delivery_id: UUID, attempt: int) -> str:
     """Return the ``traceparent`` for one attempt: the same trace with a new parent-id.
 
     The parent-id is the last 16 digits of the delivery id (random, with the top bit set) plus the

@@ -89,7 +89,9 @@ def _trace(prepared: Prepared, attempted: Attempted) -> tuple[tuple[str, str], .
         return ()
     if any(name.lower() == events.HEADER for name, _ in prepared.endpoint.headers):
         return ()  # the subscription sets its own
-    carried_on = events.carry_on(prepared.traceparent, attempted.id, attempted.attempt_count)
+    carried_on = events.child_traceparent(
+        prepared.traceparent, attempted.id, attempted.attempt_count
+    )
     return ((events.HEADER, carried_on),)
 
 

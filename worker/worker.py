@@ -17,7 +17,7 @@ from fencepost import __version__
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.settings import Settings
 from fencepost.store.connections import STATEMENT_LIMIT
-from fencepost.store.keys import KeyShelf
+from fencepost.store.keys import DatabaseKeyStore
 from fencepost.store.schema import check_revision
 from fencepost.store.workers import Beat, beat
 from fencepost.worker import metrics
@@ -54,8 +54,11 @@ class Worker:
     ) -> None:
         self._settings = settings
         self.worker_id = f"{name or settings.node_name}-{secrets.token_hex(4)}"
-        shelf = KeyShelf(settings, "worker")
-        keyring, endpoint_keyring = settings.keyring(shelf), settings.endpoint_keyring(shelf)
+        key_store = DatabaseKeyStore(settings, "worker")
+        keyring, endpoint_keyring = (
+            settings.keyring(key_store),
+            settings.endpoint_keyring(key_store),
+        )
         self._keyrings = (keyring, endpoint_keyring)
         self._key_checks = [*keyring.checks("payloads"), *endpoint_keyring.checks("endpoints")]
         lease = timedelta(seconds=settings.lease_seconds)

@@ -46,7 +46,7 @@ def read_steps() -> shapes.Course:
         window = figures.read_window(conn, query.since, query.until)
         step = step_of(window)
         begins_at = first_step(window, step)
-        series = figures.read_course(conn, window, step, sub, begins_at=begins_at)
+        series = figures.read_series(conn, window, step, sub, begins_at=begins_at)
     return convert.series_json(series, window, step=step, sub=sub)
 
 

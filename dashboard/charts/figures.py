@@ -17,7 +17,7 @@ from fencepost.deliveries.timeline import SegmentKind
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Percentiles, TimeSeries
 from fencepost.stats.histograms import RELATIVE_ERROR
 from fencepost.store import backlog
-from fencepost.store.figures import read_course, read_figures
+from fencepost.store.figures import read_figures, read_series
 from fencepost.store.workers import LATE_AFTER
 
 ENOUGH: Final = 20  # with fewer samples, p95 and p99 are just the maximum
@@ -82,7 +82,7 @@ class Charts:
     def course(self) -> TimeSeries:
         """Totals for the period, and per-step figures for the selected segment."""
         conn, period = connection(), self._period
-        series = read_course(
+        series = read_series(
             conn, period.window, period.step, period.sub, begins_at=period.drawn.since,
             of=MEASURES[period.seg],
         )  # fmt: skip

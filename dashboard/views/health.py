@@ -21,7 +21,7 @@ from fencepost.deliveries.states import State
 from fencepost.errors import FencepostError
 from fencepost.stats.figures import Window
 from fencepost.store import backlog, health
-from fencepost.store.backlog import read_standing
+from fencepost.store.backlog import read_backlog
 from fencepost.store.figures import read_as_of, read_figures, read_totals
 from fencepost.store.schema import check_revision
 from fencepost.store.settlements import read_keyless
@@ -106,7 +106,7 @@ def _gauge(name: str, description: str, value: float) -> GaugeMetricFamily:
 
 def _standing() -> Iterator[Metric]:
     conn = connection()
-    now, counts = g.now, read_standing(conn)
+    now, counts = g.now, read_backlog(conn)
     states = GaugeMetricFamily(
         "fencepost_deliveries", "Deliveries by current phase, capped at 10,000.",
         labels=["doing"],

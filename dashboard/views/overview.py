@@ -30,8 +30,8 @@ from fencepost.deliveries.timeline import SegmentKind
 from fencepost.stats.alerts import Alert, AlertKind
 from fencepost.stats.figures import MEASURES, Figures, Percentiles, TimeSeries, Window
 from fencepost.store.alerts import read_open
-from fencepost.store.backlog import Backlog, Fenced, count_fenced, read_failing, read_standing
-from fencepost.store.figures import read_course, read_figures, read_pulse
+from fencepost.store.backlog import Backlog, Fenced, count_fenced, read_backlog, read_failing
+from fencepost.store.figures import read_figures, read_pulse, read_series
 from fencepost.store.refused import Refused, read_refused
 from fencepost.store.settlements import read_keyless
 from fencepost.store.workers import health_of, list_workers
@@ -263,7 +263,7 @@ def read_overview(period: Period, now: datetime, course: TimeSeries | None = Non
     """Load the data for the tiles. Pass ``course`` if the time series is already loaded."""
     conn, sub = connection(), period.sub
     if course is None:
-        course = read_course(
+        course = read_series(
             conn, period.window, period.step, sub, begins_at=period.drawn.since,
             of=MEASURES[SegmentKind.IN_FLIGHT],
         )  # fmt: skip
@@ -271,7 +271,7 @@ def read_overview(period: Period, now: datetime, course: TimeSeries | None = Non
     return Overview(
         period=period,
         now=now,
-        standing=read_standing(conn, sub),
+        standing=read_backlog(conn, sub),
         figures=course.whole,
         before=read_figures(conn, period.before, sub, of=()),
         recent=recent.delivered,

@@ -251,9 +251,7 @@ def _sorted(
             totals = {id_: each.percentiles_of(TOTAL) for id_, each in figures.items()}
             scores = {id_: total.p95_ms for id_, total in totals.items() if total}
         case "dlq":
-            scores = {
-                id_: each.dead for id_, each in backlog.read_standing_of_each(conn, ids).items()
-            }
+            scores = {id_: each.dead for id_, each in backlog.read_backlogs(conn, ids).items()}
         case _:
             return ids
     return sorted(ids, key=lambda id_: 1.0 if (score := scores.get(id_)) is None else -score)
@@ -262,7 +260,7 @@ def _sorted(
 def _read_rows(ids: Sequence[UUID], failing: set[UUID], period: Period) -> Sequence[Row]:
     conn = connection()
     figures = read_figures_of_each(conn, period.window, ids, of=MEASURES[TOTAL])
-    standing = backlog.read_standing_of_each(conn, ids)
+    standing = backlog.read_backlogs(conn, ids)
     failures = backlog.read_last_failures(conn, ids)
     query = select(
         SubscriptionRow.id,
@@ -308,7 +306,7 @@ def read_state(id_: UUID) -> dict[str, Any]:
         "pause": _read_pause(id_) if subscription.state == "paused" else None,
         "is_failing": id_ in backlog.read_failing(conn),
         "failure": read_last_failure(id_),
-        "standing": backlog.read_standing(conn, id_),
+        "standing": backlog.read_backlog(conn, id_),
         "strip": draw_strip(subscription),
         "actions": actions.of_subscription(
             subscription, g.actor.role, has_old_secrets=has_old_secrets(conn, id_)
@@ -454,7 +452,7 @@ def _confirmation(
     if not g.actor.role.may(action.role):
         raise Forbidden(f"This needs the role {action.role}.")
     found = subscriptions.get_subscription(connection(), id_)
-    standing = backlog.read_standing(connection(), id_)
+    standing = backlog.read_backlog(connection(), id_)
     return render(
         "subscriptions/confirm.html",
         status=status,

@@ -22,7 +22,7 @@ from fencepost.bench.figures import Plan
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import FencepostError
 from fencepost.local.postgres import Embedded
-from fencepost.local.processes import describe_exit, module_argv, tethered
+from fencepost.local.processes import bound_to_parent, describe_exit, module_argv
 from fencepost.settings import Settings
 from fencepost.store.connections import Role, connect, connect_as_login, errors_as_ours
 from fencepost.store.queries import load
@@ -193,7 +193,10 @@ def workers(db: Database, count: int) -> Iterator[Workers]:
 def _start(db: Database, log: Path) -> subprocess.Popen[bytes]:
     with log.open("ab") as out:
         return subprocess.Popen(  # noqa: S603 - our own program
-            tethered(module_argv("fencepost.worker")), env=dict(db.environ), stdout=out, stderr=out
+            bound_to_parent(module_argv("fencepost.worker")),
+            env=dict(db.environ),
+            stdout=out,
+            stderr=out,
         )
 
 

@@ -19,7 +19,7 @@ from fencepost.bench.database import Database
 from fencepost.bench.figures import Plan
 from fencepost.bench.receivers import Receivers
 from fencepost.errors import FencepostError
-from fencepost.local.processes import module_argv, tethered
+from fencepost.local.processes import bound_to_parent, module_argv
 from fencepost.store import fanout
 from fencepost.store.queries import load
 from fencepost.store.subscriptions import add_subscription
@@ -106,7 +106,7 @@ def producing(
     log = db.folder / "producer.log"
     with log.open("ab") as out:
         process = subprocess.Popen(  # noqa: S603 - our own program
-            tethered(module_argv("fencepost.bench.producer", *options)),
+            bound_to_parent(module_argv("fencepost.bench.producer", *options)),
             env=dict(db.environ),
             stdout=out,
             stderr=out,

@@ -21,7 +21,7 @@ from typing import Final, cast
 from fencepost.bench import figures, responder
 from fencepost.bench.figures import FAILING, HANGING, Plan
 from fencepost.errors import FencepostError
-from fencepost.local.processes import tethered
+from fencepost.local.processes import bound_to_parent
 
 _TIMEOUT: Final = 10.0
 _CONNECTIONS: Final = 64
@@ -134,7 +134,7 @@ def _write(plan: Plan, folder: Path, port: int) -> str:
 @contextmanager
 def _program(argv: list[str], log: Path, port: int) -> Iterator[int]:
     with log.open("ab") as out:
-        process = subprocess.Popen(tethered(argv), stdout=out, stderr=out)  # noqa: S603 - see above
+        process = subprocess.Popen(bound_to_parent(argv), stdout=out, stderr=out)  # noqa: S603 - see above
     try:
         _await(process, log, port)
         yield process.pid

@@ -34,7 +34,7 @@ from fencepost.settings import Settings
 from fencepost.store import subscriptions as store
 from fencepost.store.connections import Role, errors_as_ours
 from fencepost.store.deliveries import count_by_state, list_deliveries
-from fencepost.store.keys import KeyShelf
+from fencepost.store.keys import DatabaseKeyStore
 from fencepost.subscriptions.spec import read_change, read_spec
 
 _PAUSE: Final = 0.5  # seconds between events
@@ -109,7 +109,7 @@ def _print_receivers(targets: Sequence[Receiver]) -> None:
 
 def _subscribe(services: Running, targets: Sequence[Receiver]) -> None:
     """Subscribe the receivers, or point the previous run's subscriptions at their new ports."""
-    keyring = services.settings.endpoint_keyring(KeyShelf(services.settings, "dashboard"))
+    keyring = services.settings.endpoint_keyring(DatabaseKeyStore(services.settings, "dashboard"))
     who = actor()
     rules = services.settings.endpoint_rules
     with open_connection(services.settings, "dashboard") as conn, conn.transaction():

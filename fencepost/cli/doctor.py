@@ -34,7 +34,7 @@ from fencepost.settings import Settings
 from fencepost.settings.secrets import has_database
 from fencepost.store import health, publishing
 from fencepost.store.connections import is_lent
-from fencepost.store.keys import KeyShelf
+from fencepost.store.keys import DatabaseKeyStore
 from fencepost.store.refused import read_refused
 from fencepost.store.schema import check_revision, head, revision
 from fencepost.store.settlements import read_keyless
@@ -328,9 +328,12 @@ def check_work(conn: Connection[Any]) -> Iterator[Finding]:
 
 def check_keys(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
     """Check that the configured keys decrypt the stored data, and report the active ones."""
-    shelf = KeyShelf(settings, "dashboard", is_for_looking=True)
+    key_store = DatabaseKeyStore(settings, "dashboard", is_for_looking=True)
     try:
-        keyring, endpoint_keyring = settings.keyring(shelf), settings.endpoint_keyring(shelf)
+        keyring, endpoint_keyring = (
+            settings.keyring(key_store),
+            settings.endpoint_keyring(key_store),
+        )
     except SettingsError as error:
         yield Finding("problem", "keys", str(error))
         return

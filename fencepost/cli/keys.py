@@ -18,7 +18,7 @@ from fencepost.store.audit import log_action
 from fencepost.store.keys import (
     FINGERPRINTS,
     KINDS,
-    KeyShelf,
+    DatabaseKeyStore,
     Kind,
     count_by_key,
     is_rotated,
@@ -125,10 +125,10 @@ class _Line:
 
 
 def _rings(db: Session, *, is_for_looking: bool = False) -> dict[str, Keyring]:
-    shelf = KeyShelf(db.settings, "owner", is_for_looking=is_for_looking)
+    key_store = DatabaseKeyStore(db.settings, "owner", is_for_looking=is_for_looking)
     return {
-        "FENCEPOST_KEYS": db.settings.keyring(shelf),
-        "FENCEPOST_ENDPOINT_KEYS": db.settings.endpoint_keyring(shelf),
+        "FENCEPOST_KEYS": db.settings.keyring(key_store),
+        "FENCEPOST_ENDPOINT_KEYS": db.settings.endpoint_keyring(key_store),
     }
 
 

@@ -125,7 +125,7 @@ def supervise(
 ) -> None:
     """Restart dead processes and call ``every`` each ``pause`` seconds, until a signal arrives."""
     while not services.stop.wait(pause):
-        services.supervisor.mend()
+        services.supervisor.restart_exited()
         every()
 
 
@@ -247,7 +247,7 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
         try:
             supervisor.start()
             while not stop.wait(0.2):
-                supervisor.mend()
+                supervisor.restart_exited()
         finally:
             timeout = settings.deadline_seconds + DRAIN_MARGIN
             supervisor.stop(timeout, is_urgent=lambda: stop.is_urgent)

@@ -18,7 +18,7 @@ from fencepost.local.postgres import database
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_database
 from fencepost.store.connections import Role, connect, errors_as_ours
-from fencepost.store.keys import KeyShelf
+from fencepost.store.keys import DatabaseKeyStore
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ class Session:
     @property
     def endpoint_keyring(self) -> Keyring:
         """The keyring for endpoint URLs, headers and signing secrets."""
-        return self.settings.endpoint_keyring(KeyShelf(self.settings, self.role))
+        return self.settings.endpoint_keyring(DatabaseKeyStore(self.settings, self.role))
 
 
 @contextmanager

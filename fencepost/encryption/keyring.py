@@ -57,16 +57,16 @@ class Keyring:
         *,
         name: str = "FENCEPOST_KEYS",
         purpose: Purpose = "payloads",
-        shelf: KeyStore | None = None,
+        key_store: KeyStore | None = None,
     ) -> Self:
         """Build a keyring from the text of the setting ``name``. See ``Entries.parse``.
 
-        ``shelf`` stores the KMS-wrapped keys. Producers have none.
+        ``key_store`` stores the KMS-wrapped keys. Producers have none.
         """
         entries = Entries.parse(text, name=name)
         wrapped = None
         if entries.kms_keys:
-            wrapped = WrappedKeys(entries.kms_keys, purpose, kms=Kms(), shelf=shelf)
+            wrapped = WrappedKeys(entries.kms_keys, purpose, kms=Kms(), key_store=key_store)
         return cls(entries.keys, wrapped, is_kms_first=entries.is_kms_first)
 
     @staticmethod

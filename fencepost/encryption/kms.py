@@ -210,7 +210,7 @@ def _import_boto3() -> tuple[Any, Any]:
 class WrappedKeys:
     """The KMS-wrapped keys of one setting. The first of ``kms_keys`` wraps new keys.
 
-    Producers have no key store (``shelf``). They read the keys themselves and call ``load``.
+    Producers have no key store (``key_store``). They read the keys themselves and call ``load``.
     """
 
     def __init__(
@@ -219,13 +219,13 @@ class WrappedKeys:
         purpose: Purpose,
         *,
         kms: Kms,
-        shelf: KeyStore | None = None,
+        key_store: KeyStore | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._kms_keys = tuple(kms_keys)
         self._purpose: Purpose = purpose
         self._kms = kms
-        self._store = shelf
+        self._store = key_store
         self._clock = clock
         self._lock = threading.RLock()
         self._opened: dict[str, bytes] = {}
@@ -358,7 +358,10 @@ class WrappedKeys:
         raise KmsRefusedError("; ".join(refusals))
 
     def _make(
-        self, shelf: KeyStore, stored: Sequence[WrappedKey], refused: Mapping[str, KmsRefusedError]
+        self,
+        key_store: KeyStore,
+        stored: Sequence[WrappedKey],
+        refused: Mapping[str, KmsRefusedError],
     ) -> None:
         """Create a key with the first KMS key, unless that refuses to unwrap an existing one."""
         key_id = f"kms-{secrets.token_hex(4)}"
@@ -369,12 +372,12 @@ class WrappedKeys:
         if data_key.kms_key in refused:
             raise refused[data_key.kms_key]
         entry = WrappedKey(key_id, _next_number(stored), data_key.kms_key, data_key.wrapped)
-        if shelf.add(self._purpose, entry):
+        if key_store.add(self._purpose, entry):
             self._opened[key_id] = data_key.key
             self._primary.add(key_id)
             self._newest = entry
         else:  # another process won the race
-            self._unwrap(shelf.read(self._purpose), None)
+            self._unwrap(key_store.read(self._purpose), None)
 
     def _context(self, key_id: str) -> Mapping[str, str]:
         """Return the encryption context, which KMS enforces, logs and exposes to policies."""

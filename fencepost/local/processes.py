@@ -27,7 +27,7 @@ def module_argv(module: str, *arguments: str) -> list[str]:
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
-def tethered(argv: Sequence[str]) -> list[str]:
+def bound_to_parent(argv: Sequence[str]) -> list[str]:
     """Wrap a command so that it exits with the thread that starts it. Needs an absolute path."""
     return [sys.executable, "-I", tether.__file__, str(os.getpid()), *argv]
 
@@ -134,7 +134,7 @@ class Supervisor:
         ended = ((running.program.name, running.exit_status()) for running in self._running)
         return [(name, status) for name, status in ended if status is not None]
 
-    def mend(self) -> None:
+    def restart_exited(self) -> None:
         """Restart exited programs with exponential backoff. Call this periodically."""
         now = time.monotonic()
         for running in self._running:
@@ -175,7 +175,7 @@ class Supervisor:
         with ExitStack() as stack:
             log = stack.enter_context(program.log.open("ab")) if program.log else None
             running.process = subprocess.Popen(  # noqa: S603 - our own programs
-                tethered(program.argv),
+                bound_to_parent(program.argv),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -197,12 +197,12 @@ class Settings:
 
     def keyring(self, shelf: KeyStore | None = None) -> Keyring:
         """Return the payload keys, or raise SettingsError. ``shelf`` stores KMS-wrapped keys."""
-        return Keyring.parse(self._secret("keys", Keyring.generate), shelf=shelf)
+        return Keyring.parse(self._secret("keys", Keyring.generate), key_store=shelf)
 
     def endpoint_keyring(self, shelf: KeyStore | None = None) -> Keyring:
         """Return the endpoint keys, or raise SettingsError."""
         text = self._secret("endpoint_keys", Keyring.generate)
-        return Keyring.parse(text, purpose="endpoints", shelf=shelf)
+        return Keyring.parse(text, purpose="endpoints", key_store=shelf)
 
     def secret(self) -> bytes:
         """Return the key that signs cookies and cursors, or raise SettingsError."""

@@ -115,19 +115,17 @@ class Answers:
     count: int
 
 
-def read_standing(conn: Connection[Any], sub: UUID | None = None) -> Backlog:
+def read_backlog(conn: Connection[Any], sub: UUID | None = None) -> Backlog:
     """Return the backlog, with counts capped at ``COUNT_CAP``."""
     scope = sql.SQL(_SQL.everything if sub is None else _SQL.of_one)
     params = {"sub": sub, "most": COUNT_CAP + 1, "lately": LATELY, "few": _DISCARDED_SCAN_LIMIT}
-    backlog = fetch_one(conn, Backlog, sql.SQL(_SQL.read_standing).format(scope=scope), params)
+    backlog = fetch_one(conn, Backlog, sql.SQL(_SQL.read_backlog).format(scope=scope), params)
     return cast("Backlog", backlog)
 
 
-def read_standing_of_each(
-    conn: Connection[Any], subs: Collection[UUID]
-) -> Mapping[UUID, StandingOfOne]:
+def read_backlogs(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, StandingOfOne]:
     """Return the backlog of each of these subscriptions."""
-    query = sql.SQL(_SQL.read_standing_of_each).format()
+    query = sql.SQL(_SQL.read_backlogs).format()
     rows = fetch_all(conn, StandingOfOne, query, {"subs": list(subs), "most": CAP_OF_EACH + 1})
     return {row.id: row for row in rows}
 

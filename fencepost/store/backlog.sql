@@ -152,7 +152,7 @@ SELECT s.id
 -- name: of_one
 d.subscription_id = %(sub)s
 
--- name: read_standing
+-- name: read_backlog
 -- A skip scan visits the non-empty lanes. Within each lane, due deliveries sort first.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -251,7 +251,7 @@ SELECT (SELECT count(*) FROM due) AS waiting,
                  LIMIT %(few)s) d) AS oldest_dead_at
   FROM t
 
--- name: read_standing_of_each
+-- name: read_backlogs
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
 SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS dead
   FROM unnest(%(subs)s::uuid[]) AS o(id)

@@ -96,7 +96,7 @@ def read_figures_of_each(
     return {sub: sums.get(sub, Figures()) for sub in wanted}
 
 
-def read_course(
+def read_series(
     conn: Connection[Any],
     window: Window,
     step: timedelta,

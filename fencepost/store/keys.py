@@ -43,7 +43,7 @@ def note_rotated(conn: Connection[Any], key_ids: Sequence[str]) -> None:
     conn.execute(_SQL.note_rotated, {"ids": list(key_ids)})
 
 
-class KeyShelf:
+class DatabaseKeyStore:
     """Reads and adds wrapped keys. With ``is_for_looking``, it is read-only.
 
     Each call opens its own connection: calls are rare, and a new key must survive a rollback of the

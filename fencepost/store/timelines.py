@@ -99,7 +99,7 @@ def _read_excerpt(
 def _read_context(conn: Connection[Any], delivery: Delivery) -> DeliveryContext:
     params = {"event_id": delivery.event_id, "id": delivery.id, "silent_after": SILENT_AFTER}
     with conn.cursor(row_factory=dict_row) as cur:
-        row = cur.execute(_SQL.read_circumstances, params).fetchone() or {}
+        row = cur.execute(_SQL.read_context, params).fetchone() or {}
     subscription = get_subscription(conn, delivery.subscription_id, with_removed=True)
     return DeliveryContext(subscription=subscription, **row)
 

@@ -14,7 +14,7 @@ SELECT min(a.created_at) FILTER (WHERE a.seq = 1) AS origin,
   FROM webhook_delivery_attempts a
  WHERE a.delivery_id = %(id)s AND (a.seq = 1 OR a.seq < %(first)s)
 
--- name: read_circumstances
+-- name: read_context
 -- "behind" is the delivery that blocks this one in an ordered subscription. It takes one index lookup.
 SELECT fencepost_now() AS now,
        coalesce((SELECT e.erased_at IS NOT NULL FROM webhook_events e WHERE e.id = %(event_id)s), false) AS is_erased,

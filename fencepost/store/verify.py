@@ -94,7 +94,7 @@ class Fault:
     row: Mapping[str, Any]
 
 
-def judge_deliveries(conn: Connection[Any], stretch: Stretch) -> list[Fault]:
+def verify_deliveries(conn: Connection[Any], stretch: Stretch) -> list[Fault]:
     """Check deliveries against their trails, and each trail row against the previous one."""
     between = _SQL.all_between if stretch.is_whole else _SQL.some_between
     query = (
@@ -112,7 +112,7 @@ def judge_deliveries(conn: Connection[Any], stretch: Stretch) -> list[Fault]:
     return _find(conn, query, params | _bounds(stretch))
 
 
-def judge_events(
+def verify_events(
     conn: Connection[Any], stretch: Stretch, *, grace: timedelta = GRACE
 ) -> list[Fault]:
     """Check that events have the deliveries they should have."""
@@ -132,7 +132,7 @@ def judge_events(
     return _find(conn, query, params)
 
 
-def judge_whole(conn: Connection[Any], *, grace: timedelta = GRACE) -> list[Fault]:
+def verify_globals(conn: Connection[Any], *, grace: timedelta = GRACE) -> list[Fault]:
     """Check the data that stays small in any database: leases, limits, outbox and bulk jobs."""
     return _find(conn, _union(Subject.WHOLE), {"grace": grace, "newest": _NEWEST})
 
@@ -199,8 +199,8 @@ def verify(
     than ``most`` rows is sampled. ``rest`` is called after each batch with its duration in seconds.
     """
     judges: dict[str, _Judge] = {
-        "deliveries": judge_deliveries,
-        "events": partial(judge_events, grace=grace),
+        "deliveries": verify_deliveries,
+        "events": partial(verify_events, grace=grace),
     }
     start = _FIRST if since is None else uuid7(int(since.timestamp() * 1000), bytes(10))
     estimates = {what: _estimate(conn, what, start) for what in judges}
@@ -220,12 +220,12 @@ def verify(
                 result.judged[what] += len(stretch.ids)
                 show(result.judged[what])
     if since is not None:
-        batcher = _Batcher(conn, judge_deliveries, rest)
+        batcher = _Batcher(conn, verify_deliveries, rest)
         older = _ids(conn, sql.SQL(_SQL.older_that_moved), since=since, after=start)
         for stretch in batcher.over(older):
             result.add(batcher.judge(stretch))
             result.judged["deliveries"] += len(stretch.ids)
-    result.add(judge_whole(conn))
+    result.add(verify_globals(conn))
     return result
 
 

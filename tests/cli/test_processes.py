@@ -98,7 +98,7 @@ def test_the_dead_are_started_again_later_each_time_and_said_so(bench: Bench) ->
     supervisor = bench.start()
 
     def has_started(times: int) -> bool:
-        supervisor.mend()
+        supervisor.restart_exited()
         return len(bench.read("frail")) >= times
 
     eventually(lambda: has_started(3))

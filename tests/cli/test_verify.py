@@ -14,7 +14,7 @@ from psycopg import Connection
 
 from fencepost.store import verify as invariants
 from fencepost.store.leases import Room, claim_due
-from fencepost.store.verify import RULES, judge_deliveries, verify
+from fencepost.store.verify import RULES, verify, verify_deliveries
 from support.commands import Commands
 from support.factories import fan_out, make_subscription, pass_time, publish
 
@@ -98,8 +98,8 @@ def test_a_busy_server_is_asked_for_less_at_once(
         if len(stretch.ids) > 60:
             conn.execute("SET statement_timeout = '1ms'; SELECT pg_sleep(1)")
         conn.execute("SET statement_timeout = '15s'")
-        return judge_deliveries(conn, stretch)
+        return verify_deliveries(conn, stretch)
 
-    monkeypatch.setattr(invariants, "judge_deliveries", judge)
+    monkeypatch.setattr(invariants, "verify_deliveries", judge)
     assert "Checked all 300 deliveries" in fencepost.run("verify").stdout
     assert sizes[:3] == [100, 50, 50]

@@ -13,7 +13,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 from werkzeug.test import TestResponse
 
-from fencepost.events import carry_on
+from fencepost.events import child_traceparent
 from support.samples import TRACE, VALID
 from support.stage import Stage
 
@@ -55,7 +55,7 @@ def test_the_trace_that_it_carried_on_is_told(
 ) -> None:
     event = stage.value("UPDATE webhook_events SET traceparent = %s RETURNING id", VALID[0])
     sent = dict(ask("/attempts/1").json["headers"])  # type: ignore[index]
-    assert sent["traceparent"] == carry_on(VALID[0], delivery, 1)
+    assert sent["traceparent"] == child_traceparent(VALID[0], delivery, 1)
     assert TRACE in viewer.get(f"/events/{event}").text
 
 

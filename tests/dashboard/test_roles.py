@@ -13,7 +13,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 import fencepost.store
-from fencepost.dashboard.auth import PUBLIC, Role, name_act, requires
+from fencepost.dashboard.auth import PUBLIC, Role, action_name, requires
 from support.access import Route, as_markdown, routes
 from support.stage import Stage
 
@@ -113,7 +113,9 @@ def test_what_is_denied_has_the_name_of_what_is_done(app: Flask) -> None:
         for route in routes(app)
         if route.method != "GET" and route.needs not in {PUBLIC, None}
     ]
-    named = {name_act(route.method, route.path, {}) for route in changes if route.needs != "viewer"}
+    named = {
+        action_name(route.method, route.path, {}) for route in changes if route.needs != "viewer"
+    }
     assert named <= known
 
 

@@ -11,7 +11,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.keys import KINDS, KeyShelf, rewrap
+from fencepost.store.keys import KINDS, DatabaseKeyStore, rewrap
 from support.commands import Commands
 from support.factories import subscribe
 from support.kms import AwsKms
@@ -38,8 +38,8 @@ def start(settings: Any, db_url: str) -> Open:
 
     def make(keys: dict[str, str]) -> tuple[Keyring, Keyring]:
         chosen = settings(db_url, **keys)
-        shelf = KeyShelf(chosen, "worker")
-        return chosen.keyring(shelf), chosen.endpoint_keyring(shelf)
+        key_store = DatabaseKeyStore(chosen, "worker")
+        return chosen.keyring(key_store), chosen.endpoint_keyring(key_store)
 
     return make
 

@@ -15,7 +15,7 @@ from psycopg import Connection
 from fencepost.encryption.kms import Kms, WrappedKeys
 from fencepost.errors import KeyUnavailableError
 from fencepost.publish import Producer, apublish, publish
-from fencepost.store.keys import KeyShelf
+from fencepost.store.keys import DatabaseKeyStore
 from support.kms import AwsKms
 
 PLACE = ("endpoint", "1")
@@ -40,8 +40,8 @@ def program(db_url: str, settings: Any, clock: Clock) -> Callable[..., WrappedKe
     """Return the keys of a newly started process: ``program("alias/one")``."""
 
     def start(*kms_keys: str, purpose: Any = "payloads", role: Any = "worker") -> WrappedKeys:
-        shelf = KeyShelf(settings(db_url), role)
-        return WrappedKeys(kms_keys, purpose, kms=Kms(), shelf=shelf, clock=clock)
+        key_store = DatabaseKeyStore(settings(db_url), role)
+        return WrappedKeys(kms_keys, purpose, kms=Kms(), key_store=key_store, clock=clock)
 
     return start
 
@@ -178,7 +178,7 @@ def test_a_producer_reads_its_keys_on_the_callers_connection(
         ).fetchone()
     assert sealed is not None
     assert sealed[0] == key_id
-    ring = chosen.keyring(KeyShelf(chosen, "worker"))
+    ring = chosen.keyring(DatabaseKeyStore(chosen, "worker"))
     about = {"event_id": event, "content_type": "application/json", "event_type": "a.b"}
     assert ring.open_payload(sealed[1], **about) == b"{}"
 

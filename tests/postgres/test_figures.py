@@ -35,10 +35,10 @@ from fencepost.stats.histograms import LAST, LOG_GAMMA, SMALLEST_MS, Histogram, 
 from fencepost.store import rollups
 from fencepost.store.figures import (
     read_as_of,
-    read_course,
     read_figures,
     read_figures_of_each,
     read_pulse,
+    read_series,
 )
 from fencepost.store.lists import read_clock
 from support.factories import make_deliveries, make_subscription, pass_time
@@ -189,7 +189,7 @@ def test_every_window_is_the_sum_of_its_minutes(db: Connection[Any], subs: list[
     assert [read_figures_of_each(db, window, subs) for window in asked] == told
     for window, step in product(asked, (HOUR, DAY, 2 * DAY, WEEK, 4 * WEEK)):
         begins_at = floor(window.since, step)
-        course = read_course(db, window, step, subs[0], begins_at=begins_at)
+        course = read_series(db, window, step, subs[0], begins_at=begins_at)
         assert course.whole == read_figures(db, window, subs[0])
         for at, figures in course.steps[:3]:
             exact = Window(at, min(at + step, window.until))
@@ -242,7 +242,7 @@ def test_a_course_has_every_step_and_adds_up_to_its_window(db: Connection[Any]) 
     add(db, sub, NOON + 4 * MINUTE, delivered=2, cells={in_flight(100): 2})
     add(db, sub, NOON + 14 * MINUTE, delivered=4, cells={in_flight(5): 4, 9: 4})
     window = Window(NOON + timedelta(seconds=5), NOON + timedelta(minutes=14, seconds=1))
-    found = read_course(db, window, 5 * MINUTE, sub, begins_at=NOON)
+    found = read_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
     assert [(at, one.delivered) for at, one in found.steps] == [
         (NOON, 3), (NOON + 5 * MINUTE, 0), (NOON + 10 * MINUTE, 4),
     ]  # fmt: skip
@@ -252,7 +252,7 @@ def test_a_course_has_every_step_and_adds_up_to_its_window(db: Connection[Any]) 
     assert found.whole.delivered == 7
     assert found.whole.histogram(Measure.IN_FLIGHT).total == 7
     assert fold(db, NOON + HOUR)
-    folded = read_course(db, window, 5 * MINUTE, sub, begins_at=NOON)
+    folded = read_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
     assert [one.delivered for _, one in folded.steps] == [7, 0, 0]
     assert folded.whole == found.whole
 
@@ -263,13 +263,13 @@ def test_the_first_step_of_a_course_is_whole_and_the_window_is_not(db: Connectio
         add(db, sub, NOON + n * MINUTE, delivered=10**n, cells={in_flight(5): 1, 9: 1})
     window = Window(NOON + 3 * MINUTE, NOON + 8 * MINUTE)
     for of in (MEASURES[SegmentKind.IN_FLIGHT], ()):
-        found = read_course(db, window, 5 * MINUTE, sub, begins_at=NOON, of=of)
+        found = read_series(db, window, 5 * MINUTE, sub, begins_at=NOON, of=of)
         assert [one.delivered for _, one in found.steps] == [11111, 11100000]
         assert found.whole == read_figures(db, window, sub, of=of)
         assert found.whole.delivered == 11111000
         assert found.whole.dead_by_reason == {"http_5xx": 5}
     early = Window(NOON + 3 * MINUTE, NOON + 4 * MINUTE)
-    alone = read_course(db, early, 5 * MINUTE, uuid4(), begins_at=NOON)
+    alone = read_series(db, early, 5 * MINUTE, uuid4(), begins_at=NOON)
     assert (alone.whole, alone.steps) == (Figures(), [(NOON, Figures())])
 
 

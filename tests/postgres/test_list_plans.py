@@ -218,7 +218,7 @@ def test_the_trails_of_some_are_looked_for_in_their_own_partitions_alone(
 def test_what_stands_open_is_counted_by_index(explained: Explained, sub: int | None) -> None:
     conn, of = explained.conn, None if sub is None else explained.subs[sub]
     stop_time(conn, read_clock(conn))
-    found = backlog.read_standing(conn, of)
+    found = backlog.read_backlog(conn, of)
     conn.execute("SELECT 1")  # a plan is told with the statement after
     assert explained.whole_tables() == []
     condition = "TRUE" if of is None else "subscription_id = %(of)s"
@@ -243,7 +243,7 @@ def test_many_subscriptions_are_counted_by_index(explained: Explained) -> None:
     ).fetchall()
     conn.execute("SELECT 1")  # a plan is told with the statement after
     explained.plans.clear()
-    found = backlog.read_standing_of_each(conn, explained.subs[:50])
+    found = backlog.read_backlogs(conn, explained.subs[:50])
     failures = backlog.read_last_failures(conn, explained.subs[:50])
     cap = backlog.CAP_OF_EACH + 1
     expected = {sub: (min(sleeping, cap), min(dead, cap)) for sub, sleeping, dead in counted}

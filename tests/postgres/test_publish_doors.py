@@ -30,7 +30,8 @@ from fencepost import (
 )
 from fencepost.encryption.keyring import Keyring
 from fencepost.events import check_globs, to_like
-from fencepost.publish import Producer, _producer_of_this_process
+from fencepost.producer import Producer
+from fencepost.publish import _producer_of_this_process
 from support import doors
 from support.factories import report_worker, subscribe
 from support.programs import Program, of_release
