@@ -52,7 +52,7 @@ def test_show_tells_of_a_worker_that_was_fenced_out(fencepost: Commands, stage: 
     kinds = [segment["kind"] for segment in as_json["timeline"]["segments"]]
     assert kinds.count("fenced") == 1
     last = fencepost.run("delivery", "show", found).stdout
-    assert "FENCED_OUT - Worker worker-a was refused" in last
+    assert "FENCED_OUT - Worker worker-a was not allowed to write DELIVERED" in last
 
 
 def test_show_takes_the_id_of_an_event_that_has_one_delivery(

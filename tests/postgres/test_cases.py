@@ -71,10 +71,12 @@ def states(db: Connection[Any]) -> Counter[str]:
     return Counter(row[0] for row in rows)
 
 
-def test_c06_there_is_no_heartbeat_to_set_wrong(settings: Any) -> None:
+def test_c06_there_is_no_heartbeat_to_set_wrong(settings, tmp_path):
+    config = tmp_path / "fencepost.conf"
+    config.write_text("FENCEPOST_HEARTBEAT_SECONDS=30\n")
     with pytest.raises(SettingsError, match="FENCEPOST_HEARTBEAT_SECONDS"):
-        settings(lease_seconds=20, heartbeat_seconds=30)
-    chosen = settings(lease_seconds=20, deadline_seconds=60)
+        settings(lease_seconds=20, config=config)
+    chosen = settings(lease_seconds=20, deadline_seconds=60, heartbeat_seconds=30)
     assert chosen.heartbeat_seconds <= chosen.lease_seconds / 3
 
 

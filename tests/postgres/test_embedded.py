@@ -248,7 +248,7 @@ def watches_of(home: Path) -> list[Path]:
             words = (process / "cmdline").read_bytes().split(b"\0")
         except OSError:
             continue
-        if str(home).encode() in words and any(b"embedded_watch" in word for word in words):
+        if str(home).encode() in words and any(b"postgres_watch" in word for word in words):
             found.append(process)
     return found
 

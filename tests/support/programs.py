@@ -157,7 +157,7 @@ RELEASES: Final = tuple(
 
 
 def of_release(release: str, environ: Mapping[str, str], folder: Path) -> dict[str, str]:
-    """Give the environment in which programs are those of a release.
+    """Return an environment that runs the programs of an earlier release.
 
     Args:
         release: one of ``RELEASES``.
@@ -169,7 +169,7 @@ def of_release(release: str, environ: Mapping[str, str], folder: Path) -> dict[s
         # Named to the method it would be refused by the first patch releases of Python 3.11.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(place)  # noqa: S202 - it is our own
-    return {**environ, "PYTHONPATH": str(place)}
+    return {**environ, "PYTHONPATH": str(place), "FENCEPOST_TRANSPORT": "requests"}  # their default
 
 
 def migrate_as(environ: Mapping[str, str], log: Path) -> None:
