@@ -179,8 +179,18 @@ class Worker:
         Raises:
             SchemaError: the database schema does not match this version.
         """
-        if not self._check_schema(stop):
-            return 0
+        try:
+            if not self._check_schema(stop):
+                return 0
+            self._start()
+            stop.wait()
+            return self._drain()
+        finally:
+            self._transport.close(wait=0)
+            for db in self._connections:
+                db.close()
+
+    def _start(self) -> None:
         metrics.IN_FLIGHT.set_function(lambda: self.in_flight.slots_used)
         if self._settings.worker_bind is not None:
             bind = self._settings.worker_bind
@@ -191,13 +201,6 @@ class Worker:
             self._watchdog_loop.start()
         log.info("worker.started worker=%s version=%s", self.worker_id, __version__)
         self._service.notify("READY=1", f"STATUS=Delivering as {self.worker_id}")
-        stop.wait()
-        self._service.notify("STOPPING=1", "STATUS=Finishing requests in flight")
-        try:
-            return self._drain()
-        finally:
-            for db in self._connections:
-                db.close()
 
     @property
     def is_well(self) -> bool:
@@ -222,6 +225,7 @@ class Worker:
 
     def _drain(self) -> int:
         """Stop claiming, release unsent deliveries and wait for open requests."""
+        self._service.notify("STOPPING=1", "STATUS=Finishing requests in flight")
         log.info(
             "worker.draining worker=%s in_flight=%d", self.worker_id, self.in_flight.slots_used
         )

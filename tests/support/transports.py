@@ -209,6 +209,10 @@ class PeerServer:
         self._open: list[socket.socket] = []
         self._play = play
         self._tls = tls
+        if not port and address != "127.0.0.1":  # tests may want the same port there too
+            with socket.socket() as probe:
+                probe.bind(("127.0.0.1", 0))
+                port = probe.getsockname()[1]
         is_v6 = ":" in address
         family = socket.AF_INET6 if is_v6 else socket.AF_INET
         self._listener = socket.create_server((address, port), family=family, backlog=128)

@@ -224,3 +224,14 @@ def test_the_authorities_of_the_system_and_certifi_stand_in_one_file(tmp_path: P
     chosen.write_text("own")
     made(resolving({}), trust=chosen).close()
     assert chosen.exists()
+
+
+def test_the_systems_authorities_are_trusted_without_a_temporary_folder(
+    serve, valid, trusted, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("SSL_CERT_FILE", str(trusted))
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    client = made(resolving({}))
+    reply = client.post(f"https://127.0.0.1:{serve(answering(OK), tls=valid).port}/")
+    client.close()
+    assert reply.status == 200

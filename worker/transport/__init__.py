@@ -1,7 +1,5 @@
 """HTTP transports: libcurl, and ``requests`` as the fallback."""
 
-from __future__ import annotations
-
 import resource
 import sys
 from contextlib import suppress

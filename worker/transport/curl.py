@@ -193,7 +193,11 @@ def _bundle_authorities() -> IO[bytes]:
     for path in (certifi.where(), system.cafile, *folder):
         with suppress(OSError):  # a dangling link
             certificates.update(_CERTIFICATE.findall(Path(path).read_bytes()) if path else ())
-    file = tempfile.NamedTemporaryFile(prefix="fencepost-", suffix=".pem")  # noqa: SIM115
+    if hasattr(os, "memfd_create"):  # /tmp may be read-only, or cleaned while a worker runs
+        fd = os.memfd_create("authorities")
+        file: IO[bytes] = open(f"/proc/self/fd/{fd}", "wb", opener=lambda *_: fd)  # noqa: SIM115
+    else:
+        file = tempfile.NamedTemporaryFile(prefix="fencepost-", suffix=".pem")  # noqa: SIM115
     file.write(b"\n".join(sorted(certificates)) + b"\n")
     file.flush()
     return file

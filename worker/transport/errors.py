@@ -1,7 +1,5 @@
 """Why a request failed: an error class, and one line that contains no URL or payload."""
 
-from __future__ import annotations
-
 import errno
 import http.client
 import logging
