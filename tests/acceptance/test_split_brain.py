@@ -31,7 +31,7 @@ next      Nothing more, unless it is replayed\.
 {at} DELIVERED - HTTP 200 OK \(latency \d+ ms\)
 {at} FENCED_OUT - Worker {a} {late}, stale token=1
 
-[\d.]+ s in all: .*
+[\d.]+ s total: .*
 """.strip()
 # Its heartbeat or its answer, whichever came first.
 LATE = "(was not allowed to write DELIVERED|lost its lease while its request was in flight)"

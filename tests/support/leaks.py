@@ -11,7 +11,7 @@ from typing import Final
 
 import requests
 
-from fencepost.local.postgres import Embedded, _packaged
+from fencepost.local.postgres import Embedded, _packaged_bin_dir
 from fencepost.settings.secrets import DATA_FOLDER
 from support.installation import Fencepost, HttpApi
 
@@ -70,7 +70,11 @@ def look(
     The installation needs its own ``server``, a worker and a dashboard. It must have published
     events of type ``cleartype`` and run a failing statement containing ``clearliteral``.
     """
-    dump = [str(_packaged() / "pg_dump"), "--data-only", f"--dbname={server.superuser_url()}"]
+    dump = [
+        str(_packaged_bin_dir() / "pg_dump"),
+        "--data-only",
+        f"--dbname={server.superuser_url()}",
+    ]
     yield "pg_dump", (subprocess.check_output(dump), b"cleartype")
     data = home / DATA_FOLDER
     files = [path for path in data.rglob("*") if path.is_file()]
