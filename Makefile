@@ -14,7 +14,7 @@ BROWSER := tests/browser
 # These measure timing, so nothing runs beside them.
 ALONE := tests/chaos/test_limits.py tests/chaos/test_ramp.py
 # The quickest browser tests.
-GLANCE := $(BROWSER)/test_policy.py $(BROWSER)/test_pages.py
+GLANCE ?= $(BROWSER)/test_policy.py $(BROWSER)/test_pages.py
 CHROMIUM := @sh scripts/program.sh chromium chromium-browser google-chrome google-chrome-stable
 # Tests that need more of PostgreSQL than the packaged one has: TLS.
 ENCRYPTED := tests/encrypted

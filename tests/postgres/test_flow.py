@@ -78,9 +78,10 @@ def test_an_expired_lease_counts_until_it_is_taken_back(db: Connection[Any]) -> 
 
 @pytest.mark.parametrize("rate", [5, 50, 500])
 @pytest.mark.parametrize("workers", [1, 2, 4])
-def test_a_rate_holds_in_any_ten_seconds_over_all_workers(
-    db: Connection[Any], rate: int, workers: int
-) -> None:
+def test_a_rate_holds_in_any_ten_seconds_over_all_workers(superuser_url, request, rate, workers):
+    # In the shared database, the plan would depend on statistics that other tests left behind.
+    db = psycopg.connect(superuser_url, autocommit=True)
+    request.addfinalizer(db.close)
     sub = make_subscription(db, rate_limit_per_second=rate)
     make_deliveries(db, sub, rate * 45)
     chance, starts = random.Random(rate * workers), []
@@ -89,11 +90,11 @@ def test_a_rate_holds_in_any_ten_seconds_over_all_workers(
     db.execute(
         "CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE sql STABLE"
         " RETURN current_setting('test.now')::timestamptz;"
-        " SET LOCAL plan_cache_mode = force_generic_plan"
+        " ANALYZE webhook_deliveries; SET plan_cache_mode = force_generic_plan"
     )
     while last - began < timedelta(seconds=30):
         # A worker claims when it was told to, or a little later.
-        db.execute("SELECT set_config('test.now', %s, true)", (last.isoformat(),))
+        db.execute("SELECT set_config('test.now', %s, false)", (last.isoformat(),))
         found = claim(db, f"w{chance.randrange(workers)}", slots=200)
         starts += [(last - began).total_seconds()] * len(found.claimed)
         wait = found.ready_in or (0.0 if found.claimed else 0.25)
