@@ -75,14 +75,13 @@ def browser(playwright: Playwright) -> Iterator[Browser]:
 
 # axe-core, which finds what people who see, hear or move otherwise would stumble over.
 
-_SCRIPT: Final = (files("axe_playwright_python") / "axe.min.js").read_text("utf-8")
 _TAGS: Final = ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa"]
 
 
 def violations(page: Page) -> list[str]:
     """Judge a page as it is now; the policy does not concern what a debugger runs."""
     if page.evaluate("typeof axe") == "undefined":
-        page.evaluate(_SCRIPT)
+        page.evaluate((files("axe_playwright_python") / "axe.min.js").read_text("utf-8"))
     found = page.evaluate("(tags) => axe.run({runOnly: tags, resultTypes: ['violations']})", _TAGS)
     return [
         f"{rule['id']}: {node['target'][0]}: {node['failureSummary']}"
