@@ -480,7 +480,7 @@ def _encode(blob: bytes) -> str:
 
 def _decode(text: str) -> bytes:
     """Reverse ``_encode``. Return empty bytes for anything it could not have produced."""
-    if len(text) > _MAX_CURSOR_LENGTH or not text.isascii():
+    if len(text) > _MAX_CURSOR_LENGTH or not re.fullmatch(r"[A-Za-z0-9_-]+", text):
         return b""
     try:
         blob = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))

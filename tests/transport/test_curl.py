@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
 import time
@@ -226,11 +227,10 @@ def test_the_authorities_of_the_system_and_certifi_stand_in_one_file(tmp_path: P
     assert chosen.exists()
 
 
-def test_the_systems_authorities_are_trusted_without_a_temporary_folder(
-    serve, valid, trusted, tmp_path, monkeypatch
-):
+def test_the_systems_authorities_are_trusted(serve, valid, trusted, tmp_path, monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", str(trusted))
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    if hasattr(os, "memfd_create"):  # then no temporary folder is needed
+        monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
     client = made(resolving({}))
     reply = client.post(f"https://127.0.0.1:{serve(answering(OK), tls=valid).port}/")
     client.close()
