@@ -11,6 +11,7 @@ from typing import Any
 import psycopg
 import pytest
 from psycopg import Connection
+from psycopg_pool import ConnectionPool
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import Embedded
@@ -49,9 +50,10 @@ def start(db_url: str, environ: Any, tmp_path: Path) -> Iterator[Callable[..., P
 
 
 @pytest.fixture
-def payments(receivers_url: str) -> Payments:
-    """Those of receivers with an inbox."""
-    return Payments(receivers_url)
+def payments(receivers_url: str) -> Iterator[Payments]:
+    """Pooled: with a connection per request, a receiver misses its deadline on a busy machine."""
+    with ConnectionPool(receivers_url, min_size=1, max_size=4) as pool:
+        yield Payments(pool)
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from types import MappingProxyType
 from typing import Any, Final, LiteralString
 from uuid import UUID
 
-import psycopg
 from psycopg import Connection
+from psycopg_pool import ConnectionPool
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.receiver import Inbox
@@ -102,24 +102,24 @@ def _row(received: Received) -> tuple[str, str, int, int]:
 
 
 class Payments:
-    """Payments made by receivers, kept in the initially empty database at ``url``."""
+    """Payments made by receivers, kept in an initially empty database."""
 
-    def __init__(self, url: str) -> None:
-        self._url = url
-        with psycopg.connect(url) as conn:
+    def __init__(self, pool: ConnectionPool) -> None:
+        self._pool = pool
+        with pool.connection() as conn:
             conn.execute(Inbox.ddl)
             conn.execute("CREATE TABLE payments (event_id uuid)")
 
     def pay_once(self, received: Received) -> None:
         """Pay for an event unless it is already paid."""
-        with psycopg.connect(self._url) as conn:
+        with self._pool.connection() as conn:
             if Inbox(conn).once(received.headers):
                 event_id = received.header("webhook-id")
                 conn.execute("INSERT INTO payments VALUES (%s)", (event_id,))
 
     def count(self) -> Counter[UUID]:
         """Count the payments for each event."""
-        with psycopg.connect(self._url) as conn:
+        with self._pool.connection() as conn:
             return Counter(row[0] for row in conn.execute("SELECT event_id FROM payments"))
 
 
