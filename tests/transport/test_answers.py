@@ -387,4 +387,6 @@ def test_an_answer_counts_though_the_connection_broke_under_the_request(
         peer.send(head("413 Too Large", "Content-Length: 0"))
         peer.close()  # what it has not read makes this a reset
 
-    assert client.post(serve(play).url, body=b"x" * (8 << 20)).status == 413
+    url, body = serve(play).url, b"x" * (8 << 20)
+    # Repeated, because the reset may hit a read or a write.
+    assert {client.post(url, body=body).status for _ in range(50)} == {413}

@@ -81,8 +81,7 @@ class Call:
     addresses: list[str]  # not tried yet
 
     def __init__(self, outgoing: Outgoing, done: Done) -> None:
-        self.outgoing = outgoing
-        self.done = done
+        self.outgoing, self.done = outgoing, done
         self.phase = Phase.QUEUED
         self.started_at = self.phase_at = monotonic()
         self.phase_ends_at = self.connects_by = inf
@@ -109,8 +108,7 @@ class Call:
         if not self._head_size:
             self.enter(Phase.HEAD, "first_byte_ms")
         for line in lines:
-            size = len(line)
-            self._head_size += size
+            self._head_size += (size := len(line))
             if size > MAX_LINE_BYTES or self._head_size > MAX_HEAD_BYTES:
                 raise errors.bad_response("its head is too long")
             if self.status_seen is None:
@@ -349,8 +347,7 @@ class Transport(ABC):
     def _select(self, wait: float) -> list[Connection]:
         ready = []
         for key, _ in self._selector.select(wait):
-            connection = key.data
-            if connection is None:
+            if (connection := key.data) is None:
                 self._wake_reader.recv(4096)
                 self._is_woken = False  # only after reading, or a wake-up could be lost
             elif connection.call is None:  # idle: the receiver closed it or sent stray bytes

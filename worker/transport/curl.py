@@ -120,6 +120,9 @@ class _Client:
         if self.in_handshake and self.handle.getinfo(pycurl.REQUEST_SIZE):
             self.in_handshake = False
             call.enter(Phase.HEAD, "tls_ms")
+        if code == pycurl.E_SEND_ERROR and call.endpoint.scheme == "http":
+            with suppress(OSError):  # libcurl misses a response that came just before the reset
+                self.lines += self._connection.socket.recv(65536).splitlines(keepends=True)
         try:
             if self.lines and call.status is None:
                 call.add_head(self.lines)
