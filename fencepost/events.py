@@ -17,6 +17,7 @@ from uuid import UUID
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
+from fencepost.text import one_line
 
 JSON: Final = "application/json"
 MAX_DEPTH: Final = 64
@@ -28,6 +29,8 @@ KEY: Final = r"^[!-~]{1,255}$"
 GLOB: Final = r"^[A-Za-z0-9_:*-]+([./][A-Za-z0-9_:*-]+)*$"
 LONGEST: Final = MAX_EVENT_TYPE  # characters in a glob
 HEADER: Final = "traceparent"
+MAX_TENANT: Final = 128
+EVERY_TENANT: Final = "*"
 
 _EVENT_TYPE: Final = re.compile(EVENT_TYPE)
 _KEY: Final = re.compile(KEY)
@@ -101,6 +104,19 @@ def check_idempotency_key(key: str) -> None:
             "idempotency_key",
             "an idempotency key must be 1 to 255 visible ASCII characters, without spaces",
         )
+
+
+def check_tenant(tenant: object) -> str:
+    """Return a valid tenant id unchanged. Trimming or folding it could merge two customers."""
+    if not isinstance(tenant, str):
+        raise InvalidInputError("tenant", f"tenant must be text, not {type(tenant).__name__}")
+    if not tenant.strip(" ") or len(tenant) > MAX_TENANT or one_line(tenant) != tenant:
+        raise InvalidInputError(
+            "tenant", f"tenant must be 1 to {MAX_TENANT} characters, without control characters"
+        )
+    if tenant == EVERY_TENANT:
+        raise InvalidInputError("tenant", "tenant must name one tenant; * is for subscriptions")
+    return tenant
 
 
 def is_json(content_type: str) -> bool:

@@ -1,0 +1,14 @@
+"""References.
+
+Locks: none.
+"""
+
+from fencepost.store.schema import execute_sql
+
+revision = "0029"
+down_revision = "0028"
+
+
+def upgrade() -> None:
+    """Apply the revision."""
+    execute_sql("0029_references.sql")

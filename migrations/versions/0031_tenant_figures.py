@@ -1,0 +1,14 @@
+"""Tenant figures.
+
+Locks: none.
+"""
+
+from fencepost.store.schema import execute_sql
+
+revision = "0031"
+down_revision = "0030"
+
+
+def upgrade() -> None:
+    """Apply the revision."""
+    execute_sql("0031_tenant_figures.sql")

@@ -1,0 +1,14 @@
+"""Tenant logins.
+
+Locks: none.
+"""
+
+from fencepost.store.schema import execute_sql
+
+revision = "0032"
+down_revision = "0031"
+
+
+def upgrade() -> None:
+    """Apply the revision."""
+    execute_sql("0032_tenant_logins.sql")
