@@ -200,9 +200,9 @@ class Subscriptions(_Resource):
             **terms,
         )
 
-    def list(self) -> Iterator[shapes.Subscription]:
+    def list(self, *, tenant: str | None = None) -> Iterator[shapes.Subscription]:
         """List subscriptions, newest first."""
-        return self._api.list(shapes.Subscription, "subscriptions")
+        return self._api.list(shapes.Subscription, "subscriptions", tenant=tenant)
 
     def get(self, subscription_id: Id) -> shapes.Subscription:
         """Return a subscription."""

@@ -108,6 +108,7 @@ class Subscription:
     paused_reason: str | None
     created_at: datetime
     removed_at: datetime | None
+    tenant: str | None = None  # "*" receives the events of every tenant
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +136,7 @@ class Delivery:
     replay_id: UUID | None
     created_at: datetime
     updated_at: datetime
+    tenant: str | None = None  # its owner; None for a delivery to "*"
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,6 +182,7 @@ class Event:
     erased_at: datetime | None
     created_at: datetime
     is_fanned_out: bool  # True even if no subscription matched
+    tenant: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -202,6 +205,7 @@ class BulkAction(ABC):
     started_by: str | None
     started_at: datetime | None
     finished_at: datetime | None
+    tenant: str | None = None  # set if a token or session of this tenant drafted it
 
     @property
     @abstractmethod
@@ -334,6 +338,7 @@ class ApiToken:
     expires_at: datetime | None
     revoked_at: datetime | None
     last_used_at: datetime | None
+    tenant: str | None = None  # the only tenant that it can see
 
 
 @dataclass(frozen=True, slots=True)

@@ -59,6 +59,7 @@ __all__ = [
     "Opaque",
     "Payload",
     "Percentiles",
+    "PublishQuery",
     "Published",
     "PublishedBatch",
     "Replay",
@@ -79,7 +80,9 @@ __all__ = [
     "Step",
     "Subscription",
     "SubscriptionChange",
+    "SubscriptionQuery",
     "SubscriptionWithSecret",
+    "TenantId",
     "Timeline",
     "Token",
     "TokenWish",
@@ -99,7 +102,7 @@ Item = TypeVar("Item")
 DEFAULT_LIMIT: Final = 50
 MAX_LIMIT: Final = 100
 MAX_CURSOR: Final = 1024
-SEARCH_KINDS: Final = ("delivery", "event", "replay", "subscription", "worker")
+SEARCH_KINDS: Final = ("delivery", "event", "replay", "subscription", "tenant", "worker")
 BULK_STATES: Final = ("DRAFT", "RUNNING", "PAUSED", "CANCELLED", "DONE", "FAILED")
 LINE: Final = {"format": "line"}
 """Non-blank text without control characters, as accepted by ``check_line``."""
@@ -133,6 +136,15 @@ EventType: TypeAlias = Annotated[
     str,
     Meta(max_length=events.MAX_EVENT_TYPE, pattern=events.EVENT_TYPE, examples=["invoice.paid"]),
 ]
+_TENANT: Final = Meta(
+    min_length=1,
+    max_length=events.MAX_TENANT,
+    examples=["acme"],
+    extra_json_schema={"format": "tenant"},
+)
+"""Non-blank text without control characters, as accepted by ``check_tenant``."""
+TenantId: TypeAlias = Annotated[str, _TENANT, Meta(description="your id for a customer; not `*`")]
+TenantOrAll: TypeAlias = Annotated[str, _TENANT, Meta(description="a tenant's id, or `*`")]
 IdempotencyKey: TypeAlias = Annotated[
     str,
     Meta(
@@ -153,7 +165,7 @@ Batch: TypeAlias = Annotated[
     str,
     Meta(
         description="one JSON object per line: `event_type`, `payload` (or `payload_base64` and"
-        " `content_type`), and optionally `idempotency_key`",
+        " `content_type`), and optionally `idempotency_key`, `tenant`, `subscription` and `refs`",
         examples=['{"event_type": "invoice.paid", "payload": {"invoice": 1}}\n'],
     ),
 ]
@@ -227,6 +239,7 @@ class DeadTraits(TypedDict, total=False):
 
     id: Annotated[Many[Id], Meta(description="delivery ids")]
     sub: Annotated[Many[Id], Meta(description="subscription ids")]
+    tenant: Annotated[Many[TenantId], Meta(description="tenant ids")]
     type: Annotated[Many[Glob], Meta(description="event type patterns")]
     code: Annotated[
         Many[Annotated[str, Meta(pattern=filters.CODE, examples=["5xx"])]],
@@ -242,7 +255,9 @@ class DeadTraits(TypedDict, total=False):
         int,
         Meta(ge=0, le=filters.MOST_ATTEMPTS, description="minimum time from received to finished"),
     ]
-    q: Annotated[Text, Meta(description="delivery or event id prefix, or exact idempotency key")]
+    q: Annotated[
+        Text, Meta(description="delivery or event id prefix, or exact idempotency key or reference")
+    ]
     replay: Annotated[Id, Meta(description="last touched by this replay")]
     worker: Annotated[Text, Meta(description="leased by this worker at any time")]
     fenced: Annotated[Flag, Meta(description="whether the delivery has a fenced write")]
@@ -277,13 +292,29 @@ class DeadQuery(DeadTraits, Range, total=False):
 class SearchQuery(TypedDict):
     """Search parameters."""
 
-    q: Annotated[Text, Meta(description="an id, idempotency key or name, or a prefix of one")]
+    q: Annotated[
+        Text, Meta(description="a reference; or an id, idempotency key or name, or its prefix")
+    ]
 
 
 class StatsQuery(Range, total=False):
     """Parameters for statistics. The default window is the last 24 hours."""
 
     sub: Annotated[Id, Meta(description="subscription id")]
+    tenant: TenantId
+
+
+class SubscriptionQuery(Window, total=False):
+    """Parameters for listing subscriptions."""
+
+    tenant: TenantOrAll
+
+
+class PublishQuery(TypedDict, total=False):
+    """Parameters for publishing."""
+
+    tenant: TenantId
+    subscription: Annotated[Id, Meta(description="send to this subscription only")]
 
 
 class ActionTraits(TypedDict, total=False):
@@ -326,6 +357,7 @@ class Delivery(TypedDict):
     event_id: Id
     event_type: str
     subscription_id: Id
+    tenant: Annotated[str | None, Meta(description="its owner; null for a delivery to `*`")]
     state: StateName
     attempt_count: Annotated[int, Meta(ge=0, description="requests so far, replays included")]
     max_attempts: Count
@@ -351,6 +383,8 @@ class Event(TypedDict):
     content_type: str
     payload_bytes: Count
     idempotency_key: str | None
+    tenant: str | None
+    refs: Annotated[dict[str, str], Meta(description="the references that it can be found by")]
     traceparent: Annotated[str | None, Meta(description="the publisher's W3C Trace Context")]
     published_at: Moment
     erased_at: Moment | None
@@ -631,6 +665,10 @@ Statuses: TypeAlias = Annotated[
 class Terms(TypedDict, total=False):
     """Optional subscription settings. Null selects the default."""
 
+    tenant: Annotated[
+        TenantOrAll | None,
+        Meta(description="whose events to send: `*` for all events; cannot be changed once set"),
+    ]
     event_types: EventTypes | None
     signature_scheme: Scheme | None
     signature_header: Annotated[
@@ -697,6 +735,7 @@ class Subscription(TypedDict):
     id: Id
     name: str
     url: Annotated[str, Meta(description="possible tokens are masked, except for admins")]
+    tenant: str | None
     event_types: list[str]
     signature_scheme: Scheme
     signature_header: str | None
@@ -799,8 +838,9 @@ class NewToken(RoleChange):
 
 
 class TokenTerms(TypedDict, total=False):
-    """The scopes and lifetime of a new token."""
+    """The tenant, scopes and lifetime of a new token."""
 
+    tenant: Annotated[TenantId | None, Meta(description="restricts the token to this tenant")]
     scopes: Scopes | None
     days: Annotated[
         Annotated[int, Meta(ge=1, le=LONGEST_TOKEN_DAYS)] | None,
@@ -818,6 +858,7 @@ class Token(TypedDict):
     id: Id
     name: str
     role: Role
+    tenant: str | None
     scopes: list[str] | None
     created_at: Moment
     expires_at: Moment | None
@@ -873,6 +914,7 @@ class Stats(Period, Figures):
 
     as_of: Annotated[Moment, Meta(description="includes everything committed by this time")]
     subscription_id: Id | None
+    tenant: str | None
     received: Annotated[int, Meta(description="deliveries created")]
     states: Annotated[dict[str, int], Meta(description="current states of those deliveries")]
 
@@ -888,6 +930,7 @@ class Course(Period):
     """Statistics for a time window, as a time series."""
 
     subscription_id: Id | None
+    tenant: str | None
     step_seconds: Annotated[float, Meta(description="step length; the last step is incomplete")]
     data: list[Step]
 

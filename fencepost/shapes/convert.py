@@ -58,10 +58,17 @@ def delivery_json(delivery: models.Delivery) -> shapes.Delivery:
     return to_shape(shapes.Delivery, delivery, state=delivery.current_state)
 
 
-def event_json(event: models.Event, deliveries: Iterable[models.Delivery]) -> shapes.Event:
+def event_json(
+    event: models.Event,
+    deliveries: Iterable[models.Delivery],
+    *,
+    refs: Mapping[str, str] | None = None,
+) -> shapes.Event:
     """Convert an event. Its deliveries are null until it has been fanned out."""
     listed = [delivery_json(each) for each in deliveries] if event.is_fanned_out else None
-    return to_shape(shapes.Event, event, published_at=event.created_at, deliveries=listed)
+    return to_shape(
+        shapes.Event, event, published_at=event.created_at, deliveries=listed, refs=refs or {}
+    )
 
 
 def row_json(row: models.TrailRow) -> shapes.Row:
@@ -167,13 +174,14 @@ def worker_json(worker: models.Worker, *, health: str) -> shapes.Worker:
     return to_shape(shapes.Worker, worker, health=health, **leases)
 
 
-def stats_json(stats: Stats) -> shapes.Stats:
+def stats_json(stats: Stats, *, tenant: str | None = None) -> shapes.Stats:
     """Convert the statistics of a time window."""
     return {
         "from": moment(stats.window.since),
         "to": moment(stats.window.until),
         "as_of": moment(stats.as_of),
         "subscription_id": None if stats.sub is None else str(stats.sub),
+        "tenant": tenant,
         "received": stats.received,
         "states": {state.value: count for state, count in stats.states.items()},
         **_figures(stats.figures),
@@ -181,13 +189,19 @@ def stats_json(stats: Stats) -> shapes.Stats:
 
 
 def series_json(
-    series: TimeSeries, window: Window, *, step: timedelta, sub: UUID | None
+    series: TimeSeries,
+    window: Window,
+    *,
+    step: timedelta,
+    sub: UUID | None,
+    tenant: str | None = None,
 ) -> shapes.Course:
     """Convert a time series."""
     return {
         "from": moment(window.since),
         "to": moment(window.until),
         "subscription_id": None if sub is None else str(sub),
+        "tenant": tenant,
         "step_seconds": step.total_seconds(),
         "data": [
             {"at": moment(at), "received": figures.received, **_figures(figures)}

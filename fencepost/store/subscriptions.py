@@ -40,6 +40,7 @@ from fencepost.subscriptions.spec import (
     SubscriptionSpec,
     Terms,
     check_headers,
+    read_tenant,
 )
 from fencepost.subscriptions.urls import Endpoint
 from fencepost.text import LONGEST_REASON, check_line
@@ -72,15 +73,17 @@ def add_subscription(
 def find_duplicate(
     conn: Connection[Any], endpoint_keyring: Keyring, spec: SubscriptionSpec
 ) -> Subscription | None:
-    """Return the oldest subscription with this name and URL, or None.
+    """Return the oldest subscription with this tenant, name and URL, or None.
 
     Locks the name until the transaction ends, so that concurrent callers add only one. A URL that
     the keys cannot open is compared by its masked form.
     """
     need_transaction(conn)
-    params = {"name": spec.terms.name, "endpoint_masked": spec.endpoint.masked}
+    tenant = spec.terms.tenant
+    params = {"name": spec.terms.name, "endpoint_masked": spec.endpoint.masked, "tenant": tenant}
     conn.execute(_SQL.lock_name, params)
-    ids = [id_ for (id_,) in conn.execute(_SQL.list_namesakes, params)]
+    whose = sql.SQL(_SQL.of_no_tenant if tenant is None else _SQL.of_tenant)
+    ids = [id_ for (id_,) in conn.execute(sql.SQL(_SQL.list_namesakes).format(whose=whose), params)]
     urls = open_urls(conn, endpoint_keyring, ids)
     for id_ in ids:
         if id_ not in urls or urls[id_] == spec.endpoint.url:
@@ -124,18 +127,20 @@ def list_subscriptions(
     after: Position | None = None,
     before: Position | None = None,
     with_removed: bool = False,
+    tenant: str | None = None,
 ) -> Page[Subscription]:
-    """List subscriptions, newest first."""
+    """List subscriptions, newest first. ``tenant="*"`` lists those that have that value."""
+    whose = sql.SQL(_SQL.of_anyone if tenant is None else _SQL.of_tenant)
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_subscriptions),
-        {"with_removed": with_removed},
+        {"with_removed": with_removed, "tenant": read_tenant(tenant)},
         row_factory=kwargs_row(_subscription),
         position=lambda row: Position(row.id),
         limit=limit,
         after=after,
         before=before,
-        parts={"columns": _COLUMNS},
+        parts={"columns": _COLUMNS, "whose": whose},
     )
 
 

@@ -3,7 +3,7 @@
 -- name: columns
 id, name, endpoint_origin, endpoint_masked, event_types, signature_scheme, signature_header, header_names,
 max_attempts, backoff_base_seconds, backoff_cap_seconds, retry_preset, retry_statuses, no_retry_statuses,
-max_in_flight, rate_limit_per_second, ordered, state, paused_reason, created_at, removed_at
+max_in_flight, rate_limit_per_second, ordered, state, paused_reason, created_at, removed_at, tenant
 
 -- name: make_ids
 -- The ids are needed before the insert, because sealed values are bound to them.
@@ -17,11 +17,12 @@ added AS (
            (id, name, endpoint_sealed, endpoint_origin, endpoint_masked, event_types, event_type_patterns,
             signature_scheme, signature_header, headers_sealed, header_names, max_attempts, backoff_base_seconds,
             backoff_cap_seconds, retry_preset, retry_statuses, no_retry_statuses, max_in_flight, rate_limit_per_second,
-            ordered, created_at, updated_at)
+            ordered, tenant, created_at, updated_at)
     SELECT %(id)s, %(name)s, %(endpoint_sealed)s, %(endpoint_origin)s, %(endpoint_masked)s, %(event_types)s,
            %(event_type_patterns)s, %(signature_scheme)s, %(signature_header)s, %(headers_sealed)s, %(header_names)s,
            %(max_attempts)s, %(backoff_base_seconds)s, %(backoff_cap_seconds)s, %(retry_preset)s,
-           %(retry_statuses)s, %(no_retry_statuses)s, %(max_in_flight)s, %(rate_limit_per_second)s, %(ordered)s, t.now, t.now
+           %(retry_statuses)s, %(no_retry_statuses)s, %(max_in_flight)s, %(rate_limit_per_second)s, %(ordered)s,
+           %(tenant)s, t.now, t.now
       FROM t
     RETURNING {columns}
 ),
@@ -43,15 +44,24 @@ SELECT pg_advisory_xact_lock(hashtextextended('webhook_subscriptions ' || %(name
 
 -- name: list_namesakes
 SELECT id FROM webhook_subscriptions
- WHERE name = %(name)s AND endpoint_masked = %(endpoint_masked)s AND removed_at IS NULL
+ WHERE name = %(name)s AND endpoint_masked = %(endpoint_masked)s AND removed_at IS NULL AND {whose}
  ORDER BY id
 
 -- name: list_subscriptions
 SELECT {columns}
   FROM webhook_subscriptions
- WHERE (removed_at IS NULL OR %(with_removed)s) AND {keyset}
+ WHERE (removed_at IS NULL OR %(with_removed)s) AND {whose} AND {keyset}
  ORDER BY {order}
  LIMIT %(limit)s
+
+-- name: of_tenant
+tenant = %(tenant)s
+
+-- name: of_no_tenant
+tenant IS NULL
+
+-- name: of_anyone
+true
 
 -- name: list_endpoints
 SELECT id, endpoint_sealed FROM webhook_subscriptions WHERE id = ANY (%(ids)s)
@@ -76,7 +86,7 @@ UPDATE webhook_subscriptions
        backoff_cap_seconds = %(backoff_cap_seconds)s, retry_preset = %(retry_preset)s,
        retry_statuses = %(retry_statuses)s, no_retry_statuses = %(no_retry_statuses)s,
        max_in_flight = %(max_in_flight)s, rate_limit_per_second = %(rate_limit_per_second)s, ordered = %(ordered)s,
-       config_version = config_version + 1, updated_at = fencepost_now()
+       tenant = %(tenant)s, config_version = config_version + 1, updated_at = fencepost_now()
  WHERE id = %(id)s
    AND removed_at IS NULL                              -- guard: not removed
 RETURNING {columns}

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeGuard
 from fencepost.deliveries import retry
 from fencepost.deliveries.models import Subscription
 from fencepost.errors import InvalidInputError
-from fencepost.events import check_globs
+from fencepost.events import EVERY_TENANT, check_globs, check_tenant
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import Endpoint, check_url
@@ -20,6 +20,7 @@ FIELDS: Final = (
     "name", "url", "event_types", "signature_scheme", "signature_header", "headers",
     "max_attempts", "backoff_base_seconds", "backoff_cap_seconds", "retry_preset",
     "retry_statuses", "no_retry_statuses", "max_in_flight", "rate_limit_per_second", "ordered",
+    "tenant",
 )  # fmt: skip
 """The writable fields, by their API names. A new subscription also accepts ``secret``."""
 
@@ -87,6 +88,7 @@ class Terms:
     max_in_flight: int | None = None
     rate_limit_per_second: float | None = None
     ordered: bool = False
+    tenant: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -212,7 +214,23 @@ def _terms(given: Mapping[str, Any], old: Terms) -> Terms:
         max_in_flight=_in_flight(given.get("max_in_flight", old.max_in_flight)),
         rate_limit_per_second=_rate(given.get("rate_limit_per_second", old.rate_limit_per_second)),
         ordered=_flag("ordered", resolve("ordered")),
+        tenant=_tenant(given.get("tenant", old.tenant), old.tenant),
     )
+
+
+def read_tenant(value: object) -> str | None:
+    """Validate the tenant of a subscription, which may also be ``*`` or None."""
+    if value is None:
+        return None
+    return EVERY_TENANT if value == EVERY_TENANT else check_tenant(value)
+
+
+def _tenant(value: object, old: str | None) -> str | None:
+    if old is not None and value != old:
+        raise InvalidInputError(
+            "tenant", "tenant cannot be changed once it is set; add another subscription"
+        )
+    return read_tenant(value)
 
 
 def _signature_header(given: Mapping[str, Any], old: Terms, scheme: str) -> str | None:

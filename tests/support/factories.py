@@ -74,9 +74,10 @@ def make_deliveries(
         WITH made AS (
             INSERT INTO webhook_deliveries
                    (id, event_id, subscription_id, event_type, current_state, seq, next_attempt_at,
-                    lane, max_attempts)
+                    lane, max_attempts, tenant)
             SELECT fencepost_uuid7(fencepost_now()), coalesce(%(event)s, gen_random_uuid()),
-                   %(sub)s, %(type)s, 'ENCRYPTED', 2, {due}, %(lane)s, %(max_attempts)s
+                   %(sub)s, %(type)s, 'ENCRYPTED', 2, {due}, %(lane)s, %(max_attempts)s,
+                   (SELECT nullif(tenant, '*') FROM webhook_subscriptions WHERE id = %(sub)s)
               FROM generate_series(1, %(count)s) AS n
             RETURNING id),
         trail AS (

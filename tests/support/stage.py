@@ -69,11 +69,11 @@ class Stage:
             )
             return logins.make_login_link(self.conn, added.id)
 
-    def token(self, role: str = "viewer", *, scopes: Collection[str] = ()) -> str:
-        """Create an API token."""
+    def token(self, role: str = "viewer", *, scopes: Collection[str] = (), **more: Any) -> str:
+        """Create an API token, optionally for one ``tenant``."""
         with self.conn.transaction():
             return people.create_token(
-                self.conn, f"ci {role}", role=role, scopes=scopes or None, actor="test"
+                self.conn, f"ci {role}", role=role, scopes=scopes or None, actor="test", **more
             )[1]
 
     def subscription(self, name: str = "orders", **fields: Any) -> Subscription:
@@ -91,8 +91,8 @@ class Stage:
             """
             WITH made AS (
                 INSERT INTO webhook_events (id, event_type, content_type, payload_bytes, node,
-                                            sealed_by)
-                SELECT event_id, event_type, 'application/json', 2, 'web-1', 'fan-out'
+                                            sealed_by, tenant)
+                SELECT event_id, event_type, 'application/json', 2, 'web-1', 'fan-out', tenant
                   FROM webhook_deliveries WHERE id = ANY(%(ids)s)
                 ON CONFLICT DO NOTHING
                 RETURNING id)
