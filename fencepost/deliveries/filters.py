@@ -17,14 +17,14 @@ from uuid import UUID
 from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.states import Phase, State
 from fencepost.errors import InvalidInputError
-from fencepost.events import check_globs
+from fencepost.events import check_globs, check_tenant
 from fencepost.text import check_line
 
 NAMES: Final = (
-    "id", "sub", "state", "phase", "type", "from", "to", "code", "err",
+    "id", "tenant", "sub", "state", "phase", "type", "from", "to", "code", "err",
     "min_attempts", "max_attempts", "min_ms", "q", "replay", "worker", "fenced", "discarded",
 )  # fmt: skip
-_REPEATABLE: Final = frozenset({"id", "sub", "state", "type", "code", "err"})
+_REPEATABLE: Final = frozenset({"id", "tenant", "sub", "state", "type", "code", "err"})
 AUDIT_NAMES: Final = ("actor", "action", "target", "outcome", "from", "to")
 
 
@@ -56,10 +56,12 @@ class DeliveryFilter:
     """Selects deliveries. Every field that is set must match, on any one of its values.
 
     ``shapes.DeliveryFilter`` describes the fields. ``since`` (``from``) is inclusive and ``until``
-    (``to``) is exclusive. A timedelta counts back from now.
+    (``to``) is exclusive. A timedelta counts back from now. ``ref_hash`` is no parameter: it holds
+    the keyed hashes of ``q`` (see ``store.events.with_refs``), and either of the two may match.
     """
 
     id: tuple[UUID, ...] = ()
+    tenant: tuple[str, ...] = ()
     sub: tuple[UUID, ...] = ()
     state: tuple[State, ...] = ()
     phase: Phase | None = None
@@ -72,6 +74,7 @@ class DeliveryFilter:
     max_attempts: int | None = None
     min_ms: int | None = None
     q: str | None = None
+    ref_hash: tuple[UUID, ...] = ()
     replay: UUID | None = None
     worker: str | None = None
     fenced: bool | None = None
@@ -109,7 +112,8 @@ class DeliveryFilter:
             if not all(isinstance(text, str) for text in texts) or not texts:
                 raise InvalidInputError(name, f"{name[:40]} must be a string or a list of strings")
             params[name] = texts
-        return cls.from_params(params)
+        hashes = ids("ref_hash", params.pop("ref_hash", ()))
+        return replace(cls.from_params(params), ref_hash=hashes)
 
     @classmethod
     def _from_lists(cls, given: Mapping[str, list[str]]) -> DeliveryFilter:
@@ -121,6 +125,7 @@ class DeliveryFilter:
 
         result = cls(
             id=ids("id", many("id")),
+            tenant=_each(many("tenant"), check_tenant),
             sub=ids("sub", many("sub")),
             state=states("state", many("state")),
             phase=phase("phase", one("phase")),
@@ -148,6 +153,7 @@ class DeliveryFilter:
         """Return the parameters that are set, in canonical form and order."""
         lists: dict[str, list[str]] = {
             "id": [str(value) for value in self.id],
+            "tenant": list(self.tenant),
             "sub": [str(value) for value in self.sub],
             "state": [value.lower() for value in self.state],
             "phase": [] if self.phase is None else [self.phase.value],
@@ -169,11 +175,14 @@ class DeliveryFilter:
 
     def to_json(self) -> dict[str, list[str]]:
         """Return the form that bulk actions store and ``from_json`` parses."""
-        return self.to_params()
+        hashes = [str(value) for value in self.ref_hash]
+        return self.to_params() | ({"ref_hash": hashes} if hashes else {})
 
     def in_words(self) -> str:
         """Describe the filter in one line, such as ``state dlq, sub 0190… or 0191…``."""
-        parts = (f"{name} {' or '.join(values)}" for name, values in self.to_params().items())
+        parts = [f"{name} {' or '.join(values)}" for name, values in self.to_params().items()]
+        if self.ref_hash and self.q is None:
+            parts.append("a reference")
         return ", ".join(parts) or "everything"
 
     def fingerprint(self) -> str:
@@ -439,10 +448,14 @@ class Page(Generic[Row]):
 
 
 class Cursors:
-    """Encodes positions as opaque cursors, signed with a key derived from ``settings.secret()``."""
+    """Encodes positions as opaque cursors, signed with a key derived from ``settings.secret()``.
 
-    def __init__(self, secret: bytes) -> None:
-        self._key: Final = hmac.digest(secret, b"fencepost.cursor.v1", "sha256")
+    The cursors of someone bound to a ``tenant`` are valid for nobody else.
+    """
+
+    def __init__(self, secret: bytes, tenant: str | None = None) -> None:
+        label = f"fencepost.cursor.v1{tenant or ''}"
+        self._key: Final = hmac.digest(secret, label.encode(), "sha256")
 
     def write(self, position: Position | None, *, scope: str) -> str | None:
         """Encode a cursor that is valid only for ``scope``, such as a filter's fingerprint."""

@@ -1,21 +1,31 @@
-"""Reads events and their payloads, and erases payloads."""
+"""Reads events, their payloads and references, indexes references, and erases both."""
 
 from __future__ import annotations
 
-from typing import Any
-from uuid import UUID
+import hmac
+import secrets
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+from uuid import UUID, uuid4
 
 from psycopg import Connection
 from psycopg.rows import dict_row
 
+from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import Event
 from fencepost.encryption.keyring import Keyring
-from fencepost.errors import ConflictError, NotFoundError
+from fencepost.encryption.sealing import KEY_BYTES, open_refs, seal_refs
+from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
 from fencepost.store.audit import check_reason, log_action, need_transaction
-from fencepost.store.lists import fetch_one
-from fencepost.store.queries import load
+from fencepost.store.lists import fetch_all, fetch_one
+from fencepost.store.queries import byteas, load, uuids
 
 _SQL = load("events.sql")
+
+WAITING_SEARCHED: Final = 500
+"""How many of the newest events in the outbox a search decrypts, since they have no hashes yet."""
 
 
 def get_event(conn: Connection[Any], event_id: UUID) -> Event:
@@ -53,7 +63,7 @@ def read_payload(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> byt
 def erase_event(
     conn: Connection[Any], event_id: UUID, *, actor: str, reason: str | None = None
 ) -> Event:
-    """Permanently delete an event's payload and stored responses. Idempotent; needs a transaction.
+    """Delete an event's payload, references and responses. Idempotent; needs a transaction.
 
     The event, its deliveries and their trails remain. Pending deliveries end in the DLQ and cannot
     be replayed. The data stays in dead rows until the next vacuum, and in any backups and WAL.
@@ -75,3 +85,104 @@ def erase_event(
     params = {"reason": reason, "bytes": event.payload_bytes, "answers": row["answers"]}
     log_action(conn, actor=actor, action="event.erase", target=str(event_id), params=params)
     return get_event(conn, event_id)
+
+
+# References
+
+
+@dataclass(frozen=True, slots=True)
+class _Refs:
+    event_id: UUID
+    clear: dict[str, str] | None = field(repr=False)
+    sealed: bytes | None = field(repr=False)
+
+    def open(self, keyring: Keyring) -> dict[str, str]:
+        if self.sealed is None:
+            return self.clear or {}
+        return open_refs(keyring, self.event_id, self.sealed)
+
+
+def read_refs(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> dict[str, str]:
+    """Return an event's references, if it has any. Raises like ``Keyring.open``."""
+    row = fetch_one(conn, _Refs, _SQL.read_refs, {"id": event_id})
+    return {} if row is None else row.open(keyring)
+
+
+def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]) -> None:
+    """Seal the references that are in clear, and store the hashes that find these events.
+
+    References never hold up a delivery: damaged ones are skipped, and those whose key is missing
+    are left to a later call.
+    """
+    rows = fetch_all(conn, _Refs, _SQL.read_unhashed, {"ids": uuids(event_ids)})
+    if not rows:
+        return
+    key = next(iter(_hash_keys(conn, keyring)), None) or _add_hash_key(conn, keyring)
+    hashes: list[tuple[UUID, UUID]] = []
+    missed: list[UUID] = []
+    for row in rows:
+        try:
+            hashes += [(row.event_id, _hash(key, term)) for term in _terms(row.open(keyring))]
+        except KeyUnavailableError:
+            missed.append(row.event_id)
+        except UndecryptableError:
+            continue
+    params = {
+        "ids": uuids(row.event_id for row in rows),
+        "sealed": byteas(
+            None if row.clear is None else seal_refs(keyring, row.event_id, row.clear)
+            for row in rows
+        ),
+        "missed": uuids(missed),
+        "hashed_ids": uuids(event_id for event_id, _ in hashes),
+        "hashes": uuids(hash_ for _, hash_ in hashes),
+    }
+    conn.execute(_SQL.index_refs, params)
+
+
+def hash_ref(conn: Connection[Any], keyring: Keyring, text: str) -> tuple[UUID, ...]:
+    """Return the hashes that ``4711`` or ``order:4711`` may be stored under."""
+    return tuple(sorted(_hash(key, _term(text)) for key in _hash_keys(conn, keyring)))
+
+
+def with_refs(conn: Connection[Any], keyring: Keyring, scope: DeliveryFilter) -> DeliveryFilter:
+    """Return a filter whose ``q`` also matches references."""
+    return scope if scope.q is None else replace(scope, ref_hash=hash_ref(conn, keyring, scope.q))
+
+
+def find_waiting(conn: Connection[Any], keyring: Keyring, text: str) -> list[UUID]:
+    """Return the events with this reference that await fan-out. See ``WAITING_SEARCHED``."""
+    found = []
+    for row in fetch_all(conn, _Refs, _SQL.read_waiting_refs, {"most": WAITING_SEARCHED}):
+        with suppress(KeyUnavailableError, UndecryptableError):
+            if _term(text) in _terms(row.open(keyring)):
+                found.append(row.event_id)
+    return found
+
+
+def _terms(refs: Mapping[str, str]) -> set[str]:
+    return {_term(text) for name, value in refs.items() for text in (value, f"{name}:{value}")}
+
+
+def _term(text: str) -> str:
+    """Collapse whitespace, as filters do with what is typed."""
+    return " ".join(text.split())
+
+
+def _hash(key: bytes, term: str) -> UUID:
+    return UUID(bytes=hmac.digest(key, term.encode(errors="surrogatepass"), "sha256")[:16])
+
+
+def _hash_keys(conn: Connection[Any], keyring: Keyring) -> list[bytes]:
+    keys = []
+    for id_, sealed in conn.execute(_SQL.read_hash_keys):
+        with suppress(KeyUnavailableError, UndecryptableError):
+            keys.append(keyring.open(sealed, context=("reference-key", str(id_))))
+    return keys
+
+
+def _add_hash_key(conn: Connection[Any], keyring: Keyring) -> bytes:
+    id_, key = uuid4(), secrets.token_bytes(KEY_BYTES)
+    sealed = keyring.seal(key, context=("reference-key", str(id_)))
+    conn.execute(_SQL.add_hash_key, {"id": id_, "sealed": sealed})
+    return key

@@ -1,10 +1,10 @@
--- Events and their payloads.
+-- Events, their payloads and their references.
 
 -- name: get_event
 -- Fan-out deletes the outbox row in the statement that creates the deliveries.
 SELECT e.id, e.event_type, e.content_type, e.payload_bytes, e.idempotency_key, e.node, e.sealed_by,
        e.only_subscription_id, e.traceparent, e.erased_at, e.created_at,
-       NOT EXISTS (SELECT FROM webhook_outbox o WHERE o.event_id = e.id) AS is_fanned_out
+       NOT EXISTS (SELECT FROM webhook_outboxes o WHERE o.event_id = e.id) AS is_fanned_out
   FROM webhook_events e
  WHERE e.id = %(id)s
 
@@ -13,14 +13,14 @@ SELECT e.id, e.event_type, e.content_type, e.payload_bytes, e.idempotency_key, e
 SELECT e.event_type, e.content_type, e.erased_at, p.sealed, o.payload AS clear
   FROM webhook_events e
   LEFT JOIN webhook_payloads p ON p.event_id = e.id
-  LEFT JOIN webhook_outbox o ON o.event_id = e.id
+  LEFT JOIN webhook_outboxes o ON o.event_id = e.id
  WHERE e.id = %(id)s
 
 -- name: erase_event
 -- Locking the deliveries blocks new claims. One that was claimed just before shows up as leased.
 WITH
 found AS MATERIALIZED (
-    SELECT e.id, e.erased_at, EXISTS (SELECT FROM webhook_outbox o WHERE o.event_id = e.id) AS is_waiting
+    SELECT e.id, e.erased_at, EXISTS (SELECT FROM webhook_outboxes o WHERE o.event_id = e.id) AS is_waiting
       FROM webhook_events e
      WHERE e.id = %(id)s
 ),
@@ -38,7 +38,46 @@ erased AS (
     RETURNING e.id
 ),
 payload AS (DELETE FROM webhook_payloads p USING erased e WHERE p.event_id = e.id),
+refs AS (DELETE FROM webhook_references r USING erased e WHERE r.event_id = e.id),
 answers AS (DELETE FROM webhook_responses r USING erased e, deliveries d WHERE r.delivery_id = d.id RETURNING r.delivery_id)
 SELECT f.is_waiting, f.erased_at IS NOT NULL AS was_erased, EXISTS (SELECT FROM erased) AS is_erased,
        (SELECT count(*) FROM answers) AS answers
   FROM found f
+
+-- name: read_refs
+SELECT r.event_id, r.clear, r.sealed FROM webhook_references r WHERE r.event_id = %(id)s
+
+-- name: read_waiting_refs
+SELECT r.event_id, r.clear, r.sealed
+  FROM webhook_references r
+ WHERE r.event_id = ANY (ARRAY(SELECT o.event_id FROM webhook_tenant_outbox o ORDER BY o.id DESC LIMIT %(most)s))
+
+-- name: read_unhashed
+-- Adds some that were missed earlier. Their lock keeps an erasure from deleting them before their hashes are stored.
+WITH missed AS MATERIALIZED (
+    SELECT r.event_id FROM webhook_references r WHERE r.retry_at <= (SELECT fencepost_now())
+     ORDER BY r.retry_at LIMIT 200 FOR NO KEY UPDATE SKIP LOCKED
+)
+SELECT r.event_id, r.clear, r.sealed
+  FROM webhook_references r
+ WHERE r.event_id = ANY (%(ids)s::uuid[] || ARRAY(SELECT event_id FROM missed))
+
+-- name: index_refs
+WITH noted AS (
+    UPDATE webhook_references r
+       SET clear = NULL, sealed = coalesce(i.sealed, r.sealed),
+           retry_at = CASE WHEN i.id = ANY (%(missed)s::uuid[]) THEN fencepost_now() + interval '1 minute' END
+      FROM unnest(%(ids)s::uuid[], %(sealed)s::bytea[]) AS i(id, sealed)
+     WHERE r.event_id = i.id AND r.event_id = ANY (%(ids)s::uuid[])
+       AND (i.sealed IS NOT NULL OR r.retry_at IS NOT NULL OR i.id = ANY (%(missed)s::uuid[]))
+)
+INSERT INTO webhook_reference_hashes (hash, event_id, tenant)
+SELECT h.hash, h.event_id, (SELECT e.tenant FROM webhook_events e WHERE e.id = h.event_id)
+  FROM unnest(%(hashes)s::uuid[], %(hashed_ids)s::uuid[]) AS h(hash, event_id)
+    ON CONFLICT DO NOTHING
+
+-- name: read_hash_keys
+SELECT id, sealed FROM webhook_reference_keys ORDER BY id
+
+-- name: add_hash_key
+INSERT INTO webhook_reference_keys (id, sealed) VALUES (%(id)s, %(sealed)s)

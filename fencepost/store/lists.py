@@ -90,6 +90,10 @@ def are_told(states: Collection[State]) -> bool:
 def _identity_and_state(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.id:
         yield sql.SQL(_SQL.id), {"f_id": list(scope.id)}
+    if len(scope.tenant) == 1:
+        yield sql.SQL(_SQL.tenant_one), {"f_tenant": scope.tenant[0]}
+    elif scope.tenant:
+        yield sql.SQL(_SQL.tenant_many), {"f_tenant": list(scope.tenant)}
     if len(scope.sub) == 1:
         yield sql.SQL(_SQL.sub_one), {"f_sub": scope.sub[0]}
     elif scope.sub:

@@ -10,6 +10,12 @@ true
 -- name: id
 d.id = ANY (%(f_id)s)
 
+-- name: tenant_one
+d.tenant = %(f_tenant)s
+
+-- name: tenant_many
+d.tenant = ANY (%(f_tenant)s)
+
 -- name: sub_one
 d.subscription_id = %(f_sub)s
 
