@@ -14,6 +14,7 @@ from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.timeline import WaitedFor
 from fencepost.errors import InvalidInputError
+from fencepost.events import check_tenant
 from fencepost.shapes.convert import stats_json
 from fencepost.stats.figures import Stats
 from fencepost.store.figures import read_stats
@@ -38,11 +39,17 @@ _COUNTS: Final = {
     examples=("fencepost stats", "fencepost stats --subscription shop --from -1h --json"),
 )
 @click.option("--subscription", metavar="NAME|ID", help="Filter by subscription.")
+@click.option("--tenant", metavar="ID", help="Filter by tenant.")
 @click.option("--from", "since", metavar="TIME", help="Start. Default: 24 hours before the end.")
 @click.option("--to", "until", metavar="TIME", help="End. Default: now.")
 @json_option
 def stats_command(
-    subscription: str | None, since: str | None, until: str | None, *, as_json: bool
+    subscription: str | None,
+    since: str | None,
+    until: str | None,
+    *,
+    tenant: str | None,
+    as_json: bool,
 ) -> None:
     """Show counts, latencies and retry rates.
 
@@ -50,12 +57,14 @@ def stats_command(
     """
     bounds = {"from": since, "to": until}
     try:
+        if tenant is not None:
+            check_tenant(tenant)
         window = DeliveryFilter.from_params({name: [t] for name, t in bounds.items() if t})
     except InvalidInputError as error:
         raise click.BadParameter(str(error), param_hint=f"--{error.field}") from error
     with session(is_snapshot=True) as db:
         sub = None if subscription is None else find_subscription(db.conn, subscription).id
-        stats = read_stats(db.conn, sub=sub, since=window.since, until=window.until)
+        stats = read_stats(db.conn, sub=sub, since=window.since, until=window.until, tenant=tenant)
     if as_json:
         print_json(stats_json(stats))
     else:

@@ -25,6 +25,7 @@ class DeadGroup:
     sample_id: UUID  # the most recent entry
     said: str | None  # the sample's last error message
     is_removed: bool  # the subscription was removed
+    tenant: str | None = None  # of the sample
 
     @property
     def obstacle(self) -> str | None:

@@ -59,12 +59,12 @@ SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL
 WITH {attempts}
 SELECT a.subscription_id, 1 - a.delivered / a.ended::float8 AS value, NULL AS note
   FROM attempts a
-  JOIN webhook_subscriptions s ON s.id = a.subscription_id
- WHERE a.ended >= %(among)s AND a.ended - a.delivered >= %(least)s * a.ended AND s.removed_at IS NULL
+ WHERE a.ended >= %(among)s AND a.ended - a.delivered >= %(least)s * a.ended
+   AND (SELECT s.removed_at IS NULL FROM webhook_subscriptions s WHERE s.id = a.subscription_id)
 
 -- name: queue_old
--- The oldest event in the outbox or the oldest due live delivery. Replays are throttled and paused subscriptions are
--- held, so neither counts. A skip scan finds the head of each non-empty lane.
+-- The oldest event in the outbox or the oldest due live delivery. Replays are throttled and paused subscriptions and
+-- tenants are held, so neither counts. A skip scan finds the head of each non-empty lane.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 first AS (
@@ -96,9 +96,9 @@ oldest AS (
                                    LIMIT 1) END)
               FROM first f
               JOIN webhook_subscriptions s ON s.id = f.subscription_id AND s.state = 'active'
-             WHERE f.lane = 0),
+             WHERE f.lane = 0 AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL),
            (SELECT o.created_at
-              FROM webhook_outbox o
+              FROM webhook_outboxes o
               JOIN webhook_events e ON e.id = o.event_id AND e.event_type NOT LIKE 'fencepost.%%'
              ORDER BY o.id
              LIMIT 1)) AS at
@@ -112,7 +112,7 @@ SELECT NULL::uuid AS subscription_id, extract(epoch FROM t.now - o.at)::float8 A
 SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
   FROM webhook_subscriptions s
  WHERE s.state = 'paused' AND s.removed_at IS NULL
-   AND EXISTS (SELECT FROM unnest(s.event_type_patterns) AS p(pattern) WHERE p.pattern NOT LIKE 'fencepost.%%')
+   AND EXISTS (SELECT FROM unnest(s.event_type_patterns || s.tenant_patterns) AS p(pattern) WHERE p.pattern NOT LIKE 'fencepost.%%')
 
 -- name: clock_wrong
 SELECT NULL::uuid AS subscription_id, abs(w.clock_ahead) AS value, w.worker_id AS note

@@ -22,9 +22,9 @@ from fencepost.deliveries.states import State
 from fencepost.stats.figures import Window
 from fencepost.store import lists
 from fencepost.store.deliveries import count_capped, find_reach, rows_looked_at
+from fencepost.store.figures import read_sources
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value, read_clock
 from fencepost.store.queries import load
-from fencepost.store.rollups import EVERYTHING
 
 _SQL = load("backlog.sql")
 
@@ -58,7 +58,7 @@ class Backlog:
 
     Attributes:
         waiting: due and not leased.
-        held: waiting on a paused subscription.
+        held: waiting on a paused subscription or tenant.
         sleeping: not due yet.
         dead: in the DLQ and not discarded.
         dead_lately: the part of ``dead`` that entered within ``LATELY``.
@@ -115,12 +115,28 @@ class Answers:
     count: int
 
 
-def read_backlog(conn: Connection[Any], sub: UUID | None = None) -> Backlog:
+def read_backlog(
+    conn: Connection[Any], sub: UUID | None = None, *, tenant: str | None = None
+) -> Backlog:
     """Return the backlog, with counts capped at ``COUNT_CAP``."""
-    scope = sql.SQL(_SQL.everything if sub is None else _SQL.of_one)
-    params = {"sub": sub, "most": COUNT_CAP + 1, "lately": LATELY, "few": _DISCARDED_SCAN_LIMIT}
-    backlog = fetch_one(conn, Backlog, sql.SQL(_SQL.read_backlog).format(scope=scope), params)
-    return cast("Backlog", backlog)
+    scope = by_time = sql.SQL(_SQL.everything if sub is None else _SQL.of_one).format()
+    lanes, own = sql.SQL(_SQL.busy_lanes), sql.SQL(_SQL.everything)
+    if tenant is not None:
+        lanes, own = sql.SQL(_SQL.given_lanes), sql.SQL(_SQL.own)
+        by_time = sql.SQL(_SQL.of_tenant).format(scope=scope)
+        scope = sql.SQL(_SQL.of_many).format(own=own)
+    query = sql.SQL(_SQL.read_backlog).format(
+        lanes=lanes.format(scope=scope), scope=scope, own=own, by_time=by_time
+    )
+    params = {
+        "sub": sub,
+        "tenant": tenant,
+        "subs": list(read_sources(conn, sub, tenant)),
+        "most": COUNT_CAP + 1,
+        "lately": LATELY,
+        "few": _DISCARDED_SCAN_LIMIT,
+    }
+    return cast("Backlog", fetch_one(conn, Backlog, query, params))
 
 
 def read_backlogs(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, StandingOfOne]:
@@ -136,9 +152,11 @@ def read_last_failures(conn: Connection[Any], subs: Collection[UUID]) -> Mapping
     return {row.id: row for row in rows}
 
 
-def count_fenced(conn: Connection[Any], sub: UUID | None = None) -> Fenced:
+def count_fenced(
+    conn: Connection[Any], sub: UUID | None = None, *, tenant: str | None = None
+) -> Fenced:
     """Count the stale writes that fencing refused within ``LATELY``."""
-    params = {"sub": sub, "most": CAP_OF_EACH + 1, "lately": LATELY}
+    params = {"sub": sub, "tenant": tenant, "most": CAP_OF_EACH + 1, "lately": LATELY}
     return cast("Fenced", fetch_one(conn, Fenced, _SQL.count_fenced, params))
 
 
@@ -148,7 +166,7 @@ def count_answers(conn: Connection[Any], sub: UUID, window: Window) -> Sequence[
     return fetch_all(conn, Answers, _SQL.count_answers, params)
 
 
-def read_failing(conn: Connection[Any]) -> Sequence[UUID]:
+def read_failing(conn: Connection[Any], *, tenant: str | None = None) -> Sequence[UUID]:
     """Return the failing subscriptions, those with the most new dead letters first.
 
     A subscription is failing if it still has a dead letter from within ``DEATH_WINDOW``, or if
@@ -156,6 +174,7 @@ def read_failing(conn: Connection[Any]) -> Sequence[UUID]:
     ``LEAST_SHARE`` of the first attempts succeeded. Both windows start on a whole minute.
     """
     params = {
+        "subs": None if tenant is None else list(read_sources(conn, None, tenant)),
         "first_try_window": FIRST_TRY_WINDOW,
         "death_window": DEATH_WINDOW,
         "least_attempts": LEAST_ATTEMPTS,
@@ -163,6 +182,11 @@ def read_failing(conn: Connection[Any]) -> Sequence[UUID]:
         "few": _DISCARDED_SCAN_LIMIT,
     }
     return fetch_column(conn, _SQL.read_failing, params)
+
+
+def list_affected(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str]:
+    """Return the tenants of these subscriptions, once each and in the same order."""
+    return fetch_column(conn, _SQL.list_affected, {"subs": list(subs)}) if subs else []
 
 
 # Dead letter groups
@@ -240,9 +264,9 @@ def count_dead(conn: Connection[Any]) -> tuple[int, datetime | None]:
     return int(fetch_value(conn, _SQL.count_counted) or 0), as_of
 
 
-def read_last_entry(conn: Connection[Any]) -> datetime | None:
+def read_last_entry(conn: Connection[Any], *, tenant: str | None = None) -> datetime | None:
     """Return the minute (the hour, for old data) of the latest entry into the DLQ."""
-    return fetch_value(conn, _SQL.read_last_entry, {"everything": EVERYTHING})
+    return fetch_value(conn, _SQL.read_last_entry, {"subs": list(read_sources(conn, None, tenant))})
 
 
 def _is_tallied(scope: DeliveryFilter) -> bool:

@@ -48,10 +48,11 @@ SELECT sum(count) FROM webhook_dead_groups
 
 -- name: read_last_entry
 SELECT max(r.starts_at)
-  FROM unnest('{1,60}'::integer[]) AS l(minutes)
+  FROM unnest(%(subs)s::uuid[]) AS o(id)
+ CROSS JOIN unnest('{1,60}'::integer[]) AS l(minutes)
  CROSS JOIN LATERAL (
        SELECT r.starts_at FROM webhook_rollups r
-        WHERE r.subscription_id = %(everything)s AND r.minutes = l.minutes AND r.dead > 0
+        WHERE r.subscription_id = o.id AND r.minutes = l.minutes AND r.dead > 0
         ORDER BY r.starts_at DESC
         LIMIT 1) r
 
@@ -107,7 +108,7 @@ SELECT d.subscription_id, d.error, d.status, count(*) AS count, min(d.dead_at) A
 -- name: describe
 -- Each sample's last error message, and whether its subscription still exists. The ids are repeated so that the planner
 -- can prune the trail's daily partitions.
-SELECT d.id, s.name AS subscription, s.removed_at IS NOT NULL OR s.id IS NULL AS is_removed, f.error_message AS said
+SELECT d.id, d.tenant, s.name AS subscription, s.removed_at IS NOT NULL OR s.id IS NULL AS is_removed, f.error_message AS said
   FROM webhook_deliveries d
   LEFT JOIN webhook_subscriptions s ON s.id = d.subscription_id
   LEFT JOIN LATERAL (
@@ -133,8 +134,10 @@ SELECT s.id
          FROM webhook_rollups r
         CROSS JOIN t
         WHERE r.minutes = 1 AND r.starts_at >= (SELECT least(t.tried_since, t.died_since) FROM t)
-        GROUP BY r.subscription_id) f
-  JOIN webhook_subscriptions s ON s.id = f.subscription_id
+          AND (%(subs)s::uuid[] IS NULL OR r.subscription_id = ANY (%(subs)s))
+        GROUP BY r.subscription_id
+       HAVING sum(r.dead) > 0 OR sum(r.first_delivered) < sum(r.ended - r.retries)) f
+ CROSS JOIN LATERAL (SELECT s.id, s.name, s.removed_at FROM webhook_subscriptions s WHERE s.id = f.subscription_id OFFSET 0) s
  CROSS JOIN t
  WHERE s.removed_at IS NULL
    AND (f.dead > 0
@@ -149,35 +152,60 @@ SELECT s.id
         OR (f.ended >= %(least_attempts)s AND f.first_delivered < %(least_share)s * f.first))
  ORDER BY f.dead DESC, s.name, s.id
 
+-- name: list_affected
+SELECT s.tenant
+  FROM unnest(%(subs)s::uuid[]) WITH ORDINALITY AS o(id, place)
+  JOIN webhook_subscriptions s ON s.id = o.id
+ WHERE s.tenant <> '*'
+ GROUP BY s.tenant
+ ORDER BY min(o.place)
+
 -- name: of_one
 d.subscription_id = %(sub)s
 
+-- name: of_many
+d.subscription_id = ANY (%(subs)s::uuid[]) AND {own}
+
+-- name: own
+-- Leaves out what a subscription got before it had a tenant. In this form it does not affect the choice of index.
+coalesce(d.tenant, '') <> ''
+
+-- name: of_tenant
+d.tenant = %(tenant)s AND {scope}
+
+-- name: busy_lanes
+-- A skip scan visits the non-empty lanes.
+(SELECT d.subscription_id, d.lane
+   FROM webhook_deliveries d
+  WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
+  ORDER BY d.subscription_id, d.lane, d.next_attempt_at
+  LIMIT 1)
+UNION ALL
+SELECT following.subscription_id, following.lane
+  FROM lane l
+ CROSS JOIN LATERAL (
+       SELECT d.subscription_id, d.lane
+         FROM webhook_deliveries d
+        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
+          AND (d.subscription_id, d.lane) > (l.subscription_id, l.lane)
+        ORDER BY d.subscription_id, d.lane, d.next_attempt_at
+        LIMIT 1) following
+
+-- name: given_lanes
+SELECT * FROM unnest(%(subs)s::uuid[]) AS subscription_id CROSS JOIN unnest('{{0,1,2}}'::smallint[]) AS lane
+
 -- name: read_backlog
--- A skip scan visits the non-empty lanes. Within each lane, due deliveries sort first.
+-- Within each lane, due deliveries sort first.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
-lane AS (
-    (SELECT d.subscription_id, d.lane
-       FROM webhook_deliveries d
-      WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
-      ORDER BY d.subscription_id, d.lane, d.next_attempt_at
-      LIMIT 1)
-    UNION ALL
-    SELECT following.subscription_id, following.lane
-      FROM lane l
-     CROSS JOIN LATERAL (
-           SELECT d.subscription_id, d.lane
-             FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
-              AND (d.subscription_id, d.lane) > (l.subscription_id, l.lane)
-            ORDER BY d.subscription_id, d.lane, d.next_attempt_at
-            LIMIT 1) following
-),
+lane AS ({lanes}),
 place AS MATERIALIZED (
-    SELECT l.subscription_id, l.lane, t.now, coalesce(s.state = 'paused' AND s.removed_at IS NULL, false) AS is_paused
+    SELECT l.subscription_id, l.lane, t.now,
+           (SELECT s.state = 'paused' OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL
+              FROM webhook_subscriptions s
+             WHERE s.id = l.subscription_id AND s.removed_at IS NULL) IS TRUE AS is_paused
       FROM lane l
      CROSS JOIN t
-      LEFT JOIN webhook_subscriptions s ON s.id = l.subscription_id
 ),
 due AS MATERIALIZED (
     SELECT p.is_paused, d.next_attempt_at AS at
@@ -186,7 +214,7 @@ due AS MATERIALIZED (
            SELECT d.next_attempt_at
              FROM webhook_deliveries d
             WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-              AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at <= p.now
+              AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at <= p.now AND {own}
             ORDER BY d.next_attempt_at
             LIMIT %(most)s) d
      LIMIT %(most)s
@@ -199,7 +227,7 @@ SELECT (SELECT count(*) FROM due) AS waiting,
                SELECT d.next_attempt_at AS at
                  FROM webhook_deliveries d
                 WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                  AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at <= p.now
+                  AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at <= p.now AND {own}
                 ORDER BY d.next_attempt_at
                 LIMIT 1) first
          WHERE NOT p.is_paused) AS oldest_due_at,
@@ -210,7 +238,7 @@ SELECT (SELECT count(*) FROM due) AS waiting,
                        SELECT
                          FROM webhook_deliveries d
                         WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                          AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at > p.now
+                          AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at > p.now AND {own}
                         ORDER BY d.next_attempt_at
                         LIMIT %(most)s) d
                  LIMIT %(most)s) c) AS sleeping,
@@ -220,7 +248,7 @@ SELECT (SELECT count(*) FROM due) AS waiting,
                SELECT d.next_attempt_at AS at
                  FROM webhook_deliveries d
                 WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                  AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at > p.now
+                  AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at > p.now AND {own}
                 ORDER BY d.next_attempt_at
                 LIMIT 1) first) AS next_due_at,
        (SELECT count(*)
@@ -239,14 +267,14 @@ SELECT (SELECT count(*) FROM due) AS waiting,
        (SELECT count(*)
           FROM (SELECT
                   FROM webhook_deliveries d
-                 WHERE d.dead_at >= t.now - %(lately)s AND d.discarded_at IS NULL AND {scope}
+                 WHERE d.dead_at >= t.now - %(lately)s AND d.discarded_at IS NULL AND {by_time}
                  ORDER BY d.dead_at DESC
                  LIMIT %(most)s) c) AS dead_lately,
        -- Looks past a limited number of discarded deliveries.
        (SELECT min(d.dead_at) FILTER (WHERE d.discarded_at IS NULL)
           FROM (SELECT d.dead_at, d.discarded_at
                   FROM webhook_deliveries d
-                 WHERE d.dead_at IS NOT NULL AND {scope}
+                 WHERE d.dead_at IS NOT NULL AND {by_time}
                  ORDER BY d.dead_at
                  LIMIT %(few)s) d) AS oldest_dead_at
   FROM t
@@ -333,3 +361,4 @@ SELECT count(*) AS count, max(f.noted_at) AS last_at
  WHERE f.noted_at > fencepost_now() - %(lately)s
    AND (%(sub)s::uuid IS NULL
         OR (SELECT d.subscription_id FROM webhook_deliveries d WHERE d.id = f.delivery_id) = %(sub)s)
+   AND (%(tenant)s::text IS NULL OR (SELECT d.tenant FROM webhook_deliveries d WHERE d.id = f.delivery_id) = %(tenant)s)

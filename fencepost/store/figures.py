@@ -3,6 +3,9 @@
 A window's start is rounded down to the minute, or to the hour if it is more than a day ago.
 ``sub=None`` means all subscriptions. ``of`` selects the durations to read, and fewer are faster;
 counters and DLQ reasons are always included.
+
+A tenant's figures are the sum of its subscriptions'. One that was given its tenant later counts
+from the next whole minute (or hour).
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import pairwise
-from typing import Any, Final, LiteralString, cast
+from typing import Any, Final, LiteralString, TypeAlias, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
@@ -22,8 +25,8 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.stats import figures
 from fencepost.stats.figures import HOUR, MINUTE, Figures, Measure, Run, Stats, TimeSeries, Window
-from fencepost.store.lists import fetch_all, fetch_one, fetch_value, read_clock
-from fencepost.store.queries import load
+from fencepost.store.lists import fetch_all, fetch_one, fetch_value, read_clock, where
+from fencepost.store.queries import load, moments
 from fencepost.store.rollups import EVERYTHING, MINUTES_KEPT
 
 _SQL = load("figures.sql")
@@ -37,6 +40,9 @@ WINDOW: Final = timedelta(hours=24)
 
 _LONGEST_TRANSACTION: Final = timedelta(hours=1)
 """An upper bound on the duration of a transaction that creates deliveries."""
+
+_Sources: TypeAlias = Mapping[UUID, datetime | None]
+"""The ids whose rollups to read, each with the time from which they count, if any."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +62,10 @@ class Reach:
     as_of: datetime
 
 
-def read_reach(conn: Connection[Any]) -> Reach:
-    """Return the time range that the rollups cover."""
-    return cast("Reach", fetch_one(conn, Reach, _SQL.read_reach, {"everything": EVERYTHING}))
+def read_reach(conn: Connection[Any], subs: Iterable[UUID] = ()) -> Reach:
+    """Return the time range that the rollups cover. A tenant sees only those of its ``subs``."""
+    params = {"everything": EVERYTHING, "subs": list(subs)}
+    return cast("Reach", fetch_one(conn, Reach, _SQL.read_reach, params))
 
 
 def read_as_of(conn: Connection[Any]) -> datetime:
@@ -66,11 +73,13 @@ def read_as_of(conn: Connection[Any]) -> datetime:
     return cast("datetime", fetch_value(conn, _SQL.read_as_of))
 
 
-def read_pulse(conn: Connection[Any], window: Window, sub: UUID | None = None) -> int:
+def read_pulse(
+    conn: Connection[Any], window: Window, sub: UUID | None = None, *, tenant: str | None = None
+) -> int:
     """Return a cheap checksum that changes whenever this window's figures do."""
-    sub_id = EVERYTHING if sub is None else sub
-    params = _runs(conn, (window.since, window.until)) | {"subs": [sub_id]}
-    return cast("int", fetch_value(conn, _composed(_SQL.read_pulse, _SQL.written_in), params))
+    params = _runs(conn, read_sources(conn, sub, tenant), (window.since, window.until))
+    column = _SQL.written_in if tenant is None else _SQL.activity
+    return cast("int", fetch_value(conn, _composed(_SQL.read_pulse, column), params))
 
 
 def read_totals(conn: Connection[Any]) -> Figures:
@@ -79,20 +88,30 @@ def read_totals(conn: Connection[Any]) -> Figures:
 
 
 def read_figures(
-    conn: Connection[Any], window: Window, sub: UUID | None = None, *, of: Collection[Measure] = ALL
+    conn: Connection[Any],
+    window: Window,
+    sub: UUID | None = None,
+    *,
+    of: Collection[Measure] = ALL,
+    tenant: str | None = None,
 ) -> Figures:
     """Return the figures of a window."""
-    sub_id = EVERYTHING if sub is None else sub
-    return read_figures_of_each(conn, window, (sub_id,), of=of)[sub_id]
+    runs = _runs(conn, read_sources(conn, sub, tenant), (window.since, window.until))
+    return _read(conn, _SQL.together, runs, of).get(True, Figures())
 
 
 def read_figures_of_each(
-    conn: Connection[Any], window: Window, subs: Iterable[UUID], *, of: Collection[Measure] = ALL
+    conn: Connection[Any],
+    window: Window,
+    subs: Iterable[UUID],
+    *,
+    of: Collection[Measure] = ALL,
+    tenant: str | None = None,
 ) -> Mapping[UUID, Figures]:
     """Return a window's figures for each of these subscriptions, including idle ones."""
     wanted = list(subs)
-    runs = _runs(conn, (window.since, window.until))
-    sums = _read(conn, _SQL.by_subscription, runs, wanted, of)
+    runs = _runs(conn, _sources(conn, wanted, tenant), (window.since, window.until))
+    sums = _read(conn, _SQL.by_subscription, runs, of)
     return {sub: sums.get(sub, Figures()) for sub in wanted}
 
 
@@ -104,21 +123,22 @@ def read_series(
     *,
     begins_at: datetime,
     of: Collection[Measure] = ALL,
+    tenant: str | None = None,
 ) -> TimeSeries:
     """Return a window's figures in total and per step, from one read.
 
     ``step`` and ``begins_at`` are whole minutes, and the window starts within the first step. Data
     older than a day is hourly: with shorter steps, each hour is reported in its first step.
     """
-    sub_id = EVERYTHING if sub is None else sub
     lengths = [
         length
         for length in figures.LENGTHS
         if length == HOUR or (not step % length and figures.floor(begins_at, length) == begins_at)
     ]
-    runs = _runs(conn, (begins_at, window.since, window.until), lengths)
+    sources = read_sources(conn, sub, tenant)
+    runs = _runs(conn, sources, (begins_at, window.since, window.until), lengths)
     step_params = {"step": step, "begins_at": begins_at, "within": window.since}
-    sums = _read(conn, _SQL.by_time, runs | step_params, (sub_id,), of)
+    sums = _read(conn, _SQL.by_time, runs | step_params, of)
     before = sums.pop(begins_at - step, None)
     whole = Figures.added_up(sums.values())
     if before is not None:
@@ -127,8 +147,20 @@ def read_series(
     return TimeSeries(whole, [(at, sums.get(at, Figures())) for at in begins])
 
 
+def read_sources(conn: Connection[Any], sub: UUID | None, tenant: str | None) -> _Sources:
+    """Return whose rollups make up the figures of a subscription, a tenant or everything."""
+    return _sources(conn, None if sub is None else [sub], tenant)
+
+
+def _sources(conn: Connection[Any], subs: list[UUID] | None, tenant: str | None) -> _Sources:
+    if tenant is None:
+        return dict.fromkeys([EVERYTHING] if subs is None else subs)
+    return dict(conn.execute(_SQL.read_sources, {"tenant": tenant, "subs": subs}).fetchall())
+
+
 def _runs(
     conn: Connection[Any],
+    sources: _Sources,
     bounds: Sequence[datetime],
     lengths: Sequence[timedelta] = figures.LENGTHS,
 ) -> dict[str, Any]:
@@ -136,8 +168,9 @@ def _runs(
     first, last = bounds[0], bounds[-1]
     hours = [*(figures.floor(at, HOUR) for at in bounds[:-1]), figures.ceil(last, HOUR)]
     summed_upto = first
-    if last - first > figures.DAY:
-        reach = read_reach(conn)
+    # Days and weeks cannot be split at the time from which a source counts.
+    if last - first > figures.DAY and not any(at and at > hours[0] for at in sources.values()):
+        reach = read_reach(conn, sources)
         summed_upto = reach.summed_upto
         hours = [max(at, reach.kept_from or at) for at in hours]
     runs = [Run(MINUTE, figures.floor(first, MINUTE), last)]
@@ -145,6 +178,8 @@ def _runs(
         summed = min(max(since, summed_upto), until)
         runs += [*figures.cover(since, summed, lengths), Run(HOUR, summed, until)]
     return {
+        "subs": list(sources),
+        "counted_from": moments(sources.values()),
         "minutes": [run.length // MINUTE for run in runs],
         "since": [run.since for run in runs],
         "until": [run.until for run in runs],
@@ -160,7 +195,6 @@ def _read(
     conn: Connection[Any],
     key: LiteralString,
     params: Mapping[str, Any],
-    subs: Collection[UUID],
     of: Collection[Measure],
 ) -> dict[Any, Figures]:
     cells = _SQL.all_cells if ALL.issubset(of) else _SQL.some_cells if of else _SQL.reasons_alone
@@ -168,7 +202,7 @@ def _read(
     cells_sql = sql.SQL(cells).format(width=figures.WIDTH, reasons=_REASONS, low=low, high=high)
     key_sql = sql.SQL(key).format(origin=figures.ORIGIN)
     query = _composed(_SQL.read_figures, "r.*", key=key_sql, cells=cells_sql)
-    arguments = {**params, "subs": list(subs), "measures": [int(measure) for measure in of]}
+    arguments = {**params, "measures": [int(measure) for measure in of]}
     with conn.cursor(row_factory=dict_row) as cur:
         rows = cur.execute(query, arguments).fetchall()
     return {
@@ -197,40 +231,46 @@ def read_stats(
     sub: UUID | None = None,
     since: datetime | timedelta | None = None,
     until: datetime | timedelta | None = None,
+    tenant: str | None = None,
 ) -> Stats:
     """Return the statistics of a window. Use a single snapshot if the parts must agree."""
-    window, reach = read_window(conn, since, until), read_reach(conn)
-    states = dict.fromkeys(State, 0) | _count_states(conn, window, sub, reach)
-    return Stats(window, sub, reach.as_of, states, read_figures(conn, window, sub))
+    window, as_of = read_window(conn, since, until), read_as_of(conn)
+    states = dict.fromkeys(State, 0) | _count_states(conn, window, sub, tenant)
+    return Stats(window, sub, as_of, states, read_figures(conn, window, sub, tenant=tenant), tenant)
 
 
 def _count_states(
-    conn: Connection[Any], window: Window, sub: UUID | None, reach: Reach
+    conn: Connection[Any], window: Window, sub: UUID | None, tenant: str | None
 ) -> Counter[State]:
     """Count the deliveries created in a window by their current state.
 
     For whole hours that have rollups, DELIVERED is the total minus all other states. Only the two
     ends of the window are counted row by row.
     """
+    sources = read_sources(conn, sub, tenant)
+    reach = read_reach(conn, sources)
+    scope = DeliveryFilter(sub=(sub,) if sub else (), tenant=() if tenant is None else (tenant,))
+    begun_at = max([reach.begun_at, *filter(None, sources.values())])
     # Hourly rollups outlive their deliveries by up to a day and an hour.
     kept_from = (reach.kept_from or reach.begun_at) + MINUTES_KEPT + HOUR
-    since = figures.ceil(max(window.since, reach.begun_at, kept_from), HOUR)
+    since = figures.ceil(max(window.since, begun_at, kept_from), HOUR)
     until = figures.floor(min(window.until, reach.as_of - _LONGEST_TRANSACTION), HOUR)
     if since >= until:
-        return _count(conn, _SQL.count_made, window, sub)
+        return _count(conn, _SQL.count_made, window, scope)
     hours = Window(since, until)
-    counts = _count(conn, _SQL.count_undelivered, hours, sub)
-    made = read_figures(conn, hours, sub, of=()).received
+    counts = _count(conn, _SQL.count_undelivered, hours, scope)
+    made = read_figures(conn, hours, sub, of=(), tenant=tenant).received
     counts[State.DELIVERED] = made - counts.total()
     for part in (Window(window.since, since), Window(until, window.until)):
-        counts += _count(conn, _SQL.count_made, part, sub)
+        counts += _count(conn, _SQL.count_made, part, scope)
     return counts
 
 
 def _count(
-    conn: Connection[Any], query: LiteralString, window: Window, sub: UUID | None
+    conn: Connection[Any], query: LiteralString, window: Window, scope: DeliveryFilter
 ) -> Counter[State]:
-    scope = sql.SQL(_SQL.of_all if sub is None else _SQL.of_one)
-    params = {"since": window.since, "until": window.until, "sub": sub}
-    rows = conn.execute(sql.SQL(query).format(scope=scope), params).fetchall()
+    conditions, params = where(scope)
+    counted = sql.SQL(_SQL.counted).format(conditions=conditions)
+    params |= {"since": window.since, "until": window.until}
+    rows = conn.execute(sql.SQL(query).format(scope=counted), params).fetchall()
     return Counter({State(state): count for state, count in rows})

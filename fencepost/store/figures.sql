@@ -5,10 +5,13 @@ SELECT as_of FROM webhook_rollup_progress
 
 -- name: read_reach
 SELECT p.begun_at, p.summed_upto, p.as_of,
-       (SELECT r.starts_at FROM webhook_rollups r
-         WHERE r.subscription_id = %(everything)s AND r.minutes = 60
-         ORDER BY r.starts_at
-         LIMIT 1) AS kept_from
+       (SELECT min(r.starts_at)
+          FROM unnest(%(subs)s::uuid[] || %(everything)s) AS o(id)
+         CROSS JOIN LATERAL (
+               SELECT r.starts_at FROM webhook_rollups r
+                WHERE r.subscription_id = o.id AND r.minutes = 60
+                ORDER BY r.starts_at
+                LIMIT 1) r) AS kept_from
   FROM webhook_rollup_progress p
 
 -- name: read_pulse
@@ -18,9 +21,23 @@ SELECT coalesce(sum(r.written_in), 0)::bigint FROM {runs} CROSS JOIN LATERAL ({r
 -- name: written_in
 r.xmin::text::bigint AS written_in
 
+-- name: activity
+-- Replaces written_in for a tenant, whose views have no xmin.
+r.received::bigint + r.attempts + r.ended + r.failed + r.lease_expiries + r.replayed + r.discarded + r.fenced AS written_in
+
+-- name: read_sources
+-- Removed subscriptions keep their history.
+SELECT s.id, s.tenant_since
+  FROM webhook_subscriptions s
+ WHERE s.tenant = %(tenant)s AND (%(subs)s::uuid[] IS NULL OR s.id = ANY (%(subs)s))
+
 -- name: runs
-unnest(%(subs)s::uuid[]) AS o(id)
- CROSS JOIN unnest(%(minutes)s::integer[], %(since)s::timestamptz[], %(until)s::timestamptz[]) AS s(minutes, since, until)
+unnest(%(subs)s::uuid[], %(counted_from)s::timestamptz[]) AS o(id, counted_from)
+ CROSS JOIN unnest(%(minutes)s::integer[], %(since)s::timestamptz[], %(until)s::timestamptz[]) AS n(minutes, since, until)
+ CROSS JOIN LATERAL (SELECT n.minutes, greatest(n.since, o.counted_from) AS since, n.until) s
+
+-- name: together
+true
 
 -- name: by_subscription
 r.subscription_id
@@ -92,11 +109,8 @@ SELECT f.received + coalesce(r.received, 0) AS received, f.attempts + coalesce(r
          FROM webhook_rollups r
         WHERE r.subscription_id = %(everything)s AND r.minutes = ANY ('{1,60}')) r
 
--- name: of_all
-d.event_type NOT LIKE 'fencepost.%%'
-
--- name: of_one
-d.subscription_id = %(sub)s AND d.event_type NOT LIKE 'fencepost.%%'
+-- name: counted
+{conditions} AND d.event_type NOT LIKE 'fencepost.%%'
 
 -- name: count_made
 -- Ids contain the creation time, so this is an index range.

@@ -220,9 +220,16 @@ ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
        fenced = r.fenced + EXCLUDED.fenced, cells = EXCLUDED.cells, counts = EXCLUDED.counts
 
 -- name: fold_minutes
--- Folds a batch of old minutes into their hours. The order does not matter.
+-- Folds a batch of old minutes into their hours. Subscriptions are found by time, so that idle ones cost nothing, and
+-- folded one after another, so that an hour is rarely written twice.
 WITH
-whose AS (SELECT s.id FROM webhook_subscriptions s UNION ALL SELECT {everything}),
+whose AS MATERIALIZED (
+    SELECT DISTINCT r.subscription_id AS id
+      FROM (SELECT r.subscription_id FROM webhook_rollups r
+             WHERE r.minutes = 1 AND r.starts_at < %(before)s
+             ORDER BY r.starts_at
+             LIMIT %(batch)s) r
+),
 old AS MATERIALIZED (
     SELECT r.*
       FROM whose w
