@@ -7,7 +7,8 @@ import dataclasses
 import json
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -31,6 +32,9 @@ LONGEST: Final = MAX_EVENT_TYPE  # characters in a glob
 HEADER: Final = "traceparent"
 MAX_TENANT: Final = 128
 EVERY_TENANT: Final = "*"
+MAX_REFS: Final = 10
+REF_NAME: Final = r"^[A-Za-z0-9_.-]{1,64}$"
+MAX_REF_VALUE: Final = 128
 
 _EVENT_TYPE: Final = re.compile(EVENT_TYPE)
 _KEY: Final = re.compile(KEY)
@@ -110,13 +114,59 @@ def check_tenant(tenant: object) -> str:
     """Return a valid tenant id unchanged. Trimming or folding it could merge two customers."""
     if not isinstance(tenant, str):
         raise InvalidInputError("tenant", f"tenant must be text, not {type(tenant).__name__}")
-    if not tenant.strip(" ") or len(tenant) > MAX_TENANT or one_line(tenant) != tenant:
+    if not _is_short_text(tenant, MAX_TENANT):
         raise InvalidInputError(
             "tenant", f"tenant must be 1 to {MAX_TENANT} characters, without control characters"
         )
     if tenant == EVERY_TENANT:
         raise InvalidInputError("tenant", "tenant must name one tenant; * is for subscriptions")
     return tenant
+
+
+def check_refs(refs: object) -> dict[str, str]:
+    """Return a copy of valid references. Errors never quote them, because they end up in logs."""
+    if not isinstance(refs, Mapping) or len(refs) > MAX_REFS:
+        raise InvalidInputError("refs", f"refs must map at most {MAX_REFS} names to values")
+    for name, value in refs.items():
+        if not isinstance(name, str) or not re.fullmatch(REF_NAME, name):
+            raise InvalidInputError(
+                "refs", "refs must have names of 1 to 64 letters, digits, _, - and dots"
+            )
+        if not isinstance(value, str) or not _is_short_text(value, MAX_REF_VALUE):
+            raise InvalidInputError(
+                "refs",
+                f"refs must have strings of 1 to {MAX_REF_VALUE} characters as values,"
+                " without control characters",
+            )
+    return dict(refs)
+
+
+def parse_refs(pairs: Iterable[str]) -> dict[str, str]:
+    """Read references written as ``order:4711``. Errors name the field ``ref``."""
+    refs: dict[str, str] = {}
+    for pair in pairs:
+        name, colon, value = pair.partition(":")
+        if not colon or name in refs:
+            raise InvalidInputError(
+                "ref", "ref must be NAME:VALUE, such as order:4711, with each name used once"
+            )
+        refs[name] = value
+    try:
+        return check_refs(refs)
+    except InvalidInputError as error:
+        raise InvalidInputError("ref", str(error)) from None
+
+
+def check_subscription(subscription: object) -> UUID:
+    """Return the id of the subscription that an event names, given as a UUID or as text."""
+    if isinstance(subscription, UUID | str):
+        with suppress(ValueError):
+            return UUID(str(subscription))
+    raise InvalidInputError("subscription", "subscription must be the id of a subscription")
+
+
+def _is_short_text(text: str, longest: int) -> bool:
+    return bool(text.strip(" ")) and len(text) <= longest and one_line(text) == text
 
 
 def is_json(content_type: str) -> bool:

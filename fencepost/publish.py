@@ -17,6 +17,7 @@ from fencepost import connections, events
 from fencepost.connections import AnyConnection
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import WrappedKey
+from fencepost.encryption.sealing import seal_refs
 from fencepost.errors import (
     IdempotencyConflictError,
     InvalidInputError,
@@ -48,6 +49,9 @@ def publish(
     *,
     content_type: str = JSON,
     idempotency_key: str | None = None,
+    tenant: str | None = None,
+    refs: Mapping[str, str] | None = None,
+    subscription: UUID | str | None = None,
     traceparent: str | None = None,
     producer: Producer | None = None,
 ) -> UUID:
@@ -63,6 +67,11 @@ def publish(
         payload: Bytes are delivered unchanged. Anything else is encoded as compact JSON.
         content_type: ``application/json`` is validated. Other types are opaque and require bytes.
         idempotency_key: Publishing the same event again with this key returns the original id.
+            Each tenant has its own keys.
+        tenant: Your id for the customer. The event goes to that tenant's subscriptions; without a
+            tenant, to those that have none. Subscriptions for ``*`` get both.
+        refs: Up to 10 names and values to find the event by, such as ``{"order": "4711"}``.
+        subscription: Deliver only to the subscription with this id, whatever its event types.
         traceparent: The W3C trace context to propagate, for this event and later ones in the
             transaction. Defaults to the current OpenTelemetry span, then to the transaction's
             ``fencepost.traceparent`` setting.
@@ -75,7 +84,8 @@ def publish(
         NotInTransactionError: The connection is in autocommit, or Django is outside ``atomic``.
         IdempotencyConflictError: The key was used for a different event. Nothing was published, and
             the transaction is still usable.
-        InvalidInputError: The event type, content type, key, trace or payload is invalid.
+        InvalidInputError: An argument is invalid, the tenant was removed, or it has no such
+            subscription. Nothing was published.
         KeyUnavailableError: The workers have none of this process's keys, or AWS KMS did not return
             the key. The transaction is still usable.
         SchemaError: The Fencepost schema is missing or outdated. The transaction is aborted.
@@ -85,11 +95,12 @@ def publish(
     """
     producer = producer or _producer_of_this_process()
     run = _join(connection, producer)
-    event = _new_event(producer, event_type, payload, content_type, idempotency_key)
+    body = encode(payload, content_type)
+    event = NewEvent(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
+    producer.check(event)
     trace = _trace(traceparent)
     producer = _find_keys(producer, run, connections.database_of(connection))
-    statement = _in_schema(_SQL.publish_sealed, producer.schema)
-    (row,) = run(statement, _parameters(producer.seal(event), producer, trace))
+    (row,) = run(*_call_for(event, producer, trace))
     return producer.read_result(event, row).id
 
 
@@ -100,6 +111,9 @@ async def apublish(
     *,
     content_type: str = JSON,
     idempotency_key: str | None = None,
+    tenant: str | None = None,
+    refs: Mapping[str, str] | None = None,
+    subscription: UUID | str | None = None,
     traceparent: str | None = None,
     producer: Producer | None = None,
 ) -> UUID:
@@ -113,7 +127,9 @@ async def apublish(
     """
     producer = producer or _producer_of_this_process()
     run = await _join_async(connection, producer)
-    event = _new_event(producer, event_type, payload, content_type, idempotency_key)
+    body = encode(payload, content_type)
+    event = NewEvent(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
+    producer.check(event)
     trace = _trace(traceparent)
     if producer.needs_keys:
         rows = await run(_in_schema(_SQL.read_payload_keys, producer.schema), {})
@@ -124,8 +140,7 @@ async def apublish(
         statement = _in_schema(_SQL.read_worker_keys, producer.schema)
         cached = producer.cache_for(database, await run(statement, {}) if can_read else ())
     producer = cached
-    statement = _in_schema(_SQL.publish_sealed, producer.schema)
-    (row,) = await run(statement, _parameters(producer.seal(event), producer, trace))
+    (row,) = await run(*_call_for(event, producer, trace))
     return producer.read_result(event, row).id
 
 
@@ -153,11 +168,18 @@ def publish_sealed_many(
         except InvalidInputError as error:
             raise type(error)(error.field, _with_position(error, position, len(events))) from None
     producer = _find_keys(producer, run, connections.database_of(connection))
-    statement = _in_schema(_SQL.publish_sealed_many, producer.schema)
+    are_plain = all(map(_is_plain, events))
+    if not are_plain and len(events) > _LARGEST_BATCH:  # refuse before the first part is written
+        for row in run(_in_schema(_SQL.find_refusal, producer.schema), _recipients(events)):
+            _raise_refusal(row, total=len(events))
+    statement = _in_schema(
+        _SQL.publish_sealed_many if are_plain else _SQL.publish_sealed_many_for, producer.schema
+    )
     published: list[Published] = []
     for start in range(0, len(events), _LARGEST_BATCH):
         batch = [producer.seal(event) for event in events[start : start + _LARGEST_BATCH]]
         results = run(statement, _parameters_of_many(batch, producer, traceparent))
+        _raise_refusal(results[0], start=start, total=len(events))
         for sealed, row in zip(batch, results, strict=True):
             try:
                 published.append(producer.read_result(sealed.event, row))
@@ -225,7 +247,12 @@ def _translate_errors(schema: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        match connections.sqlstate(error):
+        # Only a tenant can hold characters outside ASCII.
+        match "22P05" if isinstance(error, UnicodeEncodeError) else connections.sqlstate(error):
+            case "22P05":
+                raise InvalidInputError(
+                    "tenant", "tenant has a character that the database's encoding lacks"
+                ) from error
             case "3F000" | "42883":  # no such schema, no such function
                 raise SchemaError(
                     f"The schema {schema!r} of this database has no Fencepost, or an older one: run"
@@ -263,16 +290,25 @@ def _in_schema(statement: str, schema: str) -> str:
     return statement.replace("{schema}", quoted)
 
 
-def _new_event(
-    producer: Producer,
-    event_type: str,
-    payload: object,
-    content_type: str,
-    idempotency_key: str | None,
-) -> NewEvent:
-    event = NewEvent(event_type, encode(payload, content_type), content_type, idempotency_key)
-    producer.check(event)
-    return event
+def _is_plain(event: NewEvent) -> bool:
+    """Return whether the SQL functions of version 0.2 can publish this event."""
+    return event.tenant is None and event.subscription is None and not event.refs
+
+
+def _call_for(
+    event: NewEvent, producer: Producer, traceparent: str | None
+) -> tuple[str, connections.Parameters]:
+    statement = _SQL.publish_sealed if _is_plain(event) else _SQL.publish_sealed_for
+    parameters = _parameters(producer.seal(event), producer, traceparent)
+    return _in_schema(statement, producer.schema), parameters
+
+
+def _raise_refusal(row: Sequence[Any], *, start: int = 0, total: int = 1) -> None:
+    """Raise InvalidInputError if a result row ends in a position and the database's objection."""
+    match tuple(row):
+        case [*_, int(place), str(refusal)]:
+            name = refusal.partition(" ")[0]
+            raise InvalidInputError(name, _with_position(refusal, start + place, total))
 
 
 def _trace(traceparent: str | None) -> str | None:
@@ -295,6 +331,9 @@ def _parameters(
         "key_id": sealed.key_id,
         "sealed": sealed.sealed,
         "mac": sealed.mac,
+        "tenant": sealed.event.tenant,
+        "refs": sealed.refs,
+        "subscription": sealed.event.subscription,
         "node": producer.node,
         "traceparent": traceparent,
     }
@@ -312,12 +351,21 @@ def _parameters_of_many(
         "key_ids": [sealed.key_id for sealed in batch],
         "sealed": [sealed.sealed for sealed in batch],
         "macs": [sealed.mac or b"" for sealed in batch],
+        "refs": [sealed.refs or b"" for sealed in batch],
+        **_recipients([sealed.event for sealed in batch]),
         "node": producer.node,
         "traceparent": traceparent,
     }
 
 
-def _with_position(error: Exception, position: int, total: int) -> str:
+def _recipients(batch: Sequence[NewEvent]) -> Mapping[str, object]:
+    return {
+        "tenants": [event.tenant or "" for event in batch],
+        "subscriptions": [str(event.subscription or "") for event in batch],
+    }
+
+
+def _with_position(error: Exception | str, position: int, total: int) -> str:
     return str(error) if total == 1 else f"event {position}: {error}"
 
 
@@ -329,6 +377,9 @@ class NewEvent:
     payload: bytes = field(repr=False)
     content_type: str = JSON
     idempotency_key: str | None = None
+    tenant: str | None = None
+    refs: Mapping[str, str] | None = field(default=None, repr=False, hash=False)
+    subscription: UUID | str | None = None
 
     def __post_init__(self) -> None:
         events.require_text("event_type", self.event_type)
@@ -337,6 +388,12 @@ class NewEvent:
             events.require_text("idempotency_key", self.idempotency_key)
         if not isinstance(self.payload, bytes | bytearray | memoryview):
             raise InvalidInputError("payload", "the payload of a NewEvent must be bytes")
+        if self.tenant is not None:
+            events.check_tenant(self.tenant)
+        if self.refs is not None:  # copied, in case the caller reuses the mapping
+            object.__setattr__(self, "refs", events.check_refs(self.refs))
+        if self.subscription is not None:
+            object.__setattr__(self, "subscription", events.check_subscription(self.subscription))
 
 
 class Published(NamedTuple):
@@ -356,6 +413,7 @@ class Sealed:
     sealed: bytes = field(repr=False)
     mac: bytes | None = field(repr=False)
     """The event's fingerprint, if it has an idempotency key."""
+    refs: bytes | None = field(default=None, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -432,7 +490,8 @@ class Producer:
                 content_type=event.content_type,
                 payload=event.payload,
             )
-        return Sealed(event, event_id, key_id, sealed, mac)
+        refs = seal_refs(self.keyring, event_id, event.refs) if event.refs else None
+        return Sealed(event, event_id, key_id, sealed, mac, refs)
 
     def read_result(self, event: NewEvent, row: Sequence[Any]) -> Published:
         """Interpret the database's result row. Raise IdempotencyConflictError for a reused key.
@@ -440,11 +499,12 @@ class Producer:
         If the original event has no fingerprint (it came from the SQL function and is not fanned
         out yet) or its key is gone, only the type, content type and length are compared.
         """
-        event_id, is_duplicate, is_alike, mac = row
+        _raise_refusal(row)
+        event_id, is_duplicate, is_alike, mac = row[:4]
         if is_duplicate and not (is_alike and self._is_same(event, mac)):
             raise IdempotencyConflictError(
                 "this idempotency key was used before, with another event type, content type or"
-                " payload"
+                " payload, or for another subscription"
             )
         return Published(UUID(str(event_id)), bool(is_duplicate))
 

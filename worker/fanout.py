@@ -14,6 +14,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.events import fingerprint
 from fencepost.store import fanout, refused
 from fencepost.store.connections import is_lent
+from fencepost.store.events import index_refs
 from fencepost.store.fanout import Look, OutboxRow, Sealed
 from fencepost.worker import hooks
 from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
@@ -58,6 +59,7 @@ class FanOut:
         self._on_new = on_new
         self._idle_wait = idle_wait
         self._opened = 0
+        self._last_tenant = ""
 
     def __call__(self) -> float:
         """Fan out one batch and return the seconds until the next."""
@@ -92,6 +94,8 @@ class FanOut:
                 return IDLE_SECONDS  # another worker is fanning out
             self._idle_wait.wake(conn, seen)
             locked = fanout.lock_outbox(conn, LARGEST_BATCH)
+            if len(locked) == LARGEST_BATCH:
+                locked, self._last_tenant = fanout.add_turns(conn, locked, after=self._last_tenant)
             rows = fanout.within(conn, locked, most=MAX_DELIVERIES)
             made = write(conn, rows)
         if made:
@@ -106,6 +110,8 @@ class FanOut:
         if retried := [row.event_id for row in rows if row.was_refused]:
             refused.limit_lock_waits(conn)
             refused.clear_refused(conn, "fan-out", retried)
+        if with_refs := [row.event_id for row in rows if row.has_refs]:
+            index_refs(conn, self._keyring, with_refs)
         return fanout.fan_out(conn, [self._seal(row) for row in rows], worker_id=self._worker_id)
 
     def _write_in_parts(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> int:

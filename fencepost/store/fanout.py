@@ -2,20 +2,33 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, takewhile
-from typing import Any, cast
+from typing import Any, Final, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
 from psycopg.rows import class_row, scalar_row
 
-from fencepost.store.queries import load
+from fencepost.store.queries import bigints, load, texts
 
 _SQL = load("fanout.sql")
-_COUNT_MATCHES = _SQL.count_matches.replace("{matches}", _SQL.matches)
-_FAN_OUT = _SQL.fan_out.replace("{matches}", _SQL.matches)
+_PARTS: Final = {
+    "matches": _SQL.matches,
+    "recipients": _SQL.recipients,
+    "in_outbox": _SQL.waiting.format(outbox="webhook_outbox"),
+    "in_tenant_outbox": _SQL.waiting.format(outbox="webhook_tenant_outbox"),
+}
+_COUNT_MATCHES = _SQL.count_matches.format(**_PARTS)
+_LOCK_OUTBOX = _SQL.lock_outbox.format(**_PARTS)
+_LOCK_TURNS = _SQL.lock_turns.format(**_PARTS)
+_FAN_OUT = _SQL.fan_out.format(**_PARTS)
+
+TENANT_SHARE: Final = 1000
+"""Deliveries of one tenant in a batch. Events that arrive during a batch wait for it to end."""
+TENANTS_PER_TURN: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +42,9 @@ class OutboxRow:
     content_type: str
     is_keyed: bool  # has an idempotency key
     was_refused: bool = False
+    tenant: str | None = None
+    is_for_one: bool = False  # names its subscription
+    has_refs: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,14 +57,42 @@ class Sealed:
 
 
 def within(conn: Connection[Any], rows: Sequence[OutboxRow], *, most: int) -> list[OutboxRow]:
-    """Return the leading rows that yield at most ``most`` deliveries, but at least one row."""
-    if len(rows) == 1:
+    """Return the oldest rows that yield at most ``most`` deliveries, but at least one row.
+
+    Where order allows, each tenant gets a share, and those with few deliveries go first.
+    """
+    if len(rows) <= 1:
         return list(rows)
-    kinds = {row.event_type for row in rows}
-    matches = dict(conn.execute(_COUNT_MATCHES, {"event_types": list(kinds)}).fetchall())
-    totals = accumulate(matches.get(row.event_type, 0) for row in rows)
-    fitting = takewhile(lambda total: total <= most, totals)
-    return list(rows[: max(1, sum(1 for _ in fitting))])
+    sizes = _count_deliveries(conn, rows)
+    if any(row.tenant for row in rows) and not _keeps_one_order(conn):
+        rows = _in_turn(rows, sizes)
+    fitting = takewhile(lambda total: total <= most, accumulate(sizes[row.id] for row in rows))
+    return sorted(rows[: max(1, sum(1 for _ in fitting))], key=lambda row: row.id)
+
+
+def _count_deliveries(conn: Connection[Any], rows: Sequence[OutboxRow]) -> dict[int, int]:
+    types, tenants = zip(*{(row.event_type, row.tenant) for row in rows}, strict=True)
+    params = {"event_types": texts(set(types)), "types": texts(types), "tenants": texts(tenants)}
+    counts = {(type_, tenant): n for type_, tenant, n in conn.execute(_COUNT_MATCHES, params)}
+    return {row.id: 1 if row.is_for_one else counts[row.event_type, row.tenant] for row in rows}
+
+
+def _in_turn(rows: Sequence[OutboxRow], sizes: dict[int, int]) -> list[OutboxRow]:
+    """Sort each tenant's share by its running total. The oldest row stays first, so none starve."""
+    totals = Counter[str | None]()
+    turns = {}
+    for row in rows:
+        is_first = row.tenant not in totals
+        totals[row.tenant] += sizes[row.id]
+        if is_first or totals[row.tenant] <= TENANT_SHARE:
+            turns[row.id] = totals[row.tenant]
+    others = (row for row in rows[1:] if row.id in turns)
+    return [rows[0], *sorted(others, key=lambda row: turns[row.id])]
+
+
+def _keeps_one_order(conn: Connection[Any]) -> bool:
+    """Return whether an ordered subscription for every tenant forbids one to overtake another."""
+    return conn.execute(_SQL.keeps_one_order).fetchone() == (True,)
 
 
 def take_fan_out(conn: Connection[Any]) -> bool:
@@ -60,7 +104,28 @@ def take_fan_out(conn: Connection[Any]) -> bool:
 def lock_outbox(conn: Connection[Any], batch: int) -> list[OutboxRow]:
     """Lock the oldest outbox rows that are neither locked nor set aside."""
     with conn.cursor(row_factory=class_row(OutboxRow)) as cur:
-        return cur.execute(_SQL.lock_outbox, {"batch": batch}).fetchall()
+        return cur.execute(_LOCK_OUTBOX, {"batch": batch}).fetchall()
+
+
+def add_turns(
+    conn: Connection[Any], locked: list[OutboxRow], *, after: str
+) -> tuple[list[OutboxRow], str]:
+    """Lock about as many rows again, shared among the next waiting tenants, so they pass a burst.
+
+    Return all rows in publishing order, and ``after`` for the next call. It starts out empty.
+    """
+    found = conn.execute(_SQL.waiting_tenants, {"after": after, "most": TENANTS_PER_TURN})
+    tenants = [tenant for (tenant,) in found]
+    if not tenants or _keeps_one_order(conn):
+        return locked, ""
+    params = {
+        "tenants": texts(tenants),
+        "each": max(1, len(locked) // len(tenants)),
+        "locked": bigints(row.id for row in locked),
+    }
+    with conn.cursor(row_factory=class_row(OutboxRow)) as cur:
+        rows = sorted([*locked, *cur.execute(_LOCK_TURNS, params)], key=lambda row: row.id)
+    return rows, tenants[-1] if len(tenants) == TENANTS_PER_TURN else ""
 
 
 def fan_out(

@@ -16,7 +16,7 @@ SELECT setval('webhook_asleep_until', 0);
 -- name: look
 -- An idle worker's poll. The outbox and the running transactions are read from the same snapshot.
 SELECT EXISTS (
-       SELECT FROM webhook_outbox o
+       SELECT FROM webhook_outboxes o
         WHERE o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
        ) AS is_waiting,
        (SELECT s.last_value > 0 FROM webhook_asleep_until s) AS is_marked,
@@ -31,19 +31,19 @@ SELECT pg_notify('webhook_outbox_' || 'webhook_outbox'::regclass::oid, 'test');
 
 -- name: matches
 -- Active and paused subscriptions by event type. Exact patterns use an index, and wildcards are rare. '*' never matches
--- Fencepost's own events.
+-- Fencepost's own events. Subscriptions of one tenant are not found here: their event_type_patterns are empty.
 kinds AS MATERIALIZED (
     SELECT k.event_type, replace(k.event_type, '_', '\_') AS pattern, k.event_type LIKE 'fencepost.%%' AS is_ours
       FROM unnest(%(event_types)s::text[]) AS k(event_type)
 ),
 matches AS MATERIALIZED (
-    SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered
+    SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since
       FROM kinds k
      CROSS JOIN LATERAL (
            SELECT s.* FROM webhook_subscriptions s
             WHERE s.removed_at IS NULL AND s.event_type_patterns @> ARRAY[k.pattern]) s
     UNION
-    SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered
+    SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since
       FROM webhook_subscriptions s
       JOIN kinds k
         ON CASE WHEN k.is_ours THEN EXISTS (
@@ -53,23 +53,85 @@ matches AS MATERIALIZED (
      WHERE s.removed_at IS NULL AND fencepost_has_wildcard(s.event_type_patterns)
 )
 
+-- name: recipients
+-- The subscriptions that get the event e. One that the event names gets it regardless of patterns.
+SELECT s.id, s.max_attempts, s.ordered, nullif(s.tenant, '*') AS tenant
+  FROM (SELECT m.id, m.created_at, m.max_attempts, m.ordered, m.tenant, m.tenant_since
+          FROM matches m
+         WHERE m.event_type = e.event_type AND e.only_subscription_id IS NULL
+        UNION ALL
+        SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since
+          -- A range and no other condition, so that no statistics make another path look cheaper than the tenant's index.
+          FROM (SELECT * FROM webhook_subscriptions s WHERE s.tenant BETWEEN e.tenant AND e.tenant OFFSET 0) s
+         WHERE e.tenant IS NOT NULL AND e.only_subscription_id IS NULL
+           AND s.removed_at IS NULL AND e.event_type LIKE ANY (s.tenant_patterns)
+        UNION ALL
+        SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since
+          FROM (SELECT * FROM webhook_subscriptions s WHERE s.id = e.only_subscription_id OFFSET 0) s
+         WHERE e.only_subscription_id IS NOT NULL AND s.removed_at IS NULL) s
+ WHERE s.created_at <= e.created_at
+   AND (s.tenant IS NOT DISTINCT FROM e.tenant OR s.tenant = '*')
+   AND (e.tenant IS NULL OR s.tenant_since IS NULL OR s.tenant_since <= e.created_at)
+
 -- name: count_matches
 WITH {matches}
-SELECT m.event_type, count(*) FROM matches m GROUP BY m.event_type;
+SELECT e.event_type, e.tenant, (SELECT count(*) FROM ({recipients}) s)
+  FROM (SELECT *, NULL::uuid AS only_subscription_id, 'infinity'::timestamptz AS created_at
+          FROM unnest(%(types)s::text[], %(tenants)s::text[]) AS k(event_type, tenant)) e;
 
 -- name: take_fan_out
 -- One worker at a time, so that deliveries are created in publishing order.
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_ours;
 
--- name: lock_outbox
+-- name: waiting
+-- The rows of one outbox that are not set aside. Statements add their own order, limit and lock.
 SELECT o.id, o.event_id, o.payload, e.event_type, e.content_type, e.idempotency_key IS NOT NULL AS is_keyed,
-       o.event_id IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out') AS was_refused
-  FROM webhook_outbox o
+       o.event_id IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out') AS was_refused,
+       e.tenant, e.only_subscription_id IS NOT NULL AS is_for_one,
+       (SELECT true FROM webhook_references r WHERE r.event_id = o.event_id) IS TRUE AS has_refs
+  FROM {outbox} o
   JOIN webhook_events e ON e.id = o.event_id
  WHERE o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
- ORDER BY o.id
- LIMIT %(batch)s
-   FOR UPDATE OF o SKIP LOCKED;
+
+-- name: lock_outbox
+SELECT * FROM ({in_outbox} ORDER BY o.id LIMIT %(batch)s FOR UPDATE OF o SKIP LOCKED) o
+UNION ALL
+SELECT * FROM ({in_tenant_outbox} ORDER BY o.id LIMIT %(batch)s FOR UPDATE OF o SKIP LOCKED) o
+ ORDER BY id
+ LIMIT %(batch)s;
+
+-- name: keeps_one_order
+SELECT coalesce(bool_or(s.ordered AND s.removed_at IS NULL), false) FROM webhook_subscriptions s WHERE s.tenant = '*';
+
+-- name: waiting_tenants
+-- One index lookup for each tenant, however many events it has.
+WITH RECURSIVE found AS (
+    SELECT %(after)s::text COLLATE "C" AS tenant, 0 AS n
+    UNION ALL
+    SELECT o.tenant, f.n + 1
+      FROM found f
+     CROSS JOIN LATERAL (SELECT o.tenant FROM webhook_tenant_outbox o WHERE o.tenant > f.tenant ORDER BY o.tenant LIMIT 1) o
+     WHERE f.n < %(most)s
+)
+SELECT f.tenant FROM found f WHERE f.n > 0 ORDER BY f.n;
+
+-- name: lock_turns
+-- The oldest events of each tenant, and the oldest without one. The range keeps the planner off the primary key, and a
+-- limit that it cannot see keeps it from sorting all of a tenant's events.
+SELECT * FROM (
+    SELECT o.*
+      FROM unnest(%(tenants)s::text[]) AS t(tenant)
+     CROSS JOIN LATERAL (
+           {in_tenant_outbox} AND o.tenant BETWEEN t.tenant AND t.tenant
+            ORDER BY o.tenant, o.id LIMIT (SELECT %(each)s) FOR UPDATE OF o SKIP LOCKED) o
+    UNION ALL
+    (SELECT * FROM ({in_outbox} ORDER BY o.id LIMIT %(each)s FOR UPDATE OF o SKIP LOCKED) o
+     UNION ALL
+     SELECT * FROM ({in_tenant_outbox} AND o.tenant IS NULL
+                     ORDER BY o.tenant, o.id LIMIT %(each)s FOR UPDATE OF o SKIP LOCKED) o
+      ORDER BY id LIMIT %(each)s)
+    OFFSET 0) o
+ WHERE o.id <> ALL (%(locked)s::bigint[]);
 
 -- name: fan_out
 -- Atomically replaces each outbox row with its payload, deliveries and first trail rows.
@@ -79,10 +141,15 @@ i AS MATERIALIZED (
     SELECT * FROM unnest(%(outbox_ids)s::bigint[], %(key_ids)s::text[], %(sealed)b::bytea[], %(macs)b::bytea[])
                   AS i(outbox_id, key_id, sealed, mac)
 ),
-gone AS (
+from_outbox AS (
     DELETE FROM webhook_outbox o USING i WHERE o.id = i.outbox_id
     RETURNING o.id, o.event_id, o.created_at, i.key_id, i.sealed, i.mac
 ),
+from_tenant_outbox AS (
+    DELETE FROM webhook_tenant_outbox o USING i WHERE o.id = i.outbox_id
+    RETURNING o.id, o.event_id, o.created_at, i.key_id, i.sealed, i.mac
+),
+gone AS MATERIALIZED (SELECT * FROM from_outbox UNION ALL SELECT * FROM from_tenant_outbox),
 {matches},
 sealed AS (
     INSERT INTO webhook_payloads (event_id, key_id, sealed)
@@ -98,31 +165,28 @@ keyed AS (
       JOIN webhook_events e ON e.id = g.event_id
      WHERE g.mac IS NOT NULL AND k.key = e.idempotency_key AND k.event_id = g.event_id AND k.mac IS NULL
 ),
--- Subscriptions that existed when the event was published. A test event goes to its target regardless of patterns.
+keyed_for_tenant AS (
+    UPDATE webhook_tenant_idempotency_keys k SET mac = g.mac
+      FROM from_tenant_outbox g
+      JOIN webhook_events e ON e.id = g.event_id
+     WHERE g.mac IS NOT NULL AND k.key = e.idempotency_key AND k.tenant = e.tenant AND k.event_id = g.event_id AND k.mac IS NULL
+),
 matched AS MATERIALIZED (
     SELECT fencepost_uuid7(t.now) AS id, e.id AS event_id, e.event_type, e.node, e.content_type, s.id AS subscription_id,
            s.max_attempts, s.ordered, g.id AS position, g.created_at AS received_at, coalesce(g.key_id, p.key_id) AS key_id,
-           CASE WHEN g.sealed IS NULL THEN 'producer' ELSE 'fan-out' END AS sealed_by
+           CASE WHEN g.sealed IS NULL THEN 'producer' ELSE 'fan-out' END AS sealed_by, s.tenant
       FROM gone g
      CROSS JOIN t
       JOIN webhook_events e ON e.id = g.event_id
       LEFT JOIN webhook_payloads p ON p.event_id = e.id
-     CROSS JOIN LATERAL (
-           SELECT m.id, m.created_at, m.max_attempts, m.ordered
-             FROM matches m
-            WHERE m.event_type = e.event_type AND e.only_subscription_id IS NULL
-           UNION ALL
-           SELECT s.id, s.created_at, s.max_attempts, s.ordered
-             FROM webhook_subscriptions s
-            WHERE s.id = e.only_subscription_id AND s.removed_at IS NULL) s
-     WHERE s.created_at <= e.created_at
+     CROSS JOIN LATERAL ({recipients}) s
 ),
 made AS (
     INSERT INTO webhook_deliveries
            (id, event_id, subscription_id, event_type, current_state, seq, max_attempts, next_attempt_at, position,
-            is_ordered, created_at, updated_at)
+            is_ordered, tenant, created_at, updated_at)
     SELECT m.id, m.event_id, m.subscription_id, m.event_type, 'ENCRYPTED', 2, m.max_attempts, t.now, m.position,
-           m.ordered, t.now, t.now
+           m.ordered, m.tenant, t.now, t.now
       FROM matched m CROSS JOIN t
 ),
 trail AS (

@@ -39,6 +39,31 @@ SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac
            %(key_ids)s::text[], %(sealed)b::bytea[], array_replace(%(macs)b::bytea[], '', NULL),
            CASE WHEN t.set IS NOT NULL THEN %(node)s::text END) p;
 
+-- name: publish_sealed_for
+SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac, p.place, p.refusal
+  FROM (SELECT set_config('fencepost.traceparent',
+                          coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
+ CROSS JOIN LATERAL {schema}.webhook_publish_sealed_for(
+           %(event_id)s::uuid, %(event_type)s::text, %(content_type)s::text, %(idempotency_key)s::text,
+           %(payload_bytes)s::integer, %(key_id)s::text, %(sealed)s::bytea, %(mac)s::bytea,
+           CASE WHEN t.set IS NOT NULL THEN %(node)s::text END, %(tenant)s::text, %(refs)s::bytea, %(subscription)s::uuid) p;
+
+-- name: publish_sealed_many_for
+SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac, p.place, p.refusal
+  FROM (SELECT set_config('fencepost.traceparent',
+                          coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
+ CROSS JOIN LATERAL {schema}.webhook_publish_sealed_many_for(
+           %(event_ids)s::uuid[], %(event_types)s::text[], %(content_types)s::text[],
+           array_replace(%(idempotency_keys)s::text[], '', NULL), %(payload_bytes)s::integer[],
+           %(key_ids)s::text[], %(sealed)b::bytea[], array_replace(%(macs)b::bytea[], '', NULL),
+           CASE WHEN t.set IS NOT NULL THEN %(node)s::text END, array_replace(%(tenants)s::text[], '', NULL),
+           array_replace(%(refs)b::bytea[], '', NULL), array_replace(%(subscriptions)s::text[], '', NULL)::uuid[]) p;
+
+-- name: find_refusal
+SELECT r.place, r.refusal
+  FROM {schema}.webhook_publish_refusal(
+           array_replace(%(tenants)s::text[], '', NULL), array_replace(%(subscriptions)s::text[], '', NULL)::uuid[]) r;
+
 -- name: publish_test
 SELECT {schema}.webhook_publish_test(
            %(event_id)s::uuid, %(event_type)s::text, %(content_type)s::text, %(payload_bytes)s::integer,
@@ -53,6 +78,6 @@ SELECT {schema}.webhook_publish_own(
 -- For tests. The outbox is in publishing order, but a worker may already have removed some rows.
 SELECT e.event_type, e.content_type, e.id, o.payload, p.sealed
   FROM {schema}.webhook_events e
-  LEFT JOIN {schema}.webhook_outbox o ON o.event_id = e.id
+  LEFT JOIN {schema}.webhook_outboxes o ON o.event_id = e.id
   LEFT JOIN {schema}.webhook_payloads p ON p.event_id = e.id
  ORDER BY o.id NULLS FIRST, e.id;

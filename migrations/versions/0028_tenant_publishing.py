@@ -1,6 +1,6 @@
-"""Tenant publishing.
+"""Publishing for a tenant, with references, or to one subscription.
 
-Locks: none.
+Locks: SHARE ROW EXCLUSIVE on the tenants' outbox, which is still empty.
 """
 
 from fencepost.store.schema import execute_sql
