@@ -34,6 +34,11 @@ WAIT_REASONS: Final[Mapping[str, str]] = {
     "paused": "its subscription to be resumed",
 }
 """Completes "waiting for ..." for each value of ``WaitedFor``."""
+_TENANT_WAIT_REASONS: Final[Mapping[str, str]] = {
+    "slot": "its tenant's concurrency limit",
+    "rate": "its tenant's rate limit",
+    "paused": "its tenant to be resumed",
+}
 REASONS: Final[Mapping[str, str]] = {
     "replayed": "already being replayed",
     "held": "in flight",
@@ -61,6 +66,7 @@ _RETRIED_FOR: Final[Mapping[str, str]] = {
 _RELEASED: Final[Mapping[str, str]] = {
     "key_unavailable": "its encryption key is unavailable",
     "paused": "its subscription is paused",
+    "tenant_paused": "its tenant is paused",
     "limited": "its subscription's limit is reached",
     "unsupported": "this worker cannot send it",
     "draining": "the worker is stopping",
@@ -78,6 +84,9 @@ class DeliveryContext:
     last_beat: datetime | None  # the most recent heartbeat of any worker
     behind: UUID | None  # the unfinished earlier delivery of an ordered subscription
     trouble: str | None = None  # set if no worker can claim anything
+    tenant_paused_reason: str | None = None
+    tenant_max_in_flight: int | None = None
+    tenant_rate: float | None = None
 
     @property
     def is_removed(self) -> bool:
@@ -86,7 +95,9 @@ class DeliveryContext:
 
     @property
     def is_paused(self) -> bool:
-        """Whether the subscription is paused."""
+        """Whether the subscription or its tenant is paused."""
+        if self.tenant_paused_reason is not None:
+            return True
         return self.subscription.state == "paused" and not self.is_removed
 
 
@@ -166,6 +177,9 @@ def _waiting(
     delivery: Delivery, timeline: Timeline, context: DeliveryContext
 ) -> tuple[str, str, datetime | None]:
     state = _why_waiting(timeline)
+    if context.tenant_paused_reason is not None:
+        held = f"It is held: its tenant is paused ({context.tenant_paused_reason})."
+        return f"{state} {held}", "Nothing happens until its tenant is resumed.", None
     if context.is_removed:
         return state, "A worker moves it to the DLQ: its subscription is removed.", None
     if context.is_erased:
@@ -219,14 +233,24 @@ def _what_for(context: DeliveryContext) -> str:
         return f"No worker can claim deliveries: {context.trouble}."
     if context.behind is not None:
         return f"It is queued behind {context.behind}."
-    limits = []
-    if subscription.rate_limit_per_second is not None:
-        limits.append(f"{subscription.rate_limit_per_second:g} per second")
-    if subscription.max_in_flight is not None:
-        limits.append(f"{subscription.max_in_flight} in flight")
-    if limits:
-        return f"A worker claims it as its subscription's limit allows: {', '.join(limits)}."
+    limits = {
+        "subscription": _limits(subscription.rate_limit_per_second, subscription.max_in_flight),
+        "tenant": _limits(context.tenant_rate, context.tenant_max_in_flight),
+    }
+    if allows := [
+        f"as its {whose}'s limit allows: {text}" for whose, text in limits.items() if text
+    ]:
+        return f"A worker claims it {'; and '.join(allows)}."
     return "The next worker with a free slot claims it."
+
+
+def _limits(rate: float | None, max_in_flight: int | None) -> str:
+    limits = []
+    if rate is not None:
+        limits.append(f"{rate:g} per second")
+    if max_in_flight is not None:
+        limits.append(f"{max_in_flight} in flight")
+    return ", ".join(limits)
 
 
 def _unless_no_worker(context: DeliveryContext) -> str:
@@ -249,7 +273,7 @@ def why_not_sendable(context: DeliveryContext) -> str | None:
 
 
 def is_held(delivery: Delivery, context: DeliveryContext) -> bool:
-    """Return whether the delivery is waiting for a paused subscription."""
+    """Return whether the delivery is waiting for a paused subscription or tenant."""
     return context.is_paused and delivery.current_state in WAITING
 
 
@@ -340,14 +364,20 @@ def _is_unknown(ending: TrailRow | None) -> bool:
     return is_lost or (ending.http_status_code is None and failed_as in _UNKNOWN_OUTCOMES)
 
 
+def wait_reason(waited_for: str, *, of_tenant: bool) -> str:
+    """Complete "waiting for ..." for a value of ``WaitedFor``."""
+    return (_TENANT_WAIT_REASONS if of_tenant else WAIT_REASONS).get(waited_for, waited_for)
+
+
 def _waits(timeline: Timeline) -> Iterator[str]:
     waits: dict[str, list[Segment]] = defaultdict(list)
     for segment in timeline.segments:
         if segment.kind is SegmentKind.HELD:
-            waits["paused"].append(segment)
+            waits[wait_reason("paused", of_tenant=segment.is_tenant_wait)].append(segment)
         elif segment.kind is SegmentKind.WAITING and not segment.is_open:
-            waits[segment.waited_for or "worker"].append(segment)
-    for reason, segments in sorted(waits.items(), key=lambda item: -_total(item[1])):
+            reason = segment.waited_for or "worker"
+            waits[wait_reason(reason, of_tenant=segment.is_tenant_wait)].append(segment)
+    for what, segments in sorted(waits.items(), key=lambda item: -_total(item[1])):
         if _total(segments) < _LONG_WAIT_MS:
             continue
         longest = max(segments, key=lambda segment: segment.duration_ms)
@@ -355,7 +385,6 @@ def _waits(timeline: Timeline) -> Iterator[str]:
             f" (longest wait: {format_duration(longest.duration_ms)}"
             f" before attempt {longest.attempt})"
         )  # fmt: skip
-        what = WAIT_REASONS.get(reason, reason)
         yield f"It waited {format_duration(_total(segments))} for {what}{times}."
 
 
@@ -489,7 +518,7 @@ def _leased(row: TrailRow, detail: Mapping[str, object]) -> str:
     seconds = detail.get("lease_seconds")
     length = f" ({seconds:g} s)" if isinstance(seconds, int | float) else ""
     waited_for = str(detail.get("waited_for") or "worker")
-    waited = f", waited for {WAIT_REASONS.get(waited_for, waited_for)}"
+    waited = f", waited for {wait_reason(waited_for, of_tenant='tenant_wait' in detail)}"
     return f"Worker {row.worker_id} claimed lease{length}, token={row.fencing_token}{waited}"
 
 

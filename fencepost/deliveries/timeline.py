@@ -19,7 +19,7 @@ class SegmentKind(StrEnum):
     INGEST = "ingest"  # received, not encrypted yet
     WAITING = "waiting"  # due, but no worker has claimed it
     SLEEPING = "sleeping"  # not due yet
-    HELD = "held"  # due, but its subscription is paused
+    HELD = "held"  # due, but its subscription or tenant is paused
     PREPARING = "preparing"  # leased, no request yet
     IN_FLIGHT = "in_flight"  # the request was sent
     FENCED = "fenced"  # overlaps the others: a worker kept running after losing its lease
@@ -33,7 +33,7 @@ class WaitedFor(StrEnum):
     SLOT = "slot"  # the concurrency limit
     RATE = "rate"  # the rate limit
     ORDER = "order"  # an older delivery of an ordered subscription
-    PAUSED = "paused"  # the subscription was paused
+    PAUSED = "paused"  # the subscription or its tenant was paused
 
 
 class Part(StrEnum):
@@ -123,6 +123,7 @@ class Segment:
     waited_for: str | None = None  # a ``WaitedFor`` value, once the wait is over
     seq: int | None = None  # of the row that started it
     is_open: bool = False
+    is_tenant_wait: bool = False  # the pause or limit that it waited for is its tenant's
 
     @property
     def end_ms(self) -> int:
@@ -176,11 +177,12 @@ def build(
     fenced: Sequence[FencedWrite],
     now: datetime,
     is_paused: bool = False,
+    is_tenant_paused: bool = False,
     excerpt: Excerpt | None = None,
 ) -> Timeline:
     """Build a timeline from trail rows sorted by ``seq``.
 
-    ``now`` (the database clock) and ``is_paused`` affect only the open segment. ``delivery``
+    ``now`` (the database clock) and the pauses affect only the open segment. ``delivery``
     supplies the due time if the newest row lacks one. With ``excerpt``, only the refused writes of
     leases in ``rows`` are included.
     """
@@ -197,7 +199,7 @@ def build(
             continue  # a fact ends a segment; the following row starts the next one
         if ending is None and (row.state == State.DELIVERED or not at.is_last):
             break  # either delivered, or the segment belongs to the next page
-        waited_for = _waited_for(ending, is_paused=is_paused)
+        waited_for = _waited_for(ending, is_paused=is_paused or is_tenant_paused)
         *before, last = divide(
             State(row.state),
             begin=row.created_at,
@@ -208,6 +210,9 @@ def build(
         for span in before:
             chain.add_until(_begin(row, span.kind, attempts), span.end)
         segment = _begin(row, last.kind, attempts)
+        of_tenant = is_tenant_paused if ending is None else "tenant_wait" in (ending.detail or {})
+        if of_tenant and last.kind in _WAITS:
+            segment = replace(segment, is_tenant_wait=True)
         if ending is None:
             chain.add_until(segment, now, is_open=True)
         else:
