@@ -9,6 +9,7 @@ from uuid import UUID
 
 from flask import g
 from psycopg import Connection
+from psycopg.errors import ObjectInUse
 
 from fencepost.dashboard.database import transaction
 from fencepost.errors import ConflictError
@@ -18,7 +19,7 @@ from fencepost.store.audit import log_action
 @contextmanager
 def acting(
     action: str,
-    target: UUID | None = None,
+    target: UUID | str | None = None,
     *,
     asked: Mapping[str, object] | None = None,
     timeout: str | None = None,
@@ -31,7 +32,10 @@ def acting(
     actor = str(g.actor)
     try:
         with transaction(timeout=timeout) as conn:
-            yield conn, actor
+            try:
+                yield conn, actor
+            except ObjectInUse as in_use:  # by rows that a bound request cannot see
+                raise ConflictError(str(in_use.diag.message_primary)) from in_use
     except ConflictError as error:
         with transaction() as conn:
             log_action(

@@ -13,14 +13,18 @@ from uuid import UUID
 from flask import Flask, current_app, g, request, session
 from itsdangerous import BadData, URLSafeSerializer
 from werkzeug.exceptions import Forbidden, Unauthorized
+from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
-from fencepost.dashboard.database import connection, transaction
+from fencepost.dashboard.database import bind, connection, transaction
 from fencepost.dashboard.runtime import SESSION_SECONDS, cookie_name, cookie_path, request_id
+from fencepost.deliveries.retry import clean_text
+from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.store import logins, people
 from fencepost.store.audit import ORIGIN, Origin, log_action
 from fencepost.store.lists import read_clock
 from fencepost.store.logins import Client, Device
+from fencepost.text import path_segment
 
 _COOKIE: Final = "fencepost_session"
 _BEARER: Final = "bearer "
@@ -36,9 +40,15 @@ _CREATE_VERBS: Final = {
     "replays": "draft",
     "discards": "draft",
     "tokens": "create",
+    "tenants": "create",
 }
-_METHOD_VERBS: Final = {"POST": "add", "PATCH": "update", "DELETE": "remove"}
-_PLACEHOLDER: Final = re.compile(r"<(any\(.*\):)?(\w+)>")
+_METHOD_VERBS: Final = {"POST": "add", "PUT": "update", "PATCH": "update", "DELETE": "remove"}
+_PLACEHOLDER: Final = re.compile(r"<(any\(.*\):)?(?:tenant:)?(\w+)>")
+_IN_HEX: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
+_INSTALLATION: Final = re.compile(
+    r"(/api/v1|/_f|/settings)?/(users|keys|workers|metrics|password|end-sessions)\b"
+)
+_NOT_YOURS: Final = "Your access is limited to one tenant, and does not include this."
 
 
 View = TypeVar("View", bound=Callable[..., Any])
@@ -59,17 +69,47 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Actor:
-    """The authenticated user or token. ``scopes`` is None if it is unrestricted."""
+    """The authenticated user, token or guest, who came by a tenant's login link.
+
+    ``scopes`` and ``tenant`` are None if it is unrestricted.
+    """
 
     id: UUID
     name: str
     role: Role
-    kind: Literal["user", "token"]
+    kind: Literal["user", "token", "guest"]
     scopes: tuple[str, ...] | None = None
+    tenant: str | None = None
 
     def __str__(self) -> str:
         """Return the name used in the audit log."""
         return f"{self.kind} {self.name}"
+
+
+class TenantConverter(PathConverter):
+    """Matches any text as a tenant's id, for ``authorize`` to check."""
+
+    regex = r"[\s\S]+?"
+    part_isolating = False
+
+    def to_python(self, value: str) -> str:
+        """Undo ``path_segment``."""
+        match = _IN_HEX.fullmatch(value)
+        return bytes.fromhex(match[1]).decode(errors="surrogateescape") if match else value
+
+    def to_url(self, value: str) -> str:
+        """Quote the id."""
+        return path_segment(value)
+
+
+def own_tenant(asked: str | None) -> str | None:
+    """Return the tenant to act for. A bound actor gets its own, or 403 if it asks for another."""
+    actor: Actor = g.actor
+    if actor.tenant is not None and asked not in (None, actor.tenant):
+        if asked != EVERY_TENANT:
+            check_tenant(asked)
+        raise Forbidden(_NOT_YOURS)
+    return actor.tenant or asked
 
 
 def requires(role: str) -> Callable[[View], View]:
@@ -97,6 +137,7 @@ def declared_role(view: Callable[..., Any]) -> Role | Literal["public"] | None:
 
 def init_app(app: Flask) -> None:
     """Authorize every request before its view runs."""
+    app.url_map.converters["tenant"] = TenantConverter
     app.before_request(_note_origin)
     app.before_request(authorize)
 
@@ -114,11 +155,10 @@ def authorize() -> None:
     actor = authenticate()
     if actor is None:
         raise Unauthorized
-    denial = None
-    if not isinstance(needed, Role) or not actor.role.may(needed):
-        denial = f"This needs the role {needed or '(none declared)'}; yours is {actor.role}."
-    elif actor.scopes is not None and _required_scope() not in actor.scopes:
-        denial = f"This token is limited to {', '.join(actor.scopes)}."
+    if actor.tenant is not None:
+        bind(actor.tenant)
+    named = (request.view_args or {}).get("tenant")
+    denial = _deny(actor, needed, named)
     if denial is not None:
         if request.method not in _READS:
             _log_denied(actor, denial)
@@ -126,6 +166,19 @@ def authorize() -> None:
     g.actor = actor
     if not _is_api():
         g.now = read_clock(connection())
+    if named is not None:
+        check_tenant(named)
+
+
+def _deny(actor: Actor, needed: str | None, named: str | None) -> str | None:
+    """Return why the actor may not use this route, whose path may name a tenant."""
+    if not isinstance(needed, Role) or not actor.role.may(needed):
+        return f"This needs the role {needed or '(none declared)'}; yours is {actor.role}."
+    if actor.scopes is not None and _required_scope() not in actor.scopes:
+        return f"This token is limited to {', '.join(actor.scopes)}."
+    if actor.tenant is not None and (named not in {None, actor.tenant} or _is_for_operators()):
+        return _NOT_YOURS
+    return None
 
 
 def authenticate() -> Actor | None:
@@ -146,6 +199,8 @@ def by_session() -> Actor | None:
         return None
     with transaction() as conn:  # also updates the session's last use
         user = logins.read_session(conn, cookie)
+        if user is None and (guest := logins.read_guest(conn, cookie)):
+            return Actor(guest.id, guest.tenant, Role(guest.role), "guest", tenant=guest.tenant)
     return None if user is None else Actor(user.id, user.name, Role(user.role), "user")
 
 
@@ -153,6 +208,13 @@ def session_key() -> bytes | None:
     """Return the database key of this request's session, if it has one."""
     cookie = request.cookies.get(cookie_name(_COOKIE))
     return None if not cookie or "Authorization" in request.headers else logins.session_key(cookie)
+
+
+def access_key() -> bytes | None:
+    """Return the database key of this request's session or bound token."""
+    if g.actor.kind == "token" and g.actor.tenant is not None:
+        return logins.session_key(request.headers["Authorization"].strip().split("_", 2)[2])
+    return session_key()
 
 
 def begin_session(response: Response, token: str) -> None:
@@ -200,13 +262,21 @@ def _by_token(header: str) -> Actor | None:
     if token is None:
         return None
     scopes = None if token.scopes is None else tuple(token.scopes)
-    return Actor(token.id, token.name, Role(token.role), "token", scopes)
+    return Actor(token.id, token.name, Role(token.role), "token", scopes, token.tenant)
 
 
 def _required_scope() -> str:
     """Return the token scope for this request, which is the first segment of its path."""
     rule = "" if request.url_rule is None else request.url_rule.rule
     return rule.removeprefix("/api/v1").strip("/").partition("/")[0]
+
+
+def _is_for_operators() -> bool:
+    """Return whether the route concerns the whole installation, or changes a tenant's terms."""
+    changes_tenant = _required_scope() == "tenants" and (
+        request.method not in _READS or request.endpoint == "tenants.confirm"
+    )
+    return changes_tenant or _INSTALLATION.match(str(request.url_rule)) is not None
 
 
 def _note_origin() -> None:
@@ -219,14 +289,14 @@ def _is_api() -> bool:
 
 def _log_denied(actor: Actor, denial: str) -> None:
     arguments = request.view_args or {}
-    ids = [str(value) for name, value in arguments.items() if name.endswith("_id")]
+    ids = [str(value) for name, value in arguments.items() if name.endswith(("_id", "tenant"))]
     rule = "" if request.url_rule is None else request.url_rule.rule
     with transaction() as conn:
         log_action(
             conn,
             actor=str(actor),
             action=action_name(request.method, rule, arguments),
-            target=next(iter(ids), "-")[:100],
+            target=clean_text(next(iter(ids), "-"), limit=100),
             params={"denied": denial},
             affected=0,
             outcome="denied",

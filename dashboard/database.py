@@ -12,8 +12,9 @@ from datetime import timedelta
 from typing import Any, Final
 
 import psycopg
-from flask import Flask
+from flask import Flask, has_request_context, request
 from psycopg import Connection
+from sqlalchemy import event
 from sqlalchemy.engine import Connection as SQLAlchemyConnection
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolExhaustedError
@@ -27,6 +28,7 @@ from fencepost.store.schema import check_revision
 log = logging.getLogger(__name__)
 
 REPLICA: Final = "replica"  # bind name of the standby's pool
+_TENANT: Final = "fencepost.tenant"
 POOL_SIZE: Final = 8
 _PAGE_LIMIT: Final = timedelta(seconds=2)  # fail rather than tie up a connection workers may need
 _UNDEFINED: Final = (
@@ -56,6 +58,20 @@ def init_app(app: Flask, settings: Settings) -> None:
         replica_pool = _pool(settings.replica_url, settings)
         app.config["SQLALCHEMY_BINDS"] = {REPLICA: {"url": "postgresql+psycopg://"} | replica_pool}
     db.init_app(app)
+
+    def confine(conn: SQLAlchemyConnection) -> None:
+        if has_request_context() and _TENANT in request.environ:
+            connections.confine(driver(conn), request.environ[_TENANT], schema=settings.schema)
+
+    with app.app_context():
+        for engine in db.engines.values():
+            event.listen(engine, "begin", confine)
+
+
+def bind(tenant: str) -> None:
+    """Confine every further transaction of this request to a tenant's rows, in both pools."""
+    db.session.close()
+    request.environ[_TENANT] = tenant  # unlike g, this lasts through a streamed response
 
 
 def _pool(url: str, settings: Settings) -> dict[str, Any]:

@@ -62,7 +62,7 @@ def render_list(template: str, *, url: str, **context: Any) -> Response:  # noqa
 def render_region(template: str, block: str, *, version: object, **context: Any) -> Response:  # noqa: ANN401
     """Render a self-refreshing block, or return 304 if the browser has this ``version`` of it."""
     build = current_app.extensions["fencepost_assets"].build
-    tag = hashlib.sha256(f"{build} {version!r}".encode()).hexdigest()[:24]
+    tag = hashlib.sha256(f"{build} {g.actor.tenant!r} {version!r}".encode()).hexdigest()[:24]
     if not g.get("is_shared") and request.if_none_match.contains_weak(tag):
         response = make_response("", 304)
     else:
@@ -74,7 +74,7 @@ def render_region(template: str, block: str, *, version: object, **context: Any)
 
 
 def shared(view: Callable[..., Response]) -> Callable[..., Response]:
-    """Render a region once for all concurrent requests with the same role and preferences.
+    """Render a region once for all concurrent requests with the same tenant, role and preferences.
 
     The region must not contain anything specific to a user, such as a name or a form.
     """
@@ -86,7 +86,7 @@ def shared(view: Callable[..., Response]) -> Callable[..., Response]:
             return view(**values)
 
         db.session.close()  # do not hold a connection while waiting
-        key = (request.url, g.actor.role, *layout.chosen().values())
+        key = (request.url, g.actor.tenant, g.actor.role, *layout.chosen().values())
         rendered = runtime().coalescer.ask(key, work)
         response = Response(rendered.data, rendered.status, rendered.headers)
         response.make_conditional(request.environ)

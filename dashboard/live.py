@@ -55,6 +55,7 @@ class Viewer:
     pending: dict[str, Mapping[str, Any]] = field(default_factory=dict)
     is_new: bool = True  # not yet included in a poll
     is_over: bool = False  # its session has ended
+    tenant: str | None = None
 
     def ids(self, prefix: str) -> frozenset[UUID]:
         """Return the ids in the topics that start with ``prefix``."""
@@ -71,6 +72,7 @@ class Wanted:
     replays: frozenset[UUID] = frozenset()
     sessions: frozenset[bytes] = frozenset()
     since: int | None = None  # the oldest mark among resuming viewers
+    by_tenant: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +82,17 @@ class Trail:
     moved: bool = False
     died: int = 0  # deliveries that entered the DLQ
     queue_changed: bool = False  # whether any entered or left it
+    tenants: Mapping[str, Sequence[int]] = field(default_factory=dict)
+    is_full: bool = field(default=False, compare=False)  # too many rows to tell whose they are
+
+    def of(self, tenant: str | None) -> Trail:
+        """Return the part that concerns a tenant."""
+        if tenant is None:
+            return self
+        if self.is_full:
+            return Trail(moved=True, queue_changed=True)
+        died, left = self.tenants.get(tenant, (0, 0))
+        return Trail(tenant in self.tenants, died, died > 0 or left > 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,17 +131,25 @@ class Hub:
         self._clock: tuple[datetime, float] | None = None
 
     def join(
-        self, topics: frozenset[str], *, mark: int | None = None, session: bytes | None = None
+        self,
+        topics: frozenset[str],
+        *,
+        mark: int | None = None,
+        session: bytes | None = None,
+        tenant: str | None = None,
     ) -> Viewer | None:
         """Open a stream, or return None if this process is at its limit or stopping.
 
         ``mark`` is the id of the last event the page received from any process. If it is missing or
-        too old, the first signal is ``resync``. The stream ends when ``session`` does.
+        too old, the first signal is ``resync``. The stream ends when ``session`` does. One tenant
+        gets a quarter of the streams at most.
         """
         with self._changed:
             if len(self._viewers) >= self._limit or self._stopping.is_set():
                 return None
-            viewer = Viewer(topics, mark=mark, session=session)
+            if tenant and sum(one.tenant == tenant for one in self._viewers) >= self._limit / 4:
+                return None
+            viewer = Viewer(topics, mark=mark, session=session, tenant=tenant)
             self._viewers.add(viewer)
             if self._thread is None:  # started lazily, because threads do not survive a fork
                 self._thread = threading.Thread(target=self._run, name="live-hub", daemon=True)
@@ -226,9 +247,9 @@ class DatabaseSource:
     def look(self, wanted: Wanted) -> Poll:
         """Return the changes since the last poll, or raise ``DatabaseUnavailableError``."""
         with errors_as_ours(), self._engine.connect() as conn:
-            new = changes.read_changes(driver(conn), self._last)
+            new = changes.read_changes(driver(conn), self._last, by_tenant=wanted.by_tenant)
             # Read this second, so that a resuming viewer misses nothing between the two reads.
-            resumed = None if wanted.since is None else _resume(driver(conn), wanted.since)
+            resumed = _resume(driver(conn), wanted)
             deliveries = _read_deliveries(conn, wanted.deliveries)
             replays = _read_replays(conn, wanted.replays)
             is_open = list_open(driver(conn), wanted.sessions) if wanted.sessions else frozenset()
@@ -236,8 +257,6 @@ class DatabaseSource:
         changed = {
             id_ for id_ in state.keys() & self._watched.keys() if state[id_] != self._watched[id_]
         }
-        if new.moved:  # may include failures listed on a replay's page
-            changed |= replays.keys()
         self._last, self._watched = new, state
         return Poll(
             now=new.now,
@@ -286,13 +305,15 @@ def _read_replays(conn: Connection, ids: frozenset[UUID]) -> _Watched:
     }
 
 
-def _resume(conn: Driver[Any], mark: int) -> Trail | None:
-    new = changes.read_since(conn, mark)
+def _resume(conn: Driver[Any], wanted: Wanted) -> Trail | None:
+    if wanted.since is None:
+        return None
+    new = changes.read_since(conn, wanted.since, by_tenant=wanted.by_tenant)
     return None if new is None else _trail(new)
 
 
 def _trail(new: Changes) -> Trail:
-    return Trail(new.moved, new.died, new.queue_changed)
+    return Trail(new.moved, new.died, new.queue_changed, new.tenants, new.is_full)
 
 
 def wanted_by(viewers: Sequence[Viewer]) -> Wanted:
@@ -304,6 +325,7 @@ def wanted_by(viewers: Sequence[Viewer]) -> Wanted:
         replays=none.union(*(viewer.ids(REPLAY) for viewer in viewers)),
         sessions=frozenset(viewer.session for viewer in viewers if viewer.session is not None),
         since=min(marks, default=None),
+        by_tenant=any(viewer.tenant for viewer in viewers),
     )
 
 
@@ -315,6 +337,7 @@ def signals(poll: Poll, viewer: Viewer) -> dict[str, Mapping[str, Any]]:
     trail = poll.resumed if viewer.is_new else poll.trail
     if trail is None or (viewer.is_new and viewer.mark is None):
         return {"resync": {}}
+    trail = trail.of(viewer.tenant)
     events: dict[str, Mapping[str, Any]] = {}
     if trail.moved and "overview" in viewer.topics:
         events["overview"] = {}
@@ -322,6 +345,8 @@ def signals(poll: Poll, viewer: Viewer) -> dict[str, Mapping[str, Any]]:
         events["dlq"] = {"delta": trail.died}
     for name, prefix in (("delivery", DELIVERY), ("replay", REPLAY)):
         watched = viewer.ids(prefix) & poll.watched.keys()
-        for id_ in sorted(watched if viewer.is_new else watched & poll.changed):
+        # Any move may be a failure that a replay's page lists.
+        is_stale = viewer.is_new or (prefix == REPLAY and trail.moved)
+        for id_ in sorted(watched if is_stale else watched & poll.changed):
             events[name] = poll.watched[id_]
     return events

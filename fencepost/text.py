@@ -6,6 +6,7 @@ import re
 import unicodedata
 from datetime import UTC, datetime
 from typing import Final
+from urllib.parse import quote
 
 from fencepost.errors import InvalidInputError
 
@@ -85,3 +86,12 @@ def format_moment(moment: datetime) -> str:
     """Format an aware datetime in UTC as ``2026-11-30 16:53:20.123Z`` (RFC 3339 with a space)."""
     text = moment.astimezone(UTC).isoformat(sep=" ", timespec="milliseconds")
     return text.replace("+00:00", "Z")
+
+
+def path_segment(tenant: str) -> str:
+    """Quote a tenant's id for a URL's path.
+
+    Browsers and proxies rewrite slashes and dots even when quoted, so such ids go as ``*/HEX``.
+    """
+    raw = tenant.encode(errors="surrogatepass")
+    return f"*/{raw.hex()}" if "/" in tenant or not tenant.strip(".") else quote(raw, safe="")

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from flask import url_for
+from flask import request, url_for
 from psycopg import Connection
 
 from fencepost import shapes
@@ -17,7 +17,7 @@ from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.requests import accepts
 from fencepost.dashboard.api.responses import Created, location
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import own_tenant, requires
 from fencepost.dashboard.database import transaction
 from fencepost.dashboard.names import read_id
 from fencepost.deliveries.models import User
@@ -131,7 +131,7 @@ def _with_login(user: User, link: str) -> shapes.UserWithLogin:
 def list_tokens() -> shapes.Listing[shapes.Token]:
     """List tokens, newest first, including revoked and expired ones. Not paginated."""
     with transaction() as conn:
-        tokens = people.list_tokens(conn)
+        tokens = people.list_tokens(conn, tenant=request.args.get("tenant"))
     return {"data": [token_json(token) for token in tokens], "next": None, "prev": None}
 
 
@@ -148,6 +148,7 @@ def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
             role=body["role"],
             scopes=body.get("scopes"),
             life=None if days is None else timedelta(days=days),
+            tenant=own_tenant(body.get("tenant")),
             actor=actor,
         )
     return new_token_json(token, text), 201, location("/api/v1/tokens")

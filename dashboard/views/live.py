@@ -10,11 +10,13 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
+from uuid import UUID
 
-from flask import Blueprint, Response, current_app, request
+from flask import Blueprint, Response, current_app, g, request
 
-from fencepost.dashboard.auth import requires, session_key
+from fencepost.dashboard.auth import access_key, requires
 from fencepost.dashboard.live import Hub, Viewer
+from fencepost.dashboard.models import Delivery, Replay, db
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.security import client_socket
 from fencepost.errors import InvalidInputError
@@ -39,9 +41,11 @@ def stream() -> Response:
     topics = frozenset(filter(None, request.args.get("t", "").split(",")))
     if not all(_TOPIC.fullmatch(topic) for topic in topics) or len(topics) > _MOST_TOPICS:
         raise InvalidInputError("t", "Invalid or too many topics.")
+    if g.actor.tenant is not None:
+        topics = frozenset(filter(_is_visible, topics))
     hub = runtime().hub
     client = client_socket()
-    viewer = hub.join(topics, mark=_mark(), session=session_key())
+    viewer = hub.join(topics, mark=_mark(), session=access_key(), tenant=g.actor.tenant)
     if viewer is None:
         if client is not None:
             _disable_keep_alive(client)  # so that the retry can reach a less busy process
@@ -52,6 +56,13 @@ def stream() -> Response:
     response.call_on_close(lambda: hub.leave(viewer))
     response.headers["X-Accel-Buffering"] = "no"
     return response
+
+
+def _is_visible(topic: str) -> bool:
+    """Look a topic's row up with this request's rights, since the hub reads every tenant's."""
+    kind, _, id_ = topic.partition(":")
+    model = Delivery if kind == "delivery" else Replay
+    return not id_ or db.session.get(model, UUID(id_)) is not None
 
 
 def _mark() -> int | None:

@@ -58,7 +58,7 @@ def use_link(token: str) -> BaseResponse:
     """Log in by a one-time link."""
     with transaction() as conn:
         result = logins.use_login_link(conn, token, client=auth.client())
-    if result.user is None or result.session is None:
+    if result.session is None:
         fault = "This link was used already, or has expired."
         return make_response(render_template("session/link.html", fault=fault), 422)
     return _enter(result.user, result.session)
@@ -87,8 +87,9 @@ def _form(fault: str | None = None, status: int = 200) -> Response:
     return make_response(page, status)
 
 
-def _enter(user: User, session: str) -> Response:
+def _enter(user: User | None, session: str) -> Response:
     response = make_response(redirect(_next_page(), 303))
     auth.begin_session(response, session)
-    auth.remember_device(response, user.id)
+    if user is not None:
+        auth.remember_device(response, user.id)
     return response

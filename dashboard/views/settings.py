@@ -30,7 +30,9 @@ def index() -> Response:
 
 def show(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Response:
     """Render the settings page with any form errors."""
-    sessions = list_sessions(connection(), g.actor.id, current=auth.session_key())
+    sessions = []
+    if g.actor.kind == "user":
+        sessions = list_sessions(connection(), g.actor.id, current=auth.session_key())
     return render(
         "settings/index.html",
         status=status,

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import timedelta
+from typing import Final
 
-from flask import Blueprint, Response, request, url_for
+from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.accounts import ROLES, SCOPES
 from fencepost.dashboard.acting import acting
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import own_tenant, requires
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.htmx import go, render
 from fencepost.dashboard.names import read_id
@@ -18,6 +19,8 @@ from fencepost.errors import InvalidInputError
 from fencepost.store import people
 
 blueprint = Blueprint("tokens", __name__, url_prefix="/settings/tokens")
+
+_MOST_BOUND: Final = 200
 
 
 @blueprint.get("")
@@ -40,6 +43,7 @@ def create() -> Response:
                 role=form.get("role", ""),
                 scopes=form.getlist("scopes") or None,
                 life=_life(form.get("days", "")),
+                tenant=own_tenant(form.get("tenant") or None),
                 actor=actor,
             )
     except InvalidInputError as error:
@@ -66,10 +70,13 @@ def _life(days: str) -> timedelta | None:
 
 
 def _list(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Response:
+    tenant = g.actor.tenant or request.args.get("tenant") or None
+    most = None if tenant else _MOST_BOUND
     return render(
         "settings/tokens.html",
         status=status,
-        tokens=people.list_tokens(connection()),
+        tokens=people.list_tokens(connection(), tenant=tenant, most_bound=most),
+        most_bound=most,
         roles=ROLES,
         scopes=SCOPES,
         given=request.form,

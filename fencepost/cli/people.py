@@ -14,7 +14,7 @@ from fencepost.cli.session import actor, session
 from fencepost.cli.terminal import json_option, print_facts, print_json, print_table, say
 from fencepost.deliveries.filters import parse_id
 from fencepost.deliveries.models import ApiToken
-from fencepost.errors import NotFoundError
+from fencepost.errors import ConflictError, NotFoundError
 from fencepost.shapes.convert import new_token_json, token_json, user_json, user_with_sessions_json
 from fencepost.store import people
 from fencepost.store.logins import end_sessions, list_sessions
@@ -28,6 +28,7 @@ _ROLE = click.option(
     help="A viewer can read, an operator can also publish, replay and discard, and an admin can"
     " also change the configuration.",
 )
+_OF_TENANT = click.option("--tenant", help="Only this tenant's tokens.")
 _PASSWORD = click.option(
     "--password-stdin", is_flag=True, help="Read the password from standard input."
 )
@@ -183,6 +184,7 @@ def token_command() -> None:
     examples=(
         "fencepost token create ci --role viewer --days 30",
         "TOKEN=$(fencepost token create shop --role operator --scope events)",
+        "fencepost token create portal --role operator --tenant acme",
     ),
 )
 @_NAME
@@ -195,9 +197,16 @@ def token_command() -> None:
     help="Restrict the token to this part of the API. Repeatable. Default: all the role allows.",
 )
 @click.option("--days", type=click.IntRange(1, 3650), help="Days until expiry. Default: no expiry.")
+@click.option("--tenant", help="Limit the token to what concerns this tenant.")
 @json_option
 def create(
-    name: str, role: str, scopes: tuple[str, ...], days: int | None, *, as_json: bool
+    name: str,
+    role: str,
+    scopes: tuple[str, ...],
+    days: int | None,
+    *,
+    tenant: str | None,
+    as_json: bool,
 ) -> None:
     """Create an API token and print it.
 
@@ -206,7 +215,7 @@ def create(
     life = None if days is None else timedelta(days=days)
     with session() as db:
         token, text = create_token(
-            db.conn, name, role=role, scopes=scopes or None, life=life, actor=actor()
+            db.conn, name, role=role, scopes=scopes or None, life=life, tenant=tenant, actor=actor()
         )
     if as_json:
         print_json(new_token_json(token, text))
@@ -215,25 +224,36 @@ def create(
 
 
 @token_command.command("list", examples=("fencepost token list", "fencepost token list --json"))
+@_OF_TENANT
 @json_option
-def token_list(*, as_json: bool) -> None:
+def token_list(*, tenant: str | None, as_json: bool) -> None:
     """List all tokens, including revoked and expired ones."""
     with session() as db:
-        tokens = list_tokens(db.conn)
+        tokens = list_tokens(db.conn, tenant=tenant)
     if as_json:
         print_json({"data": [token_json(token) for token in tokens], "next": None, "prev": None})
         return
     fields = attrgetter("name", "role", "scopes", "last_used_at", "expires_at", "revoked_at", "id")
     columns = ("name", "role", "scopes", "last used", "expires", "revoked", "id")
-    print_table(columns, [fields(token) for token in tokens])
+    if any(token.tenant for token in tokens):
+        print_table((*columns, "tenant"), [(*fields(token), token.tenant) for token in tokens])
+    else:
+        print_table(columns, [fields(token) for token in tokens])
 
 
 @token_command.command("revoke", examples=("fencepost token revoke ci",))
 @click.argument("which", metavar="NAME|ID")
-def revoke(which: str) -> None:
-    """Revoke one token by id, or all tokens with a name."""
+@_OF_TENANT
+def revoke(which: str, tenant: str | None) -> None:
+    """Revoke one token by id, or all tokens with a name.
+
+    If several tenants use the name, give --tenant. Without it, unbound tokens come first.
+    """
     with session() as db:
-        tokens = [token for token in list_tokens(db.conn) if _matches(token, which)]
+        tokens = [token for token in list_tokens(db.conn, tenant=tenant) if _matches(token, which)]
+        tokens = [token for token in tokens if token.tenant is None] or tokens
+        if len({token.tenant for token in tokens}) > 1:
+            raise ConflictError(f"Several tenants have a token {which!r}; give --tenant or its id.")
         if not tokens:
             raise NotFoundError(f"There is no token {which!r} to revoke.")
         for token in tokens:

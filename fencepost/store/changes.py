@@ -10,7 +10,7 @@ never skips one. Poll in a READ COMMITTED transaction; planner settings last unt
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final, cast
 
@@ -39,6 +39,7 @@ class Changes:
         died: entries into the DLQ among them.
         left_queue: replays and discards among them.
         fenced: whether fencing refused a stale write.
+        tenants: if asked for, ``died`` and ``left_queue`` of each tenant with anything new.
     """
 
     now: datetime
@@ -49,6 +50,7 @@ class Changes:
     died: int
     left_queue: int
     fenced: bool
+    tenants: dict[str, list[int]] = field(default_factory=dict)
 
     @property
     def is_full(self) -> bool:
@@ -66,22 +68,26 @@ class Changes:
         return self.is_full or self.died > 0 or self.left_queue > 0
 
 
-def read_changes(conn: Connection[Any], since: Changes | None) -> Changes:
+def read_changes(
+    conn: Connection[Any], since: Changes | None, *, by_tenant: bool = False
+) -> Changes:
     """Return the changes since the previous poll. The first poll (None) reports none."""
     if since is None:
         return _read(conn, _NEVER, [])
-    changes = _read(conn, since.upto, since.pending)
+    changes = _read(conn, since.upto, since.pending, by_tenant=by_tenant)
     # Transaction ids start over when a dump is restored into another cluster.
     return changes if changes.upto >= since.upto else _read(conn, _NEVER, [])
 
 
-def read_since(conn: Connection[Any], mark: int) -> Changes | None:
+def read_since(conn: Connection[Any], mark: int, *, by_tenant: bool = False) -> Changes | None:
     """Return the changes since a mark, or None if there are too many or the mark is invalid."""
-    changes = _read(conn, mark, [])
+    changes = _read(conn, mark, [], by_tenant=by_tenant)
     return None if changes.is_full or mark > changes.upto else changes
 
 
-def _read(conn: Connection[Any], upto: int, pending: list[int]) -> Changes:
+def _read(
+    conn: Connection[Any], upto: int, pending: list[int], *, by_tenant: bool = False
+) -> Changes:
     conn.execute(_SQL.pin_plan)
-    params = {"upto": upto, "pending": pending, "most": MOST}
+    params = {"upto": upto, "pending": pending, "most": MOST, "by_tenant": by_tenant}
     return cast("Changes", fetch_one(conn, Changes, _SQL.read_changes, params))

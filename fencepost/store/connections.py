@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
@@ -162,6 +163,24 @@ def is_lent(conn: Connection[Any]) -> bool:
     """Return whether the connection goes through a pooler, which reports a made-up process id."""
     row = conn.execute("SELECT pg_backend_pid()").fetchone()
     return row is not None and row[0] != conn.info.backend_pid
+
+
+def views_of(schema: str) -> str:
+    """Return the name of the schema with the tenants' views, within PostgreSQL's 63 bytes."""
+    name = f"{schema}_fencepost_tenant".encode()
+    return (name if name == name[:63] else b"fencepost_%x" % zlib.crc32(name)).decode()
+
+
+def confine(conn: Connection[Any], tenant: str, *, schema: str = "public") -> None:
+    """Limit the current transaction to a tenant's rows. Nothing outlasts it, even in a pooler.
+
+    Table names then resolve to the tenant's views, and the role has no rights on the tables.
+    """
+    conn.execute(
+        "SELECT set_config('role', 'fencepost_tenant', true), set_config('search_path', %s, true),"
+        " set_config('fencepost.tenant', %s, true)",
+        (f'"{views_of(schema)}", "{schema}", pg_temp', tenant),
+    )
 
 
 def limit_statements(conn: Connection[Any], limit: timedelta) -> None:

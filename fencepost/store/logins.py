@@ -61,6 +61,15 @@ class Client:
 NOWHERE: Final = Client()
 
 
+@dataclass(frozen=True, slots=True)
+class Guest:
+    """Whoever used a tenant's login link. Guests have no account."""
+
+    id: UUID
+    tenant: str
+    role: str
+
+
 def open_session(
     conn: Connection[Any], user_id: UUID, *, client: Client = NOWHERE, by_link: bool = False
 ) -> str:
@@ -92,13 +101,18 @@ def read_session(conn: Connection[Any], token: str) -> User | None:
     return fetch_one(conn, User, query, params)
 
 
+def read_guest(conn: Connection[Any], token: str) -> Guest | None:
+    """Like ``read_session``, for a session that is bound to a tenant."""
+    return fetch_one(conn, Guest, _SQL.read_guest, {"token_hash": session_key(token), **_LIMITS})
+
+
 def session_key(token: str) -> bytes:
     """Return the hash under which a token is stored."""
     return hashlib.sha256(token.encode(errors="surrogatepass")).digest()
 
 
 def list_open(conn: Connection[Any], keys: Collection[bytes]) -> frozenset[bytes]:
-    """Return the keys whose sessions are still open, without extending them."""
+    """Return the keys whose sessions or bound tokens are still valid, without extending them."""
     query = sql.SQL(_SQL.list_open).format(**_PARTS)
     params = {"token_hashes": list(keys), **_LIMITS}
     return frozenset(map(bytes, fetch_column(conn, query, params)))
@@ -116,9 +130,12 @@ def list_sessions(
 def log_out(conn: Connection[Any], token: str) -> None:
     """End the session with this token, if it exists."""
     need_transaction(conn)
-    row = conn.execute(_SQL.end_own_session, {"token_hash": session_key(token)}).fetchone()
+    params = {"token_hash": session_key(token)}
+    row = conn.execute(_SQL.end_own_session, params).fetchone()
     if row is not None:
         log_action(conn, actor=f"user {row[1]}", action="user.logout", target=str(row[0]))
+    elif guest := fetch_one(conn, Guest, _SQL.end_guest_session, params):
+        _audit_guest(conn, guest, "guest.logout")
 
 
 def end_session(conn: Connection[Any], user_id: UUID, session_id: UUID, *, actor: str) -> None:
@@ -170,7 +187,7 @@ class Checked:
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """The result of a login. On success it has the user and the session token."""
+    """The result of a login. On success it has the session token, and the user unless a guest."""
 
     user: User | None = None
     session: str | None = field(default=None, repr=False)
@@ -244,11 +261,23 @@ def make_login_link(conn: Connection[Any], user_id: UUID, *, life: timedelta = L
 
 
 def use_login_link(conn: Connection[Any], token: str, *, client: Client = NOWHERE) -> Login:
-    """Redeem a link and open a session. An unknown, used or expired link yields no user."""
+    """Redeem a link and open a session. An unknown, used or expired link yields no session."""
     need_transaction(conn)
     query = sql.SQL(_SQL.use_login_link).format(columns=_COLUMNS)
     user = fetch_one(conn, User, query, {"token_hash": session_key(token)})
-    return Login() if user is None else Login(user, _enter(conn, user, client, by_link=True))
+    if user is not None:
+        return Login(user, _enter(conn, user, client, by_link=True))
+    session = secrets.token_urlsafe(32)
+    params = {"link_hash": session_key(token), "token_hash": session_key(session), **_LIMITS}
+    guest = fetch_one(conn, Guest, _SQL.use_tenant_link, params)
+    if guest is None:
+        return Login()
+    _audit_guest(conn, guest, "guest.login")
+    return Login(session=session)
+
+
+def _audit_guest(conn: Connection[Any], guest: Guest, action: str) -> None:
+    log_action(conn, actor=f"guest {guest.tenant}", action=action, target=str(guest.id))
 
 
 def _enter(conn: Connection[Any], user: User, client: Client, *, by_link: bool) -> str:

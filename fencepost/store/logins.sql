@@ -89,6 +89,11 @@ SELECT s.token_hash
  CROSS JOIN (SELECT fencepost_now() AS now) t
   JOIN webhook_users u ON u.id = s.user_id
  WHERE s.token_hash = ANY (%(token_hashes)s) AND {is_open}
+UNION ALL
+SELECT token_hash FROM webhook_tenant_sessions WHERE token_hash = ANY (%(token_hashes)s) AND expires_at > fencepost_now()
+UNION ALL
+SELECT secret_hash FROM webhook_tenant_tokens
+ WHERE secret_hash = ANY (%(token_hashes)s) AND revoked_at IS NULL AND (expires_at IS NULL OR expires_at > fencepost_now())
 
 -- name: list_sessions
 SELECT s.id, s.address, s.agent, s.by_link, s.created_at, s.last_seen_at, s.token_hash = %(current)s AS is_current
@@ -125,3 +130,27 @@ sessions AS (
     DELETE FROM webhook_sessions s USING t WHERE s.last_seen_at <= t.now - %(idle)s OR s.created_at <= t.now - %(longest)s
 )
 DELETE FROM webhook_login_links l USING t WHERE l.expires_at <= t.now
+
+-- name: use_tenant_link
+UPDATE webhook_tenant_sessions
+   SET token_hash = %(token_hash)s, opened_at = fencepost_now(), expires_at = fencepost_now() + %(idle)s
+ WHERE token_hash = %(link_hash)s AND opened_at IS NULL AND expires_at > fencepost_now()
+RETURNING id, tenant, role
+
+-- name: read_guest
+-- Extends the session at most once a minute.
+WITH
+found AS MATERIALIZED (
+    SELECT s.*, least(fencepost_now() + %(idle)s, s.opened_at + %(longest)s) AS extended
+      FROM webhook_tenant_sessions s
+     WHERE s.token_hash = %(token_hash)s AND s.opened_at IS NOT NULL AND s.expires_at > fencepost_now()
+),
+seen AS (
+    UPDATE webhook_tenant_sessions s SET expires_at = f.extended
+      FROM found f
+     WHERE s.token_hash = f.token_hash AND f.expires_at < f.extended - interval '1 minute'
+)
+SELECT id, tenant, role FROM found
+
+-- name: end_guest_session
+DELETE FROM webhook_tenant_sessions WHERE token_hash = %(token_hash)s RETURNING id, tenant, role

@@ -25,14 +25,16 @@ from fencepost.accounts import (
 )
 from fencepost.deliveries.models import ApiToken, User
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
+from fencepost.events import check_tenant
 from fencepost.store.audit import log_change, need_transaction
-from fencepost.store.lists import fetch_all, fetch_column, fetch_one
+from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.logins import make_login_link, session_key, shut_out
 from fencepost.store.queries import load
 from fencepost.text import check_line
 
 _SQL = load("people.sql")
 _COLUMNS = sql.SQL(_SQL.user_columns)
+_UNBOUND, _BOUND = "webhook_api_tokens", "webhook_tenant_tokens"
 
 INVITATION_LIFE: Final = timedelta(days=1)
 
@@ -179,11 +181,13 @@ def create_token(
     role: str,
     scopes: Collection[str] | None = None,
     life: timedelta | None = None,
+    tenant: str | None = None,
     actor: str,
 ) -> tuple[ApiToken, str]:
     """Create a token and return its record and its text, which cannot be retrieved later.
 
-    By default it has every scope that its role allows and never expires.
+    By default it has every scope that its role allows and never expires. With ``tenant`` it reaches
+    only what is that tenant's; ConflictError is raised if the tenant was removed.
     """
     need_transaction(conn)
     if life is not None and not timedelta(0) < life <= _LONGEST_TOKEN_LIFE:
@@ -197,8 +201,12 @@ def create_token(
         "scopes": _check_scopes(scopes),
         "secret_hash": session_key(secret),
         "life": life,
+        "tenant": None if tenant is None else check_tenant(tenant),
     }
-    (token,) = fetch_all(conn, ApiToken, _SQL.add_token, params)
+    query = _on(_UNBOUND if tenant is None else _BOUND, _SQL.add_token)
+    token = fetch_one(conn, ApiToken, query, params)
+    if token is None:
+        raise _removed(tenant)
     _audit_token(conn, token, actor, "token.create")
     return token, f"fp_{token.id.hex}_{secret}"
 
@@ -213,22 +221,36 @@ def read_token(conn: Connection[Any], text: str) -> ApiToken | None:
     if match is None:
         return None
     params = {"id": UUID(match[1]), "secret_hash": session_key(match[2])}
-    return fetch_one(conn, ApiToken, _SQL.read_token, params)
+    return _find_token(conn, _SQL.read_token, params)
 
 
-def list_tokens(conn: Connection[Any]) -> list[ApiToken]:
-    """List all tokens, newest first, including revoked and expired ones."""
-    return fetch_all(conn, ApiToken, _SQL.list_tokens)
+def list_tokens(
+    conn: Connection[Any], *, tenant: str | None = None, most_bound: int | None = None
+) -> list[ApiToken]:
+    """List all tokens or one tenant's, newest first, including revoked and expired ones."""
+    params = {"tenant": None if tenant is None else check_tenant(tenant), "most": most_bound}
+    bound = fetch_all(conn, ApiToken, _on(_BOUND, _SQL.list_tokens), params)
+    unbound = fetch_all(conn, ApiToken, _on(_UNBOUND, _SQL.list_tokens), params | {"most": None})
+    return sorted(bound + unbound, key=lambda token: token.id, reverse=True)
 
 
 def revoke_token(conn: Connection[Any], token_id: UUID, *, actor: str) -> ApiToken:
     """Revoke a token. Raise NotFoundError if it is unknown or already revoked."""
     need_transaction(conn)
-    token = fetch_one(conn, ApiToken, _SQL.revoke_token, {"id": token_id})
+    token = _find_token(conn, _SQL.revoke_token, {"id": token_id})
     if token is None:
         raise NotFoundError(f"There is no token {token_id} to revoke.")
     _audit_token(conn, token, actor, "token.revoke")
     return token
+
+
+def _on(table: str, query: str) -> sql.Composed:
+    return sql.SQL(query).format(tokens=sql.Identifier(table), columns=sql.SQL(_SQL.token_columns))
+
+
+def _find_token(conn: Connection[Any], query: str, params: dict[str, Any]) -> ApiToken | None:
+    unbound = fetch_one(conn, ApiToken, _on(_UNBOUND, query), params)
+    return unbound or fetch_one(conn, ApiToken, _on(_BOUND, query), params)
 
 
 def _check_scopes(scopes: Collection[str] | None) -> list[str] | None:
@@ -243,4 +265,31 @@ def _audit_token(conn: Connection[Any], token: ApiToken, actor: str, action: str
     params: dict[str, object] = {"name": token.name, "role": token.role}
     if token.scopes is not None:
         params["scopes"] = list(token.scopes)
+    if token.tenant is not None:
+        params["tenant"] = token.tenant
     log_change(conn, actor, action, token.id, params)
+
+
+# A tenant's access
+
+
+def make_tenant_link(conn: Connection[Any], tenant: str, *, role: str, actor: str) -> str:
+    """Return the token of a single-use link to a bound session, unless the tenant was removed."""
+    need_transaction(conn)
+    token = secrets.token_urlsafe(32)
+    terms = {"tenant": check_tenant(tenant), "role": check_role(role)}
+    params = {"token_hash": session_key(token), "life": INVITATION_LIFE, **terms}
+    guest_id = fetch_value(conn, _SQL.add_tenant_link, params)
+    if guest_id is None:
+        raise _removed(tenant)
+    log_change(conn, actor, "guest.make_link", guest_id, terms)
+    return token
+
+
+def end_access(conn: Connection[Any], tenant: str) -> None:
+    """End a tenant's tokens, links and sessions. Mark it as removed first, so none is added."""
+    conn.execute(_SQL.end_access, {"tenant": tenant})
+
+
+def _removed(tenant: str | None) -> ConflictError:
+    return ConflictError(f"The tenant {tenant!r} was removed; create it again first.")

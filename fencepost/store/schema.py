@@ -25,6 +25,7 @@ from fencepost.store.connections import connect_as_login, errors_as_ours, prepar
 from fencepost.store.lists import fetch_value
 
 ROLES = ("fencepost_owner", "fencepost_worker", "fencepost_dashboard", "fencepost_producer")
+_TENANT = "fencepost_tenant"
 _LOCK = 0x66656E6365  # "fence": one migration at a time in one database
 
 
@@ -59,6 +60,9 @@ def migrate(url: str, schema: str = "public", *, patience: timedelta = timedelta
             raise SchemaError(
                 f"The login {conn.info.user!r} may not prepare this database"
                 f" ({error.diag.message_primary}); use one with CREATEROLE that owns the database."
+                " If an administrator prepares it, that includes the role fencepost_tenant, granted"
+                f" to fencepost_dashboard, and the schema {connections.views_of(schema)}, owned by"
+                " this login."
             ) from error
         return _upgrade(url, schema, patience)
 
@@ -100,20 +104,39 @@ def check_revision(conn: Connection[Any]) -> None:
 def _lock(conn: Connection[Any], patience: timedelta) -> None:
     """Take the lock that serializes migrations."""
     conn.execute("SELECT set_config('lock_timeout', %s, false)", (connections.in_words(patience),))
-    try:
-        conn.execute("SELECT pg_advisory_lock(%s)", (_LOCK,))
-    except psycopg.errors.LockNotAvailable as error:
-        raise SchemaError(
-            "Another `fencepost migrate` is running on this database; run this one again when"
-            " it has finished."
-        ) from error
+    # A waiting statement would hold a snapshot, which the other's CREATE INDEX CONCURRENTLY awaits.
+    until = time.monotonic() + patience.total_seconds()
+    while not fetch_value(conn, "SELECT pg_try_advisory_lock(%(key)s)", {"key": _LOCK}):
+        if time.monotonic() > until:
+            raise SchemaError(
+                "Another `fencepost migrate` is running on this database; run this one again when"
+                " it has finished."
+            )
+        threading.Event().wait(0.1)
 
 
 def _prepare(conn: Connection[Any], schema: str) -> None:
-    """Create the roles and the schema, as the login itself."""
+    """Create the roles and the schemas, as the login itself."""
     for role in ROLES:
         _retry_race(partial(_ensure_role, conn, role))
-    owner, others = sql.Identifier(ROLES[0]), sql.SQL(", ").join(map(sql.Identifier, ROLES[1:]))
+    _retry_race(partial(_ensure_tenant_role, conn))
+    _ensure_schema(conn, schema, (*ROLES[1:], _TENANT))
+    _ensure_schema(conn, connections.views_of(schema), (_TENANT,))
+    _retry_race(partial(_show_transactions, conn))
+
+
+def _ensure_tenant_role(conn: Connection[Any]) -> None:
+    """Create the role of bound requests, which every login of the dashboard may take."""
+    if fetch_value(conn, "SELECT to_regrole('fencepost_tenant')") is None:
+        conn.execute("CREATE ROLE fencepost_tenant NOLOGIN")
+    if not fetch_value(
+        conn, "SELECT pg_has_role('fencepost_dashboard', 'fencepost_tenant', 'MEMBER')"
+    ):
+        conn.execute("GRANT fencepost_tenant TO fencepost_dashboard")
+
+
+def _ensure_schema(conn: Connection[Any], schema: str, users: Iterable[str]) -> None:
+    owner, others = sql.Identifier(ROLES[0]), sql.SQL(", ").join(map(sql.Identifier, users))
     name = sql.Identifier(schema)
     if not conn.execute("SELECT 1 FROM pg_namespace WHERE nspname = %s", (schema,)).fetchone():
         conn.execute(sql.SQL("CREATE SCHEMA {}").format(name))
@@ -121,7 +144,6 @@ def _prepare(conn: Connection[Any], schema: str) -> None:
     if allowed.fetchone() == (False,):
         conn.execute(sql.SQL("GRANT USAGE, CREATE ON SCHEMA {} TO {}").format(name, owner))
     conn.execute(sql.SQL("GRANT USAGE ON SCHEMA {} TO {}").format(name, others))
-    _retry_race(partial(_show_transactions, conn))
 
 
 def _show_transactions(conn: Connection[Any]) -> None:

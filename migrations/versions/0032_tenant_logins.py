@@ -1,6 +1,6 @@
-"""Tenant logins.
+"""Tokens, login links and sessions that are bound to a tenant.
 
-Locks: none.
+Locks: ACCESS EXCLUSIVE on webhook_api_tokens, which is small.
 """
 
 from fencepost.store.schema import execute_sql

@@ -111,7 +111,7 @@ def test_a_server_that_comes_back_is_used_again(
 
 def test_a_database_that_was_not_migrated_says_so(viewer: FlaskClient, stage: Stage) -> None:
     stage.conn.execute("ALTER TABLE webhook_deliveries RENAME TO elsewhere")
-    stage.conn.execute("DROP TABLE fencepost_schema_version")
+    stage.conn.execute("DROP TABLE fencepost_schema_version CASCADE")
     for path in ("/overview", "/deliveries"):
         answer = viewer.get(path)
         assert answer.status_code == 503
