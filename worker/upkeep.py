@@ -14,7 +14,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer, publish_own
 from fencepost.settings import Settings
 from fencepost.shapes.convert import alert_json
-from fencepost.store import alerts, backlog, fanout, rollups, workers
+from fencepost.store import alerts, backlog, fanout, rollups, tenants, workers
 from fencepost.store.connections import begin_batch, limit_statements
 from fencepost.store.refused import forget_refused
 from fencepost.store.retention import expire_events, expire_trail
@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 
 IDLE_SECONDS: Final = 60.0
 RECOUNT_SECONDS: Final = 10.0
+ERASURE_SECONDS: Final = 5.0
 STATEMENT_LIMIT: Final = timedelta(minutes=2)
 
 INTERVAL: Final = timedelta(seconds=5)
@@ -56,6 +57,7 @@ def large_steps(
         RollupStep(db, keep=keep),
         DiscardStep(db),
         CountDead(db),
+        Erasure(db, clock=clock),
         Retention(db, keep=keep, clock=clock),
         clock=clock,
     )
@@ -162,6 +164,24 @@ class Retention:
             return IDLE_SECONDS
         log.info("retention.trail_expired partition=%s", part)
         return self._clock() - began
+
+
+class Erasure:
+    """Finishes the removal of tenants."""
+
+    def __init__(self, db: StepConnection, *, clock: Callable[[], float]) -> None:
+        self._db = db
+        self._clock = clock
+
+    def __call__(self) -> float:
+        """Erase one batch, if any is due."""
+        began = self._clock()
+        with self._db.use() as conn:
+            if (tenant := tenants.pick_to_erase(conn)) is None:
+                return ERASURE_SECONDS
+            has_more = tenants.erase_batch(conn, tenant)
+        # Leave half of the time to live traffic, and do not spin while another worker has the lock.
+        return 2 * (self._clock() - began) if has_more else 0.5
 
 
 class Alerts:

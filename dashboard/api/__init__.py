@@ -1,6 +1,14 @@
 """Version 1 of the HTTP API, which covers everything the dashboard can do."""
 
-from fencepost.dashboard.api import bulk, deliveries, events, operations, people, subscriptions  # noqa: F401  # importing them adds their routes
+from fencepost.dashboard.api import (  # noqa: F401  # importing them adds their routes
+    bulk,
+    deliveries,
+    events,
+    operations,
+    people,
+    subscriptions,
+    tenants,
+)
 from fencepost.dashboard.api.routes import blueprint
 
 __all__ = ["blueprint"]

@@ -17,8 +17,8 @@ from fencepost import __version__
 from fencepost.dashboard.api.errors import CODES, MEDIA_TYPE, title_of
 from fencepost.dashboard.api.requests import parameters_of
 from fencepost.dashboard.api.responses import answers_of
-from fencepost.dashboard.auth import PUBLIC, Role, declared_role, requires
-from fencepost.shapes import EventType, Fault, Id, Number
+from fencepost.dashboard.auth import PUBLIC, declared_role, requires
+from fencepost.shapes import EventType, Fault, Id, Number, TenantId
 
 Document = dict[str, Any]
 View = Callable[..., Any]
@@ -41,7 +41,11 @@ _HEADERS: Final[Mapping[int, Document]] = {
     429: {"Retry-After": ("seconds to wait", {"type": "integer", "minimum": 0})},
     503: {"Retry-After": ("seconds to wait", {"type": "integer", "minimum": 0})},
 }
-_PATH_TYPES: Final[Mapping[str, Any]] = {"event_type": EventType, "number": Number}
+_PATH_TYPES: Final[Mapping[str, Any]] = {
+    "event_type": EventType,
+    "number": Number,
+    "tenant": TenantId,
+}
 _PATH_ALIASES: Final = {"event_id": "event", "event_type": "event"}
 """OpenAPI treats paths that differ only in parameter names as one, so they must share a name."""
 _TAGS: Final = {
@@ -209,9 +213,7 @@ def _problems(
         # These routes redirect browsers to the login page and send other clients plain text.
         refusals = () if role == PUBLIC else (401, 503)
         return {status: _answer(status, None, schemas) for status in refusals}
-    statuses = [400, 401, 422, 429, 503]
-    if role is not Role.VIEWER:
-        statuses += [403]
+    statuses = [400, 401, 403, 422, 429, 503]
     if rule.arguments:
         statuses += [404]
     if has_body:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
+from flask import request
+
 from fencepost import shapes
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.requests import accepts, takes
@@ -18,7 +20,7 @@ from fencepost.dashboard.api.responses import (
     read_positions,
 )
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import own_tenant, requires
 from fencepost.dashboard.database import transaction
 from fencepost.dashboard.names import read_id
 from fencepost.dashboard.revealing import whole_url, whole_urls
@@ -33,19 +35,21 @@ from fencepost.subscriptions.spec import read_change, read_spec
 
 @blueprint.get("/subscriptions")
 @requires("viewer")
-@takes(shapes.Window)
+@takes(shapes.SubscriptionQuery)
 def list_subscriptions() -> Listed[shapes.Subscription]:
     """List subscriptions, newest first."""
-    window = read_positions("subscriptions")
+    tenant = request.args.get("tenant")
+    scope = "subscriptions" if tenant is None else f"subscriptions of {tenant}"
+    window = read_positions(scope)
     with transaction() as conn:
         page = subscriptions.list_subscriptions(
-            conn, limit=window.limit, after=window.after, before=window.before
+            conn, limit=window.limit, after=window.after, before=window.before, tenant=tenant
         )
     urls = whole_urls([row.id for row in page.rows])
     return as_page(
         page,
         lambda row: convert.subscription_json(row, url=urls.get(row.id)),
-        scope="subscriptions",
+        scope=scope,
     )
 
 
@@ -54,6 +58,7 @@ def list_subscriptions() -> Listed[shapes.Subscription]:
 @accepts(shapes.NewSubscription, validate=False)
 def create_subscription(body: dict[str, Any]) -> Created[shapes.SubscriptionWithSecret]:
     """Create a subscription. Its signing secret is returned only once."""
+    body["tenant"] = own_tenant(body.get("tenant"))
     spec = read_spec(body, runtime().settings.endpoint_rules)
     with acting("subscription.add") as (conn, actor):
         added, secret = subscriptions.add_subscription(

@@ -22,6 +22,7 @@ COMMANDS: Final = {
     "units": ("run", "Install the systemd units."),
     "publish": ("event", "Publish an event."),
     "subscription": ("subscription", "Manage subscriptions: which URL receives which events."),
+    "tenant": ("tenant", "Manage tenants: your customers, each with its own events."),
     "delivery": ("delivery", "Inspect, replay and discard deliveries."),
     "dlq": ("dlq", "List, replay and discard dead letters."),
     "event": ("event", "Inspect events and erase their payloads."),

@@ -56,6 +56,11 @@ def subscription_command() -> None:
 @click.argument("name")
 @click.argument("url")
 @click.option(
+    "--tenant",
+    metavar="TENANT",
+    help="Send this tenant's events, or all with '*'. Default: events without a tenant.",
+)
+@click.option(
     "--event-type",
     "event_types",
     multiple=True,
@@ -111,7 +116,7 @@ def add(
     """Add a subscription.
 
     URL receives the events published from now on. The signing secret is printed only once. A second
-    subscription with the same name and URL is rejected.
+    subscription with the same tenant, name and URL is rejected.
 
     --retry-status and --no-retry-status are repeatable.
     """
@@ -137,7 +142,7 @@ def add(
     if as_json:
         print_json(new_secret_json(added, secret))
     else:
-        print_facts({"id": added.id, "name": added.name, "secret": secret})
+        print_facts({"id": added.id, "name": added.name, "tenant": added.tenant, "secret": secret})
         say("The secret is not shown again: give it to the receiver now.")
 
 
@@ -182,26 +187,31 @@ def _headers(options: tuple[str, ...]) -> Mapping[str, str]:
     "list", examples=("fencepost subscription list", "fencepost subscription list --json")
 )
 @click.option("--removed", "with_removed", is_flag=True, help="Include removed subscriptions.")
+@click.option("--tenant", metavar="TENANT", help="Only this tenant's subscriptions.")
 @json_option
-def list_(*, with_removed: bool, as_json: bool) -> None:
+def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
     """List subscriptions, newest first."""
     with session() as db:
-        subs = _all(db, with_removed=with_removed)
+        subs = _all(db, tenant, with_removed=with_removed)
     if as_json:
         print_json({"data": [subscription_json(sub) for sub in subs], "next": None, "prev": None})
         return
+    shown = slice(None if any(sub.tenant for sub in subs) else -1)
     print_table(
-        ("name", "state", "event types", "url", "id"),
-        [(sub.name, _state(sub), sub.event_types, sub.endpoint_masked, sub.id) for sub in subs],
+        ("name", "state", "event types", "url", "id", "tenant")[shown],
+        [
+            (sub.name, _state(sub), sub.event_types, sub.endpoint_masked, sub.id, sub.tenant)[shown]
+            for sub in subs
+        ],
     )
 
 
-def _all(db: Session, *, with_removed: bool) -> list[Subscription]:
-    page = store.list_subscriptions(db.conn, limit=200, with_removed=with_removed)
+def _all(db: Session, tenant: str | None, *, with_removed: bool) -> list[Subscription]:
+    page = store.list_subscriptions(db.conn, limit=200, tenant=tenant, with_removed=with_removed)
     subs = list(page.rows)
     while page.next is not None:
         page = store.list_subscriptions(
-            db.conn, limit=200, after=page.next, with_removed=with_removed
+            db.conn, limit=200, after=page.next, tenant=tenant, with_removed=with_removed
         )
         subs += page.rows
     return subs

@@ -7,19 +7,23 @@ import time
 from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta
 from typing import Final, TypeAlias, Unpack
+from urllib.parse import unquote
 from uuid import UUID
 
 from fencepost import shapes
 from fencepost.client.connection import Connection
 from fencepost.deliveries.filters import moment_texts
+from fencepost.events import check_tenant
 from fencepost.shapes import (
     DeadTraits,
     DeliveryTraits,
+    Limits,
     Order,
     SubscriptionChange,
     Terms,
     TokenTerms,
 )
+from fencepost.text import path_segment
 
 Id: TypeAlias = UUID | str
 Bound: TypeAlias = datetime | timedelta | str | None
@@ -245,6 +249,46 @@ class Subscriptions(_Resource):
         return self._api.post(shapes.Published, "subscriptions", subscription_id, "test")
 
 
+class Tenants(_Resource):
+    """Your customers, by your own ids for them."""
+
+    def create(self, tenant: str, **limits: Unpack[Limits]) -> shapes.Tenant:
+        """Create a tenant, also after a removal, or set the given limits if it exists."""
+        return self._api.post(shapes.Tenant, "tenants", tenant=tenant, **limits)
+
+    def list(self) -> Iterator[shapes.Tenant]:
+        """List tenants by id, without removed ones."""
+        return self._api.list(shapes.Tenant, "tenants")
+
+    def get(self, tenant: str) -> shapes.DetailedTenant:
+        """Return a tenant with its backlog and failures, or the progress of its removal."""
+        return self._api.get(shapes.DetailedTenant, *self._path(tenant))
+
+    def update(self, tenant: str, **limits: Unpack[Limits]) -> shapes.Tenant:
+        """Change the given limits. None lifts one."""
+        return self._api.patch(shapes.Tenant, *self._path(tenant), **limits)
+
+    def delete(self, tenant: str) -> None:
+        """Remove a tenant and permanently erase its data. Workers finish the erasure."""
+        self._api.delete(*self._path(tenant))
+
+    def pause(self, tenant: str, *, reason: str | None = None) -> shapes.Tenant:
+        """Hold its deliveries until it is resumed."""
+        return self._api.post(shapes.Tenant, *self._path(tenant), "pause", reason=reason)
+
+    def resume(self, tenant: str) -> shapes.Tenant:
+        """Resume a paused tenant."""
+        return self._api.post(shapes.Tenant, *self._path(tenant), "resume")
+
+    def link(self, tenant: str, *, role: str = "viewer") -> shapes.TenantLink:
+        """Create a one-time login link for a session that sees only this tenant."""
+        return self._api.post(shapes.TenantLink, *self._path(tenant), "link", role=role)
+
+    @staticmethod
+    def _path(tenant: str) -> tuple[str, ...]:
+        return "tenants", *map(unquote, path_segment(check_tenant(tenant)).split("/"))
+
+
 class Users(_Resource):
     """Dashboard users."""
 
@@ -288,9 +332,9 @@ class Tokens(_Resource):
         """Create a token. Its secret text is returned only once."""
         return self._api.post(shapes.TokenWithText, "tokens", name=name, role=role, **terms)
 
-    def all(self) -> list[shapes.Token]:
+    def all(self, *, tenant: str | None = None) -> list[shapes.Token]:
         """List tokens, newest first, including revoked and expired ones."""
-        return self._api.get(shapes.Listing[shapes.Token], "tokens")["data"]
+        return self._api.get(shapes.Listing[shapes.Token], "tokens", tenant=tenant)["data"]
 
     def revoke(self, token_id: Id) -> shapes.Token:
         """Revoke a token immediately."""

@@ -112,6 +112,38 @@ class Subscription:
 
 
 @dataclass(frozen=True, slots=True)
+class Tenant:
+    """A customer of the application. Its subscriptions share the limits."""
+
+    id: str
+    max_in_flight: int | None
+    rate_limit_per_second: float | None
+    paused_reason: str | None
+    created_at: datetime | None  # None if it has only events
+    removed_at: datetime | None
+    erased_at: datetime | None
+
+    @property
+    def state(self) -> Literal["active", "paused", "removing", "removed"]:
+        """A tenant is ``removing`` until all its data is erased."""
+        if self.removed_at is not None:
+            return "removing" if self.erased_at is None else "removed"
+        return "active" if self.paused_reason is None else "paused"
+
+
+@dataclass(frozen=True, slots=True)
+class TenantActivity:
+    """How a tenant's endpoints are doing."""
+
+    endpoints: int
+    backlog: int  # unfinished deliveries; see COUNT_CAP
+    dead_letters: int
+    failing_since: datetime | None  # of the endpoint that has failed longest without a success
+    last_success_at: datetime | None
+    events_to_erase: int | None = None  # only after a removal; see COUNT_CAP
+
+
+@dataclass(frozen=True, slots=True)
 class Delivery:
     """One event on its way to one subscription."""
 
@@ -300,6 +332,7 @@ class Action:
     request_id: str | None
     address: str | None  # the client's, for HTTP requests
     created_at: datetime
+    tenant: str | None = None  # set if a token or session of this tenant acted
 
 
 @dataclass(frozen=True, slots=True)

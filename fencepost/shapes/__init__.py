@@ -39,6 +39,7 @@ __all__ = [
     "DeliveryFilter",
     "DeliveryQuery",
     "DetailedReplay",
+    "DetailedTenant",
     "Discard",
     "Draft",
     "Event",
@@ -53,8 +54,10 @@ __all__ = [
     "Key",
     "Keyless",
     "Keys",
+    "Limits",
     "Listing",
     "NewSubscription",
+    "NewTenant",
     "NewUser",
     "Opaque",
     "Payload",
@@ -82,9 +85,12 @@ __all__ = [
     "SubscriptionChange",
     "SubscriptionQuery",
     "SubscriptionWithSecret",
+    "Tenant",
     "TenantId",
+    "TenantLink",
     "Timeline",
     "Token",
+    "TokenQuery",
     "TokenWish",
     "TokenWithText",
     "TraceParent",
@@ -662,7 +668,14 @@ Statuses: TypeAlias = Annotated[
 ]
 
 
-class Terms(TypedDict, total=False):
+class Limits(TypedDict, total=False):
+    """Limits on requests, across all workers. Null means no limit."""
+
+    max_in_flight: Annotated[int, Meta(ge=1, le=spec.MOST_IN_FLIGHT)] | None
+    rate_limit_per_second: Annotated[float, Meta(ge=spec.LOWEST_RATE, le=spec.HIGHEST_RATE)] | None
+
+
+class Terms(Limits, total=False):
     """Optional subscription settings. Null selects the default."""
 
     tenant: Annotated[
@@ -690,8 +703,6 @@ class Terms(TypedDict, total=False):
     ]
     retry_statuses: Annotated[Statuses | None, Meta(description="additional statuses to retry")]
     no_retry_statuses: Annotated[Statuses | None, Meta(description="dead-lettered immediately")]
-    max_in_flight: Annotated[int, Meta(ge=1, le=spec.MOST_IN_FLIGHT)] | None
-    rate_limit_per_second: Annotated[float, Meta(ge=spec.LOWEST_RATE, le=spec.HIGHEST_RATE)] | None
     ordered: Annotated[bool | None, Meta(description="deliver one at a time, in publishing order")]
 
 
@@ -765,6 +776,45 @@ class RevokedSecrets(Subscription):
     """A subscription after its old secrets were revoked."""
 
     revoked: Annotated[int, Meta(description="number of secrets revoked")]
+
+
+# Tenants
+
+
+class NewTenant(Limits):
+    """A request to create a tenant."""
+
+    tenant: TenantId
+
+
+class Tenant(TypedDict):
+    """A customer of your application. Its subscriptions share the limits."""
+
+    tenant: str
+    state: Literal["active", "paused", "removing", "removed"]
+    max_in_flight: int | None
+    rate_limit_per_second: float | None
+    paused_reason: str | None
+    created_at: Annotated[Moment | None, Meta(description="null if it has only events")]
+    removed_at: Moment | None
+    erased_at: Moment | None
+
+
+class DetailedTenant(Tenant):
+    """A tenant and how it is doing. Counts of deliveries and events stop at 10,001."""
+
+    endpoints: Count
+    backlog: Annotated[int, Meta(description="unfinished deliveries")]
+    dead_letters: Count
+    failing_since: Annotated[Moment | None, Meta(description="of its longest failing endpoint")]
+    last_success_at: Moment | None
+    events_to_erase: Annotated[int | None, Meta(description="null unless it was removed")]
+
+
+class TenantLink(TypedDict):
+    """A login link for one tenant, which is shown only once."""
+
+    login_url: Annotated[str, Meta(description="can be used once, within a day")]
 
 
 # Users and tokens
@@ -846,6 +896,12 @@ class TokenTerms(TypedDict, total=False):
         Annotated[int, Meta(ge=1, le=LONGEST_TOKEN_DAYS)] | None,
         Meta(description="days until it expires; null means never"),
     ]
+
+
+class TokenQuery(TypedDict, total=False):
+    """Parameters for listing tokens."""
+
+    tenant: TenantId
 
 
 class TokenWish(NewToken, TokenTerms):
@@ -999,6 +1055,7 @@ class Action(TypedDict):
 
     id: int
     actor: str
+    tenant: Annotated[str | None, Meta(description="the tenant that the actor is bound to")]
     action: str
     target: str
     params: dict[str, Any] | None

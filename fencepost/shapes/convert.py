@@ -135,6 +135,18 @@ def new_secret_json(
     return {**subscription_json(sub, url=url), "secret": secret}
 
 
+def tenant_json(tenant: models.Tenant) -> shapes.Tenant:
+    """Convert a tenant."""
+    return to_shape(shapes.Tenant, tenant, tenant=tenant.id)
+
+
+def detailed_tenant_json(
+    tenant: models.Tenant, activity: models.TenantActivity
+) -> shapes.DetailedTenant:
+    """Convert a tenant with its activity."""
+    return to_shape(shapes.DetailedTenant, activity, **tenant_json(tenant))
+
+
 def user_json(user: models.User) -> shapes.User:
     """Convert a user."""
     return to_shape(shapes.User, user)

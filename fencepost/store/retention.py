@@ -30,8 +30,9 @@ class Expired:
 def expire_events(conn: Connection[Any], *, keep: timedelta) -> Expired:
     """Delete a batch of finished events older than ``keep`` (at least a day), if a pass is due.
 
-    Their payloads, idempotency keys, deliveries and responses go too. Pending deliveries and
-    undiscarded dead letters stay. An event that cannot be deleted is left for the next pass.
+    Their payloads, references, idempotency keys, deliveries and responses go too. Pending
+    deliveries and undiscarded dead letters stay. An event that cannot be deleted waits for the
+    next pass.
     """
     try:
         return _expire(conn, keep, LARGEST_BATCH)

@@ -15,6 +15,7 @@ from typing import Any, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
+from psycopg.errors import CheckViolation
 from psycopg.rows import dict_row, kwargs_row
 
 from fencepost.deliveries.filters import Page, Position, parse_id
@@ -47,6 +48,7 @@ from fencepost.text import LONGEST_REASON, check_line
 
 _SQL = load("subscriptions.sql")
 _COLUMNS = sql.SQL(_SQL.columns)
+_CONFLICTS = frozenset({"tenant_is_not_removed", "earlier_deliveries_keep_url"})
 
 
 def add_subscription(
@@ -239,7 +241,12 @@ def _subscription(**columns: Any) -> Subscription:  # noqa: ANN401 - a row
 def _run(conn: Connection[Any], query: str, params: Mapping[str, Any]) -> Subscription | None:
     composed = sql.SQL(query).format(columns=_COLUMNS)
     with conn.cursor(row_factory=kwargs_row(_subscription)) as cur:
-        return cur.execute(composed, params).fetchone()
+        try:
+            return cur.execute(composed, params).fetchone()
+        except CheckViolation as error:
+            if error.diag.constraint_name in _CONFLICTS:
+                raise ConflictError(error.diag.message_primary) from None
+            raise
 
 
 def _require(sub: Subscription | None, subscription_id: UUID) -> Subscription:

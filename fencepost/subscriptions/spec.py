@@ -158,6 +158,12 @@ def read_change(fields: object, current: Subscription, rules: EndpointRules) -> 
     return SubscriptionChange(terms=terms, endpoint=endpoint, headers=None)
 
 
+def read_limits(fields: object) -> dict[str, float | None]:
+    """Validate a tenant's limits, which have the same ranges as a subscription's."""
+    checks = {"max_in_flight": _in_flight, "rate_limit_per_second": _rate}
+    return {name: checks[name](value) for name, value in _check_names(fields, checks).items()}
+
+
 def _check_names(fields: object, known: Iterable[str]) -> Mapping[str, Any]:
     if not isinstance(fields, Mapping):
         raise InvalidInputError("body", "expected an object with the subscription's fields")

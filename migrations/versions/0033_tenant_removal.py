@@ -1,6 +1,7 @@
-"""Tenant removal.
+"""Erase removed tenants, and extend retention to the data of tenants.
 
-Locks: none.
+Locks: SHARE ROW EXCLUSIVE, briefly, on webhook_tenants, webhook_tenant_outbox and
+webhook_subscriptions, for their triggers.
 """
 
 from fencepost.store.schema import execute_sql

@@ -1,0 +1,119 @@
+"""Tenants: their status, limits, pauses, login links and removal."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from flask import url_for
+
+from fencepost import shapes
+from fencepost.dashboard.acting import acting
+from fencepost.dashboard.api.requests import accepts, takes
+from fencepost.dashboard.api.responses import (
+    Accepted,
+    Created,
+    Listed,
+    as_page,
+    location,
+    read_positions,
+)
+from fencepost.dashboard.api.routes import blueprint
+from fencepost.dashboard.auth import own_tenant, requires
+from fencepost.dashboard.database import transaction
+from fencepost.deliveries.filters import Page
+from fencepost.shapes.convert import detailed_tenant_json, tenant_json
+from fencepost.store import people, tenants
+from fencepost.text import path_segment
+
+
+@blueprint.get("/tenants")
+@requires("viewer")
+@takes(shapes.Window)
+def list_tenants() -> Listed[shapes.Tenant]:
+    """List tenants by id, without removed ones."""
+    window = read_positions("tenants")
+    with transaction() as conn:
+        if own := own_tenant(None):
+            page = Page([tenants.get_tenant(conn, own)], None, None)
+        else:
+            page = tenants.list_tenants(
+                conn, limit=window.limit, after=window.after, before=window.before
+            )
+    return as_page(page, tenant_json, scope="tenants")
+
+
+@blueprint.post("/tenants")
+@requires("admin")
+@accepts(shapes.NewTenant)
+def create_tenant(body: dict[str, Any]) -> Created[shapes.Tenant]:
+    """Create a tenant, or set the given limits if it exists.
+
+    Only a removed tenant needs this before it can have events and subscriptions.
+    """
+    tenant = body.pop("tenant")
+    with acting("tenant.create", tenant, asked=body) as (conn, actor):
+        created = tenants.create_tenant(conn, tenant, body, actor=actor)
+    return tenant_json(created), 201, location(f"/api/v1/tenants/{path_segment(tenant)}")
+
+
+@blueprint.get("/tenants/<tenant:tenant>")
+@requires("viewer")
+def read_tenant(tenant: str) -> shapes.DetailedTenant:
+    """Get a tenant with its backlog and failures or, if it was removed, the erasure's progress."""
+    with transaction() as conn:
+        found = tenants.get_tenant(conn, tenant)
+        return detailed_tenant_json(found, tenants.read_activity(conn, found))
+
+
+@blueprint.patch("/tenants/<tenant:tenant>")
+@requires("admin")
+@accepts(shapes.Limits)
+def update_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
+    """Change the limits that a tenant's subscriptions share. Null lifts one."""
+    with acting("tenant.update", tenant, asked=body) as (conn, actor):
+        return tenant_json(tenants.update_tenant(conn, tenant, body, actor=actor))
+
+
+@blueprint.delete("/tenants/<tenant:tenant>")
+@requires("admin")
+@accepts()
+def remove_tenant(tenant: str, body: dict[str, Any]) -> Accepted[shapes.Tenant]:
+    """Remove a tenant and permanently erase its data.
+
+    Its tokens, sessions and subscriptions end now, and later events are refused. Workers finish the
+    erasure, after any deliveries to `*`; `state` then becomes `removed`.
+    """
+    with acting("tenant.remove", tenant, asked=body) as (conn, actor):
+        tenants.remove_tenant(conn, tenant, actor=actor)
+    with transaction() as conn:
+        tenants.erase_batch(conn, tenant)
+        return tenant_json(tenants.get_tenant(conn, tenant)), 202
+
+
+@blueprint.post("/tenants/<tenant:tenant>/pause")
+@requires("operator")
+@accepts(shapes.Because)
+def pause_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
+    """Pause a tenant. Its own deliveries wait until it is resumed; those to `*` go on."""
+    with acting("tenant.pause", tenant, asked=body) as (conn, actor):
+        paused = tenants.pause_tenant(conn, tenant, reason=body.get("reason"), actor=actor)
+    return tenant_json(paused)
+
+
+@blueprint.post("/tenants/<tenant:tenant>/resume")
+@requires("operator")
+@accepts()
+def resume_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
+    """Resume a paused tenant."""
+    with acting("tenant.resume", tenant, asked=body) as (conn, actor):
+        return tenant_json(tenants.resume_tenant(conn, tenant, actor=actor))
+
+
+@blueprint.post("/tenants/<tenant:tenant>/link")
+@requires("admin")
+@accepts(shapes.RoleChange)
+def link_tenant(tenant: str, body: dict[str, Any]) -> shapes.TenantLink:
+    """Create a login link for a dashboard session that sees only this tenant."""
+    with acting("tenant.link", tenant, asked=body) as (conn, actor):
+        secret = people.make_tenant_link(conn, tenant, role=body["role"], actor=actor)
+    return {"login_url": url_for("session.link", token=secret, _external=True)}

@@ -1,0 +1,188 @@
+"""Tenants: their limits, pauses and removal.
+
+A tenant exists once it has an event, a subscription, a token or a setting; any other id raises
+NotFoundError. Every change needs a transaction and writes to the audit log in it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any, Final
+
+import psycopg
+from psycopg import Connection, sql
+from psycopg.rows import class_row
+
+from fencepost.deliveries.filters import Page, Position
+from fencepost.deliveries.models import COUNT_CAP, Tenant, TenantActivity
+from fencepost.errors import ConflictError, NotFoundError
+from fencepost.events import check_tenant
+from fencepost.store import people
+from fencepost.store.audit import check_reason, log_action, need_transaction
+from fencepost.store.backlog import read_backlog
+from fencepost.store.lists import fetch_one, fetch_page, fetch_value
+from fencepost.store.queries import load
+from fencepost.store.refused import is_transient
+from fencepost.subscriptions.spec import read_limits
+
+_SQL = load("tenants.sql")
+_COLUMNS = sql.SQL(_SQL.columns)
+
+BATCH: Final = 500
+
+
+def get_tenant(conn: Connection[Any], tenant: str) -> Tenant:
+    """Return a tenant, even if it was removed."""
+    query = sql.SQL(_SQL.get_tenant).format(columns=_COLUMNS)
+    found = fetch_one(conn, Tenant, query, {"id": check_tenant(tenant)})
+    if found is None:
+        raise NotFoundError(f"There is no tenant {tenant!r}.")
+    return found
+
+
+def list_tenants(
+    conn: Connection[Any],
+    *,
+    limit: int = 50,
+    after: Position | None = None,
+    before: Position | None = None,
+    with_removed: bool = False,
+) -> Page[Tenant]:
+    """List tenants by id."""
+    nearest, beyond = ("least", ">") if before is None else ("greatest", "<")
+    return fetch_page(
+        conn,
+        sql.SQL(_SQL.list_tenants),
+        {"with_removed": with_removed},
+        row_factory=class_row(Tenant),
+        position=lambda row: Position(row.id),
+        limit=limit,
+        after=after,
+        before=before,
+        is_oldest_first=True,
+        parts={"columns": _COLUMNS, "nearest": sql.SQL(nearest), "beyond": sql.SQL(beyond)},
+    )
+
+
+def read_activity(conn: Connection[Any], tenant: Tenant) -> TenantActivity:
+    """Return how a tenant's endpoints are doing, and how far its removal is."""
+    params = {"id": tenant.id, "most": COUNT_CAP + 1}
+    ((endpoints, failing_since, last_success_at),) = conn.execute(_SQL.read_activity, params)
+    backlog = read_backlog(conn, tenant=tenant.id)
+    to_erase = fetch_value(conn, _SQL.count_to_erase, params) if tenant.removed_at else None
+    unfinished = min(backlog.waiting + backlog.sleeping + backlog.in_flight, COUNT_CAP + 1)
+    return TenantActivity(
+        endpoints, unfinished, backlog.dead, failing_since, last_success_at, to_erase
+    )
+
+
+def create_tenant(
+    conn: Connection[Any], tenant: str, limits: Mapping[str, object], *, actor: str
+) -> Tenant:
+    """Make sure that a tenant exists with these limits, also after a removal.
+
+    Raises:
+        ConflictError: its removal has not yet found all the events to erase.
+    """
+    limits = read_limits(limits)
+    current = _lock(conn, check_tenant(tenant))
+    if current.removed_at is not None:
+        if fetch_value(conn, _SQL.is_scanning, {"id": tenant}):
+            raise ConflictError(f"Workers are still erasing tenant {tenant!r}. Try again later.")
+        conn.execute(_SQL.restore, {"id": tenant})
+    _set_limits(conn, current, limits)
+    return _logged(conn, "create", tenant, actor, limits)
+
+
+def update_tenant(
+    conn: Connection[Any], tenant: str, limits: Mapping[str, object], *, actor: str
+) -> Tenant:
+    """Change the given limits. None lifts one."""
+    limits = read_limits(limits)
+    _set_limits(conn, _lock_unremoved(conn, tenant), limits)
+    return _logged(conn, "update", tenant, actor, limits)
+
+
+def pause_tenant(
+    conn: Connection[Any], tenant: str, *, reason: str | None = None, actor: str
+) -> Tenant:
+    """Hold a tenant's own deliveries until it is resumed. Does nothing if already paused."""
+    why = check_reason(reason) or "paused by an operator"  # the tenant can read it
+    current = _lock_unremoved(conn, tenant)
+    if current.paused_reason is not None:
+        return current
+    conn.execute(_SQL.pause, {"id": tenant, "reason": why})
+    return _logged(conn, "pause", tenant, actor, {"reason": why})
+
+
+def resume_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
+    """End a tenant's pause, if any. Subscriptions that were paused separately stay paused."""
+    current = _lock_unremoved(conn, tenant)
+    if current.paused_reason is None:
+        return current
+    conn.execute(_SQL.resume, {"id": tenant})
+    return _logged(conn, "resume", tenant, actor, {})
+
+
+def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
+    """End a tenant's access and bulk actions, erase its endpoints and refuse its later events.
+
+    Once this is committed, ``erase_batch`` deals with its events and deliveries. Idempotent.
+    """
+    current = _lock(conn, get_tenant(conn, tenant).id)
+    if current.removed_at is not None:
+        return current
+    params = {"id": tenant}
+    # Before the tenant's row changes: an edit of a subscription would wait for that, and deadlock.
+    endpoints = conn.execute(_SQL.erase_endpoints, params).rowcount
+    conn.execute(_SQL.erase_secrets, params)
+    for table in ("webhook_replays", "webhook_discards"):
+        conn.execute(sql.SQL(_SQL.cancel_bulk).format(table=sql.Identifier(table)), params)
+    conn.execute(_SQL.remove, params)
+    people.end_access(conn, tenant)
+    return _logged(conn, "remove", tenant, actor, {"endpoints": endpoints})
+
+
+def pick_to_erase(conn: Connection[Any]) -> str | None:
+    """Return a tenant for which ``erase_batch`` has work."""
+    return fetch_value(conn, _SQL.pick_to_erase)
+
+
+def erase_batch(conn: Connection[Any], tenant: str, *, most: int = BATCH) -> bool:
+    """Discard and erase a batch of a removed tenant's data. Return whether more can be done now.
+
+    An event is left for later while it is in the outbox, being sent, or on its way to ``*``.
+    """
+    try:
+        with conn.transaction():
+            return bool(fetch_value(conn, _SQL.erase_batch, {"id": tenant, "most": most}))
+    except psycopg.Error as error:
+        if is_transient(error):
+            return False
+        raise
+
+
+def _lock(conn: Connection[Any], tenant: str) -> Tenant:
+    need_transaction(conn)
+    conn.execute(_SQL.register, {"id": tenant})
+    conn.execute(_SQL.lock_tenant, {"id": tenant})
+    return get_tenant(conn, tenant)
+
+
+def _lock_unremoved(conn: Connection[Any], tenant: str) -> Tenant:
+    current = _lock(conn, get_tenant(conn, tenant).id)
+    if current.removed_at is not None:
+        raise ConflictError(f"Tenant {tenant!r} was removed; create it again first.")
+    return current
+
+
+def _set_limits(conn: Connection[Any], current: Tenant, limits: Mapping[str, object]) -> None:
+    conn.execute(_SQL.set_limits, {**asdict(current), **limits})
+
+
+def _logged(
+    conn: Connection[Any], verb: str, tenant: str, actor: str, params: Mapping[str, object]
+) -> Tenant:
+    log_action(conn, actor=actor, action=f"tenant.{verb}", target=tenant, params=params, affected=1)
+    return get_tenant(conn, tenant)

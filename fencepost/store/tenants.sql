@@ -1,0 +1,126 @@
+-- Tenants. One that has only events has no row until it is first changed.
+
+-- name: columns
+id, t.max_in_flight, t.rate_limit_per_second, t.paused_reason, t.created_at, t.removed_at, t.erased_at
+
+-- name: get_tenant
+SELECT {columns}
+  FROM (SELECT %(id)s::text AS id) i
+  LEFT JOIN webhook_tenants t USING (id)
+ WHERE t.id IS NOT NULL OR i.id = (SELECT min(e.tenant) FROM webhook_events e WHERE e.tenant >= i.id)
+
+-- name: list_tenants
+-- A skip scan over both tables. The recursion yields the ids in order, and stops when the page is full.
+WITH RECURSIVE
+named AS NOT MATERIALIZED (SELECT e.tenant AS id FROM webhook_events e WHERE e.tenant IS NOT NULL),
+walk(place) AS (
+    SELECT {nearest}((SELECT id FROM webhook_tenants WHERE {keyset} ORDER BY {order} LIMIT 1),
+                     (SELECT id FROM named WHERE {keyset} ORDER BY {order} LIMIT 1))
+    UNION ALL
+    SELECT {nearest}((SELECT id FROM webhook_tenants WHERE id {beyond} w.place ORDER BY {order} LIMIT 1),
+                     (SELECT id FROM named WHERE id {beyond} w.place ORDER BY {order} LIMIT 1))
+      FROM walk w
+     WHERE w.place IS NOT NULL
+)
+SELECT {columns}
+  FROM (SELECT w.place AS id FROM walk w
+         WHERE w.place IS NOT NULL
+           AND (%(with_removed)s OR (SELECT t.removed_at FROM webhook_tenants t WHERE t.id = w.place) IS NULL)
+         LIMIT %(limit)s) page
+  LEFT JOIN webhook_tenants t USING (id)
+ ORDER BY {order}
+
+-- name: read_activity
+-- The last success is exact if it is among the newest deliveries. Otherwise the rollups tell its minute or hour.
+WITH
+subs AS MATERIALIZED (SELECT s.id, s.tenant_since FROM webhook_subscriptions s WHERE s.tenant = %(id)s AND s.removed_at IS NULL),
+recent AS MATERIALIZED (
+    SELECT max(d.updated_at) FILTER (WHERE d.current_state = 'DELIVERED') AS at
+      FROM (SELECT d.updated_at, d.current_state FROM webhook_deliveries d
+             WHERE d.tenant = %(id)s ORDER BY d.id DESC LIMIT 1000) d
+)
+SELECT (SELECT count(*) FROM subs) AS endpoints,
+       (SELECT min(greatest(f.since, s.tenant_since))
+          FROM subs s JOIN webhook_failing_subscriptions f ON f.subscription_id = s.id) AS failing_since,
+       greatest(recent.at, (
+           SELECT max(r.starts_at)
+             FROM subs s
+            CROSS JOIN unnest(ARRAY[1, 60]) AS l(minutes)
+            CROSS JOIN LATERAL (
+                  SELECT r.starts_at FROM webhook_rollups r
+                   WHERE r.subscription_id = s.id AND r.minutes = l.minutes AND r.delivered > 0
+                     AND r.starts_at >= greatest(recent.at, s.tenant_since, '-infinity')
+                   ORDER BY r.starts_at DESC LIMIT 1) r)) AS last_success_at
+  FROM recent
+
+-- name: count_to_erase
+SELECT count(*)
+  FROM ((SELECT FROM webhook_erasures q WHERE q.tenant = %(id)s ORDER BY q.due_at LIMIT %(most)s)
+        UNION ALL
+        (SELECT FROM webhook_events e
+          WHERE e.tenant = %(id)s AND e.id > (SELECT r.last_id FROM webhook_removals r WHERE r.tenant = %(id)s)
+          ORDER BY e.id LIMIT %(most)s)
+        LIMIT %(most)s) c
+
+-- name: register
+INSERT INTO webhook_tenants (id) VALUES (%(id)s) ON CONFLICT DO NOTHING
+
+-- name: lock_tenant
+SELECT FROM webhook_tenants WHERE id = %(id)s FOR NO KEY UPDATE
+
+-- name: is_scanning
+SELECT last_id IS NOT NULL FROM webhook_removals WHERE tenant = %(id)s
+
+-- name: restore
+UPDATE webhook_tenants SET removed_at = NULL, erased_at = NULL, created_at = fencepost_now() WHERE id = %(id)s
+
+-- name: set_limits
+UPDATE webhook_tenants SET max_in_flight = %(max_in_flight)s, rate_limit_per_second = %(rate_limit_per_second)s
+ WHERE id = %(id)s
+
+-- name: pause
+UPDATE webhook_tenants SET paused_reason = %(reason)s, paused_at = fencepost_now() WHERE id = %(id)s
+
+-- name: resume
+-- Clears the failure records, so that the pause does not count as time spent failing.
+WITH forgotten AS (
+    DELETE FROM webhook_failing_subscriptions f USING webhook_subscriptions s
+     WHERE s.tenant = %(id)s AND f.subscription_id = s.id
+)
+UPDATE webhook_tenants SET paused_reason = NULL, resumed_at = fencepost_now() WHERE id = %(id)s
+
+-- name: erase_endpoints
+-- Of the sealed URL only the header stays (see sealing.py), since the key rotation of version 0.2 rewraps every row.
+UPDATE webhook_subscriptions
+   SET endpoint_sealed = substring(endpoint_sealed FOR 66 + get_byte(endpoint_sealed, 5)),
+       endpoint_origin = '(erased)', endpoint_masked = '(erased)', headers_sealed = NULL, header_names = '{}',
+       removed_at = coalesce(removed_at, fencepost_now()), config_version = config_version + 1, updated_at = fencepost_now()
+ WHERE tenant = %(id)s
+
+-- name: erase_secrets
+DELETE FROM webhook_signing_secrets k USING webhook_subscriptions s WHERE s.tenant = %(id)s AND k.subscription_id = s.id
+
+-- name: cancel_bulk
+UPDATE {table} SET state = 'CANCELLED', finished_at = fencepost_now()
+ WHERE state IN ('DRAFT', 'RUNNING', 'PAUSED')
+   AND (tenant = %(id)s OR scope -> 'tenant' = jsonb_build_array(%(id)s::text))
+
+-- name: remove
+-- A trigger starts the erasure. A pause or a limit would only delay the end of its deliveries.
+UPDATE webhook_tenants
+   SET removed_at = fencepost_now(), paused_reason = NULL, max_in_flight = NULL, rate_limit_per_second = NULL
+ WHERE id = %(id)s
+
+-- name: pick_to_erase
+-- At random, so that a large or failing removal does not hold up the others.
+SELECT p.tenant
+  FROM (SELECT r.tenant FROM webhook_removals r WHERE r.last_id IS NOT NULL
+        UNION ALL
+        (SELECT q.tenant FROM webhook_erasures q WHERE q.due_at <= (SELECT fencepost_now()) ORDER BY q.due_at LIMIT 1)
+        UNION ALL
+        (SELECT q.tenant FROM webhook_erasures q WHERE q.due_at <= (SELECT fencepost_now()) ORDER BY q.due_at DESC LIMIT 1)) p
+ ORDER BY random()
+ LIMIT 1
+
+-- name: erase_batch
+SELECT webhook_erase_removed(%(id)s, %(most)s::integer)
