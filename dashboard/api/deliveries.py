@@ -21,6 +21,7 @@ from fencepost.dashboard.revealing import reveal
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import LONGEST_TEXT, DeliveryFilter
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
+from fencepost.events import check_tenant
 from fencepost.shapes import convert
 from fencepost.store import deliveries, timelines
 from fencepost.store.backlog import read_groups
@@ -175,8 +176,9 @@ def group_dead_letters() -> shapes.DeadGroups:
 @requires("viewer")
 @takes(shapes.SearchQuery)
 def search() -> shapes.FoundThings:
-    """Search by id, idempotency key or name, or a prefix of one."""
+    """Search by reference, or by id, idempotency key, tenant or name or a prefix of one."""
     text = check_line(request.args["q"], field="q", longest=LONGEST_TEXT)
+    tenant = check_tenant(request.args["tenant"]) if "tenant" in request.args else g.actor.tenant
     with transaction() as conn:
-        results = deliveries.look_up(conn, text)
+        results = deliveries.look_up(conn, text, keyring=runtime().keyring, tenant=tenant)
     return {"data": [convert.to_shape(shapes.Found, result) for result in results]}

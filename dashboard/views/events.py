@@ -11,6 +11,8 @@ from fencepost.dashboard.charts import strips
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.htmx import render, render_region
 from fencepost.dashboard.names import names_of, one_of, read_id
+from fencepost.dashboard.runtime import runtime
+from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.events import trace_id
 from fencepost.store import deliveries, events
 from fencepost.store.refused import read_refusals
@@ -26,7 +28,12 @@ _REDRAWN_EVERY: Final = 2  # seconds, while a delivery is in progress
 @requires("viewer")
 def show(event_id: str) -> Response:
     """Show an event, without its payload."""
-    return render("events/show.html", **_read(event_id))
+    context = _read(event_id)
+    try:
+        refs = events.read_refs(connection(), runtime().keyring, context["event"].id)
+    except (KeyUnavailableError, UndecryptableError):
+        refs = None
+    return render("events/show.html", refs=refs, **context)
 
 
 @blueprint.get("/_f/events/<event_id>/deliveries")

@@ -1,4 +1,4 @@
-"""``fencepost delivery``: inspect, replay and discard single deliveries."""
+"""``fencepost delivery`` and ``search``: find, inspect, replay and discard single deliveries."""
 
 from __future__ import annotations
 
@@ -9,21 +9,56 @@ from uuid import UUID
 import click
 from psycopg import Connection
 
-from fencepost.cli.filtering import page_options, print_deliveries, scope_of, scope_options
-from fencepost.cli.root import Group
+from fencepost import shapes
+from fencepost.cli.filtering import (
+    page_options,
+    payload_keyring,
+    print_deliveries,
+    print_with_tenants,
+    scope_of,
+    scope_options,
+)
+from fencepost.cli.root import Command, Group
 from fencepost.cli.session import actor, session
 from fencepost.cli.terminal import cell, json_option, print_facts, print_json
 from fencepost.deliveries.explanation import as_text, format_duration
+from fencepost.deliveries.filters import LONGEST_TEXT
 from fencepost.deliveries.models import Delivery
 from fencepost.deliveries.states import State
 from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
-from fencepost.shapes.convert import delivery_json, timeline_json
-from fencepost.store.deliveries import discard_delivery, list_of_event, replay_delivery
+from fencepost.events import check_tenant
+from fencepost.shapes.convert import delivery_json, timeline_json, to_shape
+from fencepost.store.deliveries import discard_delivery, list_of_event, look_up, replay_delivery
 from fencepost.store.timelines import read_story
+from fencepost.text import check_line
 
 _REASON = click.option("--reason", metavar="TEXT", help="Reason to record in the timeline.")
 _ID = click.argument("delivery_id", metavar="ID", type=click.UUID)
+
+
+@click.command(
+    "search",
+    cls=Command,
+    examples=("fencepost search order:4711", "fencepost search 4711 --tenant acme --json"),
+)
+@click.argument("text")
+@click.option("--tenant", metavar="ID", help="Search only what belongs to this tenant.")
+@json_option
+def search_command(text: str, tenant: str | None, *, as_json: bool) -> None:
+    """Search by reference, id, idempotency key or name.
+
+    Also finds events that have no delivery. A reference must match in full.
+    """
+    text = check_line(text, field="text", longest=LONGEST_TEXT)
+    tenant = None if tenant is None else check_tenant(tenant)
+    with session(require=("keys",)) as db:
+        hits = look_up(db.conn, text, keyring=payload_keyring(db), tenant=tenant)
+    if as_json:
+        print_json({"data": [to_shape(shapes.Found, hit) for hit in hits]})
+        return
+    rows = [(hit.kind, hit.id, hit.label, hit.at) for hit in hits]
+    print_with_tenants(("kind", "id", "label", "created"), rows, [hit.tenant for hit in hits])
 
 
 @click.group("delivery", cls=Group)
@@ -38,6 +73,7 @@ def delivery_command() -> None:
     "list",
     examples=(
         "fencepost delivery list --subscription shop --state retried",
+        "fencepost delivery list --tenant acme --search order:4711",
         "fencepost delivery list --event-type 'invoice.*' --from -1h --error timeout --json",
     ),
 )
@@ -80,6 +116,7 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
         {
             "delivery": delivery.id,
             "event": f"{delivery.event_id} ({delivery.event_type})",
+            **({"tenant": delivery.tenant} if delivery.tenant else {}),
             "to": f"{subscription.name} ({subscription.endpoint_masked})",
             "state": _state(delivery),
             "received": delivery.created_at,

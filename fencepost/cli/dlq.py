@@ -83,7 +83,7 @@ def dlq_command() -> None:
     "list",
     examples=(
         "fencepost dlq list --subscription shop --error http_5xx",
-        "fencepost dlq list --from -24h --json",
+        "fencepost dlq list --tenant acme --from -24h --json",
     ),
 )
 @scope_options

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 from uuid import UUID
 
@@ -13,12 +13,24 @@ from fencepost.cli.terminal import combine, print_json, print_table, say
 from fencepost.deliveries.filters import Cursors, DeliveryFilter
 from fencepost.deliveries.models import Delivery, ErrorClass
 from fencepost.deliveries.states import WAITING
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
 from fencepost.shapes.convert import delivery_json
 from fencepost.store.deliveries import list_deliveries
+from fencepost.store.events import with_refs
+from fencepost.store.keys import DatabaseKeyStore
 from fencepost.store.subscriptions import find_subscription, get_subscription
 
 scope_options = combine(
+    click.option(
+        "--tenant", "tenants", multiple=True, metavar="ID", help="Filter by tenant. Repeatable."
+    ),
+    click.option(
+        "--search",
+        "--ref",
+        metavar="TEXT",
+        help="Filter by reference (4711 or order:4711), idempotency key or id.",
+    ),
     click.option(
         "--subscription",
         "subscriptions",
@@ -51,13 +63,21 @@ page_options = combine(
 )
 
 _PARAMETERS: Final = {
+    "tenants": "tenant",
+    "search": "q",
     "states": "state",
     "types": "type",
     "errors": "err",
     "since": "from",
     "until": "to",
 }
-_OPTIONS: Final = {"from": "--from", "to": "--to", "type": "--event-type"}
+_OPTIONS: Final = {
+    "from": "--from",
+    "to": "--to",
+    "type": "--event-type",
+    "tenant": "--tenant",
+    "q": "--search",
+}
 _COLUMNS: Final = ("subscription", "event type", "attempts", "last answer")
 
 _CURSOR_KEY: Final = b"a place in a list of the command line"
@@ -70,13 +90,19 @@ def scope_of(db: Session, options: Mapping[str, Any]) -> DeliveryFilter:
     for option, value in options.items():
         if option == "subscriptions":
             params["sub"] = [str(find_subscription(db.conn, text).id) for text in value]
-        elif value:
+        elif value or (option == "search" and value is not None):
             params[_PARAMETERS[option]] = [value] if isinstance(value, str) else list(value)
     try:
-        return DeliveryFilter.from_params(params)
+        scope = DeliveryFilter.from_params(params)
     except InvalidInputError as error:
         hint = _OPTIONS.get(error.field)
         raise click.BadParameter(str(error), param_hint=hint) from error
+    return scope if scope.q is None else with_refs(db.conn, payload_keyring(db), scope)
+
+
+def payload_keyring(db: Session) -> Keyring:
+    """Return the keyring that opens references, or raise SettingsError."""
+    return db.settings.keyring(DatabaseKeyStore(db.settings, db.role, is_for_looking=True))
 
 
 def subscription_names(db: Session, deliveries: Iterable[Delivery]) -> dict[UUID, str]:
@@ -118,9 +144,19 @@ def print_deliveries(
         else ("state", *_COLUMNS, "due", "updated")
     )
     rows = [_row(row, names[row.subscription_id], is_dlq=scope.is_by_entry) for row in page.rows]
-    print_table(("id", *columns), rows)
+    print_with_tenants(("id", *columns), rows, [row.tenant for row in page.rows])
     if following is not None:
         say(f"Next page: --after {following}")
+
+
+def print_with_tenants(
+    columns: Sequence[str], rows: Sequence[Sequence[object]], tenants: Sequence[str | None]
+) -> None:
+    """Print a table, with a last column for the tenants if any row has one."""
+    if any(tenants):
+        columns = (*columns, "tenant")
+        rows = [(*row, tenant) for row, tenant in zip(rows, tenants, strict=True)]
+    print_table(columns, rows)
 
 
 def _row(row: Delivery, subscription: str, *, is_dlq: bool) -> tuple[object, ...]:

@@ -85,8 +85,8 @@ def list_keys(*, as_json: bool) -> None:
 def rotate(*, as_json: bool) -> None:
     """Rewrap all stored data with the first key of each setting.
 
-    Only the data keys of payloads, URLs, headers, signing secrets and responses are re-encrypted.
-    With AWS KMS a new key is created first, and every process picks it up automatically.
+    Only the data keys of payloads, references, URLs, headers, signing secrets and responses are
+    re-encrypted. With AWS KMS a new key is created first, and every process picks it up.
 
     Works in batches while workers run, and is safe to interrupt and rerun. Requires the privileges
     of the tables' owner.
@@ -102,7 +102,8 @@ def rotate(*, as_json: bool) -> None:
         log_action(db.conn, actor=actor(), action="keys.rotate", target="-", params=active)
         for kind in KINDS:
             total = counts[kind].total() - counts[kind][active[kind.setting]]
-            done[kind.name] = _rewrap(db, rings[kind.setting], kind, total, failures)
+            if counts[kind] or not kind.is_optional:
+                done[kind.name] = _rewrap(db, rings[kind.setting], kind, total, failures)
         if not failures:
             note_rotated(db.conn, list(active.values()))
     if as_json:

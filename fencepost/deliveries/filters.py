@@ -9,7 +9,7 @@ import hmac
 import json
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Final, Generic, Literal, TypeAlias, TypeVar, get_args
 from uuid import UUID
@@ -79,6 +79,7 @@ class DeliveryFilter:
     worker: str | None = None
     fenced: bool | None = None
     discarded: bool | None = None
+    is_bound: bool = field(default=False, compare=False)  # read through a tenant's views
 
     @classmethod
     def from_params(

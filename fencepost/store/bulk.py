@@ -10,6 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Final, Literal, LiteralString, TypeVar, cast
 from uuid import UUID
 
@@ -23,7 +24,7 @@ from fencepost.deliveries.models import FASTEST_REPLAY, BulkAction, Discard, Rep
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.store import refused
 from fencepost.store.audit import check_reason, log_action, need_transaction
-from fencepost.store.deliveries import given_up
+from fencepost.store.deliveries import count_capped, given_up
 from fencepost.store.lists import fetch_page, pin, read_clock, where
 from fencepost.store.queries import load
 
@@ -67,7 +68,12 @@ B = TypeVar("B", bound=BulkAction)
 def columns(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
     """Return the column list for ``kind``, optionally qualified by a table name."""
     of_table = () if table is None else (table,)
-    return sql.SQL(", ").join(sql.Identifier(*of_table, field.name) for field in fields(kind))
+    column = partial(sql.Identifier, *of_table)
+    hidden = {
+        "state": sql.SQL("{} AS state").format(column("true_state")),
+        "filter": sql.SQL("coalesce({}, {}) AS filter").format(column("scope"), column("filter")),
+    }
+    return sql.SQL(", ").join(hidden.get(each.name, column(each.name)) for each in fields(kind))
 
 
 def get(conn: Connection[Any], kind: type[B], id_: UUID) -> B:
@@ -119,7 +125,7 @@ def draft(
     are extra parameters for ``statement``.
     """
     need_transaction(conn)
-    scope = pin(conn, scope.of_dead_letters())
+    scope = _storable(conn, pin(conn, scope.of_dead_letters()))
     conditions, params = where(scope)
     params |= {
         "filter": Jsonb(scope.to_json()),
@@ -131,6 +137,22 @@ def draft(
     (action,) = _query(conn, kind, statement, params, conditions=conditions)
     _log(conn, action, "draft", actor=actor, affected=0)
     return action
+
+
+def _storable(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
+    """Drop a ``q`` that may be a reference, unless it matches an id or key: those are in clear."""
+    if scope.q is None or not scope.ref_hash:
+        return scope
+    by_text, by_hash = replace(scope, ref_hash=()), replace(scope, q=None)
+    if not count_capped(conn, by_text, 0):
+        return by_hash
+    return scope if count_capped(conn, by_hash, 0) else by_text
+
+
+def _scope_of(action: BulkAction) -> DeliveryFilter:
+    """Return what a bulk action may touch. Unlike the tenant that drafted it, workers see all."""
+    scope = DeliveryFilter.from_json(action.filter)
+    return scope if action.tenant is None else replace(scope, tenant=(action.tenant,))
 
 
 def start(
@@ -466,7 +488,7 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
     if conn.execute(_SQL.rewind_replay, of_part).rowcount:
         part = replace(part, last_at=None, last_id=None)
     limit = limit or _batch_size(replay)
-    scope = DeliveryFilter.from_json(replay.filter)
+    scope = _scope_of(replay)
     conditions, params = where(scope)
     stretch, _ = where(_index_range(scope))
     guard = unmoved_since_draft(Replay)
@@ -565,7 +587,7 @@ def discard_batch(conn: Connection[Any], discard: Discard, limit: int = DISCARD_
     Returns the updated discard, which is unchanged if only locked deliveries remain or
     ``run_batch`` set some aside.
     """
-    conditions, params = where(DeliveryFilter.from_json(discard.filter))
+    conditions, params = where(_scope_of(discard))
     guard = unmoved_since_draft(Discard)
     picked = sql.SQL(_SQL.pick_to_discard).format(conditions=conditions, guard=guard)
     moves = sql.SQL(_MOVES.discard_moves).format(guard=guard)

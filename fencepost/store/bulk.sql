@@ -1,5 +1,6 @@
 -- Bulk replays and discards. A draft fixes the scope and counts, then workers run it in batches. A batch locks the
 -- action's row: other workers skip it, and a pause or cancel waits for the batch to end.
+-- Write "state" and read "true_state": see webhook_hide_bulk_action.
 
 -- name: get_one
 SELECT {columns} FROM {table} WHERE id = %(id)s
@@ -26,13 +27,13 @@ RETURNING {columns}
 UPDATE {table}
    SET {values}, finished_at = CASE WHEN %(state)s = 'CANCELLED' THEN fencepost_now() END
  WHERE id = %(id)s
-   AND state = ANY (%(from_states)s)                   -- guard: not finished meanwhile
+   AND true_state = ANY (%(from_states)s)              -- guard: not finished meanwhile
 RETURNING {columns}
 
 -- name: fail
 UPDATE {table}
    SET state = 'FAILED', failure = %(failure)s, finished_at = fencepost_now()
- WHERE id = %(id)s AND state = 'RUNNING'
+ WHERE id = %(id)s AND true_state = 'RUNNING'
 
 -- name: unmoved_since_draft
 -- The last move must be visible in the draft's snapshot, so an action never exceeds its confirmed count. Restoring a
@@ -86,15 +87,15 @@ SELECT fencepost_uuid7(t.now), %(filter)s, pg_current_snapshot(), %(reason)s, c.
 RETURNING {columns}
 
 -- name: list_running
-SELECT {columns} FROM webhook_discards WHERE state = 'RUNNING' ORDER BY id LIMIT %(most)s
+SELECT {columns} FROM webhook_discards WHERE true_state = 'RUNNING' ORDER BY id LIMIT %(most)s
 
 -- name: is_any_running
-SELECT EXISTS (SELECT FROM webhook_discards WHERE state = 'RUNNING')
+SELECT EXISTS (SELECT FROM webhook_discards WHERE true_state = 'RUNNING')
 
 -- name: take_running
 SELECT {columns}
   FROM webhook_discards r
- WHERE state = 'RUNNING'
+ WHERE true_state = 'RUNNING'
  -- Those that wait for a locked delivery come last, and take turns.
  ORDER BY CASE WHEN EXISTS (SELECT FROM webhook_refused_rows n WHERE n.is_locked AND r.id = ANY (n.bulk_ids))
                THEN random() END NULLS FIRST, id
@@ -146,13 +147,13 @@ done AS MATERIALIZED (
 UPDATE webhook_discards r
    SET discarded = r.discarded + b.discarded,
        last_id = coalesce(b.last_id, r.last_id),
-       state = CASE WHEN b.is_last THEN 'DONE' ELSE r.state END,
+       state = CASE WHEN b.is_last THEN 'DONE' ELSE r.true_state END,
        finished_at = CASE WHEN b.is_last THEN t.now END,
        -- Deliveries that moved since the draft are never picked, so they are the remainder at the end.
        skipped = CASE WHEN b.is_last THEN r.eligible - r.discarded - b.discarded ELSE r.skipped END
   FROM done b CROSS JOIN t
  WHERE r.id = %(discard_id)s
-   AND r.state = 'RUNNING'                             -- guard: not cancelled
+   AND r.true_state = 'RUNNING'                        -- guard: not cancelled
 RETURNING {columns}
 
 -- name: draft_replay
@@ -192,7 +193,7 @@ drafted AS (
                            FROM (SELECT obstacle, sum(n) AS n FROM counted WHERE obstacle IS NOT NULL
                                   GROUP BY obstacle) o) AS not_eligible
                    FROM counted) c
-    RETURNING {columns}
+    RETURNING *
 ),
 parts AS (
     INSERT INTO webhook_replay_parts (replay_id, subscription_id, eligible)
@@ -226,7 +227,7 @@ SELECT {columns}
         WHERE p.replay_id = r.id AND p.next_batch_at <= fencepost_now()
         ORDER BY p.next_batch_at
         LIMIT 1) p
- WHERE r.state = 'RUNNING'
+ WHERE r.true_state = 'RUNNING'
  ORDER BY p.next_batch_at
  LIMIT 1
    FOR NO KEY UPDATE OF r SKIP LOCKED
@@ -241,7 +242,7 @@ SELECT (SELECT extract(epoch FROM min(p.due_at) - fencepost_now())
                 WHERE p.replay_id = r.id AND p.next_batch_at IS NOT NULL
                 ORDER BY p.next_batch_at
                 LIMIT 1) p
-         WHERE r.state = 'RUNNING')::double precision AS due_in,
+         WHERE r.true_state = 'RUNNING')::double precision AS due_in,
        EXISTS (SELECT FROM webhook_replay_outcomes) AS has_outcomes
 
 -- name: next_part
@@ -328,11 +329,11 @@ ended AS MATERIALIZED (
 )
 UPDATE webhook_replays r
    SET requeued = r.requeued + b.requeued, skipped = r.skipped + p.skipped,
-       state = CASE WHEN e.all_done THEN 'DONE' ELSE r.state END,
+       state = CASE WHEN e.all_done THEN 'DONE' ELSE r.true_state END,
        finished_at = CASE WHEN e.all_done THEN t.now END
   FROM done b CROSS JOIN part p CROSS JOIN ended e CROSS JOIN t
  WHERE r.id = %(replay_id)s
-   AND r.state = 'RUNNING'                             -- guard: neither paused nor cancelled
+   AND r.true_state = 'RUNNING'                        -- guard: neither paused nor cancelled
 RETURNING {columns}
 
 -- name: fold_outcomes
@@ -366,9 +367,9 @@ WITH paused AS (
        SET state = 'PAUSED', paused_reason = f.failures || ' of its last ' || f.attempts || ' attempts failed'
       FROM (SELECT r.id, cardinality(r.recent) AS attempts, (SELECT count(*) FROM unnest(r.recent) AS u(failed) WHERE u.failed) AS failures
               FROM webhook_replays r
-             WHERE r.state = 'RUNNING' AND cardinality(r.recent) = %(recent)s
+             WHERE r.true_state = 'RUNNING' AND cardinality(r.recent) = %(recent)s
                FOR NO KEY UPDATE SKIP LOCKED) f
-     WHERE r.id = f.id AND r.state = 'RUNNING'
+     WHERE r.id = f.id AND r.true_state = 'RUNNING'
        AND f.failures > %(most)s
     RETURNING r.id, r.paused_reason, r.requeued
 )

@@ -24,6 +24,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
 from fencepost.store import lists
 from fencepost.store.audit import check_reason, log_change, need_transaction
+from fencepost.store.events import find_waiting, hash_ref
 from fencepost.store.lists import fetch_all, fetch_one, fetch_page, fetch_value, pin, where
 from fencepost.store.queries import load
 from fencepost.text import format_moment
@@ -39,12 +40,14 @@ SHORTEST: Final = 3
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _VISIBLE = re.compile(r"[!-~]{1,255}")
 
-Kind = Literal["delivery", "event", "replay", "subscription", "worker"]
+Kind = Literal["delivery", "event", "replay", "subscription", "tenant", "worker"]
 
 LOOKED_AT: Final = 150_000
 """The most rows that one page scans (about 60 ms). The next page continues from there."""
 APART_LOOKED_AT: Final = 40_000
-"""The scan limit for scattered rows: dead letters, or one subscription's deliveries."""
+"""The scan limit for scattered rows: dead letters, or those of one subscription."""
+TENANT_LOOKED_AT: Final = 10_000
+"""The scan limit for a tenant's deliveries, each of which may be on a page of its own."""
 TRAILS_LOOKED_AT: Final = 4_000
 """The scan limit when each row needs a trail lookup."""
 
@@ -64,14 +67,19 @@ def list_deliveries(
     If no index covers the filter, a page scans at most ``rows_looked_at`` rows. See ``fetch_page``.
     """
     scope = pin(conn, scope)
-    several = len(scope.sub) > 1
-    conditions, params = where(replace(scope, sub=()) if several else scope)
-    if several:
-        params |= {"f_sub": list(scope.sub)}
+    each: Sequence[object] = ()
+    rest, parts = scope, {"columns": _COLUMNS}
+    if len(scope.sub) > 1:
+        each, rest = scope.sub, replace(scope, sub=())
+        parts |= {"column": sql.SQL("subscription_id"), "type": sql.SQL("uuid")}
+    elif len(scope.tenant) > 1 and not scope.sub and not _matches_few(scope):
+        each, rest = scope.tenant, replace(scope, tenant=())
+        parts |= {"column": sql.SQL("tenant"), "type": sql.SQL("text")}
+    conditions, params = where(rest)
     return fetch_page(
         conn,
-        sql.SQL(_SQL.list_deliveries_of_many if several else _SQL.list_deliveries),
-        params,
+        sql.SQL(_SQL.list_deliveries_of_many if each else _SQL.list_deliveries),
+        params | {"each": list(each)},
         row_factory=kwargs_row(_delivery),
         position=lambda row: Position(row.id, row.dead_at if scope.is_by_entry else None),
         limit=limit,
@@ -80,7 +88,7 @@ def list_deliveries(
         is_from_end=is_from_end,
         is_by_entry=scope.is_by_entry,
         is_oldest_first=is_oldest_first,
-        parts={"columns": _COLUMNS, "conditions": conditions},
+        parts={**parts, "conditions": conditions},
         find_reach=partial(find_reach, conn, scope),
     )
 
@@ -277,27 +285,35 @@ class Found:
     id: str
     label: str
     at: datetime | None
+    tenant: str | None = None
 
 
-def look_up(conn: Connection[Any], text: str) -> Sequence[Found]:
-    """Search by id, idempotency key, subscription name, worker name or dashboard URL.
+def look_up(
+    conn: Connection[Any], text: str, *, keyring: Keyring | None = None, tenant: str | None = None
+) -> Sequence[Found]:
+    """Search by id, idempotency key, tenant, subscription name, worker name or dashboard URL.
 
-    Prefixes match too (from eight digits for an id), unless there is an exact match.
+    Prefixes match too (from eight digits for an id), unless there is an exact match. With the
+    payload ``keyring``, whole references match as well.
     """
     text = text.strip()
-    if "/" in text and (ids := _UUID.findall(text)):
-        text = ids[-1]
-    if bounds := lists.id_range(text):
-        by_id = {"low": bounds[0], "high": bounds[1], "limit": MOST}
-        if results := fetch_all(conn, Found, _SQL.by_id, by_id):
-            return results
     if not text or "\0" in text:
         return ()
-    params = {"text": text, "limit": MOST}
+    params: dict[str, object] = {"limit": MOST, "tenant": tenant, "text": text}
+    exact: list[Found] = []
+    if keyring is not None:
+        # The outbox first, or an event that is fanned out in between would be missed.
+        params["waiting"] = find_waiting(conn, keyring, text, tenant)
+        params["hashes"] = list(hash_ref(conn, keyring, text))
+        exact += fetch_all(conn, Found, _SQL.by_ref, params)
+    ids = _UUID.findall(text) if "/" in text else ()
+    if bounds := lists.id_range(ids[-1] if ids else text):
+        exact += fetch_all(conn, Found, _SQL.by_id, params | {"low": bounds[0], "high": bounds[1]})
     hits = fetch_all(conn, Found, _SQL.by_key, params) if _VISIBLE.fullmatch(text) else []
     hits += fetch_all(conn, Found, _SQL.by_name, params)
-    exact = [hit for hit in hits if text in (hit.label, hit.id)]
-    return exact or (hits if len(text) >= SHORTEST else ())
+    exact += [hit for hit in hits if text in (hit.label, hit.id)]
+    unique = {(hit.kind, hit.id): hit for hit in exact}
+    return list(unique.values()) or (hits if len(text) >= SHORTEST else ())
 
 
 # Scan limits for filters that no index covers
@@ -330,12 +346,18 @@ def rows_looked_at(scope: DeliveryFilter) -> int:
     """Return the scan limit for one page."""
     if scope.worker is not None:
         return TRAILS_LOOKED_AT
+    if scope.is_bound or len(scope.tenant) == 1:
+        return TENANT_LOOKED_AT
     return APART_LOOKED_AT if scope.is_by_entry or len(scope.sub) == 1 else LOOKED_AT
 
 
+def _matches_few(scope: DeliveryFilter) -> bool:
+    return bool(scope.id or scope.q or scope.ref_hash)
+
+
 def _needs_scan(scope: DeliveryFilter) -> bool:
-    if scope.id or scope.q is not None:
-        return False  # these match few rows
+    if _matches_few(scope):
+        return False
     are_rare = State.DELIVERED not in scope.state and not lists.are_told(scope.state)
     return (
         bool(scope.type or scope.discarded or (scope.state and are_rare))
@@ -360,4 +382,5 @@ def _indexed_part(scope: DeliveryFilter) -> DeliveryFilter:
         fenced=None,
         code=tuple(code for code in scope.code if code.low > lists.LAST_SUCCESS),
         sub=scope.sub if len(scope.sub) == 1 else (),
+        tenant=scope.tenant if len(scope.tenant) == 1 else (),
     )

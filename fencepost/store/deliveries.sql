@@ -5,7 +5,7 @@
 -- name: columns
 d.id, d.event_id, d.event_type, d.subscription_id, d.current_state, d.seq, d.attempt_count, d.max_attempts,
 d.budget_start, d.next_attempt_at, d.worker_id, d.fencing_token, d.lease_expires_at, d.last_status, d.last_error,
-d.dead_reason, d.dead_at, d.discarded_at, d.replay_id, d.created_at, d.updated_at
+d.dead_reason, d.dead_at, d.discarded_at, d.replay_id, d.created_at, d.updated_at, d.tenant
 
 -- name: list_deliveries
 SELECT {columns}
@@ -15,13 +15,13 @@ SELECT {columns}
  LIMIT %(limit)s
 
 -- name: list_deliveries_of_many
--- Takes the newest rows of each subscription from its index range, then merges them.
+-- Takes the newest rows of each subscription or tenant from its index range, then merges them.
 SELECT d.*
-  FROM unnest(%(f_sub)s::uuid[]) AS of(subscription_id)
+  FROM unnest(%(each)s::{type}[]) AS of(value)
  CROSS JOIN LATERAL (
        SELECT {columns}
          FROM webhook_deliveries d
-        WHERE d.subscription_id = of.subscription_id AND {conditions} AND {keyset}
+        WHERE d.{column} = of.value AND {conditions} AND {keyset}
         ORDER BY {order}
         LIMIT %(limit)s) d
  ORDER BY {order}
@@ -79,34 +79,62 @@ SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} LIMIT 
 SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} AND {bound} ORDER BY {order} LIMIT %(most)s) c
 
 -- name: by_id
-(SELECT 'delivery' AS kind, d.id::text AS id, d.event_type AS label, d.created_at AS at
-   FROM webhook_deliveries d WHERE d.id BETWEEN %(low)s AND %(high)s ORDER BY d.id DESC LIMIT %(limit)s)
+(SELECT 'delivery' AS kind, d.id::text AS id, d.event_type AS label, d.created_at AS at, d.tenant
+   FROM webhook_deliveries d WHERE d.id BETWEEN %(low)s AND %(high)s AND (%(tenant)s::text IS NULL OR d.tenant = %(tenant)s)
+  ORDER BY d.id DESC LIMIT %(limit)s)
 UNION ALL
-(SELECT 'event', e.id::text, e.event_type, e.created_at
-   FROM webhook_events e WHERE e.id BETWEEN %(low)s AND %(high)s ORDER BY e.id DESC LIMIT %(limit)s)
+(SELECT 'event', e.id::text, e.event_type, e.created_at, e.tenant
+   FROM webhook_events e WHERE e.id BETWEEN %(low)s AND %(high)s AND (%(tenant)s::text IS NULL OR e.tenant = %(tenant)s)
+  ORDER BY e.id DESC LIMIT %(limit)s)
 UNION ALL
-(SELECT 'replay', r.id::text, coalesce(r.reason, ''), r.created_at
-   FROM webhook_replays r WHERE r.id BETWEEN %(low)s AND %(high)s ORDER BY r.id DESC LIMIT %(limit)s)
+(SELECT 'replay', r.id::text, coalesce(r.reason, ''), r.created_at, r.tenant
+   FROM webhook_replays r WHERE r.id BETWEEN %(low)s AND %(high)s AND (%(tenant)s::text IS NULL OR r.tenant = %(tenant)s)
+  ORDER BY r.id DESC LIMIT %(limit)s)
 UNION ALL
-(SELECT 'subscription', s.id::text, s.name, s.created_at
-   FROM webhook_subscriptions s WHERE s.id BETWEEN %(low)s AND %(high)s ORDER BY s.id DESC LIMIT %(limit)s)
+(SELECT 'subscription', s.id::text, s.name, s.created_at, s.tenant
+   FROM webhook_subscriptions s WHERE s.id BETWEEN %(low)s AND %(high)s AND (%(tenant)s::text IS NULL OR s.tenant = %(tenant)s)
+  ORDER BY s.id DESC LIMIT %(limit)s)
 
 -- name: by_key
 -- Keys are printable ASCII in byte order, so a prefix is a range even in a generic plan.
-SELECT 'event' AS kind, k.event_id::text AS id, k.key AS label, NULL::timestamptz AS at
-  FROM webhook_idempotency_keys k
- WHERE k.key >= %(text)s AND k.key < %(text)s || chr(127)
- ORDER BY k.key
+(SELECT 'event' AS kind, k.event_id::text AS id, k.key AS label, NULL::timestamptz AS at, NULL AS tenant
+   FROM webhook_idempotency_keys k
+  WHERE k.key >= %(text)s AND k.key < %(text)s || chr(127) AND %(tenant)s::text IS NULL
+  ORDER BY k.key LIMIT %(limit)s)
+UNION ALL
+(SELECT 'event', k.event_id::text, k.key, NULL, k.tenant
+   FROM webhook_tenant_idempotency_keys k
+  WHERE k.key >= %(text)s AND k.key < %(text)s || chr(127) AND (%(tenant)s::text IS NULL OR k.tenant = %(tenant)s)
+  ORDER BY k.key LIMIT %(limit)s)
+ ORDER BY label LIMIT %(limit)s
+
+-- name: by_ref
+SELECT 'event' AS kind, e.id::text AS id, e.event_type AS label, e.created_at AS at, e.tenant
+  FROM webhook_events e
+ WHERE e.id = ANY (%(waiting)s::uuid[] || ARRAY(
+       SELECT h.event_id
+         FROM unnest(%(hashes)s::uuid[]) AS of(hash)
+        CROSS JOIN LATERAL (
+              SELECT h.event_id FROM webhook_reference_hashes h
+               WHERE h.hash = of.hash AND (%(tenant)s::text IS NULL OR h.tenant = %(tenant)s)
+               ORDER BY h.event_id DESC LIMIT %(limit)s) h))
+ ORDER BY e.id DESC
  LIMIT %(limit)s
 
 -- name: by_name
-(SELECT 'subscription' AS kind, s.id::text AS id, s.name AS label, s.created_at AS at
-   FROM webhook_subscriptions s
-  WHERE starts_with(lower(s.name), lower(%(text)s)) AND s.removed_at IS NULL
-  ORDER BY s.name LIMIT %(limit)s)
+(SELECT 'tenant' AS kind, t.id, t.id AS label, t.created_at AS at, t.id AS tenant
+   FROM webhook_tenants t
+  WHERE starts_with(t.id, %(text)s) AND (%(tenant)s::text IS NULL OR t.id = %(tenant)s)
+  ORDER BY t.id LIMIT %(limit)s)
 UNION ALL
-(SELECT 'worker', w.worker_id, w.node, w.started_at
-   FROM webhook_workers w WHERE starts_with(w.worker_id, %(text)s)
+(SELECT 'subscription', s.id::text, s.name, s.created_at, s.tenant
+   FROM webhook_subscriptions s
+  WHERE starts_with(lower(s.name) COLLATE "C", lower(%(text)s)) AND s.removed_at IS NULL
+    AND (%(tenant)s::text IS NULL OR s.tenant = %(tenant)s)
+  ORDER BY lower(s.name) COLLATE "C" LIMIT %(limit)s)
+UNION ALL
+(SELECT 'worker', w.worker_id, w.node, w.started_at, NULL
+   FROM webhook_workers w WHERE starts_with(w.worker_id, %(text)s) AND %(tenant)s::text IS NULL
   ORDER BY w.started_at DESC LIMIT %(limit)s)
 
 -- name: replay_moves

@@ -150,10 +150,13 @@ def with_refs(conn: Connection[Any], keyring: Keyring, scope: DeliveryFilter) ->
     return scope if scope.q is None else replace(scope, ref_hash=hash_ref(conn, keyring, scope.q))
 
 
-def find_waiting(conn: Connection[Any], keyring: Keyring, text: str) -> list[UUID]:
+def find_waiting(
+    conn: Connection[Any], keyring: Keyring, text: str, tenant: str | None
+) -> list[UUID]:
     """Return the events with this reference that await fan-out. See ``WAITING_SEARCHED``."""
     found = []
-    for row in fetch_all(conn, _Refs, _SQL.read_waiting_refs, {"most": WAITING_SEARCHED}):
+    params = {"most": WAITING_SEARCHED, "tenant": tenant}
+    for row in fetch_all(conn, _Refs, _SQL.read_waiting_refs, params):
         with suppress(KeyUnavailableError, UndecryptableError):
             if _term(text) in _terms(row.open(keyring)):
                 found.append(row.event_id)

@@ -3,7 +3,7 @@
 -- name: get_event
 -- Fan-out deletes the outbox row in the statement that creates the deliveries.
 SELECT e.id, e.event_type, e.content_type, e.payload_bytes, e.idempotency_key, e.node, e.sealed_by,
-       e.only_subscription_id, e.traceparent, e.erased_at, e.created_at,
+       e.only_subscription_id, e.traceparent, e.erased_at, e.created_at, e.tenant,
        NOT EXISTS (SELECT FROM webhook_outboxes o WHERE o.event_id = e.id) AS is_fanned_out
   FROM webhook_events e
  WHERE e.id = %(id)s
@@ -50,7 +50,9 @@ SELECT r.event_id, r.clear, r.sealed FROM webhook_references r WHERE r.event_id 
 -- name: read_waiting_refs
 SELECT r.event_id, r.clear, r.sealed
   FROM webhook_references r
- WHERE r.event_id = ANY (ARRAY(SELECT o.event_id FROM webhook_tenant_outbox o ORDER BY o.id DESC LIMIT %(most)s))
+ WHERE r.event_id = ANY (ARRAY(SELECT o.event_id FROM webhook_tenant_outbox o
+                                WHERE %(tenant)s::text IS NULL OR o.tenant = %(tenant)s
+                                ORDER BY o.id DESC LIMIT %(most)s))
 
 -- name: read_unhashed
 -- Adds some that were missed earlier. Their lock keeps an erasure from deleting them before their hashes are stored.

@@ -99,11 +99,11 @@ class DatabaseKeyStore:
 class Sealed:
     """The first bytes of a sealed value, and the key of its row.
 
-    ``part`` is a secret's subscription or a response's attempt.
+    ``part`` is a secret's subscription, a response's attempt or an idempotency key's tenant.
     """
 
     id: UUID | str
-    part: UUID | int | None
+    part: UUID | int | str | None
     head: bytes = field(repr=False)
 
 
@@ -118,6 +118,7 @@ class Kind:
         context: returns a row's encryption context. None for payloads.
         key_id_of: overrides ``Keyring.key_id_of``.
         first: a value that sorts before every id.
+        is_optional: reports leave it out while there is none.
     """
 
     name: str
@@ -127,6 +128,7 @@ class Kind:
     context: Callable[[Sealed], tuple[str, ...]] | None = None
     key_id_of: Callable[[bytes], str] | None = None
     first: UUID | str = _LOWEST
+    is_optional: bool = False
 
 
 FINGERPRINTS: Final = Kind(
@@ -135,6 +137,22 @@ FINGERPRINTS: Final = Kind(
 
 KINDS: Final = (
     Kind("payloads", _KEYS, _SQL.read_payloads, _SQL.rewrap_payloads),
+    Kind(
+        "references",
+        _KEYS,
+        _SQL.read_references,
+        _SQL.rewrap_references,
+        lambda row: ("references", str(row.id)),
+        is_optional=True,
+    ),
+    Kind(
+        "reference hash keys",
+        _KEYS,
+        _SQL.read_hash_keys,
+        _SQL.rewrap_hash_keys,
+        lambda row: ("reference-key", str(row.id)),
+        is_optional=True,
+    ),
     Kind(
         "endpoint URLs",
         _ENDPOINT_KEYS,

@@ -33,6 +33,34 @@ UPDATE webhook_payloads p
  WHERE p.event_id = i.id
    AND substring(p.sealed FOR 98) = i.was;      -- unless a concurrent rotation changed it
 
+-- name: read_references
+SELECT event_id AS id, NULL AS part, substring(sealed FOR 98) AS head
+  FROM webhook_references
+ WHERE event_id > %(id)s AND sealed IS NOT NULL
+ ORDER BY event_id
+ LIMIT %(most)s;
+
+-- name: rewrap_references
+UPDATE webhook_references r
+   SET sealed = i.head || substring(r.sealed FROM 99)
+  FROM unnest(%(ids)s::uuid[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, was, head)
+ WHERE r.event_id = i.id
+   AND substring(r.sealed FOR 98) = i.was;      -- unless a concurrent rotation changed it
+
+-- name: read_hash_keys
+SELECT id, NULL AS part, substring(sealed FOR 98) AS head
+  FROM webhook_reference_keys
+ WHERE id > %(id)s
+ ORDER BY id
+ LIMIT %(most)s;
+
+-- name: rewrap_hash_keys
+UPDATE webhook_reference_keys r
+   SET sealed = i.head || substring(r.sealed FROM 99)
+  FROM unnest(%(ids)s::uuid[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, was, head)
+ WHERE r.id = i.id
+   AND substring(r.sealed FOR 98) = i.was;      -- unless a concurrent rotation changed it
+
 -- name: read_endpoints
 SELECT id, NULL AS part, substring(endpoint_sealed FOR 98) AS head
   FROM webhook_subscriptions
@@ -93,8 +121,14 @@ UPDATE webhook_responses r
 
 -- name: read_fingerprints
 -- Fingerprints cannot be recomputed without the payload. They expire with their idempotency keys.
-SELECT key AS id, NULL AS part, mac AS head
-  FROM webhook_idempotency_keys
- WHERE key > %(id)s AND mac IS NOT NULL
- ORDER BY key
+(SELECT key AS id, '' AS part, mac AS head
+   FROM webhook_idempotency_keys
+  WHERE key > %(id)s AND mac IS NOT NULL
+  ORDER BY key LIMIT %(most)s)
+UNION ALL
+(SELECT key, tenant, mac
+   FROM webhook_tenant_idempotency_keys
+  WHERE (key, tenant) > (%(id)s, %(part)s::text) AND mac IS NOT NULL
+  ORDER BY key, tenant LIMIT %(most)s)
+ ORDER BY id, part
  LIMIT %(most)s;

@@ -138,8 +138,8 @@ def _code(code: Codes) -> sql.Composable:
 
 
 def _history(scope: DeliveryFilter) -> Iterator[_Part]:
-    if scope.q is not None:
-        yield _search(scope.q)
+    if scope.q is not None or scope.ref_hash:
+        yield _search(scope)
     if scope.replay is not None:
         yield sql.SQL(_SQL.replay), {"f_replay": scope.replay}
     if scope.worker is not None:
@@ -169,10 +169,19 @@ def id_range(text: str) -> tuple[UUID, UUID] | None:
     return UUID(digits.ljust(32, "0")), UUID(digits.ljust(32, "f"))
 
 
-def _search(text: str) -> _Part:
+def _search(scope: DeliveryFilter) -> _Part:
+    text = scope.q or ""
+    of_tenants = sql.SQL(_SQL.q_of_tenants if scope.tenant else _SQL.everything)
+    by_key = sql.SQL(_SQL.q_key).format(of_tenants=of_tenants)
+    params: dict[str, Any] = {
+        "f_q": scope.q if text.isascii() else None,  # the database's encoding may lack the rest
+        "f_q_hashes": list(scope.ref_hash),
+        "f_q_tenants": list(scope.tenant),
+    }
     if ids := id_range(text):
-        return sql.SQL(_SQL.q_id), {"f_q": text, "f_q_low": ids[0], "f_q_high": ids[1]}
-    return sql.SQL(_SQL.q_key), {"f_q": text}
+        params |= {"f_q_low": ids[0], "f_q_high": ids[1]}
+        return sql.SQL(_SQL.q_id).format(by_key=by_key), params
+    return by_key, params
 
 
 # Keyset pagination: a page costs the same at any depth

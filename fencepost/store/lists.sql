@@ -89,12 +89,19 @@ d.attempt_count <= %(f_max_attempts)s
  AND coalesce(d.dead_at, d.updated_at) >= d.created_at + %(f_min_ms)s * interval '1 millisecond')
 
 -- name: q_key
-d.event_id = (SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = %(f_q)s)
+-- The array makes the events an index condition, also beside OR.
+d.event_id = ANY (ARRAY(
+    SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = %(f_q)s
+    UNION ALL
+    SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = %(f_q)s AND {of_tenants}
+    UNION ALL
+    SELECT k.event_id FROM webhook_reference_hashes k WHERE k.hash = ANY (%(f_q_hashes)s::uuid[]) AND {of_tenants}))
+
+-- name: q_of_tenants
+k.tenant = ANY (%(f_q_tenants)s)
 
 -- name: q_id
-(d.id BETWEEN %(f_q_low)s AND %(f_q_high)s
- OR d.event_id BETWEEN %(f_q_low)s AND %(f_q_high)s
- OR d.event_id = (SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = %(f_q)s))
+(d.id BETWEEN %(f_q_low)s AND %(f_q_high)s OR d.event_id BETWEEN %(f_q_low)s AND %(f_q_high)s OR {by_key})
 
 -- name: replay
 d.replay_id = %(f_replay)s

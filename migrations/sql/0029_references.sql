@@ -24,7 +24,44 @@ CREATE INDEX webhook_reference_hashes_of_event ON webhook_reference_hashes (even
 GRANT SELECT, INSERT ON webhook_reference_keys, webhook_reference_hashes TO fencepost_worker;
 GRANT UPDATE (clear, sealed, retry_at) ON webhook_references TO fencepost_worker;
 GRANT SELECT ON webhook_reference_keys, webhook_reference_hashes TO fencepost_dashboard;
+GRANT DELETE ON webhook_references TO fencepost_dashboard;
 
--- The filter of a bulk action that version 0.2 cannot run, because it involves a tenant or a reference.
-ALTER TABLE webhook_replays ADD COLUMN scope jsonb;
-ALTER TABLE webhook_discards ADD COLUMN scope jsonb;
+-- Version 0.2 cannot run a bulk action that involves a tenant or a reference, and its pages fail on a state or filter that
+-- they do not know. So it sees one that is paused and matches nothing. We read "scope" and "true_state".
+ALTER TABLE webhook_replays
+    ADD COLUMN scope jsonb,
+    ADD COLUMN is_hidden boolean NOT NULL DEFAULT false,
+    ADD COLUMN true_state text NOT NULL GENERATED ALWAYS AS (CASE WHEN is_hidden THEN 'RUNNING' ELSE state END) STORED;
+ALTER TABLE webhook_discards
+    ADD COLUMN scope jsonb,
+    ADD COLUMN is_hidden boolean NOT NULL DEFAULT false,
+    ADD COLUMN true_state text NOT NULL GENERATED ALWAYS AS (CASE WHEN is_hidden THEN 'RUNNING' ELSE state END) STORED,
+    DROP CONSTRAINT webhook_discards_state_check,
+    ADD CONSTRAINT webhook_discards_state_check CHECK (true_state IN ('DRAFT', 'RUNNING', 'CANCELLED', 'DONE', 'FAILED'));
+
+-- The workers' poll.
+CREATE INDEX webhook_replays_truly_running ON webhook_replays (id) WHERE true_state = 'RUNNING';
+CREATE INDEX webhook_discards_truly_running ON webhook_discards (id) WHERE true_state = 'RUNNING';
+
+CREATE FUNCTION webhook_hide_bulk_action() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT
+    AS $$
+BEGIN
+    IF NEW.scope IS NULL AND (
+           NEW.tenant IS NOT NULL OR NEW.filter ?| ARRAY['tenant', 'ref_hash']
+           OR EXISTS (SELECT FROM webhook_tenant_idempotency_keys k WHERE TG_OP = 'INSERT' AND k.key = NEW.filter #>> '{q,0}')) THEN
+        NEW.scope := NEW.filter;
+        NEW.filter := '{"q": ["(shown and run by newer versions of Fencepost)"]}';
+    END IF;
+    NEW.is_hidden := NEW.scope IS NOT NULL AND NEW.state = 'RUNNING';
+    IF NEW.is_hidden THEN
+        NEW.state := 'PAUSED';
+    END IF;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_hide_bulk_action() FROM PUBLIC;
+
+CREATE TRIGGER webhook_replays_hidden BEFORE INSERT OR UPDATE OF state ON webhook_replays
+    FOR EACH ROW EXECUTE FUNCTION webhook_hide_bulk_action();
+CREATE TRIGGER webhook_discards_hidden BEFORE INSERT OR UPDATE OF state ON webhook_discards
+    FOR EACH ROW EXECUTE FUNCTION webhook_hide_bulk_action();

@@ -1,6 +1,6 @@
-"""References.
+"""References, and bulk actions that older workers must leave alone.
 
-Locks: none.
+Locks: ACCESS EXCLUSIVE on replays and discards, two small tables that are rewritten.
 """
 
 from fencepost.store.schema import execute_sql
