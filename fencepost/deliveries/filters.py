@@ -48,7 +48,7 @@ _OFFSET: Final = re.compile(r"(:\d\d(?:\.\d+)?) (\d\d:\d\d)$")
 _UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 _FIRST_YEAR: Final = 1970
 _MAC_BYTES: Final = 16
-_MAX_CURSOR_LENGTH: Final = 400
+_MAX_CURSOR_LENGTH: Final = 800  # fits the longest tenant id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -435,7 +435,7 @@ class ActionFilter:
 class Position:
     """A row's sort key, for keyset pagination."""
 
-    id: UUID | int
+    id: UUID | int | str
     at: datetime | None = None  # timezone-aware; only in lists sorted by time
 
 
@@ -464,7 +464,8 @@ class Cursors:
             return None
         key = position.id if isinstance(position.id, int) else str(position.id)
         at = None if position.at is None else position.at.astimezone(UTC).isoformat()
-        data = json.dumps([key, at], separators=(",", ":")).encode()
+        parts = [key, at, "text"] if isinstance(position.id, str) else [key, at]
+        data = json.dumps(parts, separators=(",", ":"), ensure_ascii=False).encode()
         return _encode(self._mac(data, scope) + data)
 
     def read(self, text: str | None, *, scope: str, field: str) -> Position | None:
@@ -477,9 +478,9 @@ class Cursors:
             raise InvalidInputError(
                 field, f"{field} is not a cursor of this list with these filters; leave it out"
             )
-        key, at = json.loads(data)
+        key, at, *is_text = json.loads(data)
         return Position(
-            key if isinstance(key, int) else UUID(key),
+            key if is_text or isinstance(key, int) else UUID(key),
             None if at is None else datetime.fromisoformat(at),
         )
 

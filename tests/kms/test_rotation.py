@@ -11,9 +11,11 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
+from fencepost.store.deliveries import look_up
+from fencepost.store.events import index_refs, read_refs
 from fencepost.store.keys import KINDS, DatabaseKeyStore, rewrap
 from support.commands import Commands
-from support.factories import subscribe
+from support.factories import fan_out, subscribe
 from support.kms import AwsKms
 
 ONE: dict[str, Any] = {"keys": "aws-kms:alias/one", "endpoint_keys": "aws-kms:alias/one"}
@@ -130,3 +132,16 @@ def test_the_list_tells_what_kms_does_not_give(
     assert lines == [("missing", {"payloads": 1})]
     assert "FENCEPOST_KEYS: " in said
     assert "allow this process's role kms:Decrypt on it" in said
+
+
+@pytest.mark.parametrize(("old", "new"), [(LOCAL, OTHER_LOCAL), (LOCAL, ONE), (ONE, TWO)])
+def test_references_are_found_after_the_old_key_is_retired(fencepost, db, start, old, new):
+    ((event,),) = db.execute("""SELECT webhook_publish('a.b', '{}', refs => '{"order": "4711"}')""")
+    fan_out(db)
+    index_refs(db, start(old)[0], [event])
+    both = {name: f"{new[name]},{old[name]}" for name in new}
+    done = json.loads(fencepost.run("keys", "rotate", "--json", **both).stdout)["wrapped_anew"]
+    assert (done["references"], done["reference hash keys"]) == (1, 1)
+    ring, _ = start(new)
+    assert read_refs(db, ring, event) == {"order": "4711"}
+    assert [hit.id for hit in look_up(db, "order:4711", keyring=ring)] == [str(event)]
