@@ -178,7 +178,7 @@ def group_dead_letters() -> shapes.DeadGroups:
 def search() -> shapes.FoundThings:
     """Search by reference, or by id, idempotency key, tenant or name or a prefix of one."""
     text = check_line(request.args["q"], field="q", longest=LONGEST_TEXT)
-    tenant = check_tenant(request.args["tenant"]) if "tenant" in request.args else g.actor.tenant
+    tenant = check_tenant(request.args["tenant"]) if "tenant" in request.args else None
     with transaction() as conn:
         results = deliveries.look_up(conn, text, keyring=runtime().keyring, tenant=tenant)
     return {"data": [convert.to_shape(shapes.Found, result) for result in results]}

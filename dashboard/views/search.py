@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from flask import Blueprint, g, redirect, request, url_for
+from flask import Blueprint, redirect, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard.auth import requires
@@ -34,7 +34,7 @@ _PAGES: Final[Mapping[str, Callable[[Found], str]]] = {
 def index() -> BaseResponse:
     """Redirect to the only result, or list the results."""
     text = request.args.get("q", "").strip()[:_LONGEST]
-    results = look_up(connection(), text, keyring=runtime().keyring, tenant=g.actor.tenant)
+    results = look_up(connection(), text, keyring=runtime().keyring)
     if len(results) == 1:
         return redirect(_PAGES[results[0].kind](results[0]), 303)
     return render(
