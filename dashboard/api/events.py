@@ -9,8 +9,11 @@ import io
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
+from urllib.parse import unquote_to_bytes
+from uuid import UUID
 
 from flask import request
 
@@ -18,15 +21,21 @@ from fencepost import events as payloads
 from fencepost import shapes
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.errors import LineError, ProblemError, TooManyLinesError, describe
-from fencepost.dashboard.api.requests import accepts, carries, read_body
+from fencepost.dashboard.api.requests import accepts, carries, read_body, takes
 from fencepost.dashboard.api.responses import Accepted
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import own_tenant, requires
 from fencepost.dashboard.database import transaction
 from fencepost.dashboard.names import read_id
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import parse_id
-from fencepost.errors import IdempotencyConflictError, InvalidInputError, NotFoundError
+from fencepost.errors import (
+    IdempotencyConflictError,
+    InvalidInputError,
+    KeyUnavailableError,
+    NotFoundError,
+    UndecryptableError,
+)
 from fencepost.publish import NewEvent, Published, publish_sealed_many
 from fencepost.shapes import convert
 from fencepost.store import deliveries, events
@@ -41,6 +50,7 @@ _TIMEOUT: Final = "15s"
 MAX_LINES: Final = 1000
 FIELDS: Final = frozenset(
     {"event_type", "payload", "payload_base64", "content_type", "idempotency_key"}
+    | {"tenant", "refs", "subscription"}
 )
 _SPACE = re.compile(r"[ \t\r\n]*")
 _BLANK = re.compile(rb"[ \t\r\n]*")
@@ -50,19 +60,25 @@ _DELIVERY_HEADER: Final = "Fencepost-Delivery"
 @blueprint.get("/events/<event_id>")
 @requires("viewer")
 def read_event(event_id: str) -> shapes.Event:
-    """Get an event. ``deliveries`` is null until it has been fanned out."""
+    """Get an event. ``deliveries`` is null until it has been fanned out.
+
+    ``refs`` is empty if they cannot be decrypted.
+    """
     id_ = read_id(event_id, "event")
     with transaction() as conn:
         event = events.get_event(conn, id_)
         rows = deliveries.list_of_event(conn, id_) if event.is_fanned_out else []
-    return convert.event_json(event, rows)
+        refs = None
+        with suppress(KeyUnavailableError, UndecryptableError):
+            refs = events.read_refs(conn, runtime().keyring, id_)
+    return convert.event_json(event, rows, refs=refs)
 
 
 @blueprint.post("/events/<event_id>/erase")
 @requires("admin")
 @accepts(shapes.Because)
 def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
-    """Permanently delete an event's payload and stored responses. Timelines are kept."""
+    """Permanently delete an event's payload, references and responses. Timelines are kept."""
     id_ = read_id(event_id, "event")
     with acting("event.erase", id_, asked=body) as (conn, actor):
         event = events.erase_event(conn, id_, actor=actor, reason=body.get("reason"))
@@ -72,6 +88,7 @@ def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
 
 @blueprint.post("/events/<type:event_type>")
 @requires("operator")
+@takes(shapes.PublishQuery)
 @carries(
     {payloads.JSON: Any, "*/*": shapes.Opaque},
     headers={"Idempotency-Key": shapes.IdempotencyKey, payloads.HEADER: shapes.TraceParent},
@@ -88,14 +105,14 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
     payloads.check_event_type(event_type)
     if _ID.match(event_type):  # a mistyped action on an event must not publish one
         raise InvalidInputError("event_type", "this is an event's id, not an event type")
-    content_type, key = _content_type(), _idempotency_key()
+    content_type, key, address = _content_type(), _idempotency_key(), _address_in_query()
     body = read_body(producer.max_payload_bytes)
     if not body:
         raise ProblemError(400, "The body is empty; send the payload in it.", code="empty_body")
     if request.mimetype in _FORMS and payloads.looks_like_json(body):
         content_type = payloads.JSON
     with transaction(timeout=_TIMEOUT) as conn:
-        event = NewEvent(event_type, body, content_type, key)
+        event = NewEvent(event_type, body, content_type, key, *address)
         (published,) = publish_sealed_many(
             conn, [event], traceparent=_traceparent(), producer=producer
         )
@@ -104,9 +121,13 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
 
 @blueprint.post("/events")
 @requires("operator")
+@takes(shapes.PublishQuery)
 @carries(dict.fromkeys(sorted(NDJSON), shapes.Batch), headers={payloads.HEADER: shapes.TraceParent})
 def publish_batch() -> Accepted[shapes.PublishedBatch]:
-    """Publish up to 1,000 events atomically, one JSON object per line."""
+    """Publish up to 1,000 events atomically, one JSON object per line.
+
+    The parameters apply to every line. A line that names another tenant or subscription is refused.
+    """
     refuse_own_deliveries()
     if request.mimetype not in NDJSON:
         message = (
@@ -117,13 +138,11 @@ def publish_batch() -> Accepted[shapes.PublishedBatch]:
     if "Idempotency-Key" in request.headers:
         message = "A batch has no key of its own: give each line its idempotency_key."
         raise InvalidInputError("Idempotency-Key", message)
+    address = _address_in_query()
     entries = read_entries(read_body(runtime().settings.max_batch_bytes))
     if not entries:
         raise ProblemError(400, "The body is empty; send one event a line.", code="empty_body")
-    events = [
-        NewEvent(each.event_type, each.payload, each.content_type, each.idempotency_key)
-        for each in entries
-    ]
+    events = [_event_of(entry, address) for entry in entries]
     try:
         with transaction(timeout=_TIMEOUT) as conn:
             published = publish_sealed_many(
@@ -132,6 +151,52 @@ def publish_batch() -> Accepted[shapes.PublishedBatch]:
     except (InvalidInputError, IdempotencyConflictError) as error:
         raise _at_line(entries, error) from None
     return {"events": [_as_json(each) for each in published]}, 202
+
+
+class Address(NamedTuple):
+    """Whom an event is for, and what it can be found by."""
+
+    tenant: str | None = None
+    refs: Mapping[str, str] | None = None
+    subscription: UUID | None = None
+
+
+def _read_address(tenant: object, refs: object, subscription: object) -> Address:
+    return Address(
+        None if tenant is None else payloads.check_tenant(tenant),
+        None if refs is None else payloads.check_refs(refs),
+        None if subscription is None else payloads.check_subscription(subscription),
+    )
+
+
+def _address_in_query() -> Address:
+    for pair in request.query_string.split(b"&"):
+        try:
+            unquote_to_bytes(pair).decode()
+        except UnicodeDecodeError:  # Werkzeug would keep the escape, and so name another tenant
+            name = pair.partition(b"=")[0].decode(errors="replace")
+            raise InvalidInputError(name, f"{name} must be percent-encoded UTF-8") from None
+    refs = payloads.parse_refs(request.args.getlist("ref"))
+    address = _read_address(request.args.get("tenant"), refs, request.args.get("subscription"))
+    return address._replace(tenant=own_tenant(address.tenant))
+
+
+def _event_of(entry: Entry, batch: Address) -> NewEvent:
+    """Complete a line with the parameters of its batch."""
+    line = entry.address
+    tenant = own_tenant(line.tenant or batch.tenant)
+    subscription = line.subscription or batch.subscription
+    if batch.tenant not in {None, tenant}:
+        raise LineError(entry.line, "tenant", "this is not the tenant of the batch.")
+    if batch.subscription not in {None, subscription}:
+        raise LineError(entry.line, "subscription", "this is not the subscription of the batch.")
+    address = Address(tenant, {**(batch.refs or {}), **(line.refs or {})}, subscription)
+    try:
+        return NewEvent(
+            entry.event_type, entry.payload, entry.content_type, entry.idempotency_key, *address
+        )
+    except InvalidInputError as error:
+        raise LineError(entry.line, error.field, str(error)) from None
 
 
 def _at_line(entries: Sequence[Entry], error: Exception) -> ProblemError:
@@ -208,6 +273,7 @@ class Entry:
     payload: bytes = field(repr=False)
     """The source bytes of ``payload``, or the decoded ``payload_base64``."""
     idempotency_key: str | None = None
+    address: Address = field(default=Address(), repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,12 +326,18 @@ def _entry(number: int, line: bytes) -> Entry:
         raise LineError(number, error.key, "this field appears twice.") from None
     if unknown := sorted(members.keys() - FIELDS):
         raise LineError(number, unknown[0], "there is no such field.")
+    values = {name: member.value for name, member in members.items()}
+    try:
+        address = _read_address(*map(values.get, Address._fields))
+    except InvalidInputError as error:
+        raise LineError(number, error.field, str(error)) from None
     return Entry(
         line=number,
         event_type=_text(number, members, "event_type"),
         content_type=_text(number, members, "content_type", default=payloads.JSON),
         payload=_payload(number, members, text),
         idempotency_key=_key(number, members),
+        address=address,
     )
 
 

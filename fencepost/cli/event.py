@@ -14,7 +14,7 @@ import click
 from fencepost import events
 from fencepost.cli.filtering import subscription_names
 from fencepost.cli.root import Command, Group
-from fencepost.cli.session import actor, session
+from fencepost.cli.session import Session, actor, session
 from fencepost.cli.terminal import (
     confirm,
     json_option,
@@ -23,11 +23,13 @@ from fencepost.cli.terminal import (
     print_table,
     yes_option,
 )
+from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableError
 from fencepost.events import trace_id
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.shapes.convert import event_json
 from fencepost.store.deliveries import list_of_event
-from fencepost.store.events import erase_event, get_event
+from fencepost.store.events import erase_event, get_event, read_refs
+from fencepost.store.keys import DatabaseKeyStore
 
 
 @click.group("event", cls=Group)
@@ -46,13 +48,16 @@ def show(event_id: UUID, *, as_json: bool) -> None:
         event = get_event(db.conn, event_id)
         deliveries = list_of_event(db.conn, event_id)
         names = subscription_names(db, deliveries)
+        refs = _readable_refs(db, event_id)
     if as_json:
-        print_json(event_json(event, deliveries))
+        print_json(event_json(event, deliveries, refs=refs))
         return
     print_facts(
         {
             "event": event.id,
             "type": event.event_type,
+            "tenant": event.tenant,
+            "references": ", ".join(f"{name}:{value}" for name, value in refs.items()) or None,
             "content": f"{event.content_type}, {event.payload_bytes} bytes",
             "idempotency key": event.idempotency_key,
             "trace": event.traceparent and trace_id(event.traceparent),
@@ -77,6 +82,17 @@ def show(event_id: UUID, *, as_json: bool) -> None:
         )  # fmt: skip
 
 
+def _readable_refs(db: Session, event_id: UUID) -> dict[str, str]:
+    try:
+        keyring = db.settings.keyring(DatabaseKeyStore(db.settings, db.role))
+        return read_refs(db.conn, keyring, event_id)
+    except SettingsError:  # the rest of an event can be shown without keys
+        return {}
+    except (KeyUnavailableError, UndecryptableError) as error:
+        click.echo(f"Warning: its references cannot be read: {error}", err=True)
+        return {}
+
+
 @event_command.command(
     "erase",
     examples=("fencepost event erase 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f --reason GDPR",),
@@ -86,7 +102,7 @@ def show(event_id: UUID, *, as_json: bool) -> None:
 @yes_option
 @json_option
 def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> None:
-    """Permanently delete an event's payload and stored responses.
+    """Permanently delete an event's payload, references and stored responses.
 
     Deliveries and timelines are kept. Pending deliveries end up in the DLQ, and the event can no
     longer be replayed.
@@ -107,6 +123,7 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
     examples=(
         "fencepost publish invoice.paid --data '{\"id\": 7}'",
         "fencepost publish invoice.paid --data @invoice.json --idempotency-key invoice-7",
+        "fencepost publish invoice.paid --data @invoice.json --tenant acme --ref order:4711",
         "gzip -c dump | fencepost publish dump.made --data - --content-type application/gzip",
     ),
 )
@@ -123,17 +140,33 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
     metavar="KEY",
     help="Deduplicate: publishing again with this key only prints the original event's id.",
 )
+@click.option("--tenant", metavar="ID", help="The customer whose subscriptions get the event.")
+@click.option(
+    "--ref", multiple=True, metavar="NAME:VALUE", help="A reference to find it by. Repeatable."
+)
+@click.option(
+    "--subscription", metavar="ID", help="Send to this subscription only, whatever its event types."
+)
 @json_option
 def publish_command(
-    event_type: str, data: str, content_type: str, idempotency_key: str | None, *, as_json: bool
+    event_type: str,
+    data: str,
+    content_type: str,
+    idempotency_key: str | None,
+    *,
+    tenant: str | None,
+    ref: tuple[str, ...],
+    subscription: str | None,
+    as_json: bool,
 ) -> None:
     """Publish an event and print its id.
 
     TYPE is the event type, such as invoice.paid. Workers send the event to every subscription that
-    matches it.
+    matches its type and tenant.
     """
     payload = _read_json(data) if events.is_json(content_type) else _read(data)
-    event = NewEvent(event_type, payload, content_type, idempotency_key)
+    refs = events.parse_refs(ref)
+    event = NewEvent(event_type, payload, content_type, idempotency_key, tenant, refs, subscription)
     if data != "-" and os.path.isfile(data) and not events.looks_like_json(payload):  # noqa: PTH113  # Path raises for long text
         advice = f"to send the file, write --data @{data}"
         if events.is_json(content_type):

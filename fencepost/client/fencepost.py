@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Self, Unpack
 from urllib.parse import quote
 
@@ -59,6 +59,9 @@ class Fencepost:
         *,
         content_type: str = payloads.JSON,
         idempotency_key: str | None = None,
+        tenant: str | None = None,
+        refs: Mapping[str, str] | None = None,
+        subscription: Id | None = None,
     ) -> shapes.Published:
         """Publish an event. It is committed when this returns.
 
@@ -68,17 +71,23 @@ class Fencepost:
             content_type: ``application/json`` is validated. Other types require bytes.
             idempotency_key: Repeating a call with the same key returns the original event. Defaults
                 to a random key, so that automatic retries never publish twice.
+            tenant: The customer whose subscriptions get the event. Defaults to the token's, if any.
+            refs: Up to 10 names and values to find the event by, such as ``{"order": "4711"}``.
+            subscription: Deliver only to the subscription with this id, whatever its event types.
         """
         body = payloads.encode(payload, content_type)
-        event = NewEvent(event_type, body, content_type, idempotency_key)
-        if "/" in event_type:  # in a path, customers/erase would be the route that erases an event
+        event = NewEvent(
+            event_type, body, content_type, idempotency_key, tenant, refs, subscription
+        )
+        # In a URL, customers/erase would be the route that erases, and proxies would log the refs.
+        if "/" in event_type or refs:
             return self.publish_many([event])[0]
         headers = {
             "Content-Type": content_type,
             "Idempotency-Key": idempotency_key or uuid.uuid4().hex,
         }
         path = f"{PREFIX}/events/{quote(event_type)}"
-        response = self._api.send("POST", path, data=body, headers=headers)
+        response = self._api.send("POST", path, params=_address(event), data=body, headers=headers)
         published: shapes.Published = response.json()
         return published
 
@@ -97,27 +106,39 @@ class Fencepost:
         return self._api.get(shapes.Event, "events", event_id)
 
     def erase_event(self, event_id: Id, *, reason: str | None = None) -> shapes.Event:
-        """Permanently delete an event's payload and stored responses. Timelines are kept."""
+        """Permanently delete an event's payload, references and responses. Timelines are kept."""
         return self._api.post(shapes.Event, "events", event_id, "erase", reason=reason)
 
     def stats(
-        self, *, since: Bound = None, until: Bound = None, sub: Id | None = None
+        self,
+        *,
+        since: Bound = None,
+        until: Bound = None,
+        sub: Id | None = None,
+        tenant: str | None = None,
     ) -> shapes.Stats:
         """Return statistics for a time window, by default the last 24 hours."""
-        return self._api.get(shapes.Stats, "stats", **scope(since, until), sub=sub)
+        return self._api.get(shapes.Stats, "stats", **scope(since, until), sub=sub, tenant=tenant)
 
     def keys(self) -> shapes.Keys:
         """List encryption key ids and the deliveries waiting for a key."""
         return self._api.get(shapes.Keys, "keys")
 
     def steps(
-        self, *, since: Bound = None, until: Bound = None, sub: Id | None = None
+        self,
+        *,
+        since: Bound = None,
+        until: Bound = None,
+        sub: Id | None = None,
+        tenant: str | None = None,
     ) -> shapes.Course:
         """Return statistics as a time series."""
-        return self._api.get(shapes.Course, "stats", "steps", **scope(since, until), sub=sub)
+        return self._api.get(
+            shapes.Course, "stats", "steps", **scope(since, until), sub=sub, tenant=tenant
+        )
 
     def search(self, text: str) -> list[shapes.Found]:
-        """Search by id, idempotency key or name, or a prefix of one."""
+        """Search by reference, or by id, idempotency key or name, or a prefix of one."""
         return self._api.get(shapes.FoundThings, "search", q=text)["data"]
 
     def alerts(self) -> list[shapes.Alert]:
@@ -158,6 +179,13 @@ class Fencepost:
             return False
 
 
+def _address(event: NewEvent) -> dict[str, object]:
+    """Return only the fields that are set, because a server of version 0.2 refuses them."""
+    subscription = str(event.subscription or "")
+    fields = {"tenant": event.tenant, "refs": event.refs, "subscription": subscription}
+    return {name: value for name, value in fields.items() if value}
+
+
 def _line(event: NewEvent | tuple[str, object]) -> str:
     """Encode one line of a batch. Base64 keeps newlines in the payload from splitting it."""
     if not isinstance(event, NewEvent):
@@ -168,5 +196,6 @@ def _line(event: NewEvent | tuple[str, object]) -> str:
             "content_type": event.content_type,
             "payload_base64": base64.b64encode(event.payload).decode(),
             "idempotency_key": event.idempotency_key or uuid.uuid4().hex,
+            **_address(event),
         }
     )

@@ -31,7 +31,7 @@ SELECT worker_id, version, extract(epoch FROM fencepost_now() - beat_at)::float8
 -- name: oldest_in_outbox
 -- The lowest id is the oldest event, unless transactions committed out of order.
 SELECT extract(epoch FROM fencepost_now() - created_at)::float8
-  FROM webhook_outbox
+  FROM webhook_outboxes
  ORDER BY id
  LIMIT 1;
 

@@ -76,8 +76,10 @@ SELECT {schema}.webhook_publish_own(
 
 -- name: read_published
 -- For tests. The outbox is in publishing order, but a worker may already have removed some rows.
-SELECT e.event_type, e.content_type, e.id, o.payload, p.sealed
+SELECT e.event_type, e.content_type, e.id, o.payload, p.sealed, r.clear::text, r.sealed, e.tenant, e.only_subscription_id
   FROM {schema}.webhook_events e
   LEFT JOIN {schema}.webhook_outboxes o ON o.event_id = e.id
   LEFT JOIN {schema}.webhook_payloads p ON p.event_id = e.id
+  LEFT JOIN {schema}.webhook_references r ON r.event_id = e.id
+ WHERE %(tenant)s::text IS NULL OR e.tenant = %(tenant)s
  ORDER BY o.id NULLS FIRST, e.id;

@@ -143,24 +143,42 @@ SELECT DISTINCT e.event_type FROM webhook_events e WHERE {event_ids}
 WITH
 {matches},
 e AS MATERIALIZED (
-    SELECT e.id, e.event_type, e.idempotency_key, e.only_subscription_id, e.created_at
+    SELECT e.id, e.event_type, e.idempotency_key, e.only_subscription_id, e.tenant, e.created_at
       FROM webhook_events e
      WHERE {event_ids}
 ),
-waiting AS MATERIALIZED (SELECT o.event_id FROM webhook_outbox o WHERE {event_ids_in_outbox}),
-met AS MATERIALIZED (SELECT d.event_id, d.subscription_id FROM webhook_deliveries d WHERE {event_ids_of_deliveries})
+waiting AS MATERIALIZED (SELECT o.event_id FROM webhook_outboxes o WHERE {event_ids_in_outbox}),
+met AS MATERIALIZED (SELECT d.event_id, d.subscription_id, d.tenant FROM webhook_deliveries d WHERE {event_ids_of_deliveries})
 {rules}
 
 -- name: event_met
 -- a fanned-out event has a delivery for every matching subscription
 -- Skips subscriptions that changed since, because their earlier event types are unknown.
-SELECT e.id AS event_id, m.id AS subscription_id
-  FROM e
-  JOIN matches m ON m.event_type = e.event_type
+SELECT e.id AS event_id, e.subscription_id
+  FROM (SELECT e.*, m.id AS subscription_id
+          FROM e
+          JOIN matches m ON m.event_type = e.event_type AND (e.tenant IS NULL OR m.tenant = '*')
+        UNION ALL
+        SELECT e.*, s.id
+          FROM e
+         CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.tenant = e.tenant OFFSET 0) s
+         WHERE e.tenant IS NOT NULL AND s.removed_at IS NULL AND e.event_type LIKE ANY (s.tenant_patterns)) e
  WHERE e.only_subscription_id IS NULL
-   AND (SELECT s.updated_at FROM webhook_subscriptions s WHERE s.id = m.id) <= e.created_at - %(grace)s::interval
-   AND NOT EXISTS (SELECT FROM met d WHERE d.event_id = e.id AND d.subscription_id = m.id)
+   AND (SELECT greatest(s.updated_at, s.tenant_since) FROM webhook_subscriptions s WHERE s.id = e.subscription_id)
+       <= e.created_at - %(grace)s::interval
+   AND NOT EXISTS (SELECT FROM met d WHERE d.event_id = e.id AND d.subscription_id = e.subscription_id)
    AND NOT EXISTS (SELECT FROM waiting o WHERE o.event_id = e.id)
+
+-- name: event_tenants
+-- no delivery crosses from one tenant to another
+-- A subscription that was given a tenant keeps its earlier deliveries, which belong to no tenant.
+SELECT e.id AS event_id, d.subscription_id, e.tenant AS of_event, s.tenant AS of_subscription, d.tenant AS of_delivery
+  FROM e
+  JOIN met d ON d.event_id = e.id
+ CROSS JOIN LATERAL (SELECT s.tenant, s.tenant_since FROM webhook_subscriptions s WHERE s.id = d.subscription_id OFFSET 0) s
+ WHERE CASE WHEN s.tenant = '*' OR e.tenant IS NULL AND e.created_at <= s.tenant_since + %(grace)s::interval
+            THEN d.tenant IS NOT NULL
+            ELSE s.tenant IS DISTINCT FROM e.tenant OR d.tenant IS DISTINCT FROM e.tenant END
 
 -- name: event_once
 -- an event has at most one delivery per subscription
@@ -173,7 +191,10 @@ SELECT d.event_id, d.subscription_id, count(*)
 SELECT e.id AS event_id, k.event_id AS leads_to
   FROM e
   LEFT JOIN LATERAL (
-       SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = e.idempotency_key OFFSET 0) k ON true
+       SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = e.idempotency_key AND e.tenant IS NULL
+       UNION ALL
+       SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = e.idempotency_key AND k.tenant = e.tenant
+       OFFSET 0) k ON true
  WHERE e.idempotency_key IS NOT NULL AND k.event_id IS DISTINCT FROM e.id
 
 -- name: whole_stopped
@@ -185,13 +206,14 @@ SELECT d.id AS delivery_id, d.worker_id, d.lease_expires_at
 
 -- name: whole_limits
 -- no subscription has more in flight than its limit or its order allows
--- Claims from before the subscription's last change may exceed the limit.
-SELECT d.subscription_id, count(*) AS in_flight, least(s.max_in_flight, CASE WHEN s.ordered THEN 1 END) AS allowed
+-- Claims from before the subscription's last change may exceed the limit. A tenant's subscription stores it negated.
+SELECT d.subscription_id, count(*) AS in_flight,
+       least(nullif(abs(s.max_in_flight), 0), CASE WHEN s.ordered THEN 1 END) AS allowed
   FROM webhook_deliveries d
   JOIN webhook_subscriptions s ON s.id = d.subscription_id
- WHERE d.worker_id IS NOT NULL AND s.removed_at IS NULL AND (s.ordered OR s.max_in_flight IS NOT NULL)
+ WHERE d.worker_id IS NOT NULL AND s.removed_at IS NULL AND (s.ordered OR s.max_in_flight <> 0)
  GROUP BY d.subscription_id, s.id
-HAVING count(*) > least(s.max_in_flight, CASE WHEN s.ordered THEN 1 END)
+HAVING count(*) > least(nullif(abs(s.max_in_flight), 0), CASE WHEN s.ordered THEN 1 END)
    AND min(d.updated_at) >= s.updated_at + %(grace)s::interval
 
 -- name: whole_refused
@@ -212,7 +234,7 @@ SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, a.seq, a.stat
 -- name: whole_outbox
 -- every outbox row has its event and payload
 SELECT o.id AS outbox_id, o.event_id
-  FROM (SELECT * FROM webhook_outbox o ORDER BY o.id LIMIT %(newest)s) o
+  FROM (SELECT * FROM webhook_outboxes o ORDER BY o.id LIMIT %(newest)s) o
   LEFT JOIN LATERAL (SELECT e.id FROM webhook_events e WHERE e.id = o.event_id OFFSET 0) e ON true
   LEFT JOIN LATERAL (SELECT p.event_id FROM webhook_payloads p WHERE p.event_id = o.event_id OFFSET 0) p ON true
  WHERE e.id IS NULL OR (o.payload IS NULL AND p.event_id IS NULL)

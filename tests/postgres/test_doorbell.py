@@ -129,6 +129,13 @@ def test_it_rings_only_while_somebody_sleeps(db: Connection[Any], ear: Connectio
     assert rings(ear) == 0
 
 
+def test_a_tenants_event_rings_on_the_same_channel(db, ear):
+    fanout.fall_asleep(db, seconds=60)
+    db.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
+    assert list(ear.notifies(timeout=30, stop_after=1))
+    assert fanout.look(db).is_waiting
+
+
 def test_nobody_rings_for_a_worker_that_has_died(db: Connection[Any], ear: Connection[Any]) -> None:
     fanout.fall_asleep(db, seconds=-1)
     publish(db)

@@ -23,6 +23,7 @@ from django.conf import settings as django_settings  # type: ignore[import-untyp
 from django.db import connection as django_connection  # type: ignore[import-untyped]
 from django.db import connections as django_connections
 from django.db import transaction as django_transaction
+from psycopg.types.json import Jsonb
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -56,11 +57,12 @@ def through_sql(url: str) -> Iterator[Transaction]:
         *,
         content_type: str = "application/json",
         idempotency_key: str | None = None,
-        **_: object,
+        **more: object,
     ) -> UUID:
+        address = more.get("tenant"), Jsonb(more.get("refs")), more.get("subscription")
         row = conn.execute(
-            "SELECT webhook_publish(%s, %s, %s, %s)",
-            (event_type, payload, content_type, idempotency_key),
+            "SELECT webhook_publish(%s, %s, %s, %s, tenant => %s, refs => %s, subscription => %s)",
+            (event_type, payload, content_type, idempotency_key, *address),
         ).fetchone()
         assert row is not None
         return UUID(str(row[0]))

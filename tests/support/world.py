@@ -283,7 +283,7 @@ class World:
             left = self.root.execute(
                 "SELECT id, current_state, next_attempt_at FROM webhook_deliveries"
                 " WHERE next_attempt_at IS NOT NULL UNION ALL"
-                " SELECT event_id, 'in the outbox', created_at FROM webhook_outbox"
+                " SELECT event_id, 'in the outbox', created_at FROM webhook_outboxes"
             ).fetchall()
             if not left:
                 return

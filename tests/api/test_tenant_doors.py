@@ -1,0 +1,156 @@
+"""Each customer gets its own events and nobody else's, however they were published."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from functools import partial
+from urllib.parse import quote
+from uuid import uuid4
+
+import pytest
+from psycopg.types.json import Jsonb
+
+from fencepost.client import Fencepost
+from fencepost.publish import NewEvent, Producer, publish_sealed_many
+from fencepost.store import people
+from fencepost.worker.worker import Worker
+from support import doors, invariants
+from support.commands import Commands
+from support.receiver import Receiver
+from support.workers import WorkerThread
+
+GLOBEX = 'Glöbex / "50%" & {a,b}\\'
+REFS = {"order": "47:11 ü"}
+TYPE = "invoice.paid"
+
+
+def batch(api, *lines, query="", status=202, **options):
+    data = "\n".join(json.dumps({"event_type": TYPE, "payload": {}, **line}) for line in lines)
+    ndjson = "application/x-ndjson"
+    return api.post(f"/events?{query}", data=data, content_type=ndjson, status=status, **options)
+
+
+@pytest.fixture
+def commands(environment, database):
+    return Commands(lambda *_, **__: environment, database)
+
+
+@pytest.fixture
+def every_door(api, site, owner, database, api_settings, commands):
+    """Functions that publish with ``tenant``, ``refs`` and ``subscription`` and return the id."""
+    producer = Producer.of(api_settings)
+
+    def in_library(door, **address):
+        with door(database) as transaction:
+            return transaction.publish(TYPE, b"{}", producer=producer, **address)
+
+    def in_batch(**address):
+        with owner.transaction():
+            events = [NewEvent(TYPE, b"{}", **address)]
+            return publish_sealed_many(owner, events, producer=producer)[0].id
+
+    def as_jsonb(tenant=None, refs=None, subscription=None):
+        call = "SELECT webhook_publish_json(%s, '{}', tenant => %s, refs => %s, subscription => %s)"
+        return owner.execute(call, (TYPE, tenant, Jsonb(refs), subscription)).fetchone()[0]
+
+    def pairs(refs=None, **address):
+        return [*address.items(), *(("ref", ":".join(ref)) for ref in (refs or {}).items())]
+
+    def as_command(**address):
+        options = [f"--{name}={value}" for name, value in pairs(**address)]
+        return commands.json("publish", TYPE, "--data", "{}", *options)["id"]
+
+    with Fencepost(site, api.tokens["operator"]) as client:
+        yield {
+            **{name: partial(in_library, door) for name, door in doors.DOORS.items()},
+            "batch": in_batch,
+            "sql with jsonb": as_jsonb,
+            "http": lambda **to: api.publish(TYPE, b"{}", query_string=pairs(**to))["id"],
+            "ndjson": lambda **to: batch(api, to)["events"][0]["id"],
+            "command line": as_command,
+            "client": lambda **to: client.publish(TYPE, {}, **to)["id"],
+        }
+
+
+def test_each_customer_gets_exactly_its_own_events(every_door, api, api_settings, owner, commands):
+    with Receiver() as receiver:
+        for name, tenant in {"acme": "acme", "globex": GLOBEX, "all": "*", "none": None}.items():
+            url = f"{receiver.url}/{name}"
+            api.subscribe(name=name, url=url, event_types=["invoice.*"], tenant=tenant)
+        url = f"{receiver.url}/named"
+        named = api.subscribe(name="named", url=url, event_types=["user.*"], tenant=GLOBEX)["id"]
+        addresses = {
+            "/acme": {"tenant": "acme", "refs": REFS},
+            "/globex": {"tenant": GLOBEX},
+            "/none": {},
+            "/named": {"tenant": GLOBEX, "subscription": named},
+        }
+        expected = {
+            path: {str(publish(**address)) for publish in every_door.values()}
+            for path, address in addresses.items()
+        }
+        expected["/all"] = expected["/acme"] | expected["/globex"] | expected["/none"]
+        total = 7 * len(every_door)
+        with WorkerThread(Worker(api_settings)):
+            receiver.wait_for(total, timeout=60)
+    received = defaultdict(set)
+    for request in receiver.requests:
+        received[request.target].add(request.header("webhook-id"))
+    assert received == expected
+    made = "SELECT FROM webhook_deliveries WHERE event_id = ANY (%s::uuid[])"
+    assert owner.execute(made, ([*expected["/all"], *expected["/named"]],)).rowcount == total
+    assert not owner.execute("SELECT FROM webhook_references WHERE clear IS NOT NULL").rowcount
+    invariants.check(owner)
+    for event_id in expected["/acme"]:
+        event = api.get(f"/events/{event_id}")
+        assert (event["tenant"], event["refs"]) == ("acme", REFS)
+    assert "order:47:11 ü" in commands.run("event", "show", min(expected["/acme"])).stdout
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "tenant=", "tenant", "tenant=+", "tenant=*", "tenant=a&tenant=b", "tenant=a%0A",
+        "tenant=M%FCller", "tenant=" + "a" * 129, "tennant=a", "Tenant=a", "subscription=",
+        "subscription=orders", "ref=4711", "ref=a:", "ref=a:1&ref=a:2", "refs=a:1",
+    ],
+)  # fmt: skip
+def test_a_mistaken_parameter_publishes_nothing(api, count_events, query):
+    before, field = count_events(), query.partition("=")[0]
+    assert api.publish(f"{TYPE}?{query}", b"{}", status=422)["field"] == field
+    assert batch(api, {}, query=query, status=422)["field"] == field
+    assert count_events() == before
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("tenant", ""), ("tenant", 0), ("tenant", False), ("tenant", "other"), ("tenant_id", "a"),
+        ("refs", []), ("refs", {"order": 4711}), ("subscription", ""), ("subscription", "0" * 32),
+    ],
+)  # fmt: skip
+def test_a_mistaken_line_publishes_nothing(api, count_events, field, value):
+    before = count_events()
+    problem = batch(api, {}, {field: value}, query="tenant=a", status=422)
+    assert (problem["field"], problem["line"], count_events()) == (field, 2, before)
+
+
+def test_the_parameters_of_a_batch_apply_to_its_lines(api):
+    lines = {}, {"tenant": None}, {"tenant": "a"}
+    for each in batch(api, *lines, query="tenant=a&ref=run:7")["events"]:
+        event = api.get(f"/events/{each['id']}")
+        assert (event["tenant"], event["refs"]) == ("a", {"run": "7"})
+
+
+def test_a_bound_token_publishes_for_its_own_tenant_only(api, owner):
+    with owner.transaction():
+        _, token = people.create_token(owner, "bound", role="operator", tenant="b", actor="test")
+    headers = {"Authorization": f"Bearer {token}"}
+    for each in (api.publish(TYPE, b"{}", headers=headers), *batch(api, {}, headers=headers)["events"]):
+        assert api.get(f"/events/{each['id']}")["tenant"] == "b"
+    api.publish(f"{TYPE}?tenant={quote(GLOBEX)}", b"{}", headers=headers, status=403)
+    batch(api, {}, {"tenant": "acme"}, headers=headers, status=403)
+    others = (api.subscribe(tenant=other, event_types=["x"])["id"] for other in ("c", "*", None))
+    refusals = [api.publish(f"{TYPE}?subscription={id_}", b"{}", headers=headers, status=422) for id_ in (uuid4(), *others)]
+    assert len({refusal["detail"] for refusal in refusals}) == 1

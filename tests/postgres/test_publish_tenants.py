@@ -1,0 +1,235 @@
+"""Publishing for a tenant: what is refused, whose keys are whose, and how fan-out takes turns."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
+from unittest.mock import Mock
+from uuid import uuid4
+
+import psycopg
+import pytest
+from psycopg.types.json import Jsonb
+
+from fencepost import IdempotencyConflictError, InvalidInputError, publish, testing
+from fencepost.publish import NewEvent, Producer, publish_sealed_many, publish_test
+from fencepost.store import fanout
+from fencepost.store.refused import read_refused
+from fencepost.store.schema import migrate
+from fencepost.worker.fanout import FanOut
+from support import invariants
+from support.factories import make_subscription, pass_time
+from support.programs import migrate_as, of_release
+
+
+@pytest.fixture
+def db(superuser):
+    with superuser.transaction(force_rollback=True):
+        yield superuser
+
+
+@pytest.fixture
+def producer(keyring):
+    return Producer(keyring)
+
+
+@pytest.fixture
+def in_python(db, producer):
+    return partial(publish, db, "a.b", {}, producer=producer)
+
+
+@pytest.fixture
+def in_sql(db):
+    def call(count=1, *, idempotency_key=None, tenant=None, refs=None, subscription=None):
+        with db.transaction():
+            return db.execute(
+                "SELECT webhook_publish_json('a.b', '{}', %s, tenant => %s, refs => %s,"
+                " subscription => %s) FROM generate_series(1, %s::int)",
+                (idempotency_key, tenant, Jsonb(refs), subscription, count),
+            ).fetchone()[0]
+
+    return call
+
+
+@pytest.fixture
+def step(db, keyring):
+    """The worker's fan-out, in the test's transaction."""
+    link = Mock(opened=0, use=lambda: nullcontext(db))
+    return FanOut(link, keyring=keyring, worker_id="w", on_new=lambda: None, idle_wait=Mock())
+
+
+def column(db, query, *values):
+    return [row[0] for row in db.execute(query, values or None)]
+
+
+def events_of(db, subscription):
+    query = "SELECT event_id FROM webhook_deliveries WHERE subscription_id = %s ORDER BY position"
+    return column(db, query, subscription)
+
+
+BAD_TEXTS = ["", "  ", "é" * 129, *(f"a{char}" for char in "\n\x1f\x7f\x9f\u2028\u202e\u2066")]
+BAD_REFS: list[Any] = [[], "a", {"a": 1}, {"a": None}, {"": "1"}, {"a:b": "1"}, {"a" * 65: "1"}]
+BAD_REFS += [{"a\n": "1"}, dict.fromkeys("abcdefghijk", "1"), *({"a": text} for text in BAD_TEXTS)]
+
+
+@pytest.mark.parametrize(("field", "values"), [("tenant", ["*", *BAD_TEXTS]), ("refs", BAD_REFS)])
+def test_sql_and_python_refuse_alike(db, in_python, in_sql, field, values):
+    for value in values:
+        with pytest.raises(InvalidInputError, match=f"^{field}"):
+            in_python(**{field: value})
+        with pytest.raises(psycopg.errors.InvalidParameterValue, match=f"^{field}"):
+            in_sql(**{field: value})
+    assert not column(db, "SELECT id FROM webhook_events")
+
+
+def test_sql_and_python_accept_alike(db, in_python, in_sql, producer):
+    for text in ("🧀" * 128, " a ", "NULL", "**", "%_\\'", "\xa0", "\u2027\u202f", "p0"):
+        refs = dict.fromkeys("abcdefghij", text)
+        in_python(tenant=text, refs=refs)
+        in_sql(tenant=text, refs=refs)
+        publish_sealed_many(db, [NewEvent("a.b", b"{}", tenant=text, refs=refs)], producer=producer)
+        found = testing.published(db, tenant=text, producer=producer)
+        assert [(*each, each.tenant, each.refs) for each in found] == [("a.b", {}, text, refs)] * 3
+    assert not column(db, "SELECT id FROM webhook_outbox"), "version 0.2 reads this one"
+
+
+def test_a_tenant_may_come_from_a_column_of_any_collation(db):
+    db.execute("""CREATE TEMP TABLE customers AS SELECT 'acme' COLLATE "POSIX" AS id""")
+    call = "SELECT webhook_publish_json('a.b', '{}', 'k', tenant => id) FROM customers"
+    assert column(db, call) == column(db, call)
+
+
+def test_each_tenant_has_its_own_keys(db, in_python, in_sql, producer, step):
+    tenants = [None, "acme", "Acme"]
+    ids = [in_sql(tenant=tenant, idempotency_key="k") for tenant in tenants]
+    assert len(set(ids)) == 3
+    step()
+    again = [NewEvent("a.b", b"{}", idempotency_key="k", tenant=each) for each in (*tenants, "x", "x")]
+    *known, new, repeated = publish_sealed_many(db, again, producer=producer)
+    assert (known, new.duplicate, repeated) == ([(id_, True) for id_ in ids], False, (new.id, True))
+    with pytest.raises(IdempotencyConflictError):
+        publish(db, "a.b", [], tenant="acme", idempotency_key="k", producer=producer)
+    with pytest.raises(IdempotencyConflictError):
+        in_python(idempotency_key="k", subscription=make_subscription(db))
+    invariants.check(db)
+
+
+def test_a_foreign_subscription_is_refused_like_an_unknown_one(db, in_python):
+    theirs, nobodys = make_subscription(db, tenant="globex"), make_subscription(db)
+    refusals = set()
+    for tenant, id_ in (("acme", uuid4()), ("acme", theirs), ("acme", nobodys), (None, theirs)):
+        with pytest.raises(InvalidInputError, match=r"^subscription") as caught:
+            in_python(tenant=tenant, subscription=id_)
+        refusals.add(str(caught.value))
+    assert len(refusals) == 1
+    assert not column(db, "SELECT id FROM webhook_events")
+
+
+@pytest.mark.parametrize("before", [1, 1000])
+def test_a_removed_tenant_refuses_the_whole_batch(db, in_sql, producer, before):
+    db.execute("INSERT INTO webhook_tenants (id, removed_at) VALUES ('gone', now())")
+    events = [NewEvent("a.b", b"{}")] * before + [NewEvent("a.b", b"{}", tenant="gone")]
+    with pytest.raises(InvalidInputError, match=f"event {before + 1}: tenant"):
+        publish_sealed_many(db, events, producer=producer)
+    with pytest.raises(psycopg.errors.InvalidParameterValue, match=r"^tenant"):
+        in_sql(tenant="gone")
+    assert not column(db, "SELECT id FROM webhook_events")
+
+
+def test_the_functions_keep_a_bound_transaction_to_its_tenant(db, in_python, in_sql, producer):
+    others = [uuid4(), *(make_subscription(db, tenant=each) for each in ("globex", "*", None))]
+    db.execute("SET LOCAL fencepost.tenant = 'acme'")
+    in_python()
+    in_sql()
+    with pytest.raises(InvalidInputError, match=r"^tenant"):
+        in_python(tenant="globex")
+    for other in others:
+        with pytest.raises(psycopg.Error, match=r"^subscription"), db.transaction():
+            publish_test(db, other, {}, producer=producer)
+    assert column(db, "SELECT tenant FROM webhook_outboxes") == ["acme", "acme"]
+
+
+def test_a_test_event_has_the_tenant_of_its_subscription(db, producer, step):
+    for id_ in [make_subscription(db, tenant=tenant) for tenant in ("acme", "*", None)]:
+        event = publish_test(db, id_, {}, producer=producer)
+        step()
+        assert events_of(db, id_) == [event]
+    assert column(db, "SELECT tenant FROM webhook_events ORDER BY 1") == ["acme", None, None]
+
+
+def test_a_subscription_that_is_given_a_tenant_gets_only_later_events(db, in_sql, step):
+    id_ = make_subscription(db)
+    earlier = in_sql()
+    step()
+    in_sql()
+    in_sql(tenant="acme")
+    db.execute("UPDATE webhook_subscriptions SET tenant = 'acme'")
+    in_sql()
+    later = in_sql(tenant="acme")
+    step()
+    assert events_of(db, id_) == [earlier, later]
+    assert column(db, "SELECT tenant FROM webhook_deliveries ORDER BY position") == [None, "acme"]
+    invariants.check(db)
+    in_sql(tenant="acme")
+    db.execute("DELETE FROM webhook_tenant_outbox")
+    assert [rule.partition(":")[0] for rule in invariants.broken(db)] == ["met"]
+
+
+@pytest.fixture
+def small_batches(monkeypatch):
+    monkeypatch.setattr("fencepost.worker.fanout.LARGEST_BATCH", 10)
+    monkeypatch.setattr(fanout, "TENANT_SHARE", 6)
+    monkeypatch.setattr(fanout, "TENANTS_PER_TURN", 2)
+
+
+@pytest.mark.usefixtures("small_batches")
+def test_a_burst_holds_up_no_other_tenant(db, in_sql, step):
+    for tenant in ("a", "a", "a", "b", "c", None):
+        make_subscription(db, tenant=tenant)
+    first = in_sql(30, tenant="a")
+    for tenant in ("c", "b", None):
+        in_sql(tenant=tenant)
+    in_sql(refs={"order": "1"})
+    assert [step(), step()] == [0, 0]
+    tenants = column(db, "SELECT tenant FROM webhook_deliveries")
+    assert Counter(tenants) == {"a": 12, "b": 1, "c": 1, None: 2}
+    assert first in column(db, "SELECT event_id FROM webhook_deliveries")
+
+
+@pytest.mark.usefixtures("small_batches")
+def test_nobody_overtakes_for_an_ordered_subscription_to_every_tenant(db, in_sql, step):
+    id_ = make_subscription(db, tenant="*", ordered=True)
+    events = [in_sql(tenant=tenant) for tenant in ("a", None, *"a" * 7, "b", "a", "a", None, "b")]
+    step()
+    assert events_of(db, id_) == events[:10]
+    step()
+    assert events_of(db, id_) == events
+
+
+def test_a_tenants_refused_event_is_set_aside(db, in_sql, step):
+    id_ = make_subscription(db, tenant="acme")
+    bad, good = (in_sql(tenant="acme", refs={"order": "1"}) for _ in range(2))
+    db.execute(f"ALTER TABLE webhook_deliveries ADD CONSTRAINT no CHECK (event_id <> '{bad}')")
+    db.execute("SELECT webhook_ensure_partitions()")
+    step()
+    assert (events_of(db, id_), read_refused(db)[0].example) == ([good], bad)
+    db.execute("ALTER TABLE webhook_deliveries DROP CONSTRAINT no")
+    pass_time(db, 10)
+    step()
+    assert events_of(db, id_) == [bad, good]
+
+
+def test_the_migration_keeps_what_was_granted_and_revoked(fresh_database, environ, tmp_path):
+    rights = "SELECT unnest(proacl)::text FROM pg_proc WHERE proname = 'webhook_publish' ORDER BY 1"
+    with fresh_database("template0") as url, psycopg.connect(url, autocommit=True) as conn:
+        migrate_as(of_release("0.2.0", environ(url), tmp_path), tmp_path / "migrate.log")
+        conn.execute("GRANT ALL ON FUNCTION webhook_publish TO fencepost_worker WITH GRANT OPTION")
+        conn.execute("REVOKE ALL ON FUNCTION webhook_publish FROM fencepost_dashboard")
+        before = column(conn, rights)
+        conn.execute("PREPARE earlier AS SELECT webhook_publish('a.b', '{}')")
+        conn.execute("EXECUTE earlier")
+        migrate(url)
+        assert column(conn, rights) == before
+        conn.execute("EXECUTE earlier")
