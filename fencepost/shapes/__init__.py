@@ -151,6 +151,9 @@ _TENANT: Final = Meta(
 """Non-blank text without control characters, as accepted by ``check_tenant``."""
 TenantId: TypeAlias = Annotated[str, _TENANT, Meta(description="your id for a customer; not `*`")]
 TenantOrAll: TypeAlias = Annotated[str, _TENANT, Meta(description="a tenant's id, or `*`")]
+Reference: TypeAlias = Annotated[
+    str, Meta(pattern=r"^[A-Za-z0-9_.-]{1,64}:.+$", max_length=193, examples=["order:4711"])
+]
 IdempotencyKey: TypeAlias = Annotated[
     str,
     Meta(
@@ -295,7 +298,13 @@ class DeadQuery(DeadTraits, Range, total=False):
     """Parameters for grouping dead letters. `from` and `to` apply to when they entered the DLQ."""
 
 
-class SearchQuery(TypedDict):
+class OfTenant(TypedDict, total=False):
+    """Restricts a request to one tenant."""
+
+    tenant: TenantId
+
+
+class SearchQuery(OfTenant):
     """Search parameters."""
 
     q: Annotated[
@@ -321,6 +330,7 @@ class PublishQuery(TypedDict, total=False):
 
     tenant: TenantId
     subscription: Annotated[Id, Meta(description="send to this subscription only")]
+    ref: Annotated[Many[Reference], Meta(description="references to find the event by")]
 
 
 class ActionTraits(TypedDict, total=False):
@@ -523,6 +533,7 @@ class Found(TypedDict):
     kind: Annotated[str, Meta(extra_json_schema={"enum": [*SEARCH_KINDS]})]
     id: Annotated[str, Meta(description="for a worker, its name")]
     label: str
+    tenant: str | None
     at: Moment | None
 
 

@@ -56,6 +56,7 @@ def test_every_operation_can_be_reached(
     use_bulk_actions(fencepost, sub.id, len(others))
     use_figures(fencepost)
     use_people(fencepost)
+    use_tenants(fencepost, "acme")
     for path, operations in describe_api(app)["paths"].items():
         pattern = re.compile(re.sub(r"\{\w+\}", "[^/]+", path))
         for method in operations:
@@ -137,6 +138,24 @@ def use_people(fencepost: Fencepost) -> None:
     made = tokens.create("shop", role="operator", scopes=["events"], days=30)
     assert made["token"].startswith("fp_")
     assert tokens.revoke(made["id"]) in tokens.all()
+
+
+def use_tenants(fencepost, tenant):
+    tenants = fencepost.tenants
+    assert tenants.create(tenant, max_in_flight=3) in tenants.list()
+    assert tenants.update(tenant, max_in_flight=None)["max_in_flight"] is None
+    added = fencepost.subscriptions.create("own", "http://127.0.0.1:9009/", tenant=tenant)
+    assert [each["id"] for each in fencepost.subscriptions.list(tenant=tenant)] == [added["id"]]
+    assert tenants.pause(tenant, reason="they asked")["paused_reason"] == "they asked"
+    assert tenants.resume(tenant)["state"] == "active"
+    assert "/login/" in tenants.link(tenant)["login_url"]
+    tenants.delete(tenant)
+    assert tenants.get(tenant).items() >= {"tenant": tenant, "state": "removed"}.items()
+
+
+@pytest.mark.parametrize("tenant", ["..", "a/pause", " %2F?#'é "])
+def test_any_tenant_id_survives_a_url(fencepost, tenant):
+    use_tenants(fencepost, tenant)
 
 
 def use_figures(fencepost: Fencepost) -> None:
