@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 from uuid import UUID
 
-from flask import Blueprint, Response, request, url_for
+from flask import Blueprint, Response, g, request, url_for
 
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.database import connection
@@ -41,7 +41,7 @@ _PAGES: Final = {
 def index() -> Response:
     """List audit entries, newest first."""
     scope = ActionFilter.from_params(request.args.to_dict(flat=False), known_only=True)
-    cursors, mark = Cursors(runtime().secret), scope.fingerprint()
+    cursors, mark = Cursors(runtime().secret, g.actor.tenant), scope.fingerprint()
     after, before = request.args.get("after"), request.args.get("before")
     if after and before:
         raise InvalidInputError("before", "give either after or before")

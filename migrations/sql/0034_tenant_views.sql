@@ -62,7 +62,8 @@ DECLARE
     name text;
 BEGIN
     FOREACH name IN ARRAY '{webhook_subscriptions, webhook_deliveries, webhook_replays, webhook_discards, webhook_operator_actions,
-                            webhook_tenant_tokens, webhook_api_tokens, webhook_reference_hashes, webhook_tenant_outbox}'::text[] LOOP
+                            webhook_tenant_tokens, webhook_api_tokens, webhook_reference_hashes, webhook_tenant_outbox,
+                            webhook_tenant_idempotency_keys}'::text[] LOOP
         EXECUTE format('CREATE VIEW %1$I AS SELECT * FROM %1$I WHERE tenant = fencepost_tenant() WITH CHECK OPTION', name);
         EXECUTE format('ALTER VIEW %I ALTER COLUMN tenant SET DEFAULT fencepost_tenant()', name);
     END LOOP;
@@ -146,4 +147,5 @@ GRANT UPDATE (revoked_at) ON webhook_tenant_tokens, webhook_api_tokens TO fencep
 GRANT DELETE ON webhook_payloads, webhook_references, webhook_responses, webhook_failing_subscriptions TO fencepost_tenant;
 
 -- Functions go around the views, so those that publish check fencepost.tenant themselves.
-GRANT EXECUTE ON FUNCTION webhook_worker_keys, webhook_payload_keys, webhook_publish_test TO fencepost_tenant;
+GRANT EXECUTE ON FUNCTION webhook_worker_keys, webhook_payload_keys, webhook_publish_test, webhook_publish_sealed_many_for
+    TO fencepost_tenant;
