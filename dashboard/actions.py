@@ -1,4 +1,4 @@
-"""The action buttons of deliveries and subscriptions, with their confirmation texts."""
+"""The action buttons of deliveries, subscriptions and tenants, with their confirmation texts."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from fencepost.dashboard.auth import Role
-from fencepost.deliveries.models import Subscription
+from fencepost.dashboard.auth import Actor, Role
+from fencepost.deliveries.models import Subscription, Tenant
 from fencepost.deliveries.states import Cause, State, causes_from
 
 
@@ -72,6 +72,23 @@ OF_SUBSCRIPTIONS: Final = (
         "is kept.", Role.ADMIN, "bin", "danger",
     ),
 )  # fmt: skip
+
+OF_TENANTS: Final = (
+    *(each for each in OF_SUBSCRIPTIONS if each.name in {"pause", "resume"}),
+    Action(
+        "update", "Set limits",
+        "They apply to all its endpoints together, in addition to each endpoint's own.",
+        Role.ADMIN, "pen",
+    ),
+)  # fmt: skip
+
+
+def of_tenant(tenant: Tenant, actor: Actor) -> list[Action]:
+    """Return the actions that ``actor`` may take on a tenant. No tenant changes its own terms."""
+    if tenant.removed_at is not None or actor.tenant is not None:
+        return []
+    hidden = "pause" if tenant.state == "paused" else "resume"
+    return [each for each in OF_TENANTS if each.name != hidden and actor.role.may(each.role)]
 
 
 def of_delivery(state: State, *, is_discarded: bool, is_sendable: bool) -> list[Action]:

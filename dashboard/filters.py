@@ -8,17 +8,20 @@ from typing import Any, Final
 from urllib.parse import parse_qsl
 from uuid import UUID
 
-from flask import request, url_for
+from flask import g, request, url_for
 from psycopg import Connection
 from werkzeug.datastructures import MultiDict
 
 from fencepost.dashboard import names, presentation
+from fencepost.dashboard.database import connection
 from fencepost.dashboard.names import names_of
 from fencepost.dashboard.presentation import Look
+from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import DeliveryFilter, ids
 from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
+from fencepost.store.events import with_refs
 from fencepost.store.lists import pin
 
 WINDOWS: Final = (
@@ -29,14 +32,14 @@ WINDOWS: Final = (
     ("-7d", "last 7 days"),
     ("-30d", "last 30 days"),
 )
-_PLAIN: Final = frozenset({"sub", "state", "from"})
+_PLAIN: Final = frozenset({"tenant", "sub", "state", "from"})
 _LABELS: Final = {
     "id": "id", "sub": "subscription", "state": "state", "phase": "phase", "type": "event type",
     "from": "since", "to": "to", "code": "response", "err": "error",
     "min_attempts": "min. attempts", "max_attempts": "max. attempts",
     "min_ms": "min. duration (ms)",
     "q": "search", "replay": "replay", "worker": "worker", "fenced": "fenced out",
-    "discarded": "discarded",
+    "discarded": "discarded", "tenant": "tenant",
 }  # fmt: skip
 CONFIRM_FROM: Final = 100  # for this many deliveries or more, the user must type the count
 
@@ -68,7 +71,8 @@ class FilterForm:
 
 def read(chosen: Mapping[str, Sequence[str]]) -> FilterForm:
     """Build the form from a filter's canonical parameters."""
-    offered = dict(names.choices())
+    tenants = chosen.get("tenant", ())
+    offered = dict(names.choices(tenants[0] if len(tenants) == 1 else None))
     picked = [UUID(text) for text in chosen.get("sub", ())]
     # Keep a selected subscription even if it was removed or is beyond the list's limit.
     offered |= names.names_of([each for each in picked if each not in offered])
@@ -136,7 +140,13 @@ def _shown(name: str, value: str, names: Mapping[UUID, str]) -> str:
 def read_filter(source: MultiDict[str, str] | None = None) -> DeliveryFilter:
     """Parse a filter from ``source`` or the query string. Raises InvalidInputError."""
     given = request.args if source is None else source
-    return DeliveryFilter.from_params(given.to_dict(flat=False), known_only=True)
+    return for_actor(DeliveryFilter.from_params(given.to_dict(flat=False), known_only=True))
+
+
+def for_actor(scope: DeliveryFilter) -> DeliveryFilter:
+    """Let ``q`` match references too, and note whether the actor sees only one tenant."""
+    scope = replace(scope, is_bound=g.actor.tenant is not None)
+    return scope if scope.q is None else with_refs(connection(), runtime().keyring, scope)
 
 
 def dead_letters(chosen: DeliveryFilter) -> DeliveryFilter:
@@ -147,8 +157,8 @@ def dead_letters(chosen: DeliveryFilter) -> DeliveryFilter:
 def read_scope(form: MultiDict[str, str]) -> DeliveryFilter:
     """Parse a bulk action's scope: every match of the filter (``all``), or the ids in ``pick``.
 
-    The filter comes as separate fields, or as a query string in ``filter``. Its states also apply
-    to picked rows, so a dead letter that has since been delivered is skipped.
+    The filter comes as separate fields, or as a query string in ``filter``. Its states and tenants
+    also apply to picked rows, so a dead letter that has since been delivered is skipped.
     """
     written = form.get("filter")
     scope = read_filter(form if written is None else MultiDict(parse_qsl(written)))
@@ -157,7 +167,9 @@ def read_scope(form: MultiDict[str, str]) -> DeliveryFilter:
     picked = ids("pick", form.getlist("pick"))
     if not picked:
         raise InvalidInputError("pick", "Select at least one delivery, or all that match.")
-    return DeliveryFilter(id=picked, state=scope.state, discarded=scope.discarded)
+    return DeliveryFilter(
+        id=picked, tenant=scope.tenant, state=scope.state, discarded=scope.discarded
+    )
 
 
 def in_words(scope: DeliveryFilter) -> str:

@@ -26,7 +26,7 @@ from sqlalchemy import select
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import __version__
-from fencepost.dashboard import presentation
+from fencepost.dashboard import names, presentation
 from fencepost.dashboard.auth import Actor, Role, public
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.filters import dead_letters
@@ -53,6 +53,11 @@ class Navigation:
     def dead(self) -> int:
         """The number of dead letters, capped."""
         return count_capped(connection(), dead_letters(DeliveryFilter()), COUNT_CAP)
+
+    @cached_property
+    def has_tenants(self) -> bool:
+        """Whether there are tenants to choose from."""
+        return g.actor.tenant is None and names.has_tenants()
 
     @cached_property
     def running(self) -> Sequence[Replay]:

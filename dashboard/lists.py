@@ -19,7 +19,7 @@ from fencepost.dashboard.database import TooSlowError, connection, transaction
 from fencepost.dashboard.filters import Chip, chips, dead_letters, pinned_url, read_filter
 from fencepost.dashboard.layout import PREFERENCES, rows_per_page
 from fencepost.dashboard.models import db
-from fencepost.dashboard.names import names_of
+from fencepost.dashboard.names import has_tenants, names_of
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import Cursors, DeliveryFilter, Page, Position
 from fencepost.deliveries.models import COUNT_CAP, Delivery
@@ -29,9 +29,8 @@ from fencepost.publish import time_of
 from fencepost.stats.figures import Window
 from fencepost.store import deliveries
 from fencepost.store.deliveries import count_in_reach
-from fencepost.store.figures import read_figures_of_each
+from fencepost.store.figures import read_figures
 from fencepost.store.lists import pin
-from fencepost.store.rollups import EVERYTHING
 from fencepost.text import format_moment, keep_lines
 
 LIMITS: Final = sorted(map(int, PREFERENCES["rows"].values))
@@ -47,7 +46,7 @@ _FORMULA: Final = tuple("=+-@\t\r\n＝＋－＠")  # noqa: RUF001  # Excel accep
 _BYTE_ORDER_MARK: Final = "\ufeff"  # without it, Excel assumes the locale's encoding
 _HEAD: Final = (
     "delivery_id", "event_id", "event_type", "subscription_id", "subscription", "state", "attempts",
-    "last_status", "last_error", "dead_reason", "received_at", "entered_dlq_at",
+    "last_status", "last_error", "dead_reason", "received_at", "entered_dlq_at", "tenant",
 )  # fmt: skip
 
 
@@ -107,7 +106,7 @@ def read_listing(
     scope = dead_letters(wanted) if is_dlq else wanted
     chosen = replace(wanted, state=(), discarded=None) if is_dlq else wanted
     limit = _limit()
-    cursors = Cursors(runtime().secret)
+    cursors = Cursors(runtime().secret, g.actor.tenant)
     mark = scope.fingerprint()
     after, before = request.args.get("after"), request.args.get("before")
     if after and before:
@@ -169,7 +168,9 @@ class News:
 def read_news(conn: Connection[Any], scope: DeliveryFilter) -> News:
     """Count the rows newer than the ``top`` cursor, which must belong to this list."""
     top = request.args.get("top") or None
-    before = Cursors(runtime().secret).read(top, scope=scope.fingerprint(), field="top")
+    before = Cursors(runtime().secret, g.actor.tenant).read(
+        top, scope=scope.fingerprint(), field="top"
+    )
     page = deliveries.list_deliveries(conn, scope, limit=MOST_NEW, before=before)
     return News(len(page.rows), top)
 
@@ -226,16 +227,19 @@ def count_list(conn: Connection[Any], scope: DeliveryFilter) -> ListCount:
 
 
 def _received(conn: Connection[Any], scope: DeliveryFilter) -> int | None:
-    """Estimate the count from the statistics, if the filter is only by time and subscription."""
+    """Estimate the count from the statistics, if they can express the filter."""
     if scope.since is None:
         return None  # the statistics also count deleted deliveries
-    supported = DeliveryFilter(sub=scope.sub, since=scope.since, until=scope.until)
+    supported = DeliveryFilter(
+        sub=scope.sub, tenant=scope.tenant[:1], since=scope.since, until=scope.until
+    )
     if scope != supported:
         return None
     pinned = scope.pinned(g.now)
     window = Window(pinned.since, pinned.until or g.now)  # type: ignore[arg-type]  # pinned
-    parts = read_figures_of_each(conn, window, scope.sub or (EVERYTHING,), of=())
-    count = sum(each.received for each in parts.values())
+    tenant = next(iter(scope.tenant), g.actor.tenant)
+    subs: Sequence[UUID | None] = scope.sub or (None,)
+    count = sum(read_figures(conn, window, sub, of=(), tenant=tenant).received for sub in subs)
     return round(count, _DIGITS - len(str(count))) if count > COUNT_CAP else None
 
 
@@ -288,7 +292,9 @@ def _read(scope: DeliveryFilter, after: Position | None) -> Page[Delivery]:
 
 
 def _lines(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
-    yield csv_lines([_HEAD])
+    columns = slice(None if has_tenants() else -1)
+    db.session.remove()
+    yield csv_lines([_HEAD[columns]])
     left = MOST_ROWS
     while True:
         names = names_of({row.subscription_id for row in page.rows})
@@ -298,8 +304,8 @@ def _lines(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
                 row.id, row.event_id, row.event_type, row.subscription_id,
                 names.get(row.subscription_id, ""), row.current_state, row.attempt_count,
                 row.last_status, row.last_error, row.dead_reason, format_moment(row.created_at),
-                "" if row.dead_at is None else format_moment(row.dead_at),
-            )
+                "" if row.dead_at is None else format_moment(row.dead_at), row.tenant,
+            )[columns]
             for row in page.rows[:left]
         )  # fmt: skip
         left -= len(page.rows)

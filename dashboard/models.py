@@ -7,10 +7,11 @@ from typing import Any
 from uuid import UUID
 
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import BindParameter, ColumnElement, DateTime, Text, bindparam
-from sqlalchemy.dialects.postgresql import ARRAY, JSONB
+from sqlalchemy import BindParameter, ColumnElement, DateTime, Select, Text, bindparam, func, select
+from sqlalchemy.dialects.postgresql import ARRAY
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, registry
 
+from fencepost.deliveries.models import COUNT_CAP
 from fencepost.deliveries.states import HELD, WAITING, State
 
 
@@ -22,12 +23,27 @@ class Base(DeclarativeBase):
         type_annotation_map={
             datetime: DateTime(timezone=True),
             list[str]: ARRAY(Text),
-            dict[str, Any]: JSONB,
         }
     )
 
 
 db = SQLAlchemy(model_class=Base)
+
+
+def count_rows(query: Select[Any]) -> int:
+    """Count a query's rows, stopping just above ``COUNT_CAP``."""
+    capped = query.limit(COUNT_CAP + 1).subquery()
+    return db.session.scalar(select(func.count()).select_from(capped)) or 0
+
+
+class Tenant(Base):
+    """A customer that has a subscription, a token or a setting."""
+
+    __tablename__ = "webhook_tenants"
+
+    id: Mapped[str] = mapped_column(primary_key=True)
+    paused_reason: Mapped[str | None]
+    removed_at: Mapped[datetime | None]
 
 
 class Subscription(Base):
@@ -37,6 +53,7 @@ class Subscription(Base):
 
     id: Mapped[UUID] = mapped_column(primary_key=True)
     name: Mapped[str]
+    tenant: Mapped[str | None]
     endpoint_origin: Mapped[str]
     endpoint_masked: Mapped[str]
     event_types: Mapped[list[str]]
@@ -129,8 +146,7 @@ class Replay(Base):
     __tablename__ = "webhook_replays"
 
     id: Mapped[UUID] = mapped_column(primary_key=True)
-    state: Mapped[str]
-    filter: Mapped[dict[str, Any]]
+    state: Mapped[str] = mapped_column("true_state")
     reason: Mapped[str | None]
     rate_per_second: Mapped[float | None]
     matched: Mapped[int]

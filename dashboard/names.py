@@ -5,13 +5,13 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
-from flask import request
-from sqlalchemy import select
+from flask import g, request
+from sqlalchemy import Select, select
 
-from fencepost.dashboard.models import Event, Subscription, db
+from fencepost.dashboard.models import Event, Subscription, Tenant, db
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import InvalidInputError, NotFoundError
 
@@ -38,15 +38,30 @@ def keys_of(events: Collection[UUID]) -> Mapping[UUID, str]:
     return {row.id: row.idempotency_key for row in db.session.execute(query)}
 
 
-def choices() -> Sequence[tuple[UUID, str]]:
+def has_tenants() -> bool:
+    """Return whether there is any tenant. Until then, lists do not mention them."""
+    return db.session.scalar(select(Tenant.id).limit(1)) is not None
+
+
+def subscriptions_of(tenant: str | None) -> Select[Any]:
+    """Select the ids of a tenant's subscriptions, or of all, except removed ones."""
+    query = select(Subscription.id).where(Subscription.removed_at.is_(None))
+    return query if tenant is None else query.where(Subscription.tenant == tenant)
+
+
+def choices(tenant: str | None = None) -> Sequence[tuple[UUID, str]]:
     """Return the subscriptions to offer in a filter, sorted by name."""
+    tenant = tenant or g.actor.tenant
     query = (
-        select(Subscription.id, Subscription.name)
-        .where(Subscription.removed_at.is_(None))
+        subscriptions_of(tenant)
+        .add_columns(Subscription.name, Subscription.tenant)
         .order_by(Subscription.name, Subscription.id)
         .limit(MOST_CHOICES)
     )
-    return [(row.id, row.name) for row in db.session.execute(query)]
+    return [
+        (row.id, row.name if row.tenant == tenant else f"{row.name} ({row.tenant})")
+        for row in db.session.execute(query)
+    ]
 
 
 def read_id(text: str, thing: str) -> UUID:

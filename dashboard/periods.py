@@ -13,6 +13,7 @@ from flask import g, request
 from fencepost.dashboard.names import one_of
 from fencepost.deliveries import filters as read
 from fencepost.errors import InvalidInputError
+from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.stats.figures import MEASURES, TOTAL, Window, floor
 
 DEFAULT: Final = timedelta(hours=1)
@@ -42,6 +43,12 @@ class Period:
     step: timedelta
     sub: UUID | None  # None means all subscriptions
     seg: str  # the segment whose percentiles are charted
+    tenant: str | None = None  # as given in the URL
+
+    @property
+    def whose(self) -> str | None:
+        """The tenant whose figures to read. A bound user cannot read the totals of all."""
+        return self.tenant or cast("str | None", g.actor.tenant)
 
     @property
     def length(self) -> timedelta:
@@ -87,6 +94,7 @@ class Period:
     def params(self, **other: str | None) -> dict[str, Any]:
         """Return the canonical query parameters, overridden by ``other``, without defaults."""
         given: dict[str, str | None] = {
+            "tenant": self.tenant,
             "sub": None if self.sub is None else str(self.sub),
             "from": self.text,
             "to": next(iter(read.moment_texts(self.until)), None),
@@ -100,12 +108,18 @@ class Period:
 
     def list_params(self) -> dict[str, str]:
         """Return the parameters that filter a delivery list to this period."""
-        params = {"from": self.text}
+        params = {"from": self.text} | ({"tenant": self.tenant} if self.tenant else {})
         return params if self.until is None else params | {"to": read.moment_texts(self.until)[0]}
 
 
-def read_period(sub: UUID | None = None) -> Period:
-    """Parse the query string, with ``sub`` taking precedence. Raises InvalidInputError."""
+def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period:
+    """Parse the query string, with ``sub`` taking precedence. Raises InvalidInputError.
+
+    ``allow_every`` accepts the tenant ``*``, which only subscriptions have.
+    """
+    tenant = request.args.get("tenant") or None
+    if tenant is not None and not (allow_every and tenant == EVERY_TENANT):
+        check_tenant(tenant)
     since = read.moment("from", request.args.get("from") or None) or DEFAULT
     until = read.moment("to", request.args.get("to") or None)
     seg = one_of("seg", (TOTAL, *(kind for kind in MEASURES if kind != TOTAL)))
@@ -115,7 +129,7 @@ def read_period(sub: UUID | None = None) -> Period:
         raise InvalidInputError("from", "from is later than to")
     if sub is None and (given := request.args.get("sub")):
         (sub,) = read.ids("sub", [given])
-    return Period(since, until, window, step_of(window), sub, seg)
+    return Period(since, until, window, step_of(window), sub, seg, tenant)
 
 
 def _pin(bound: datetime | timedelta, now: datetime) -> datetime:

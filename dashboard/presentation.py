@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from fencepost.deliveries.explanation import FENCED_OUT, WAIT_REASONS, format_duration
-from fencepost.deliveries.models import COUNT_CAP, Delivery, TrailRow, phase_of
+from fencepost.deliveries.explanation import FENCED_OUT, WAIT_REASONS, format_duration, wait_reason
+from fencepost.deliveries.models import COUNT_CAP, Delivery, Tenant, TrailRow, phase_of
 from fencepost.deliveries.states import Fact, Phase, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
 from fencepost.text import format_moment
@@ -124,6 +124,12 @@ def rate(number: float) -> str:
     return f"{number:,.0f}" if not number or number >= 10 else f"{number:.2g}"  # noqa: PLR2004
 
 
+def limits(tenant: Tenant) -> str:
+    """Format a tenant's limits: ``5 per second, 20 in flight``."""
+    given = {"per second": tenant.rate_limit_per_second, "in flight": tenant.max_in_flight}
+    return ", ".join(f"{value:,.9g} {unit}" for unit, value in given.items() if value) or "none"
+
+
 def points(change: float) -> str:
     """Format a change in percentage points, with its sign: ``+0.3 pp``."""
     shown = round(change, 1)
@@ -193,6 +199,8 @@ SUBSCRIPTIONS: Final[Mapping[str, Look]] = {
     "removed": Look("removed", "ingest", "square"),
 }
 
+TENANTS: Final[Mapping[str, Look]] = {**SUBSCRIPTIONS, "removing": Look("removing", "wait", "bin")}
+
 WORKERS: Final[Mapping[str, Look]] = {
     "alive": Look("alive", "ok", "check"),
     "late": Look("late", "wait", "clock"),
@@ -226,6 +234,8 @@ def phase(delivery: Delivery, now: datetime) -> str:
 
 def segment_label(segment: Segment) -> str:
     """Return a segment's label, including the reason for a wait."""
+    if segment.is_tenant_wait:
+        return f"waiting for {wait_reason(segment.waited_for or 'paused', of_tenant=True)}"
     if segment.kind is SegmentKind.WAITING and (
         reason := WAIT_REASONS.get(segment.waited_for or "")
     ):

@@ -215,6 +215,13 @@
     refresh();
   });
 
+  // Filtering replaces only the results, so the export link above them follows the address bar.
+  for (const type of ["pointerdown", "click"]) {
+    document.addEventListener(type, ({ target }) => {
+      if (target.id === "export") target.search = location.search;
+    });
+  }
+
   /* ---- shortcuts: optional, and ignored while typing ---- */
 
   const GO = { o: "/overview", d: "/deliveries", q: "/dlq", s: "/subscriptions", r: "/replays", w: "/workers", a: "/audit" };
@@ -257,7 +264,7 @@
     if (document.querySelector("dialog[open]") || !byId("help")) return;
     const place = Date.now() - wantsPlace < 1500 ? GO[event.key] : null;
     wantsPlace = 0;
-    if (place) location.assign((root.dataset.prefix ?? "") + place);
+    if (place) click(`.nav a[href$="${place}"]`);
     else if (KEYS[event.key]) KEYS[event.key]();
     else return;
     event.preventDefault();

@@ -16,6 +16,7 @@ from fencepost.dashboard.database import PREVIEW_TIMEOUT, transaction
 from fencepost.dashboard.periods import first_step, step_of
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import ActionFilter, DeliveryFilter
+from fencepost.errors import InvalidInputError
 from fencepost.shapes import convert
 from fencepost.store import alerts, figures, workers
 from fencepost.store.audit import list_actions
@@ -30,9 +31,12 @@ def read_stats() -> shapes.Stats:
     """Get counts by state, durations and failure rates."""
     query = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     sub = query.sub[0] if query.sub else None
+    tenant = _one_tenant(query)
     with transaction(timeout=PREVIEW_TIMEOUT, conn=runtime().replica.connection()) as conn:
-        stats = figures.read_stats(conn, sub=sub, since=query.since, until=query.until)
-    return convert.stats_json(stats)
+        stats = figures.read_stats(
+            conn, sub=sub, since=query.since, until=query.until, tenant=tenant
+        )
+    return convert.stats_json(stats, tenant=tenant)
 
 
 @blueprint.get("/stats/steps")
@@ -42,12 +46,20 @@ def read_steps() -> shapes.Course:
     """Get statistics as a time series of up to 60 steps, each at least a minute long."""
     query = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     sub = query.sub[0] if query.sub else None
+    tenant = _one_tenant(query)
     with transaction(timeout=PREVIEW_TIMEOUT, conn=runtime().replica.connection()) as conn:
         window = figures.read_window(conn, query.since, query.until)
         step = step_of(window)
         begins_at = first_step(window, step)
-        series = figures.read_series(conn, window, step, sub, begins_at=begins_at)
-    return convert.series_json(series, window, step=step, sub=sub)
+        series = figures.read_series(conn, window, step, sub, begins_at=begins_at, tenant=tenant)
+    return convert.series_json(series, window, step=step, sub=sub, tenant=tenant)
+
+
+def _one_tenant(query: DeliveryFilter) -> str | None:
+    if len(query.tenant) > 1:
+        raise InvalidInputError("tenant", "tenant is given too often")
+    tenant: str | None = next(iter(query.tenant), g.actor.tenant)
+    return tenant
 
 
 @blueprint.get("/workers")

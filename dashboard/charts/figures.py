@@ -84,9 +84,10 @@ class Charts:
         conn, period = connection(), self._period
         series = read_series(
             conn, period.window, period.step, period.sub, begins_at=period.drawn.since,
-            of=MEASURES[period.seg],
+            of=MEASURES[period.seg], tenant=period.whose,
         )  # fmt: skip
-        return replace(series, whole=read_figures(conn, period.window, period.sub))
+        whole = read_figures(conn, period.window, period.sub, tenant=period.whose)
+        return replace(series, whole=whole)
 
     @cached_property
     def outcomes(self) -> Bars:

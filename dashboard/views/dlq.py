@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from flask import Blueprint, Response, request, url_for
+from flask import Blueprint, Response, g, request, url_for
 from psycopg import Connection
 from sqlalchemy import select
 
@@ -128,11 +128,10 @@ def totals() -> Response:
 @requires("viewer")
 def groups() -> Response:
     """Refresh the groups without reordering the visible ones."""
-    marks = request.args.get("shown", "")
-    before = [marks[at : at + _MARK_LENGTH] for at in range(0, len(marks), _MARK_LENGTH)]
+    before = read_shown()
     context = _grouped(_chosen(), before)
     return render_region(
-        "dlq/groups.html", "groups", version=(context["grouped"], marks), **context
+        "dlq/groups.html", "groups", version=(context["grouped"], before), **context
     )
 
 
@@ -184,8 +183,8 @@ class Past:
 def read_past(conn: Connection[Any]) -> Past:
     """Load the DLQ's recent history from the statistics."""
     now = read_clock(conn)
-    week = read_figures(conn, Window(now - WEEK, now), of=())
-    return Past(read_last_entry(conn), week.replayed)
+    week = read_figures(conn, Window(now - WEEK, now), of=(), tenant=g.actor.tenant)
+    return Past(read_last_entry(conn, tenant=g.actor.tenant), week.replayed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +194,12 @@ class ShownGroup:
     group: DeadGroup
     mark: str  # a short hash of the group's key, used in element ids
     params: Mapping[str, Sequence[str]] | None  # the filter that selects the group, if any
+
+
+def read_shown() -> list[str]:
+    """Return the marks of the groups that the browser shows, in their order."""
+    marks = request.args.get("shown", "")
+    return [marks[at : at + _MARK_LENGTH] for at in range(0, len(marks), _MARK_LENGTH)]
 
 
 def shown_groups(

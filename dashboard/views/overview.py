@@ -21,7 +21,7 @@ from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.htmx import render_list, render_region, shared
 from fencepost.dashboard.layout import Navigation
-from fencepost.dashboard.models import Delivery, Subscription, db
+from fencepost.dashboard.models import Delivery, Subscription, Tenant, count_rows, db
 from fencepost.dashboard.names import names_of
 from fencepost.dashboard.periods import Period, read_period
 from fencepost.dashboard.views.subscriptions import read_table
@@ -30,7 +30,14 @@ from fencepost.deliveries.timeline import SegmentKind
 from fencepost.stats.alerts import Alert, AlertKind
 from fencepost.stats.figures import MEASURES, Figures, Percentiles, TimeSeries, Window
 from fencepost.store.alerts import read_open
-from fencepost.store.backlog import Backlog, Fenced, count_fenced, read_backlog, read_failing
+from fencepost.store.backlog import (
+    Backlog,
+    Fenced,
+    count_fenced,
+    list_affected,
+    read_backlog,
+    read_failing,
+)
 from fencepost.store.figures import read_figures, read_pulse, read_series
 from fencepost.store.refused import Refused, read_refused
 from fencepost.store.settlements import read_keyless
@@ -44,6 +51,7 @@ _MOMENT: Final = timedelta(seconds=10)  # deliveries fall due without any write
 _RECENT: Final = timedelta(minutes=5)  # a success this recent counts as "Delivering"
 _LONG_WAIT: Final = timedelta(minutes=1)
 _NAMED: Final = 3  # failing subscriptions listed by name
+_TENANTS_NAMED: Final = 10
 _FORGOTTEN_AFTER: Final = timedelta(hours=1)  # workers silent for longer are hidden
 
 
@@ -64,7 +72,7 @@ def index() -> Response:
     return render_list(
         "overview/index.html",
         url=url_for(".index", **period.params()),
-        choices=names.choices(),
+        choices=names.choices(period.tenant),
         **_frame(period),
         **tiles,
         charts=charts,
@@ -92,7 +100,7 @@ def charts() -> Response:
     """Refresh the charts and the percentiles."""
     period = read_period()
     frame = _frame(period)
-    pulse = read_pulse(connection(), period.drawn, period.sub)
+    pulse = read_pulse(connection(), period.drawn, period.sub, tenant=period.whose)
     version = (period.params(), pulse, _ticks(_MINUTE), frame["is_empty"])
     return render_region(
         "overview/index.html", "charts", version=version, charts=Charts(period), **frame
@@ -107,7 +115,7 @@ def tables() -> Response:
     period = read_period()
     context = _tables_context(period)
     rows = [(worker.worker_id, worker.leases, health) for worker, health in context["fleet"].rows]
-    pulse = read_pulse(connection(), period.window)
+    pulse = read_pulse(connection(), period.window, tenant=period.whose)
     version = (period.params(), pulse, rows, _ticks(_MOMENT))
     return render_region(
         "overview/index.html", "tables", version=version, **_frame(period), **context
@@ -131,10 +139,11 @@ def _frame(period: Period) -> dict[str, Any]:
 
 
 def _tiles_context(period: Period, course: TimeSeries | None = None) -> dict[str, Any]:
-    newest = select(Subscription.id).where(Subscription.removed_at.is_(None))
+    newest = names.subscriptions_of(period.whose)
     return {
         "overview": read_overview(period, g.now, course),
         "newest": db.session.scalar(newest.order_by(Subscription.id.desc()).limit(1)),
+        "most_named": _TENANTS_NAMED,
         "api_root": request.url_root.rstrip("/"),
     }
 
@@ -190,13 +199,15 @@ class Fleet:
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionCounts:
-    """Subscription counts by state."""
+    """Subscription counts by state, capped, and the tenants that need attention."""
 
     total: int
     paused: int
     since: datetime | None  # when the first was added, even if it has been removed
     ids_failing: Sequence[UUID]  # worst first
     worst: Mapping[UUID, str]  # names of the first few
+    affected: Sequence[str]  # the tenants of the failing subscriptions, worst first
+    paused_tenants: Sequence[str]  # one more than the page names, at most
 
     @property
     def failing(self) -> int:
@@ -222,6 +233,7 @@ class Overview:
     keyless: Sequence[Keyless]
     refused: Sequence[Refused]
     alerts: Sequence[AlertNote]
+    is_bound: bool = False  # seen by a tenant, who is told nothing about workers, keys and alerts
 
     @property
     def per_minute(self) -> float:
@@ -237,7 +249,7 @@ class Overview:
     @property
     def verdict(self) -> str:
         """A short statement of whether deliveries are being sent."""
-        if not self.fleet.working:
+        if not (self.fleet.working or self.is_bound):
             return "Not delivering."
         if self.recent or self.standing.in_flight:
             return "Delivering."
@@ -246,6 +258,8 @@ class Overview:
         oldest = self.standing.oldest_due_at
         if oldest is not None and self.now - oldest > _LONG_WAIT:
             return "Deliveries are waiting, and none succeeded in the last 5 minutes."
+        if self.period.whose and self.census.paused_tenants:
+            return "Deliveries are held."
         return "Nothing to deliver right now."
 
     @property
@@ -261,59 +275,71 @@ class Overview:
 
 def read_overview(period: Period, now: datetime, course: TimeSeries | None = None) -> Overview:
     """Load the data for the tiles. Pass ``course`` if the time series is already loaded."""
-    conn, sub = connection(), period.sub
+    conn, sub, tenant = connection(), period.sub, period.whose
+    is_bound = g.actor.tenant is not None
     if course is None:
         course = read_series(
             conn, period.window, period.step, sub, begins_at=period.drawn.since,
-            of=MEASURES[SegmentKind.IN_FLIGHT],
+            of=MEASURES[SegmentKind.IN_FLIGHT], tenant=tenant,
         )  # fmt: skip
-    recent = read_figures(conn, Window(now - _RECENT, now), sub, of=())
+    recent = read_figures(conn, Window(now - _RECENT, now), sub, of=(), tenant=tenant)
     return Overview(
         period=period,
         now=now,
-        standing=read_backlog(conn, sub),
+        standing=read_backlog(conn, sub, tenant=tenant),
         figures=course.whole,
-        before=read_figures(conn, period.before, sub, of=()),
+        before=read_figures(conn, period.before, sub, of=(), tenant=tenant),
         recent=recent.delivered,
         # Omit the unfinished step, which would always look like a drop.
         trend=lines_and_bars.spark(
             [each.delivered for at, each in course.steps if at + period.step <= now]
         ),
         in_flight=course.whole.percentiles_of(SegmentKind.IN_FLIGHT),
-        fenced=count_fenced(conn, sub),
+        fenced=count_fenced(conn, sub, tenant=tenant),
         fleet=read_fleet(now),
-        census=count_subscriptions(),
-        keyless=read_keyless(conn),
-        refused=read_refused(conn),
-        alerts=to_notes(read_open(conn)),
+        census=count_subscriptions(tenant),
+        keyless=() if is_bound else read_keyless(conn),
+        refused=() if is_bound else read_refused(conn),
+        alerts=() if is_bound else to_notes(read_open(conn)),
+        is_bound=is_bound,
     )
 
 
 def is_empty() -> bool:
     """Return whether there are no deliveries at all."""
-    return db.session.scalar(select(Delivery.id).limit(1)) is None
+    return db.session.scalar(select(Delivery.id).order_by(Delivery.id.desc()).limit(1)) is None
 
 
 def read_fleet(now: datetime) -> Fleet:
-    """Load the workers that should be running."""
+    """Load the workers that should be running. A bound user sees none."""
+    if g.actor.tenant is not None:
+        return Fleet((), None)
     rows = [(row, health_of(row, now)) for row in list_workers(connection())]
     beats = [row.beat_at for row, _ in rows if row.beat_at is not None]
     return Fleet(list(_expected(rows, now)), max(beats, default=None))
 
 
-def count_subscriptions() -> SubscriptionCounts:
-    """Count the subscriptions."""
-    is_there = Subscription.removed_at.is_(None)
-    query = select(
-        func.count().filter(is_there),
-        func.count().filter(is_there, Subscription.state == "paused"),
-        func.min(Subscription.created_at),
+def count_subscriptions(tenant: str | None) -> SubscriptionCounts:
+    """Count the subscriptions of a tenant, or all."""
+    present = names.subscriptions_of(tenant)
+    first = select(Subscription.created_at).order_by(Subscription.id).limit(1)
+    paused = select(Tenant.id).where(Tenant.paused_reason.is_not(None), Tenant.removed_at.is_(None))
+    if tenant is not None:
+        first = select(func.min(Subscription.created_at)).where(Subscription.tenant == tenant)
+        paused = paused.where(Tenant.id == tenant)
+    failing = read_failing(connection(), tenant=tenant)
+    named = names_of(failing[:_NAMED])
+    return SubscriptionCounts(
+        total=count_rows(present),
+        paused=count_rows(present.where(Subscription.state == "paused")),
+        since=db.session.scalar(first),
+        ids_failing=failing,
+        worst={each: named[each] for each in failing[:_NAMED] if each in named},
+        affected=list_affected(connection(), failing) if tenant is None else (),
+        paused_tenants=db.session.scalars(
+            paused.order_by(Tenant.id).limit(_TENANTS_NAMED + 1)
+        ).all(),
     )
-    total, paused, since = db.session.execute(query).one()
-    failing = read_failing(connection())
-    names = names_of(failing[:_NAMED])
-    worst = {each: names[each] for each in failing[:_NAMED] if each in names}
-    return SubscriptionCounts(total, paused, since, failing, worst)
 
 
 def _expected(rows: Sequence[tuple[Worker, str]], now: datetime) -> Iterator[tuple[Worker, str]]:

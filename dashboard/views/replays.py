@@ -36,7 +36,7 @@ _SCOPE: Final = "replays"
 @requires("viewer")
 def index() -> Response:
     """List replays, newest first."""
-    cursors = Cursors(runtime().secret)
+    cursors = Cursors(runtime().secret, g.actor.tenant)
     page = bulk.list_started(
         connection(),
         Replay,

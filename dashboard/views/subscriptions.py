@@ -10,25 +10,25 @@ from typing import Any, Final
 from uuid import UUID
 
 from flask import Blueprint, Response, abort, g, request, url_for
-from sqlalchemy import func, select
+from sqlalchemy import select
 from werkzeug.exceptions import Forbidden
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard import actions
 from fencepost.dashboard.acting import acting
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import own_tenant, requires
 from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.htmx import go, render, render_list, render_region, shared
 from fencepost.dashboard.models import Subscription as SubscriptionRow
-from fencepost.dashboard.models import db
-from fencepost.dashboard.names import one_of, read_id
+from fencepost.dashboard.models import Tenant, count_rows, db
+from fencepost.dashboard.names import one_of, read_id, subscriptions_of
 from fencepost.dashboard.periods import Period, read_period
 from fencepost.dashboard.presentation import minute
 from fencepost.dashboard.revealing import read_last_failure, whole_url
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import ActionFilter, Cursors, DeliveryFilter
-from fencepost.deliveries.models import Subscription
+from fencepost.deliveries.models import COUNT_CAP, Subscription
 from fencepost.deliveries.retry import PRESETS, RetryPolicy
 from fencepost.errors import InvalidInputError
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Percentiles
@@ -48,7 +48,9 @@ _ROWS: Final = 100  # shown when sorting by a metric, worst first
 SORTS: Final = ("failing", "name", "retry_rate", "p95", "dlq")
 STATES: Final = ("failing", "paused")
 NEWEST: Final = "newest"  # the only order that supports pagination
-_MOST_SORTED: Final = 1_000  # sorting by a metric considers only this many, by name
+_MOST_SORTED: Final = (
+    1_000  # sorting by a metric considers this many by name, and the worst failing
+)
 _RECENT_DELIVERIES: Final = 20
 _ATTEMPTS_SHOWN: Final = 12
 _FIELDS: Final = (
@@ -106,7 +108,7 @@ def charts_region(subscription_id: str) -> Response:
     frame = _frame(subscription_id)
     id_, period = frame["id"], frame["period"]
     subscription = subscriptions.get_subscription(connection(), id_, with_removed=True)
-    pulse = read_pulse(connection(), period.drawn, id_)
+    pulse = read_pulse(connection(), period.drawn, id_, tenant=period.whose)
     version = (pulse, minute(g.now), period.params())
     return render_region(
         _SHOW, "charts", version=version, subscription=subscription, charts=Charts(period), **frame
@@ -138,7 +140,7 @@ def _frame(subscription_id: str) -> dict[str, Any]:
 
 def _list() -> dict[str, Any]:
     """Load the template context for the list."""
-    period = read_period()
+    period = read_period(allow_every=True)
     sort = one_of("sort", (*SORTS, NEWEST))
     state = one_of("state", ("", *STATES)) or None
 
@@ -152,15 +154,18 @@ def _list() -> dict[str, Any]:
     }  # fmt: skip
     if sort != NEWEST:
         return context | {"table": read_table(period, sort=sort, state=state, limit=_ROWS)}
-    cursors = Cursors(runtime().secret)
+    cursors = Cursors(runtime().secret, g.actor.tenant)
     after, before = request.args.get("after") or None, request.args.get("before") or None
     page = subscriptions.list_subscriptions(
         connection(),
         after=cursors.read(after, scope=_SCOPE, field="after"),
         before=cursors.read(before, scope=_SCOPE, field="before"),
+        tenant=period.tenant,
     )
     rows = _read_rows(
-        [row.id for row in page.rows], set(backlog.read_failing(connection())), period
+        [row.id for row in page.rows],
+        set(backlog.read_failing(connection(), tenant=period.whose)),
+        period,
     )
     return context | {
         "table": Table(rows, len(page.rows), NEWEST),
@@ -181,6 +186,7 @@ class Row:
     name: str
     endpoint_masked: str
     state: str
+    tenant: str | None
     is_failing: bool
     figures: Figures
     per_minute: float  # successful deliveries
@@ -191,7 +197,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """The rows to show, out of ``total`` matching subscriptions."""
+    """The rows to show, out of ``total`` matching subscriptions (capped)."""
 
     rows: Sequence[Row]
     total: int
@@ -213,25 +219,26 @@ def read_table(
 ) -> Table:
     """Load the table. Pass ``failing`` if the failing subscriptions are already known."""
     if failing is None:
-        failing = backlog.read_failing(connection())
-    wanted, total = _find(period.sub, state, failing)
+        failing = backlog.read_failing(connection(), tenant=period.whose)
+    wanted, total = _find(period, state, failing)
     ids = _sorted(wanted, sort, failing, period)[:limit]
     return Table(_read_rows(ids, set(failing), period), total, sort)
 
 
-def _find(
-    sub: UUID | None, state: str | None, failing: Sequence[UUID]
-) -> tuple[Sequence[UUID], int]:
-    query = select(SubscriptionRow.id).where(SubscriptionRow.removed_at.is_(None))
-    if sub is not None:
-        query = query.where(SubscriptionRow.id == sub)
+def _find(period: Period, state: str | None, failing: Sequence[UUID]) -> tuple[Sequence[UUID], int]:
+    query = subscriptions_of(period.whose)
+    if period.sub is not None:
+        query = query.where(SubscriptionRow.id == period.sub)
     if state == "paused":
         query = query.where(SubscriptionRow.state == "paused")
     elif state == "failing":
-        query = query.where(SubscriptionRow.id.in_(failing))
-    total = db.session.scalar(select(func.count()).select_from(query.subquery())) or 0
+        query = query.where(SubscriptionRow.id.in_(failing[: COUNT_CAP + 1]))
     named = query.order_by(SubscriptionRow.name, SubscriptionRow.id).limit(_MOST_SORTED)
-    return db.session.scalars(named).all(), total
+    ids = list(db.session.scalars(named))
+    if len(ids) < _MOST_SORTED:
+        return ids, len(ids)
+    ids += db.session.scalars(named.where(SubscriptionRow.id.in_(failing[:_ROWS])))
+    return list(dict.fromkeys(ids)), count_rows(query)
 
 
 def _sorted(
@@ -244,10 +251,12 @@ def _sorted(
         case "failing":
             scores = {id_: len(failing) - rank for rank, id_ in enumerate(failing)}
         case "retry_rate":
-            figures = read_figures_of_each(conn, period.window, ids, of=())
+            figures = read_figures_of_each(conn, period.window, ids, of=(), tenant=period.whose)
             scores = {id_: each.retry_rate for id_, each in figures.items()}
         case "p95":
-            figures = read_figures_of_each(conn, period.window, ids, of=MEASURES[TOTAL])
+            figures = read_figures_of_each(
+                conn, period.window, ids, of=MEASURES[TOTAL], tenant=period.whose
+            )
             totals = {id_: each.percentiles_of(TOTAL) for id_, each in figures.items()}
             scores = {id_: total.p95_ms for id_, total in totals.items() if total}
         case "dlq":
@@ -259,7 +268,9 @@ def _sorted(
 
 def _read_rows(ids: Sequence[UUID], failing: set[UUID], period: Period) -> Sequence[Row]:
     conn = connection()
-    figures = read_figures_of_each(conn, period.window, ids, of=MEASURES[TOTAL])
+    figures = read_figures_of_each(
+        conn, period.window, ids, of=MEASURES[TOTAL], tenant=period.whose
+    )
     standing = backlog.read_backlogs(conn, ids)
     failures = backlog.read_last_failures(conn, ids)
     query = select(
@@ -267,12 +278,13 @@ def _read_rows(ids: Sequence[UUID], failing: set[UUID], period: Period) -> Seque
         SubscriptionRow.name,
         SubscriptionRow.endpoint_masked,
         SubscriptionRow.state,
+        SubscriptionRow.tenant,
         SubscriptionRow.created_at,
     ).where(SubscriptionRow.id.in_(ids))
     about = {row.id: row for row in db.session.execute(query)}
     return [
         Row(
-            *about[each][:4],
+            *about[each][:5],
             is_failing=each in failing,
             figures=figures[each],
             per_minute=figures[each].delivered / period.minutes_of(about[each].created_at),
@@ -300,11 +312,13 @@ def read_state(id_: UUID) -> dict[str, Any]:
     """Load a subscription's settings, status and backlog."""
     conn = connection()
     subscription = subscriptions.get_subscription(conn, id_, with_removed=True)
+    tenant_pause = select(Tenant.paused_reason).where(Tenant.id == subscription.tenant)
     return {
         "subscription": subscription,
+        "tenant_pause": subscription.tenant and db.session.scalar(tenant_pause),
         "whole_url": whole_url(id_),
         "pause": _read_pause(id_) if subscription.state == "paused" else None,
-        "is_failing": id_ in backlog.read_failing(conn),
+        "is_failing": id_ in backlog.read_failing(conn, tenant=g.actor.tenant),
         "failure": read_last_failure(id_),
         "standing": backlog.read_backlog(conn, id_),
         "strip": draw_strip(subscription),
@@ -471,7 +485,7 @@ def _confirmation(
 @requires("admin")
 def new() -> Response:
     """Show the form for a new subscription."""
-    return _form({})
+    return _form({"tenant": request.args.get("tenant", "")})
 
 
 @blueprint.post("/subscriptions")
@@ -522,11 +536,13 @@ def change(subscription_id: str) -> BaseResponse:
 def _form(
     given: Mapping[str, str], *, id_: UUID | None = None, fault: InvalidInputError | None = None
 ) -> Response:
+    stored = select(SubscriptionRow.tenant).where(SubscriptionRow.id == id_)
     return render(
         "subscriptions/form.html",
         status=422 if fault else 200,
         id=id_,
         given=given,
+        fixed_tenant=g.actor.tenant or (id_ and db.session.scalar(stored)),
         faults={fault.field: str(fault)} if fault else {},
         schemes=signing.SCHEMES,
         presets=list(PRESETS),
@@ -556,11 +572,14 @@ def _changed(shown: Mapping[str, str]) -> dict[str, Any]:
     fields: dict[str, Any] = {"name": given["name"], "url": given["url"]}
     for name in _FIELDS:
         if given[name] != shown.get(name, ""):
-            fields[name] = _value(name, given[name])
+            fields[name] = form_value(name, given[name])
+    if tenant := own_tenant(request.form.get("tenant") or None):  # ids are never trimmed
+        fields["tenant"] = tenant
     return fields
 
 
-def _value(name: str, text: str) -> object:
+def form_value(name: str, text: str) -> object:
+    """Convert a form field to the type that the API takes."""
     if name == "ordered":
         return bool(text)
     if not text:

@@ -66,7 +66,7 @@ def stats_command(
         sub = None if subscription is None else find_subscription(db.conn, subscription).id
         stats = read_stats(db.conn, sub=sub, since=window.since, until=window.until, tenant=tenant)
     if as_json:
-        print_json(stats_json(stats))
+        print_json(stats_json(stats, tenant=tenant))
     else:
         _print(stats)
 

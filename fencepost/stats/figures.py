@@ -275,7 +275,6 @@ class Stats:
         as_of: the figures include everything committed by this time.
         states: current states of the deliveries created in the window.
         figures: activity in the window, from the start of its first minute (hour, for old data).
-        tenant: set if only this tenant's deliveries count.
     """
 
     window: Window
@@ -283,7 +282,6 @@ class Stats:
     as_of: datetime
     states: Mapping[State, int]
     figures: Figures
-    tenant: str | None = None
 
     @property
     def received(self) -> int:

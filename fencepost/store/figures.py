@@ -236,7 +236,7 @@ def read_stats(
     """Return the statistics of a window. Use a single snapshot if the parts must agree."""
     window, as_of = read_window(conn, since, until), read_as_of(conn)
     states = dict.fromkeys(State, 0) | _count_states(conn, window, sub, tenant)
-    return Stats(window, sub, as_of, states, read_figures(conn, window, sub, tenant=tenant), tenant)
+    return Stats(window, sub, as_of, states, read_figures(conn, window, sub, tenant=tenant))
 
 
 def _count_states(

@@ -1,6 +1,6 @@
-"""Tenant figures.
+"""Indexes of paused subscriptions and tenants.
 
-Locks: none.
+Locks: SHARE on both tables while each is read once.
 """
 
 from fencepost.store.schema import execute_sql

@@ -27,6 +27,7 @@ NO_PAGES: Final = frozenset(
 """Endpoints that answer with something else: files, figures, streams, redirects."""
 FOR_STRANGERS: Final = frozenset({"session.login", "session.link"})
 """Endpoints whose pages show themselves to those who are not logged in."""
+TENANT: Final = "the-longest-id-".ljust(128, "w")
 
 
 def tour(stage: Stage) -> Tour:
@@ -63,9 +64,12 @@ def tour(stage: Stage) -> Tour:
     stage.token("operator", scopes=["events"])
     stage.user("a colleague")
     who = stage.value("SELECT id FROM webhook_users WHERE name = 'a colleague'")
+    customer = stage.subscription("a customer's", tenant=TENANT)
+    (theirs,) = stage.dead(customer.id, 1)
+    tenant = f"/tenants/{TENANT}"
     shown, confirm = f"/deliveries/{sent}", f"/subscriptions/{sub.id}/confirm"
     return {
-        "overview.index": ["/overview"],
+        "overview.index": ["/overview", f"/overview?tenant={TENANT}"],
         "deliveries.index": [
             "/deliveries", f"/deliveries?sub={sub.id}&state=dlq&code=404",
             "/deliveries?q=nothing-like-it",
@@ -74,7 +78,7 @@ def tour(stage: Stage) -> Tour:
             f"/deliveries/{waiting}", shown, f"{shown}?scale=compressed", f"{shown}?attempt=1",
             f"{shown}?tab=attempts", f"{shown}?tab=payload", f"{shown}?tab=audit",
             f"/deliveries/{fenced}", f"/deliveries/{held}", f"/deliveries/{given_up}",
-            f"/deliveries/{dead}",
+            f"/deliveries/{dead}", f"/deliveries/{theirs}",
         ],
         "deliveries.attempt": [f"{shown}/attempts/1", f"{shown}/attempts/2"],
         "deliveries.confirm": [
@@ -106,6 +110,10 @@ def tour(stage: Stage) -> Tour:
             *(f"{confirm}/{name}" for name in ("pause", "test", "rotate-secret", "remove")),
             f"/subscriptions/{paused.id}/confirm/resume",
         ],
+        "tenants.index": ["/tenants"],
+        "tenants.show": [tenant],
+        "tenants.confirm": [f"{tenant}/confirm/pause"],
+        "tenants.edit": [f"{tenant}/confirm/update"],
         "workers.index": ["/workers"],
         "audit.index": ["/audit"],
     }  # fmt: skip

@@ -1,0 +1,160 @@
+"""``/tenants``: the list, each tenant's page, and the forms that change it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+from flask import Blueprint, Response, g, request, url_for
+from sqlalchemy import func, select
+from werkzeug.exceptions import Forbidden
+from werkzeug.wrappers import Response as BaseResponse
+
+from fencepost.dashboard import actions
+from fencepost.dashboard.acting import acting
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.charts.figures import CHART_CONTEXT
+from fencepost.dashboard.database import connection
+from fencepost.dashboard.filters import dead_letters
+from fencepost.dashboard.htmx import go, render, render_region
+from fencepost.dashboard.layout import rows_per_page
+from fencepost.dashboard.models import Subscription, db
+from fencepost.dashboard.periods import read_period
+from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.views.dlq import read_shown, shown_groups
+from fencepost.dashboard.views.subscriptions import form_value, read_table
+from fencepost.deliveries.filters import Cursors, DeliveryFilter, Page
+from fencepost.deliveries.models import Tenant
+from fencepost.errors import InvalidInputError, NotFoundError
+from fencepost.events import check_tenant
+from fencepost.store import backlog, tenants
+
+blueprint = Blueprint("tenants", __name__)
+
+_SCOPE: Final = "tenants"
+_ROWS: Final = 20
+_LIMITS: Final = {"rate_limit_per_second": "Requests per second", "max_in_flight": "Max. in flight"}
+
+
+@blueprint.get("/tenants")
+@requires("viewer")
+def index() -> Response:
+    """Page through the tenants, or look one up by its id."""
+    conn, cursors = connection(), Cursors(runtime().secret)
+    page: Page[Tenant] = Page([], None, None)
+    if wanted := request.args.get("tenant") or g.actor.tenant:
+        with suppress(NotFoundError):
+            page = Page([tenants.get_tenant(conn, check_tenant(wanted))], None, None)
+    else:
+        page = tenants.list_tenants(
+            conn,
+            limit=rows_per_page(),
+            after=cursors.read(request.args.get("after") or None, scope=_SCOPE, field="after"),
+            before=cursors.read(request.args.get("before") or None, scope=_SCOPE, field="before"),
+        )
+    counts = (
+        select(Subscription.tenant, func.count().label("endpoints"))
+        .where(Subscription.tenant.in_([row.id for row in page.rows]))
+        .where(Subscription.removed_at.is_(None))
+        .group_by(Subscription.tenant)
+    )
+    return render(
+        "tenants/list.html",
+        rows=page.rows,
+        wanted=wanted,
+        endpoints={row.tenant: row.endpoints for row in db.session.execute(counts)},
+        failing=set(backlog.list_affected(conn, backlog.read_failing(conn, tenant=wanted))),
+        next=cursors.write(page.next, scope=_SCOPE),
+        prev=cursors.write(page.prev, scope=_SCOPE),
+    )
+
+
+@blueprint.get("/tenants/<tenant:tenant>")
+@requires("viewer")
+def show(tenant: str) -> Response:
+    """Show one tenant."""
+    return render("tenants/show.html", **_read_page(tenant), **CHART_CONTEXT)
+
+
+@blueprint.get("/_f/tenants/<tenant:tenant>")
+@requires("viewer")
+def region(tenant: str) -> Response:
+    """Refresh a tenant's page. It holds forms, so it is not shared."""
+    context = _read_page(tenant)
+    version = ({**context, "period": None}, str(g.actor.role))
+    return render_region("tenants/show.html", "state", version=version, **context, **CHART_CONTEXT)
+
+
+def _read_page(id_: str) -> dict[str, Any]:
+    conn, period = connection(), replace(read_period(), tenant=id_, sub=None)
+    tenant = tenants.get_tenant(conn, id_)
+    dead = dead_letters(DeliveryFilter(tenant=(id_,)))
+    grouped = backlog.read_groups(conn, dead, most=_ROWS)
+    return {
+        "tenant": tenant,
+        "period": period,
+        "activity": tenants.read_activity(conn, tenant),
+        "standing": backlog.read_backlog(conn, tenant=id_),
+        "table": read_table(period, limit=_ROWS),
+        "dead": dead.to_params(),
+        "grouped": grouped,
+        "groups": shown_groups(grouped, dead, before=read_shown()),
+        "actions": actions.of_tenant(tenant, g.actor),
+    }
+
+
+@blueprint.get("/tenants/<tenant:tenant>/confirm/<any(pause, resume):name>")
+@requires("operator")
+def confirm(tenant: str, name: str) -> Response:
+    """Ask for confirmation of an action."""
+    return _form(tenant, name)
+
+
+@blueprint.post("/tenants/<tenant:tenant>/<any(pause, resume):name>")
+@requires("operator")
+def act(tenant: str, name: str) -> BaseResponse:
+    """Pause or resume a tenant."""
+    try:
+        with acting(f"tenant.{name}", tenant) as (conn, actor):
+            if name == "pause":
+                reason = request.form.get("reason", "").strip() or None
+                tenants.pause_tenant(conn, tenant, reason=reason, actor=actor)
+            else:
+                tenants.resume_tenant(conn, tenant, actor=actor)
+    except InvalidInputError as error:
+        return _form(tenant, name, fault=error)
+    return go(url_for(".show", tenant=tenant))
+
+
+@blueprint.get("/tenants/<tenant:tenant>/confirm/update")
+@requires("admin")
+def edit(tenant: str) -> Response:
+    """Show the form for the limits."""
+    return _form(tenant, "update")
+
+
+@blueprint.post("/tenants/<tenant:tenant>/update")
+@requires("admin")
+def change(tenant: str) -> BaseResponse:
+    """Set the limits. An empty field removes its limit."""
+    limits = {name: form_value(name, request.form.get(name, "").strip()) for name in _LIMITS}
+    try:
+        with acting("tenant.update", tenant) as (conn, actor):
+            tenants.update_tenant(conn, tenant, limits, actor=actor)
+    except InvalidInputError as error:
+        return _form(tenant, "update", fault=error)
+    return go(url_for(".show", tenant=tenant))
+
+
+def _form(id_: str, name: str, *, fault: InvalidInputError | None = None) -> Response:
+    if g.actor.tenant is not None:
+        raise Forbidden("Only the sender can change a tenant.")
+    return render(
+        "tenants/confirm.html",
+        status=422 if fault else 200,
+        tenant=tenants.get_tenant(connection(), id_),
+        action=next(each for each in actions.OF_TENANTS if each.name == name),
+        limits=_LIMITS if name == "update" else {},
+        faults={fault.field: str(fault)} if fault else {},
+    )

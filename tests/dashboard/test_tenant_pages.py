@@ -1,0 +1,131 @@
+"""The pages of tenants, the tenant filter, and what a bound session is shown."""
+
+from __future__ import annotations
+
+import csv
+import html
+import re
+
+import pytest
+
+from fencepost.dashboard.views import subscriptions
+from support.dashboard import matches, tiles
+from support.moves import roll
+
+
+@pytest.fixture
+def customers(stage):
+    """Two failing tenants, and a subscription to everyone's events."""
+    for tenant, count in (("acme", 2), ("globex", 3), ("*", 4)):
+        sub = stage.subscription(f"hook of {tenant}", tenant=tenant)
+        stage.dead(sub.id, count)
+        stage.deliveries(sub.id, count + 3)
+    roll(stage.conn)
+
+
+def links(page):
+    return [html.unescape(url) for url in re.findall(r'(?:href|hx-get)="(/[^"#]*)', page)]
+
+
+def part(page, name):
+    return re.search(rf'data-testid="{name}"[^>]*>(.*?)</(p|dd|tr)>', page, re.DOTALL)[1]
+
+
+def test_without_tenants_no_list_mentions_them(viewer, stage):
+    stage.dead(stage.subscription().id, 1)
+    for path in ("/overview", "/deliveries", "/dlq", "/subscriptions", "/dlq/export.csv"):
+        assert "tenant" not in viewer.get(path).text.lower(), path
+
+
+@pytest.mark.usefixtures("customers")
+def test_the_filter_holds_in_lists_regions_and_bulk_forms(operator):
+    for path in ("/overview?", "/deliveries?", "/dlq?", "/dlq?group=none&", "/dlq/export.csv?",
+                 "/subscriptions?", "/subscriptions?sort=newest&"):  # fmt: skip
+        page = operator.get(f"{path}tenant=acme").text
+        assert "hook of acme" in page, path
+        page += "".join(operator.get(url).text for url in links(page) if url.startswith("/_f/"))
+        assert set(re.findall(r"hook of ([\w*]+)", page)) == {"acme"}, path
+        assert all("tenant=acme" in each for each in re.findall(r'name="filter"[^>]*', page))
+        unknown = operator.get(f"{path}tenant=nobody")
+        assert (unknown.status_code, "hook of" in unknown.text) == (200, False), path
+        assert 'data-field="tenant"' in operator.get(f"{path}tenant=%00").text, path
+    assert "hook of *" in operator.get("/subscriptions?tenant=*").text
+
+
+@pytest.mark.usefixtures("customers")
+def test_tiles_lead_to_what_they_count_and_name_who_is_affected(viewer, monkeypatch):
+    for path in ("/overview?tenant=acme", "/tenants/acme"):
+        shown = tiles(viewer.get(path).text)
+        for name, count in (("waiting", "5"), ("dlq", "2")):
+            assert shown[name][0] == matches(viewer, shown[name][1]) == count
+    monkeypatch.setattr(subscriptions, "_MOST_SORTED", 1)
+    page = viewer.get("/overview").text
+    assert links(part(page, "affected")) == ["/tenants/globex", "/tenants/acme"]
+    assert page.count('data-testid="row-') == 3  # failing ones are listed whatever their name
+
+
+@pytest.mark.usefixtures("customers")
+def test_a_tenant_is_replayed_paused_and_limited_from_its_page(admin, post, stage):
+    scope = re.search(r'name="filter" value="([^"]*)', admin.get("/tenants/acme").text)[1]
+    assert post(admin, "/replays", all="1", filter=html.unescape(scope)).status_code == 303
+    assert stage.value("SELECT eligible FROM webhook_replays") == 2
+    post(admin, "/tenants/acme/pause", reason="unpaid")
+    assert "5 due" in part(admin.get("/tenants/acme").text, "paused")
+    assert links(part(admin.get("/overview").text, "paused-tenants")) == ["/tenants/acme"]
+    post(admin, "/tenants/acme/resume")
+    post(admin, "/tenants/acme/update", rate_limit_per_second="2.5", max_in_flight="7")
+    refused = post(admin, "/tenants/acme/update", max_in_flight="many")
+    assert (refused.status_code, 'id="fault-max_in_flight"' in refused.text) == (422, True)
+    page = admin.get("/tenants/acme").text
+    assert part(page, "limits") == "2.5 per second, 7 in flight"
+    assert 'data-testid="paused"' not in page
+    assert admin.get("/tenants/nobody").status_code == 404
+
+
+def test_any_id_stays_text(operator, stage):
+    ids = ["..", "a/pause", "a/confirm/pause", " <img> \"&' %2F?#ü ", "=cmd"]
+    for id_ in ids:
+        stage.dead(stage.subscription(tenant=id_).id, 1)
+    urls = [url for url in links(operator.get("/tenants").text) if url.startswith("/tenants/")]
+    pages = [operator.get(url).text for url in urls]
+    assert {html.unescape(re.search("<h1>(.*)</h1>", page)[1]) for page in pages} == set(ids)
+    for page in pages:
+        assert "<img" not in page
+        assert matches(operator, tiles(page)["dlq"][1]) == "1"
+    rows = csv.DictReader(operator.get("/dlq/export.csv").text.splitlines())
+    assert {row["tenant"] for row in rows} == {*ids[:-1], "'=cmd"}
+
+
+def test_the_list_is_paged_and_searched(viewer, stage):
+    stage.conn.execute("INSERT INTO webhook_tenants (id) SELECT generate_series(1, 60)")
+    (following,) = (url for url in links(viewer.get("/tenants").text) if "after=" in url)
+    for url, count in ((following, 10), ("/tenants?tenant=7", 1), ("/tenants?tenant=x", 0)):
+        assert viewer.get(url).text.count('data-testid="tenant"') == count
+
+
+def test_the_form_sets_a_tenant_once(admin, post, stage):
+    sub = stage.subscription()
+    path, fields = f"/subscriptions/{sub.id}", {"name": "n", "url": sub.endpoint_masked}
+    for tenant, status in ((" ", 422), ("acme", 303), ("globex", 422), ("", 303)):
+        assert post(admin, f"{path}/update", **fields, tenant=tenant).status_code == status
+    assert part(admin.get(f"{path}/edit").text, "fixed-tenant") == "acme"
+
+
+@pytest.mark.usefixtures("customers")
+def test_a_bound_user_has_own_figures_and_no_dead_links(app, stage):
+    client = app.test_client()
+    client.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {stage.token('admin', tenant='acme')}"
+    page = client.get("/overview").text
+    assert tiles(page)["waiting"][0] == "5"
+    assert "2 to the DLQ" in page
+    assert 'role="alert">N' not in page
+    assert "Not delivering" not in page
+    for path in {url.partition("?")[0] for url in links(page + client.get("/tenants/acme").text)}:
+        with client.get(path) as answer:
+            assert (answer.status_code, "globex" in answer.text) == (200, False), path
+    for query, dead in (("", 2), ("?tenant=globex", 0)):
+        stats = client.get(f"/api/v1/stats{query}").json
+        steps = client.get(f"/api/v1/stats/steps{query}").json
+        assert stats["states"]["DLQ"] == sum(step["attempts"] for step in steps["data"]) == dead
+    for query in ("tenant=", "tenant=a&tenant=b"):
+        assert client.get(f"/api/v1/stats?{query}").status_code == 422
