@@ -26,6 +26,7 @@ COMMANDS: Final = {
     "delivery": ("delivery", "Inspect, replay and discard deliveries."),
     "dlq": ("dlq", "List, replay and discard dead letters."),
     "event": ("event", "Inspect events and erase their payloads."),
+    "search": ("delivery", "Find events and deliveries by reference, id, key or name."),
     "stats": ("stats", "Show counts, latencies and retry rates."),
     "verify": ("verify", "Check that nothing was lost or written by a stale worker."),
     "user": ("people", "Manage dashboard users."),

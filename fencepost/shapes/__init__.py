@@ -152,7 +152,8 @@ _TENANT: Final = Meta(
 TenantId: TypeAlias = Annotated[str, _TENANT, Meta(description="your id for a customer; not `*`")]
 TenantOrAll: TypeAlias = Annotated[str, _TENANT, Meta(description="a tenant's id, or `*`")]
 Reference: TypeAlias = Annotated[
-    str, Meta(pattern=r"^[A-Za-z0-9_.-]{1,64}:.+$", max_length=193, examples=["order:4711"])
+    str,
+    Meta(pattern=f"{events.REF_NAME[:-1]}:.{{1,{events.MAX_REF_VALUE}}}$", examples=["order:4711"]),
 ]
 IdempotencyKey: TypeAlias = Annotated[
     str,
@@ -330,7 +331,10 @@ class PublishQuery(TypedDict, total=False):
 
     tenant: TenantId
     subscription: Annotated[Id, Meta(description="send to this subscription only")]
-    ref: Annotated[Many[Reference], Meta(description="references to find the event by")]
+    ref: Annotated[
+        Reference | Annotated[list[Reference], Meta(max_length=events.MAX_REFS)],
+        Meta(description="references to find the event by, each with its own name"),
+    ]
 
 
 class ActionTraits(TypedDict, total=False):

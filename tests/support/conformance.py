@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import schemathesis
 from hypothesis import strategies as st
-from schemathesis.openapi.checks import RejectedPositiveData
+from schemathesis.openapi.checks import RejectedPositiveData, UseAfterFree
 
 RELATED: Final = frozenset(
     {
@@ -21,6 +21,9 @@ RELATED: Final = frozenset(
         "url",  # the operator decides which hosts are allowed
         "confirm", "reason",  # must match the draft
         "event_type",  # Schemathesis also tries ids from other responses here
+        "tenant",  # may be removed, fixed already, or a "*" taken from another response
+        "ref",  # names must differ
+        "subscription",  # must exist, and belong to the event's tenant
     }
 )  # fmt: skip
 """Fields whose values can be rejected even when well-formed."""
@@ -47,6 +50,7 @@ BATCHES = st.lists(EVENTS.map(json.dumps), min_size=1, max_size=5)
 MOMENTS = st.datetimes(datetime(1970, 1, 1)).map(lambda at: f"{at.isoformat()}Z")  # noqa: DTZ001
 
 schemathesis.openapi.format("line", LINES)
+schemathesis.openapi.format("tenant", LINES.filter(lambda text: text != "*"))
 schemathesis.openapi.format("date-time", MOMENTS)
 schemathesis.openapi.media_type(
     "application/x-ndjson",
@@ -67,9 +71,12 @@ def before_load_schema(_context: Any, raw_schema: dict[str, Any]) -> None:
 
 
 @schemathesis.hook
-def filter_failure(_context: Any, failure: Any, _case: Any, response: Any) -> bool:
+def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> bool:
     """Keep a failure, unless the API was right."""
     if response.status_code == 414:  # from gunicorn: the URL is too long
         return False
-    is_refusal = isinstance(failure, RejectedPositiveData)
-    return not (is_refusal and response.json().get("field") in RELATED)
+    if isinstance(failure, UseAfterFree):  # a removed tenant still reports on its erasure
+        return not case.path.startswith("/api/v1/tenants/")
+    if not isinstance(failure, RejectedPositiveData):
+        return True
+    return response.json().get("field") not in RELATED

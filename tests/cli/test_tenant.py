@@ -1,0 +1,36 @@
+"""``fencepost tenant``, and subscriptions of tenants."""
+
+ADD = ("subscription", "add", "shop", "http://127.0.0.1:8999/", "--if-missing")
+
+
+def test_duplicates_and_lists_are_per_tenant(fencepost):
+    options = [("--tenant", "acme"), ("--tenant", "globex"), ("--tenant", "*"), ()]
+    ids = [fencepost.json(*ADD, *each)["id"] for each in options * 2]
+    assert ids[:4] == ids[4:]
+    assert len(set(ids)) == 4
+    (listed,) = fencepost.json("subscription", "list", "--tenant", "acme")["data"]
+    assert listed["id"] == ids[0]
+    assert "globex" in fencepost.run("subscription", "list").stdout
+    assert "tenant" in fencepost.run(*ADD, "--tenant", "", status=2).stderr
+
+
+def test_a_tenant_from_creation_to_removal_and_back(fencepost):
+    fencepost.run(
+        "tenant", "create", "acme", "--max-in-flight", "3", "--rate-limit-per-second", "0.5"
+    )
+    updated = fencepost.json("tenant", "update", "acme", "--max-in-flight", "none")
+    assert (updated["max_in_flight"], updated["rate_limit_per_second"]) == (None, 0.5)
+    for bad in ("0", "1.5", "nan", "many"):
+        fencepost.run("tenant", "update", "acme", "--max-in-flight", bad, status=2)
+    fencepost.run(*ADD, "--tenant", "acme")
+    fencepost.run("tenant", "pause", "acme")
+    assert "paused" in fencepost.run("tenant", "list").stdout
+    fencepost.run("tenant", "resume", "acme")
+    assert "127.0.0.1:8999" in fencepost.run("tenant", "show", "acme").stdout
+    assert fencepost.run("tenant", "link", "acme").stdout.startswith("/login/")
+    fencepost.run("tenant", "remove", "acme", status=2)
+    fencepost.run("tenant", "remove", "acme", "--yes")
+    assert fencepost.json("tenant", "list")["data"] == []
+    assert fencepost.json("tenant", "list", "--removed")["data"][0]["state"] == "removed"
+    created = fencepost.json("tenant", "create", "acme")
+    assert (created["state"], created["rate_limit_per_second"]) == ("active", None)
