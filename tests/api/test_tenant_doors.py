@@ -147,10 +147,16 @@ def test_a_bound_token_publishes_for_its_own_tenant_only(api, owner):
     with owner.transaction():
         _, token = people.create_token(owner, "bound", role="operator", tenant="b", actor="test")
     headers = {"Authorization": f"Bearer {token}"}
-    for each in (api.publish(TYPE, b"{}", headers=headers), *batch(api, {}, headers=headers)["events"]):
+    for each in (
+        api.publish(TYPE, b"{}", headers=headers),
+        *batch(api, {}, headers=headers)["events"],
+    ):
         assert api.get(f"/events/{each['id']}")["tenant"] == "b"
     api.publish(f"{TYPE}?tenant={quote(GLOBEX)}", b"{}", headers=headers, status=403)
     batch(api, {}, {"tenant": "acme"}, headers=headers, status=403)
     others = (api.subscribe(tenant=other, event_types=["x"])["id"] for other in ("c", "*", None))
-    refusals = [api.publish(f"{TYPE}?subscription={id_}", b"{}", headers=headers, status=422) for id_ in (uuid4(), *others)]
+    refusals = [
+        api.publish(f"{TYPE}?subscription={id_}", b"{}", headers=headers, status=422)
+        for id_ in (uuid4(), *others)
+    ]
     assert len({refusal["detail"] for refusal in refusals}) == 1

@@ -106,7 +106,9 @@ def test_each_tenant_has_its_own_keys(db, in_python, in_sql, producer, step):
     ids = [in_sql(tenant=tenant, idempotency_key="k") for tenant in tenants]
     assert len(set(ids)) == 3
     step()
-    again = [NewEvent("a.b", b"{}", idempotency_key="k", tenant=each) for each in (*tenants, "x", "x")]
+    again = [
+        NewEvent("a.b", b"{}", idempotency_key="k", tenant=each) for each in (*tenants, "x", "x")
+    ]
     *known, new, repeated = publish_sealed_many(db, again, producer=producer)
     assert (known, new.duplicate, repeated) == ([(id_, True) for id_ in ids], False, (new.id, True))
     with pytest.raises(IdempotencyConflictError):
