@@ -14,7 +14,7 @@ from psycopg import Connection
 from fencepost import shapes
 from fencepost.accounts import hash_nothing
 from fencepost.dashboard.acting import acting
-from fencepost.dashboard.api.requests import accepts
+from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import Created, location
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import own_tenant, requires
@@ -128,6 +128,7 @@ def _with_login(user: User, link: str) -> shapes.UserWithLogin:
 
 @blueprint.get("/tokens")
 @requires("admin")
+@takes(shapes.TokenQuery)
 def list_tokens() -> shapes.Listing[shapes.Token]:
     """List tokens, newest first, including revoked and expired ones. Not paginated."""
     with transaction() as conn:

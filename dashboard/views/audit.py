@@ -85,6 +85,8 @@ class Entry:
 def _entry(row: Action, names: Mapping[UUID, str]) -> Entry:
     given = {name: value for name, value in (row.params or {}).items() if value is not None}
     reason, kind = given.pop("reason", None), _target_kind(row)
+    if row.tenant != g.actor.tenant:  # tenants name their own tokens, so the actor is ambiguous
+        given["by_tenant"] = row.tenant
     id_ = parse_id(row.target)
     values: dict[str, Any] = {f"{kind}_id": id_}
     return Entry(

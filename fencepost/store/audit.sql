@@ -5,7 +5,7 @@ INSERT INTO webhook_operator_actions (actor, action, target, params, affected, o
 VALUES (%(actor)s, %(action)s, %(target)s, %(params)s, %(affected)s, %(outcome)s, %(request_id)s, %(address)s)
 
 -- name: list_actions
-SELECT id, actor, action, target, params, affected, outcome, request_id, address, created_at
+SELECT id, actor, action, target, params, affected, outcome, request_id, address, created_at, tenant
   FROM webhook_operator_actions
  WHERE {keyset} AND {conditions}
  ORDER BY {order}

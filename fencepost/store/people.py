@@ -26,7 +26,7 @@ from fencepost.accounts import (
 from fencepost.deliveries.models import ApiToken, User
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant
-from fencepost.store.audit import log_change, need_transaction
+from fencepost.store.audit import log_action, log_change, need_transaction
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.logins import make_login_link, session_key, shut_out
 from fencepost.store.queries import load
@@ -282,7 +282,8 @@ def make_tenant_link(conn: Connection[Any], tenant: str, *, role: str, actor: st
     guest_id = fetch_value(conn, _SQL.add_tenant_link, params)
     if guest_id is None:
         raise _removed(tenant)
-    log_change(conn, actor, "guest.make_link", guest_id, terms)
+    details = {"role": role, "guest": str(guest_id)}
+    log_action(conn, actor=actor, action="tenant.link", target=tenant, params=details, affected=1)
     return token
 
 

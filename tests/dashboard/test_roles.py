@@ -108,6 +108,7 @@ def test_what_is_denied_has_the_name_of_what_is_done(app: Flask) -> None:
     bulk = ("draft", "start", "pause", "resume", "cancel")  # composed where both are done
     known |= {f"{kind}.{name}" for kind in ("replay", "discard") for name in bulk}
     known |= {f"subscription.{name}" for name in ("add", "update", "pause", "resume", "remove")}
+    known |= {f"tenant.{name}" for name in ("create", "update", "pause", "resume", "remove")}
     changes = [
         route
         for route in routes(app)

@@ -116,6 +116,24 @@ REFUSED: Final = [
         "webhook_publish_settings_max_payload_bytes_check",
         "UPDATE webhook_publish_settings SET max_payload_bytes = 0",
     ),
+    *(
+        Refused(constraint, f"INSERT INTO webhook_tenants VALUES ({values})")
+        for constraint, values in (
+            ("tenant_form", "''"), ("tenant_form", "'*'"), ("in_flight_is_positive", "'a', 0"),
+            ("rate_is_positive", "'a', 1, 0"),
+        )
+    ),
+    Refused("clear_or_sealed", "INSERT INTO webhook_references VALUES (gen_random_uuid())"),
+    Refused(
+        "token_is_unbound",
+        "INSERT INTO webhook_api_tokens (id, name, secret_hash, role, tenant)"
+        " VALUES (gen_random_uuid(), 'n', '', 'admin', 'a')",
+    ),
+    Refused(
+        "role_known",
+        "INSERT INTO webhook_tenant_sessions (token_hash, tenant, role, expires_at)"
+        " VALUES ('', 'a', 'x', now())",
+    ),
     Refused("each_cell_has_its_count", ROLLUP.format("1, '{1}', '{}'")),
     Refused("minutes_are_known", ROLLUP.format("2, '{}', '{}'")),
     Refused(

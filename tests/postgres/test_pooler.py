@@ -27,7 +27,7 @@ from fencepost.errors import SchemaError, SettingsError
 from fencepost.publish import Producer
 from fencepost.receiver import Inbox
 from fencepost.store import fanout
-from fencepost.store.connections import Role, connect
+from fencepost.store.connections import Role, confine, connect, views_of
 from fencepost.store.schema import migrate
 from fencepost.worker.fanout import NotifyListener
 from fencepost.worker.loop import StepConnection
@@ -234,6 +234,17 @@ def test_producers_and_receivers_need_no_settings_for_it(
     assert db.execute("SELECT count(*) FROM webhook_events").fetchone() == (12,)
     assert db.execute("SELECT requests FROM webhook_inbox").fetchone() == (12,)
     assert left_behind(pooler, name) == []
+
+
+def test_a_dashboards_login_serves_a_tenant_for_one_transaction(
+    pooler: Pooler, login: MakeLogin
+) -> None:
+    who = "SELECT current_user::text, current_schema()::text, fencepost_tenant()"
+    with connect(pooler.url(login("dashboard")), role="dashboard") as conn:
+        with conn.transaction():
+            confine(conn, "acme")
+            assert conn.execute(who).fetchone() == ("fencepost_tenant", views_of("public"), "acme")
+        assert conn.execute(who).fetchone() == ("fencepost_dashboard", "public", None)
 
 
 def test_a_refused_program_leaves_nothing_behind(pooler: Pooler, bare_login: MakeLogin) -> None:

@@ -24,6 +24,7 @@ WORKER = {
         "webhook_replay_outcomes",
         "webhook_rollup_sums",
         "webhook_rollups",
+        "webhook_tenant_outbox",
         "webhook_workers",
     },
     "INSERT": {
@@ -36,6 +37,8 @@ WORKER = {
         "webhook_keyless_deliveries",
         "webhook_operator_actions",
         "webhook_payloads",
+        "webhook_reference_hashes",
+        "webhook_reference_keys",
         "webhook_refused_rows",
         "webhook_responses",
         "webhook_rollup_sums",
@@ -53,6 +56,8 @@ SECRETS = {
     "webhook_sessions",
     "webhook_login_links",
     "webhook_api_tokens",
+    "webhook_tenant_tokens",
+    "webhook_tenant_sessions",
     "webhook_login_failures",
     "webhook_responses",
 }
@@ -83,7 +88,7 @@ def test_a_worker_changes_no_delivery_into_another(superuser: Connection[Any]) -
         "    AND privilege_type = 'UPDATE'"
     )
     assert {row[0] for row in rows} == {
-        "id", "event_id", "subscription_id", "event_type", "created_at", "position",
+        "id", "event_id", "subscription_id", "event_type", "created_at", "position", "tenant",
     }  # fmt: skip
 
 
@@ -91,8 +96,18 @@ def test_a_worker_reads_no_people_and_no_answers(superuser: Connection[Any]) -> 
     assert not rights(superuser, "worker", "SELECT") & SECRETS
 
 
+def test_a_tenant_has_rights_on_its_views_alone(superuser: Connection[Any]) -> None:
+    rows = superuser.execute(
+        "SELECT DISTINCT relnamespace::regnamespace::text, relkind::text FROM pg_class"
+        " WHERE relname ~ '^(webhook|fencepost)_'"
+        "   AND (has_any_column_privilege('fencepost_tenant', oid, 'SELECT, INSERT, UPDATE')"
+        "        OR has_table_privilege('fencepost_tenant', oid, 'DELETE'))"
+    )
+    assert rows.fetchall() == [("public_fencepost_tenant", "v")]
+
+
 def test_nobody_empties_a_table(superuser: Connection[Any]) -> None:
-    for role in ("worker", "dashboard", "producer"):
+    for role in ("worker", "dashboard", "producer", "tenant"):
         assert rights(superuser, role, "TRUNCATE") == set()
 
 
@@ -100,14 +115,20 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
     allowed = {
         "worker": {
             "webhook_ensure_partitions", "webhook_expire_events", "webhook_expire_trail",
-            "webhook_publish_own",
+            "webhook_publish_own", "webhook_erase_removed",
         },
         "producer": {
             "webhook_payload_keys", "webhook_publish", "webhook_publish_sealed",
             "webhook_publish_json", "webhook_publish_sealed_many", "webhook_worker_keys",
+            "webhook_publish_sealed_for", "webhook_publish_sealed_many_for",
+            "webhook_publish_refusal",
+        },
+        "tenant": {
+            "webhook_payload_keys", "webhook_worker_keys", "webhook_publish_test",
+            "webhook_publish_sealed_many_for",
         },
     }  # fmt: skip
-    allowed["dashboard"] = allowed["producer"] | {"webhook_publish_test"}
+    allowed["dashboard"] = allowed["producer"] | {"webhook_publish_test", "webhook_erase_removed"}
     for role, expected in allowed.items():
         rows = superuser.execute(
             "SELECT proname FROM pg_proc WHERE prosecdef AND proname LIKE 'webhook%%'"
@@ -134,7 +155,7 @@ def test_it_moves_in_beside_the_producers_tables_and_reads_none_of_them(
 ) -> None:
     migrate(server.url().replace("/fencepost?", f"/{shop}?"))
     with psycopg.connect(server.superuser_url(shop)) as conn:
-        for role in ("owner", "worker", "dashboard", "producer"):
+        for role in ("owner", "worker", "dashboard", "producer", "tenant"):
             row = conn.execute(
                 "SELECT has_table_privilege(%s, 'customers', 'SELECT')", (f"fencepost_{role}",)
             ).fetchone()

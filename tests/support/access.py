@@ -5,11 +5,16 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 from flask import Flask
+from flask.testing import FlaskClient
 
 from fencepost.dashboard.auth import PUBLIC, Role, declared_role
+from fencepost.store.people import make_tenant_link
+
+if TYPE_CHECKING:
+    from support.stage import Stage
 
 _IMPLICIT_METHODS: Final = frozenset({"HEAD", "OPTIONS"})
 _CONVERTER: Final = re.compile(r"<(?:any\((?P<words>.*?)\):|\w+:)?(?P<name>\w+)>")
@@ -47,6 +52,14 @@ def as_markdown(app: Flask) -> str:
         marks = ("✓" if route.is_open_to(role) else "" for role in (None, *Role))
         lines.append(f"| `{route.method} {route.path}` | {' | '.join(marks)} |")
     return "\n".join(lines)
+
+
+def log_in_as_guest(client: FlaskClient, stage: Stage, tenant: str) -> None:
+    """Use a login link for an admin of the tenant."""
+    with stage.conn.transaction():
+        link = "/login/" + make_tenant_link(stage.conn, tenant, role="admin", actor="test")
+    (token,) = re.findall(r'name="csrf_token" value="([^"]+)"', client.get(link).text)
+    assert client.post(link, data={"csrf_token": token}).status_code == 303
 
 
 def _expand(rule: str) -> Iterator[str]:
