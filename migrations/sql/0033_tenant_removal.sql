@@ -55,9 +55,10 @@ CREATE TRIGGER webhook_tenant_outbox_erasures AFTER DELETE ON webhook_tenant_out
 -- Advances the scan and erases the queued events of about "most" deliveries. Returns whether more is due now.
 -- The removal must be committed first, or an event could escape both the scan and fan-out's trigger.
 -- The short lock timeout makes this the loser of any deadlock with fan-out.
+-- The planner settings keep each batch on its indexes, even if the statistics have never seen the tenant.
 CREATE FUNCTION webhook_erase_removed(whose text, most integer) RETURNS boolean
     LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT SET lock_timeout = '200ms'
-    SET enable_seqscan = off SET plan_cache_mode = force_custom_plan SET jit = off
+    SET enable_seqscan = off SET enable_sort = off SET plan_cache_mode = force_custom_plan SET jit = off
     AS $$
 DECLARE
     moment CONSTANT timestamptz := fencepost_now();
@@ -72,7 +73,9 @@ BEGIN
         RETURN false;
     END IF;
     IF scanned_to IS NOT NULL THEN
-        scanned := ARRAY(SELECT e.id FROM webhook_events e WHERE e.tenant = whose AND e.id > scanned_to ORDER BY e.id LIMIT most);
+        scanned := ARRAY(SELECT e.id FROM webhook_events e
+                          WHERE (e.tenant, e.id) > (whose, scanned_to) AND e.tenant <= whose   -- rules out the primary key
+                          ORDER BY e.tenant, e.id LIMIT most);
         INSERT INTO webhook_erasures (event_id, tenant, due_at) SELECT unnest(scanned), whose, moment ON CONFLICT DO NOTHING;
         scanned_to := scanned[most];
         UPDATE webhook_removals r SET last_id = scanned_to WHERE r.tenant = whose;

@@ -70,9 +70,9 @@ def test_what_a_page_can_do_the_api_can_do(app: Flask) -> None:
         f"/api/v1{path.removeprefix('/settings')}" for path in forms if not path.startswith("/api/")
     }
     assert len(here) > 15
-    # These two are methods of the API: PATCH and DELETE.
+    # These are methods of the API: PATCH and DELETE.
     by_method = {f"/api/v1/subscriptions/<>/{name}" for name in ("update", "remove")}
-    assert here - forms == by_method
+    assert here - forms == by_method | {"/api/v1/tenants/<>/update"}
 
 
 def test_whoever_has_a_token_may_read_it(api: Api, document: dict[str, Any]) -> None:
