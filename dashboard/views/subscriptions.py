@@ -233,8 +233,8 @@ def _find(period: Period, state: str | None, failing: Sequence[UUID]) -> tuple[S
         query = query.where(SubscriptionRow.state == "paused")
     elif state == "failing":
         query = query.where(SubscriptionRow.id.in_(failing[: COUNT_CAP + 1]))
-    named = query.order_by(SubscriptionRow.name, SubscriptionRow.id).limit(_MOST_SORTED)
-    ids = list(db.session.scalars(named))
+    named = query.order_by(SubscriptionRow.name, SubscriptionRow.id)
+    ids = list(db.session.scalars(named.limit(_MOST_SORTED)))
     if len(ids) < _MOST_SORTED:
         return ids, len(ids)
     ids += db.session.scalars(named.where(SubscriptionRow.id.in_(failing[:_ROWS])))

@@ -80,6 +80,8 @@ def test_a_tenant_is_replayed_paused_and_limited_from_its_page(admin, post, stag
     assert part(page, "limits") == "2.5 per second, 7 in flight"
     assert 'data-testid="paused"' not in page
     assert admin.get("/tenants/nobody").status_code == 404
+    stage.value("SELECT webhook_publish('invoice.paid', '{}', tenant => 'nobody')")
+    assert admin.get("/tenants/nobody").status_code == 200
 
 
 def test_any_id_stays_text(operator, stage):
