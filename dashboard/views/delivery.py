@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
@@ -135,7 +135,7 @@ def head_region(delivery_id: str) -> Response:
 
 
 def _region(delivery_id: str, template: str, block: str) -> Response:
-    view = read_options()
+    view = replace(read_options(), tab=block) if block in TABS else read_options()
     context = read_page(read_id(delivery_id, "delivery"), view)
     story: Story = context["story"]
     version = (
