@@ -11,6 +11,7 @@ from fencepost.dashboard.api.responses import Created, Listed, as_page, location
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.database import PREVIEW_TIMEOUT, transaction
+from fencepost.dashboard.filters import for_actor
 from fencepost.dashboard.names import read_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import Discard, Replay
@@ -37,10 +38,10 @@ def list_replays() -> Listed[shapes.Replay]:
 def draft_replay(body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
     """Draft a replay and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
-    with acting("replay.draft", asked=body, timeout=PREVIEW_TIMEOUT) as (conn, actor):
+    with acting("replay.draft", timeout=PREVIEW_TIMEOUT) as (conn, actor):
         draft = bulk.draft_replay(
             conn,
-            scope,
+            for_actor(scope),
             reason=body.get("reason"),
             rate=body.get("rate_per_second"),
             newest_first=bool(_is_newest_first(body)),
@@ -136,8 +137,8 @@ def list_discards() -> Listed[shapes.Discard]:
 def draft_discard(body: dict[str, Any]) -> Created[shapes.Discard]:
     """Draft a discard and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
-    with acting("discard.draft", asked=body, timeout=PREVIEW_TIMEOUT) as (conn, actor):
-        draft = bulk.draft_discard(conn, scope, reason=body.get("reason"), actor=actor)
+    with acting("discard.draft", timeout=PREVIEW_TIMEOUT) as (conn, actor):
+        draft = bulk.draft_discard(conn, for_actor(scope), reason=body.get("reason"), actor=actor)
     return convert.discard_json(draft), 201, location(f"/api/v1/discards/{draft.id}")
 
 

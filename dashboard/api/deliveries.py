@@ -16,6 +16,7 @@ from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Role, requires
 from fencepost.dashboard.database import PREVIEW_TIMEOUT, transaction
 from fencepost.dashboard.exchange import read_exchange
+from fencepost.dashboard.filters import for_actor
 from fencepost.dashboard.names import read_attempt_number, read_id
 from fencepost.dashboard.revealing import reveal
 from fencepost.dashboard.runtime import runtime
@@ -48,7 +49,7 @@ def list_deliveries() -> Listed[shapes.Delivery]:
     with transaction() as conn:
         page = deliveries.list_deliveries(
             conn,
-            scope,
+            for_actor(scope),
             limit=window.limit,
             after=window.after,
             before=window.before,
@@ -168,7 +169,7 @@ def group_dead_letters() -> shapes.DeadGroups:
     """Group dead letters by subscription, error and status, excluding discarded ones."""
     scope = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     with transaction(timeout=PREVIEW_TIMEOUT) as conn:
-        groups = read_groups(conn, scope)
+        groups = read_groups(conn, for_actor(scope))
     return convert.dead_groups_json(groups)
 
 

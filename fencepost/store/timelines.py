@@ -80,6 +80,7 @@ def read_story(
         fenced=fenced,
         now=context.now,
         is_paused=context.is_paused,
+        is_tenant_paused=context.tenant_paused_reason is not None,
         excerpt=excerpt,
     )
     return Story(delivery, timeline, context, explain(delivery, timeline, context))
@@ -97,10 +98,13 @@ def _read_excerpt(
 
 
 def _read_context(conn: Connection[Any], delivery: Delivery) -> DeliveryContext:
+    subscription = get_subscription(conn, delivery.subscription_id, with_removed=True)
     params = {"event_id": delivery.event_id, "id": delivery.id, "silent_after": SILENT_AFTER}
     with conn.cursor(row_factory=dict_row) as cur:
-        row = cur.execute(_SQL.read_context, params).fetchone() or {}
-    subscription = get_subscription(conn, delivery.subscription_id, with_removed=True)
+        row = (
+            cur.execute(_SQL.read_context, params | {"tenant": subscription.tenant}).fetchone()
+            or {}
+        )
     return DeliveryContext(subscription=subscription, **row)
 
 

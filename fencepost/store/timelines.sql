@@ -19,6 +19,7 @@ SELECT min(a.created_at) FILTER (WHERE a.seq = 1) AS origin,
 SELECT fencepost_now() AS now,
        coalesce((SELECT e.erased_at IS NOT NULL FROM webhook_events e WHERE e.id = %(event_id)s), false) AS is_erased,
        w.workers, w.last_beat, w.trouble,
+       n.paused_reason AS tenant_paused_reason, n.max_in_flight AS tenant_max_in_flight, n.rate_limit_per_second AS tenant_rate,
        (SELECT head.id
           FROM webhook_deliveries d
          CROSS JOIN LATERAL (
@@ -33,6 +34,7 @@ SELECT fencepost_now() AS now,
                CASE WHEN bool_and(trouble IS NOT NULL) FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped')
                     THEN max(trouble) FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped') END AS trouble
           FROM webhook_workers) w
+  LEFT JOIN webhook_tenants n ON n.id = %(tenant)s AND n.removed_at IS NULL
 
 -- name: read_attempt
 -- ATTEMPTED directly follows LEASED, and its outcome takes one or two rows.
@@ -63,4 +65,6 @@ SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, f.noted_at, f
  WHERE f.delivery_id = ANY (%(ids)s)
 
 -- name: list_paused
-SELECT s.id FROM webhook_subscriptions s WHERE s.id = ANY (%(subs)s) AND s.state = 'paused' AND s.removed_at IS NULL
+SELECT s.id FROM webhook_subscriptions s
+ WHERE s.id = ANY (%(subs)s) AND s.removed_at IS NULL
+   AND (s.state = 'paused' OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL)
