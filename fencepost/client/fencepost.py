@@ -39,6 +39,7 @@ class Fencepost:
         self.replays = resources.Replays(self._api)
         self.discards = resources.Discards(self._api)
         self.subscriptions = resources.Subscriptions(self._api)
+        self.tenants = resources.Tenants(self._api)
         self.users = resources.Users(self._api)
         self.tokens = resources.Tokens(self._api)
 
@@ -137,9 +138,9 @@ class Fencepost:
             shapes.Course, "stats", "steps", **scope(since, until), sub=sub, tenant=tenant
         )
 
-    def search(self, text: str) -> list[shapes.Found]:
+    def search(self, text: str, *, tenant: str | None = None) -> list[shapes.Found]:
         """Search by reference, or by id, idempotency key or name, or a prefix of one."""
-        return self._api.get(shapes.FoundThings, "search", q=text)["data"]
+        return self._api.get(shapes.FoundThings, "search", q=text, tenant=tenant)["data"]
 
     def alerts(self) -> list[shapes.Alert]:
         """List open and recently closed alerts."""

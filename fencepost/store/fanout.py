@@ -12,7 +12,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import class_row, scalar_row
 
-from fencepost.store.queries import bigints, load, texts
+from fencepost.store.queries import bigints, byteas, load, texts
 
 _SQL = load("fanout.sql")
 _PARTS: Final = {
@@ -138,10 +138,10 @@ def fan_out(
     params = {
         "worker_id": worker_id,
         "event_types": list({row.event_type for row, _ in rows}),
-        "outbox_ids": [row.id for row, _ in rows],
-        "key_ids": [sealed and sealed.key_id for _, sealed in rows],
-        "sealed": [sealed and sealed.sealed for _, sealed in rows],
-        "macs": [sealed and sealed.mac for _, sealed in rows],
+        "outbox_ids": bigints(row.id for row, _ in rows),
+        "key_ids": texts(sealed.key_id if sealed else None for _, sealed in rows),
+        "sealed": byteas(sealed.sealed if sealed else None for _, sealed in rows),
+        "macs": byteas(sealed.mac if sealed else None for _, sealed in rows),
     }
     row = conn.execute(_FAN_OUT, params).fetchone()
     return 0 if row is None else int(row[1])

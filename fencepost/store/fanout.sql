@@ -137,19 +137,18 @@ SELECT * FROM (
 -- Atomically replaces each outbox row with its payload, deliveries and first trail rows.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
-i AS MATERIALIZED (
-    SELECT * FROM unnest(%(outbox_ids)s::bigint[], %(key_ids)s::text[], %(sealed)b::bytea[], %(macs)b::bytea[])
-                  AS i(outbox_id, key_id, sealed, mac)
-),
+-- No join with the arrays: an outbox is often analysed while empty, and a join would then read all of it.
 from_outbox AS (
-    DELETE FROM webhook_outbox o USING i WHERE o.id = i.outbox_id
-    RETURNING o.id, o.event_id, o.created_at, i.key_id, i.sealed, i.mac
+    DELETE FROM webhook_outbox o WHERE o.id = ANY (%(outbox_ids)s::bigint[]) RETURNING o.id, o.event_id, o.created_at
 ),
 from_tenant_outbox AS (
-    DELETE FROM webhook_tenant_outbox o USING i WHERE o.id = i.outbox_id
-    RETURNING o.id, o.event_id, o.created_at, i.key_id, i.sealed, i.mac
+    DELETE FROM webhook_tenant_outbox o WHERE o.id = ANY (%(outbox_ids)s::bigint[]) RETURNING o.id, o.event_id, o.created_at
 ),
-gone AS MATERIALIZED (SELECT * FROM from_outbox UNION ALL SELECT * FROM from_tenant_outbox),
+gone AS MATERIALIZED (
+    SELECT o.*, (%(key_ids)s::text[])[n] AS key_id, (%(sealed)b::bytea[])[n] AS sealed, (%(macs)b::bytea[])[n] AS mac
+      FROM (SELECT * FROM from_outbox UNION ALL SELECT * FROM from_tenant_outbox) o
+     CROSS JOIN array_position(%(outbox_ids)s::bigint[], o.id) AS n
+),
 {matches},
 sealed AS (
     INSERT INTO webhook_payloads (event_id, key_id, sealed)
@@ -167,7 +166,7 @@ keyed AS (
 ),
 keyed_for_tenant AS (
     UPDATE webhook_tenant_idempotency_keys k SET mac = g.mac
-      FROM from_tenant_outbox g
+      FROM gone g
       JOIN webhook_events e ON e.id = g.event_id
      WHERE g.mac IS NOT NULL AND k.key = e.idempotency_key AND k.tenant = e.tenant AND k.event_id = g.event_id AND k.mac IS NULL
 ),
