@@ -17,7 +17,6 @@ from fencepost.dashboard.database import connection
 from fencepost.dashboard.htmx import render, render_region
 from fencepost.dashboard.layout import Navigation
 from fencepost.dashboard.models import Delivery, db
-from fencepost.dashboard.names import read_id
 from fencepost.dashboard.presentation import about
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries import explanation
@@ -90,7 +89,7 @@ def running() -> Response:
 @requires("operator")
 def estimate_of(replay_id: str) -> Response:
     """Estimate a draft's duration at the rate being typed."""
-    parts = bulk.measure_parts(connection(), read_id(replay_id, "replay"))
+    parts = bulk.measure_parts(connection(), bulk_pages.find(Replay, replay_id).id)
     try:
         text = estimate(parts.largest, bulk.check_rate(_rate(request.args.get("rate", ""))))
     except InvalidInputError:
