@@ -309,6 +309,8 @@ def look_up(
     ids = _UUID.findall(text) if "/" in text else ()
     if bounds := lists.id_range(ids[-1] if ids else text):
         exact += fetch_all(conn, Found, _SQL.by_id, params | {"low": bounds[0], "high": bounds[1]})
+    if exact and not text.isascii() and conn.info.parameter_status("server_encoding") != "UTF8":
+        return exact  # a sealed reference may have characters that the database refuses
     hits = fetch_all(conn, Found, _SQL.by_key, params) if _VISIBLE.fullmatch(text) else []
     hits += fetch_all(conn, Found, _SQL.by_name, params)
     exact += [hit for hit in hits if text in (hit.label, hit.id)]

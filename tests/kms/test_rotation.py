@@ -15,7 +15,7 @@ from fencepost.store.deliveries import look_up
 from fencepost.store.events import index_refs, read_refs
 from fencepost.store.keys import KINDS, DatabaseKeyStore, rewrap
 from support.commands import Commands
-from support.factories import fan_out, subscribe
+from support.factories import subscribe
 from support.kms import AwsKms
 
 ONE: dict[str, Any] = {"keys": "aws-kms:alias/one", "endpoint_keys": "aws-kms:alias/one"}
@@ -137,7 +137,7 @@ def test_the_list_tells_what_kms_does_not_give(
 @pytest.mark.parametrize(("old", "new"), [(LOCAL, OTHER_LOCAL), (LOCAL, ONE), (ONE, TWO)])
 def test_references_are_found_after_the_old_key_is_retired(fencepost, db, start, old, new):
     ((event,),) = db.execute("""SELECT webhook_publish('a.b', '{}', refs => '{"order": "4711"}')""")
-    fan_out(db)
+    db.execute("DELETE FROM webhook_tenant_outbox")  # so that only its hashes find it
     index_refs(db, start(old)[0], [event])
     both = {name: f"{new[name]},{old[name]}" for name in new}
     done = json.loads(fencepost.run("keys", "rotate", "--json", **both).stdout)["wrapped_anew"]

@@ -17,7 +17,7 @@ from fencepost.errors import NotFoundError
 from fencepost.store import deliveries
 from fencepost.store.deliveries import count_capped, get_delivery, list_deliveries
 from fencepost.store.lists import read_clock
-from support.factories import make_deliveries, make_subscription, pass_time
+from support.factories import make_deliveries, make_subscription, pass_time, stop_time
 from support.moves import attempt, bury, deliver, fail, lease
 
 
@@ -219,6 +219,7 @@ def test_q_finds_ids_by_their_beginning_and_keys_as_a_whole(
 
 
 def test_a_range_is_half_open_and_exact_to_the_microsecond(db: Connection[Any]) -> None:
+    stop_time(db, read_clock(db))  # the factory reads it twice: for the id and for created_at
     (made,) = make_deliveries(db, make_subscription(db))
     at = get_delivery(db, made).created_at
     tick = timedelta(microseconds=1)

@@ -31,6 +31,7 @@ def test_no_parameter_means_everything() -> None:
 def test_every_parameter_is_read_and_written_back() -> None:
     params = {
         "id": [SUB],
+        "tenant": [" a/b ", "acme"],
         "sub": [SUB, OTHER],
         "state": ["delivered", "dlq"],
         "phase": ["sleeping"],

@@ -1,0 +1,220 @@
+"""Finding events by reference and by tenant, and bulk actions on what was found."""
+
+import subprocess
+import sys
+from uuid import UUID
+
+import psycopg
+import pytest
+
+from fencepost.deliveries.filters import Cursors, DeliveryFilter, Position
+from fencepost.deliveries.models import Discard, Replay
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import InvalidInputError
+from fencepost.publish import Producer, publish
+from fencepost.store import bulk, deliveries, events, fanout, keys
+from fencepost.store.schema import migrate
+from support.commands import Commands
+from support.factories import make_subscription, pass_time
+from support.moves import acting_as, bury
+from support.programs import of_release
+
+ORDER = "no. 4711"
+
+
+def send(conn, keyring, tenant, order=ORDER):
+    return publish(
+        conn, "a.b", {}, tenant=tenant, refs={"order": order},
+        idempotency_key="shared" if order == ORDER else None, producer=Producer(keyring=keyring),
+    )  # fmt: skip
+
+
+def index(conn, keyring, *ids):
+    with acting_as(conn, "worker"):
+        fanout.fan_out(conn, [(row, None) for row in fanout.lock_outbox(conn, 10)], worker_id="a")
+        events.index_refs(conn, keyring, ids)
+
+
+def found(conn, keyring, text, **more):
+    with acting_as(conn, "dashboard"):
+        return {UUID(hit.id) for hit in deliveries.look_up(conn, text, keyring=keyring, **more)}
+
+
+@pytest.fixture
+def sent(stage, keyring):
+    """Two tenants share a reference and a key. Each event has a dead letter there and at "*"."""
+    conn = stage.conn
+    for tenant in ("acme", "globex", "*"):
+        stage.subscription(tenant=tenant)
+    with conn.transaction():
+        ids = {tenant: send(conn, keyring, tenant) for tenant in ("acme", "globex")}
+        ids["other"] = send(conn, keyring, "acme", "1")
+        index(conn, keyring, *ids.values())
+        bury(conn, [id_ for (id_,) in conn.execute("SELECT id FROM webhook_deliveries")])
+    return {name: str(id_) for name, id_ in ids.items()}
+
+
+def client_of(app, stage, tenant=None):
+    client = app.test_client()
+    client.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {stage.token('operator', tenant=tenant)}"
+    return client
+
+
+def test_a_reference_finds_its_event_from_publishing_until_erasure(superuser, keyring):
+    conn = superuser
+    ((by_sql,),) = conn.execute(
+        "SELECT webhook_publish('a.b', '{}', refs => %s)", (f'{{"order": "{ORDER}"}}',)
+    )
+    sealed = send(conn, keyring, "acme")
+    for _ in ("waiting", "fanned out"):
+        assert found(conn, keyring, ORDER) == {by_sql, sealed}
+        assert found(conn, keyring, f"order:{ORDER}", tenant="acme") == {sealed}
+        assert not found(conn, keyring, f"invoice:{ORDER}") | found(conn, keyring, ORDER[:-1])
+        assert events.read_refs(conn, keyring, by_sql) == {"order": ORDER}
+        index(conn, keyring, by_sql, sealed)
+    assert conn.execute("SELECT count(clear) FROM webhook_references").fetchone() == (0,)
+    with acting_as(conn, "dashboard"):
+        events.erase_event(conn, sealed, actor="test")
+    assert found(conn, keyring, ORDER) == {by_sql}
+    assert events.read_refs(conn, keyring, sealed) == {}
+
+
+def test_a_missing_key_or_damage_stops_no_fan_out(superuser, keyring):
+    conn, old, new = superuser, Keyring.generate(), Keyring.generate()
+    first = send(conn, Keyring.parse(old), "a")
+    index(conn, Keyring.parse(old), first)
+    missed, damaged = send(conn, Keyring.parse(old), "b"), send(conn, keyring, "c")
+    conn.execute("UPDATE webhook_references SET sealed = '' WHERE event_id = %s", (damaged,))
+    last = send(conn, Keyring.parse(new), "d")
+    index(conn, Keyring.parse(new), missed, damaged, last)
+    both = Keyring.parse(f"{new},{old}")
+    assert found(conn, both, ORDER) == {first, last}
+    pass_time(conn, 61)
+    index(conn, both)
+    assert found(conn, both, ORDER) == {first, missed, last}
+
+
+def test_fingerprints_are_counted_when_tenants_share_a_key(superuser, keyring, monkeypatch):
+    monkeypatch.setattr(keys, "_COUNT_BATCH", 1)
+    for tenant in (None, "!", "acme"):
+        send(superuser, keyring, tenant)
+    assert keys.count_by_key(superuser, keys.FINGERPRINTS, keyring).total() == 3
+
+
+def test_the_api_finds_what_each_token_may_see(app, stage, sent):
+    def read(client, path, field, **params):
+        answer = client.get(f"/api/v1/{path}", query_string=params)
+        return sorted(row[field] or "" for row in answer.json["data"])
+
+    anyone, acme = client_of(app, stage), client_of(app, stage, "acme")
+    for q in (ORDER, f"order:{ORDER}", "shared"):
+        assert read(anyone, "search", "id", q=q) == sorted([sent["acme"], sent["globex"]])
+        assert read(acme, "search", "id", q=q) == [sent["acme"]]
+        assert read(acme, "search", "id", q=q, tenant="globex") == []
+        assert read(anyone, "deliveries", "tenant", q=q) == ["", "", "acme", "globex"]
+        assert read(anyone, "deliveries", "tenant", q=q, tenant="globex") == ["globex"]
+        assert read(acme, "deliveries", "event_id", q=q) == [sent["acme"]]
+    assert read(anyone, "deliveries", "tenant", tenant=["acme", "unknown"]) == ["acme", "acme"]
+    assert read(anyone, "search", "kind", q="globex") == ["tenant"]
+    assert read(acme, "search", "kind", q="globex") == []
+    assert anyone.get("/api/v1/deliveries?tenant=").status_code == 422
+
+
+def test_pages_and_commands_find_a_reference(viewer, sent, environ, db_url):
+    page = viewer.get("/search?q=order:1", follow_redirects=True)
+    assert page.request.path == f"/events/{sent['other']}"
+    assert ">order:1<" in page.text
+    assert "globex" in viewer.get("/search", query_string={"q": ORDER}).text
+    assert viewer.get("/search?q=globex").location == "/tenants/globex"
+    fencepost = Commands(environ, db_url)
+    assert sent["other"] in fencepost.run("search", "1").stdout
+    (row,) = fencepost.json("dlq", "list", "--tenant", "acme", "--search", "order:1")["data"]
+    assert row["id"] in viewer.get("/deliveries?q=order:1").text
+    assert row["event_id"] == sent["other"]
+    for option in ("--tenant", "--search"):
+        fencepost.run("dlq", "discard", "--yes", option, "", status=2, one_line=False)
+    assert fencepost.json("dlq", "discard", "--yes", "--tenant", "acme")["discarded"] == 2
+
+
+def start(client, kind, scope):
+    path = f"/api/v1/{kind.thing}s"
+    id_ = client.post(path, json={"filter": scope, "reason": "why"}).json["id"]
+    assert client.post(f"{path}/{id_}/start", json={}).json["state"] == "RUNNING"
+    return UUID(id_)
+
+
+@pytest.mark.parametrize("kind", [Replay, Discard])
+@pytest.mark.parametrize(
+    ("bound", "scope", "touched"),
+    [("acme", {}, ["acme", "acme"]), (None, {"q": ORDER}, ["acme", "globex", None, None])],
+)
+@pytest.mark.usefixtures("sent")
+def test_a_bulk_action_keeps_to_its_scope(app, stage, kind, bound, scope, touched):
+    conn, id_ = stage.conn, start(client_of(app, stage, bound), kind, scope)
+    with conn.transaction(), acting_as(conn, "worker"):
+        while replay := bulk.take_due(conn):
+            bulk.requeue_batch(conn, replay, 1)
+        while discard := bulk.take_running(conn):
+            bulk.discard_batch(conn, discard, 1)
+    assert bulk.get(conn, kind, id_).state == "DONE"
+    assert touched == stage.value(
+        "SELECT array_agg(tenant ORDER BY tenant) FROM webhook_deliveries"
+        " WHERE dead_at IS NULL OR discarded_at IS NOT NULL"
+    )
+    for table in (f"webhook_{kind.thing}s", "webhook_operator_actions"):
+        assert ORDER not in stage.value(f"SELECT json_agg(t)::text FROM {table} t")
+
+
+OLD_PROGRAM = """
+import sys, psycopg
+from fencepost.dashboard import create_app
+from fencepost.settings import Settings
+from fencepost.store import giving_up, requeue
+url, cookie, *paths = sys.argv[1:]
+with psycopg.connect(url) as conn:
+    assert requeue.take_due(conn) is giving_up.take_running(conn) is None
+client = create_app(Settings.load()).test_client()
+client.set_cookie("fencepost_session", cookie)
+for path in paths:
+    assert client.get(path).status_code == 200, path
+"""
+
+
+@pytest.mark.usefixtures("sent")
+def test_0_2_0_leaves_alone_what_it_cannot_run(app, stage, environ, db_url, tmp_path):
+    client = client_of(app, stage)
+    paths = [
+        f"/{kind.thing}s/{start(client, kind, scope)}"
+        for kind in (Replay, Discard)
+        for scope in ({"tenant": "acme"}, {"q": ORDER}, {"q": "shared"})
+    ]
+    for verb, state in (("pause", "PAUSED"), ("resume", "RUNNING")):
+        assert client.post(f"/api/v1{paths[0]}/{verb}").json["state"] == state
+    cookie = stage.user(role="admin")
+    subprocess.run(
+        [sys.executable, "-P", "-c", OLD_PROGRAM, db_url, cookie, "/replays", "/audit", *paths],
+        env=of_release("0.2.0", environ(db_url), tmp_path),
+        check=True,
+    )
+
+
+def test_an_interrupted_index_build_is_repeated(stage, db_url):
+    conn, name = stage.conn, "webhook_subscriptions_by_prefix"
+    for _ in range(2):
+        make_subscription(conn)
+    conn.execute(f"DROP INDEX {name}")
+    with pytest.raises(psycopg.errors.UniqueViolation):
+        conn.execute(f"CREATE UNIQUE INDEX CONCURRENTLY {name} ON webhook_subscriptions (name)")
+    conn.execute("UPDATE fencepost_schema_version SET version_num = '0034'")
+    migrate(db_url)
+    assert stage.value(f"SELECT indisvalid FROM pg_index WHERE indexrelid = '{name}'::regclass")
+
+
+@pytest.mark.parametrize("id_", ["\N{ROCKET}" * 128, str(UUID(int=1))], ids=["long", "uuid"])
+def test_a_cursor_is_valid_only_for_its_tenant(id_):
+    scope = DeliveryFilter().fingerprint()
+    cursor = Cursors(b"k", "acme").write(Position(id_), scope=scope)
+    assert Cursors(b"k", "acme").read(cursor, scope=scope, field="after") == Position(id_)
+    for other in (None, "globex"):
+        with pytest.raises(InvalidInputError):
+            Cursors(b"k", other).read(cursor, scope=scope, field="after")
