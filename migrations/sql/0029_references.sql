@@ -50,7 +50,8 @@ BEGIN
     IF NEW.scope IS NULL AND (
            NEW.tenant IS NOT NULL OR NEW.filter ?| ARRAY['tenant', 'ref_hash']
            OR EXISTS (SELECT FROM webhook_tenant_idempotency_keys k WHERE TG_OP = 'INSERT' AND k.key = NEW.filter #>> '{q,0}')) THEN
-        NEW.scope := NEW.filter;
+        -- Naming the tenant tells operators whose deliveries these are, also when they repeat an expired draft.
+        NEW.scope := CASE WHEN NEW.tenant IS NULL THEN '{}' ELSE jsonb_build_object('tenant', ARRAY[NEW.tenant]) END || NEW.filter;
         NEW.filter := '{"q": ["(shown and run by newer versions of Fencepost)"]}';
     END IF;
     NEW.is_hidden := NEW.scope IS NOT NULL AND NEW.state = 'RUNNING';

@@ -1,5 +1,7 @@
 """Finding events by reference and by tenant, and bulk actions on what was found."""
 
+import html
+import re
 import subprocess
 import sys
 from uuid import UUID
@@ -165,9 +167,18 @@ def test_a_bulk_action_keeps_to_its_scope(app, stage, kind, bound, scope, touche
         assert ORDER not in stage.value(f"SELECT json_agg(t)::text FROM {table} t")
 
 
+@pytest.mark.usefixtures("sent")
+def test_an_expired_draft_is_repeated_with_its_reference(operator, stage, draft, post):
+    url = draft(operator, q="order:1")
+    stage.conn.execute("UPDATE webhook_replays SET expires_at = created_at")
+    (written,) = re.findall(r'name="filter" value="([^"]+)"', operator.get(url).text)
+    post(operator, "/replays", all="1", filter=html.unescape(written))
+    assert stage.value("SELECT array_agg(matched) FROM webhook_replays") == [2, 2]
+
+
 OLD_PROGRAM = """
 import sys, psycopg
-from fencepost.dashboard import create_app
+from dashboard import create_app
 from fencepost.settings import Settings
 from fencepost.store import giving_up, requeue
 url, cookie, *paths = sys.argv[1:]
