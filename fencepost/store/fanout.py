@@ -18,8 +18,8 @@ _SQL = load("fanout.sql")
 _PARTS: Final = {
     "matches": _SQL.matches,
     "recipients": _SQL.recipients,
-    "in_outbox": _SQL.waiting.format(outbox="webhook_outbox"),
-    "in_tenant_outbox": _SQL.waiting.format(outbox="webhook_tenant_outbox"),
+    "in_outbox": _SQL.waiting.format(outbox="webhook_outbox", may_have_refs="false"),
+    "in_tenant_outbox": _SQL.waiting.format(outbox="webhook_tenant_outbox", may_have_refs="true"),
 }
 _COUNT_MATCHES = _SQL.count_matches.format(**_PARTS)
 _LOCK_OUTBOX = _SQL.lock_outbox.format(**_PARTS)

@@ -1,4 +1,5 @@
 -- From the outbox to deliveries. Notifications only reduce latency; worker/fanout.py explains the protocol.
+-- An array in a subquery hides its length from the planner, which then keeps one plan instead of planning every batch.
 
 -- name: fall_asleep
 -- The mark must be set before the transaction id is taken. The projection runs only once the CTE has its row.
@@ -34,7 +35,7 @@ SELECT pg_notify('webhook_outbox_' || 'webhook_outbox'::regclass::oid, 'test');
 -- Fencepost's own events. Subscriptions of one tenant are not found here: their event_type_patterns are empty.
 kinds AS MATERIALIZED (
     SELECT k.event_type, replace(k.event_type, '_', '\_') AS pattern, k.event_type LIKE 'fencepost.%%' AS is_ours
-      FROM unnest(%(event_types)s::text[]) AS k(event_type)
+      FROM unnest((SELECT %(event_types)s::text[])) AS k(event_type)
 ),
 matches AS MATERIALIZED (
     SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since
@@ -77,7 +78,7 @@ SELECT s.id, s.max_attempts, s.ordered, nullif(s.tenant, '*') AS tenant
 WITH {matches}
 SELECT e.event_type, e.tenant, (SELECT count(*) FROM ({recipients}) s)
   FROM (SELECT *, NULL::uuid AS only_subscription_id, 'infinity'::timestamptz AS created_at
-          FROM unnest(%(types)s::text[], %(tenants)s::text[]) AS k(event_type, tenant)) e;
+          FROM unnest((SELECT %(types)s::text[]), (SELECT %(tenants)s::text[])) AS k(event_type, tenant)) e;
 
 -- name: take_fan_out
 -- One worker at a time, so that deliveries are created in publishing order.
@@ -88,7 +89,7 @@ SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_o
 SELECT o.id, o.event_id, o.payload, e.event_type, e.content_type, e.idempotency_key IS NOT NULL AS is_keyed,
        o.event_id IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out') AS was_refused,
        e.tenant, e.only_subscription_id IS NOT NULL AS is_for_one,
-       (SELECT true FROM webhook_references r WHERE r.event_id = o.event_id) IS TRUE AS has_refs
+       {may_have_refs} AND (SELECT true FROM webhook_references r WHERE r.event_id = o.event_id) IS TRUE AS has_refs
   FROM {outbox} o
   JOIN webhook_events e ON e.id = o.event_id
  WHERE o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
@@ -139,10 +140,12 @@ WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 -- No join with the arrays: an outbox is often analysed while empty, and a join would then read all of it.
 from_outbox AS (
-    DELETE FROM webhook_outbox o WHERE o.id = ANY (%(outbox_ids)s::bigint[]) RETURNING o.id, o.event_id, o.created_at
+    DELETE FROM webhook_outbox o WHERE o.id = ANY ((SELECT %(outbox_ids)s)::bigint[])
+    RETURNING o.id, o.event_id, o.created_at
 ),
 from_tenant_outbox AS (
-    DELETE FROM webhook_tenant_outbox o WHERE o.id = ANY (%(outbox_ids)s::bigint[]) RETURNING o.id, o.event_id, o.created_at
+    DELETE FROM webhook_tenant_outbox o WHERE o.id = ANY ((SELECT %(outbox_ids)s)::bigint[])
+    RETURNING o.id, o.event_id, o.created_at
 ),
 gone AS MATERIALIZED (
     SELECT o.*, (%(key_ids)s::text[])[n] AS key_id, (%(sealed)b::bytea[])[n] AS sealed, (%(macs)b::bytea[])[n] AS mac

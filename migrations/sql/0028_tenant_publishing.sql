@@ -11,8 +11,9 @@ CREATE TABLE webhook_tenant_idempotency_keys (
 GRANT SELECT ON webhook_tenant_idempotency_keys TO fencepost_worker, fencepost_dashboard;
 GRANT UPDATE (mac) ON webhook_tenant_idempotency_keys TO fencepost_worker;
 
--- Fan-out takes the waiting tenants in turn.
-CREATE INDEX webhook_tenant_outbox_turns ON webhook_tenant_outbox (tenant, id);
+-- Fan-out takes the waiting tenants in turn. Partial, so that stale statistics cannot make them serve a lookup by id.
+CREATE INDEX webhook_tenant_outbox_turns ON webhook_tenant_outbox (tenant, id) WHERE tenant IS NOT NULL;
+CREATE INDEX webhook_tenant_outbox_others ON webhook_tenant_outbox (tenant, id) WHERE tenant IS NULL;
 
 -- Both outboxes ring on one channel.
 CREATE OR REPLACE FUNCTION webhook_ring() RETURNS trigger
