@@ -23,12 +23,11 @@ RELATED: Final = frozenset(
         "event_type",  # Schemathesis also tries ids from other responses here
         "tenant",  # may be removed, fixed already, or a "*" taken from another response
         "ref",  # names must differ
-        "subscription",  # must exist, and belong to the event's tenant
     }
 )  # fmt: skip
 """Fields whose values can be rejected even when well-formed."""
 
-CURSORS: Final = frozenset({"after", "before"})
+ISSUED: Final = frozenset({"after", "before", "subscription"})
 
 LINES = (
     st.text(st.characters(exclude_categories=["C"]), min_size=1, max_size=20)
@@ -61,10 +60,10 @@ schemathesis.openapi.media_type(
 
 @schemathesis.hook
 def before_load_schema(_context: Any, raw_schema: dict[str, Any]) -> None:
-    """Drop cursors, which cannot be generated, and examples that ``media_type`` replaces."""
+    """Drop parameters that only the server can issue, and examples that ``media_type`` replaces."""
     for path in raw_schema["paths"].values():
         for operation in path.values():
-            kept = [each for each in operation["parameters"] if each["name"] not in CURSORS]
+            kept = [each for each in operation["parameters"] if each["name"] not in ISSUED]
             operation["parameters"] = kept
             for media in operation.get("requestBody", {}).get("content", {}).values():
                 media["schema"].pop("examples", None)
