@@ -19,6 +19,7 @@ from fencepost.store.leases import (
     Claimed,
     Claims,
     LiveStart,
+    Party,
     attempt_many,
     claim_due,
     find_live,
@@ -145,7 +146,8 @@ class Claim:
         self._clock = clock
         self._rng = rng
         self._backlogs = Backlogs(clock)
-        self._cursor = FIRST
+        self._cursor: Party = FIRST
+        self._has_tenants = False
         self._pass_is_idle = True
         self._looks = 0
         self._visits = VISITS
@@ -178,9 +180,10 @@ class Claim:
                 visits=IDLE_VISITS if is_searching else self._visits,
                 turn=self._rng.randrange(5),
                 live=self._backlogs.live(conn),
+                has_tenants=self._has_tenants,
             )
             self._backlogs.note_claim(claims)
-            self._cursor = claims.cursor
+            self._cursor, self._has_tenants = claims.cursor, claims.has_tenants
             self._looks += 1
             self._visits = visits_after(claims)
             if claims.due_in is not None:

@@ -7,12 +7,12 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Final, TypeVar
 from uuid import UUID
 
 from fencepost.deliveries.models import Lease
 from fencepost.stats.histograms import Histogram
-from fencepost.store.leases import Claimed, Claims, Room
+from fencepost.store.leases import Claimed, Claims, Party, Room
 
 WAIT_MEMORY = timedelta(minutes=10)
 """How long to remember that a subscription hit a limit. Every claim sends these as parameters."""
@@ -26,6 +26,9 @@ MAX_DEFERRED = 10_000
 PRESSED_SECONDS = 60.0
 """How long to remember that a limit or ordering made deliveries wait for an outcome."""
 
+LONGEST_TURN = 64
+"""How many deliveries a tenant starts in one claim. Everybody else waits while they are sent."""
+
 FIRST_SHARE = 2
 MOST_REMEMBERED = 2000
 """Number of subscriptions tracked. The least recently used one is evicted."""
@@ -33,6 +36,13 @@ MOST_REMEMBERED = 2000
 SPAN_SECONDS: Final = 300.0
 _SLICE_SECONDS: Final = 10.0
 """The window over which throughput is measured, and its resolution."""
+
+_K = TypeVar("_K")
+
+
+def tenant_room(*, held: int, free: int) -> int:
+    """Return how many more requests a tenant may open. It holds at most twice what stays free."""
+    return min(LONGEST_TURN, max(0 if held else 1, (2 * free - held) // 3))
 
 
 @dataclass(slots=True)
@@ -67,9 +77,10 @@ class InFlight:
         self._clock = clock
         self._held: dict[Lease, HeldLease] = {}
         self._running: Counter[UUID] = Counter()  # open requests by subscription
+        self._tenants: Counter[str] = Counter()  # and by tenant
         self._in_flight = 0
-        self._pressed: dict[UUID, float] = {}
-        self._waited: dict[UUID, tuple[str, datetime]] = {}
+        self._pressed: dict[Party, float] = {}
+        self._waited: dict[Party, tuple[str, datetime]] = {}
         self._slots_full_at: datetime | None = None
         self._deferred = 0
         self._lock = threading.Lock()
@@ -80,8 +91,9 @@ class InFlight:
         with self._lock:
             running = self._in_flight
             is_behind = len(self._held) - running - self._deferred > self._backlog
+            free = self._concurrency - running
             return Room(
-                slots=0 if is_behind else min(at_most, self._concurrency - running),
+                slots=0 if is_behind else min(at_most, free),
                 share=self._shares.first,
                 shares=self._shares.all(self._running),
                 held=dict(self._running),
@@ -89,6 +101,9 @@ class InFlight:
                 slots_full_at=self._slots_full_at,
                 takes_replays=takes_replays,
                 may_take_suspect=not any(held.claimed.is_suspect for held in self._held.values()),
+                free=free,
+                tenant_room=tenant_room(held=0, free=free),
+                tenant_rooms=self._tenant_rooms(),
             )
 
     def take(self, claims: Claims, *, until: float) -> Sequence[Claimed]:
@@ -102,24 +117,31 @@ class InFlight:
             for one in taken:
                 self._held[one.lease] = HeldLease(one, until)
                 self._running[one.subscription_id] += 1
+                if one.tenant is not None:
+                    self._tenants[one.tenant] += 1
             self._in_flight += len(taken)
             cutoff = claims.now - WAIT_MEMORY
             self._waited = {id_: wait for id_, wait in self._waited.items() if wait[1] > cutoff}
             for subscription_id, held in self._running.items():
                 if held >= self._shares.of(subscription_id):
                     self._note_wait(subscription_id, "slot", claims.now)
-            for subscription_id, reason in claims.kept_back.items():
-                self._note_wait(subscription_id, reason, claims.now)
+            for tenant, room in self._tenant_rooms().items():
+                if room == 0:
+                    self._note_wait(tenant, "slot", claims.now)
+            for party, reason in claims.kept_back.items():
+                self._note_wait(party, reason, claims.now)
             self._note_pressed(id_ for id_, reason in claims.kept_back.items() if reason != "rate")
             if self._in_flight >= self._concurrency:
                 self._slots_full_at = claims.now
             return taken
 
-    def learn(self, subscription_id: UUID, *, failed: bool, timed_out: bool) -> None:
+    def learn(
+        self, subscription_id: UUID, *, failed: bool, timed_out: bool, tenant: str | None = None
+    ) -> None:
         """Adjust a subscription's share after a response."""
         with self._lock:
             if failed:
-                self._shares.failed(subscription_id, timed_out=timed_out)
+                self._shares.failed(subscription_id, timed_out=timed_out, tenant=tenant)
             else:
                 self._shares.succeeded(subscription_id)
 
@@ -129,7 +151,7 @@ class InFlight:
             held = self._held[lease]
             if not held.is_settling:
                 held.is_settling = True
-                self._release(held.claimed.subscription_id)
+                self._release(held.claimed)
             return held.is_lost
 
     def set_deferred(self, count: int) -> None:
@@ -145,7 +167,9 @@ class InFlight:
         with self._lock:
             if self._in_flight < BUSY or (held := self._held.get(lease)) is None:
                 return False
-            return held.claimed.subscription_id not in self._pressed
+            return self._pressed.keys().isdisjoint(
+                (held.claimed.subscription_id, held.claimed.tenant)
+            )
 
     def drop(self, leases: Iterable[Lease]) -> list[UUID | None]:
         """Remove leases and return the subscription id of each, or None if it was not held."""
@@ -155,7 +179,7 @@ class InFlight:
                 held = self._held.pop(lease, None)
                 owners.append(None if held is None else held.claimed.subscription_id)
                 if held is not None and not held.is_settling:
-                    self._release(held.claimed.subscription_id)
+                    self._release(held.claimed)
             self._dropped.notify_all()
         return owners
 
@@ -204,30 +228,38 @@ class InFlight:
         with self._lock:
             return self._dropped.wait_for(lambda: not self._held, timeout)
 
-    def _note_wait(self, subscription_id: UUID, reason: str, now: datetime) -> None:
-        self._waited.pop(subscription_id, None)
-        self._waited[subscription_id] = (reason, now)
+    def _tenant_rooms(self) -> dict[str, int]:
+        free = self._concurrency - self._in_flight
+        return {tenant: tenant_room(held=held, free=free) for tenant, held in self._tenants.items()}
+
+    def _note_wait(self, party: Party, reason: str, now: datetime) -> None:
+        self._waited.pop(party, None)
+        self._waited[party] = (reason, now)
         if len(self._waited) > MOST_REMEMBERED:
             del self._waited[next(iter(self._waited))]
 
-    def _note_pressed(self, subscription_ids: Iterable[UUID]) -> None:
+    def _note_pressed(self, parties: Iterable[Party]) -> None:
         now = self._clock()
         self._pressed = {id_: until for id_, until in self._pressed.items() if until > now}
-        self._pressed.update((id_, now + PRESSED_SECONDS) for id_ in subscription_ids)
+        self._pressed.update((id_, now + PRESSED_SECONDS) for id_ in parties)
 
-    def _release(self, subscription_id: UUID) -> None:
+    def _release(self, claimed: Claimed) -> None:
         self._in_flight -= 1
-        left = self._running[subscription_id] - 1
-        if left > 0:
-            self._running[subscription_id] = left
-        else:
-            del self._running[subscription_id]
+        _count_down(self._running, claimed.subscription_id)
+        if claimed.tenant is not None:
+            _count_down(self._tenants, claimed.tenant)
+
+
+def _count_down(counts: Counter[_K], key: _K) -> None:
+    if left := counts.pop(key) - 1:
+        counts[key] = left
 
 
 @dataclass(slots=True)
 class _Limit:
     share: int = FIRST_SHARE
     is_slow: bool = False
+    tenant: str | None = None
 
 
 class AdaptiveLimits:
@@ -235,7 +267,7 @@ class AdaptiveLimits:
 
     A share starts at ``first`` and grows by one per success, up to ``most``. A timeout, 429 or 5xx
     halves it, so a failing receiver slows down only itself. Subscriptions whose last attempt timed
-    out get at most half of the slots between them.
+    out get at most half of the slots between them, for which their tenants take turns.
     """
 
     def __init__(self, *, most: int, concurrency: int) -> None:
@@ -250,11 +282,11 @@ class AdaptiveLimits:
         known.share = min(self._most, known.share + 1)
         known.is_slow = False
 
-    def failed(self, subscription_id: UUID, *, timed_out: bool) -> None:
+    def failed(self, subscription_id: UUID, *, timed_out: bool, tenant: str | None = None) -> None:
         """Halve the share, to a minimum of one."""
         known = self._of(subscription_id)
         known.share = max(1, known.share // 2)
-        known.is_slow = timed_out
+        known.is_slow, known.tenant = timed_out, tenant
 
     def of(self, subscription_id: UUID) -> int:
         """Return a subscription's share, regardless of what others hold."""
@@ -268,7 +300,7 @@ class AdaptiveLimits:
             for id_, known in self._known.items()
             if known.share != self.first and not known.is_slow
         }
-        slow = [id_ for id_, known in self._known.items() if known.is_slow]
+        slow = self._slow_in_turns()
         left = self._half - sum(held.get(id_, 0) for id_ in slow)
         each = -(-left // len(slow)) if slow and left > 0 else 0
         for id_ in slow:
@@ -276,6 +308,14 @@ class AdaptiveLimits:
             shares[id_] = min(self._known[id_].share, here + min(each, max(0, left)))
             left -= max(0, shares[id_] - here)
         return shares
+
+    def _slow_in_turns(self) -> list[UUID]:
+        by_party: dict[Party, list[UUID]] = {}
+        for id_, known in self._known.items():
+            if known.is_slow:
+                by_party.setdefault(known.tenant or id_, []).append(id_)
+        places = {id_: place for ids in by_party.values() for place, id_ in enumerate(ids)}
+        return sorted(places, key=places.__getitem__)
 
     def _of(self, subscription_id: UUID) -> _Limit:
         known = self._known.get(subscription_id)

@@ -36,6 +36,7 @@ KEY_UNAVAILABLE = "key_unavailable"
 RELEASE_DELAYS = {
     "unsupported": timedelta(seconds=60),
     "paused": timedelta(seconds=5),
+    "tenant_paused": timedelta(seconds=5),
     "draining": timedelta(),
 }
 """Delay before a released delivery is due again. ``KeyWaits`` sets it for missing keys."""
@@ -152,6 +153,8 @@ class Preparer:
             return refusal(claimed, ErrorClass.PAYLOAD_ERASED, "the payload was erased")
         if sealed.is_paused:
             return release(claimed, "paused")
+        if sealed.is_tenant_paused:
+            return release(claimed, "tenant_paused")
         if sealed.signature_scheme not in SCHEMES:
             return release(claimed, "unsupported", f"signature scheme {sealed.signature_scheme}")
         try:

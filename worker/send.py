@@ -187,6 +187,7 @@ class Sender:
             sent.prepared.claimed.subscription_id,
             failed=timed_out or settlement.cause in (Cause.RETRY, Cause.EXHAUST),
             timed_out=timed_out,
+            tenant=sent.prepared.claimed.tenant,
         )
 
     def _with_response(self, sent: SentRequest, reply: Reply, settlement: Settlement) -> Settlement:

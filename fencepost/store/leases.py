@@ -23,13 +23,31 @@ from fencepost.store.queries import bigints, load, moments, positional, texts, u
 from fencepost.store.refused import is_about_no_row, note_refused, write_batch
 
 _SQL = load("leases.sql")
+_CLAIM = _SQL.claim_due.format(
+    visited=_SQL.visited_without_tenants,
+    able=_SQL.able_without_tenants,
+    summary=_SQL.summary_without_tenants,
+    by_key="",
+)
+_CLAIM_WITH_TENANTS = _SQL.claim_due.format(
+    visited=_SQL.visited_with_tenants,
+    able=_SQL.able_with_tenants,
+    summary=_SQL.summary_with_tenants,
+    by_key="OFFSET 0",  # or each claim would hash thousands of subscriptions,
+)
 
-FIRST = UUID(int=0)
+Party = UUID | str
+"""What takes turns and has limits: a subscription, by its UUID, or a tenant."""
+
+FIRST, _LAST = UUID(int=0), UUID(int=2**128 - 1)
 _SUSPECT = 2
 """The lane for deliveries whose leases keep expiring, and which may be crashing workers."""
 
 _LATE = timedelta(seconds=1)
 """A subscription is behind when one of its deliveries has been due for this long."""
+
+_DEPTH, _ANY_DEPTH = 16, 2**31 - 1
+"""How many subscriptions with due deliveries a tenant's turn visits, and if none starts."""
 
 _SEARCHED_ROWS = 10_000
 """How many deliveries one search for live ones reads, over all its subscriptions."""
@@ -60,6 +78,7 @@ class Claimed:
     first_attempt_at: datetime | None
     """The start of the current retry budget, or None before its first attempt."""
     is_suspect: bool
+    tenant: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,18 +88,23 @@ class Room:
     Attributes:
         share: the slots allowed to a subscription that is not in ``shares``.
         held: this worker's open requests by subscription.
-        waited: why (``slot``, ``rate`` or ``order``) and when each subscription last had to wait.
+        waited: why (``slot``, ``rate`` or ``order``) and when each party last had to wait.
         slots_full_at: when all slots were last in use, if ever.
+        free: all free slots, of which tenants leave a part. None lets them take all.
+        tenant_room: how many deliveries a tenant may start that is not in ``tenant_rooms``.
     """
 
     slots: int
     share: int
     shares: Mapping[UUID, int] = field(default_factory=dict)
     held: Mapping[UUID, int] = field(default_factory=dict)
-    waited: Mapping[UUID, tuple[str, datetime]] = field(default_factory=dict)
+    waited: Mapping[Party, tuple[str, datetime]] = field(default_factory=dict)
     slots_full_at: datetime | None = None
     takes_replays: bool = True
     may_take_suspect: bool = True
+    free: int | None = None
+    tenant_room: int | None = None
+    tenant_rooms: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,24 +112,26 @@ class Claims:
     """The result of one claim.
 
     Attributes:
-        visited: how many subscriptions with waiting deliveries were examined.
-        cursor: the subscription after which the next claim starts, or ``FIRST`` after a full pass.
-        kept_back: subscriptions held back by a global limit: ``slot``, ``rate`` or ``order``.
+        visited: how many parties with waiting deliveries were examined.
+        cursor: the party after which the next claim starts, or ``FIRST`` after a full pass.
+        kept_back: parties held back by a global limit: ``slot``, ``rate`` or ``order``.
         ready_in: seconds until the next rate-limit token, if a delivery is waiting for one.
-        due_in: seconds until the next delivery of a visited subscription is due, if any.
-        needed: how many subscriptions it took to fill the slots, if they were filled.
+        due_in: seconds until the next delivery of a visited party, or a tenant's token, is due.
+        needed: how many turns it took to fill the slots, if they were filled.
         behind: subscriptions that had an overdue delivery, and so may have a backlog.
+        has_tenants: whether any tenant exists. Passing it to the next claim saves a statement.
     """
 
     claimed: tuple[Claimed, ...]
     now: datetime
     visited: int
-    cursor: UUID
-    kept_back: Mapping[UUID, str]
+    cursor: Party
+    kept_back: Mapping[Party, str]
     ready_in: float | None
     due_in: float | None
     needed: int | None = None
     behind: frozenset[UUID] = frozenset()
+    has_tenants: bool = False
 
 
 def claim_due(
@@ -114,26 +140,32 @@ def claim_due(
     worker_id: str,
     lease: timedelta,
     room: Room,
-    cursor: UUID = FIRST,
+    cursor: Party = FIRST,
     visits: int = 200,
     turn: int = 0,
     live: Mapping[UUID, LiveStart] | None = None,
+    has_tenants: bool = False,
 ) -> Claims:
-    """Lease a share of the due deliveries of up to ``visits`` subscriptions after ``cursor``.
+    """Lease a share of the due deliveries of up to ``visits`` parties after ``cursor``.
 
     ``turn``, from 0 to 4, decides whether live deliveries or replays get the odd slot. It must be
     random: a counter could fall in step with the cursor and starve some subscriptions. ``live``
     comes from ``find_live`` and marks the deliveries that overtake their subscription's backlog.
     """
     live = live or {}
-    known = list(room.held.keys() | room.shares.keys() | room.waited.keys() | live.keys())
+    parties = {*room.held, *room.shares, *room.waited, *room.tenant_rooms, *live}
+    known = [party for party in parties if isinstance(party, UUID)]
+    tenants = [party for party in parties if isinstance(party, str)]
+    tenant_waits = [room.waited.get(tenant, (None, None)) for tenant in tenants]
     waits = [room.waited.get(id_, (None, None)) for id_ in known]
     starts = [live.get(id_) for id_ in known]
     params = {
         "worker_id": worker_id,
         "lease": lease,
         "late": _LATE,
-        "cursor": cursor,
+        "cursor": cursor if isinstance(cursor, UUID) else _LAST,
+        "tenant_cursor": cursor if isinstance(cursor, str) else "",
+        "depth": _DEPTH,
         "visits": visits,
         "turn": turn,
         "slots": room.slots,
@@ -148,26 +180,43 @@ def claim_due(
         "known_waited_at": moments(at for _, at in waits),
         "known_live_at": moments(start.due_at if start else None for start in starts),
         "known_live_positions": bigints(start.position if start else None for start in starts),
+        "free": room.free,
+        "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
+        "known_tenants": texts(tenants),
+        "tenant_rooms": bigints(room.tenant_rooms.get(tenant) for tenant in tenants),
+        "tenant_waited_for": texts(reason for reason, _ in tenant_waits),
+        "tenant_waited_at": moments(at for _, at in tenant_waits),
     }
 
     def claim(only: Sequence[UUID] | None) -> list[dict[str, Any]]:
+        nonlocal has_tenants
+        statement = _CLAIM_WITH_TENANTS if has_tenants else _CLAIM
         ids = None if only is None else uuids(only)
-        query, values = positional(_SQL.claim_due, {**params, "only": ids})
+        query, values = positional(statement, {**params, "only": ids})
         with RawCursor(conn, row_factory=dict_row) as cur:
-            return cur.execute(query, values, binary=True).fetchall()
+            rows = cur.execute(query, values, binary=True).fetchall()
+        if rows[0]["has_tenants"] and not has_tenants:
+            has_tenants = True
+            return claim(only)
+        return rows
 
     try:
-        return _claims(claim(None), worker_id, room, cursor, visits)
+        rows = claim(None)
+        if rows[0]["id"] is None and rows[0].get("may_have_more"):
+            params["depth"] = _ANY_DEPTH  # an empty result lets the worker sleep, so make sure
+            rows = claim(None)
+        return _claims(rows, worker_id, room, cursor, visits)
     except psycopg.Error as error:
         if is_about_no_row(conn, error) or conn.info.transaction_status != TransactionStatus.IDLE:
             raise
-        picked: dict[UUID, UUID] = dict(claim(())[0]["picked"])
+        (trial,) = claim(())
+        picked: dict[UUID, UUID] = dict(trial["picked"])
         if not picked:
             raise
     accepted = _set_aside_refused(conn, list(picked), claim)
     claims = _claims(claim(accepted), worker_id, room, cursor, visits)
     # The refused rows have used their subscription's turn, and others may be due behind them.
-    return replace(claims, cursor=max(picked.values()), due_in=0.0)
+    return replace(claims, cursor=trial.get("picked_tenant") or max(picked.values()), due_in=0.0)
 
 
 def find_live(
@@ -209,30 +258,37 @@ def _set_aside_refused(
 
 
 def _claims(
-    rows: Sequence[Mapping[str, Any]], worker_id: str, room: Room, cursor: UUID, visits: int
+    rows: Sequence[Mapping[str, Any]], worker_id: str, room: Room, cursor: Party, visits: int
 ) -> Claims:
     first = rows[0]
     taken = [row for row in rows if row["id"] is not None]
     needed = None
     if len(taken) == room.slots:
-        # The next claim starts after the last subscription served. Suspects do not count, because
+        # The next claim starts after the last party served. Suspects do not count, because
         # they are taken from any visited subscription.
         served = [row for row in taken if row["lane"] != _SUSPECT]
         last = max(served, key=lambda row: row["n"], default=None)
-        following = cursor if last is None else last["subscription_id"]
+        following = cursor if last is None else last["tenant"] or last["subscription_id"]
         needed = 0 if last is None else last["n"]
     else:
-        following = FIRST if first["visited"] < visits else first["last"]
+        following = (
+            FIRST if first["visited"] < visits else first.get("last_tenant") or first["last"]
+        )
+    kept_back = dict(zip(first["subscriptions"] or (), first["reasons"] or (), strict=True))
+    kept_back.update(
+        zip(first.get("tenants") or (), first.get("tenant_reasons") or (), strict=True)
+    )
     return Claims(
         claimed=tuple(_claimed(row, worker_id) for row in taken),
         now=first["now"],
         visited=first["visited"],
         cursor=following,
-        kept_back=dict(zip(first["subscriptions"] or (), first["reasons"] or (), strict=True)),
+        kept_back=kept_back,
         ready_in=first["ready_in"],
         due_in=first["due_in"],
         needed=needed,
         behind=frozenset(row["subscription_id"] for row in taken if row["is_late"]),
+        has_tenants=first["has_tenants"],
     )
 
 
@@ -247,6 +303,7 @@ def _claimed(row: Mapping[str, Any], worker_id: str) -> Claimed:
         max_attempts=row["max_attempts"],
         first_attempt_at=row["first_attempt_at"],
         is_suspect=row["lane"] == _SUSPECT,
+        tenant=row["tenant"],
     )
 
 
@@ -418,6 +475,7 @@ class SealedEndpoint:
     config_version: int
     secret_ids: list[UUID]
     secrets_sealed: list[bytes] = field(repr=False)
+    is_tenant_paused: bool = False
 
 
 def read_payloads(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UUID, SealedPayload]:

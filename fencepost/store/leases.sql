@@ -177,40 +177,26 @@ SELECT d.id
 SELECT pg_postmaster_start_time() AS started_at, fencepost_now() AS now;
 
 -- name: claim_due
--- A skip scan from a rotating cursor visits the subscriptions with waiting deliveries and takes a share of each, so one
--- backlog never delays another subscription. A visit finds the first delivery of the lowest lane. Higher lanes are read
--- only if they are not empty.
+-- A skip scan from a rotating cursor gives a turn to each subscription without a tenant that has waiting deliveries,
+-- and then to each such tenant, so one backlog never delays another. n numbers the turns, and k the subscriptions within
+-- a tenant's turn. A visit finds the first delivery of the lowest lane. Higher lanes are read only if they are not empty.
+-- Three parts follow in two forms, so that installations without tenants do not pay for them.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 refused AS MATERIALIZED (
     SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'claim' AND r.retry_at > (SELECT now FROM t)
 ),
-visited AS (
-    (SELECT d.subscription_id, d.lane, d.next_attempt_at AS due_at, 1 AS n
-       FROM webhook_deliveries d
-      WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id > %(cursor)s
-      ORDER BY d.subscription_id, d.lane, d.next_attempt_at
-      LIMIT 1)
-    UNION ALL
-    SELECT following.subscription_id, following.lane, following.due_at, v.n + 1
-      FROM visited v
-     CROSS JOIN LATERAL (
-           SELECT d.subscription_id, d.lane, d.next_attempt_at AS due_at
-             FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id > v.subscription_id
-            ORDER BY d.subscription_id, d.lane, d.next_attempt_at
-            LIMIT 1) following
-     WHERE v.n < %(visits)s
-),
+{visited},
 -- Paused subscriptions are skipped. Deliveries of removed ones are claimed for the DLQ regardless of due time, limits
--- and order, since nothing is sent.
+-- and order, since nothing is sent. Every subscription of a tenant has a flow row, which matters only with a limit.
 visitable AS MATERIALIZED (
-    SELECT v.n, v.subscription_id, v.lane, v.due_at, s.resumed_at, s.max_in_flight, s.rate_limit_per_second AS rate,
-           s.ordered AND s.removed_at IS NULL AS is_ordered, f.version,
+    SELECT v.*, s.resumed_at, nullif(abs(s.max_in_flight), 0) AS max_in_flight, s.rate_limit_per_second AS rate,
+           s.ordered AND s.removed_at IS NULL AS is_ordered,
+           CASE WHEN s.ordered OR s.max_in_flight <> 0 OR s.rate_limit_per_second IS NOT NULL
+                THEN (SELECT f.version FROM webhook_flows f WHERE f.subscription_id = s.id) END AS version,
            CASE WHEN s.removed_at IS NULL THEN t.now ELSE 'infinity' END AS due_by
       FROM visited v
-      JOIN webhook_subscriptions s ON s.id = v.subscription_id
-      LEFT JOIN webhook_flows f ON f.subscription_id = v.subscription_id
+     CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = v.subscription_id {by_key}) s
      CROSS JOIN t
      WHERE s.state = 'active' OR s.removed_at IS NOT NULL
 ),
@@ -272,14 +258,15 @@ flows AS MATERIALIZED (
      WHERE o.version IS NOT NULL AND (o.has_live OR o.has_replays OR o.head_id IS NOT NULL)
        AND f.version = o.version                       -- guard: nobody has taken since
 ),
-able AS MATERIALIZED (
-    SELECT o.*, CASE WHEN o.version IS NULL THEN o.room ELSE greatest(0, coalesce(f.allowance, 0)) END AS allowance
+allowed AS (
+    SELECT o.*, CASE WHEN o.version IS NULL THEN o.room ELSE greatest(0, coalesce(f.allowance, 0)) END AS own_allowance
       FROM open o
       LEFT JOIN flows f ON f.subscription_id = o.subscription_id
 ),
+{able},
 -- A suspect may crash its worker, so a worker holds only one at a time.
 suspects AS MATERIALIZED (
-    SELECT d.id, o.subscription_id, o.n, o.resumed_at, o.waited_at, o.waited_for
+    SELECT d.id, o.subscription_id, o.n, o.k, o.tenant, o.due_by, o.resumed_at, o.waited_at, o.waited_for
       FROM able o
      CROSS JOIN LATERAL (
            SELECT d.id
@@ -295,21 +282,23 @@ suspects AS MATERIALIZED (
 -- Live deliveries go first but leave a fifth of the room to old work, averaged over turns if the room is below five.
 -- Old work also gets any room that they do not use.
 rooms AS MATERIALIZED (
-    SELECT o.n, o.subscription_id, o.resumed_at, o.due_by, o.waited_at, o.waited_for, o.has_replays,
-           o.live_at, o.live_position,
+    SELECT o.n, o.k, o.tenant, o.subscription_id, o.resumed_at, o.due_by, o.waited_at, o.waited_for, o.has_replays,
+           o.head_id, o.live_at, o.live_position,
            o.allowance - (SELECT count(*) FROM suspects x WHERE x.subscription_id = o.subscription_id) AS room
       FROM able o
-     WHERE o.has_live OR o.has_replays
+     WHERE o.allowance > 0 AND (o.has_live OR o.has_replays OR o.head_id IS NOT NULL)
 ),
+-- Ordered subscriptions without a tenant get the slots that the others leave.
 due AS MATERIALIZED (
-    SELECT d.id, l.subscription_id, l.n, l.resumed_at, l.waited_at, l.waited_for
-      FROM (SELECT *, (room + %(turn)s) / 5 AS fifth FROM rooms ORDER BY n) l
+    SELECT d.id, l.subscription_id, l.n, l.k, l.tenant, l.due_by, l.resumed_at, l.waited_at, l.waited_for
+      FROM (SELECT *, (room + %(turn)s) / 5 AS fifth FROM rooms ORDER BY head_id IS NOT NULL AND tenant IS NULL, n, k) l
       -- Live deliveries that overtake a backlog in their own lane, from where find_live saw the first.
      CROSS JOIN LATERAL (
            SELECT ARRAY(
                   SELECT d.id FROM webhook_deliveries d
                    WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = l.subscription_id
-                     AND d.lane = 0 AND l.live_at IS NOT NULL AND d.next_attempt_at BETWEEN l.live_at AND l.due_by
+                     AND d.lane = 0 AND l.head_id IS NULL AND l.live_at IS NOT NULL
+                     AND d.next_attempt_at BETWEEN l.live_at AND l.due_by
                      -- One CASE, so that statistics on the state cannot make a sort of the range look cheap.
                      AND CASE WHEN d.current_state = 'ENCRYPTED'
                               THEN d.next_attempt_at > l.live_at OR coalesce(d.position, 0) >= l.live_position END
@@ -332,22 +321,22 @@ due AS MATERIALIZED (
                    ORDER BY d.next_attempt_at
                    LIMIT part.room
                      FOR NO KEY UPDATE OF d SKIP LOCKED) d
+            WHERE l.head_id IS NULL
+           UNION ALL
+           -- A head that is locked or refused stays the head: its subscription waits.
+           SELECT d.id
+             FROM (SELECT d.id FROM webhook_deliveries d
+                    WHERE l.head_id IS NOT NULL AND d.id = l.head_id AND d.current_state IN ('ENCRYPTED', 'RETRIED') AND d.lane <> 2
+                      AND d.next_attempt_at <= l.due_by AND d.id NOT IN (SELECT id FROM refused)
+                      FOR NO KEY UPDATE OF d SKIP LOCKED) d
            LIMIT l.room) d
      LIMIT %(slots)s - (SELECT count(*) FROM suspects)
 ),
--- A head that is locked or refused stays the head: its subscription waits.
-heads AS MATERIALIZED (
-    SELECT d.id, o.subscription_id, o.n, o.resumed_at, o.waited_at, o.waited_for
-      FROM (SELECT * FROM able WHERE is_ordered AND allowance > 0 ORDER BY n) o
-     CROSS JOIN LATERAL (
-           SELECT d.id
-             FROM webhook_deliveries d
-            WHERE d.id = o.head_id AND d.current_state IN ('ENCRYPTED', 'RETRIED') AND d.lane <> 2
-              AND d.next_attempt_at <= o.due_by AND d.id NOT IN (SELECT id FROM refused)
-              FOR NO KEY UPDATE OF d SKIP LOCKED) d
-     LIMIT %(slots)s - (SELECT count(*) FROM suspects) - (SELECT count(*) FROM due)
+picked AS MATERIALIZED (
+    SELECT p.*, v.resumed_at AS tenant_resumed_at, v.waited_at AS tenant_waited_at, v.waited_for AS tenant_waited_for
+      FROM (SELECT * FROM due UNION ALL SELECT * FROM suspects) p
+      LEFT JOIN tenants v ON v.tenant = p.tenant
 ),
-picked AS MATERIALIZED (SELECT * FROM due UNION ALL SELECT * FROM heads UNION ALL SELECT * FROM suspects),
 moved AS (
     UPDATE webhook_deliveries d
        SET current_state = 'LEASED', worker_id = %(worker_id)s,
@@ -358,8 +347,12 @@ moved AS (
      CROSS JOIN t
      WHERE d.id = p.id AND coalesce(p.id = ANY ((SELECT %(only)s::uuid[])::uuid[]), true)
     RETURNING d.id, d.event_id, d.event_type, d.subscription_id, d.fencing_token, d.seq, d.attempt_count, d.budget_start,
-              d.max_attempts, d.first_attempt_at, d.lane, p.n,
-              d.lane = 0 AND d.next_attempt_at <= greatest(p.resumed_at, t.now - %(late)s) AS is_late,
+              d.max_attempts, d.first_attempt_at, d.lane, p.n, p.k, p.tenant, p.due_by,
+              d.lane = 0 AND d.next_attempt_at <= greatest(p.resumed_at, p.tenant_resumed_at, t.now - %(late)s) AS is_late,
+              CASE WHEN p.tenant_resumed_at >= greatest(d.next_attempt_at, p.resumed_at) THEN 'paused'
+                   WHEN p.resumed_at >= d.next_attempt_at THEN NULL
+                   WHEN p.tenant_waited_at >= greatest(d.next_attempt_at, p.waited_at) THEN p.tenant_waited_for
+              END AS tenant_waited_for,
               CASE WHEN p.resumed_at >= d.next_attempt_at THEN 'paused'
                    WHEN p.waited_at >= d.next_attempt_at THEN p.waited_for
                    WHEN %(slots_full_at)s >= d.next_attempt_at THEN 'slot'
@@ -378,7 +371,10 @@ spent AS (
 trail AS (
     INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, worker_id, fencing_token, detail, created_at)
     SELECT m.id, m.seq, 'LEASED', %(worker_id)s, m.fencing_token,
-           jsonb_build_object('lease_seconds', extract(epoch FROM %(lease)s), 'waited_for', m.waited_for), t.now
+           CASE WHEN m.tenant_waited_for IS NULL
+                THEN jsonb_build_object('lease_seconds', extract(epoch FROM %(lease)s), 'waited_for', m.waited_for)
+                ELSE jsonb_build_object('lease_seconds', extract(epoch FROM %(lease)s), 'waited_for', m.tenant_waited_for,
+                                        'tenant_wait', true) END, t.now
       FROM moved m CROSS JOIN t
 ),
 -- Subscriptions that a limit may be holding back, the reason, and the time until the next token.
@@ -392,6 +388,7 @@ kept_back AS (
      CROSS JOIN LATERAL (SELECT w.tokens - coalesce(m.n, 0) AS tokens) l
      WHERE (w.allowance <= coalesce(m.n, 0) AND w.allowance < o.room) OR (o.is_ordered AND m.n IS NULL)
 ),
+{summary},
 coming AS (
     SELECT extract(epoch FROM min(d.due_at) - t.now)::float8 AS due_in
       FROM t
@@ -399,32 +396,238 @@ coming AS (
         ON d.due_at > t.now
      GROUP BY t.now
 )
-SELECT v.visited, v.last, t.now, k.subscriptions, k.reasons, k.ready_in, c.due_in,
-       m.id, m.event_id, m.event_type, m.subscription_id, m.fencing_token, m.attempt_count, m.budget_start,
+SELECT v.*, t.now, k.subscriptions, k.reasons, k.ready_in, least(c.due_in, v.tenant_due_in) AS due_in,
+       m.id, m.event_id, m.event_type, m.subscription_id, m.tenant, m.fencing_token, m.attempt_count, m.budget_start,
        m.max_attempts, m.first_attempt_at, m.lane, m.n, m.is_late,
        -- With an empty "only" nothing is leased, and this lists what would have been.
        CASE WHEN cardinality(%(only)s::uuid[]) = 0 THEN ARRAY(SELECT ARRAY[id, subscription_id] FROM picked) END AS picked
   FROM t
- CROSS JOIN (SELECT count(*) AS visited, (array_agg(subscription_id ORDER BY n DESC))[1] AS last FROM visited) v
+ CROSS JOIN summary v
  CROSS JOIN kept_back k
  CROSS JOIN coming c
   LEFT JOIN moved m ON true;
 
+-- name: visited_without_tenants
+-- Visits nothing once there is a tenant.
+visited AS (
+    (SELECT 1 AS n, 0 AS k, NULL::text AS tenant, d.subscription_id, d.lane, d.next_attempt_at AS due_at
+       FROM webhook_deliveries d
+      WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id > %(cursor)s
+        AND NOT EXISTS (SELECT FROM webhook_tenants)
+      ORDER BY d.subscription_id, d.lane, d.next_attempt_at
+      LIMIT 1)
+    UNION ALL
+    SELECT v.n + 1, v.k, v.tenant, following.*
+      FROM visited v
+     CROSS JOIN LATERAL (
+           SELECT d.subscription_id, d.lane, d.next_attempt_at AS due_at
+             FROM webhook_deliveries d
+            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id > v.subscription_id
+            ORDER BY d.subscription_id, d.lane, d.next_attempt_at
+            LIMIT 1) following
+     WHERE v.n < %(visits)s
+),
+tenants (tenant, resumed_at, waited_at, waited_for) AS (SELECT '', now, now, '' FROM t WHERE false)
+
+-- name: able_without_tenants
+able AS MATERIALIZED (SELECT *, own_allowance AS allowance FROM allowed)
+
+-- name: summary_without_tenants
+summary AS (
+    SELECT count(*) AS visited, (array_agg(subscription_id ORDER BY n DESC))[1] AS last, NULL::float8 AS tenant_due_in,
+           EXISTS (SELECT FROM webhook_tenants) AS has_tenants
+      FROM visited
+)
+
+-- name: visited_with_tenants
+-- A subscription that has waiting deliveries of a tenant is left to that tenant's turn.
+walked AS (
+    SELECT %(cursor)s::uuid AS subscription_id, 0::smallint AS lane, NULL::timestamptz AS due_at, false AS is_owned, 0 AS n
+    UNION ALL
+    SELECT f.subscription_id, f.lane, f.due_at, owned.subscription_id IS NOT NULL, v.n + 1
+      FROM walked v
+     CROSS JOIN LATERAL (
+           SELECT d.subscription_id, d.lane, d.next_attempt_at AS due_at
+             FROM webhook_deliveries d
+            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id > v.subscription_id
+              AND d.subscription_id >= CASE WHEN NOT v.is_owned THEN v.subscription_id ELSE (
+                  SELECT s.id FROM webhook_subscriptions s
+                   WHERE (coalesce(s.tenant, '*') = '*' OR s.tenant_since IS NOT NULL) AND s.id > v.subscription_id
+                   ORDER BY s.id LIMIT 1) END
+            ORDER BY d.subscription_id, d.lane, d.next_attempt_at
+            LIMIT 1) f
+      LEFT JOIN LATERAL (
+           SELECT d.subscription_id FROM webhook_deliveries d
+            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.tenant IS NOT NULL
+              AND (d.tenant, d.subscription_id)
+                  >= ((SELECT s.tenant FROM webhook_subscriptions s WHERE s.id = f.subscription_id), f.subscription_id)
+            ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
+            LIMIT 1) owned ON owned.subscription_id = f.subscription_id
+     WHERE v.n < %(visits)s
+),
+walked_tenants AS (
+    SELECT %(tenant_cursor)s::text COLLATE "C" AS tenant, NULL::uuid AS first_id, NULL::timestamptz AS first_due_at, max(n) AS n
+      FROM walked
+    UNION ALL
+    SELECT f.*, v.n + 1
+      FROM walked_tenants v
+     CROSS JOIN LATERAL (
+           SELECT d.tenant, d.subscription_id, d.next_attempt_at FROM webhook_deliveries d
+            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.tenant > v.tenant
+            ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
+            LIMIT 1) f
+     WHERE v.n < %(visits)s
+),
+-- The allowance is what a tenant's limits leave, or NULL without any. A removed tenant has neither pause nor limits.
+tenants AS MATERIALIZED (
+    SELECT v.*, f.version, f.served, s.resumed_at, s.rate, b.tokens, a.allowance, h.waited_at, h.waited_for,
+           least(coalesce(h.room, %(tenant_room)s), a.allowance) AS room
+      FROM walked_tenants v
+     CROSS JOIN t
+     CROSS JOIN LATERAL (SELECT * FROM webhook_tenant_flows f WHERE f.tenant = v.tenant OFFSET 0) f
+      LEFT JOIN LATERAL (
+           SELECT s.paused_reason, s.resumed_at, s.max_in_flight, s.rate_limit_per_second AS rate FROM webhook_tenants s
+            WHERE s.id = v.tenant AND s.removed_at IS NULL OFFSET 0) s ON true
+     CROSS JOIN LATERAL (
+           SELECT CASE WHEN s.rate IS NOT NULL THEN
+                       least(greatest(2, s.rate / 2),
+                             f.tokens + s.rate * greatest(0, extract(epoch FROM t.now - f.refilled_at))) END AS tokens) b
+     CROSS JOIN LATERAL (
+           SELECT least(s.max_in_flight - count(*), floor(b.tokens)) AS allowance FROM webhook_deliveries d
+            WHERE d.worker_id IS NOT NULL AND d.tenant = v.tenant AND s.max_in_flight IS NOT NULL) a
+      LEFT JOIN unnest(%(known_tenants)s::text[], %(tenant_rooms)s::bigint[], %(tenant_waited_at)s::timestamptz[],
+                       %(tenant_waited_for)s::text[]) AS h(tenant, room, waited_at, waited_for)
+        ON h.tenant = v.tenant
+     WHERE v.first_id IS NOT NULL AND s.paused_reason IS NULL
+),
+-- A tenant's turn goes once around its subscriptions, or until it has found "depth" of them with something due.
+-- A tenant without room costs the same however many it has.
+circled AS (
+    SELECT tenant, n, first_id, first_due_at, served AS subscription_id, NULL::uuid AS start_id,
+           NULL::timestamptz AS due_at, false AS is_due, 0 AS k
+      FROM tenants WHERE room > 0
+    UNION ALL
+    SELECT v.tenant, v.n, v.first_id, v.first_due_at, s.id, coalesce(v.start_id, s.id), s.due_at, s.is_due, v.k + s.is_due::int
+      FROM circled v
+      LEFT JOIN LATERAL (
+           SELECT d.tenant, d.subscription_id, d.next_attempt_at AS due_at FROM webhook_deliveries d
+            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.tenant IS NOT NULL
+              AND (d.tenant, d.subscription_id) > (v.tenant, v.subscription_id) AND v.subscription_id IS NOT NULL
+            ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
+            LIMIT 1) f ON f.tenant = v.tenant
+      -- Deliveries from before a subscription had its tenant are not in that index, and may be due earlier.
+     CROSS JOIN LATERAL (
+           SELECT s.id, coalesce(f.due_at, v.first_due_at) AS due_at,
+                  s.removed_at IS NOT NULL OR s.state = 'active'
+                  AND (coalesce(f.due_at, v.first_due_at) <= (SELECT now FROM t) OR s.tenant_since IS NOT NULL) AS is_due
+             FROM webhook_subscriptions s WHERE s.id = coalesce(f.subscription_id, v.first_id) OFFSET 0) s
+     WHERE v.k < %(depth)s AND s.id IS DISTINCT FROM v.start_id
+),
+visited AS (
+    SELECT n, 0 AS k, NULL AS tenant, subscription_id, lane, due_at
+      FROM walked v
+     WHERE n > 0 AND NOT is_owned
+       -- A tenant's pause also holds the deliveries from before it had the subscription.
+       AND (SELECT (SELECT p.paused_reason FROM webhook_tenants p WHERE p.id = s.tenant AND p.removed_at IS NULL)
+              FROM webhook_subscriptions s WHERE s.id = v.subscription_id) IS NULL
+    UNION ALL
+    SELECT v.n, v.k, v.tenant, v.subscription_id, d.lane, d.next_attempt_at
+      FROM circled v
+     CROSS JOIN LATERAL (
+           SELECT d.lane, d.next_attempt_at FROM webhook_deliveries d
+            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = v.subscription_id
+            ORDER BY d.lane, d.next_attempt_at LIMIT 1) d
+     WHERE v.is_due
+)
+
+-- name: able_with_tenants
+-- "wanted" is how many deliveries a tenant's subscription could start on its own.
+wanting AS MATERIALIZED (
+    SELECT o.*,
+           CASE WHEN o.tenant IS NULL THEN NULL
+                WHEN o.is_ordered
+                THEN least(o.own_allowance, (o.head_due_at <= o.due_by AND o.head_id NOT IN (SELECT id FROM refused))::int)
+                ELSE (SELECT least(o.own_allowance, count(*))
+                        FROM (VALUES (0, o.has_live), (1, o.has_replays), (2, o.top_lane = 2 AND %(suspects)s > 0)) AS l(lane, is_open)
+                       CROSS JOIN LATERAL (
+                             SELECT FROM webhook_deliveries d
+                              WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = o.subscription_id
+                                AND d.lane = l.lane AND d.next_attempt_at <= o.due_by AND d.id NOT IN (SELECT id FROM refused)
+                              ORDER BY d.next_attempt_at LIMIT o.own_allowance) d
+                       WHERE l.is_open) END AS wanted
+      FROM allowed o
+),
+-- A tenant's flow row is locked like a subscription's, to spend its allowance or to record where its turn ended.
+-- Up to seven tenants divide the free slots so that a part remains for the next one.
+turns AS MATERIALIZED (
+    SELECT v.tenant, f.version IS NOT NULL AS is_locked,
+           CASE WHEN v.allowance IS NOT NULL AND f.version IS NULL THEN 0
+                ELSE least(v.room, ceil(%(free)s::float8 / least(8, 1 + count(*) FILTER (WHERE o.wanted > 0) OVER ())))
+           END::bigint AS room, o.found, o.wanted
+      FROM (SELECT tenant, count(*) AS found, sum(wanted) AS wanted FROM wanting GROUP BY tenant) o
+      JOIN tenants v ON v.tenant = o.tenant
+      LEFT JOIN LATERAL (
+           SELECT f.version FROM webhook_tenant_flows f
+            WHERE f.tenant = v.tenant AND (o.found >= %(depth)s OR o.wanted > 0 AND (o.found > 1 OR v.allowance IS NOT NULL))
+              AND f.version = v.version                -- guard: nobody has taken from the tenant since
+              FOR NO KEY UPDATE OF f SKIP LOCKED) f ON true
+),
+-- Each subscription gets what the ones before it leave of their tenant's room.
+able AS MATERIALIZED (
+    SELECT o.*,
+           greatest(0, least(o.own_allowance, u.room + o.wanted - sum(o.wanted) OVER (PARTITION BY o.n ORDER BY o.k)))::bigint
+           AS allowance
+      FROM wanting o
+      LEFT JOIN turns u ON u.tenant = o.tenant
+)
+
+-- name: summary_with_tenants
+-- What is left of each tenant's limits. Deliveries on their way to the DLQ cost no tokens.
+tenants_left AS MATERIALIZED (
+    SELECT v.tenant, v.rate, v.tokens - coalesce(m.sent, 0) AS tokens, v.allowance - coalesce(m.taken, 0) AS allowance, m.served
+      FROM tenants v
+      LEFT JOIN (SELECT tenant, count(*) AS taken, count(*) FILTER (WHERE isfinite(due_by)) AS sent,
+                        (array_agg(subscription_id ORDER BY k DESC))[1] AS served
+                   FROM moved WHERE tenant IS NOT NULL GROUP BY tenant) m ON m.tenant = v.tenant
+),
+-- A turn that took nothing although slots remained moves on too, past the subscriptions that could not start.
+tenants_spent AS (
+    UPDATE webhook_tenant_flows f
+       SET version = f.version + 1, tokens = coalesce(l.tokens, f.tokens), refilled_at = (SELECT now FROM t),
+           served = coalesce(l.served, (SELECT o.subscription_id FROM able o WHERE o.tenant = l.tenant
+                                         ORDER BY least(o.wanted, o.allowance) > 0 DESC, o.k DESC LIMIT 1))
+      FROM tenants_left l
+     WHERE f.tenant = l.tenant AND f.tenant = ANY (ARRAY(SELECT tenant FROM turns WHERE is_locked))
+       AND (l.served IS NOT NULL OR %(only)s::uuid[] IS NULL AND (SELECT count(*) FROM picked) < %(slots)s)
+),
+summary AS MATERIALIZED (
+    SELECT (SELECT max(n) FROM walked_tenants) AS visited, (SELECT subscription_id FROM walked ORDER BY n DESC LIMIT 1) AS last,
+           (SELECT max(tenant) FROM walked_tenants) AS last_tenant, (SELECT max(tenant) FROM picked) AS picked_tenant,
+           array_agg(tenant) AS tenants, array_agg(CASE WHEN tokens < 1 THEN 'rate' ELSE 'slot' END) AS tenant_reasons,
+           least(min((1 - tokens) / rate) FILTER (WHERE tokens < 1),
+                 (SELECT extract(epoch FROM min(due_at - now)) FROM circled, t WHERE due_at > now)) AS tenant_due_in,
+           EXISTS (SELECT FROM turns WHERE found >= %(depth)s OR wanted > 0) AS may_have_more, true AS has_tenants
+      FROM tenants_left WHERE allowance <= 0
+)
+
 -- name: find_live
 -- For each subscription that is still behind: its first live delivery, or else where to continue the search.
--- A delivery is live if it was never claimed, and its event was published after the subscription was last resumed and
--- after the worker began to claim. Nothing is written, however large the backlog.
+-- A delivery is live if it was never claimed, and its event was published after the subscription and its tenant were
+-- last resumed and after the worker began to claim. Nothing is written, however large the backlog.
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
 SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at, live.position
   FROM unnest(%(subscriptions)s::uuid[], %(starts)s::timestamptz[]) AS i(id, start)
   JOIN webhook_subscriptions s ON s.id = i.id AND s.state = 'active' AND NOT s.ordered
  CROSS JOIN t
  CROSS JOIN LATERAL (
-       SELECT greatest(s.resumed_at, %(since)s) AS since, greatest(s.resumed_at, %(since)s, i.start) AS start) b
+       SELECT greatest(s.resumed_at, max(n.resumed_at)) AS resumed_at FROM webhook_tenants n WHERE n.id = s.tenant
+       HAVING count(n.paused_reason) = 0) r
+ CROSS JOIN LATERAL (
+       SELECT greatest(r.resumed_at, %(since)s) AS since, greatest(r.resumed_at, %(since)s, i.start) AS start) b
  CROSS JOIN LATERAL (
        SELECT FROM webhook_deliveries d
         WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = s.id
-          AND d.lane = 0 AND d.next_attempt_at <= greatest(s.resumed_at, t.now - %(late)s)
+          AND d.lane = 0 AND d.next_attempt_at <= greatest(r.resumed_at, t.now - %(late)s)
         ORDER BY d.next_attempt_at LIMIT 1) overdue
   LEFT JOIN LATERAL (
        SELECT d.next_attempt_at AS due_at, coalesce(d.position, 0) AS position
@@ -455,7 +658,7 @@ SELECT e.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e
 SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.signature_scheme, s.signature_header, s.headers_sealed,
        s.max_attempts, s.backoff_base_seconds, s.backoff_cap_seconds, s.retry_preset,
        s.retry_statuses, s.no_retry_statuses, s.state = 'paused' AS is_paused, s.removed_at IS NOT NULL AS is_removed,
-       s.config_version,
+       s.config_version, (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL AS is_tenant_paused,
        coalesce((SELECT array_agg(k.id ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k
                   WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())), '{}') AS secret_ids,
        coalesce((SELECT array_agg(k.sealed ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k

@@ -18,7 +18,7 @@ from psycopg.types.json import Jsonb
 from psycopg.types.numeric import Int8Dumper
 
 from conftest import _create
-from fencepost.store.leases import FIRST, Room, attempt_many, claim_due
+from fencepost.store.leases import _CLAIM, _CLAIM_WITH_TENANTS, FIRST, Room, attempt_many, claim_due
 from fencepost.store.queries import load
 from support.factories import make_deliveries, make_subscription
 
@@ -72,6 +72,14 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "worker_id": "w",
             "lease": LEASE,
             "cursor": FIRST,
+            "tenant_cursor": "",
+            "depth": 16,
+            "free": None,
+            "tenant_room": BATCH,
+            "known_tenants": [],
+            "tenant_rooms": [],
+            "tenant_waited_for": [],
+            "tenant_waited_at": [],
             "visits": 200,
             "turn": 0,
             "slots": BATCH,
@@ -139,6 +147,7 @@ def nodes(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
     ("file", "name"),
     [
         ("leases.sql", "claim_due"),
+        ("leases.sql", "claim_with_tenants"),
         ("leases.sql", "find_live"),
         ("leases.sql", "attempt_many"),
         ("leases.sql", "renew_many"),
@@ -151,7 +160,10 @@ def test_no_plan_reads_a_table_or_a_whole_index(
     statistics: Connection[Any], file: str, name: str, mode: str
 ) -> None:
     conn = statistics
-    text = getattr(load(file), name)
+    claims = {"claim_due": _CLAIM, "claim_with_tenants": _CLAIM_WITH_TENANTS}
+    text, name = (
+        (claims[name], "claim_due") if name in claims else (getattr(load(file), name), name)
+    )
     with conn.transaction(force_rollback=True):
         params = parameters(conn, name, hold(conn, name))
         conn.execute(f"SET LOCAL plan_cache_mode = {mode}")
