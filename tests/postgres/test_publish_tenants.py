@@ -235,3 +235,25 @@ def test_the_migration_keeps_what_was_granted_and_revoked(fresh_database, enviro
         migrate(url)
         assert column(conn, rights) == before
         conn.execute("EXECUTE earlier")
+
+
+@pytest.mark.parametrize("encoding", ["SQL_ASCII", "LATIN1"])
+def test_tenants_are_the_same_text_in_other_encodings(server, producer, encoding):
+    name, text = f"test_{uuid4().hex}", "ß" * 128
+    url = server.url().replace("/fencepost?", f"/{name}?")
+    with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as admin:
+        admin.execute(
+            f"CREATE DATABASE {name} TEMPLATE template0 OWNER fencepost"
+            f" ENCODING '{encoding}' LOCALE 'C' LOCALE_PROVIDER libc"
+        )
+        migrate(url)
+        with psycopg.connect(url, options="-c array_nulls=off") as conn:
+            publish(conn, "a.b", {}, tenant=text, producer=producer)
+            events = [NewEvent("a.b", b"{}", tenant=tenant) for tenant in (text, None)]
+            publish_sealed_many(conn, events, producer=producer)
+            found = testing.published(conn, producer=producer)
+            assert [event.tenant for event in found] == [text, text, None]
+            if encoding == "LATIN1":
+                with pytest.raises(InvalidInputError, match=r"^tenant"):
+                    publish(conn, "a.b", {}, tenant="🧀", producer=producer)
+        admin.execute(f"DROP DATABASE {name} WITH (FORCE)")
