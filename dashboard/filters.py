@@ -161,9 +161,11 @@ def read_scope(form: MultiDict[str, str]) -> DeliveryFilter:
     also apply to picked rows, so a dead letter that has since been delivered is skipped.
     """
     written = form.get("filter")
-    scope = read_filter(form if written is None else MultiDict(parse_qsl(written)))
+    given = form if written is None else MultiDict(parse_qsl(written))
+    scope = read_filter(given)
     if form.get("all"):
-        return scope
+        # An expired draft kept only the hashes of its reference.
+        return replace(scope, ref_hash=scope.ref_hash or ids("ref_hash", given.getlist("ref_hash")))
     picked = ids("pick", form.getlist("pick"))
     if not picked:
         raise InvalidInputError("pick", "Select at least one delivery, or all that match.")

@@ -41,7 +41,7 @@ _LIMITS: Final = {"rate_limit_per_second": "Requests per second", "max_in_flight
 @requires("viewer")
 def index() -> Response:
     """Page through the tenants, or look one up by its id."""
-    conn, cursors = connection(), Cursors(runtime().secret)
+    conn, cursors = connection(), Cursors(runtime().secret, g.actor.tenant)
     page: Page[Tenant] = Page([], None, None)
     if wanted := request.args.get("tenant") or g.actor.tenant:
         with suppress(NotFoundError):
