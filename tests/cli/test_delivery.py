@@ -161,6 +161,8 @@ def test_stats_count_a_window(fencepost: Commands, stage: Stage) -> None:
     assert (stats["states"]["DELIVERED"], stats["states"]["DLQ"]) == (1, 1)
     assert "1 DELIVERED, 1 DLQ" in fencepost.run("stats").stdout
     assert "--from" in fencepost.run("stats", "--from", "soon", status=2).stderr
+    assert fencepost.json("stats", "--tenant", "nobody")["received"] == 0
+    assert "--tenant" in fencepost.run("stats", "--tenant", "", status=2).stderr
 
 
 def test_an_event_is_erased_once_it_was_said_twice(fencepost: Commands, stage: Stage) -> None:
