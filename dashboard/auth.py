@@ -89,7 +89,7 @@ class Actor:
 class TenantConverter(PathConverter):
     """Matches any text as a tenant's id, for ``authorize`` to check."""
 
-    regex = r"[\s\S]+?"
+    regex = r"[\s\S]+?(?<!/pause)(?<!/resume)(?<!/link)"  # those are routes; such ids go in hex
     part_isolating = False
 
     def to_python(self, value: str) -> str:

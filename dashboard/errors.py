@@ -7,7 +7,7 @@ import posixpath
 import re
 import secrets
 from typing import Final
-from urllib.parse import unquote, urlsplit
+from urllib.parse import quote, unquote, urlsplit
 
 import psycopg
 from flask import Flask, Response, g, make_response, render_template, request, url_for
@@ -184,7 +184,8 @@ def login_url() -> str:
         parts = urlsplit(shown)
         wanted = f"{parts.path}?{parts.query}" if parts.query else parts.path
     elif request.method == "GET":
-        wanted = root + request.full_path.removesuffix("?")
+        query = request.full_path.removeprefix(request.path).removesuffix("?")
+        wanted = root + quote(request.path, safe="/*") + query
     else:
         wanted = root + HOME
     target = safe_next(wanted, root)

@@ -3,7 +3,8 @@
 -- A revision that adds a column for dashboards must also replace the view.
 --
 -- They are not security barriers. The planner pushes neither ORDER BY nor joins through a barrier, so a page of 50
--- deliveries would read and sort all of the tenant's. Barriers guard against hostile SQL, and tenants supply only values.
+-- deliveries would read and sort all of the tenant's: 3,226 blocks instead of 9 if it has a third of 100,000.
+-- Barriers guard against hostile SQL, and tenants supply only values.
 
 CREATE FUNCTION fencepost_tenant() RETURNS text
     LANGUAGE sql STABLE PARALLEL SAFE

@@ -1,0 +1,232 @@
+"""Tokens and sessions that are bound to a tenant, and the views that confine them."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from uuid import uuid4
+
+import psycopg
+import pytest
+from flask import url_for
+from sqlalchemy import select
+
+from fencepost.dashboard import database, lists
+from fencepost.dashboard.live import Viewer, signals, wanted_by
+from fencepost.dashboard.models import Subscription, db
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.errors import ConflictError
+from fencepost.store import backlog, bulk, logins, people
+from fencepost.store.connections import confine, connect
+from fencepost.store.schema import migrate
+from support import factories
+from support.access import log_in_as_guest
+from support.dashboard import Api
+from support.stage import add_minute
+
+
+@pytest.fixture
+def acme(app, stage):
+    return Api(app.test_client(), {"admin": stage.token("admin", tenant="acme")})
+
+
+@pytest.fixture
+def subs(stage):
+    return {name: stage.subscription(name, tenant=name).id for name in ("acme", "globex")}
+
+
+def remove(stage, tenant):
+    stage.conn.execute("UPDATE webhook_tenants SET removed_at = now() WHERE id = %s", (tenant,))
+    people.end_access(stage.conn, tenant)
+
+
+def test_any_id_survives_a_url(app):
+    urls = app.url_map.bind("localhost")
+    for tenant in ("a/b", "..", ".", "x/pause", "/a//", "a%2Fb", "*/61", "ü ?#", "a\\b", "pause"):
+        with app.test_request_context():
+            url = url_for("tenants.show", tenant=tenant)
+        with app.test_request_context(url) as context:
+            assert urls.match(context.request.path) == ("tenants.show", {"tenant": tenant})
+
+
+def test_a_tenant_creates_for_itself_alone(app, acme, stage):
+    for path, body in (
+        ("/tokens", {"name": "new", "role": "viewer"}),
+        ("/subscriptions", {"name": "new", "url": "https://hooks.example.test/in"}),
+    ):
+        for n, given in enumerate(({}, {"tenant": None}, {"tenant": "acme"})):
+            made = acme.post(path, json=body | given | {"name": f"new {n}"}, status=201)
+            assert made["tenant"] == "acme"
+        for tenant in ("globex", "*"):
+            assert acme.call("POST", path, json=body | {"tenant": tenant}).status_code in {403, 422}
+        assert acme.post(path, json=body | {"tenant": ""}, status=422)["field"] == "tenant"
+    assert stage.value("SELECT count(*) FROM webhook_api_tokens") == 0
+    operator = Api(app.test_client(), {"admin": stage.token("admin")})
+    listed = operator.get("/tokens?tenant=acme")["data"]
+    assert len(listed) == 4
+    for one in listed:
+        operator.post(f"/tokens/{one['id']}/revoke")
+    acme.get("/tokens", status=401)
+
+
+def test_a_link_works_once_and_is_no_session(stage):
+    with stage.conn.transaction():
+        link = people.make_tenant_link(stage.conn, "acme", role="viewer", actor="test")
+        assert logins.read_guest(stage.conn, link) is None
+        session = logins.use_login_link(stage.conn, link).session
+        for used in (link, session):
+            assert logins.use_login_link(stage.conn, used).session is None
+        for minutes, is_open in ((20, True), (40, True), (80, False)):
+            factories.pass_time(stage.conn, 60 * minutes)
+            assert (logins.read_guest(stage.conn, session) is not None) is is_open
+
+
+def test_removal_ends_tokens_sessions_and_their_streams(make_app, stage):
+    guest, program = make_app().test_client(), make_app().test_client()
+    log_in_as_guest(guest, stage, "acme")
+    program.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {stage.token(tenant='acme')}"
+    with guest.get("/live") as one, program.get("/live") as other:
+        assert guest.get("/live").status_code == 503  # the tenant's share of the streams
+        remove(stage, "acme")
+        assert "event: bye" in one.text
+        assert "event: bye" in other.text
+    assert (guest.get("/dlq").status_code, program.get("/dlq").status_code) == (302, 401)
+    with pytest.raises(ConflictError):
+        stage.token(tenant="acme")
+    with pytest.raises(ConflictError):
+        log_in_as_guest(guest, stage, "acme")
+
+
+def test_signals_are_about_the_tenants_own_rows(app, stage, source, subs, monkeypatch):
+    viewers = [Viewer(frozenset({"overview", "dlq"}), is_new=False, tenant=name) for name in subs]
+    source.look(wanted_by(viewers))
+    foreign, _ = stage.dead(subs["globex"], 2)
+    poll = source.look(wanted_by(viewers))
+    assert [signals(poll, one) for one in viewers] == [{}, {"overview": {}, "dlq": {"delta": 2}}]
+
+    (own,), joined, guest = stage.dead(subs["acme"], 1), [], app.test_client()
+    hub = app.extensions["fencepost"].hub
+    monkeypatch.setattr(hub, "join", lambda topics, **_: joined.extend(topics))
+    log_in_as_guest(guest, stage, "acme")
+    guest.get(f"/live?t=delivery:{own},delivery:{foreign},replay:{uuid4()}")
+    assert joined == [f"delivery:{own}"]
+
+
+def test_answers_are_shared_within_a_tenant(app, stage, monkeypatch):
+    keys, coalescer = set(), app.extensions["fencepost"].coalescer
+    monkeypatch.setattr(coalescer, "ask", lambda key, work: keys.add(key) or work())
+    for tenant in ("acme", "acme", "globex", None):
+        headers = {"Authorization": f"Bearer {stage.token(tenant=tenant)}"}
+        assert app.test_client().get("/_f/nav", headers=headers).status_code == 200
+    assert len(keys) == 3
+
+
+def test_every_transaction_of_the_request_is_confined_and_no_other(make_app, db_url, subs):
+    app = make_app(replica_url=db_url)
+
+    def seen():
+        return [
+            set(db.session.scalars(select(Subscription.id), bind_arguments={"bind": engine}))
+            for engine in db.engines.values()
+        ]
+
+    with app.test_request_context():
+        seen()
+        database.bind("acme")
+        for end in (db.session.commit, db.session.rollback, db.session.remove, db.session.commit):
+            assert seen() == [{subs["acme"]}] * 2
+            end()
+    with app.test_request_context():
+        assert seen() == [set(subs.values())] * 2
+        db.session.remove()
+        db.engines[database.REPLICA].dispose()
+
+
+def test_an_export_stays_confined_to_its_end(app, stage, subs, monkeypatch):
+    monkeypatch.setattr(lists, "BATCH", 1)
+    stage.dead(subs["globex"], 2)
+    own, guest = stage.dead(subs["acme"], 3), app.test_client()
+    log_in_as_guest(guest, stage, "acme")
+    lines = guest.get("/dlq/export.csv").text.splitlines()[1:]
+    assert {line.split(",")[0] for line in lines} == set(map(str, own))
+
+
+def test_a_subscriptions_earlier_history_is_not_the_tenants(stage):
+    sub = stage.subscription().id
+    stage.dead(sub, 1)
+    add_minute(stage, sub, stage.value("SELECT fencepost_now()") - timedelta(minutes=1), dead=1)
+    with stage.conn.transaction():
+        backlog.recount(stage.conn)
+        stage.conn.execute("UPDATE webhook_subscriptions SET tenant = 'acme'")
+        confine(stage.conn, "acme")
+        assert stage.value("SELECT id FROM webhook_subscriptions") == sub
+        for name in ("deliveries", "events", "rollups", "dead_groups", "operator_actions"):
+            assert stage.value(f"SELECT count(*) FROM webhook_{name}") == 0, name
+
+
+def test_erasing_waits_for_deliveries_to_every_tenants_subscription(acme, stage):
+    stage.subscription(tenant="*")
+    event = stage.value("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
+    with stage.conn.transaction():
+        factories.fan_out(stage.conn)
+    acme.post(f"/events/{event}/erase", status=409)
+    stage.send(stage.value("SELECT id FROM webhook_deliveries"), 200)
+    acme.post(f"/events/{event}/erase")
+    assert stage.value("SELECT count(*) FROM webhook_payloads") == 0
+
+
+def test_a_tenant_reads_its_own_reasons_and_not_an_operators(acme, stage, subs):
+    (own,), by = stage.dead(subs["acme"], 1), {"actor": "dana", "reason": "globex was down"}
+    with stage.conn.transaction():
+        bulk.start_replay(
+            stage.conn, bulk.draft_replay(stage.conn, DeliveryFilter(), **by).id, **by
+        )
+    stage.requeue()
+    acme.post(f"/deliveries/{own}/discard", json={"reason": "out of date"})
+    timeline = str(acme.get(f"/deliveries/{own}/timeline"))
+    assert "out of date" in timeline
+    assert "globex" not in timeline
+    assert acme.get("/replays")["data"] == []
+
+
+def test_workers_keep_a_tenants_bulk_actions_to_its_rows(acme, stage, subs):
+    stage.dead(subs["globex"], 1)
+    old = stage.subscription().id
+    stage.dead(old, 1)
+    stage.conn.execute("UPDATE webhook_subscriptions SET tenant = 'acme' WHERE id = %s", (old,))
+    own = stage.dead(old, 1)
+    for path, column in (("/replays", "replay_id"), ("/discards", "discarded_at")):
+        draft = acme.post(
+            path, json={"filter": {"state": ["dlq", "retried"]}, "reason": "why"}, status=201
+        )
+        acme.post(f"{path}/{draft['id']}/start")
+        stage.requeue()
+        with stage.conn.transaction():
+            while found := bulk.take_running(stage.conn):
+                bulk.discard_batch(stage.conn, found)
+        moved = f"SELECT array_agg(id) FROM webhook_deliveries WHERE {column} IS NOT NULL"
+        assert stage.value(moved) == own
+
+
+def test_the_database_refuses_writes_for_others(stage, subs):
+    (foreign,) = stage.deliveries(subs["globex"])
+    for statement in (
+        f"signing_secrets VALUES (gen_random_uuid(), '{subs['globex']}', '')",
+        f"delivery_attempts (delivery_id, seq, state) VALUES ('{foreign}', 9, 'REPLAYED')",
+        (
+            "tenant_tokens (id, name, secret_hash, role, tenant)"
+            " VALUES (gen_random_uuid(), 'n', '', 'admin', 'globex')"
+        ),
+    ):
+        with stage.conn.transaction(force_rollback=True):
+            confine(stage.conn, "acme")
+            with pytest.raises(psycopg.errors.WithCheckOptionViolation):
+                stage.conn.execute(f"INSERT INTO webhook_{statement}")
+
+
+def test_a_schema_of_any_length_has_its_own_views(db_url, subs):
+    schema = "s" * 63
+    migrate(db_url, schema)
+    for name, expected in ((schema, []), ("public", [(subs["acme"],)])):
+        with connect(db_url, role="dashboard", schema=name) as conn, conn.transaction():
+            confine(conn, "acme", schema=name)
+            assert conn.execute("SELECT id FROM webhook_subscriptions").fetchall() == expected
