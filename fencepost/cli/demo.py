@@ -1,16 +1,17 @@
-"""``fencepost demo``: ``fencepost up`` plus three sample receivers and generated traffic."""
+"""``fencepost demo``: ``fencepost up`` plus two customers' receivers and generated traffic."""
 
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import random
 import socket
 import threading
 import time
-import uuid
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -40,6 +41,8 @@ from fencepost.subscriptions.spec import read_change, read_spec
 _PAUSE: Final = 0.5  # seconds between events
 _THROTTLED, _FAILING, _QUICK = 0.15, 0.6, 0.9  # cumulative fractions of the flaky requests
 _TRIES = 2  # attempts that may fail
+_TENANTS: Final = ("acme", "globex")
+_RETIRED: Final = frozenset({"demo-well", "demo-flaky", "demo-down"})  # the demo of version 0.2
 
 
 @click.command("demo", cls=Command, examples=("fencepost demo", "fencepost demo --seconds 30"))
@@ -53,8 +56,9 @@ _TRIES = 2  # attempts that may fail
 def demo_command(seconds: float | None) -> None:
     """Run a demo with sample receivers and traffic.
 
-    Starts everything that `fencepost up` does, plus a healthy, a flaky and a broken receiver, and
-    publishes two events per second. Retry delays are short enough to watch.
+    Starts everything that `fencepost up` does, plus two customers with two endpoints each, and
+    publishes two events per second. One endpoint is flaky and one is broken. Retry delays are short
+    enough to watch.
 
     Ctrl-C stops everything. The data stays in FENCEPOST_HOME.
     """
@@ -69,11 +73,12 @@ def demo_command(seconds: float | None) -> None:
         _print_receivers(targets)
         click.echo(f"Logs       {logs}")
         click.echo("Ctrl-C stops everything.")
-        traffic = Traffic(services, seconds=seconds)
+        traffic = Traffic(services, targets, seconds=seconds)
         supervise(services, every=traffic.step, pause=_PAUSE)
         services.drain()  # wait for requests in flight
         summary = traffic.summary()
     click.echo(summary.in_words())
+    _print_received(targets)
     if seconds is not None and not summary.has_everything:
         raise click.ClickException("not everything has happened yet; give it more --seconds")
 
@@ -107,6 +112,15 @@ def _print_receivers(targets: Sequence[Receiver]) -> None:
     click.echo(f"Replay     {pasteable('dlq replay', os.environ)}")
 
 
+def _print_received(targets: Sequence[Receiver]) -> None:
+    for tenant in _TENANTS:
+        own = (one for one in targets if one.behaviour.tenant == tenant)
+        events = {id_: whose for one in own for id_, whose in one.received.copy().items()}
+        counts = Counter(events.values())
+        words = " and ".join(f"{counts[whose]} of {whose}" for whose in _TENANTS)
+        click.echo(f"Events that reached {tenant}'s endpoints: {words}.")
+
+
 def _subscribe(services: Running, targets: Sequence[Receiver]) -> None:
     """Subscribe the receivers, or point the previous run's subscriptions at their new ports."""
     keyring = services.settings.endpoint_keyring(DatabaseKeyStore(services.settings, "dashboard"))
@@ -114,12 +128,14 @@ def _subscribe(services: Running, targets: Sequence[Receiver]) -> None:
     rules = services.settings.endpoint_rules
     with open_connection(services.settings, "dashboard") as conn, conn.transaction():
         existing = {one.name: one for one in store.list_subscriptions(conn, limit=200).rows}
-        others = existing.keys() - {receiver.behaviour.name for receiver in targets}
+        others = existing.keys() - _RETIRED - {receiver.behaviour.name for receiver in targets}
         if others:
             raise ConflictError(
                 f"this database has a subscription of its own ({min(others)}), which would get"
                 " the demo's events; give the demo another folder: FENCEPOST_HOME=/tmp/demo"
             )
+        for name in existing.keys() & _RETIRED:
+            store.remove_subscription(conn, existing[name].id, actor=who)
         for receiver in targets:
             behaviour = receiver.behaviour
             if behaviour.name in existing:
@@ -127,8 +143,8 @@ def _subscribe(services: Running, targets: Sequence[Receiver]) -> None:
                 change = read_change({"url": receiver.url}, current, rules)
                 store.update_subscription(conn, keyring, current.id, change, actor=who)
                 continue
-            fields = {"name": behaviour.name, "url": receiver.url, **behaviour.terms}
-            spec = read_spec({**fields, "event_types": list(behaviour.event_types)}, rules)
+            fields = {"name": behaviour.name, "url": receiver.url, "tenant": behaviour.tenant}
+            spec = read_spec({**fields, **behaviour.terms}, rules)
             store.add_subscription(conn, keyring, spec, actor=who)
 
 
@@ -158,7 +174,10 @@ class Summary:
 class Traffic:
     """Publishes one event per step, and stops the demo after ``seconds`` if given."""
 
-    def __init__(self, services: Running, *, seconds: float | None) -> None:
+    def __init__(
+        self, services: Running, targets: Sequence[Receiver], *, seconds: float | None
+    ) -> None:
+        self._targets = targets
         self._services = services
         self._until = None if seconds is None else time.monotonic() + seconds
         self._producer = Producer.of(services.settings)
@@ -171,10 +190,15 @@ class Traffic:
         if self._until is not None and time.monotonic() >= self._until:
             self._services.stop.set()
             return
-        event_type, payload = make_event(self._random)
+        tenant = _TENANTS[self._published % len(_TENANTS)]
+        refs = {"order": str(4711 + self._published)}
+        event_type, details = make_event(self._random)
+        payload = {"type": event_type, "customer": tenant, **refs, **details}
         try:
             with self._connection("producer") as conn, conn.transaction():
-                publish(conn, event_type, payload, producer=self._producer)
+                publish(
+                    conn, event_type, payload, tenant=tenant, refs=refs, producer=self._producer
+                )
             self._published += 1
             if self._hinted is None:
                 self._hint()
@@ -195,6 +219,8 @@ class Traffic:
         click.echo("\nWorth a look, a delivery that failed, waited and then arrived:")
         click.echo(f"  {self._services.url}/deliveries/{delivery.id}")
         click.echo(f"  {pasteable(f'delivery show {delivery.id}', os.environ)}")
+        click.echo(f"Customers are at {self._services.url}/tenants. Try a search for order:4711.")
+        _print_received(self._targets)
 
     @contextmanager
     def _connection(self, role: Role) -> Iterator[Connection[Any]]:
@@ -231,7 +257,7 @@ class Behaviour:
     """
 
     name: str
-    event_types: Sequence[str]
+    tenant: str
     terms: Mapping[str, object]
     answer: Callable[[str, int], Answer]
 
@@ -259,16 +285,17 @@ def _down(_event_id: str, _attempt: int) -> Answer:
 
 
 BEHAVIOURS: Final = (
-    Behaviour("demo-well", ("*",), {}, _healthy),
+    Behaviour("demo-acme-billing", "acme", {"event_types": ["invoice.*"]}, _healthy),
     Behaviour(
-        "demo-flaky",
-        ("invoice.*", "order.*"),
+        "demo-acme-flaky",
+        "acme",
         {"backoff_base_seconds": 2, "backoff_cap_seconds": 8, "max_attempts": 5},
         _flaky,
     ),
+    Behaviour("demo-globex-billing", "globex", {"event_types": ["invoice.*"]}, _healthy),
     Behaviour(
-        "demo-down",
-        ("invoice.*",),
+        "demo-globex-down",
+        "globex",
         {"backoff_base_seconds": 1, "backoff_cap_seconds": 4, "max_attempts": 4},
         _down,
     ),
@@ -283,6 +310,7 @@ class Receiver:
 
     def __init__(self, behaviour: Behaviour) -> None:
         self.behaviour = behaviour
+        self.received: dict[str, str] = {}  # the customer in each event's payload, by event id
         self._stopping = threading.Event()
         self._fixed = threading.Event()
         self._server = _Server(("127.0.0.1", 0), _handler(self._answer, self._stopping))
@@ -303,10 +331,12 @@ class Receiver:
         self._server.server_close()
         self._thread.join()
 
-    def _answer(self, path: str, event_id: str, attempt: int) -> Answer:
+    def _answer(self, path: str, event_id: str, attempt: int, body: bytes) -> Answer:
         if path == "/mend":
             self._fixed.set()
             return Answer(200, f"{self.behaviour.name} is healthy again\n".encode())
+        with suppress(ValueError, LookupError, TypeError):  # an event that the user published
+            self.received[event_id] = str(json.loads(body)["customer"])
         if self._fixed.is_set():
             return _healthy(event_id, attempt)
         return self.behaviour.answer(event_id, attempt)
@@ -329,7 +359,7 @@ class _Server(ThreadingHTTPServer):
 
 
 def _handler(
-    answer_to: Callable[[str, str, int], Answer], stopping: threading.Event
+    answer_to: Callable[[str, str, int, bytes], Answer], stopping: threading.Event
 ) -> type[BaseHTTPRequestHandler]:
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -337,10 +367,10 @@ def _handler(
         timeout = 60  # seconds an idle connection stays open
 
         def do_POST(self) -> None:
-            self.rfile.read(int(self.headers.get("Content-Length") or 0))
+            body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
             event_id = self.headers.get("webhook-id") or ""
             attempt = int(self.headers.get("Fencepost-Attempt") or 1)
-            answer = answer_to(self.path, event_id, attempt)
+            answer = answer_to(self.path, event_id, attempt, body)
             stopping.wait(answer.delay)
             self.send_response(answer.status)
             for name, value in answer.headers.items():
@@ -357,16 +387,13 @@ def _handler(
 
 
 def make_event(random: Random) -> tuple[str, dict[str, object]]:
-    """Return a random event type and payload."""
-    customer = f"cus_{random.randrange(1000):03d}"
+    """Return a random event type and its details."""
     amount = random.randrange(500, 50_000)
-    kind, about = random.choice(
+    return random.choice(
         (
             ("order.created", {"items": random.randrange(1, 6), "total": amount}),
             ("order.shipped", {"carrier": random.choice(("dhl", "ups", "post"))}),
             ("invoice.paid", {"amount": amount, "currency": "EUR"}),
-            ("customer.updated", {"fields": random.sample(("email", "name", "address"), 2)}),
+            ("invoice.sent", {"amount": amount, "due_in_days": 30}),
         )
     )
-    number = uuid.UUID(int=random.getrandbits(128), version=4)
-    return kind, {"id": str(number), "customer": customer, **about}

@@ -241,12 +241,15 @@ def test_the_demo_shows_failures_recoveries_and_dead_letters(
     told = re.search(r"Published \d+ events; deliveries: .*DELIVERED.*", demo.output)
     assert told is not None
     assert not re.search("LEASED|ATTEMPTED", told[0]), "it was counted before the worker was done"
+    acme, globex = re.findall(r"endpoints: (\d+) of acme and (\d+) of globex", demo.output)[-2:]
+    assert acme[0] != "0" == acme[1]
+    assert globex[1] != "0" == globex[0]
     wait_until_nothing_runs(home)
     again = Command(environ_of_home, "demo", "--seconds", "1")
     again.says(r"Published \d+ events")
     assert again.wait() in {0, 1}, "1: all dead letters are mended, and a second is short"
     names = json.loads(again.run("subscription", "list", "--json").stdout)["data"]
-    assert len(names) == 3, "the second run takes the first one's subscriptions over"
+    assert len(names) == 4, "the second run takes the first one's subscriptions over"
 
 
 def test_the_demo_keeps_away_from_real_subscriptions(environ: Any, db_url: str) -> None:
