@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import partial
 from itertools import cycle
 from pathlib import Path
@@ -15,6 +15,7 @@ from typing import Any
 
 import psycopg
 import pytest
+import requests
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
@@ -22,6 +23,7 @@ from fencepost.local.postgres import Embedded
 from fencepost.receiver import verify
 from fencepost.store.schema import migrate
 from support.commands import Commands
+from support.dashboard import free_port
 from support.factories import subscribe
 from support.invariants import check
 from support.postgres import Producer
@@ -191,3 +193,76 @@ def test_a_database_that_0_2_0_filled_is_migrated_and_goes_on(  # noqa: PLR0915 
             arrived.append((got.header("webhook-id"), got.body))
     assert sorted(arrived) == sorted(published.items())
     assert "loop.failed" not in new.log.read_text()
+
+
+def test_0_2_0_runs_beside_tenants_without_a_wrong_delivery(  # noqa: PLR0915 - one story
+    server, fresh_database, environ, tmp_path
+):
+    program = [sys.executable, "-P", "-m", "fencepost"]
+    published = {None: [], "acme": [], "globex": []}
+    address = f"127.0.0.1:{free_port()}"
+
+    def publish(*tenants):
+        for tenant in tenants:
+            query = "SELECT webhook_publish('invoice.paid', '{}'%s)::text"
+            (id_,) = db.execute(query % (f", tenant => '{tenant}'" if tenant else "")).fetchone()
+            published[tenant].append(id_)
+
+    def arrived(name):
+        return sorted(r.header("webhook-id") for r in receiver.requests if r.target == f"/{name}")
+
+    def ask_old(method, path, token, **options):
+        with suppress(requests.ConnectionError), requests.Session() as session:
+            session.trust_env, session.headers["Authorization"] = False, f"Bearer {token}"
+            return session.request(method, f"http://{address}/api/v1{path}", **options).status_code
+
+    with (
+        fresh_database("template0") as url,
+        psycopg.connect(
+            server.superuser_url(psycopg.conninfo.conninfo_to_dict(url)["dbname"]), autocommit=True
+        ) as db,
+        Receiver() as receiver,
+        ExitStack() as running,
+    ):
+        before = of_release("0.2.0", environ(url, bind=address), tmp_path)
+        migrate_as(before, tmp_path / "migrate.log")
+        add_old = [*program, "subscription", "add", "plain", f"{receiver.url}/plain"]
+        subprocess.check_output(add_old, env=before)
+        db.execute("UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'upgrade'")
+        old = running.enter_context(Program(before, tmp_path / "before.log", name="before"))
+        web = running.enter_context(Running([*program, "dashboard"], before, tmp_path / "web.log"))
+        running.callback(lambda: (web.send(signal.SIGTERM), web.wait()))
+        publish(None, None)
+        eventually(lambda: count(db, "ENCRYPTED", "before") == 2, within=60)
+        eventually(lambda: ask_old("GET", "/deliveries", "none") == 401, within=60)
+
+        migrate(url)
+
+        today = Commands(environ, url)
+        today.run("subscription", "resume", "plain")
+        add = partial(today.json, "subscription", "add", "--event-type=invoice.*")
+        acme = add("acme", f"{receiver.url}/acme", "--tenant=acme")["id"]
+        add("globex", f"{receiver.url}/globex", "--tenant=globex")
+        add("all", f"{receiver.url}/all", "--tenant=*")
+        create_token = partial(today.json, "token", "create", "--role=admin")
+        admin, bound = create_token("ours")["token"], create_token("a", "--tenant=acme")["token"]
+        assert ask_old("GET", "/deliveries", bound) == 401
+        assert ask_old("PATCH", f"/subscriptions/{acme}", admin, json={"event_types": ["*"]}) == 200
+        publish("acme", "globex", None)
+        sealed = [*program, "publish", "invoice.paid", "--data={}", "--json"]
+        published[None].append(json.loads(subprocess.check_output(sealed, env=before))["id"])
+        eventually(lambda: count(db, "DELIVERED", "before") == 6, within=60)
+        assert db.execute("SELECT count(*) FROM webhook_deliveries").fetchone() == (6,)
+
+        running.enter_context(Program(environ(url), tmp_path / "today.log", name="today"))
+        eventually(lambda: arrived("acme"), within=60)
+        publish(*["acme", "globex", None] * 50)
+        done = "SELECT count(*) FROM webhook_deliveries WHERE current_state = 'DELIVERED'"
+        eventually(lambda: db.execute(done).fetchone() == (310,), within=60)
+        assert ask_old("GET", "/deliveries", admin) == 200
+        assert old.is_running
+        check(db, receiver.requests)
+    assert arrived("acme") == sorted(published["acme"])
+    assert arrived("globex") == sorted(published["globex"])
+    assert arrived("plain") == sorted(published[None])
+    assert arrived("all") == sorted(published[None][2:] + published["acme"] + published["globex"])
