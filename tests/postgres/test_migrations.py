@@ -27,9 +27,11 @@ USED: dict[str, LiteralString] = {
     "columns": """
         SELECT table_name, column_name, data_type FROM information_schema.columns
          WHERE table_schema = 'public'""",
-    "functions": """
-        SELECT p.proname, pg_get_function_identity_arguments(p.oid), pg_get_function_result(p.oid)
-          FROM pg_proc p WHERE p.pronamespace = 'public'::regnamespace""",
+    "calls of functions, with and without their optional arguments": """
+        SELECT p.proname, p.proargnames[:n]::text, (p.proargtypes::oid[])[:n - 1]::text,
+               pg_get_function_result(p.oid), p.proargnames[p.pronargs + 1:]::text
+          FROM pg_proc p, generate_series(p.pronargs - p.pronargdefaults, p.pronargs::int) AS n
+         WHERE p.pronamespace = 'public'::regnamespace""",
     "rights": """
         SELECT grantee, table_name, column_name, privilege_type
           FROM information_schema.column_privileges
