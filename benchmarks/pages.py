@@ -222,6 +222,7 @@ def _paths(rule: Rule, samples: Samples) -> Mapping[str, Sequence[str]]:
         "replay_id": {"": samples.replays},
         "discard_id": {"": samples.discards},
         "user_id": {"": samples.users},
+        "tenant": {},  # this history has none: see tenants.py
         "number": {"": ["1"]},
         "name": {"": ["replay" if "deliver" in rule.rule else "test"]},
     }

@@ -1,0 +1,139 @@
+"""Compare the engine's cost with few and many tenants, then time a bound token's requests.
+
+The requests run on deliveries and events without payloads or trails, which lists do not read.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Any
+
+from history import bulk, fetch_row, log
+from pages import Address, dashboard
+from psycopg import Connection
+
+from fencepost.bench.database import Database, own_database
+from fencepost.bench.figures import Plan
+from fencepost.publish import Producer, publish
+from fencepost.store import fanout
+from fencepost.store.events import index_refs
+from fencepost.store.leases import Room, claim_due
+from fencepost.store.people import create_token
+
+FEW, ROUNDS = 100, 25
+SUBSCRIPTIONS = """
+INSERT INTO webhook_subscriptions
+       (id, name, endpoint_sealed, endpoint_origin, endpoint_masked, tenant, event_type_patterns)
+SELECT md5(n::text)::uuid, 'hooks ' || n, '', 'https://example.com', 'https://example.com/',
+       't' || n / 3, ARRAY[CASE mod(n, 2) WHEN 0 THEN 'invoice.%%' ELSE 'order.%%' END]
+  FROM generate_series(0, 3 * %s::int - 1) AS n"""
+# t0 owns a tenth of the history. One event in 47 has dead letters, and one in 7 a reference.
+HISTORY = """
+WITH
+e AS MATERIALIZED (
+    SELECT n, at, fencepost_uuid7(at) AS id, mod(n, 47) = 0 AS is_dead,
+           CASE mod(n, 10) WHEN 0 THEN 0 ELSE mod(n, %(tenants)s) END AS owner
+      FROM generate_series(1, %(events)s::int) AS n,
+           LATERAL (SELECT now() - (%(events)s - n) * interval '0.5 s') AS t(at)),
+events AS (
+    INSERT INTO webhook_events
+           (id, event_type, content_type, payload_bytes, node, tenant, created_at)
+    SELECT id, 'invoice.paid', 'application/json', 500, 'bench', 't' || owner, at FROM e),
+refs AS (
+    INSERT INTO webhook_references (event_id, sealed) SELECT id, '' FROM e WHERE mod(n, 7) = 0),
+hashes AS (
+    INSERT INTO webhook_reference_hashes (hash, event_id, tenant)
+    SELECT md5(n::text)::uuid, id, 't' || owner FROM e WHERE mod(n, 7) = 0)
+INSERT INTO webhook_deliveries (id, event_id, subscription_id, event_type, seq, tenant, created_at,
+                                current_state, last_status, last_error, dead_reason, dead_at)
+SELECT fencepost_uuid7(at), id, md5(k::text)::uuid, 'invoice.paid', 5, 't' || owner,
+       at, state, status, error, error, CASE WHEN is_dead THEN at END
+  FROM e
+  JOIN (VALUES (false, 'DELIVERED', 200, NULL), (true, 'DLQ', 503, 'http_5xx'))
+       AS o(is_dead, state, status, error) USING (is_dead)
+ CROSS JOIN LATERAL generate_series(owner * 3, owner * 3 + 2) AS k"""
+BUFFERS = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relname ~ 'webhook'"
+URLS = (
+    "deliveries", "deliveries?state=dlq", "deliveries?code=5xx", "deliveries?type=none",
+    "deliveries?q=order:4711", "search?q=4711", "search?q=hooks", "subscriptions", "tenants/{}",
+)  # fmt: skip
+
+
+def steps(conn: Connection[Any], db: Database, tenants: range) -> Iterator[str]:
+    """Publish, fan out and claim an event for each tenant, yielding each step when it is done."""
+    producer, keyring = Producer.of(db.settings), db.settings.keyring()
+    for n in tenants:
+        publish(conn, "invoice.paid", {}, tenant=f"t{n}", refs={"order": "4711"}, producer=producer)
+    yield "publish"
+    rows = fanout.within(conn, fanout.lock_outbox(conn, FEW), most=1000)
+    index_refs(conn, keyring, [row.event_id for row in rows])
+    made = fanout.fan_out(conn, [(row, None) for row in rows], worker_id="bench")
+    yield "fan-out"
+    room, lease = Room(slots=400, share=32), timedelta(hours=1)
+    claims = claim_due(conn, worker_id="bench", lease=lease, room=room, has_tenants=True)
+    if len(claims.claimed) != made:
+        raise SystemExit(f"claimed {len(claims.claimed)} of {made}")
+    yield "claim"
+
+
+def compare(databases: dict[int, Database]) -> None:
+    """Run the steps on each database in turn, and print their median time and buffers."""
+    costs: dict[tuple[str, int], list[tuple[float, int]]] = defaultdict(list)
+    conns = {count: db.connect("owner") for count, db in databases.items()}
+    for count, conn in conns.items():
+        conn.execute(SUBSCRIPTIONS, (count,))
+        conn.execute("VACUUM ANALYZE")
+    for _ in range(ROUNDS):
+        for count, conn in conns.items():
+            stride = (count // FEW - 1) | 1  # odd, so that both databases make as many deliveries
+            tenants = range(0, FEW * stride, stride)
+            conn.execute("ANALYZE webhook_deliveries, webhook_events")
+            with conn.transaction():
+                before, began = fetch_row(conn, BUFFERS)[0], time.perf_counter()
+                for step in steps(conn, databases[count], tenants):
+                    took, after = time.perf_counter() - began, fetch_row(conn, BUFFERS)[0]
+                    costs[step, count].append((took * 1000, after - before))
+                    before, began = after, time.perf_counter()
+    for (step, count), rounds in sorted(costs.items()):
+        ms, buffers = map(statistics.median, zip(*rounds, strict=True))
+        print(f"{step}, {FEW} events, {count:,} tenants: {ms:.1f} ms, {buffers:,} buffers")
+    for conn in conns.values():
+        conn.close()
+
+
+def time_requests(db: Database, *, tenants: int, deliveries: int) -> None:
+    """Add a history, and time the API for the largest tenant and a small one."""
+    with db.connect("owner") as conn:
+        with bulk(conn):
+            conn.execute(HISTORY, {"events": deliveries // 3, "tenants": tenants})
+        conn.execute("VACUUM ANALYZE")
+        (small,) = fetch_row(conn, "SELECT max(tenant) FROM webhook_deliveries WHERE seq = 3")
+        print("  p50 ms  p95 ms  max ms      kB")
+        with dashboard(db.environ) as site:
+            for tenant in ("t0", small):
+                with conn.transaction():
+                    _, token = create_token(conn, "a", role="viewer", tenant=tenant, actor="bench")
+                for url in (f"/api/v1/{url.format(tenant)}" for url in URLS):
+                    headers = {"/api": {"Authorization": f"Bearer {token}"}}
+                    print(site.time(Address(url, tenant, [url]), headers)[0], flush=True)
+
+
+def main() -> None:
+    """Parse the arguments and run both parts on temporary databases."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--tenants", type=int, default=100_000, help="with three endpoints each")
+    parser.add_argument("--deliveries", type=int, default=10_000_000)
+    args = parser.parse_args()
+    with own_database(Plan(), say=log) as many:
+        with own_database(Plan(), say=log) as few:
+            compare({FEW: few, args.tenants: many})
+        time_requests(many, tenants=args.tenants, deliveries=args.deliveries)
+
+
+if __name__ == "__main__":
+    main()
