@@ -87,6 +87,7 @@ def answer(status: int, message: str, *, field: str | None = None) -> Response:
             status=status,
             message=message,
             field=field,
+            nav={"has_tenants": False},  # the database may be what failed
             retries=status == 503 and request.method == "GET",  # noqa: PLR2004
         )
         response = make_response(page, status)

@@ -119,3 +119,14 @@ def test_a_user_is_looked_at_changed_and_shut_out(fencepost: Commands, db_url: s
     assert fencepost.run("user", "enable", "eve").stdout == "Eve may log in.\n"
     assert "last admin" in fencepost.run("user", "disable", "dana", status=1).stderr
     assert "no user named" in fencepost.run("user", "show", "nobody", status=1).stderr
+
+
+def test_a_name_revokes_the_tokens_of_one_tenant_at_most(fencepost: Commands) -> None:
+    create = ("token", "create", "ci", "--role", "operator", "--tenant")
+    for tenant in ("acme", "globex"):
+        assert fencepost.json(*create, tenant)["tenant"] == tenant
+    assert "--tenant" in fencepost.run("token", "revoke", "ci", status=1).stderr
+    assert "1 token" in fencepost.run("token", "revoke", "ci", "--tenant", "acme").stdout
+    listed = fencepost.run("token", "list", "--tenant", "globex").stdout
+    assert "globex" in listed
+    assert "acme" not in listed

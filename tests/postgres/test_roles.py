@@ -9,9 +9,10 @@ from typing import Any
 import psycopg
 import pytest
 from psycopg import Connection, sql
+from psycopg.conninfo import make_conninfo
 
 from fencepost.local.postgres import Embedded
-from fencepost.store.schema import migrate
+from fencepost.store.schema import ROLES, migrate
 
 WORKER = {
     "DELETE": {
@@ -160,3 +161,13 @@ def test_it_moves_in_beside_the_producers_tables_and_reads_none_of_them(
                 "SELECT has_table_privilege(%s, 'customers', 'SELECT')", (f"fencepost_{role}",)
             ).fetchone()
             assert row == (False,)
+
+
+@pytest.mark.usefixtures("template")
+def test_roles_that_exist_need_no_right_to_create_any(server: Embedded, shop: str) -> None:
+    with psycopg.connect(server.superuser_url(shop), autocommit=True) as conn:
+        conn.execute(f"CREATE ROLE {shop} IN ROLE {', '.join(ROLES)}")
+        conn.execute(f"ALTER DATABASE {shop} OWNER TO {shop}")
+        migrate(make_conninfo(server.superuser_url(shop), options=f"-c role={shop}"))
+        conn.execute(f"REASSIGN OWNED BY {shop} TO fencepost; DROP OWNED BY {shop}")
+        conn.execute(f"DROP ROLE {shop}")
