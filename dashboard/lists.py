@@ -300,12 +300,12 @@ def _lines(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
         names = names_of({row.subscription_id for row in page.rows})
         db.session.remove()  # release the connection while the client downloads
         yield csv_lines(
-            (
+            [
                 row.id, row.event_id, row.event_type, row.subscription_id,
                 names.get(row.subscription_id, ""), row.current_state, row.attempt_count,
                 row.last_status, row.last_error, row.dead_reason, format_moment(row.created_at),
                 "" if row.dead_at is None else format_moment(row.dead_at), row.tenant,
-            )[columns]
+            ][columns]
             for row in page.rows[:left]
         )  # fmt: skip
         left -= len(page.rows)

@@ -309,6 +309,8 @@ def _raise_refusal(row: Sequence[Any], *, start: int = 0, total: int = 1) -> Non
         case [*_, int(place), str(refusal)]:
             name = refusal.partition(" ")[0]
             raise InvalidInputError(name, _with_position(refusal, start + place, total))
+        case _:
+            pass
 
 
 def _trace(traceparent: str | None) -> str | None:

@@ -386,7 +386,7 @@ def _handler(
     return Handler
 
 
-def make_event(random: Random) -> tuple[str, dict[str, object]]:
+def make_event(random: Random) -> tuple[str, Mapping[str, object]]:
     """Return a random event type and its details."""
     amount = random.randrange(500, 50_000)
     return random.choice(

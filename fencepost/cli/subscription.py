@@ -198,9 +198,9 @@ def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
         return
     shown = slice(None if any(sub.tenant for sub in subs) else -1)
     print_table(
-        ("name", "state", "event types", "url", "id", "tenant")[shown],
+        ["name", "state", "event types", "url", "id", "tenant"][shown],
         [
-            (sub.name, _state(sub), sub.event_types, sub.endpoint_masked, sub.id, sub.tenant)[shown]
+            [sub.name, _state(sub), sub.event_types, sub.endpoint_masked, sub.id, sub.tenant][shown]
             for sub in subs
         ],
     )
