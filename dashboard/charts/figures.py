@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import cached_property
-from typing import Final
+from typing import Any, Final
 
 from fencepost.dashboard import presentation
 from fencepost.dashboard.charts import lines_and_bars
@@ -68,7 +68,11 @@ DEFINITIONS: Final[Mapping[str, str]] = {
     "percentiles": "Duration of each stage that finished in this period, accurate to "
     f"{RELATIVE_ERROR:.0%}. p95 and p99 need at least {ENOUGH} samples.",
 }
-CHART_CONTEXT: Final = {"defined": DEFINITIONS, "segments": SEGMENTS, "enough": ENOUGH}
+CHART_CONTEXT: Final[dict[str, Any]] = {
+    "defined": DEFINITIONS,
+    "segments": SEGMENTS,
+    "enough": ENOUGH,
+}
 """Template variables for every page with charts or statistics."""
 
 
