@@ -13,10 +13,10 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost import publish
 from fencepost.bench.database import Database, Workers, own_database, workers
 from fencepost.bench.figures import HANGING, WELL, Plan, waits
 from fencepost.bench.receivers import receivers
+from fencepost.publish import Producer, publish
 from fencepost.store import fanout
 from fencepost.store.subscriptions import add_subscription
 from fencepost.subscriptions.spec import read_spec
@@ -43,11 +43,11 @@ def unfinished(conn: Connection[Any], tenant: str) -> int:
 
 def trickle(db: Database, pool: Workers, *, rate: float, seconds: float) -> None:
     """Publish the small tenant's events at random moments, and wait until they are delivered."""
-    keyring, chance, tick = db.settings.keyring(), random.SystemRandom(), threading.Event()
+    producer, chance, tick = Producer.of(db.settings), random.SystemRandom(), threading.Event()
     with db.connect("owner") as conn:
         for _ in range(max(1, round(rate * seconds))):
             with conn.transaction():
-                publish(conn, "bench.small", PAYLOAD, tenant="small", keyring=keyring)
+                publish(conn, "bench.small", PAYLOAD, tenant="small", producer=producer)
             tick.wait(chance.expovariate(rate))
         while unfinished(conn, "small"):
             pool.check()
@@ -85,10 +85,10 @@ def main() -> None:
             small = subscribe(db, conn, "small", to.url(WELL))
             for n in range(args.endpoints):
                 subscribe(db, conn, "big", f"{to.url(HANGING if args.hanging else WELL)}/{n}")
-        alone = measure("alone")
+        alone, producer = measure("alone"), Producer.of(db.settings)
         for _ in range(args.backlog // args.endpoints):
             with conn.transaction():
-                publish(conn, "bench.big", PAYLOAD, tenant="big", keyring=db.settings.keyring())
+                publish(conn, "bench.big", PAYLOAD, tenant="big", producer=producer)
                 rows = fanout.lock_outbox(conn, 1)
                 fanout.fan_out(conn, [(row, None) for row in rows], worker_id="bench")
         conn.execute("VACUUM ANALYZE webhook_deliveries, webhook_subscriptions")

@@ -332,9 +332,12 @@ due AS MATERIALIZED (
            LIMIT l.room) d
      LIMIT %(slots)s - (SELECT count(*) FROM suspects)
 ),
+-- The planner takes an array for ten rows. Its estimate of "due" grows with the backlog, until the update scans the table.
 picked AS MATERIALIZED (
     SELECT p.*, v.resumed_at AS tenant_resumed_at, v.waited_at AS tenant_waited_at, v.waited_for AS tenant_waited_for
-      FROM (SELECT * FROM due UNION ALL SELECT * FROM suspects) p
+      FROM unnest(ARRAY(SELECT ROW(x.*) FROM (SELECT * FROM due UNION ALL SELECT * FROM suspects) x))
+           AS p(id uuid, subscription_id uuid, n int, k int, tenant text, due_by timestamptz, resumed_at timestamptz,
+                waited_at timestamptz, waited_for text)
       LEFT JOIN tenants v ON v.tenant = p.tenant
 ),
 moved AS (

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from mutants.mutant import INTERLEAVINGS, LEASES, MODEL, PATHS, Mutant
+from mutants.mutant import INTERLEAVINGS, LEASES, MODEL, PATHS, TENANT_CLAIMS, Mutant
 
 _CASES: Final = "tests/postgres/test_cases.py"
 _CRASHES: Final = "tests/chaos/test_crashes.py"
@@ -206,6 +206,13 @@ FAULTS: Final = [
         "if sealed.is_paused:",
         "if False:",
         (_WORKER_FAULTS,),
+    ),
+    Fault(
+        "a paused tenant is sent what was claimed before",
+        "worker/prepare.py",
+        "if sealed.is_tenant_paused:",
+        "if False:",
+        (TENANT_CLAIMS,),
     ),
     Fault(
         "a 404 is tried again",

@@ -9,12 +9,19 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from mutants.mutant import INTERLEAVINGS, LEASES, MODEL, PATHS, Mutant
+from mutants.mutant import INTERLEAVINGS, LEASES, MODEL, PATHS, TENANT_CLAIMS, Mutant
 
 _GUARD: Final = re.compile(r"^ *AND .*-- guard: (.+)$")
 _MOVE: Final = re.compile(r"^ +\(State\.(\w+), Cause\.(\w+)\): _move\(.*\n", re.MULTILINE)
 _NOTICE: Final = {
-    "leases.sql": (LEASES, INTERLEAVINGS, "tests/postgres/test_flow.py", PATHS, MODEL),
+    "leases.sql": (
+        LEASES,
+        INTERLEAVINGS,
+        "tests/postgres/test_flow.py",
+        TENANT_CLAIMS,
+        PATHS,
+        MODEL,
+    ),
     "settlements.sql": (LEASES, "tests/postgres/test_settlements.py", INTERLEAVINGS),
     "subscriptions.sql": ("tests/postgres/test_subscriptions.py",),
     "events.sql": ("tests/postgres/test_erasure.py",),
@@ -100,7 +107,27 @@ _USES: Final = {
 }
 """Who notices when what is legal is refused: a CHECK that lacks one of its alternatives."""
 _GUARDS: Final = ("tests/postgres/test_guards.py",)
+_TENANTS: Final = (
+    "tests/postgres/test_tenant_removal.py",
+    "tests/api/test_tenant_routes.py",
+    "tests/postgres/test_publish_tenants.py",
+    "tests/dashboard/test_foreign_ids.py",
+)
 _WATCHES: Final = {
+    "webhook_subscriptions_tenant": _TENANTS,
+    "webhook_subscriptions_removed_tenant": _TENANTS,
+    "webhook_subscriptions_redirect": _TENANTS,
+    "webhook_tenants_removal": _TENANTS,
+    "webhook_tenant_outbox_erasures": _TENANTS,
+    "webhook_tenant_tokens_admit": _TENANTS,
+    "webhook_tenant_sessions_admit": _TENANTS,
+    "webhook_events_shared": _TENANTS,
+    "webhook_trail_own": _TENANTS,
+    "webhook_tenants_flow": (TENANT_CLAIMS,),
+    "webhook_subscriptions_limit": (TENANT_CLAIMS,),
+    "webhook_replays_hidden": ("tests/dashboard/test_references.py",),
+    "webhook_discards_hidden": ("tests/dashboard/test_references.py",),
+    "webhook_tenant_outbox_doorbell": ("tests/postgres/test_doorbell.py",),
     "webhook_subscriptions_flow": ("tests/postgres/test_flow.py",),
     "webhook_outbox_doorbell": ("tests/postgres/test_doorbell.py",),
     "webhook_deliveries_replayed": ("tests/postgres/test_replay_outcomes.py",),

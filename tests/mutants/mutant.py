@@ -8,6 +8,7 @@ from typing import Final
 MODEL: Final = "tests/postgres/test_model.py"
 LEASES: Final = "tests/postgres/test_leases.py"
 INTERLEAVINGS: Final = "tests/postgres/test_interleavings.py"
+TENANT_CLAIMS: Final = "tests/postgres/test_tenant_claims.py"
 PATHS: Final = "tests/postgres/test_every_path.py"
 
 

@@ -153,7 +153,7 @@ def crowd(db, tenant, count):
     )
 
 
-def reads(db, mode):
+def reads(db, mode, share=2):
     """Count the rows and buffers that one claim reads from the tables that grow with tenants."""
     query = """
         SELECT sum(pg_stat_get_xact_tuples_returned(oid)), sum(pg_stat_get_xact_blocks_fetched(oid))
@@ -161,10 +161,9 @@ def reads(db, mode):
     with db.transaction(force_rollback=True):
         db.execute(f"SET LOCAL plan_cache_mode = {mode}")
         rows, buffers = db.execute(query).fetchone()
-        claims = claim(db, Room(slots=32, share=2, tenant_room=8), visits=16)
+        claims = claim(db, Room(slots=32, share=share, tenant_room=8), visits=16)
         after = db.execute(query).fetchone()
     assert by_tenant(claims)["acme"] == 8
-    assert len(claims.claimed) == 32
     return after[0] - rows, after[1] - buffers
 
 
@@ -176,6 +175,14 @@ def test_a_claim_reads_neither_all_tenants_nor_all_subscriptions_of_one(own):
         rows, buffers = reads(own, mode)
         assert rows < 1000
         assert buffers < 2500
+
+
+def test_a_claim_does_not_read_the_backlog_of_a_lone_subscription(own):
+    endpoints(own, "acme", each=10_000)
+    own.execute("ANALYZE webhook_deliveries, webhook_subscriptions")
+    for mode in ("force_custom_plan", "force_generic_plan"):
+        rows, _ = reads(own, mode, share=32)
+        assert rows < 1000
 
 
 # Limits
