@@ -26,8 +26,9 @@ MAX_DEFERRED = 10_000
 PRESSED_SECONDS = 60.0
 """How long to remember that a limit or ordering made deliveries wait for an outcome."""
 
-LONGEST_TURN = 64
-"""How many deliveries a tenant starts in one claim. Everybody else waits while they are sent."""
+LONG_TURN, SHORT_TURN, SHORT_TURN_SECONDS = 64, 16, 2.0
+"""How many deliveries a tenant starts in one claim. Long turns are cheaper, but others wait for
+them, so turns are short while anybody else has been served recently."""
 
 FIRST_SHARE = 2
 MOST_REMEMBERED = 2000
@@ -38,11 +39,6 @@ _SLICE_SECONDS: Final = 10.0
 """The window over which throughput is measured, and its resolution."""
 
 _K = TypeVar("_K")
-
-
-def tenant_room(*, held: int, free: int) -> int:
-    """Return how many more requests a tenant may open. It holds at most twice what stays free."""
-    return min(LONGEST_TURN, max(0 if held else 1, (2 * free - held) // 3))
 
 
 @dataclass(slots=True)
@@ -78,6 +74,8 @@ class InFlight:
         self._held: dict[Lease, HeldLease] = {}
         self._running: Counter[UUID] = Counter()  # open requests by subscription
         self._tenants: Counter[str] = Counter()  # and by tenant
+        self._last_tenant: str | None = None
+        self._short_turns_until = 0.0
         self._in_flight = 0
         self._pressed: dict[Party, float] = {}
         self._waited: dict[Party, tuple[str, datetime]] = {}
@@ -102,7 +100,7 @@ class InFlight:
                 takes_replays=takes_replays,
                 may_take_suspect=not any(held.claimed.is_suspect for held in self._held.values()),
                 free=free,
-                tenant_room=tenant_room(held=0, free=free),
+                tenant_room=self._tenant_room(held=0),
                 tenant_rooms=self._tenant_rooms(),
             )
 
@@ -119,6 +117,9 @@ class InFlight:
                 self._running[one.subscription_id] += 1
                 if one.tenant is not None:
                     self._tenants[one.tenant] += 1
+                if one.tenant != self._last_tenant:
+                    self._last_tenant = one.tenant
+                    self._short_turns_until = self._clock() + SHORT_TURN_SECONDS
             self._in_flight += len(taken)
             cutoff = claims.now - WAIT_MEMORY
             self._waited = {id_: wait for id_, wait in self._waited.items() if wait[1] > cutoff}
@@ -228,9 +229,14 @@ class InFlight:
         with self._lock:
             return self._dropped.wait_for(lambda: not self._held, timeout)
 
-    def _tenant_rooms(self) -> dict[str, int]:
+    def _tenant_room(self, held: int) -> int:
+        """Return how many requests a tenant may open. It holds at most twice what stays free."""
         free = self._concurrency - self._in_flight
-        return {tenant: tenant_room(held=held, free=free) for tenant, held in self._tenants.items()}
+        turn = SHORT_TURN if self._clock() < self._short_turns_until else LONG_TURN
+        return min(turn, max(0 if held else 1, (2 * free - held) // 3))
+
+    def _tenant_rooms(self) -> dict[str, int]:
+        return {tenant: self._tenant_room(held) for tenant, held in self._tenants.items()}
 
     def _note_wait(self, party: Party, reason: str, now: datetime) -> None:
         self._waited.pop(party, None)

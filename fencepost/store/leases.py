@@ -91,7 +91,8 @@ class Room:
         waited: why (``slot``, ``rate`` or ``order``) and when each party last had to wait.
         slots_full_at: when all slots were last in use, if ever.
         free: all free slots, of which tenants leave a part. None lets them take all.
-        tenant_room: how many deliveries a tenant may start that is not in ``tenant_rooms``.
+        tenant_room: how many deliveries a tenant may start that has no open requests.
+        tenant_rooms: the same for each tenant that has some.
     """
 
     slots: int
@@ -202,9 +203,14 @@ def claim_due(
 
     try:
         rows = claim(None)
-        if rows[0]["id"] is None and rows[0].get("may_have_more"):
-            params["depth"] = _ANY_DEPTH  # an empty result lets the worker sleep, so make sure
-            rows = claim(None)
+        # An empty result lets the worker sleep, so search the rest of these tenants. Do it in steps
+        # if they have open requests: a thousand hanging endpoints would slow down every claim.
+        if rows[0]["id"] is None and (unsearched := rows[0].get("may_have_more")):
+            if room.tenant_rooms.keys() >= set(unsearched):
+                rows[0]["due_in"] = 0.0
+            else:
+                params["depth"] = _ANY_DEPTH
+                rows = claim(None)
         return _claims(rows, worker_id, room, cursor, visits)
     except psycopg.Error as error:
         if is_about_no_row(conn, error) or conn.info.transaction_status != TransactionStatus.IDLE:

@@ -609,7 +609,7 @@ summary AS MATERIALIZED (
            array_agg(tenant) AS tenants, array_agg(CASE WHEN tokens < 1 THEN 'rate' ELSE 'slot' END) AS tenant_reasons,
            least(min((1 - tokens) / rate) FILTER (WHERE tokens < 1),
                  (SELECT extract(epoch FROM min(due_at - now)) FROM circled, t WHERE due_at > now)) AS tenant_due_in,
-           EXISTS (SELECT FROM turns WHERE found >= %(depth)s OR wanted > 0) AS may_have_more, true AS has_tenants
+           ARRAY(SELECT tenant FROM turns WHERE found >= %(depth)s OR wanted > 0) AS may_have_more, true AS has_tenants
       FROM tenants_left WHERE allowance <= 0
 )
 

@@ -20,7 +20,7 @@ from fencepost.deliveries.states import Cause
 from fencepost.store.leases import FIRST, LiveStart, Room, claim_due, find_live
 from fencepost.store.tenants import remove_tenant
 from fencepost.store.timelines import read_story
-from fencepost.worker.in_flight import AdaptiveLimits, InFlight
+from fencepost.worker.in_flight import LONG_TURN, SHORT_TURN, AdaptiveLimits, InFlight
 from fencepost.worker.prepare import Preparer
 from support import factories
 from support.factories import make_deliveries, make_subscription, pass_time, refuse, stop_time
@@ -95,6 +95,16 @@ def test_tenants_whose_receivers_hang_leave_slots_to_others(db, hanging):
     assert in_flight.room(400).tenant_rooms == {}
 
 
+def test_turns_are_short_while_others_are_served(db):
+    now = 0.0
+    in_flight = InFlight(concurrency=1000, share=32, backlog=100, clock=lambda: now)
+    for tenant, turn in (("acme", SHORT_TURN), ("acme", LONG_TURN), ("zeta", SHORT_TURN)):
+        now += 60
+        endpoints(db, tenant)
+        in_flight.take(claim(db), until=now)
+        assert in_flight.room(400).tenant_rooms["acme"] == turn
+
+
 def test_an_endpoint_that_timed_out_does_not_queue_behind_all_of_another_tenant():
     limits, other = AdaptiveLimits(most=32, concurrency=8), uuid4()
     for _ in range(100):
@@ -109,6 +119,14 @@ def test_a_due_delivery_is_found_behind_subscriptions_that_cannot_start(db):
     claims = claim(db, Room(slots=9, share=1, held=dict.fromkeys(full, 1)))
     assert by_subscription(claims) == {last: 1}
     assert claims.due_in == pytest.approx(86_400, abs=600)
+
+
+def test_a_tenant_with_open_requests_is_searched_in_steps(db):
+    *full, last = endpoints(db, "acme", 20, each=1)
+    room = Room(slots=9, share=1, held=dict.fromkeys(full, 1), tenant_rooms={"acme": 9})
+    first = claim(db, room)
+    assert (first.claimed, first.due_in) == ((), 0)
+    assert by_subscription(claim(db, room)) == {last: 1}
 
 
 def test_deliveries_from_before_a_subscription_had_its_tenant_are_still_claimed(db):
