@@ -40,7 +40,7 @@ LATE = "(was not allowed to write DELIVERED|lost its lease while its request was
 def test_delivery_show_tells_the_story_of_a_worker_that_was_stopped(fencepost: Fencepost) -> None:
     receiver = fencepost.start_receiver("receiver", "hold,200")
     fencepost.run("subscription", "add", "orders", f"{receiver.url}/hook")
-    a = fencepost.start_worker("a", lease_seconds=2)
+    a = fencepost.start_worker("a", lease_seconds=2, deadline_seconds=60)
     event_id = fencepost.run("publish", "invoice.paid", "--data", '{"invoice":1}').split()[-1]
     eventually(lambda: receiver.requests)
     a.send(signal.SIGSTOP)

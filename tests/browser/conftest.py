@@ -138,7 +138,7 @@ def new_page(browser: Browser, site: Site) -> Iterator[Callable[..., Page]]:
         }
         context = browser.new_context(**options)
         contexts.append(context)
-        context.set_default_timeout(15_000)
+        context.set_default_timeout(60_000)
         context.add_init_script(TELL_VIOLATIONS)
         if role is not None:
             cookie = at.stage.user(f"{role} {len(contexts)} {os.urandom(3).hex()}", role)

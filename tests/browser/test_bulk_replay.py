@@ -186,6 +186,7 @@ def test_it_goes_on_without_its_page_and_ends_when_told_to(
     is_live(page)
     expect(page.get_by_test_id("replay-state")).to_contain_text("running")
     page.get_by_role("link", name="Cancel…").click()
+    expect(page.get_by_role("dialog")).to_contain_text("Stop it")
     told_at = stage.value("SELECT fencepost_now()")
     page.get_by_role("dialog").get_by_role("button", name="Stop it").click()
     expect(page.get_by_test_id("replay-state")).to_contain_text("cancelled")

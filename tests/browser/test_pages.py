@@ -46,8 +46,13 @@ def test_the_theme_is_remembered_without_a_flash(page: Page) -> None:
     page.emulate_media(color_scheme="light")
     page.goto("/overview")
     page.get_by_role("button", name="Light or dark theme").click()
-    page.reload(wait_until="commit")
-    assert page.evaluate("document.documentElement.dataset.theme") == "dark"
+    page.add_init_script(
+        """new MutationObserver(() => {
+          if (document.body) window.firstTheme ??= document.documentElement.dataset.theme ?? '';
+        }).observe(document, {childList: true, subtree: true})"""
+    )
+    page.reload()
+    assert page.evaluate("window.firstTheme") == "dark"
 
 
 def test_times_are_shown_in_the_form_that_was_chosen(

@@ -11,7 +11,7 @@ from psycopg import Connection
 
 from support.factories import pass_time
 from support.invariants import Books
-from support.programs import Program
+from support.programs import Program, wait_for_workers
 from support.receiver import Answer, in_turn
 from support.waiting import eventually
 
@@ -27,7 +27,7 @@ def test_workers_of_one_name_and_wrong_clocks_sign_and_lease_by_the_databases(
     with books.receiver() as receiver:
         for n, shift in enumerate((-HOUR, HOUR)):
             wrong = f"t = sys.modules['time']; now = t.time(); t.time = lambda: now + {shift}"
-            start("twin", lease_seconds=1, moment="beat", action=wrong, node_name=f"n{n}")
+            start("twin", lease_seconds=3, moment="beat", action=wrong, node_name=f"n{n}")
         for _ in range(30):
             books.order()
         eventually(books.are_settled)
@@ -45,6 +45,7 @@ def test_the_databases_clock_may_jump(
     with books.receiver(in_turn(Answer(hold=True), 200)) as receiver:
         a = start("a", lease_seconds=1)
         start("b", lease_seconds=1)
+        wait_for_workers(db, 2)  # SIGTERM kills a worker that is still starting
         db.execute("UPDATE webhook_subscriptions SET created_at = created_at - interval '1 day'")
         books.order()
         receiver.wait_for(1)

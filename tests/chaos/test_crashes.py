@@ -13,7 +13,7 @@ from psycopg import Connection
 
 from support.factories import trail
 from support.invariants import Books
-from support.programs import STOP, Program
+from support.programs import STOP, Program, wait_for_workers
 from support.receiver import Answer, in_turn
 from support.waiting import eventually
 
@@ -43,7 +43,7 @@ def test_a_stopped_worker_is_fenced_out_and_its_delivery_stays_the_others(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     with books.receiver(in_turn(Answer(hold=True), 200)) as receiver:
-        a = start("a", lease_seconds=2)
+        a = start("a", lease_seconds=2, deadline_seconds=60)
         event_id = books.order()
         receiver.wait_for(1)
         a.send(signal.SIGSTOP)
@@ -221,9 +221,10 @@ def test_a_drain_ends_with_0_and_a_second_signal_leaves_at_once(
 def test_a_slow_answer_outlives_its_lease_by_heartbeats(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
-    with books.receiver(Answer(delay=3)) as receiver:
-        start("a", lease_seconds=1)
-        start("b", lease_seconds=1)
+    with books.receiver(Answer(delay=6)) as receiver:
+        start("a", lease_seconds=2)
+        start("b", lease_seconds=2)
+        wait_for_workers(db, 2)
         id_, attempts, _, _ = wait_for(db, books.order(), "DELIVERED")
     assert attempts == 1
     assert len(receiver.requests) == 1

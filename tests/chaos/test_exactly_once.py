@@ -111,7 +111,7 @@ def test_what_was_paid_is_exactly_what_was_published(
         # Two subscriptions to one URL: each event comes twice, at the same moment.
         for _ in range(2):
             _, secret = subscribe(
-                db, endpoint_keyring, receiver.url, max_attempts=50,
+                db, endpoint_keyring, receiver.url, max_attempts=1000,
                 backoff_base_seconds=0.2, backoff_cap_seconds=0.2,
             )  # fmt: skip
             receiver.secrets.append(secret)

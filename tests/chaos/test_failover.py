@@ -199,8 +199,8 @@ def lose_a_claim(
         standby.fall_behind()
         conn.execute(RESUME)
         receiver.wait_for(1)
+        then()  # first, or the worker may still send the next event
         ((lost,),) = conn.execute("SELECT webhook_publish('a.b', '{}')").fetchall()
-    then()
     halt(primary, signal.SIGQUIT)
     standby.promote()
     with standby.superuser() as conn:

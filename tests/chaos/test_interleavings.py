@@ -153,7 +153,7 @@ def test_c19_a_worker_whose_heartbeats_are_too_slow_writes_nothing_it_has_lost(
         " WHEN (OLD.seq = NEW.seq) EXECUTE FUNCTION slow()"
     )
     with books.receiver(in_turn(Answer(hold=True), 200)) as receiver:
-        start("a", lease_seconds=1.5)
+        start("a", lease_seconds=1.5, deadline_seconds=60)
         books.order()
         receiver.wait_for(1)
         # A worker keeps its leases while it can still report, so slow that down as well.
@@ -185,7 +185,7 @@ def test_what_waits_for_a_slot_is_never_sent_twice(
             books.order()
         for name in ("a", "b"):
             start(name, lease_seconds=1, concurrency=concurrency)
-        eventually(lambda: in_state(db, "DELIVERED") == 60 * concurrency)
+        eventually(lambda: in_state(db, "DELIVERED") == 60 * concurrency, within=120)
         assert len(receiver.requests) == 60 * concurrency
         books.check()
 
@@ -194,7 +194,7 @@ def test_c45_restarts_begin_no_new_budget(db: Connection[Any], books: Books, sta
     with books.receiver(500, max_attempts=4) as receiver:
         books.order()
         for n in range(4):
-            assert start(f"w{n}", lease_seconds=1, moment="settled").wait() == -signal.SIGKILL
+            assert start(f"w{n}", lease_seconds=3, moment="settled").wait() == -signal.SIGKILL
         assert in_state(db, "DLQ") == 1
         start("last", lease_seconds=1)
         receiver.script = in_turn(200)

@@ -107,7 +107,7 @@ def test_each_number_arrives_only_when_the_former_has_ended(
             ordered=True,
         )
         subscribe(db, endpoint_keyring, f"{receiver.url}/other", event_type_patterns=["f.%"])
-        programs = {name: start(name, lease_seconds=2) for name in ("a", "b")}
+        programs = {name: start(name, lease_seconds=2, deadline_seconds=60) for name in ("a", "b")}
         events = publish_numbers(db)
 
         def wait_for(number: int) -> Program:
@@ -122,7 +122,7 @@ def test_each_number_arrives_only_when_the_former_has_ended(
         assert numbers(receiver)[-1] == KILLS
         holder.send(signal.SIGKILL)
         script.gates[KILLS].set()
-        programs["c"] = start("c", lease_seconds=2)
+        programs["c"] = start("c", lease_seconds=2, deadline_seconds=60)
 
         holder = wait_for(STOPS)
         holder.send(signal.SIGSTOP)

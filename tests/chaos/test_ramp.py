@@ -25,8 +25,9 @@ from support.waiting import eventually
 
 BACKLOG = int(os.environ.get("TEST_RAMP", "3000"))
 WORKERS = 2
-SLOWNESS = 0.1
-"""Seconds that an answer takes: what is open at once is what the workers chose to open."""
+SLOWNESS = 0.4
+"""Seconds that an answer takes: what is open at once is what the workers chose to open. Faster
+answers would saturate a small machine, and the others would wait for its CPU."""
 
 MOST = 32
 """``FENCEPOST_MAX_IN_FLIGHT_PER_SUBSCRIPTION``, of each worker."""

@@ -73,7 +73,9 @@ def test_exports_and_figures_come_from_it_while_it_has_everything(
         return told["states"]["DLQ"], len(client.get("/dlq/export.csv").text.splitlines()) - 1
 
     client = visit()
-    assert [see_one_more(client) for _ in range(5)] == [(n, n) for n in range(1, 6)]
+    with pytest.MonkeyPatch.context() as patched:  # a standby lags on a busy disk
+        patched.setattr("fencepost.dashboard.database._CATCH_UP_SECONDS", 10)
+        assert [see_one_more(client) for _ in range(5)] == [(n, n) for n in range(1, 6)]
     with standby.superuser() as conn:
         assert conn.execute(END_SESSIONS).rowcount == 1
         eventually(lambda: (conn.execute(READ).fetchone() or (0,))[0] >= 10)

@@ -55,8 +55,9 @@ def test_without_descriptors_no_attempt_is_used(
         for path in Path(f"/proc/{a.pid}/fd").iterdir():
             assert int(path.name) < 100
         resource.prlimit(a.pid, resource.RLIMIT_NOFILE, (3, limit[1]))
-        for _ in range(10):
-            books.order()
+        with db.transaction():  # one by one, they could all reuse the open connection
+            for _ in range(10):
+                books.order()
         eventually(
             lambda: (
                 db.execute(

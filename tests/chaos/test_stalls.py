@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import signal
+import threading
 from collections import Counter
 from collections.abc import Callable
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +16,7 @@ from psycopg import Connection
 
 from support.invariants import Books
 from support.programs import Program, wait_for_workers
-from support.receiver import Answer, in_turn
+from support.receiver import Answer, Received, in_turn
 from support.waiting import eventually
 
 Start = Callable[..., Program]
@@ -21,8 +24,8 @@ Start = Callable[..., Program]
 DIES = "sys.exit()"
 """Of a thread: it ends without a word, and its process goes on."""
 HANGS = "signal.sigtimedwait([], 3600)"
-LETS_NOBODY_RUN = "__import__('ctypes').PyDLL(None).usleep(2_500_000)"
-"""A call that keeps the interpreter's lock: every thread of the process waits."""
+LETS_NOBODY_RUN = "__import__('ctypes').PyDLL(None).flock(os.open({!r}, os.O_RDONLY), 1)"
+"""A call that keeps the interpreter's lock: every thread waits until a file is unlocked."""
 
 
 def senders(db: Connection[Any]) -> Counter[str]:
@@ -73,22 +76,24 @@ def test_what_a_hanging_worker_has_claimed_is_not_kept_for_ever(
 
 
 def test_a_process_that_lets_none_of_its_threads_run_is_fenced_out(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], books: Books, start: Start, tmp_path: Path
 ) -> None:
-    with books.receiver() as receiver:
+    with books.receiver() as receiver, (tmp_path / "gate").open("w") as gate:
+        fcntl.flock(gate, fcntl.LOCK_EX)
         b = start("b", lease_seconds=1)
         wait_for_workers(db, 1)
         b.send(signal.SIGSTOP)
         books.order()
-        a = start("a", lease_seconds=1, moment="answered", action=LETS_NOBODY_RUN)
+        a = start("a", lease_seconds=1, moment="answered", action=LETS_NOBODY_RUN.format(gate.name))
         receiver.wait_for(1)
         b.send(signal.SIGCONT)
+        eventually(books.are_settled)
+        fcntl.flock(gate, fcntl.LOCK_UN)
         eventually(
             lambda: (
                 db.execute("SELECT FROM webhook_fenced_writes WHERE worker_id LIKE 'a-%'").rowcount
             )
         )
-        eventually(books.are_settled)
         assert a.is_running
         assert len(receiver.requests) == 2
     books.check()
@@ -97,11 +102,18 @@ def test_a_process_that_lets_none_of_its_threads_run_is_fenced_out(
 def test_when_all_workers_slept_nothing_is_lost_and_limits_hold(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
-    with books.receiver(Answer(delay=0.05), max_in_flight=3) as receiver:
+    numbers, have_slept = count(1), threading.Event()
+
+    def answer(_: Received) -> Answer:
+        if next(numbers) >= 10:  # between two batches, the workers would stop without a lease
+            have_slept.wait(60)
+        return Answer(delay=0.05)
+
+    with books.receiver(answer, max_in_flight=3) as receiver:
         workers = [start(name, lease_seconds=1) for name in ("a", "b")]
         for _ in range(40):
             books.order()
-        receiver.wait_for(10)
+        receiver.wait_for(12)
         for worker in workers:
             worker.send(signal.SIGSTOP)
         eventually(
@@ -112,6 +124,7 @@ def test_when_all_workers_slept_nothing_is_lost_and_limits_hold(
                 ).rowcount
             )
         )
+        have_slept.set()
         for worker in workers:
             worker.send(signal.SIGCONT)
         eventually(books.are_settled)

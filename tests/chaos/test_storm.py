@@ -159,7 +159,7 @@ def test_a_storm_breaks_no_rule(
     with books.receiver(mixed(chance)) as receiver:
         storm = Storm(db, superuser_url, books, start, chance)
         pause = threading.Event()
-        while time.monotonic() < until:
+        while time.monotonic() < until or value(db, "SELECT count(*) < 60 FROM orders"):
             storm.blow()
             pause.wait(chance.uniform(0, 0.2))  # what is tried: any moment
         receiver.script = in_turn(200)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import partial
@@ -28,7 +30,7 @@ from support.factories import subscribe
 from support.invariants import check
 from support.postgres import Producer
 from support.programs import RELEASES, Program, Running, migrate_as, of_release
-from support.receiver import Answer, Receiver, in_turn
+from support.receiver import Answer, Received, Receiver, in_turn
 from support.waiting import eventually
 
 
@@ -48,6 +50,31 @@ def has_more(db: Connection[Any], worker: str, than: int) -> bool:
     return count(db, "DELIVERED", worker) > than
 
 
+class Script:
+    """Fails every tenth request, and keeps many in flight."""
+
+    def __init__(self) -> None:
+        self._answers = cycle([Answer(200, delay=0.2)] * 9 + [Answer(503)])
+        self._guard = threading.Lock()
+        self._waiting: set[str] = set()
+
+    def __call__(self, received: Received) -> Answer:
+        self._waiting.add(id_ := received.header("fencepost-delivery"))
+        with self._guard:
+            self._waiting.discard(id_)
+            return next(self._answers)
+
+    def stop_mid_request(self, db: Connection[Any], program: Program, worker: str) -> None:
+        """Stop a worker while it holds a lease, and not the fan-out's lock."""
+        held = "SELECT FROM webhook_deliveries WHERE id = ANY (%s::uuid[]) AND worker_id ^@ %s"
+        with self._guard:
+            eventually(lambda: db.execute(held, (list(self._waiting), worker)).rowcount)
+            with db.transaction():
+                db.execute("SELECT pg_advisory_xact_lock(hashtextextended('webhook_fan_out', 0))")
+                program.send(signal.SIGSTOP)
+                os.waitpid(program.pid, os.WUNTRACED)
+
+
 @pytest.mark.parametrize("release", RELEASES)
 def test_an_earlier_worker_goes_on_and_either_takes_over_from_the_other(
     release: str,
@@ -57,22 +84,23 @@ def test_an_earlier_worker_goes_on_and_either_takes_over_from_the_other(
     endpoint_keyring: Keyring,
     tmp_path: Path,
 ) -> None:
-    # Some fail once, and many are in flight at any moment: whoever stops leaves work.
-    answers = cycle([Answer(200, delay=0.2)] * 9 + [Answer(503)])
+    script = Script()
     with (
         fresh_database("template0") as url,
-        Receiver(lambda _: next(answers)) as receiver,
+        Receiver(script) as receiver,
     ):
         today = environ(url, lease_seconds=2)
-        before = of_release(release, today, tmp_path)
+        # A heartbeat fails if it waits a third of a lease for a migration's lock.
+        before = of_release(release, environ(url, lease_seconds=6), tmp_path)
         migrate_as(before, tmp_path / "migrate.log")
         name = str(psycopg.conninfo.conninfo_to_dict(url)["dbname"])
+        with psycopg.connect(server.superuser_url(name)) as db:  # before the first event
+            subscribe(db, endpoint_keyring, receiver.url, max_attempts=50)
         with (
             psycopg.connect(server.superuser_url(name), autocommit=True) as db,
             Program(before, tmp_path / "before.log", name="before") as old,
             Producer(url) as producer,
         ):
-            subscribe(db, endpoint_keyring, receiver.url, max_attempts=50)
             eventually(lambda: count(db, "DELIVERED", "before"))
             migrate(url)
             alone = count(db, "DELIVERED", "before")
@@ -80,7 +108,7 @@ def test_an_earlier_worker_goes_on_and_either_takes_over_from_the_other(
             with Program(today, tmp_path / "today.log", name="today") as new:
                 eventually(lambda: count(db, "DELIVERED", "today"))
                 for program, worker, other in ((old, "before", "today"), (new, "today", "before")):
-                    program.send(signal.SIGSTOP)
+                    script.stop_mid_request(db, program, worker)
                     eventually(partial(count, db, "LEASE_EXPIRED", worker))
                     done = count(db, "DELIVERED", other)
                     eventually(partial(has_more, db, other, done))

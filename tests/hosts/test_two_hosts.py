@@ -143,21 +143,31 @@ def admit(db: Connection[Any], url: str) -> None:
     eventually(is_let_in)
 
 
-def test_together_they_keep_limits_and_one_that_is_cut_off_is_fenced_out(
-    two: TwoHosts, capsys: pytest.CaptureFixture[str]
-) -> None:
-    publish(two.db, "open.x", 200)
-    publish(two.db, "rate.x", int(RATE * (WINDOW + 1)))
-    eventually(two.is_done)
-    assert two.senders("open.x").keys() == set(NAMES)
-    assert two.senders("rate.x").keys() == set(NAMES)
-    starts = [got.at for got in two.seen("/rate")]
-    windows = [
+def count_windows(starts: list[float]) -> list[int]:
+    return [
         bisect_left(starts, begin + WINDOW) - place
         for place, begin in enumerate(starts)
         if begin <= starts[-1] - WINDOW
     ]
-    assert max(windows) <= RATE * WINDOW + RATE / 2 + 1, "half a second's worth may be saved up"
+
+
+def test_together_they_keep_limits_and_one_that_is_cut_off_is_fenced_out(
+    two: TwoHosts, capsys: pytest.CaptureFixture[str]
+) -> None:
+    publish(two.db, "open.x", 200)
+    publish(two.db, "rate.x", RATE + int(RATE * (WINDOW + 1)))
+    eventually(two.is_done)
+    assert two.senders("open.x").keys() == set(NAMES)
+    assert two.senders("rate.x").keys() == set(NAMES)
+    # The opening burst is judged by its leases: on cold connections it arrives later than the rest.
+    leased = two.rows(
+        "SELECT extract(epoch FROM a.created_at)::float8"
+        "  FROM webhook_delivery_attempts a JOIN webhook_deliveries d ON d.id = delivery_id"
+        " WHERE a.state = 'LEASED' AND d.event_type = 'rate.x' ORDER BY 1"
+    )
+    windows = count_windows([got.at for got in two.seen("/rate")[RATE:]])
+    most = max(windows + count_windows([at for (at,) in leased]))
+    assert most <= RATE * WINDOW + RATE / 2 + 1, "half a second's worth may be saved up"
     assert min(windows) >= 0.9 * RATE * WINDOW
 
     publish(two.db, "held.x", 3 * FIRST_SHARE)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -24,6 +25,14 @@ from support.transports import (
     resolving,
     server_context,
 )
+
+
+@pytest.fixture(autouse=True)
+def _no_garbage_collection() -> Iterator[None]:
+    """A full collection of pytest's heap can stop all threads for longer than a test's deadline."""
+    gc.disable()
+    yield
+    gc.enable()
 
 
 @pytest.fixture(params=TRANSPORTS)
