@@ -43,6 +43,11 @@ def test_a_run_of_one_leap_counts_as_a_whole() -> None:
     assert leap.steady().per_second == pytest.approx(2000)
 
 
+def test_a_stretch_too_short_to_time_counts_as_a_whole() -> None:
+    short = Series(samples((0.0, 0, 0.0), (0.5, 200, 0.1), (0.55, 1000, 0.1)), 1000)
+    assert short.steady().cpu_us("worker") == pytest.approx(100)
+
+
 def test_a_share_is_the_first_sample_that_reaches_it() -> None:
     assert RUN.at_share(0.2).memory_mb == pytest.approx(102)
     assert RUN.at_share(1).memory_mb == pytest.approx(104)
