@@ -188,7 +188,7 @@ refused AS MATERIALIZED (
 ),
 {visited},
 -- Paused subscriptions are skipped. Deliveries of removed ones are claimed for the DLQ regardless of due time, limits
--- and order, since nothing is sent. Every subscription of a tenant has a flow row, which matters only with a limit.
+-- and order, since nothing is sent. A flow row matters only if the subscription has a limit of its own.
 visitable AS MATERIALIZED (
     SELECT v.*, s.resumed_at, nullif(abs(s.max_in_flight), 0) AS max_in_flight, s.rate_limit_per_second AS rate,
            s.ordered AND s.removed_at IS NULL AS is_ordered,

@@ -335,7 +335,8 @@ def run_old(db, name, **params):
         return cur.execute(statement, params).fetchall()
 
 
-def test_old_workers_claim_nothing_of_a_tenant_and_all_of_the_rest(db):
+@pytest.mark.parametrize("setting", ["paused_reason", "max_in_flight", "rate_limit_per_second"])
+def test_old_workers_claim_nothing_of_a_paused_or_limited_tenant_and_all_of_the_rest(db, setting):
     for terms in ({}, {"ordered": True}, {"max_in_flight": 3}, {"rate_limit_per_second": 5}):
         (sub,) = endpoints(db, "acme", **terms)
         make_deliveries(db, sub, lane=1)
@@ -346,6 +347,8 @@ def test_old_workers_claim_nothing_of_a_tenant_and_all_of_the_rest(db):
     pass_time(db, 60)
     reaped = run_old(db, "reap_expired", worker_id="old", batch=100, silence=timedelta())
     assert len(reaped) == len(leased) > 0
+    change(db, f"{setting} = 9")
+    endpoints(db, "acme")
     for edited in (None, 7, None):  # what an old dashboard writes
         others = endpoints(db, None, each=1) + endpoints(db, "*", each=1, ordered=True)
         rows = run_old(
@@ -355,3 +358,5 @@ def test_old_workers_claim_nothing_of_a_tenant_and_all_of_the_rest(db):
         assert {row["subscription_id"] for row in rows} == set(others)
         assert (rows[0]["ready_in"], rows[0]["due_in"]) == (None, None)
         db.execute("UPDATE webhook_subscriptions SET max_in_flight = %s", (edited,))
+    change(db, f"{setting} = NULL")
+    assert db.execute("SELECT count(max_in_flight) FROM webhook_subscriptions").fetchone() == (0,)
