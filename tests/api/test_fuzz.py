@@ -54,6 +54,7 @@ VALUES = st.recursive(
 PLAUSIBLE: dict[str, list[Any]] = {
     "id": [str(UUID(int=0))],
     "sub": [str(UUID(int=0)), [str(UUID(int=1)), str(UUID(int=2))]],
+    "tenant": ["acme", ["a/b", "ü"]],
     "state": ["dlq", "retried", ["dlq", "delivered"]],
     "phase": ["waiting", "parked"],
     "type": ["*", "a.*", "invoice.*"],
