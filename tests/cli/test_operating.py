@@ -62,7 +62,7 @@ def test_the_first_steps_lead_to_a_delivered_event(
         done = subprocess.run(
             ["sh", "-c", script.replace("/etc/fencepost", str(tmp_path))],
             env={"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
-            capture_output=True, text=True, check=False, timeout=60,
+            capture_output=True, text=True, check=False, timeout=240,
         )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     assert [request.body for request in receiver.requests] == [

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import uuid4
 
@@ -11,7 +12,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.store.refused import forget_refused, note_refused, read_refused, write_batch
-from support.factories import pass_time
+from support.factories import pass_time, stop_time
 
 
 @pytest.fixture
@@ -70,9 +71,9 @@ def test_a_refused_row_waits_longer_each_time_and_is_forgotten_once_written(
         assert row is not None
         return float(row[0])
 
-    waits = []
+    waits, began = [], datetime.now(UTC)
     for seconds in (0, 30, 100, 1000):
-        pass_time(db, seconds)
+        stop_time(db, began + timedelta(seconds=seconds))
         note_refused(db, "claim", {id_: error})
         waits.append(round(wait()))
     assert waits == [5, 30, 100, 300]

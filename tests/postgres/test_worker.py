@@ -378,6 +378,7 @@ def test_a_drain_lets_what_is_in_flight_end_and_gives_the_rest_back(
             event_id = publish(db)
             receiver.wait_for(1)
             running.stop.set()
+            eventually(lambda: "claim" not in {thread.name for thread in threading.enumerate()})
             late = publish(db)
             receiver.release()
             settled(db, event_id, "DELIVERED")

@@ -334,6 +334,7 @@ def test_an_idle_worker_leaves_the_database_alone(
 
     with psycopg.connect(superuser_url) as other, run():
         other.execute("SELECT pg_current_xact_id()")
+        eventually(lambda: db.execute("SELECT FROM webhook_workers").rowcount)
         pause = threading.Event()
         pause.wait(2)  # what is tried: what it does in its time
         before = statements()

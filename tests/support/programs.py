@@ -31,7 +31,7 @@ sys.exit(main({arguments!r}))
 """
 
 KILL = "os.kill(os.getpid(), signal.SIGKILL)"
-STOP = "os.kill(os.getpid(), signal.SIGSTOP)"
+STOP = "signal.raise_signal(signal.SIGSTOP)"  # with os.kill, this thread could run on
 
 
 def wait_for_workers(db: Connection[Any], count: int) -> None:

@@ -144,7 +144,7 @@ class Receiver(socketserver.ThreadingTCPServer):
         with self._arrived:
             self._crowds[received.target] -= 1
 
-    def wait_for(self, count: int, timeout: float = 30) -> list[Received]:
+    def wait_for(self, count: int, timeout: float = 60) -> list[Received]:
         """Wait for this many requests and return them."""
         with self._arrived:
             arrived = self._arrived.wait_for(lambda: len(self.requests) >= count, timeout)
