@@ -260,7 +260,8 @@ def _sorted(
             totals = {id_: each.percentiles_of(TOTAL) for id_, each in figures.items()}
             scores = {id_: total.p95_ms for id_, total in totals.items() if total}
         case "dlq":
-            scores = {id_: each.dead for id_, each in backlog.read_backlogs(conn, ids).items()}
+            standing = backlog.read_backlogs(conn, ids, tenant=g.actor.tenant)
+            scores = {id_: each.dead for id_, each in standing.items()}
         case _:
             return ids
     return sorted(ids, key=lambda id_: 1.0 if (score := scores.get(id_)) is None else -score)
@@ -271,7 +272,7 @@ def _read_rows(ids: Sequence[UUID], failing: set[UUID], period: Period) -> Seque
     figures = read_figures_of_each(
         conn, period.window, ids, of=MEASURES[TOTAL], tenant=period.whose
     )
-    standing = backlog.read_backlogs(conn, ids)
+    standing = backlog.read_backlogs(conn, ids, tenant=g.actor.tenant)
     failures = backlog.read_last_failures(conn, ids)
     query = select(
         SubscriptionRow.id,
@@ -320,7 +321,7 @@ def read_state(id_: UUID) -> dict[str, Any]:
         "pause": _read_pause(id_) if subscription.state == "paused" else None,
         "is_failing": id_ in backlog.read_failing(conn, tenant=g.actor.tenant),
         "failure": read_last_failure(id_),
-        "standing": backlog.read_backlog(conn, id_),
+        "standing": backlog.read_backlog(conn, id_, tenant=g.actor.tenant),
         "strip": draw_strip(subscription),
         "actions": actions.of_subscription(
             subscription, g.actor.role, has_old_secrets=has_old_secrets(conn, id_)
@@ -466,7 +467,7 @@ def _confirmation(
     if not g.actor.role.may(action.role):
         raise Forbidden(f"This needs the role {action.role}.")
     found = subscriptions.get_subscription(connection(), id_)
-    standing = backlog.read_backlog(connection(), id_)
+    standing = backlog.read_backlog(connection(), id_, tenant=g.actor.tenant)
     return render(
         "subscriptions/confirm.html",
         status=status,

@@ -120,13 +120,13 @@ def read_backlog(
 ) -> Backlog:
     """Return the backlog, with counts capped at ``COUNT_CAP``."""
     scope = by_time = sql.SQL(_SQL.everything if sub is None else _SQL.of_one).format()
-    lanes, own = sql.SQL(_SQL.busy_lanes), sql.SQL(_SQL.everything)
+    lanes, lane = sql.SQL(_SQL.busy_lanes), sql.SQL("lane")
     if tenant is not None:
-        lanes, own = sql.SQL(_SQL.given_lanes), sql.SQL(_SQL.own)
+        lanes, lane = sql.SQL(_SQL.tenant_lanes), sql.SQL("tenant")
         by_time = sql.SQL(_SQL.of_tenant).format(scope=scope)
-        scope = sql.SQL(_SQL.of_many).format(own=own)
+        scope = sql.SQL(_SQL.of_many).format()
     query = sql.SQL(_SQL.read_backlog).format(
-        lanes=lanes.format(scope=scope), scope=scope, own=own, by_time=by_time
+        lanes=lanes.format(scope=scope), scope=scope, lane=lane, by_time=by_time
     )
     params = {
         "sub": sub,
@@ -139,10 +139,16 @@ def read_backlog(
     return cast("Backlog", fetch_one(conn, Backlog, query, params))
 
 
-def read_backlogs(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, StandingOfOne]:
-    """Return the backlog of each of these subscriptions."""
-    query = sql.SQL(_SQL.read_backlogs).format()
-    rows = fetch_all(conn, StandingOfOne, query, {"subs": list(subs), "most": CAP_OF_EACH + 1})
+def read_backlogs(
+    conn: Connection[Any], subs: Collection[UUID], *, tenant: str | None = None
+) -> Mapping[UUID, StandingOfOne]:
+    """Return the backlog of each of these subscriptions. ``tenant`` is that of a bound request."""
+    query = sql.SQL(_SQL.read_backlogs).format(
+        lane=sql.SQL("lane" if tenant is None else "tenant"),
+        lanes=sql.SQL("0, 1, 2" if tenant is None else "%(tenant)s::text"),
+    )
+    params = {"subs": list(subs), "tenant": tenant, "most": CAP_OF_EACH + 1}
+    rows = fetch_all(conn, StandingOfOne, query, params)
     return {row.id: row for row in rows}
 
 

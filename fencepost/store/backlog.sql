@@ -164,11 +164,8 @@ SELECT s.tenant
 d.subscription_id = %(sub)s
 
 -- name: of_many
-d.subscription_id = ANY (%(subs)s::uuid[]) AND {own}
-
--- name: own
--- Leaves out what a subscription got before it had a tenant. In this form it does not affect the choice of index.
-coalesce(d.tenant, '') <> ''
+-- Leaves out what a subscription got before it had a tenant, in a form that does not affect the choice of index.
+d.subscription_id = ANY (%(subs)s::uuid[]) AND coalesce(d.tenant, '') <> ''
 
 -- name: of_tenant
 d.tenant = %(tenant)s AND {scope}
@@ -191,8 +188,9 @@ SELECT following.subscription_id, following.lane
         ORDER BY d.subscription_id, d.lane, d.next_attempt_at
         LIMIT 1) following
 
--- name: given_lanes
-SELECT * FROM unnest(%(subs)s::uuid[]) AS subscription_id CROSS JOIN unnest('{{0,1,2}}'::smallint[]) AS lane
+-- name: tenant_lanes
+-- The index of a tenant's waiting deliveries has no lanes: each subscription is one range, with the tenant as its "lane".
+SELECT unnest(%(subs)s::uuid[]) AS subscription_id, %(tenant)s::text AS lane
 
 -- name: read_backlog
 -- Within each lane, due deliveries sort first.
@@ -214,7 +212,7 @@ due AS MATERIALIZED (
            SELECT d.next_attempt_at
              FROM webhook_deliveries d
             WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-              AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at <= p.now AND {own}
+              AND d.subscription_id = p.subscription_id AND d.{lane} = p.lane AND d.next_attempt_at <= p.now
             ORDER BY d.next_attempt_at
             LIMIT %(most)s) d
      LIMIT %(most)s
@@ -227,7 +225,7 @@ SELECT (SELECT count(*) FROM due) AS waiting,
                SELECT d.next_attempt_at AS at
                  FROM webhook_deliveries d
                 WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                  AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at <= p.now AND {own}
+                  AND d.subscription_id = p.subscription_id AND d.{lane} = p.lane AND d.next_attempt_at <= p.now
                 ORDER BY d.next_attempt_at
                 LIMIT 1) first
          WHERE NOT p.is_paused) AS oldest_due_at,
@@ -238,7 +236,7 @@ SELECT (SELECT count(*) FROM due) AS waiting,
                        SELECT
                          FROM webhook_deliveries d
                         WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                          AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at > p.now AND {own}
+                          AND d.subscription_id = p.subscription_id AND d.{lane} = p.lane AND d.next_attempt_at > p.now
                         ORDER BY d.next_attempt_at
                         LIMIT %(most)s) d
                  LIMIT %(most)s) c) AS sleeping,
@@ -248,7 +246,7 @@ SELECT (SELECT count(*) FROM due) AS waiting,
                SELECT d.next_attempt_at AS at
                  FROM webhook_deliveries d
                 WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                  AND d.subscription_id = p.subscription_id AND d.lane = p.lane AND d.next_attempt_at > p.now AND {own}
+                  AND d.subscription_id = p.subscription_id AND d.{lane} = p.lane AND d.next_attempt_at > p.now
                 ORDER BY d.next_attempt_at
                 LIMIT 1) first) AS next_due_at,
        (SELECT count(*)
@@ -287,24 +285,24 @@ SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS
  CROSS JOIN LATERAL (
        SELECT count(*)
          FROM (SELECT
-                 FROM unnest('{{0,1,2}}'::smallint[]) AS l(lane)
+                 FROM unnest(ARRAY[{lanes}]) AS l(lane)
                 CROSS JOIN LATERAL (
                       SELECT
                         FROM webhook_deliveries d
                        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                         AND d.subscription_id = o.id AND d.lane = l.lane AND d.next_attempt_at <= t.now
+                         AND d.subscription_id = o.id AND d.{lane} = l.lane AND d.next_attempt_at <= t.now
                        ORDER BY d.next_attempt_at
                        LIMIT %(most)s) d
                 LIMIT %(most)s) c) waiting
  CROSS JOIN LATERAL (
        SELECT count(*)
          FROM (SELECT
-                 FROM unnest('{{0,1,2}}'::smallint[]) AS l(lane)
+                 FROM unnest(ARRAY[{lanes}]) AS l(lane)
                 CROSS JOIN LATERAL (
                       SELECT
                         FROM webhook_deliveries d
                        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                         AND d.subscription_id = o.id AND d.lane = l.lane AND d.next_attempt_at > t.now
+                         AND d.subscription_id = o.id AND d.{lane} = l.lane AND d.next_attempt_at > t.now
                        ORDER BY d.next_attempt_at
                        LIMIT %(most)s) d
                 LIMIT %(most)s) c) sleeping
