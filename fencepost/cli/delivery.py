@@ -20,7 +20,7 @@ from fencepost.cli.filtering import (
 )
 from fencepost.cli.root import Command, Group
 from fencepost.cli.session import actor, session
-from fencepost.cli.terminal import cell, json_option, print_facts, print_json
+from fencepost.cli.terminal import cell, json_option, print_facts, print_json, tenant_option
 from fencepost.deliveries.explanation import as_text, format_duration
 from fencepost.deliveries.filters import LONGEST_TEXT
 from fencepost.deliveries.models import Delivery
@@ -43,7 +43,7 @@ _ID = click.argument("delivery_id", metavar="ID", type=click.UUID)
     examples=("fencepost search order:4711", "fencepost search 4711 --tenant acme --json"),
 )
 @click.argument("text")
-@click.option("--tenant", metavar="ID", help="Search only what belongs to this tenant.")
+@tenant_option("Search only what belongs to this tenant.")
 @json_option
 def search_command(text: str, tenant: str | None, *, as_json: bool) -> None:
     """Search by reference, id, idempotency key or name.

@@ -21,6 +21,7 @@ from fencepost.cli.terminal import (
     print_facts,
     print_json,
     print_table,
+    tenant_option,
     yes_option,
 )
 from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableError
@@ -140,7 +141,7 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
     metavar="KEY",
     help="Deduplicate: publishing again with this key only prints the original event's id.",
 )
-@click.option("--tenant", metavar="ID", help="The customer whose subscriptions get the event.")
+@tenant_option("The customer whose subscriptions get the event.")
 @click.option(
     "--ref", multiple=True, metavar="NAME:VALUE", help="A reference to find it by. Repeatable."
 )

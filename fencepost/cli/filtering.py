@@ -89,7 +89,8 @@ def scope_of(db: Session, options: Mapping[str, Any]) -> DeliveryFilter:
     params: dict[str, list[str]] = {}
     for option, value in options.items():
         if option == "subscriptions":
-            params["sub"] = [str(find_subscription(db.conn, text).id) for text in value]
+            tenants = options.get("tenants", ())
+            params["sub"] = [str(find_subscription(db.conn, text, *tenants).id) for text in value]
         elif value or (option == "search" and value is not None):
             params[_PARAMETERS[option]] = [value] if isinstance(value, str) else list(value)
     try:

@@ -11,7 +11,14 @@ import click
 from fencepost.accounts import ROLES, SCOPES, SHORTEST, hash_password
 from fencepost.cli.root import Group
 from fencepost.cli.session import actor, session
-from fencepost.cli.terminal import json_option, print_facts, print_json, print_table, say
+from fencepost.cli.terminal import (
+    json_option,
+    print_facts,
+    print_json,
+    print_table,
+    say,
+    tenant_option,
+)
 from fencepost.deliveries.filters import parse_id
 from fencepost.deliveries.models import ApiToken
 from fencepost.errors import ConflictError, NotFoundError
@@ -28,7 +35,7 @@ _ROLE = click.option(
     help="A viewer can read, an operator can also publish, replay and discard, and an admin can"
     " also change the configuration.",
 )
-_OF_TENANT = click.option("--tenant", help="Only this tenant's tokens.")
+_OF_TENANT = tenant_option("Only this tenant's tokens.")
 _PASSWORD = click.option(
     "--password-stdin", is_flag=True, help="Read the password from standard input."
 )
@@ -197,7 +204,7 @@ def token_command() -> None:
     help="Restrict the token to this part of the API. Repeatable. Default: all the role allows.",
 )
 @click.option("--days", type=click.IntRange(1, 3650), help="Days until expiry. Default: no expiry.")
-@click.option("--tenant", help="Limit the token to what concerns this tenant.")
+@tenant_option("Limit the token to what concerns this tenant.")
 @json_option
 def create(
     name: str,

@@ -9,7 +9,7 @@ import click
 
 from fencepost.cli.root import Command
 from fencepost.cli.session import session
-from fencepost.cli.terminal import json_option, print_facts, print_json, print_table
+from fencepost.cli.terminal import json_option, print_facts, print_json, print_table, tenant_option
 from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.timeline import WaitedFor
@@ -39,7 +39,7 @@ _COUNTS: Final = {
     examples=("fencepost stats", "fencepost stats --subscription shop --from -1h --json"),
 )
 @click.option("--subscription", metavar="NAME|ID", help="Filter by subscription.")
-@click.option("--tenant", metavar="ID", help="Filter by tenant.")
+@tenant_option("Filter by tenant.")
 @click.option("--from", "since", metavar="TIME", help="Start. Default: 24 hours before the end.")
 @click.option("--to", "until", metavar="TIME", help="End. Default: now.")
 @json_option
@@ -63,7 +63,7 @@ def stats_command(
     except InvalidInputError as error:
         raise click.BadParameter(str(error), param_hint=f"--{error.field}") from error
     with session(is_snapshot=True) as db:
-        sub = None if subscription is None else find_subscription(db.conn, subscription).id
+        sub = None if subscription is None else find_subscription(db.conn, subscription, tenant).id
         stats = read_stats(db.conn, sub=sub, since=window.since, until=window.until, tenant=tenant)
     if as_json:
         print_json(stats_json(stats, tenant=tenant))

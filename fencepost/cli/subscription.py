@@ -13,12 +13,14 @@ import click
 from fencepost.cli.root import Group
 from fencepost.cli.session import Session, actor, session
 from fencepost.cli.terminal import (
+    combine,
     confirm,
     json_option,
     print_facts,
     print_json,
     print_table,
     say,
+    tenant_option,
     yes_option,
 )
 from fencepost.deliveries import retry
@@ -34,7 +36,10 @@ from fencepost.store.subscriptions import open_urls, revoke_secret, rotate_secre
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.spec import read_spec
 
-_WHICH = click.argument("which", metavar="SUBSCRIPTION")
+_WHICH = combine(
+    click.argument("which", metavar="SUBSCRIPTION"),
+    tenant_option("Look only among this tenant's subscriptions."),
+)
 
 
 @click.group("subscription", cls=Group)
@@ -55,11 +60,7 @@ def subscription_command() -> None:
 )
 @click.argument("name")
 @click.argument("url")
-@click.option(
-    "--tenant",
-    metavar="TENANT",
-    help="Send this tenant's events, or all with '*'. Default: events without a tenant.",
-)
+@tenant_option("Send this tenant's events, or all with '*'. Default: events without a tenant.")
 @click.option(
     "--event-type",
     "event_types",
@@ -187,7 +188,7 @@ def _headers(options: tuple[str, ...]) -> Mapping[str, str]:
     "list", examples=("fencepost subscription list", "fencepost subscription list --json")
 )
 @click.option("--removed", "with_removed", is_flag=True, help="Include removed subscriptions.")
-@click.option("--tenant", metavar="TENANT", help="Only this tenant's subscriptions.")
+@tenant_option("Only this tenant's subscriptions.")
 @json_option
 def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
     """List subscriptions, newest first."""
@@ -224,13 +225,13 @@ def _state(sub: Subscription) -> str:
 @subscription_command.command("show", examples=("fencepost subscription show shop",))
 @_WHICH
 @json_option
-def show(which: str, *, as_json: bool) -> None:
+def show(which: str, tenant: str | None, *, as_json: bool) -> None:
     """Show a subscription and its delivery counts.
 
     The URL is masked unless FENCEPOST_ENDPOINT_KEYS can decrypt it.
     """
     with session(is_snapshot=True) as db:
-        sub = store.find_subscription(db.conn, which)
+        sub = store.find_subscription(db.conn, which, tenant)
         counts = count_by_state(db.conn, sub.id)
         url = _unmasked_url(db, sub.id)
     if as_json:
@@ -260,20 +261,20 @@ def _unmasked_url(db: Session, subscription_id: UUID) -> str | None:
 )
 @_WHICH
 @click.option("--reason", metavar="TEXT", help="Reason for the pause, visible to all users.")
-def pause(which: str, reason: str | None) -> None:
+def pause(which: str, tenant: str | None, reason: str | None) -> None:
     """Hold a subscription's deliveries until it is resumed."""
     with session() as db:
-        sub = store.find_subscription(db.conn, which)
+        sub = store.find_subscription(db.conn, which, tenant)
         paused = store.pause_subscription(db.conn, sub.id, reason=reason, actor=actor())
     click.echo(f"{paused.name} is paused: {paused.paused_reason}. Its deliveries are held.")
 
 
 @subscription_command.command("resume", examples=("fencepost subscription resume shop",))
 @_WHICH
-def resume(which: str) -> None:
+def resume(which: str, tenant: str | None) -> None:
     """Resume a subscription and send its held deliveries."""
     with session() as db:
-        sub = store.find_subscription(db.conn, which)
+        sub = store.find_subscription(db.conn, which, tenant)
         resumed = store.resume_subscription(db.conn, sub.id, actor=actor())
     click.echo(f"{resumed.name} is active.")
 
@@ -293,13 +294,13 @@ def resume(which: str) -> None:
     help="How long the old secret stays valid.",
 )
 @json_option
-def rotate(which: str, overlap_hours: float, *, as_json: bool) -> None:
+def rotate(which: str, tenant: str | None, overlap_hours: float, *, as_json: bool) -> None:
     """Create a new signing secret and print it once.
 
     During the overlap, requests are signed with both the old and the new secret.
     """
     with session(require=("endpoint_keys",)) as db:
-        sub = store.find_subscription(db.conn, which)
+        sub = store.find_subscription(db.conn, which, tenant)
         keyring, overlap = db.endpoint_keyring, timedelta(hours=overlap_hours)
         rotated, secret = rotate_secret(db.conn, keyring, sub.id, overlap=overlap, actor=actor())
     if as_json:
@@ -312,10 +313,10 @@ def rotate(which: str, overlap_hours: float, *, as_json: bool) -> None:
     "revoke-secret", examples=("fencepost subscription revoke-secret shop",)
 )
 @_WHICH
-def revoke(which: str) -> None:
+def revoke(which: str, tenant: str | None) -> None:
     """Immediately revoke all signing secrets but the newest."""
     with session() as db:
-        sub = store.find_subscription(db.conn, which)
+        sub = store.find_subscription(db.conn, which, tenant)
         ended = revoke_secret(db.conn, sub.id, actor=actor())
     click.echo(f"Revoked {ended} older secret{'' if ended == 1 else 's'} of {sub.name}.")
 
@@ -323,13 +324,13 @@ def revoke(which: str) -> None:
 @subscription_command.command("test", examples=("fencepost subscription test shop",))
 @_WHICH
 @json_option
-def test(which: str, *, as_json: bool) -> None:
+def test(which: str, tenant: str | None, *, as_json: bool) -> None:
     """Send a test event to one subscription.
 
     Publishes a fencepost.test event and prints its id. See the result with `fencepost event show`.
     """
     with session(require=("keys",)) as db:
-        sub = store.find_subscription(db.conn, which)
+        sub = store.find_subscription(db.conn, which, tenant)
         producer = Producer.of(db.settings)
         event_id = publish_test(db.conn, sub.id, producer=producer, actor=actor())
     if as_json:
@@ -341,13 +342,13 @@ def test(which: str, *, as_json: bool) -> None:
 @subscription_command.command("remove", examples=("fencepost subscription remove shop --yes",))
 @_WHICH
 @yes_option
-def remove(which: str, *, yes: bool) -> None:
+def remove(which: str, tenant: str | None, *, yes: bool) -> None:
     """Remove a subscription.
 
     Its pending deliveries go to the DLQ, and its history is kept.
     """
     with session() as db:
-        sub = store.find_subscription(db.conn, which)
+        sub = store.find_subscription(db.conn, which, tenant)
         confirm(f"remove it ({sub.endpoint_masked})", sub.name, yes=yes)
         removed = store.remove_subscription(db.conn, sub.id, actor=actor())
     click.echo(f"{removed.name} is removed.")

@@ -28,6 +28,17 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON."
 yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 
 
+def tenant_option(help_text: str) -> Callable[[F], F]:
+    """Return a ``--tenant`` that refuses a second value, where click would keep the last."""
+
+    def only(_ctx: click.Context, _option: click.Parameter, given: tuple[str, ...]) -> str | None:
+        if len(given) > 1:
+            raise click.BadParameter("may be given only once")
+        return given[0] if given else None
+
+    return click.option("--tenant", metavar="ID", multiple=True, callback=only, help=help_text)
+
+
 def combine(*options: Callable[[Any], Any]) -> Callable[[F], F]:
     """Combine option decorators into one, keeping their order in the help."""
 

@@ -103,18 +103,26 @@ def get_subscription(
     return sub
 
 
-def find_subscription(conn: Connection[Any], text: str) -> Subscription:
-    """Return a subscription by id or name. Raise ConflictError if the name is ambiguous."""
+def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) -> Subscription:
+    """Return a subscription by id or name, among those of ``tenants`` if any is given.
+
+    Raises:
+        ConflictError: the name is ambiguous.
+    """
+    among = [read_tenant(tenant) for tenant in tenants if tenant is not None]
     wanted = parse_id(text)
     if wanted is not None:
-        return get_subscription(conn, wanted)
+        found = get_subscription(conn, wanted)
+        if among and found.tenant not in among:
+            raise NotFoundError(f"This tenant has no subscription {wanted}.")
+        return found
     try:
         name = check_line(text, field="subscription", longest=LONGEST_NAME)
     except InvalidInputError as error:
         raise NotFoundError(f"There is no subscription named {text!r}.") from error
     query = sql.SQL(_SQL.find_by_name).format(columns=_COLUMNS)
     with conn.cursor(row_factory=kwargs_row(_subscription)) as cur:
-        matches = cur.execute(query, {"name": name}).fetchall()
+        matches = cur.execute(query, {"name": name, "tenants": among or None}).fetchall()
     if not matches:
         raise NotFoundError(f"There is no subscription named {text!r}.")
     if len(matches) > 1:
