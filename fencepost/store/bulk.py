@@ -141,9 +141,10 @@ def draft(
 
 def _storable(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
     """Drop a ``q`` that may be a reference, unless it matches an id or key: those are in clear."""
-    if scope.q is None or not scope.ref_hash:
+    if scope.q is None:
         return scope
-    by_text, by_hash = replace(scope, ref_hash=()), replace(scope, q=None)
+    by_text = replace(scope, ref_hash=())
+    by_hash = replace(scope, q=None, ref_hash=scope.ref_hash or (UUID(int=0),))  # or matches none
     if not count_capped(conn, by_text, 0):
         return by_hash
     return scope if count_capped(conn, by_hash, 0) else by_text

@@ -18,6 +18,7 @@ SELECT e.event_type, e.content_type, e.erased_at, p.sealed, o.payload AS clear
 
 -- name: erase_event
 -- Locking the deliveries blocks new claims. One that was claimed just before shows up as leased.
+-- A trigger deletes the references.
 WITH
 found AS MATERIALIZED (
     SELECT e.id, e.erased_at, EXISTS (SELECT FROM webhook_outboxes o WHERE o.event_id = e.id) AS is_waiting
@@ -38,7 +39,6 @@ erased AS (
     RETURNING e.id
 ),
 payload AS (DELETE FROM webhook_payloads p USING erased e WHERE p.event_id = e.id),
-refs AS (DELETE FROM webhook_references r USING erased e WHERE r.event_id = e.id),
 answers AS (DELETE FROM webhook_responses r USING erased e, deliveries d WHERE r.delivery_id = d.id RETURNING r.delivery_id)
 SELECT f.is_waiting, f.erased_at IS NOT NULL AS was_erased, EXISTS (SELECT FROM erased) AS is_erased,
        (SELECT count(*) FROM answers) AS answers

@@ -24,7 +24,21 @@ CREATE INDEX webhook_reference_hashes_of_event ON webhook_reference_hashes (even
 GRANT SELECT, INSERT ON webhook_reference_keys, webhook_reference_hashes TO fencepost_worker;
 GRANT UPDATE (clear, sealed, retry_at) ON webhook_references TO fencepost_worker;
 GRANT SELECT ON webhook_reference_keys, webhook_reference_hashes TO fencepost_dashboard;
-GRANT DELETE ON webhook_references TO fencepost_dashboard;
+
+-- In a trigger, because version 0.2 also erases events, and knows neither references nor the second outbox.
+CREATE FUNCTION webhook_erase_references() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT
+    AS $$
+BEGIN
+    IF EXISTS (SELECT FROM webhook_tenant_outbox o WHERE o.event_id = NEW.id) THEN
+        RETURN NULL;   -- refused: fan-out would store its payload again
+    END IF;
+    DELETE FROM webhook_references r WHERE r.event_id = NEW.id;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_erase_references() FROM PUBLIC;
+CREATE TRIGGER webhook_events_references BEFORE UPDATE OF erased_at ON webhook_events
+    FOR EACH ROW EXECUTE FUNCTION webhook_erase_references();
 
 -- Version 0.2 cannot run a bulk action that involves a tenant or a reference, and its pages fail on a state or filter that
 -- they do not know. So it sees one that is paused and matches nothing. We read "scope" and "true_state".

@@ -117,7 +117,6 @@ BEGIN
                       EXCEPT SELECT d.event_id FROM webhook_deliveries d WHERE d.event_id = ANY (due) AND d.id <> ALL (locked));
     UPDATE webhook_events e SET erased_at = moment WHERE e.id = ANY (finished) AND e.erased_at IS NULL;
     DELETE FROM webhook_payloads p WHERE p.event_id = ANY (finished);
-    DELETE FROM webhook_references r WHERE r.event_id = ANY (finished);
     DELETE FROM webhook_erasures q WHERE q.event_id = ANY (finished);
     -- A paused subscription to '*' can hold events for weeks.
     UPDATE webhook_erasures q SET due_at = moment + least(interval '1 second' + (moment - q.queued_at) / 4, interval '1 hour')

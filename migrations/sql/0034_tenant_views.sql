@@ -145,7 +145,7 @@ GRANT UPDATE (current_state, seq, max_attempts, budget_start, first_attempt_at, 
     ON webhook_deliveries TO fencepost_tenant;
 GRANT UPDATE (erased_at) ON webhook_events TO fencepost_tenant;
 GRANT UPDATE (revoked_at) ON webhook_tenant_tokens, webhook_api_tokens TO fencepost_tenant;
-GRANT DELETE ON webhook_payloads, webhook_references, webhook_responses, webhook_failing_subscriptions TO fencepost_tenant;
+GRANT DELETE ON webhook_payloads, webhook_responses, webhook_failing_subscriptions TO fencepost_tenant;
 
 -- Functions go around the views, so those that publish check fencepost.tenant themselves.
 GRANT EXECUTE ON FUNCTION webhook_worker_keys, webhook_payload_keys, webhook_publish_test, webhook_publish_sealed_many_for

@@ -10,5 +10,5 @@ down_revision = "0026"
 
 
 def upgrade() -> None:
-    """Apply the revision."""
+    """Add the tenants, their outbox and the columns that name them."""
     execute_sql("0027_tenants.sql")

@@ -10,5 +10,5 @@ down_revision = "0027"
 
 
 def upgrade() -> None:
-    """Apply the revision."""
+    """Add the tenants' idempotency keys, and replace the publishing functions."""
     execute_sql("0028_tenant_publishing.sql")

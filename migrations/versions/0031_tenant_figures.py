@@ -10,5 +10,5 @@ down_revision = "0030"
 
 
 def upgrade() -> None:
-    """Apply the revision."""
+    """Build the indexes."""
     execute_sql("0031_tenant_figures.sql")

@@ -10,5 +10,5 @@ down_revision = "0031"
 
 
 def upgrade() -> None:
-    """Apply the revision."""
+    """Add two tables, and a column to the tokens."""
     execute_sql("0032_tenant_logins.sql")

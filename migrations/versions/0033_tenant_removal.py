@@ -11,5 +11,5 @@ down_revision = "0032"
 
 
 def upgrade() -> None:
-    """Apply the revision."""
+    """Add the erasure queue and its functions."""
     execute_sql("0033_tenant_removal.sql")

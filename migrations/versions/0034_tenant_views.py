@@ -14,7 +14,7 @@ down_revision = "0033"
 
 
 def upgrade() -> None:
-    """Apply the revision."""
+    """Create the views in their own schema."""
     views = views_of(op.get_context().version_table_schema or "public")
     execute_sql().execute("SELECT set_config('fencepost.views', %s, true)", (views,))
     execute_sql("0034_tenant_views.sql")

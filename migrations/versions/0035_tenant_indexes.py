@@ -18,7 +18,7 @@ _IS_VALID = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(na
 
 
 def upgrade() -> None:
-    """Apply the revision, outside a transaction."""
+    """Build the missing indexes, outside a transaction."""
     text = (resource("migrations") / "sql" / "0035_tenant_indexes.sql").read_text(encoding="utf-8")
     conn = execute_sql()
     conn.commit()

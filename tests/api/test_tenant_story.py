@@ -1,0 +1,82 @@
+"""Where tenants meet other features: names, drafts, erasure and large backlogs."""
+
+from __future__ import annotations
+
+import psycopg
+import pytest
+
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.store import backlog, bulk, events
+from fencepost.store.connections import confine
+from support.commands import Commands
+from support.factories import make_deliveries, make_subscription
+from support.postgres import Explained
+
+
+@pytest.fixture
+def fencepost(environ, db_url):
+    return Commands(environ, db_url)
+
+
+def test_the_tenant_decides_between_namesakes(fencepost):
+    add = ("subscription", "add", "shop", "http://127.0.0.1:8999/", "--tenant")
+    acme, globex = (fencepost.json(*add, tenant)["id"] for tenant in ("acme", "globex"))
+    options = ("--subscription", "shop", "--tenant", "globex")
+    assert fencepost.json("stats", *options)["subscription_id"] == globex
+    fencepost.run("dlq", "list", *options)
+    fencepost.run("dlq", "list", *options, "--tenant", "acme", status=1)
+    remove = ("subscription", "remove", "--yes")
+    fencepost.run(*remove, "shop", status=1)
+    fencepost.run(*remove, acme, "--tenant", "globex", status=1)
+    fencepost.run(*remove, "shop", "--tenant", "globex")
+    fencepost.run(*remove, "shop", "--tenant", "", status=2)
+    assert fencepost.json("subscription", "show", "shop")["id"] == acme
+
+
+def test_a_second_tenant_is_refused(fencepost):
+    for command in (
+        "publish invoice.paid --data {}",
+        "subscription add shop http://127.0.0.1:8999/",
+        "token create ci --role admin",
+    ):
+        refusal = fencepost.run(*command.split(), "--tenant", "a", "--tenant", "b", status=2)
+        assert "--tenant" in refusal.stderr
+    assert fencepost.json("tenant", "list")["data"] == []
+
+
+def test_a_draft_hides_a_reference_before_any_is_hashed(stage, keyring):
+    stage.dead(stage.subscription().id, 1)
+    scope = events.with_refs(stage.conn, keyring, DeliveryFilter(q="order:4711"))
+    with stage.conn.transaction(force_rollback=True):
+        draft = bulk.draft_discard(stage.conn, scope, actor="test")
+        assert "order:4711" not in stage.value(
+            "SELECT json_agg(a)::text FROM webhook_operator_actions a"
+        )
+    assert (draft.matched, "q" in draft.filter) == (0, False)
+
+
+def test_an_erasure_by_version_0_2_is_complete_or_refused(owner):
+    ((id_,),) = owner.execute("""SELECT webhook_publish('a', '{}', refs => '{"order": "1"}')""")
+    erase = "UPDATE webhook_events SET erased_at = now() WHERE id = %s"
+    assert owner.execute(erase, (id_,)).rowcount == 0
+    owner.execute("DELETE FROM webhook_tenant_outbox WHERE event_id = %s", (id_,))
+    assert owner.execute(erase, (id_,)).rowcount == 1
+    assert not owner.execute("SELECT FROM webhook_references WHERE event_id = %s", (id_,)).rowcount
+
+
+def test_a_bound_backlog_is_not_read_beyond_its_cap(superuser_url, monkeypatch):
+    monkeypatch.setattr(backlog, "COUNT_CAP", 10)
+    monkeypatch.setattr(backlog, "CAP_OF_EACH", 10)
+    with psycopg.connect(superuser_url) as conn:
+        subs = [make_subscription(conn, tenant=tenant) for tenant in ("acme", "globex")]
+        for sub in subs:
+            make_deliveries(conn, sub, 1500)
+        conn.execute("ANALYZE webhook_deliveries")
+        explained = Explained(conn, subs)
+        confine(conn, "acme")
+        assert backlog.read_backlog(conn, tenant="acme").waiting == 11
+        assert backlog.read_backlogs(conn, subs, tenant="acme")[subs[0]].waiting == 11
+    read = (
+        node["Actual Rows"] + node.get("Rows Removed by Filter", 0) for node in explained.nodes()
+    )
+    assert max(read) < 100
