@@ -290,7 +290,7 @@ def _read_replays(conn: Connection, ids: frozenset[UUID]) -> _Watched:
         return {}
     # Outcome counters lag behind the trail, so they have to be compared too.
     numbers = (Replay.requeued, Replay.skipped, Replay.delivered, Replay.failed, Replay.passed_on)
-    columns = (Replay.id, Replay.eligible, Replay.state, *numbers)
+    columns = (Replay.id, Replay.eligible, Replay.state.label("state"), *numbers)
     return {
         row.id: (
             tuple(row)[2:],

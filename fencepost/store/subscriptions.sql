@@ -3,7 +3,7 @@
 -- name: columns
 id, name, endpoint_origin, endpoint_masked, event_types, signature_scheme, signature_header, header_names,
 max_attempts, backoff_base_seconds, backoff_cap_seconds, retry_preset, retry_statuses, no_retry_statuses,
-nullif(abs(max_in_flight), 0) AS max_in_flight,   -- stored negated for a tenant, so that version 0.2 claims nothing
+nullif(abs(max_in_flight), 0) AS max_in_flight,   -- see webhook_negate_limit
 rate_limit_per_second, ordered, state, paused_reason, created_at, removed_at, tenant
 
 -- name: make_ids

@@ -206,7 +206,7 @@ SELECT d.id AS delivery_id, d.worker_id, d.lease_expires_at
 
 -- name: whole_limits
 -- no subscription has more in flight than its limit or its order allows
--- Claims from before the subscription's last change may exceed the limit. A tenant's subscription stores it negated.
+-- Claims from before the subscription's last change may exceed the limit. A tenant's subscription may store it negated.
 SELECT d.subscription_id, count(*) AS in_flight,
        least(nullif(abs(s.max_in_flight), 0), CASE WHEN s.ordered THEN 1 END) AS allowed
   FROM webhook_deliveries d
