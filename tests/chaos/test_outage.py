@@ -69,7 +69,10 @@ def test_postgresql_stopped_under_load(
                 row = conn.execute(
                     "SELECT count(*) FILTER (WHERE state = 'LEASE_EXPIRED'"
                     " AND detail ->> 'from_state' = 'ATTEMPTED'),"
-                    " count(*) FILTER (WHERE state = 'FAILED') FROM webhook_delivery_attempts"
+                    # An attempt whose commit went unacknowledged is recorded as failed, unsent.
+                    " count(*) FILTER (WHERE state = 'FAILED' AND error_message IS DISTINCT FROM"
+                    " 'the database went away before the request could leave')"
+                    " FROM webhook_delivery_attempts"
                 ).fetchone()
                 check(conn, receiver.requests)
             assert row is not None
