@@ -92,7 +92,8 @@ def compare(databases: dict[int, Database]) -> None:
         for count, conn in conns.items():
             stride = (count // FEW - 1) | 1  # odd, so that both databases make as many deliveries
             tenants = range(0, FEW * stride, stride)
-            conn.execute("ANALYZE webhook_deliveries, webhook_events")
+            for table in ("deliveries", "events", "payloads", "references"):
+                conn.execute(f"ANALYZE webhook_{table}".encode())  # not left to autovacuum's timing
             with conn.transaction():
                 before, began = fetch_row(conn, BUFFERS)[0], time.perf_counter()
                 for step in steps(conn, databases[count], tenants):

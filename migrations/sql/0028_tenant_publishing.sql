@@ -15,6 +15,9 @@ GRANT UPDATE (mac) ON webhook_tenant_idempotency_keys TO fencepost_worker;
 CREATE INDEX webhook_tenant_outbox_turns ON webhook_tenant_outbox (tenant, id) WHERE tenant IS NOT NULL;
 CREATE INDEX webhook_tenant_outbox_others ON webhook_tenant_outbox (tenant, id) WHERE tenant IS NULL;
 
+-- The planner expects a wildcard in every third subscription. With many, each fan-out would start parallel workers.
+ALTER FUNCTION fencepost_has_wildcard PARALLEL RESTRICTED;
+
 -- Both outboxes ring on one channel.
 CREATE OR REPLACE FUNCTION webhook_ring() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT
