@@ -98,6 +98,7 @@ def test_a_batch_that_cannot_be_prepared_is_given_back_and_makes_no_suspects(
 def test_a_column_that_changes_its_type_is_taken_as_it_is(
     db: Connection[Any], run: Start, endpoint_keyring: Keyring
 ) -> None:
+    db.execute("DROP SCHEMA public_fencepost_tenant CASCADE")  # its views pin the types
     with Receiver() as receiver, run():
         subscribe(db, endpoint_keyring, receiver.url)
         for _ in range(8):  # more often than it takes to be prepared by the server
