@@ -112,7 +112,7 @@ def test_each_customer_gets_exactly_its_own_events(every_door, api, api_settings
     "query",
     [
         "tenant=", "tenant", "tenant=+", "tenant=*", "tenant=a&tenant=b", "tenant=a%0A",
-        "tenant=M%FCller", "tenant=" + "a" * 129, "tennant=a", "Tenant=a", "subscription=",
+        "tenant=M%FCller", "tenant=" + "a" * 129, "tenant_name=a", "Tenant=a", "subscription=",
         "subscription=orders", "ref=4711", "ref=a:", "ref=a:1&ref=a:2", "refs=a:1",
     ],
 )  # fmt: skip
