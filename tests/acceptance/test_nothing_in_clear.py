@@ -194,8 +194,10 @@ def publish(fencepost: Fencepost, api: HttpApi, traces: Traces) -> None:
                 done.result()
     api.call("POST", "/events/cleartype", status=202, data=payload)
     traces.hide("references", mark("reference"))
-    api.call("POST", f"/events/cleartype?ref=order:{mark('reference')}", status=202, data=payload)
-    assert api.call("GET", f"/search?q={mark('reference')}")["events"]
+    event = api.call(
+        "POST", f"/events/cleartype?ref=a:{mark('reference')}", status=202, data=payload
+    )
+    eventually(lambda: event["id"] in str(api.call("GET", f"/search?q={mark('reference')}")))
     line = b'{"event_type":"cleartype","payload":' + payload + b"}\n"
     api.call("POST", "/events", status=202, data=line * 2, headers=NDJSON)
     fencepost.run("publish", "cleartype", "--data", "-", stdin=json.dumps([mark("payload")] * 5000))
