@@ -179,8 +179,9 @@ matched AS MATERIALIZED (
            CASE WHEN g.sealed IS NULL THEN 'producer' ELSE 'fan-out' END AS sealed_by, s.tenant
       FROM gone g
      CROSS JOIN t
-      JOIN webhook_events e ON e.id = g.event_id
-      LEFT JOIN webhook_payloads p ON p.event_id = e.id
+      -- By key: with many subscriptions their estimated cost is so high that a bad join here looks no worse.
+     CROSS JOIN LATERAL (SELECT * FROM webhook_events e WHERE e.id = g.event_id OFFSET 0) e
+      LEFT JOIN LATERAL (SELECT p.key_id FROM webhook_payloads p WHERE p.event_id = e.id OFFSET 0) p ON true
      CROSS JOIN LATERAL ({recipients}) s
 ),
 made AS (
