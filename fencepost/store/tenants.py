@@ -134,7 +134,6 @@ def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
     if current.removed_at is not None:
         return current
     params = {"id": tenant}
-    # Before the tenant's row changes: an edit of a subscription would wait for that, and deadlock.
     endpoints = conn.execute(_SQL.erase_endpoints, params).rowcount
     conn.execute(_SQL.erase_secrets, params)
     for table in ("webhook_replays", "webhook_discards"):

@@ -40,7 +40,9 @@ BEGIN
         NEW.tenant_since := fencepost_now();
     END IF;
     IF NEW.tenant <> '*' THEN
-        INSERT INTO webhook_tenants (id) VALUES (NEW.tenant) ON CONFLICT DO NOTHING;
+        IF OLD.tenant IS NULL THEN   -- in a later edit, this would wait for a pause that waits for this row
+            INSERT INTO webhook_tenants (id) VALUES (NEW.tenant) ON CONFLICT DO NOTHING;
+        END IF;
         NEW.tenant_patterns := coalesce(nullif(NEW.event_type_patterns, '{}'), NEW.tenant_patterns);
         NEW.event_type_patterns := '{}';
     END IF;

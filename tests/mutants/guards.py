@@ -124,7 +124,7 @@ _WATCHES: Final = {
     "webhook_events_shared": _TENANTS,
     "webhook_trail_own": _TENANTS,
     "webhook_tenants_flow": (TENANT_CLAIMS,),
-    "webhook_subscriptions_limit": (TENANT_CLAIMS,),
+    "webhook_subscriptions_tenant_limit": (TENANT_CLAIMS,),
     "webhook_tenants_limits": (TENANT_CLAIMS,),
     "webhook_replays_hidden": ("tests/dashboard/test_references.py",),
     "webhook_discards_hidden": ("tests/dashboard/test_references.py",),

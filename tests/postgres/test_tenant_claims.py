@@ -291,6 +291,19 @@ def test_a_paused_tenant_waits_and_then_its_new_events_overtake_the_backlog(db):
     assert [one.lease.delivery_id for one in claim(db, Room(1, 1), live=live).claimed] == new
 
 
+def test_a_pause_and_an_edit_of_a_subscription_do_not_deadlock(own, superuser_url):
+    make_subscription(own, tenant="acme")
+    with psycopg.connect(superuser_url, autocommit=True) as other, ThreadPoolExecutor() as pool:
+        waits = f"SELECT pg_blocking_pids({other.info.backend_pid})"
+        with own.transaction():
+            own.execute("SELECT FROM webhook_subscriptions FOR NO KEY UPDATE")
+            pause = pool.submit(change, other, "paused_reason = 'unpaid'")
+            eventually(lambda: own.execute(waits).fetchone()[0])
+            own.execute("UPDATE webhook_subscriptions SET tenant = tenant, max_in_flight = 3")
+        pause.result()
+    assert own.execute("SELECT max_in_flight FROM webhook_subscriptions").fetchone() == (-3,)
+
+
 @pytest.fixture
 def preparer(settings, db_url):
     chosen = settings(db_url)
