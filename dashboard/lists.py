@@ -21,7 +21,7 @@ from fencepost.dashboard.layout import PREFERENCES, rows_per_page
 from fencepost.dashboard.models import db
 from fencepost.dashboard.names import has_tenants, names_of
 from fencepost.dashboard.runtime import runtime
-from fencepost.deliveries.filters import Cursors, DeliveryFilter, Page, Position
+from fencepost.deliveries.filters import DeliveryFilter, Page, Position
 from fencepost.deliveries.models import COUNT_CAP, Delivery
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
@@ -106,7 +106,7 @@ def read_listing(
     scope = dead_letters(wanted) if is_dlq else wanted
     chosen = replace(wanted, state=(), discarded=None) if is_dlq else wanted
     limit = _limit()
-    cursors = Cursors(runtime().secret, g.actor.tenant)
+    cursors = runtime().cursors()
     mark = scope.fingerprint()
     after, before = request.args.get("after"), request.args.get("before")
     if after and before:
@@ -168,9 +168,7 @@ class News:
 def read_news(conn: Connection[Any], scope: DeliveryFilter) -> News:
     """Count the rows newer than the ``top`` cursor, which must belong to this list."""
     top = request.args.get("top") or None
-    before = Cursors(runtime().secret, g.actor.tenant).read(
-        top, scope=scope.fingerprint(), field="top"
-    )
+    before = runtime().cursors().read(top, scope=scope.fingerprint(), field="top")
     page = deliveries.list_deliveries(conn, scope, limit=MOST_NEW, before=before)
     return News(len(page.rows), top)
 

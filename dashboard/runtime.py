@@ -13,6 +13,7 @@ from flask import Response, current_app, g, request
 
 from fencepost.dashboard.database import Replica
 from fencepost.dashboard.live import Hub
+from fencepost.deliveries.filters import Cursors
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer
 from fencepost.settings import Settings
@@ -32,6 +33,10 @@ class Runtime:
     hub: Hub = field(repr=False)
     coalescer: Coalescer[Response] = field(repr=False)
     replica: Replica = field(repr=False)
+
+    def cursors(self) -> Cursors:
+        """Return the pagination cursors for this request's actor."""
+        return Cursors(self.secret, g.actor.tenant)
 
     def producer(self) -> Producer:
         """Return a producer with this process's settings."""

@@ -8,11 +8,11 @@ from types import UnionType
 from typing import Any, Literal, TypeAlias, TypeVar, Union, get_args, get_origin, get_type_hints
 from urllib.parse import urlencode
 
-from flask import g, request
+from flask import request
 
 from fencepost.dashboard.api.requests import read_window
 from fencepost.dashboard.runtime import runtime
-from fencepost.deliveries.filters import Cursors, Page, Position
+from fencepost.deliveries.filters import Page, Position
 from fencepost.shapes import Listing
 
 Shape = TypeVar("Shape")
@@ -65,7 +65,7 @@ class Positions:
 
 def read_positions(scope: str) -> Positions:
     """Read the pagination parameters, rejecting cursors issued for another ``scope``."""
-    window, cursors = read_window(), Cursors(runtime().secret, g.actor.tenant)
+    window, cursors = read_window(), runtime().cursors()
     return Positions(
         window.limit,
         cursors.read(window.after, scope=scope, field="after"),
@@ -75,7 +75,7 @@ def read_positions(scope: str) -> Positions:
 
 def as_page(page: Page[Row], to_json: Callable[[Row], Shape], *, scope: str) -> Listed[Shape]:
     """Return ``{"data", "next", "prev"}`` and the matching ``Link`` header."""
-    cursors = Cursors(runtime().secret, g.actor.tenant)
+    cursors = runtime().cursors()
     following = cursors.write(page.next, scope=scope)
     previous = cursors.write(page.prev, scope=scope)
     pages = (("next", "after", following), ("prev", "before", previous))

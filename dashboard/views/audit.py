@@ -18,7 +18,7 @@ from fencepost.dashboard.htmx import render_list
 from fencepost.dashboard.layout import rows_per_page
 from fencepost.dashboard.names import names_of
 from fencepost.dashboard.runtime import runtime
-from fencepost.deliveries.filters import OUTCOMES, ActionFilter, Cursors, DeliveryFilter, parse_id
+from fencepost.deliveries.filters import OUTCOMES, ActionFilter, DeliveryFilter, parse_id
 from fencepost.deliveries.models import Action
 from fencepost.errors import InvalidInputError
 from fencepost.store.audit import list_actions
@@ -41,7 +41,7 @@ _PAGES: Final = {
 def index() -> Response:
     """List audit entries, newest first."""
     scope = ActionFilter.from_params(request.args.to_dict(flat=False), known_only=True)
-    cursors, mark = Cursors(runtime().secret, g.actor.tenant), scope.fingerprint()
+    cursors, mark = runtime().cursors(), scope.fingerprint()
     after, before = request.args.get("after"), request.args.get("before")
     if after and before:
         raise InvalidInputError("before", "give either after or before")

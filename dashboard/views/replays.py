@@ -20,7 +20,6 @@ from fencepost.dashboard.models import Delivery, db
 from fencepost.dashboard.presentation import about
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries import explanation
-from fencepost.deliveries.filters import Cursors
 from fencepost.deliveries.models import Replay
 from fencepost.errors import InvalidInputError
 from fencepost.store import bulk
@@ -35,7 +34,7 @@ _SCOPE: Final = "replays"
 @requires("viewer")
 def index() -> Response:
     """List replays, newest first."""
-    cursors = Cursors(runtime().secret, g.actor.tenant)
+    cursors = runtime().cursors()
     page = bulk.list_started(
         connection(),
         Replay,

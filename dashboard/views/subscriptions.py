@@ -27,7 +27,7 @@ from fencepost.dashboard.periods import Period, read_period
 from fencepost.dashboard.presentation import minute
 from fencepost.dashboard.revealing import read_last_failure, whole_url
 from fencepost.dashboard.runtime import runtime
-from fencepost.deliveries.filters import ActionFilter, Cursors, DeliveryFilter
+from fencepost.deliveries.filters import ActionFilter, DeliveryFilter
 from fencepost.deliveries.models import COUNT_CAP, Subscription
 from fencepost.deliveries.retry import PRESETS, RetryPolicy
 from fencepost.errors import InvalidInputError
@@ -154,7 +154,7 @@ def _list() -> dict[str, Any]:
     }  # fmt: skip
     if sort != NEWEST:
         return context | {"table": read_table(period, sort=sort, state=state, limit=_ROWS)}
-    cursors = Cursors(runtime().secret, g.actor.tenant)
+    cursors = runtime().cursors()
     after, before = request.args.get("after") or None, request.args.get("before") or None
     page = subscriptions.list_subscriptions(
         connection(),

@@ -24,7 +24,7 @@ from fencepost.dashboard.periods import read_period
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.views.dlq import read_shown, shown_groups
 from fencepost.dashboard.views.subscriptions import form_value, read_table
-from fencepost.deliveries.filters import Cursors, DeliveryFilter, Page
+from fencepost.deliveries.filters import DeliveryFilter, Page
 from fencepost.deliveries.models import Tenant
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.events import check_tenant
@@ -41,7 +41,7 @@ _LIMITS: Final = {"rate_limit_per_second": "Requests per second", "max_in_flight
 @requires("viewer")
 def index() -> Response:
     """Page through the tenants, or look one up by its id."""
-    conn, cursors = connection(), Cursors(runtime().secret, g.actor.tenant)
+    conn, cursors = connection(), runtime().cursors()
     page: Page[Tenant] = Page([], None, None)
     if wanted := request.args.get("tenant") or g.actor.tenant:
         with suppress(NotFoundError):
