@@ -14,13 +14,19 @@ from fencepost.cli.filtering import (
     page_options,
     payload_keyring,
     print_deliveries,
-    print_with_tenants,
     scope_of,
     scope_options,
 )
 from fencepost.cli.root import Command, Group
 from fencepost.cli.session import actor, session
-from fencepost.cli.terminal import cell, json_option, print_facts, print_json, tenant_option
+from fencepost.cli.terminal import (
+    cell,
+    json_option,
+    print_facts,
+    print_json,
+    print_with_tenants,
+    tenant_option,
+)
 from fencepost.deliveries.explanation import as_text, format_duration
 from fencepost.deliveries.filters import LONGEST_TEXT
 from fencepost.deliveries.models import Delivery

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 from uuid import UUID
 
 import click
 
 from fencepost.cli.session import Session
-from fencepost.cli.terminal import combine, print_json, print_table, say
+from fencepost.cli.terminal import combine, print_json, print_with_tenants, say
 from fencepost.deliveries.filters import Cursors, DeliveryFilter
 from fencepost.deliveries.models import Delivery, ErrorClass
 from fencepost.deliveries.states import WAITING
@@ -148,16 +148,6 @@ def print_deliveries(
     print_with_tenants(("id", *columns), rows, [row.tenant for row in page.rows])
     if following is not None:
         say(f"Next page: --after {following}")
-
-
-def print_with_tenants(
-    columns: Sequence[str], rows: Sequence[Sequence[object]], tenants: Sequence[str | None]
-) -> None:
-    """Print a table, with a last column for the tenants if any row has one."""
-    if any(tenants):
-        columns = (*columns, "tenant")
-        rows = [(*row, tenant) for row, tenant in zip(rows, tenants, strict=True)]
-    print_table(columns, rows)
 
 
 def _row(row: Delivery, subscription: str, *, is_dlq: bool) -> tuple[object, ...]:

@@ -16,6 +16,7 @@ from fencepost.cli.terminal import (
     print_facts,
     print_json,
     print_table,
+    print_with_tenants,
     say,
     tenant_option,
 )
@@ -242,10 +243,8 @@ def token_list(*, tenant: str | None, as_json: bool) -> None:
         return
     fields = attrgetter("name", "role", "scopes", "last_used_at", "expires_at", "revoked_at", "id")
     columns = ("name", "role", "scopes", "last used", "expires", "revoked", "id")
-    if any(token.tenant for token in tokens):
-        print_table((*columns, "tenant"), [(*fields(token), token.tenant) for token in tokens])
-    else:
-        print_table(columns, [fields(token) for token in tokens])
+    rows = [fields(token) for token in tokens]
+    print_with_tenants(columns, rows, [token.tenant for token in tokens])
 
 
 @token_command.command("revoke", examples=("fencepost token revoke ci",))

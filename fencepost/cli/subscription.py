@@ -18,7 +18,7 @@ from fencepost.cli.terminal import (
     json_option,
     print_facts,
     print_json,
-    print_table,
+    print_with_tenants,
     say,
     tenant_option,
     yes_option,
@@ -197,13 +197,10 @@ def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
     if as_json:
         print_json({"data": [subscription_json(sub) for sub in subs], "next": None, "prev": None})
         return
-    shown = slice(None if any(sub.tenant for sub in subs) else -1)
-    print_table(
-        ["name", "state", "event types", "url", "id", "tenant"][shown],
-        [
-            [sub.name, _state(sub), sub.event_types, sub.endpoint_masked, sub.id, sub.tenant][shown]
-            for sub in subs
-        ],
+    print_with_tenants(
+        ("name", "state", "event types", "url", "id"),
+        [(sub.name, _state(sub), sub.event_types, sub.endpoint_masked, sub.id) for sub in subs],
+        [sub.tenant for sub in subs],
     )
 
 

@@ -72,6 +72,16 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
         click.echo("  ".join(padded).rstrip())
 
 
+def print_with_tenants(
+    columns: Sequence[str], rows: Sequence[Sequence[object]], tenants: Sequence[str | None]
+) -> None:
+    """Print a table, with a last column for the tenants if any row has one."""
+    if any(tenants):
+        columns = (*columns, "tenant")
+        rows = [(*row, tenant) for row, tenant in zip(rows, tenants, strict=True)]
+    print_table(columns, rows)
+
+
 def print_facts(facts: Mapping[str, object]) -> None:
     """Print one name and value per line, skipping values that are None."""
     shown = {name: cell(value) for name, value in facts.items() if value is not None}
