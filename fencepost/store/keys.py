@@ -131,6 +131,18 @@ class Kind:
     is_optional: bool = False
 
 
+def _statements(
+    table: LiteralString,
+    column: LiteralString,
+    *,
+    id_: LiteralString = "id",
+    part: LiteralString = "NULL",
+) -> tuple[LiteralString, LiteralString]:
+    """Return ``Kind.read`` and ``Kind.write`` for a column of a table with a UUID key."""
+    names = {"table": table, "column": column, "id": id_, "part": part}
+    return _SQL.read_column.format(**names), _SQL.rewrap_column.format(**names)
+
+
 FINGERPRINTS: Final = Kind(
     "idempotency keys", _KEYS, _SQL.read_fingerprints, key_id_of=mac_key_id, first=""
 )
@@ -140,38 +152,33 @@ KINDS: Final = (
     Kind(
         "references",
         _KEYS,
-        _SQL.read_references,
-        _SQL.rewrap_references,
+        *_statements("webhook_references", "sealed", id_="event_id"),
         lambda row: ("references", str(row.id)),
         is_optional=True,
     ),
     Kind(
         "reference hash keys",
         _KEYS,
-        _SQL.read_hash_keys,
-        _SQL.rewrap_hash_keys,
+        *_statements("webhook_reference_keys", "sealed"),
         lambda row: ("reference-key", str(row.id)),
         is_optional=True,
     ),
     Kind(
         "endpoint URLs",
         _ENDPOINT_KEYS,
-        _SQL.read_endpoints,
-        _SQL.rewrap_endpoints,
+        *_statements("webhook_subscriptions", "endpoint_sealed"),
         lambda row: ("endpoint", str(row.id)),
     ),
     Kind(
         "headers",
         _ENDPOINT_KEYS,
-        _SQL.read_headers,
-        _SQL.rewrap_headers,
+        *_statements("webhook_subscriptions", "headers_sealed"),
         lambda row: ("headers", str(row.id)),
     ),
     Kind(
         "signing secrets",
         _ENDPOINT_KEYS,
-        _SQL.read_secrets,
-        _SQL.rewrap_secrets,
+        *_statements("webhook_signing_secrets", "sealed", part="subscription_id"),
         lambda row: ("signing-secret", str(row.part), str(row.id)),
     ),
     Kind(

@@ -33,76 +33,20 @@ UPDATE webhook_payloads p
  WHERE p.event_id = i.id
    AND substring(p.sealed FOR 98) = i.was;      -- unless a concurrent rotation changed it
 
--- name: read_references
-SELECT event_id AS id, NULL AS part, substring(sealed FOR 98) AS head
-  FROM webhook_references
- WHERE event_id > %(id)s AND sealed IS NOT NULL
- ORDER BY event_id
+-- name: read_column
+SELECT {id} AS id, {part} AS part, substring({column} FOR 98) AS head
+  FROM {table}
+ WHERE {id} > %(id)s AND {column} IS NOT NULL
+ ORDER BY {id}
  LIMIT %(most)s;
 
--- name: rewrap_references
-UPDATE webhook_references r
-   SET sealed = i.head || substring(r.sealed FROM 99)
+-- name: rewrap_column
+-- Requests are unaffected, so a subscription's config_version and updated_at stay as they are.
+UPDATE {table} r
+   SET {column} = i.head || substring(r.{column} FROM 99)
   FROM unnest(%(ids)s::uuid[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, was, head)
- WHERE r.event_id = i.id
-   AND substring(r.sealed FOR 98) = i.was;      -- unless a concurrent rotation changed it
-
--- name: read_hash_keys
-SELECT id, NULL AS part, substring(sealed FOR 98) AS head
-  FROM webhook_reference_keys
- WHERE id > %(id)s
- ORDER BY id
- LIMIT %(most)s;
-
--- name: rewrap_hash_keys
-UPDATE webhook_reference_keys r
-   SET sealed = i.head || substring(r.sealed FROM 99)
-  FROM unnest(%(ids)s::uuid[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, was, head)
- WHERE r.id = i.id
-   AND substring(r.sealed FOR 98) = i.was;      -- unless a concurrent rotation changed it
-
--- name: read_endpoints
-SELECT id, NULL AS part, substring(endpoint_sealed FOR 98) AS head
-  FROM webhook_subscriptions
- WHERE id > %(id)s
- ORDER BY id
- LIMIT %(most)s;
-
--- name: rewrap_endpoints
--- Requests are unaffected, so config_version and updated_at stay as they are.
-UPDATE webhook_subscriptions s
-   SET endpoint_sealed = i.head || substring(s.endpoint_sealed FROM 99)
-  FROM unnest(%(ids)s::uuid[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, was, head)
- WHERE s.id = i.id
-   AND substring(s.endpoint_sealed FOR 98) = i.was;     -- unless the URL was just changed
-
--- name: read_headers
-SELECT id, NULL AS part, substring(headers_sealed FOR 98) AS head
-  FROM webhook_subscriptions
- WHERE id > %(id)s AND headers_sealed IS NOT NULL
- ORDER BY id
- LIMIT %(most)s;
-
--- name: rewrap_headers
-UPDATE webhook_subscriptions s
-   SET headers_sealed = i.head || substring(s.headers_sealed FROM 99)
-  FROM unnest(%(ids)s::uuid[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, was, head)
- WHERE s.id = i.id
-   AND substring(s.headers_sealed FOR 98) = i.was;      -- unless the headers were just changed
-
--- name: read_secrets
-SELECT id, subscription_id AS part, substring(sealed FOR 98) AS head
-  FROM webhook_signing_secrets
- WHERE id > %(id)s
- ORDER BY id
- LIMIT %(most)s;
-
--- name: rewrap_secrets
-UPDATE webhook_signing_secrets k
-   SET sealed = i.head || substring(k.sealed FROM 99)
-  FROM unnest(%(ids)s::uuid[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, was, head)
- WHERE k.id = i.id
-   AND substring(k.sealed FOR 98) = i.was;      -- unless a concurrent rotation changed it
+ WHERE r.{id} = i.id
+   AND substring(r.{column} FOR 98) = i.was;    -- unless an edit or a concurrent rotation changed it
 
 -- name: read_responses
 SELECT delivery_id AS id, attempt AS part, substring(sealed FOR 98) AS head
