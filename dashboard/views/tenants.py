@@ -89,13 +89,14 @@ def region(tenant: str) -> Response:
 def _read_page(id_: str) -> dict[str, Any]:
     conn, period = connection(), replace(read_period(), tenant=id_, sub=None)
     tenant = tenants.get_tenant(conn, id_)
+    standing = backlog.read_backlog(conn, tenant=id_)
     dead = dead_letters(DeliveryFilter(tenant=(id_,)))
     grouped = backlog.read_groups(conn, dead, most=_ROWS)
     return {
         "tenant": tenant,
         "period": period,
-        "activity": tenants.read_activity(conn, tenant),
-        "standing": backlog.read_backlog(conn, tenant=id_),
+        "activity": tenants.read_activity(conn, tenant, standing),
+        "standing": standing,
         "table": read_table(period, limit=_ROWS),
         "dead": dead.to_params(),
         "grouped": grouped,

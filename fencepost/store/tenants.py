@@ -20,7 +20,7 @@ from fencepost.errors import ConflictError, NotFoundError
 from fencepost.events import check_tenant
 from fencepost.store import people
 from fencepost.store.audit import check_reason, log_action, need_transaction
-from fencepost.store.backlog import read_backlog
+from fencepost.store.backlog import Backlog, read_backlog
 from fencepost.store.lists import fetch_one, fetch_page, fetch_value
 from fencepost.store.queries import load
 from fencepost.store.refused import is_transient
@@ -65,11 +65,13 @@ def list_tenants(
     )
 
 
-def read_activity(conn: Connection[Any], tenant: Tenant) -> TenantActivity:
-    """Return how a tenant's endpoints are doing, and how far its removal is."""
+def read_activity(
+    conn: Connection[Any], tenant: Tenant, backlog: Backlog | None = None
+) -> TenantActivity:
+    """Return how its endpoints and any removal are doing. Pass ``backlog`` if it is loaded."""
     params = {"id": tenant.id, "most": COUNT_CAP + 1}
     ((endpoints, failing_since, last_success_at),) = conn.execute(_SQL.read_activity, params)
-    backlog = read_backlog(conn, tenant=tenant.id)
+    backlog = backlog or read_backlog(conn, tenant=tenant.id)
     to_erase = fetch_value(conn, _SQL.count_to_erase, params) if tenant.removed_at else None
     unfinished = min(backlog.waiting + backlog.sleeping + backlog.in_flight, COUNT_CAP + 1)
     return TenantActivity(
