@@ -42,7 +42,7 @@ _CREATE_VERBS: Final = {
     "tokens": "create",
     "tenants": "create",
 }
-_METHOD_VERBS: Final = {"POST": "add", "PUT": "update", "PATCH": "update", "DELETE": "remove"}
+_METHOD_VERBS: Final = {"POST": "add", "PATCH": "update", "DELETE": "remove"}
 _PLACEHOLDER: Final = re.compile(r"<(any\(.*\):)?(?:tenant:)?(\w+)>")
 _IN_HEX: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
 _INSTALLATION: Final = re.compile(

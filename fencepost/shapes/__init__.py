@@ -913,10 +913,8 @@ class TokenTerms(TypedDict, total=False):
     ]
 
 
-class TokenQuery(TypedDict, total=False):
+class TokenQuery(OfTenant):
     """Parameters for listing tokens."""
-
-    tenant: TenantId
 
 
 class TokenWish(NewToken, TokenTerms):

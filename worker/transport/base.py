@@ -108,8 +108,8 @@ class Call:
         if not self._head_size:
             self.enter(Phase.HEAD, "first_byte_ms")
         for line in lines:
-            self._head_size += (size := len(line))
-            if size > MAX_LINE_BYTES or self._head_size > MAX_HEAD_BYTES:
+            self._head_size += len(line)
+            if len(line) > MAX_LINE_BYTES or self._head_size > MAX_HEAD_BYTES:
                 raise errors.bad_response("its head is too long")
             if self.status_seen is None:
                 if not (match := _STATUS_LINE.fullmatch(line)):
@@ -124,7 +124,7 @@ class Call:
                 self._line_count += 1
                 if self._line_count > MAX_HEADERS:
                     raise errors.bad_response(f"it has more than {MAX_HEADERS} headers")
-                key, name, value = _split_cached(line) if size < MAX_VALUE else _split(line)
+                key, name, value = _split_cached(line) if len(line) < MAX_VALUE else _split(line)
                 if key:
                     self._last_header = self.headers.setdefault(key, [])
                     self._last_header.append((name, value))
