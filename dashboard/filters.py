@@ -144,7 +144,7 @@ def read_filter(source: MultiDict[str, str] | None = None) -> DeliveryFilter:
 
 
 def for_actor(scope: DeliveryFilter) -> DeliveryFilter:
-    """Let ``q`` match references too, and note whether the actor sees only one tenant."""
+    """Add the reference hashes of ``q``, and whether the actor is bound to a tenant."""
     scope = replace(scope, is_bound=g.actor.tenant is not None)
     return scope if scope.q is None else with_refs(connection(), runtime().keyring, scope)
 

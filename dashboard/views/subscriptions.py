@@ -48,9 +48,8 @@ _ROWS: Final = 100  # shown when sorting by a metric, worst first
 SORTS: Final = ("failing", "name", "retry_rate", "p95", "dlq")
 STATES: Final = ("failing", "paused")
 NEWEST: Final = "newest"  # the only order that supports pagination
-_MOST_SORTED: Final = (
-    1_000  # sorting by a metric considers this many by name, and the worst failing
-)
+# Sorting by a metric considers this many by name, and the worst failing.
+_MOST_SORTED: Final = 1_000
 _RECENT_DELIVERIES: Final = 20
 _ATTEMPTS_SHOWN: Final = 12
 _FIELDS: Final = (

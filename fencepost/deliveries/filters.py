@@ -451,7 +451,7 @@ class Page(Generic[Row]):
 class Cursors:
     """Encodes positions as opaque cursors, signed with a key derived from ``settings.secret()``.
 
-    The cursors of someone bound to a ``tenant`` are valid for nobody else.
+    With a ``tenant``, they are valid only for that tenant's tokens and sessions.
     """
 
     def __init__(self, secret: bytes, tenant: str | None = None) -> None:

@@ -33,7 +33,7 @@ _CLAIM_WITH_TENANTS = _SQL.claim_due.format(
     visited=_SQL.visited_with_tenants,
     able=_SQL.able_with_tenants,
     summary=_SQL.summary_with_tenants,
-    by_key="OFFSET 0",  # or each claim would hash thousands of subscriptions,
+    by_key="OFFSET 0",  # or each claim would hash thousands of subscriptions
 )
 
 Party = UUID | str

@@ -63,7 +63,7 @@ NOWHERE: Final = Client()
 
 @dataclass(frozen=True, slots=True)
 class Guest:
-    """Whoever used a tenant's login link. Guests have no account."""
+    """A visitor who used a tenant's login link. Guests have no account."""
 
     id: UUID
     tenant: str

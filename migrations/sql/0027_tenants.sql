@@ -54,7 +54,7 @@ CREATE TRIGGER webhook_subscriptions_tenant BEFORE INSERT OR UPDATE OF tenant, e
     FOR EACH ROW EXECUTE FUNCTION webhook_keep_tenant();
 
 ALTER TABLE webhook_events ADD COLUMN tenant text COLLATE "C";
--- The tenant that owns the delivery. NULL for deliveries to '*', whoever's event they carry.
+-- The tenant that owns the delivery. NULL for deliveries to '*', even of a tenant's event.
 ALTER TABLE webhook_deliveries ADD COLUMN tenant text COLLATE "C";
 -- The tenant whose token or session made the row.
 ALTER TABLE webhook_replays ADD COLUMN tenant text COLLATE "C";

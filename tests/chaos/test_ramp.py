@@ -26,7 +26,7 @@ from support.waiting import eventually
 BACKLOG = int(os.environ.get("TEST_RAMP", "3000"))
 WORKERS = 2
 SLOWNESS = 0.4
-"""Seconds that an answer takes: what is open at once is what the workers chose to open. Faster
+"""Seconds per response, long enough that the workers' limits set the concurrency. Faster
 answers would saturate a small machine, and the others would wait for its CPU."""
 
 MOST = 32

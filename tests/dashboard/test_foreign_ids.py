@@ -142,7 +142,7 @@ def differences(one, other):
 
 
 def furnish(app, stage, word, tenant):
-    """Give an owner one of everything, named ``word``, and return the ids."""
+    """Create one of everything for an owner, named ``word``, and return the ids."""
     conn, state = stage.conn, app.extensions["fencepost"]
     sub = stage.subscription(word, tenant=tenant, event_types=[word]).id
     bound = None if tenant == "*" else tenant
