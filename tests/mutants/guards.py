@@ -123,6 +123,7 @@ _WATCHES: Final = {
     "webhook_tenant_sessions_admit": _TENANTS,
     "webhook_events_shared": _TENANTS,
     "webhook_trail_own": _TENANTS,
+    "webhook_events_references": ("tests/api/test_tenant_story.py",),
     "webhook_tenants_flow": (TENANT_CLAIMS,),
     "webhook_subscriptions_tenant_limit": (TENANT_CLAIMS,),
     "webhook_tenants_limits": (TENANT_CLAIMS,),
