@@ -1,4 +1,4 @@
-"""Tenants take turns, have a pause and limits of their own, and are hidden from old workers."""
+"""Tenants take turns and have their own pause and limits, which old workers cannot bypass."""
 
 from __future__ import annotations
 
