@@ -119,6 +119,9 @@ class Settings:
         "services need an exact `/32`",
         default="",
     )
+    tenant_allow_networks: tuple[Network, ...] = setting(
+        read.networks, "private CIDRs that tenants' endpoints may use", default=""
+    )
     allow_http: bool = setting(
         read.flag, "`1` allows plain HTTP URLs", shown="`1` with the embedded database, else `0`"
     )

@@ -250,6 +250,19 @@ def execute_sql(*names: str) -> Connection[Any]:
     return conn
 
 
+def execute_in_views(name: str) -> None:
+    """Run a file that defines tenants' views, with their schema first in the search path.
+
+    A name means the table unless its view exists, so drop a view in order to redefine it.
+    """
+    conn = execute_sql()
+    views = connections.views_of(op.get_context().version_table_schema or "public")
+    path = fetch_value(conn, "SHOW search_path")
+    set_path = "SELECT set_config('search_path', %s, true)"
+    conn.execute(set_path, (f"{sql.Identifier(views).as_string()}, {path}",))
+    execute_sql(name).execute(set_path, (path,))
+
+
 def _listed(words: Iterable[str]) -> str:
     return ", ".join(f"'{word}'" for word in sorted(words))
 

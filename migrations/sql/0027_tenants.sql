@@ -40,9 +40,7 @@ BEGIN
         NEW.tenant_since := fencepost_now();
     END IF;
     IF NEW.tenant <> '*' THEN
-        IF OLD.tenant IS NULL THEN   -- in a later edit, this would wait for a pause that waits for this row
-            INSERT INTO webhook_tenants (id) VALUES (NEW.tenant) ON CONFLICT DO NOTHING;
-        END IF;
+        INSERT INTO webhook_tenants (id) VALUES (NEW.tenant) ON CONFLICT DO NOTHING;
         NEW.tenant_patterns := coalesce(nullif(NEW.event_type_patterns, '{}'), NEW.tenant_patterns);
         NEW.event_type_patterns := '{}';
     END IF;
@@ -54,7 +52,7 @@ CREATE TRIGGER webhook_subscriptions_tenant BEFORE INSERT OR UPDATE OF tenant, e
     FOR EACH ROW EXECUTE FUNCTION webhook_keep_tenant();
 
 ALTER TABLE webhook_events ADD COLUMN tenant text COLLATE "C";
--- The tenant that owns the delivery. NULL for deliveries to '*', even of a tenant's event.
+-- The tenant that owns the delivery. NULL for deliveries to '*', whoever's event they carry.
 ALTER TABLE webhook_deliveries ADD COLUMN tenant text COLLATE "C";
 -- The tenant whose token or session made the row.
 ALTER TABLE webhook_replays ADD COLUMN tenant text COLLATE "C";

@@ -25,6 +25,7 @@ CREATE FUNCTION webhook_negate_limit() RETURNS trigger
     AS $$
 BEGIN
     IF OLD.tenant IS NULL THEN   -- a concurrent pause would not see this row
+        INSERT INTO webhook_tenants (id) VALUES (NEW.tenant) ON CONFLICT DO NOTHING;
         PERFORM FROM webhook_tenants t WHERE t.id = NEW.tenant FOR SHARE;
     END IF;
     SELECT CASE WHEN (t.paused_reason, t.max_in_flight, t.rate_limit_per_second) IS NULL THEN nullif(abs(NEW.max_in_flight), 0)
@@ -49,8 +50,7 @@ ALTER TABLE webhook_subscriptions
     DROP CONSTRAINT webhook_subscriptions_max_in_flight_check,
     ADD CONSTRAINT webhook_subscriptions_max_in_flight_check
         CHECK (max_in_flight > 0 OR coalesce(tenant, '*') <> '*');
--- Its name sorts after webhook_subscriptions_tenant, which adds the tenant's row.
-CREATE TRIGGER webhook_subscriptions_tenant_limit BEFORE INSERT OR UPDATE OF tenant, max_in_flight ON webhook_subscriptions
+CREATE TRIGGER webhook_subscriptions_limit BEFORE INSERT OR UPDATE OF tenant, max_in_flight ON webhook_subscriptions
     FOR EACH ROW WHEN (NEW.tenant <> '*') EXECUTE FUNCTION webhook_negate_limit();
 CREATE OR REPLACE TRIGGER webhook_subscriptions_flow
     AFTER INSERT OR UPDATE OF tenant, max_in_flight, rate_limit_per_second, ordered, removed_at ON webhook_subscriptions
