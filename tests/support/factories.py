@@ -226,3 +226,25 @@ def log_in(
         return nullcontext(db)
 
     return logins.log_in(transactions, name, password, client=Client(address), device=device)
+
+
+def describe(
+    conn: Connection[Any],
+    name: str = "invoice.paid",
+    description: str = "",
+    *,
+    group: str = "",
+    example: object = None,
+    schema: object = None,
+    validation: str = "off",
+    deprecated: bool = False,
+) -> None:
+    """Add an event type to the catalogue or replace it, unchecked and without an audit entry."""
+    documents = [None if each is None else json.dumps(each) for each in (example, schema)]
+    conn.execute("DELETE FROM webhook_event_types WHERE name = %s", (name,))
+    conn.execute(
+        "INSERT INTO webhook_event_types"
+        " (name, description, group_name, example, schema, validation, deprecated)"
+        " VALUES (%s, %s, %s, %s, %s, %s, %s)",
+        (name, description, group, *documents, validation, deprecated),
+    )
