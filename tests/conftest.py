@@ -112,6 +112,7 @@ def environ(tmp_path: Path) -> Environ:
             "transport": os.environ.get("TEST_TRANSPORT", "curl"),
             **settings,
         }
+        chosen.setdefault("tenant_allow_networks", chosen["allow_networks"])
         if database_url is not None:
             chosen["database_url"] = database_url
         kept = {name: os.environ[name] for name in ("PATH", "HOME", "TMPDIR") if name in os.environ}

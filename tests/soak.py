@@ -128,6 +128,7 @@ def soak(
             "FENCEPOST_ENDPOINT_KEYS": endpoint_keys,
             "FENCEPOST_ALLOW_HTTP": "1",
             "FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8",
+            "FENCEPOST_TENANT_ALLOW_NETWORKS": "127.0.0.0/8",
             "FENCEPOST_LEASE_SECONDS": str(LEASE_SECONDS),
             "FENCEPOST_TRANSPORT": "curl",
         }

@@ -129,6 +129,7 @@ def _environ(plan: Plan, folder: Path, url: str) -> dict[str, str]:
     own = {
         "ALLOW_HTTP": "1",
         "ALLOW_NETWORKS": "127.0.0.0/8",
+        "TENANT_ALLOW_NETWORKS": "127.0.0.0/8",
         "DATABASE_URL": url,
         "ENDPOINT_KEYS": Keyring.generate(),
         "HOME": str(folder / "home"),

@@ -56,6 +56,18 @@ class Lease:
 
 
 @dataclass(frozen=True, slots=True)
+class Slowdown:
+    """Why workers send fewer requests at a time to an endpoint, and since when."""
+
+    subscription_id: UUID
+    since: datetime
+    share: int  # requests at a time, per worker
+    error: str  # the ErrorClass of the latest failure
+    status: int | None
+    has_retry_after: bool  # whether that response asked to wait
+
+
+@dataclass(frozen=True, slots=True)
 class Outgoing:
     """An HTTP request that is ready to send because its ATTEMPTED row is committed."""
 
@@ -63,6 +75,7 @@ class Outgoing:
     url: str  # the transport's address guard checks it again
     headers: tuple[tuple[str, str], ...]  # all except Host, Content-Length and Connection
     body: bytes = field(repr=False)
+    is_to_tenant: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final
+from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.models import SILENT_AFTER, FencedWrite, Worker
+from fencepost.deliveries.models import SILENT_AFTER, FencedWrite, Slowdown, Worker
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import Purpose
 from fencepost.store.lists import fetch_all
@@ -70,6 +71,15 @@ class Beat:
 def beat(conn: Connection[Any], what: Beat) -> None:
     """Record a worker's heartbeat."""
     conn.execute(_SQL.beat, asdict(what))
+
+
+def read_slowdowns(
+    conn: Connection[Any], subscription_ids: Collection[UUID]
+) -> dict[UUID, Slowdown]:
+    """Return those of the subscriptions that a running worker has slowed down."""
+    params = {"ids": list(subscription_ids), "silence": SILENT_AFTER}
+    found = fetch_all(conn, Slowdown, _SQL.read_slowdowns, params)
+    return {slowdown.subscription_id: slowdown for slowdown in found}
 
 
 def forget_workers(conn: Connection[Any], *, after: timedelta = timedelta(days=7)) -> None:

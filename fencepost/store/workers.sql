@@ -42,6 +42,15 @@ ON CONFLICT (worker_id) DO UPDATE
        clock_ahead = excluded.clock_ahead,
        trouble_since = CASE WHEN excluded.trouble IS NOT NULL THEN coalesce(w.trouble_since, excluded.trouble_since) END;
 
+-- name: read_slowdowns
+-- Of several workers' reports: the earliest start, the smallest share and the latest cause.
+SELECT DISTINCT ON (subscription_id)
+       subscription_id, min(since) OVER reports AS since, min(share) OVER reports AS share, error, status, has_retry_after
+  FROM webhook_reported_slowdowns
+ WHERE subscription_id = ANY (%(ids)s::uuid[]) AND beat_at >= fencepost_now() - %(silence)s::interval
+WINDOW reports AS (PARTITION BY subscription_id)
+ ORDER BY subscription_id, noted_at DESC;
+
 -- name: forget_workers
 DELETE FROM webhook_workers
  WHERE worker_id IN (SELECT w.worker_id FROM webhook_workers w

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
 from typing import Final
 
+from fencepost.events import EVERY_TENANT
+
 Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
+
+NOT_PUBLIC: Final = "{host} is not allowed; use a server with a public address"
 
 # ``ipaddress.is_global`` is not used: its answer for NAT64, 6to4, site-local and multicast
 # addresses differs between patch releases of Python, and is the unsafe one in older ones.
@@ -130,6 +134,28 @@ class EndpointRules:
     allow_http: bool = False
     allow_networks: tuple[Network, ...] = ()
     own: frozenset[tuple[str, int]] = frozenset()
+    tenant_networks: tuple[Network, ...] = ()
+    setting: str = "FENCEPOST_ALLOW_NETWORKS"
+    """Where ``allow_networks`` comes from."""
+    is_discreet: bool = False
+    """Whether refusals leave out settings and resolved addresses."""
+
+    def of(self, tenant: str | None) -> EndpointRules:
+        """Return the rules for a subscription with this tenant. ``*`` is the operator's."""
+        return self if tenant in (None, EVERY_TENANT) else self.of_tenants()
+
+    def of_tenants(self) -> EndpointRules:
+        """Return the rules for tenants' endpoints, which get none of the operator's exemptions."""
+        setting = "FENCEPOST_TENANT_ALLOW_NETWORKS"
+        return replace(self, allow_networks=self.tenant_networks, setting=setting)
+
+    def for_actor(self, tenant: str | None) -> EndpointRules:
+        """Return the rules for someone who is bound to this tenant, or to none."""
+        return self if tenant is None else self.for_customers()
+
+    def for_customers(self) -> EndpointRules:
+        """Return the rules for tenants' endpoints, with refusals that tenants may read."""
+        return replace(self.of_tenants(), is_discreet=True)
 
     def refusal(self, address: str, port: int) -> str | None:
         """Like the module's ``refusal``, but also block Fencepost's own addresses."""

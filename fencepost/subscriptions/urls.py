@@ -11,7 +11,7 @@ import idna
 from urllib3.util import Url, parse_url
 
 from fencepost.errors import InvalidInputError
-from fencepost.subscriptions.egress import EndpointRules, read_address, refusal
+from fencepost.subscriptions.egress import NOT_PUBLIC, EndpointRules, read_address, refusal
 from fencepost.text import mask_path
 
 MAX_URL_CHARACTERS: Final = 2048
@@ -80,7 +80,8 @@ def check_url(text: object, rules: EndpointRules) -> Endpoint:
     if scheme not in _DEFAULT_PORTS:
         raise _invalid("a URL must begin with https://")
     if scheme == "http" and not rules.allow_http:
-        raise _invalid("use https (plain http is accepted only where FENCEPOST_ALLOW_HTTP=1)")
+        when = "not accepted" if rules.is_discreet else "accepted only where FENCEPOST_ALLOW_HTTP=1"
+        raise _invalid(f"use https (plain http is {when})")
     host, port = _check_authority(split.netloc)
     if host != (split.hostname or "") or host != (parsed.host or "").strip("[]").lower():
         raise _invalid("the host can be read in two ways")
@@ -160,7 +161,8 @@ def _check_host(host: str, port: int, rules: EndpointRules) -> None:
     for address in known:
         why = rules.refusal(address, port)
         if why is not None:
-            raise _invalid(f"{host} is {why} (see FENCEPOST_ALLOW_NETWORKS)")
+            in_full = f"{host} is {why} (see {rules.setting})"
+            raise _invalid(NOT_PUBLIC.format(host=host) if rules.is_discreet else in_full)
     if known:
         return
     name = host.removesuffix(".")

@@ -53,6 +53,7 @@ def environment(database: str, tmp_path_factory: pytest.TempPathFactory) -> dict
         "FENCEPOST_SECRET_KEY": "signs the cookies and cursors of tests",
         "FENCEPOST_ALLOW_HTTP": "1",
         "FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8",
+        "FENCEPOST_TENANT_ALLOW_NETWORKS": "127.0.0.0/8",
         "FENCEPOST_NODE_NAME": "node-of-tests",
     }
 

@@ -31,7 +31,8 @@ from support import factories
 
 PASSWORD = "correct horse battery staple"
 _PASSWORD_HASH = hash_password(PASSWORD)
-RULES = EndpointRules(allow_http=True, allow_networks=(ip_network("127.0.0.0/8"),))
+_LOOPBACK = (ip_network("127.0.0.0/8"),)
+RULES = EndpointRules(allow_http=True, allow_networks=_LOOPBACK, tenant_networks=_LOOPBACK)
 _LEASE = timedelta(seconds=30)
 _OUTCOMES = {200: Cause.SUCCEED, 503: Cause.RETRY, 404: Cause.REJECT}
 
