@@ -43,6 +43,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     app.jinja_env.trim_blocks = True
     app.jinja_env.lstrip_blocks = True
     app.url_map.strict_slashes = False
+    security.mount_portal(app)
     if settings.proxy_hops:
         security.trust_proxies(app, settings.proxy_hops)
     security.check_hosts(app, settings.trusted_hosts)

@@ -12,12 +12,18 @@ from uuid import UUID
 
 from flask import Flask, current_app, g, request, session
 from itsdangerous import BadData, URLSafeSerializer
-from werkzeug.exceptions import Forbidden, Unauthorized
+from werkzeug.exceptions import Forbidden, NotFound, Unauthorized
 from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
 from fencepost.dashboard.database import bind, connection, transaction
-from fencepost.dashboard.runtime import SESSION_SECONDS, cookie_name, cookie_path, request_id
+from fencepost.dashboard.runtime import (
+    SESSION_SECONDS,
+    cookie_name,
+    cookie_options,
+    is_portal,
+    request_id,
+)
 from fencepost.deliveries.retry import clean_text
 from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.store import logins, people
@@ -26,12 +32,13 @@ from fencepost.store.lists import read_clock
 from fencepost.store.logins import Client, Device
 from fencepost.text import path_segment
 
-_COOKIE: Final = "fencepost_session"
+_COOKIE: Final = "session"
 _BEARER: Final = "bearer "
 _READS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
-_DEVICE_COOKIE: Final = "fencepost_device"
+_DEVICE_COOKIE: Final = "device"
 _DEVICE_SECONDS: Final = 365 * 24 * 3600
 _ROLE_ATTRIBUTE: Final = "required_role"
+_PORTAL_ATTRIBUTE: Final = "in_portal"
 PUBLIC: Final = "public"
 
 _SINGULAR: Final = {"deliveries": "delivery"}
@@ -69,7 +76,7 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Actor:
-    """The authenticated user, token or guest, who came by a tenant's login link.
+    """The authenticated user, token or guest, who came by a portal link.
 
     ``scopes`` and ``tenant`` are None if it is unrestricted.
     """
@@ -129,6 +136,17 @@ def public(view: View) -> View:
     return view
 
 
+def in_portal(view: View) -> View:
+    """Declare that the portal has this route too. All others answer 404 there."""
+    setattr(view, _PORTAL_ATTRIBUTE, True)
+    return view
+
+
+def is_in_portal(endpoint: str) -> bool:
+    """Return whether the portal has a route."""
+    return hasattr(current_app.view_functions.get(endpoint), _PORTAL_ATTRIBUTE)
+
+
 def declared_role(view: Callable[..., Any]) -> Role | Literal["public"] | None:
     """Return the role that a route declared, if any."""
     role: Role | Literal["public"] | None = getattr(view, _ROLE_ATTRIBUTE, None)
@@ -147,6 +165,8 @@ def authorize() -> None:
 
     Routes that declare no role are closed to everyone. Denied writes go to the audit log.
     """
+    if is_portal() and not is_in_portal(request.endpoint or ""):
+        raise NotFound("There is no such page.")
     if request.endpoint is None:
         return  # no such route: Flask answers 404 or 405 next
     needed = declared_role(current_app.view_functions[request.endpoint])
@@ -173,6 +193,8 @@ def authorize() -> None:
 def _deny(actor: Actor, needed: str | None, named: str | None) -> str | None:
     """Return why the actor may not use this route, whose path may name a tenant."""
     if not isinstance(needed, Role) or not actor.role.may(needed):
+        if is_portal():
+            return "Your access is read-only."
         return f"This needs the role {needed or '(none declared)'}; yours is {actor.role}."
     if actor.scopes is not None and _required_scope() not in actor.scopes:
         return f"This token is limited to {', '.join(actor.scopes)}."
@@ -184,10 +206,11 @@ def _deny(actor: Actor, needed: str | None, named: str | None) -> str | None:
 def authenticate() -> Actor | None:
     """Identify the caller by token if one is sent, otherwise by cookie.
 
-    The API ignores cookies, so that other sites cannot use a browser's login there.
+    The API ignores cookies, so that other sites cannot use a browser's login there. The
+    portal ignores tokens.
     """
     header = request.headers.get("Authorization")
-    if header is not None:
+    if header is not None and not is_portal():
         return _by_token(header)
     return None if _is_api() else by_session()
 
@@ -198,8 +221,8 @@ def by_session() -> Actor | None:
     if not cookie:
         return None
     with transaction() as conn:  # also updates the session's last use
-        user = logins.read_session(conn, cookie)
-        if user is None and (guest := logins.read_guest(conn, cookie)):
+        user = None if is_portal() else logins.read_session(conn, cookie)
+        if is_portal() and (guest := logins.read_guest(conn, cookie)):
             return Actor(guest.id, guest.tenant, Role(guest.role), "guest", tenant=guest.tenant)
     return None if user is None else Actor(user.id, user.name, Role(user.role), "user")
 
@@ -207,7 +230,7 @@ def by_session() -> Actor | None:
 def session_key() -> bytes | None:
     """Return the database key of this request's session, if it has one."""
     cookie = request.cookies.get(cookie_name(_COOKIE))
-    return None if not cookie or "Authorization" in request.headers else logins.session_key(cookie)
+    return logins.session_key(cookie) if cookie and g.actor.kind != "token" else None
 
 
 def access_key() -> bytes | None:
@@ -226,24 +249,12 @@ def begin_session(response: Response, token: str) -> None:
 def end_session(response: Response) -> None:
     """End the session in the database and delete its cookie."""
     _log_out()
-    response.delete_cookie(
-        cookie_name(_COOKIE),
-        path=cookie_path(),
-        secure=request.is_secure,
-        httponly=True,
-        samesite="Lax",
-    )
+    response.delete_cookie(cookie_name(_COOKIE), httponly=True, **cookie_options())
 
 
 def _set_cookie(response: Response, name: str, value: str, max_age: int) -> None:
     response.set_cookie(
-        cookie_name(name),
-        value,
-        max_age=max_age,
-        path=cookie_path(),
-        httponly=True,
-        secure=request.is_secure,
-        samesite="Lax",
+        cookie_name(name), value, max_age=max_age, httponly=True, **cookie_options()
     )
 
 

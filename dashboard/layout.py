@@ -27,11 +27,11 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import __version__
 from fencepost.dashboard import names, presentation
-from fencepost.dashboard.auth import Actor, Role, public
+from fencepost.dashboard.auth import Actor, Role, in_portal, public
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.filters import dead_letters
 from fencepost.dashboard.models import Replay, db
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import cookie_prefix, is_portal, runtime, word
 from fencepost.deliveries.filters import DeliveryFilter, moment
 from fencepost.deliveries.models import COUNT_CAP
 from fencepost.errors import InvalidInputError
@@ -72,6 +72,7 @@ def init_app(app: Flask) -> None:
     app.jinja_env.finalize = _safe_to_show
     app.jinja_env.globals["present"] = presentation
     app.jinja_env.globals["version"] = __version__
+    app.jinja_env.globals.update(portal=is_portal, word=word, routes=app.view_functions)
     # As globals, so that a block rendered on its own can use the macros too.
     app.jinja_env.globals["ui"] = app.jinja_env.get_template("_ui.html").module
     app.jinja_env.globals["fig"] = app.jinja_env.get_template("_figures.html").module
@@ -89,7 +90,8 @@ def _context() -> dict[str, Any]:
     return {
         "actor": actor,
         "may": lambda role: actor is not None and actor.role.may(Role(role)),
-        "environment": runtime().settings.environment,
+        "environment": "" if is_portal() else runtime().settings.environment,
+        "company": runtime().settings.portal_name,
         "nav": Navigation(),
         "now": g.get("now"),
         "section": f"{_BELONGS_TO.get(name, name)}.index",  # the navigation link to highlight
@@ -165,7 +167,7 @@ def read_form() -> Mapping[str, str]:
 
 def cookie(name: str) -> str:
     """Return the name of a preference's cookie."""
-    return f"fencepost_{name}"
+    return cookie_prefix() + name
 
 
 # Static assets: names include a content hash, so browsers can cache them forever
@@ -211,6 +213,7 @@ def serve_assets(app: Flask) -> Assets:
 
 @blueprint.get("/static/<path:name>")
 @public
+@in_portal
 def file(name: str) -> Response:
     """Serve a static file as immutable."""
     path = _assets().find(name)

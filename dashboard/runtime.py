@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar, cast
+from typing import Any, Final, Generic, TypeVar, cast
 from uuid import uuid4
 
-from flask import Response, current_app, g, request
+from flask import Response, current_app, g, has_request_context, request
 
 from fencepost.dashboard.database import Replica
 from fencepost.dashboard.live import Hub
@@ -19,6 +20,17 @@ from fencepost.publish import Producer
 from fencepost.settings import Settings
 
 SESSION_SECONDS: Final = 12 * 3600
+PORTAL: Final = "/portal"
+IN_PORTAL: Final = "fencepost.portal"  # set in the WSGI environment
+_LOOPBACK: Final = re.compile(r"((.+\.)?localhost|127(\.\d+){3}|\[::1\])(:\d+)?")
+_WORDS: Final = {
+    "subscription": "endpoint",
+    "a subscription": "an endpoint",
+    "subscriptions": "endpoints",
+    "dead letter": "failed delivery",
+    "dead letters": "failed deliveries",
+    "dlq": "failed",
+}
 T = TypeVar("T")
 
 
@@ -60,17 +72,50 @@ def request_id() -> str:
     return str(g.request_id)
 
 
-def cookie_name(name: str) -> str:
+def is_portal() -> bool:
+    """Return whether this request is for the customers' portal."""
+    return has_request_context() and IN_PORTAL in request.environ
+
+
+def word(noun: str) -> str:
+    """Return the customer's word for one of our nouns in the portal, and the noun elsewhere."""
+    if not is_portal():
+        return noun
+    theirs = _WORDS.get(noun.lower(), noun)
+    return theirs[:1].upper() + theirs[1:] if noun[:1].isupper() else theirs
+
+
+def cookie_prefix() -> str:
+    """Return how cookie names begin. The portal has its own, so one browser can use both."""
+    return "fencepost_portal_" if is_portal() else "fencepost_"
+
+
+def cookie_name(purpose: str) -> str:
     """Return a cookie's name, with the strictest prefix that this request allows."""
+    name = cookie_prefix() + purpose
     if not request.is_secure:
         return name
     # Browsers accept a __Host- cookie only for the path /.
     return f"__Secure-{name}" if request.script_root else f"__Host-{name}"
 
 
-def cookie_path() -> str:
-    """Return the path of login cookies, so that other applications on the host do not get them."""
-    return request.script_root or "/"
+def cookie_options() -> dict[str, Any]:
+    """Return the attributes of login cookies, which other applications on the host do not get.
+
+    A frame on another site keeps only partitioned cookies. Those must be ``Secure``, which over
+    plain HTTP is accepted from this machine alone, and not by every browser.
+    """
+    is_partitioned = is_portal() and (request.is_secure or _is_framed_locally())
+    return {
+        "path": request.script_root or "/",
+        "secure": request.is_secure or is_partitioned,
+        "samesite": "None" if is_partitioned else "Lax",
+        "partitioned": is_partitioned,
+    }
+
+
+def _is_framed_locally() -> bool:
+    return bool(runtime().settings.portal_origins and _LOOPBACK.fullmatch(request.host))
 
 
 def is_below(path: str, prefix: str) -> bool:

@@ -17,7 +17,16 @@ from werkzeug.middleware.proxy_fix import ProxyFix
 from werkzeug.sansio.utils import host_is_trusted
 
 from fencepost.dashboard.errors import answer
-from fencepost.dashboard.runtime import SESSION_SECONDS, cookie_name, cookie_path, is_below
+from fencepost.dashboard.runtime import (
+    IN_PORTAL,
+    PORTAL,
+    SESSION_SECONDS,
+    cookie_name,
+    cookie_options,
+    is_below,
+    is_portal,
+    runtime,
+)
 
 csrf = CSRFProtect()
 
@@ -37,22 +46,29 @@ class FormCookie(SecureCookieSessionInterface):
 
     def get_cookie_name(self, app: Flask) -> str:  # noqa: ARG002
         """Use a secure prefix over TLS. Browsers reject one over plain HTTP."""
-        return cookie_name("fencepost_form")
+        return cookie_name("form")
 
     def get_cookie_secure(self, app: Flask) -> bool:  # noqa: ARG002
-        """Set ``Secure`` over TLS."""
-        return request.is_secure
+        """Set ``Secure`` like the login cookie."""
+        return bool(cookie_options()["secure"])
+
+    def get_cookie_samesite(self, app: Flask) -> str:  # noqa: ARG002
+        """Set ``SameSite`` like the login cookie."""
+        return str(cookie_options()["samesite"])
+
+    def get_cookie_partitioned(self, app: Flask) -> bool:  # noqa: ARG002
+        """Set ``Partitioned`` like the login cookie."""
+        return bool(cookie_options()["partitioned"])
 
     def get_cookie_path(self, app: Flask) -> str:  # noqa: ARG002
         """Limit it to the dashboard's path."""
-        return cookie_path()
+        return str(cookie_options()["path"])
 
 
 def protect_forms(app: Flask) -> None:
     """Check the origin and then the token of every request that changes something."""
     app.session_interface = FormCookie()
     app.config.update(
-        SESSION_COOKIE_SAMESITE="Lax",
         SESSION_COOKIE_HTTPONLY=True,
         WTF_CSRF_TIME_LIMIT=SESSION_SECONDS,  # a login lasts no longer
         WTF_CSRF_SSL_STRICT=False,  # the origin check below is stricter and needs no Referer
@@ -91,8 +107,15 @@ def add_headers(app: Flask) -> None:
     app.after_request(_protect)
 
 
+def _policy() -> str:
+    policy, settings = CONTENT_SECURITY_POLICY, runtime().settings
+    if is_portal() and settings.portal_origins:
+        policy = policy.removesuffix("'none'") + " ".join(settings.portal_origins)
+    return policy
+
+
 def _protect(response: Response) -> Response:
-    response.headers["Content-Security-Policy"] = CONTENT_SECURITY_POLICY
+    response.headers["Content-Security-Policy"] = _policy()
     response.headers["X-Content-Type-Options"] = "nosniff"
     response.headers["Referrer-Policy"] = "same-origin"
     response.headers["X-Robots-Tag"] = "noindex"
@@ -122,6 +145,23 @@ def check_hosts(app: Flask, trusted: tuple[str, ...]) -> None:
             raise SecurityError(f"host {host!r} is not trusted")
 
 
+def mount_portal(app: Flask) -> None:
+    """Serve the application a second time below ``/portal``, where ``url_for`` then points."""
+    inner = app.wsgi_app
+
+    def mounted(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        path = environ.get("PATH_INFO", "")
+        if is_below(path, PORTAL):
+            environ = environ | {
+                IN_PORTAL: True,
+                "SCRIPT_NAME": environ.get("SCRIPT_NAME", "") + PORTAL,
+                "PATH_INFO": path.removeprefix(PORTAL) or "/",
+            }
+        return inner(environ, start_response)
+
+    app.wsgi_app = mounted  # type: ignore[method-assign]
+
+
 def trust_proxies(app: Flask, hops: int) -> None:
     """Take the client's address, scheme, host and path prefix from ``X-Forwarded-*`` headers.
 
@@ -137,9 +177,11 @@ def trust_proxies(app: Flask, hops: int) -> None:
         if _PREFIX.fullmatch(prefix):
             environ["SCRIPT_NAME"] = prefix
             path = environ.get("PATH_INFO", "")
-            # Some proxies leave the prefix in the path.
-            if is_below(path, prefix) and not any(
-                is_below(rule.rule, prefix) for rule in app.url_map.iter_rules()
+            # Some proxies leave the prefix in the path. No header may lead out of the portal.
+            if (
+                is_below(path, prefix)
+                and not is_below(path, PORTAL)
+                and not any(is_below(rule.rule, prefix) for rule in app.url_map.iter_rules())
             ):
                 environ["PATH_INFO"] = path.removeprefix(prefix) or "/"
         return inner(environ, start_response)

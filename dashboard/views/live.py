@@ -14,7 +14,7 @@ from uuid import UUID
 
 from flask import Blueprint, Response, current_app, g, request
 
-from fencepost.dashboard.auth import access_key, requires
+from fencepost.dashboard.auth import access_key, in_portal, requires
 from fencepost.dashboard.live import Hub, Viewer
 from fencepost.dashboard.models import Delivery, Replay, db
 from fencepost.dashboard.runtime import runtime
@@ -36,6 +36,7 @@ _UNANSWERED_MS: Final = 15_000
 
 @blueprint.get("/live")
 @requires("viewer")
+@in_portal
 def stream() -> Response:
     """Open a stream for the topics in ``t``, unless this process is at its stream limit."""
     topics = frozenset(filter(None, request.args.get("t", "").split(",")))

@@ -8,7 +8,7 @@ from flask import Blueprint, Response, make_response, redirect, render_template,
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard import auth
-from fencepost.dashboard.auth import public
+from fencepost.dashboard.auth import in_portal, public
 from fencepost.dashboard.database import transaction
 from fencepost.dashboard.errors import safe_next
 from fencepost.deliveries.models import User
@@ -47,6 +47,7 @@ def log_in() -> BaseResponse:
 
 @blueprint.get("/login/<token>")
 @public
+@in_portal
 def link(token: str) -> Response:  # noqa: ARG001  # only the POST uses it
     """Ask before using a one-time link, so that link previews do not consume it."""
     return make_response(render_template("session/link.html"))
@@ -54,6 +55,7 @@ def link(token: str) -> Response:  # noqa: ARG001  # only the POST uses it
 
 @blueprint.post("/login/<token>")
 @public
+@in_portal
 def use_link(token: str) -> BaseResponse:
     """Log in by a one-time link."""
     with transaction() as conn:
@@ -66,6 +68,7 @@ def use_link(token: str) -> BaseResponse:
 
 @blueprint.post("/logout")
 @public
+@in_portal
 def logout() -> BaseResponse:
     """End the session."""
     response = make_response(redirect(url_for("session.login"), 303))

@@ -14,6 +14,7 @@ from importlib import import_module
 from pathlib import Path
 from secrets import token_urlsafe
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 from fencepost.encryption.keyring import Entries, Keyring
 from fencepost.encryption.kms import KeyStore
@@ -146,6 +147,29 @@ class Settings:
         "how long finished deliveries are kept; DLQ entries stay until resolved",
         default="30",
         unit="days",
+    )
+    public_url: str = setting(
+        read.base_url,
+        "where customers reach this server, without `/portal`; its host is trusted",
+        default="",
+        shown="the request's address, or `FENCEPOST_BIND`",
+    )
+    portal_name: str = setting(read.label, "your company's name in the portal", default="")
+    portal_logo: str = setting(
+        read.image, "its logo: an SVG, PNG, JPEG or WebP file, or an HTTPS URL", default=""
+    )
+    portal_accent: str = setting(read.colour, "its colour, such as `#635bff`", default="")
+    portal_origins: tuple[str, ...] = setting(
+        read.origins, "origins that may frame the portal, comma-separated", default=""
+    )
+    public_docs: bool = setting(
+        read.flag, "`1` shows the event types' documentation without a login", default="0"
+    )
+    tenant_max_endpoints: int = setting(
+        read.whole(0, 100_000), "endpoints up to which a tenant can add its own", default="20"
+    )
+    tenant_replays_per_hour: int = setting(
+        read.whole(0, 1_000_000), "replays that a tenant can start per hour", default="100"
     )
     is_embedded: bool = False
     """True if no database URL was set, so the embedded PostgreSQL in ``home`` is used."""
@@ -280,6 +304,8 @@ def _fill_defaults(values: dict[str, Any]) -> None:
     """Fill in the defaults that depend on other settings or on the machine."""
     if not values["trusted_hosts"]:
         values["trusted_hosts"] = _names_of(values["bind"].host)
+    if host := urlsplit(values["public_url"]).hostname:
+        values["trusted_hosts"] += (f"[{host}]" if ":" in host else host,)
     if values["node_name"] is None:
         values["node_name"] = _host_name()
     if values["transport"] is None:

@@ -23,7 +23,15 @@ _POSTGRESQL_PORT: Final = 5432
 _PORTS: Final = re.compile(r"[0-9,]*")
 _WHOLE: Final = re.compile(r"[0-9]{1,18}")
 _DECIMAL: Final = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
+_AUTHORITY: Final = r"([a-z0-9-]+(\.[a-z0-9-]+)*|\[::1\])(:[0-9]{1,5})?"
 
+IMAGE_TYPES: Final = {
+    ".svg": "image/svg+xml",
+    ".png": "image/png",
+    ".jpg": "image/jpeg",
+    ".jpeg": "image/jpeg",
+    ".webp": "image/webp",
+}
 MIN_SECRET_LENGTH: Final = 32
 
 
@@ -177,6 +185,42 @@ def label(text: str) -> str:
     if len(text) > limit or not text.isprintable():
         raise ValueError(f"must be at most {limit} printable characters")
     return text
+
+
+def base_url(text: str) -> str:
+    """Validate a URL to which paths are appended."""
+    if text and not _matches(rf"https?://{_AUTHORITY}(/[\w.~:@+=/-]*)?", text):
+        raise ValueError("must be a URL such as https://webhooks.example.com, without a query")
+    return text.rstrip("/")
+
+
+def origins(text: str) -> tuple[str, ...]:
+    """Parse origins for a content security policy. ``*.`` matches all subdomains."""
+    names = tuple(name.removesuffix("/") for name in text.replace(",", " ").split())
+    for name in names:
+        if not _matches(rf"https?://(\*\.)?{_AUTHORITY}", name):
+            raise ValueError(f"{name!r} is not an origin such as https://app.example.com")
+    return names
+
+
+def colour(text: str) -> str:
+    """Parse a hex colour into ``#rrggbb``."""
+    if text and not _matches(r"#?([0-9a-f]{3}){1,2}", text):
+        raise ValueError(f"must be a colour such as #635bff, not {text!r}")
+    digits = re.sub(r"^(.)(.)(.)$", r"\1\1\2\2\3\3", text.removeprefix("#"))
+    return digits and f"#{digits.lower()}"
+
+
+def image(text: str) -> str:
+    """Validate an image's URL or path. Only the dashboard needs the file to exist."""
+    is_file = "://" not in text and Path(text).suffix.lower() in IMAGE_TYPES
+    if text and not is_file and not _matches(rf"https://{_AUTHORITY}/[!-~]*", text):
+        raise ValueError(f"must be an HTTPS URL or a file ending in {', '.join(IMAGE_TYPES)}")
+    return text
+
+
+def _matches(pattern: str, text: str) -> bool:
+    return re.fullmatch(pattern, text, re.ASCII | re.IGNORECASE) is not None
 
 
 def _network(text: str) -> Network:

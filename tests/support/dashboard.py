@@ -14,9 +14,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+from flask import Flask
 from flask.testing import FlaskClient
 from werkzeug.test import TestResponse
 
+from fencepost.store.people import make_tenant_link
 from support.stage import Stage
 from support.waiting import eventually
 
@@ -123,6 +125,47 @@ class Api:
         """Add a subscription to an endpoint that nobody listens at; give the document."""
         fields = {"name": "orders", "url": "http://127.0.0.1:9009/hook", **fields}
         return self.post("/subscriptions", json=fields, status=201)
+
+
+# The portal.
+
+_INTERNAL = re.compile(
+    r"\b(workers?|lease[ds]?|fenc(ing|ed)|DLQ|dead.letter\w*|subscriptions?|tenants?|audit"
+    r"|operators?|fan.out|guest|(?-i:FENCEPOST_\w+|Fencepost(?!-)))\b",
+    re.IGNORECASE,
+)
+
+
+def form_token(page: str) -> str:
+    return str(re.findall(r'name="csrf_token" value="([^"]+)"', page)[0])
+
+
+def portal_link(stage: Stage, tenant: str = "acme", *, read_only: bool = False) -> str:
+    with stage.conn.transaction():
+        role = "viewer" if read_only else "admin"
+        return "/portal/login/" + make_tenant_link(stage.conn, tenant, role=role, actor="test")
+
+
+def portal_client(
+    app: Flask, stage: Stage, tenant: str = "acme", *, read_only: bool = False
+) -> FlaskClient:
+    """A customer who is logged in below ``/portal``. Its requests carry the CSRF token."""
+    client, link = app.test_client(), portal_link(stage, tenant, read_only=read_only)
+    form = {"csrf_token": form_token(client.get(link).text)}
+    assert client.post(link, data=form).status_code == 303
+    (token,) = re.findall(r'"X-CSRF-Token":"([^"]+)"', client.get(link).text)
+    client.environ_base["HTTP_X_CSRF_TOKEN"] = token
+    return client
+
+
+def assert_nothing_internal(page: str, *hidden: str) -> None:
+    """No operators' word is read out or shown outside code, and ``hidden`` is not in the source."""
+    prose = re.sub(r"<pre\b.*?</pre>", " ", page, flags=re.DOTALL)
+    labels = re.findall(r'\b(?:title|aria-label|placeholder|alt|data-label)="([^"]*)"', prose)
+    text = " ".join([*re.sub(r"<[^>]*>", " ", prose).split(), *labels])
+    found = [text[max(0, each.start() - 40) : each.end() + 40] for each in _INTERNAL.finditer(text)]
+    found += [each for each in hidden if each in page]
+    assert not found, found
 
 
 # Pages of figures, read for what they say.
