@@ -199,3 +199,18 @@ def _time_left(replay: Replay) -> str | None:
     if replay.state == "PAUSED" or replay.started_at is None or not done:
         return None
     return about((g.now - replay.started_at).total_seconds() * replay.remaining / done)
+
+
+@blueprint.get("/replays/new")
+@requires("operator")
+def new() -> Response:
+    """Ask since when failed deliveries should be sent again."""
+    return index()
+
+
+@blueprint.get("/subscriptions/<subscription_id>/backfill")
+@requires("operator")
+def backfill(subscription_id: str) -> Response:
+    """Ask since when a subscription should get the events that it missed."""
+    del subscription_id
+    return index()
