@@ -216,7 +216,9 @@ class Settings:
         own = {(each.host, each.port) for each in listening}
         for url in (self.database_url, self.replica_url):
             own |= read.database_addresses(url) if url else set()
-        return EndpointRules(self.allow_http, self.allow_networks, frozenset(own))
+        return EndpointRules(
+            self.allow_http, self.allow_networks, frozenset(own), self.tenant_allow_networks
+        )
 
     def connected_to(self, url: str) -> Settings:
         """Return a copy with the URL of the running embedded database."""

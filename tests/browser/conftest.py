@@ -108,7 +108,7 @@ def site(make_site: Callable[..., Site]) -> Site:
 def lively(make_site: Callable[..., Site]) -> Iterator[Lively]:
     """One with a worker: every event is really sent, to a receiver that refuses it once."""
     allowed = {"FENCEPOST_ALLOW_HTTP": "1", "FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8"}
-    site = make_site("lively", **allowed)
+    site = make_site("lively", FENCEPOST_TENANT_ALLOW_NETWORKS="127.0.0.0/8", **allowed)
     with (
         Receiver(in_turn(404, 200)) as receiver,
         Program(site.environ, site.log.with_name("worker"), name="w"),
