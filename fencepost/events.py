@@ -35,6 +35,9 @@ EVERY_TENANT: Final = "*"
 MAX_REFS: Final = 10
 REF_NAME: Final = r"^[A-Za-z0-9_.-]{1,64}$"
 MAX_REF_VALUE: Final = 128
+TEST_EVENT_TYPE: Final = "fencepost.test"
+TEST_PREFIX: Final = f"{TEST_EVENT_TYPE}."
+"""A test of another type is stored with this prefix, which keeps it out of figures and alerts."""
 
 _EVENT_TYPE: Final = re.compile(EVENT_TYPE)
 _KEY: Final = re.compile(KEY)
@@ -86,6 +89,11 @@ def check_event_type(event_type: str) -> None:
         )
     if event_type.startswith(_RESERVED_PREFIX):
         raise InvalidInputError("event_type", f"event types under {_RESERVED_PREFIX} are reserved")
+
+
+def tested_type(event_type: str) -> str | None:
+    """Return the type that a test event is sent as, or None for any other event."""
+    return event_type.removeprefix(TEST_PREFIX) if event_type.startswith(TEST_EVENT_TYPE) else None
 
 
 def check_content_type(content_type: str) -> None:

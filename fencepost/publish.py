@@ -29,7 +29,7 @@ from fencepost.events import JSON, encode
 from fencepost.settings import Settings
 from fencepost.store.queries import load
 
-TEST_EVENT_TYPE: Final = "fencepost.test"
+TEST_EVENT_TYPE: Final = events.TEST_EVENT_TYPE
 
 _SQL: Final = load("publishing.sql")
 _LARGEST_BATCH: Final = 1000
@@ -192,14 +192,25 @@ def publish_sealed_many(
 
 
 def publish_test(
-    connection: AnyConnection, subscription_id: UUID, payload: object, *, producer: Producer
+    connection: AnyConnection,
+    subscription_id: UUID,
+    payload: object,
+    *,
+    producer: Producer,
+    event_type: str | None = None,
 ) -> UUID:
-    """Publish a ``fencepost.test`` event to one subscription, regardless of its event types.
+    """Publish a test event to one subscription, regardless of its event types.
 
     Requires the dashboard's database role.
     """
     run = _join(connection, producer)
-    event = NewEvent(TEST_EVENT_TYPE, encode(payload, JSON))
+    stored_type = TEST_EVENT_TYPE if event_type is None else events.TEST_PREFIX + event_type
+    if len(stored_type) > events.MAX_EVENT_TYPE:
+        longest = events.MAX_EVENT_TYPE - len(events.TEST_PREFIX)
+        raise InvalidInputError(
+            "event_type", f"a test's event type has at most {longest} characters"
+        )
+    event = NewEvent(stored_type, encode(payload, JSON))
     events.check_payload(event.payload, JSON, max_bytes=producer.max_payload_bytes)
     producer = _find_keys(producer, run, connections.database_of(connection))
     parameters = dict(_parameters(producer.seal(event), producer), subscription_id=subscription_id)

@@ -1,4 +1,4 @@
-"""Reads events, their payloads and references, indexes references, and erases both."""
+"""Reads events with their payloads, findings and references, and erases them."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from typing import Any, Final
 from uuid import UUID, uuid4
 
@@ -85,6 +86,29 @@ def erase_event(
     params = {"reason": reason, "bytes": event.payload_bytes, "answers": row["answers"]}
     log_action(conn, actor=actor, action="event.erase", target=str(event_id), params=params)
     return get_event(conn, event_id)
+
+
+# Schema findings. A bound request sees none.
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """Why an event's payload does not match its type's schema, or could not be checked."""
+
+    event_id: UUID
+    message: str
+    created_at: datetime
+
+
+def read_finding(conn: Connection[Any], event_id: UUID) -> str | None:
+    """Return what the schema check found when the event was fanned out, if anything."""
+    row = conn.execute(_SQL.read_finding, {"id": event_id}).fetchone()
+    return None if row is None else str(row[0])
+
+
+def list_findings(conn: Connection[Any], event_type: str, *, limit: int = 10) -> list[Finding]:
+    """Return a type's findings, newest first."""
+    return fetch_all(conn, Finding, _SQL.list_findings, {"type": event_type, "limit": limit})
 
 
 # References

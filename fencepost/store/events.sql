@@ -44,6 +44,17 @@ SELECT f.is_waiting, f.erased_at IS NOT NULL AS was_erased, EXISTS (SELECT FROM 
        (SELECT count(*) FROM answers) AS answers
   FROM found f
 
+-- name: read_finding
+SELECT f.message FROM webhook_schema_findings f WHERE f.event_id = %(id)s
+
+-- name: list_findings
+-- The range keeps the planner off the primary key.
+SELECT f.event_id, f.message, f.created_at
+  FROM webhook_schema_findings f
+ WHERE f.event_type BETWEEN %(type)s AND %(type)s
+ ORDER BY f.event_type DESC, f.event_id DESC
+ LIMIT %(limit)s
+
 -- name: read_refs
 SELECT r.event_id, r.clear, r.sealed FROM webhook_references r WHERE r.event_id = %(id)s
 

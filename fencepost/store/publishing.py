@@ -7,7 +7,9 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.publish import TEST_EVENT_TYPE, Producer
+from fencepost.errors import InvalidInputError
+from fencepost.events import TEST_EVENT_TYPE, check_event_type, require_text
+from fencepost.publish import Producer
 from fencepost.publish import publish_test as publish_to_one
 from fencepost.store.audit import log_change
 from fencepost.store.lists import fetch_all
@@ -36,19 +38,41 @@ def read(conn: Connection[Any]) -> PublishSettings:
 
 
 def publish_test(
-    conn: Connection[Any], subscription_id: UUID, *, producer: Producer, actor: str
+    conn: Connection[Any],
+    subscription_id: UUID,
+    *,
+    producer: Producer,
+    actor: str,
+    event_type: str | None = None,
 ) -> UUID:
-    """Publish a ``fencepost.test`` event to one subscription and return the event id.
+    """Publish a test event to one subscription and return the event id.
 
     It ignores the subscription's event types, but is held by a pause like any other event. Needs a
     transaction, and raises NotFoundError for an unknown or removed subscription.
+
+    ``event_type`` must be in the catalogue. Its example, if it has one, is the payload.
     """
     subscription = lock_subscription(conn, subscription_id)
-    payload = {
-        "type": TEST_EVENT_TYPE,
+    if event_type == TEST_EVENT_TYPE:
+        event_type = None
+    example = None if event_type is None else _read_example(conn, event_type)
+    notice = {
+        "type": event_type or TEST_EVENT_TYPE,
         "message": "This is a test. Nothing happened that you need to act on.",
         "subscription": {"id": str(subscription.id), "name": subscription.name},
     }
-    event_id = publish_to_one(conn, subscription_id, payload, producer=producer)
+    payload = notice if example is None else example
+    event_id = publish_to_one(
+        conn, subscription_id, payload, producer=producer, event_type=event_type
+    )
     log_change(conn, actor, "subscription.test", subscription.id, {"event_id": str(event_id)})
     return event_id
+
+
+def _read_example(conn: Connection[Any], event_type: str) -> object:
+    require_text("event_type", event_type)
+    check_event_type(event_type)
+    row = conn.execute(_SQL.read_example, {"name": event_type}).fetchone()
+    if row is None:
+        raise InvalidInputError("event_type", f"the catalogue has no event type {event_type}")
+    return row[0]

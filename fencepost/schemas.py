@@ -1,0 +1,105 @@
+"""Checks payloads against JSON Schemas. The validator is optional, and imported on first use."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from decimal import Decimal
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final
+
+from fencepost.errors import InvalidInputError
+from fencepost.text import one_line
+
+if TYPE_CHECKING:
+    from jsonschema_rs import ValidationError, Validator
+
+_BACKTRACKS: Final = 100_000  # only patterns with look-around or back references need any
+_LONGEST: Final = 120  # characters of a path, and of an explanation
+_QUOTING_KEYS: Final = frozenset({"additionalProperties", "unevaluatedProperties", "propertyNames"})
+
+
+def compile_schema(schema: object) -> Validator:
+    """Return a validator, or raise InvalidInputError. A ``$ref`` never reads a URL or a file."""
+    import jsonschema_rs  # noqa: PLC0415 - optional
+
+    if not isinstance(schema, dict | bool):
+        raise InvalidInputError("schema", "schema must be a JSON Schema: an object, true or false")
+    patterns = jsonschema_rs.FancyRegexOptions(backtrack_limit=_BACKTRACKS)
+    try:
+        return jsonschema_rs.validator_for(
+            schema, offline=True, mask="the value", pattern_options=patterns
+        )
+    except jsonschema_rs.ValidationError as error:
+        reason = error.message
+        if error.kind.name == "anyOf":  # a rule of the meta-schema, which would only confuse
+            reason = f"{json.dumps(error.instance, default=str)} is not allowed here"
+        if error.instance_path:
+            reason = f"{_path(error.instance_path)}: {reason}"
+    except (ValueError, jsonschema_rs.ReferencingError) as error:
+        reason = str(error)
+    reason = _short(reason, 2 * _LONGEST)
+    raise InvalidInputError("schema", f"schema is not a valid JSON Schema: {reason}")
+
+
+@lru_cache(maxsize=4096)
+def compile_text(schema: str) -> Validator:
+    """Like ``compile_schema``, for a stored schema. Each is compiled once."""
+    return compile_schema(json.loads(schema))
+
+
+def find_mismatch(
+    validator: Validator, payload: bytes, *, may_quote_keys: bool = False
+) -> str | None:
+    """Return the path and the first rule that a payload breaks, as one line of ASCII.
+
+    Values are never quoted. Keys that the schema does not name can be data too, so by default they
+    appear as ``*``.
+    """
+    try:
+        document = json.loads(payload.decode(), parse_float=Decimal, parse_int=_integer)
+    except (ValueError, RecursionError):
+        return "$: the payload is not JSON"
+    except ArithmeticError:
+        return "$: a number's exponent is too large to check"
+    try:
+        validator.validate(document)
+    except ValueError as error:
+        from jsonschema_rs import ValidationError  # noqa: PLC0415 - optional
+
+        if not isinstance(error, ValidationError):
+            return "$: the payload has a lone surrogate or is nested too deeply to check"
+        rule = error.schema_path[-1] if error.schema_path else "false"
+        path, reason = _path(error.instance_path), error.message
+        if not may_quote_keys:
+            path = _path(_masked_steps(error, document))
+            if error.kind.name in _QUOTING_KEYS:
+                reason = "a property is not allowed"
+        return f"{_short(path)}: {_short(reason)} (rule: {_short(str(rule))})"
+    return None
+
+
+def _integer(digits: str) -> int | Decimal:
+    with suppress(ValueError):  # more than 4,300 digits
+        return int(digits)
+    return Decimal(digits)
+
+
+def _masked_steps(error: ValidationError, value: Any) -> Iterator[str | int]:  # noqa: ANN401 - JSON
+    for step in error.instance_path:  # a key of digits comes as a number, like an index
+        if isinstance(value, list):
+            yield step
+            value = value[int(step)]
+        else:
+            yield str(step) if step in error.evaluation_path else "*"
+            value = value.get(str(step)) if isinstance(value, dict) else None
+
+
+def _path(steps: Iterable[str | int]) -> str:
+    return "$" + "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in steps)
+
+
+def _short(text: str, longest: int = _LONGEST) -> str:
+    text = one_line(text).encode("ascii", "backslashreplace").decode()
+    return text if len(text) <= longest else f"{text[: longest - 3]}..."
