@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
+from fencepost.deliveries import plain
 from fencepost.deliveries.explanation import FENCED_OUT, WAIT_REASONS, format_duration, wait_reason
 from fencepost.deliveries.models import COUNT_CAP, Delivery, Tenant, TrailRow, phase_of
 from fencepost.deliveries.states import Fact, Phase, State
@@ -20,6 +21,8 @@ _OUTCOME_ROWS: Final = frozenset({State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIR
 
 milliseconds: Final = format_duration
 exact: Final = format_moment  # in UTC; app.js converts to local time
+outcome: Final = plain.outcome
+hint: Final = plain.hint
 
 
 def duration(seconds: float) -> str:

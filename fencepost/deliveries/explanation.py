@@ -87,6 +87,7 @@ class DeliveryContext:
     tenant_paused_reason: str | None = None
     tenant_max_in_flight: int | None = None
     tenant_rate: float | None = None
+    is_bound: bool = False  # read through a tenant's views
 
     @property
     def is_removed(self) -> bool:
@@ -345,11 +346,14 @@ def _which(numbers: list[int]) -> str:
     return f"Attempts {', '.join(named[:-1])} and {named[-1]}"
 
 
-def _duplicates(timeline: Timeline) -> Iterator[str]:
-    """Warn of a possible duplicate if a request with an unknown outcome was sent again."""
+def unanswered(timeline: Timeline) -> list[int]:
+    """Return the attempts that were repeated although the receiver may have processed them."""
     flights = [each for each in timeline.segments if each.kind is SegmentKind.IN_FLIGHT]
-    unknown = [each.attempt or 0 for each in flights[:-1] if _is_unknown(timeline.ended_by(each))]
-    if unknown:
+    return [each.attempt or 0 for each in flights[:-1] if _is_unknown(timeline.ended_by(each))]
+
+
+def _duplicates(timeline: Timeline) -> Iterator[str]:
+    if unknown := unanswered(timeline):
         yield (
             f"The receiver may have seen it more than once: {_which(unknown).lower()} had no"
             " recorded response, so it was sent again. Receivers should deduplicate on webhook-id."

@@ -1,0 +1,178 @@
+"""A delivery in its receiver's words. Tenants read this in place of ``explanation``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Final
+
+from fencepost.deliveries.explanation import (
+    DeliveryContext,
+    Explanation,
+    format_duration,
+    unanswered,
+)
+from fencepost.deliveries.models import Delivery, ErrorClass, TrailRow
+from fencepost.deliveries.states import HELD, Fact, State
+from fencepost.deliveries.timeline import Timeline
+from fencepost.text import format_moment, one_line
+
+_OURS: Final = ("There was a problem on our side", "You do not need to change anything.")
+_ERRORS: Final[Mapping[str | None, tuple[str, str]]] = {
+    ErrorClass.DNS: (
+        "Your server's name was not found",
+        "Check the URL for typos, and that the name has a public DNS record.",
+    ),
+    ErrorClass.CONNECT: (
+        "We could not connect to your server",
+        "Check that it is running, and that your firewall lets requests in.",
+    ),
+    ErrorClass.TLS: (
+        "The secure connection to your server failed",
+        "Check that its certificate is current, matches its name and includes the whole chain.",
+    ),
+    ErrorClass.TIMEOUT: (
+        "Your server did not answer in time",
+        "Check that it can be reached. Answer first, and do slow work afterwards.",
+    ),
+    ErrorClass.RESET: (
+        "The connection closed before your server answered",
+        "Look for a crash or restart in its log, or a proxy that closes connections.",
+    ),
+    ErrorClass.BAD_RESPONSE: (
+        "Your server's answer was not valid HTTP",
+        "Check the port in the URL, and whether it expects http or https.",
+    ),
+    ErrorClass.REDIRECT: (
+        "Your server answered with a redirect",
+        "We do not follow redirects. Give the endpoint the final URL.",
+    ),
+    ErrorClass.HTTP_4XX: (
+        "Your server refused the request",
+        "Its log should say why. Any status from 200 to 299 counts as delivered.",
+    ),
+    ErrorClass.HTTP_5XX: ("Your server reported an error", "Look for the error in its log."),
+    ErrorClass.ADDRESS_FORBIDDEN: (
+        "The URL does not lead to a public address",
+        "Use a URL that can be reached from the internet. On your own computer, use a tunnel.",
+    ),
+    ErrorClass.INVALID_URL: (
+        "We cannot send to this URL",
+        "Give the endpoint a public https URL.",
+    ),
+    ErrorClass.INVALID_HEADER: (
+        "One of the endpoint's headers cannot be sent",
+        "Edit the endpoint, and correct or remove the header.",
+    ),
+    ErrorClass.PAYLOAD_ERASED: ("The payload was erased", ""),
+    ErrorClass.SUBSCRIPTION_REMOVED: ("The endpoint was removed", ""),
+}
+"""What happened and what to do about it. Every other error is ours."""
+_STATUS_HINTS: Final[Mapping[int | None, str]] = {
+    **dict.fromkeys(
+        (400, 401, 403),
+        "Check that it verifies the raw body with the current secret, and asks for no login.",
+    ),
+    404: "Check the path in the endpoint's URL.",
+    405: "The URL must accept POST requests.",
+    410: "That status asks us to stop sending to this endpoint.",
+    413: "Raise its limit on the size of requests.",
+    415: "It must accept the request's Content-Type.",
+    429: "Raise its rate limit for this URL.",
+    **dict.fromkeys((502, 503, 504), "Check that your application is running and not overloaded."),
+}
+_STEPS: Final[Mapping[str, str]] = {
+    State.RECEIVED: "The event was created",
+    State.ENCRYPTED: "It was queued for your endpoint",
+    State.LEASED: "We prepared the request",
+    State.DLQ: "We stopped trying",
+    Fact.LEASE_EXPIRED: _OURS[0],
+}
+_POSTPONED: Final[Mapping[object, str]] = {
+    "paused": "The endpoint was paused",
+    "tenant_paused": "We had paused your deliveries",
+    "limited": "A sending limit was reached",
+}
+_US: Final = "an operator"  # what the tenants' views put in place of a name
+
+
+def outcome(status: int | None, error: str | None) -> str:
+    """Say how an attempt ended, without a full stop. Empty if there is neither status nor error."""
+    if status:
+        return f"Your server answered {status}"
+    return _ERRORS.get(error, _OURS)[0] if error else ""
+
+
+def hint(status: int | None, error: str | None) -> str:
+    """Suggest a fix for a failure. Empty if there is nothing to suggest."""
+    return _STATUS_HINTS.get(status) or (_ERRORS.get(error, _OURS)[1] if error else "")
+
+
+def result_of(row: TrailRow) -> tuple[int | None, str | None]:
+    """Return the status and error class of a row that ended an attempt."""
+    error = str((row.detail or {}).get("class", ErrorClass.LOCAL_ERROR))
+    return row.http_status_code, None if row.state == State.DELIVERED else error
+
+
+def describe(row: TrailRow) -> str:
+    """Describe a trail row in a single line."""
+    detail = row.detail or {}
+    match row.state:
+        case State.ATTEMPTED:
+            text = f"We sent it to {detail.get('url', 'your server')}"
+        case State.DELIVERED | Fact.FAILED:
+            text = outcome(*result_of(row))
+        case State.RETRIED if isinstance(delay := detail.get("delay_ms"), int | float) and delay:
+            asked = ", as your server asked" if detail.get("reason") == "retry_after" else ""
+            text = f"Next try after {format_duration(delay)}{asked}"
+        case State.RETRIED:
+            text = "It was queued again"
+        case Fact.RELEASED:
+            text = _POSTPONED.get(detail.get("reason"), _OURS[0])
+        case Fact.REPLAYED | Fact.DISCARDED:
+            who = "We" if detail.get("operator") == _US else "You"
+            text = f"{who} {'replayed' if row.state == Fact.REPLAYED else 'cancelled'} it"
+        case _:
+            text = _STEPS[row.state]
+    return one_line(text)
+
+
+def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) -> Explanation:
+    """Explain a delivery's state and its next step. The causes are hints."""
+    told = (row for row in reversed(timeline.rows) if row.state in {*Fact, State.DELIVERED})
+    last = next(told, None)
+    result = delivery.last_status, delivery.last_error
+    if delivery.current_state in HELD:
+        state, advice = "It is being sent", ""
+    elif last is None or timeline.rows[-1].seq < delivery.seq:  # or a page of older rows
+        state, advice = outcome(*result) or "It has not been sent yet", hint(*result)
+    else:
+        has_failed = last.state in {Fact.FAILED, Fact.LEASE_EXPIRED}
+        state, advice = describe(last), hint(*result_of(last)) if has_failed else ""
+    hints = [advice] if advice else []
+    if unanswered(timeline):
+        hints.append("It may have arrived more than once. Ignore a webhook-id that you have seen.")
+    return Explanation(f"{state}.", *_next(delivery, context), tuple(hints))
+
+
+def _next(delivery: Delivery, context: DeliveryContext) -> tuple[str, datetime | None]:
+    state, due = delivery.current_state, delivery.next_attempt_at
+    certain = (
+        (state in HELD, "We are waiting for your server's answer."),
+        (context.is_removed, "It cannot be sent again, because the endpoint was removed."),
+        (context.is_erased, "It cannot be sent again, because its payload was erased."),
+        (state is State.DELIVERED, f"It was delivered on attempt {delivery.attempt_count}."),
+        (delivery.discarded_at, "It will not be sent again."),
+        (state is State.DLQ, "We will not try again unless you replay it."),
+        (context.tenant_paused_reason, "We have paused your deliveries. It waits until we resume."),
+        (context.is_paused, "The endpoint is paused. It is sent when you resume the endpoint."),
+    )
+    if text := next((text for applies, text in certain if applies), None):
+        return text, None
+    if due is not None and due > context.now:
+        return f"Next try at {format_moment(due)}.", due
+    if not context.workers:
+        return "It is delayed by a problem on our side, and will be sent once that is fixed.", None
+    if context.behind is not None:
+        return "It waits for an earlier delivery, because the endpoint gets them in order.", None
+    return "It is queued, and will be sent as soon as possible.", None
