@@ -8,6 +8,7 @@ from uuid import UUID
 
 import psycopg
 import pytest
+from alembic import command
 
 from fencepost.deliveries.filters import Cursors, DeliveryFilter, Position
 from fencepost.deliveries.models import Discard, Replay
@@ -209,7 +210,7 @@ def test_0_2_0_leaves_alone_what_it_cannot_run(app, stage, environ, db_url, tmp_
     )
 
 
-def test_an_interrupted_index_build_is_repeated(stage, db_url):
+def test_an_interrupted_index_build_is_repeated(stage, db_url, monkeypatch):
     conn, name = stage.conn, "webhook_subscriptions_by_prefix"
     for _ in range(2):
         make_subscription(conn)
@@ -217,6 +218,8 @@ def test_an_interrupted_index_build_is_repeated(stage, db_url):
     with pytest.raises(psycopg.errors.UniqueViolation):
         conn.execute(f"CREATE UNIQUE INDEX CONCURRENTLY {name} ON webhook_subscriptions (name)")
     conn.execute("UPDATE fencepost_schema_version SET version_num = '0034'")
+    upgrade = command.upgrade
+    monkeypatch.setattr(command, "upgrade", lambda config, _: upgrade(config, "0035"))
     migrate(db_url)
     assert stage.value(f"SELECT indisvalid FROM pg_index WHERE indexrelid = '{name}'::regclass")
 
