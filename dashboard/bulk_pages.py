@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from flask import Response, g, request, url_for
+from werkzeug.exceptions import TooManyRequests
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.database import PREVIEW_TIMEOUT, connection, transaction
 from fencepost.dashboard.filters import CONFIRM_FROM, check_typed, in_words, read_scope, read_typed
 from fencepost.dashboard.htmx import go, render
-from fencepost.dashboard.names import read_id
-from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.dashboard.names import names_of, read_id
+from fencepost.dashboard.runtime import is_portal, word
+from fencepost.deliveries.filters import DeliveryFilter, ids
 from fencepost.deliveries.models import BulkAction
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.store import bulk
 
 B = TypeVar("B", bound=BulkAction)
+COUNT_TIMEOUT: Final = "12 s"  # for everything since a time; a dialog waits 15 s
 
 
 def find(kind: type[B], id_: str) -> B:
@@ -28,6 +31,17 @@ def find(kind: type[B], id_: str) -> B:
 
 def scope_in_words(action: BulkAction) -> str:
     """Describe which deliveries a bulk action covers."""
+    missed = bulk.time_in(action.filter, bulk.MISSED_SINCE)
+    since = missed or bulk.time_in(action.filter, bulk.FAILED_SINCE)
+    if since or is_portal():
+        whom = ", ".join(names_of(ids("sub", action.filter.get("sub", ()))).values())
+        if since is None:
+            return f"Selected deliveries to {whom}" if whom else "Selected deliveries"
+        if not whom and not is_portal():
+            whom = ", ".join(f"tenant {each}" for each in action.filter.get("tenant", ()))
+        whom = whom or f"any {word('subscription')}"
+        what = f"Events that {whom} missed" if missed else f"Deliveries to {whom} that failed"
+        return f"{what} since {since:%Y-%m-%d %H:%M} UTC"
     return in_words(DeliveryFilter.from_json(dict(action.filter)))
 
 
@@ -36,7 +50,11 @@ def draft(make: Callable[..., BulkAction]) -> BaseResponse:
     scope = read_scope(request.form)
     with transaction(timeout=PREVIEW_TIMEOUT) as conn:
         action = make(conn, scope, actor=str(g.actor))
-    # htmx follows the redirect too, and gets the dialog fragment.
+    return to_draft(action)
+
+
+def to_draft(action: BulkAction) -> BaseResponse:
+    """Redirect to a draft. htmx follows the redirect too, and gets the dialog fragment."""
     return BaseResponse(status=303, headers={"Location": _url(action)})
 
 
@@ -52,6 +70,8 @@ def ask(
         status=status,
         bulk=action,
         url=_url(action),
+        is_backfill=bulk.MISSED_SINCE in action.filter,
+        back=_back(action),
         scope_in_words=scope_in_words(action),
         is_expired=action.expires_at <= g.now,
         faults=faults,
@@ -70,6 +90,8 @@ def start(
     """
     typed = read_typed(request.form.get("confirm", ""))
     action, reason = find(kind, id_), request.form.get("reason")
+    if is_portal():
+        reason = "requested in the portal"
     try:
         check_typed(action.eligible, typed)
         with acting(
@@ -78,6 +100,10 @@ def start(
             begin(conn, action, actor=actor, reason=reason, confirm=typed)
     except InvalidInputError as error:
         return show(action, faults={error.field: str(error)}, status=422)
+    except TooManyRequests as error:
+        response = show(action, faults={"limit": str(error.description)}, status=429)
+        response.headers["Retry-After"] = str(error.retry_after)
+        return response
     except ConflictError:
         action = find(kind, id_)
         if action.state != "DRAFT":
@@ -98,9 +124,15 @@ def move(kind: type[BulkAction], id_: str, verb: bulk.Move) -> BaseResponse:
     with acting(f"{kind.thing}.{verb}", action_id) as (conn, actor):
         action = bulk.move(conn, kind, action_id, verb, actor=actor)
     # A cancelled draft has no progress to show.
-    return go(url_for("dlq.index") if action.started_at is None else _url(action))
+    return go(_back(action) if action.started_at is None else _url(action))
+
+
+def _back(action: BulkAction) -> str:
+    if bulk.MISSED_SINCE in action.filter:
+        return url_for("subscriptions.show", subscription_id=action.filter["sub"][0])
+    return url_for("replays.index" if is_portal() else "dlq.index")
 
 
 def _url(action: BulkAction) -> str:
-    ids: dict[str, Any] = {f"{action.thing}_id": action.id}
-    return url_for(f"{action.thing}s.show", **ids)
+    values: dict[str, Any] = {f"{action.thing}_id": action.id}
+    return url_for(f"{action.thing}s.show", **values)

@@ -1,8 +1,9 @@
-"""``/replays``: drafting, confirming and following a bulk replay."""
+"""``/replays``: drafting, confirming and following a bulk replay or a backfill."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
 
@@ -11,26 +12,38 @@ from psycopg import Connection
 from sqlalchemy import select
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.dashboard import bulk_pages
-from fencepost.dashboard.auth import requires
-from fencepost.dashboard.database import connection
+from fencepost.dashboard import bulk_pages, names
+from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.database import connection, transaction
+from fencepost.dashboard.filters import read_filter
 from fencepost.dashboard.htmx import render, render_region
 from fencepost.dashboard.layout import Navigation
 from fencepost.dashboard.models import Delivery, db
 from fencepost.dashboard.presentation import about
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import is_portal, runtime
 from fencepost.deliveries import explanation
+from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import Replay
 from fencepost.errors import InvalidInputError
 from fencepost.store import bulk
+from fencepost.store.subscriptions import get_subscription
 
 blueprint = Blueprint("replays", __name__)
 
 _PARTS_SHOWN: Final = 8
 _SCOPE: Final = "replays"
+_CUSTOMERS_REASONS: Final = {
+    "discarded": "cancelled",
+    "held": "being sent now",
+    "waiting": "not tried yet",
+    "removed": "for a removed endpoint",
+    "erased": "with an erased payload",
+    "replayed": "already queued",
+}
 
 
 @blueprint.get("/replays")
+@in_portal
 @requires("viewer")
 def index() -> Response:
     """List replays, newest first."""
@@ -51,13 +64,58 @@ def index() -> Response:
 
 
 @blueprint.post("/replays")
+@in_portal
 @requires("operator")
 def draft() -> BaseResponse:
     """Create a draft and ask for confirmation."""
     return bulk_pages.draft(bulk.draft_replay)
 
 
+@blueprint.route("/replays/new", methods=["GET", "POST"])
+@in_portal
+@requires("operator")
+def new() -> BaseResponse:
+    """Ask for a time, then draft a replay of everything that has failed since."""
+    given = read_filter(request.values)
+    scope = DeliveryFilter(sub=given.sub[:1], tenant=given.tenant)
+    chosen = [get_subscription(connection(), each) for each in scope.sub]
+    return _draft_since(
+        lambda conn, since: bulk.draft_replay(conn, scope, failed_since=since, actor=str(g.actor)),
+        scope=scope,
+        choices=dict(names.choices()) | {each.id: each.name for each in chosen},
+    )
+
+
+@blueprint.route("/subscriptions/<subscription_id>/backfill", methods=["GET", "POST"])
+@in_portal
+@requires("operator")
+def backfill(subscription_id: str) -> BaseResponse:
+    """Ask for a time, then draft a backfill of the events that a subscription has missed since."""
+    sub = get_subscription(connection(), names.read_id(subscription_id, "subscription"))
+    return _draft_since(
+        lambda conn, since: bulk.draft_backfill(conn, sub.id, since, actor=str(g.actor)), sub=sub
+    )
+
+
+def _draft_since(
+    make: Callable[[Connection[Any], datetime], Replay],
+    **context: Any,  # noqa: ANN401
+) -> BaseResponse:
+    if request.method != "POST":
+        return render("replays/new.html", **context)
+    try:
+        text = request.form.get("exact") or request.form.get("since", "")
+        since = bulk.read_past(connection(), "since", text)
+    except InvalidInputError:
+        faults = {"exact": "Enter a date and time in the past, in UTC."}
+        return render("replays/new.html", status=422, faults=faults, **context)
+    with transaction(timeout=bulk_pages.COUNT_TIMEOUT) as conn:
+        replay = make(conn, since)
+    return bulk_pages.to_draft(replay)
+
+
 @blueprint.get("/replays/<replay_id>")
+@in_portal
 @requires("viewer")
 def show(replay_id: str) -> Response:
     """Show a draft's confirmation form, or a replay's progress."""
@@ -65,6 +123,7 @@ def show(replay_id: str) -> Response:
 
 
 @blueprint.get("/_f/replays/<replay_id>/progress")
+@in_portal
 @requires("viewer")
 def progress(replay_id: str) -> Response:
     """Refresh the progress."""
@@ -76,6 +135,7 @@ def progress(replay_id: str) -> Response:
 
 
 @blueprint.get("/_f/replays/running")
+@in_portal
 @requires("viewer")
 def running() -> Response:
     """Refresh the banner of running replays."""
@@ -97,6 +157,7 @@ def estimate_of(replay_id: str) -> Response:
 
 
 @blueprint.post("/replays/<replay_id>/start")
+@in_portal
 @requires("operator")
 def start(replay_id: str) -> BaseResponse:
     """Start a drafted replay."""
@@ -104,6 +165,7 @@ def start(replay_id: str) -> BaseResponse:
 
 
 @blueprint.get("/replays/<replay_id>/confirm/cancel")
+@in_portal
 @requires("operator")
 def confirm_cancel(replay_id: str) -> Response:
     """Ask for confirmation before cancelling."""
@@ -111,6 +173,7 @@ def confirm_cancel(replay_id: str) -> Response:
 
 
 @blueprint.post("/replays/<replay_id>/<any(pause, resume, cancel):verb>")
+@in_portal
 @requires("operator")
 def move(replay_id: str, verb: bulk.Move) -> BaseResponse:
     """Pause, resume or cancel a replay."""
@@ -139,11 +202,8 @@ def _show(
         replay,
         faults=faults,
         status=status,
-        effect=(
-            "Each gets a fresh set of attempts and keeps its webhook-id: a receiver that already"
-            " processed it will see it again."
-        ),
-        reasons=explanation.in_words(replay.not_eligible),
+        effect=_effect(replay),
+        reasons=_reasons(replay.not_eligible),
         parts=bulk.list_parts(connection(), replay.id, limit=_PARTS_SHOWN),
         part_count=parts.count,
         estimate=""
@@ -152,9 +212,27 @@ def _show(
     )
 
 
+def _effect(replay: Replay) -> str:
+    if bulk.MISSED_SINCE in replay.filter:
+        return "They are sent oldest first, with their original payloads."
+    if is_portal() or bulk.FAILED_SINCE in replay.filter:
+        return "Each keeps its webhook-id. Those waiting for a retry get their next try now."
+    return (
+        "Each gets a fresh set of attempts and keeps its webhook-id: a receiver that already"
+        " processed it will see it again."
+    )
+
+
+def _reasons(not_eligible: Mapping[str, int]) -> str:
+    if not is_portal():
+        return explanation.in_words(not_eligible)
+    return ", ".join(f"{count:,} {_CUSTOMERS_REASONS[why]}" for why, count in not_eligible.items())
+
+
 def _context(replay: Replay, failures: Sequence[Delivery]) -> Mapping[str, object]:
     return {
         "replay": replay,
+        "is_backfill": bulk.MISSED_SINCE in replay.filter,
         "scope_in_words": bulk_pages.scope_in_words(replay),
         "failures": failures,
         "left": _time_left(replay),
@@ -199,18 +277,3 @@ def _time_left(replay: Replay) -> str | None:
     if replay.state == "PAUSED" or replay.started_at is None or not done:
         return None
     return about((g.now - replay.started_at).total_seconds() * replay.remaining / done)
-
-
-@blueprint.get("/replays/new")
-@requires("operator")
-def new() -> Response:
-    """Ask since when failed deliveries should be sent again."""
-    return index()
-
-
-@blueprint.get("/subscriptions/<subscription_id>/backfill")
-@requires("operator")
-def backfill(subscription_id: str) -> Response:
-    """Ask since when a subscription should get the events that it missed."""
-    del subscription_id
-    return index()

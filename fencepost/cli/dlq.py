@@ -1,4 +1,4 @@
-"""``fencepost dlq``: list dead letters, and replay or discard them in bulk."""
+"""``fencepost dlq``: list dead letters, and replay or discard them in bulk. Also backfills."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import click
 from psycopg import Rollback
 
 from fencepost.cli.filtering import page_options, print_deliveries, scope_of, scope_options
-from fencepost.cli.root import Group
+from fencepost.cli.root import Command, Group
 from fencepost.cli.session import Session, actor, connected, session
 from fencepost.cli.terminal import (
     combine,
@@ -21,6 +21,7 @@ from fencepost.cli.terminal import (
     print_json,
     progress,
     say,
+    tenant_option,
     yes_option,
 )
 from fencepost.deliveries.explanation import in_words
@@ -32,6 +33,7 @@ from fencepost.shapes.convert import replay_json
 from fencepost.store import bulk
 from fencepost.store.bulk import discard_batch, draft_discard, draft_replay
 from fencepost.store.health import is_worker_alive
+from fencepost.store.subscriptions import find_subscription
 
 B = TypeVar("B", bound=BulkAction)
 _DEFAULT_REASON: Final = "from the command line"
@@ -142,13 +144,63 @@ def replay(
             actor=actor(),
         )
         action = _confirm_and_start(db, draft, _replay_counts, dry_run=dry_run, yes=yes)
-        if action.state == "DRAFT":
-            _print_counts(action, as_json=as_json)
-        else:
-            _print_replay(_watch(db, action), as_json=as_json)
+        _follow(db, action, as_json=as_json)
+
+
+@click.command(
+    "backfill",
+    cls=Command,
+    examples=(
+        "fencepost subscription backfill shop --from -7d --dry-run",
+        "fencepost subscription backfill billing --tenant acme --from -24h --yes",
+    ),
+)
+@click.argument("subscription")
+@tenant_option("Look for the name among this tenant's subscriptions.")
+@click.option(
+    "--from", "--since", "since", required=True, metavar="TIME", help="A timestamp, or -24h."
+)
+@click.option("--to", "until", default="-0s", metavar="TIME", help="Leave out later events.")
+@click.option("--rate", type=float, metavar="N", help="Deliveries per second.")
+@click.option("--reason", metavar="TEXT", help="Reason to record in the audit log.")
+@click.option("--dry-run", is_flag=True, help="Count the events without changing anything.")
+@yes_option
+@json_option
+def backfill(*, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None:  # noqa: ANN401
+    """Send a subscription the events that it missed.
+
+    These are the retained events that it would get today but has no delivery for. Shows the count
+    and asks you to type it to confirm. Workers run it as a replay.
+    """
+    with connected() as db:
+        draft = partial(
+            bulk.draft_backfill,
+            db.conn,
+            find_subscription(db.conn, options["subscription"], options["tenant"]).id,
+            bulk.read_past(db.conn, "from", options["since"]),
+            bulk.read_past(db.conn, "to", options["until"]),
+            reason=options["reason"] or _DEFAULT_REASON,
+            rate=options["rate"],
+            actor=actor(),
+        )
+        action = _confirm_and_start(db, draft, _replay_counts, dry_run=dry_run, yes=yes)
+        _follow(db, action, as_json=as_json)
+
+
+def _follow(db: Session, action: Replay, *, as_json: bool) -> None:
+    if action.state == "DRAFT":
+        _print_counts(action, as_json=as_json)
+    else:
+        _print_replay(_watch(db, action), as_json=as_json)
+
+
+def _again(action: Replay) -> str:
+    return "" if bulk.MISSED_SINCE in action.filter else " again"
 
 
 def _replay_counts(draft: Replay) -> str:
+    if bulk.MISSED_SINCE in draft.filter:
+        return f"Missed events: {draft.eligible}."
     not_eligible = draft.matched - draft.eligible
     why = in_words(draft.not_eligible)
     left = f", {not_eligible} of them cannot be sent again: {why}" if not_eligible else ""
@@ -160,13 +212,13 @@ def _print_counts(draft: Replay, *, as_json: bool) -> None:
         names = ("matched", "eligible", "not_eligible")
         print_json({name: value for name, value in replay_json(draft).items() if name in names})
     else:
-        click.echo("0 sent again")
+        click.echo(f"0 sent{_again(draft)}")
 
 
 def _watch(db: Session, started: Replay) -> Replay:
     """Show progress until the replay ends. Return early if no worker is running."""
     action, tick = started, threading.Event()
-    with progress("Sending again", started.eligible) as show:
+    with progress(f"Sending{_again(started)}", started.eligible) as show:
         while action.state in ("RUNNING", "PAUSED"):
             if not action.requeued and not is_worker_alive(db.conn):
                 say(f"No worker is alive: replay {action.id} will continue when one starts.")
@@ -188,7 +240,7 @@ def _print_replay(action: Replay, *, as_json: bool) -> None:
     if as_json:
         print_json(replay_json(action))
         return
-    click.echo(f"replay {action.id}: {action.state}, {action.requeued} sent again,"
+    click.echo(f"replay {action.id}: {action.state}, {action.requeued} sent{_again(action)},"
                f" {action.skipped} skipped, {action.remaining} to go")  # fmt: skip
 
 

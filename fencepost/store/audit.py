@@ -17,7 +17,7 @@ from psycopg.types.json import Jsonb
 from fencepost.deliveries.filters import ActionFilter, Outcome, Page, Position
 from fencepost.deliveries.models import Action
 from fencepost.errors import NotInTransactionError
-from fencepost.store.lists import fetch_page
+from fencepost.store.lists import fetch_page, fetch_value
 from fencepost.store.queries import load
 from fencepost.text import LONGEST_REASON, check_line
 
@@ -90,6 +90,15 @@ def log_change(
 ) -> None:
     """Log a successful change to one object."""
     log_action(conn, actor=actor, action=action, target=str(target), params=params, affected=1)
+
+
+def read_replay_wait(conn: Connection[Any], tenant: str, most: int) -> timedelta | None:
+    """Return how long the tenant must wait, if it has more than ``most`` replays in the last hour.
+
+    Call this after logging a replay and before committing. Its lock counts concurrent ones in turn.
+    """
+    conn.execute(_SQL.lock_replays, {"tenant": tenant})
+    return fetch_value(conn, _SQL.read_replay_wait, {"tenant": tenant, "most": most})
 
 
 def list_actions(

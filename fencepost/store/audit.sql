@@ -31,3 +31,14 @@ created_at >= coalesce(%(since_at)s::timestamptz, fencepost_now() - %(since_ago)
 
 -- name: until
 created_at < coalesce(%(until_at)s::timestamptz, fencepost_now() - %(until_ago)s::interval)
+
+-- name: lock_replays
+SELECT pg_advisory_xact_lock(hashtextextended('webhook_replays ' || %(tenant)s, 0))
+
+-- name: read_replay_wait
+SELECT created_at + interval '1 hour' - fencepost_now()
+  FROM webhook_operator_actions
+ WHERE tenant = %(tenant)s AND action IN ('delivery.replay', 'replay.start') AND outcome = 'done'
+   AND created_at > fencepost_now() - interval '1 hour'
+ ORDER BY created_at DESC
+OFFSET %(most)s LIMIT 1

@@ -1,4 +1,4 @@
-"""Bulk replays and discards: drafted with exact counts, started, then run in batches.
+"""Bulk replays, backfills and discards: drafted with exact counts, started, then run in batches.
 
 Functions that write need the caller's transaction, and add their audit log entries to it. Functions
 that look up a bulk action by id raise NotFoundError if it does not exist.
@@ -19,14 +19,24 @@ from psycopg import Connection, sql
 from psycopg.rows import class_row, scalar_row, tuple_row
 from psycopg.types.json import Jsonb
 
-from fencepost.deliveries.filters import DeliveryFilter, Page, Position
-from fencepost.deliveries.models import FASTEST_REPLAY, BulkAction, Discard, Replay, ReplayPart
+from fencepost.deliveries.filters import DeliveryFilter, Page, Position, moment, moment_texts
+from fencepost.deliveries.models import (
+    FASTEST_REPLAY,
+    BulkAction,
+    Discard,
+    Replay,
+    ReplayPart,
+    Subscription,
+)
+from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
+from fencepost.events import to_like
 from fencepost.store import refused
 from fencepost.store.audit import check_reason, log_action, need_transaction
 from fencepost.store.deliveries import count_capped, given_up
 from fencepost.store.lists import fetch_page, pin, read_clock, where
 from fencepost.store.queries import load
+from fencepost.store.subscriptions import get_subscription
 
 _SQL = load("bulk.sql")
 _MOVES = load("deliveries.sql")
@@ -44,6 +54,13 @@ LARGEST_BATCH: Final = 2000
 """About 80 ms of requeueing, which a pause or a cancel has to wait for."""
 
 DISCARD_BATCH: Final = 500
+
+BACKFILL_STRETCH: Final = 1000
+"""How many events a batch of a backfill looks at."""
+
+FAILED_SINCE: Final = "failed_since"
+MISSED_SINCE: Final = "missed_since"
+"""Keys of a stored filter that lists do not have. The second makes a replay a backfill."""
 
 MOST_FAILED, RECENT = 40, 50
 """A replay pauses itself when more than ``MOST_FAILED`` of its last ``RECENT`` attempts failed."""
@@ -117,6 +134,7 @@ def draft(
     *,
     actor: str,
     reason: str | None,
+    failed_since: datetime | None = None,
     **terms: object,
 ) -> B:
     """Count the deliveries in ``scope`` and store a draft, without changing any of them.
@@ -126,9 +144,10 @@ def draft(
     """
     need_transaction(conn)
     scope = _storable(conn, pin(conn, scope.of_dead_letters()))
-    conditions, params = where(scope)
+    conditions, params = _where(scope, failed_since)
+    failed = {FAILED_SINCE: moment_texts(failed_since)} if failed_since else {}
     params |= {
-        "filter": Jsonb(scope.to_json()),
+        "filter": Jsonb(scope.to_json() | failed),
         "reason": check_reason(reason),
         "actor": actor,
         "life": DRAFT_LIFE,
@@ -137,6 +156,30 @@ def draft(
     (action,) = _query(conn, kind, statement, params, conditions=conditions)
     _log(conn, action, "draft", actor=actor, affected=0)
     return action
+
+
+def _where(
+    scope: DeliveryFilter, failed_since: datetime | None
+) -> tuple[sql.Composed, dict[str, Any]]:
+    conditions, params = where(scope)
+    if failed_since is not None:
+        conditions = sql.SQL(_SQL.failed_since).format(conditions=conditions)
+    return conditions, params | {FAILED_SINCE: failed_since}
+
+
+def time_in(stored: Mapping[str, list[str]], name: str) -> datetime | None:
+    """Return a time from a bulk action's filter."""
+    return datetime.fromisoformat(stored[name][0]) if name in stored else None
+
+
+def read_past(conn: Connection[Any], name: str, text: str) -> datetime:
+    """Parse a timestamp or a relative time, or raise InvalidInputError if it is in the future."""
+    now, given = read_clock(conn), moment(name, text)
+    if isinstance(given, timedelta):
+        return now - given
+    if given is None or given > now:
+        raise InvalidInputError(name, f"{name} must not be in the future")
+    return given
 
 
 def _storable(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
@@ -152,7 +195,9 @@ def _storable(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
 
 def _scope_of(action: BulkAction) -> DeliveryFilter:
     """Return what a bulk action may touch. Unlike the tenant that drafted it, workers see all."""
-    scope = DeliveryFilter.from_json(action.filter)
+    scope = DeliveryFilter.from_json(
+        {name: values for name, values in action.filter.items() if name != FAILED_SINCE}
+    )
     return scope if action.tenant is None else replace(scope, tenant=(action.tenant,))
 
 
@@ -371,16 +416,20 @@ def draft_replay(
     rate: float | None = None,
     newest_first: bool = False,
     actor: str,
+    failed_since: datetime | None = None,
 ) -> Replay:
     """Draft a replay. ``rate`` is per second and subscription; None means full speed.
 
     A delivery is eligible if its state allows a replay, its subscription and payload still exist,
     and it is not already waiting to be replayed. Discarded ones need ``discarded=1`` in the scope.
-    The order is by time of entering the DLQ, or else of creation.
+    The order is by time of entering the DLQ, or else of creation. ``failed_since`` selects the dead
+    letters and waiting retries whose last failure is that recent, however old they are.
 
     Raises:
         InvalidInputError: the reason or the rate is invalid.
     """
+    if failed_since is not None:
+        scope = replace(scope, state=(State.DLQ, State.RETRIED), discarded=False)
     return draft(
         conn,
         Replay,
@@ -388,6 +437,7 @@ def draft_replay(
         scope,
         actor=actor,
         reason=reason,
+        failed_since=failed_since,
         rate=check_rate(rate),
         is_newest_first=newest_first,
         with_discarded=bool(scope.discarded),
@@ -419,6 +469,8 @@ def start_replay(
     confirm: int | None = None,
 ) -> Replay:
     """Start a replay like ``start``, optionally overriding the drafted rate and order."""
+    if newest_first and MISSED_SINCE in get(conn, Replay, replay_id).filter:
+        raise InvalidInputError("order", "order must be oldest_first for a backfill")
     return start(
         conn,
         Replay,
@@ -485,13 +537,17 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
         part = cur.execute(_SQL.next_part, {"replay_id": replay.id}).fetchone()
     if part is None:
         return replay
+    limit = limit or _batch_size(replay)
+    if MISSED_SINCE in replay.filter:
+        return _backfill_batch(conn, replay, part, limit)
     of_part = {"replay_id": replay.id, "subscription_id": part.subscription_id}
     if conn.execute(_SQL.rewind_replay, of_part).rowcount:
         part = replace(part, last_at=None, last_id=None)
-    limit = limit or _batch_size(replay)
     scope = _scope_of(replay)
-    conditions, params = where(scope)
-    stretch, _ = where(_index_range(scope))
+    failed_since = time_in(replay.filter, FAILED_SINCE)
+    conditions, params = _where(scope, failed_since)
+    # Failures have their own indexes, which spare a walk over everything that was delivered.
+    stretch = conditions if failed_since else where(_index_range(scope))[0]
     guard = unmoved_since_draft(Replay)
     picked = sql.SQL(_SQL.pick_to_replay).format(
         conditions=conditions,
@@ -511,7 +567,8 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
         "looks": max(limit, LARGEST_BATCH),
     }
     moves = sql.SQL(_MOVES.replay_moves).format(guard=guard)
-    return run_batch(conn, replay, _SQL.requeue_batch, params, picked=picked, moves=moves)
+    statement = f"{_SQL.requeue_batch}\n{_SQL.advance}"
+    return run_batch(conn, replay, statement, params, picked=picked, moves=moves)
 
 
 def _batch_size(replay: Replay) -> int:
@@ -554,6 +611,83 @@ def pause_failing(conn: Connection[Any], *, worker_id: str) -> list[tuple[UUID, 
     with conn.cursor(row_factory=tuple_row) as cur:
         rows = cur.execute(_SQL.pause_failing, params).fetchall()
     return [(UUID(id_), reason) for id_, reason in rows]
+
+
+# Backfills
+
+
+def draft_backfill(
+    conn: Connection[Any],
+    subscription_id: UUID,
+    since: datetime,
+    until: datetime | None = None,
+    *,
+    reason: str | None = None,
+    rate: float | None = None,
+    actor: str,
+) -> Replay:
+    """Draft a replay of the events that a subscription would get today but has no delivery for."""
+    need_transaction(conn)
+    sub = get_subscription(conn, subscription_id)
+    if until is not None and until < since:
+        raise InvalidInputError("until", "the end of the period is before its start")
+    stored = {
+        "sub": [str(sub.id)],
+        "type": list(sub.event_types),
+        MISSED_SINCE: moment_texts(since),
+        "to": moment_texts(until or read_clock(conn)),
+    }
+    params = _missed_by(sub, stored) | {
+        "filter": Jsonb(stored),
+        "reason": check_reason(reason),
+        "rate": check_rate(rate),
+        "actor": actor,
+        "life": DRAFT_LIFE,
+    }
+    missed = sql.SQL(_SQL.missed).format(range=sql.SQL(_SQL.backfill_range))
+    (backfill,) = _query(conn, Replay, _SQL.draft_backfill, params, missed=missed)
+    _log(conn, backfill, "draft", actor=actor, affected=0)
+    return backfill
+
+
+def _missed_by(sub: Subscription, stored: Mapping[str, list[str]]) -> dict[str, object]:
+    return {
+        "subscription_id": sub.id,
+        "tenant": sub.tenant,
+        "patterns": [to_like(glob) for glob in sub.event_types],
+        "drafted_patterns": [to_like(glob) for glob in stored["type"]],
+        "since": time_in(stored, MISSED_SINCE),
+        "until": time_in(stored, "to"),
+    }
+
+
+def _backfill_batch(conn: Connection[Any], replay: Replay, part: _Part, limit: int) -> Replay:
+    """Create the next deliveries, never more than were confirmed. A locked row postpones them."""
+    query = sql.SQL(f"{_SQL.backfill_batch}\n{_SQL.advance}").format(
+        range=sql.SQL(_SQL.backfill_range),
+        missed=sql.SQL(_SQL.missed).format(range=sql.SQL(_MOVES.any_row)),
+        columns=columns(Replay, "r"),
+    )
+    params: dict[str, object] = {
+        "replay_id": replay.id,
+        "subscription_id": part.subscription_id,
+        "after": part.last_id or UUID(int=0),
+        "remaining": replay.remaining,
+        "limit": min(limit, replay.remaining),
+        "looks": BACKFILL_STRETCH,
+    }
+    try:
+        with conn.transaction(), conn.cursor(row_factory=class_row(Replay)) as cur:
+            conn.execute(_SQL.hold_retention)
+            conn.execute(_SQL.hold_subscription, params)
+            sub = get_subscription(conn, part.subscription_id, with_removed=True)
+            params |= _missed_by(sub, replay.filter)
+            # Not prepared: the right index depends on the tenant.
+            (after,) = cur.execute(query, params, prepare=False)
+            return after
+    except psycopg.errors.LockNotAvailable:
+        conn.execute(_SQL.postpone_backfill, params)
+        return replay
 
 
 # Discards

@@ -302,6 +302,9 @@ done AS MATERIALIZED (
            b.is_at_end, b.is_at_end AND NOT EXISTS (SELECT FROM locked) AS is_last
       FROM reached b LEFT JOIN looked l ON l.place = b.place
 ),
+
+-- name: advance
+-- The end of requeue_batch and backfill_batch.
 part AS (
     UPDATE webhook_replay_parts p
        SET requeued = p.requeued + b.requeued,
@@ -377,3 +380,136 @@ INSERT INTO webhook_operator_actions (actor, action, target, params, affected, o
 SELECT 'worker ' || %(worker_id)s, 'replay.pause', p.id::text, jsonb_build_object('reason', p.paused_reason), NULL, 'done'
   FROM paused p
 RETURNING target AS id, params ->> 'reason' AS reason
+
+-- name: failed_since
+-- The last move of a delivery that is RETRIED or in the DLQ dates its last failure.
+{conditions} AND d.last_error IS NOT NULL AND d.updated_at >= %(failed_since)s
+
+-- name: backfill_range
+-- An event's id has the producer's time, which may differ from the database's.
+e.id >= fencepost_uuid7_floor(greatest(%(since)s - interval '1 hour', 'epoch'))
+AND e.id < fencepost_uuid7_floor(%(until)s + interval '1 hour')
+AND (coalesce(%(tenant)s::text, '*') = '*' OR e.tenant = %(tenant)s)
+
+-- name: missed
+-- Types must match both the draft's patterns and today's.
+SELECT e.id
+  FROM webhook_backfill_events e
+ WHERE {range} AND (%(tenant)s::text IS NOT NULL OR e.tenant IS NULL)
+   AND e.created_at BETWEEN %(since)s AND %(until)s
+   AND e.event_type LIKE ANY (%(drafted_patterns)s::text[]) AND e.event_type LIKE ANY (%(patterns)s::text[])
+   AND NOT EXISTS (SELECT FROM webhook_deliveries d WHERE d.event_id = e.id AND d.subscription_id = %(subscription_id)s)
+
+-- name: draft_backfill
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+drafted AS (
+    INSERT INTO webhook_replays
+           (id, filter, snapshot, reason, rate_per_second, matched, eligible, created_by, created_at, expires_at)
+    SELECT fencepost_uuid7(t.now), %(filter)s, pg_current_snapshot(), %(reason)s, %(rate)s, c.n, c.n, %(actor)s, t.now,
+           t.now + %(life)s
+      FROM (SELECT count(*) AS n FROM ({missed}) m) c CROSS JOIN t
+    RETURNING *
+),
+part AS (
+    INSERT INTO webhook_replay_parts (replay_id, subscription_id, eligible)
+    SELECT r.id, %(subscription_id)s, r.eligible FROM drafted r WHERE r.eligible > 0
+)
+SELECT {columns} FROM drafted
+
+-- name: hold_retention
+-- Retention would not see the new deliveries of an event that it is deleting.
+SELECT FROM webhook_retention FOR SHARE
+
+-- name: hold_subscription
+-- NOWAIT, because a tenant's removal locks its subscriptions first and its replays second.
+SELECT FROM webhook_subscriptions WHERE id = %(subscription_id)s FOR SHARE NOWAIT
+
+-- name: postpone_backfill
+UPDATE webhook_replay_parts SET next_batch_at = fencepost_now() + interval '1 second' WHERE replay_id = %(replay_id)s
+
+-- name: backfill_batch
+-- Creates deliveries and their trails, and updates counters and cursor, in one statement.
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+s AS MATERIALIZED (SELECT * FROM webhook_subscriptions WHERE id = %(subscription_id)s AND removed_at IS NULL),
+-- Ids within one millisecond are in no order, so a stretch ends between two milliseconds.
+edge AS MATERIALIZED (
+    SELECT (left(e.id::text, 13) || '-ffff-ffff-ffffffffffff')::uuid AS id
+      FROM webhook_events e
+     WHERE {range} AND e.id > %(after)s AND EXISTS (SELECT FROM s)
+     ORDER BY e.id
+    OFFSET %(looks)s - 1 LIMIT 1
+),
+-- An event's place in the outbox survives only in its deliveries.
+looked AS MATERIALIZED (
+    SELECT e.id, row_number() OVER published AS place, max(own.position) OVER published AS behind
+      FROM webhook_events e
+      LEFT JOIN LATERAL (SELECT d.position FROM webhook_deliveries d
+                          WHERE (SELECT ordered FROM s) AND d.event_id = e.id AND d.subscription_id = %(subscription_id)s
+                         OFFSET 0) own ON true
+      LEFT JOIN LATERAL (SELECT d.position FROM webhook_deliveries d
+                          WHERE (SELECT ordered FROM s) AND d.event_id = e.id
+                          ORDER BY d.position DESC LIMIT 1) other ON true
+     WHERE {range} AND e.id > %(after)s AND EXISTS (SELECT FROM s)
+       AND e.id <= coalesce((SELECT id FROM edge), 'ffffffff-ffff-ffff-ffff-ffffffffffff')
+    WINDOW published AS (ORDER BY e.created_at, other.position, e.id ROWS UNBOUNDED PRECEDING)
+),
+picked AS MATERIALIZED (
+    SELECT l.* FROM (SELECT * FROM looked ORDER BY place) l
+     CROSS JOIN LATERAL ({missed} AND e.id = l.id OFFSET 0) m
+     ORDER BY l.place
+     LIMIT %(limit)s
+),
+held AS MATERIALIZED (
+    SELECT e.*, p.behind, row_number() OVER (ORDER BY p.place) AS n
+      FROM picked p
+     CROSS JOIN LATERAL (SELECT e.id, e.event_type, e.node, e.sealed_by, e.created_at, e.erased_at
+                           FROM webhook_events e WHERE e.id = p.id FOR SHARE NOWAIT) e
+     WHERE e.erased_at IS NULL
+),
+-- An ordered subscription sends by position, then id. A new delivery shares the position of the one that it must follow.
+earlier AS MATERIALIZED (
+    SELECT greatest(0,
+           (SELECT max(d.position)
+              FROM (SELECT d.position FROM webhook_deliveries d
+                     WHERE (SELECT ordered FROM s) AND d.subscription_id = %(subscription_id)s
+                       AND d.id < (SELECT fencepost_uuid7_floor(min(created_at)) FROM held)
+                     ORDER BY d.id DESC LIMIT %(looks)s) d),
+           (SELECT d.position FROM webhook_deliveries d
+             WHERE d.replay_id = %(replay_id)s ORDER BY d.id DESC LIMIT 1)) AS position
+),
+new AS MATERIALIZED (
+    SELECT h.*, (ARRAY(SELECT fencepost_uuid7(t.now) FROM held CROSS JOIN t ORDER BY 1))[h.n] AS delivery_id FROM held h
+),
+made AS (
+    INSERT INTO webhook_deliveries
+           (id, event_id, subscription_id, event_type, current_state, seq, max_attempts, next_attempt_at, lane, position,
+            is_ordered, tenant, replay_id, created_at, updated_at)
+    SELECT h.delivery_id, h.id, s.id, h.event_type, 'ENCRYPTED', 2, s.max_attempts, t.now + (h.n - 1) * interval '1 microsecond',
+           1, greatest(h.behind, b.position), s.ordered, nullif(s.tenant, '*'), %(replay_id)s, t.now, t.now
+      FROM new h CROSS JOIN s CROSS JOIN t CROSS JOIN earlier b
+     ORDER BY h.id                                     -- concurrent backfills never deadlock
+        ON CONFLICT (event_id, subscription_id) DO NOTHING
+    RETURNING id
+),
+-- The trail begins now, so the event's age does not count as a delay.
+trail AS (
+    INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, fencing_token, detail, created_at)
+    SELECT h.delivery_id, a.seq, a.state, 0, a.detail, t.now
+      FROM new h
+     CROSS JOIN t
+     CROSS JOIN LATERAL (VALUES
+           (1, 'RECEIVED', jsonb_build_object('node', h.node, 'backfill', %(replay_id)s::uuid, 'published_at', h.created_at)),
+           (2, 'ENCRYPTED', jsonb_build_object('key_id', (SELECT p.key_id FROM webhook_payloads p WHERE p.event_id = h.id),
+                                               'sealed_by', h.sealed_by))) AS a(seq, state, detail)
+     WHERE (h.delivery_id IN (SELECT id FROM made)) IS TRUE   -- hashed, whatever the estimates
+),
+-- The cursor stays until the stretch has nothing left to pick.
+done AS MATERIALIZED (
+    SELECT m.n AS requeued, NULL::timestamptz AS last_at, false AS is_at_end,
+           CASE WHEN p.is_through THEN (SELECT id FROM edge) END AS last_id,
+           m.n = %(remaining)s OR p.is_through AND NOT EXISTS (SELECT FROM edge) AS is_last
+      FROM (SELECT count(*) AS n FROM made) m
+     CROSS JOIN (SELECT count(*) < %(limit)s AS is_through FROM picked) p
+),

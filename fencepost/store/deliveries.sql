@@ -3,9 +3,14 @@
 -- worker holds these rows, so their guard is the state read under the row lock.
 
 -- name: columns
+-- The tenants' view cannot hide a lease or a discard's reason: partial indexes and writes need the plain columns.
 d.id, d.event_id, d.event_type, d.subscription_id, d.current_state, d.seq, d.attempt_count, d.max_attempts,
-d.budget_start, d.next_attempt_at, d.worker_id, d.fencing_token, d.lease_expires_at, d.last_status, d.last_error,
-d.dead_reason, d.dead_at, d.discarded_at, d.replay_id, d.created_at, d.updated_at, d.tenant
+d.budget_start, d.next_attempt_at, d.last_status, d.last_error,
+CASE WHEN fencepost_tenant() IS NULL THEN d.worker_id END AS worker_id,
+CASE WHEN fencepost_tenant() IS NULL THEN d.fencing_token ELSE 0 END AS fencing_token,
+CASE WHEN fencepost_tenant() IS NULL THEN d.lease_expires_at END AS lease_expires_at,
+CASE WHEN fencepost_tenant() IS NULL OR d.discarded_at IS NULL THEN d.dead_reason ELSE 'discarded' END AS dead_reason,
+d.dead_at, d.discarded_at, d.replay_id, d.created_at, d.updated_at, d.tenant
 
 -- name: list_deliveries
 SELECT {columns}

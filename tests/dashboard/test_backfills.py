@@ -1,0 +1,158 @@
+"""Backfills, replays of what failed since a time, and a tenant's hourly limit on both."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import psycopg
+import pytest
+
+from fencepost.deliveries.models import Replay
+from fencepost.store import bulk, deliveries, events, retention, tenants
+from fencepost.store.lists import read_clock
+from fencepost.store.verify import verify
+from support import factories, moves
+from support.dashboard import assert_nothing_internal, portal_client
+
+
+def publish(stage, kind="a.b", tenant="acme", *, to=None, count=1, waits=False):
+    query = "SELECT webhook_publish(%s, '{}', tenant => %s, subscription => %s)"
+    ids = [stage.value(query, kind, tenant, to) for _ in range(count)]
+    if not waits:
+        factories.fan_out(stage.conn)
+    return ids
+
+
+def start(stage, sub, since="-7d"):
+    conn = stage.conn
+    with conn.transaction(), moves.acting_as(conn, "dashboard"):
+        draft = bulk.draft_backfill(conn, sub, bulk.read_past(conn, "since", since), actor="t")
+        return bulk.start_replay(conn, draft.id, actor="t", reason="late")
+
+
+def batch(conn, replay, limit=None):
+    with conn.transaction(), moves.acting_as(conn, "worker"):
+        return bulk.requeue_batch(conn, bulk.lock(conn, Replay, replay.id), limit)
+
+
+def backfilled(stage):
+    query = "SELECT event_id FROM webhook_deliveries WHERE lane = 1 ORDER BY next_attempt_at"
+    return [id_ for (id_,) in stage.conn.execute(query)]
+
+
+def page(answer, status=200):
+    assert answer.status_code == status, answer.text
+    assert_nothing_internal(answer.text)
+    return answer.text
+
+
+def test_a_customer_sends_a_new_endpoint_exactly_what_it_missed(app, stage):
+    archive = stage.subscription("archive", tenant="*").id
+    publish(stage)
+    factories.pass_time(stage.conn, 7200)
+    *missed, erased = publish(stage, count=4)
+    for kind, tenant in (("c.d", "acme"), ("a.b", "globex"), ("a.b", None)):
+        publish(stage, kind, tenant)
+    publish(stage, to=archive)
+    with stage.conn.transaction():
+        events.erase_event(stage.conn, erased, actor="t")
+    sub = stage.subscription(tenant="acme", event_types=["a.*"]).id
+    publish(stage)
+    publish(stage, waits=True)
+    client, form = portal_client(app, stage), f"/portal/subscriptions/{sub}/backfill"
+    page(client.get(form))
+    for wrong in ("soon", "2999-01-01T00:00", ""):
+        assert "fault-exact" in page(client.post(form, data={"exact": wrong}), 422)
+    assert client.get(f"/portal/subscriptions/{archive}/backfill").status_code == 404
+    assert portal_client(app, stage, read_only=True).post(form).status_code == 403
+
+    url = client.post(form, data={"since": "-1h"}).location
+    page(client.get(url))
+    assert not backfilled(stage)
+    assert client.post(f"{url}/start", data={"confirm": 3}).location == url
+    page(client.get(f"{url}/confirm/cancel"))
+    batch(stage.conn, bulk.take_due(stage.conn))
+    assert backfilled(stage) == missed
+    assert 'replay-requeued">3<' in page(client.get(url))
+    assert url in page(client.get("/portal/replays"))
+    again = client.post(form, data={"since": "-1h"}, follow_redirects=True)
+    assert "replay-start" not in page(again)
+    assert not verify(stage.conn).faults
+
+
+@pytest.mark.parametrize("tenant", [None, "*"])
+def test_two_backfills_and_a_crash_double_nothing(stage, monkeypatch, tenant, superuser_url):
+    monkeypatch.setattr(bulk, "BACKFILL_STRETCH", 3)
+    plain, owned = publish(stage, tenant=None, count=7), publish(stage)
+    sub = stage.subscription(tenant=tenant).id
+    both = start(stage, sub), start(stage, sub)
+    assert stage.value("SELECT bool_and(state = 'PAUSED') FROM webhook_replays")  # for version 0.2
+    with stage.conn.transaction(force_rollback=True):
+        batch(stage.conn, both[0])
+
+    def finish(replay):
+        with psycopg.connect(superuser_url, autocommit=True) as conn:
+            while replay.state == "RUNNING":
+                replay = batch(conn, replay, 2)
+        return replay.requeued
+
+    expected = plain + owned if tenant else plain
+    with ThreadPoolExecutor() as pool:
+        assert sum(pool.map(finish, both)) == len(expected)
+    assert sorted(backfilled(stage)) == sorted(expected)
+    assert not verify(stage.conn).faults
+
+
+def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(stage):
+    published = publish(stage, tenant=None, count=3)
+    sub = stage.subscription(ordered=True, event_types=["a.b"]).id
+    for kind in ("a.b", "c.d", "c.d", "a.b"):
+        published += publish(stage, kind, None)
+    stage.conn.execute("UPDATE webhook_subscriptions SET event_types = '{*}'")
+    backfill = batch(stage.conn, start(stage, sub))
+    for event in published:
+        moves.deliver(stage.conn, [each.id for each in deliveries.list_of_event(stage.conn, event)])
+    bulk.fold_outcomes(stage.conn)
+    assert bulk.get(stage.conn, Replay, backfill.id).delivered == 5
+    (first,) = deliveries.list_of_event(stage.conn, published[0])
+    row = deliveries.read_trail(stage.conn, first.id)[0]
+    assert (row.detail["backfill"], row.created_at) == (str(backfill.id), first.created_at)
+
+
+def test_erasure_retention_and_removal_hold_during_a_backfill(stage, superuser_url):
+    conn = stage.conn
+    erased, kept = publish(stage, tenant=None, count=2)
+    publish(stage)
+    own, every = (start(stage, stage.subscription(tenant=each).id) for each in ("acme", "*"))
+    with conn.transaction():
+        tenants.remove_tenant(conn, "acme", actor="t")
+    assert batch(conn, own).skipped == 1
+    with psycopg.connect(superuser_url) as other:
+        events.erase_event(other, erased, actor="t")
+        assert batch(conn, every) == every
+        other.commit()
+        factories.pass_time(conn, 2 * 86_400)
+        with conn.transaction():
+            assert batch(conn, every).skipped == 2
+            assert not retention.expire_events(other, keep=timedelta(days=1)).events
+    assert backfilled(stage) == [kept]
+
+
+def test_failed_since_goes_by_the_last_failure_and_includes_retries(app, stage):
+    old, dead, retried, fine = stage.deliveries(stage.subscription(tenant="acme").id, 4)
+    (foreign,) = stage.deliveries(stage.subscription(tenant="globex").id)
+    stage.send(old, 404)
+    factories.pass_time(stage.conn, 7200)
+    for id_, status in ((dead, 404), (retried, 503), (fine, 200), (foreign, 404)):
+        stage.send(id_, status)
+    client = portal_client(app, stage)
+    page(client.get("/portal/replays"))
+    page(client.get("/portal/replays/new"))
+    exact = (read_clock(stage.conn) - timedelta(hours=1)).isoformat()
+    url = client.post("/portal/replays/new", data={"since": "-7d", "exact": exact}).location
+    assert 'name="reason"' not in page(client.get(url))
+    assert client.post(f"{url}/start", data={"confirm": 2}).location == url
+    batch(stage.conn, bulk.take_due(stage.conn))
+    replayed = stage.value("SELECT array_agg(id) FROM webhook_deliveries WHERE replay_id NOTNULL")
+    assert set(replayed) == {dead, retried}
