@@ -154,7 +154,7 @@ def _headers(
     yield signing.header_name(subscription.signature_scheme, subscription.signature_header), MASK
     yield "Fencepost-Delivery", str(delivery.id)
     yield "Fencepost-Attempt", str(number)
-    yield "Fencepost-Token", str(sent.fencing_token)
+    yield "Fencepost-Token", MASK if sent.fencing_token is None else str(sent.fencing_token)
     yield "Fencepost-Event-Type", delivery.event_type
     if event.traceparent and events.HEADER not in map(str.lower, subscription.header_names):
         yield events.HEADER, events.child_traceparent(event.traceparent, delivery.id, number)

@@ -16,10 +16,10 @@ from fencepost.dashboard import names, presentation
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.names import names_of
 from fencepost.dashboard.presentation import Look
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import is_portal, runtime, word
 from fencepost.deliveries.filters import DeliveryFilter, ids
 from fencepost.deliveries.models import ErrorClass
-from fencepost.deliveries.states import State
+from fencepost.deliveries.states import FINISHED, State
 from fencepost.errors import InvalidInputError
 from fencepost.store.events import with_refs
 from fencepost.store.lists import pin
@@ -39,8 +39,15 @@ _LABELS: Final = {
     "min_attempts": "min. attempts", "max_attempts": "max. attempts",
     "min_ms": "min. duration (ms)",
     "q": "search", "replay": "replay", "worker": "worker", "fenced": "fenced out",
-    "discarded": "discarded", "tenant": "tenant",
+    "discarded": "discarded", "tenant": "tenant", "status": "status",
 }  # fmt: skip
+_STATUSES: Final[Mapping[str, set[str]]] = {
+    "delivered": {"delivered"},
+    "pending": {state.lower() for state in State if state not in FINISHED},
+    "failed": {"dlq"},
+}
+"""The portal's ``status`` parameter, and the states that it stands for."""
+_IN_PORTAL: Final = ("id", "sub", "type", "from", "to", "code", "q", "replay")
 CONFIRM_FROM: Final = 100  # for this many deliveries or more, the user must type the count
 
 
@@ -111,7 +118,7 @@ def chips(
             others = [other for other in values if other != value]
             rest: dict[str, Any] = {**params, **kept, name: others}
             result.append(
-                Chip(_LABELS[name], _shown(name, value, names), url_for(endpoint, **rest))
+                Chip(word(_LABELS[name]), _shown(name, value, names), url_for(endpoint, **rest))
             )
     return result
 
@@ -120,7 +127,7 @@ def pinned_url(
     conn: Connection[Any], endpoint: str, chosen: DeliveryFilter, kept: Mapping[str, Any]
 ) -> str:
     """Return the absolute URL of a list, with relative times converted to timestamps."""
-    pinned: dict[str, Any] = pin(conn, chosen).to_params()
+    pinned: dict[str, Any] = to_params(pin(conn, chosen))
     return url_for(endpoint, _external=True, **pinned, **kept)
 
 
@@ -139,8 +146,21 @@ def _shown(name: str, value: str, names: Mapping[UUID, str]) -> str:
 
 def read_filter(source: MultiDict[str, str] | None = None) -> DeliveryFilter:
     """Parse a filter from ``source`` or the query string. Raises InvalidInputError."""
-    given = request.args if source is None else source
-    return for_actor(DeliveryFilter.from_params(given.to_dict(flat=False), known_only=True))
+    given = (request.args if source is None else source).to_dict(flat=False)
+    if source is None and is_portal():
+        given = {name: given[name] for name in _IN_PORTAL if name in given}
+        if status := names.one_of("status", ("", *_STATUSES)):
+            given |= {"state": list(_STATUSES[status]), "discarded": ["0"]}
+    return for_actor(DeliveryFilter.from_params(given, known_only=True))
+
+
+def to_params(scope: DeliveryFilter) -> dict[str, list[str]]:
+    """Return the query string that ``read_filter`` parses as ``scope``."""
+    params = scope.to_params()
+    if is_portal() and (states := set(params.pop("state", ()))):
+        params.pop("discarded", None)
+        params["status"] = [name for name, group in _STATUSES.items() if group == states]
+    return params
 
 
 def for_actor(scope: DeliveryFilter) -> DeliveryFilter:

@@ -16,7 +16,14 @@ from psycopg import Connection
 
 from fencepost.dashboard import presentation
 from fencepost.dashboard.database import TooSlowError, connection, transaction
-from fencepost.dashboard.filters import Chip, chips, dead_letters, pinned_url, read_filter
+from fencepost.dashboard.filters import (
+    Chip,
+    chips,
+    dead_letters,
+    pinned_url,
+    read_filter,
+    to_params,
+)
 from fencepost.dashboard.layout import PREFERENCES, rows_per_page
 from fencepost.dashboard.models import db
 from fencepost.dashboard.names import has_tenants, names_of
@@ -120,7 +127,7 @@ def read_listing(
         before=None if is_from_end else cursors.read(before or None, scope=mark, field="before"),
         is_from_end=is_from_end,
     )
-    params, kept = chosen.to_params(), kept or {}
+    params, kept = to_params(chosen), kept or {}
     is_usual = usual is not None and chosen == DeliveryFilter(since=usual)
     named = {} if is_usual else params or ({"from": [""]} if usual else {})
     query: dict[str, Any] = {**named, **kept}

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
+from fencepost.dashboard.runtime import is_portal
 from fencepost.deliveries import plain
 from fencepost.deliveries.explanation import FENCED_OUT, WAIT_REASONS, format_duration, wait_reason
 from fencepost.deliveries.models import COUNT_CAP, Delivery, Tenant, TrailRow, phase_of
-from fencepost.deliveries.states import Fact, Phase, State
+from fencepost.deliveries.states import HELD, Fact, Phase, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
 from fencepost.text import format_moment
 
@@ -23,6 +24,7 @@ milliseconds: Final = format_duration
 exact: Final = format_moment  # in UTC; app.js converts to local time
 outcome: Final = plain.outcome
 hint: Final = plain.hint
+describe: Final = plain.describe
 
 
 def duration(seconds: float) -> str:
@@ -62,7 +64,7 @@ def relative(moment: datetime, now: datetime) -> str:
     seconds = gap.total_seconds()
     if abs(seconds) < 1:
         return "now"
-    words = _coarse(abs(seconds))
+    words = _coarse(abs(seconds), minutes="min")
     return f"{words} ago" if seconds > 0 else f"in {words}"
 
 
@@ -76,11 +78,11 @@ def about(seconds: float) -> str:
     return f"about {_coarse(max(1.0, seconds))}"
 
 
-def _coarse(seconds: float) -> str:
+def _coarse(seconds: float, *, minutes: str = "m") -> str:
     if seconds < _MINUTE:
         return f"{seconds // 1:.0f} s"
     if seconds < _HOUR:
-        return f"{seconds // _MINUTE:.0f} m"
+        return f"{seconds // _MINUTE:.0f} {minutes}"
     return f"{seconds // _HOUR:.0f} h"
 
 
@@ -187,6 +189,29 @@ SEGMENTS: Final[Mapping[SegmentKind, Look]] = {
     SegmentKind.PARKED: Look("parked", "dlq", "square"),
 }
 
+_PLAIN_STATUSES: Final[Mapping[str, Look]] = {
+    **dict.fromkeys(State, Look("Pending", "wait", "clock")),
+    **dict.fromkeys(HELD, Look("Sending", "inflight", "arrow")),
+    State.DELIVERED: Look("Delivered", "ok", "check"),
+    State.DLQ: Look("Failed", "fail", "cross"),
+    Fact.FAILED: Look("Retrying", "wait", "loop"),
+    Fact.DISCARDED: Look("Cancelled", "ingest", "square"),
+}
+_PLAIN_SEGMENTS: Final = {
+    SegmentKind.INGEST: "event created",
+    SegmentKind.WAITING: "in our queue",
+    SegmentKind.SLEEPING: "waiting to try again",
+    SegmentKind.HELD: "paused",
+    SegmentKind.PREPARING: "preparing the request",
+    SegmentKind.IN_FLIGHT: "waiting for your server",
+    SegmentKind.PARKED: "no further tries",
+}
+_PLAIN_WAITS: Final[Mapping[str | None, str]] = {
+    "slot": "waiting for other requests to finish",
+    "rate": "waiting for the rate limit",
+    "order": "waiting for an earlier delivery",
+}
+
 REPLAYS: Final[Mapping[str, Look]] = {
     "DRAFT": Look("draft", "ingest", "pen"),
     "RUNNING": Look("running", "inflight", "arrow"),
@@ -221,11 +246,18 @@ OUTCOMES: Final[Mapping[str, Look]] = {
 
 def status(delivery: Delivery) -> Look:
     """Return the badge for a delivery's current state."""
-    return STATES[Fact.DISCARDED] if delivery.discarded_at else STATUSES[delivery.current_state]
+    state = delivery.current_state
+    if not is_portal():
+        return STATES[Fact.DISCARDED] if delivery.discarded_at else STATUSES[state]
+    if state is State.RETRIED and delivery.last_error:
+        return _PLAIN_STATUSES[Fact.FAILED]
+    return _PLAIN_STATUSES[Fact.DISCARDED if delivery.discarded_at else state]
 
 
 def phase(delivery: Delivery, now: datetime) -> str:
     """Return what a delivery is doing, or an empty string if its status makes that clear."""
+    if is_portal():
+        return ""
     notes: dict[tuple[State, Phase | None], str] = {
         (State.ENCRYPTED, Phase.SLEEPING): "not due yet",
         (State.RETRIED, Phase.WAITING): "due",
@@ -235,8 +267,20 @@ def phase(delivery: Delivery, now: datetime) -> str:
     return notes.get((delivery.current_state, phase_of(delivery, now)), "")
 
 
+def segment_look(kind: SegmentKind) -> Look:
+    """Return how a kind of segment is shown to this reader."""
+    return replace(SEGMENTS[kind], label=_PLAIN_SEGMENTS[kind]) if is_portal() else SEGMENTS[kind]
+
+
+def row_look(row: TrailRow) -> Look:
+    """Return how a trail row is shown. To a customer, an expired lease is one more failure."""
+    return STATES[Fact.FAILED if is_portal() and row.state == Fact.LEASE_EXPIRED else row.state]
+
+
 def segment_label(segment: Segment) -> str:
     """Return a segment's label, including the reason for a wait."""
+    if is_portal():
+        return _PLAIN_WAITS.get(segment.waited_for, _PLAIN_SEGMENTS[segment.kind])
     if segment.is_tenant_wait:
         return f"waiting for {wait_reason(segment.waited_for or 'paused', of_tenant=True)}"
     if segment.kind is SegmentKind.WAITING and (
@@ -248,4 +292,4 @@ def segment_label(segment: Segment) -> str:
 
 def outcome_icon(ending: TrailRow | None) -> Look | None:
     """Return the icon for the end of a bar, if the row that ended it is an outcome."""
-    return STATES[ending.state] if ending and ending.state in _OUTCOME_ROWS else None
+    return row_look(ending) if ending and ending.state in _OUTCOME_ROWS else None

@@ -13,14 +13,23 @@ from fencepost.dashboard.acting import acting
 from fencepost.dashboard.auth import Role
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.exchange import encoding_of, quote
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.deliveries import plain
 from fencepost.deliveries.states import Fact
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
 from fencepost.shapes import Key
 from fencepost.store.backlog import read_last_failures
 from fencepost.store.subscriptions import open_urls
-from fencepost.store.timelines import Revealed, open_response, read_attempt, reveal_payload
+from fencepost.store.timelines import (
+    Response,
+    Revealed,
+    open_response,
+    read_address,
+    read_attempt,
+    reveal_payload,
+)
+from fencepost.subscriptions.egress import refusal
 
 
 def reveal(delivery_id: UUID) -> Revealed:
@@ -32,7 +41,12 @@ def reveal(delivery_id: UUID) -> Revealed:
         try:
             return reveal_payload(conn, runtime().keyring, delivery_id, actor=actor)
         except (KeyUnavailableError, UndecryptableError) as error:
-            raise ConflictError(f"The payload cannot be decrypted: {error}.") from error
+            raise ConflictError(f"The payload cannot be decrypted: {_why(error)}.") from error
+
+
+def _why(error: Exception) -> str:
+    """Keep the names of keys and settings from tenants."""
+    return str(error) if g.actor.tenant is None else "there is a problem on our side"
 
 
 def whole_urls(ids: Collection[UUID]) -> dict[UUID, str]:
@@ -76,6 +90,7 @@ class LastFailure:
     at: datetime  # when the delivery entered its current state
     outcome: str  # the status line or error
     words: str | None  # an excerpt of the response, if the user may see it
+    hint: str = ""  # what the receiver can do about it
 
 
 def read_last_failure(sub: UUID) -> LastFailure | None:
@@ -84,22 +99,40 @@ def read_last_failure(sub: UUID) -> LastFailure | None:
     found = read_last_failures(conn, [sub]).get(sub)
     if found is None:
         return None
-    outcome = str(found.status or found.error.replace("_", " "))
+    attempt: int | None = found.attempt
     try:
         rows = read_attempt(conn, found.delivery_id, found.attempt)
     except NotFoundError:
-        return LastFailure(found.delivery_id, None, found.at, outcome, None)
+        rows, attempt = [], None
     said = next((row.error_message for row in rows if row.state == Fact.FAILED), None)
-    words = read_excerpt(found.delivery_id, found.attempt)
-    return LastFailure(found.delivery_id, found.attempt, found.at, said or outcome, words)
+    if is_portal():
+        said = plain.outcome(found.status, found.error)
+    return LastFailure(
+        found.delivery_id,
+        attempt,
+        found.at,
+        outcome=said or str(found.status or found.error.replace("_", " ")),
+        words=read_excerpt(found.delivery_id, attempt) if attempt else None,
+        hint=plain.hint(found.status, found.error),
+    )
+
+
+def read_answer(delivery_id: UUID, attempt: int) -> tuple[Response | None, str | None]:
+    """Return an attempt's response or why the user cannot see it, or neither if none is stored."""
+    if not (is_portal() or g.actor.role.may(Role.OPERATOR)):
+        return None, "Only operators can view responses."
+    conn, state = connection(), runtime()
+    try:
+        found = open_response(conn, state.endpoint_keyring, delivery_id, attempt)
+    except (KeyUnavailableError, UndecryptableError) as error:
+        return None, f"The answer cannot be opened: {_why(error)}."
+    address = read_address(conn, delivery_id, attempt) if found and g.actor.tenant else None
+    if address and refusal(address, allow_networks=state.settings.tenant_allow_networks):
+        return None, "The answer is not shown, because it did not come from a public address."
+    return found, None
 
 
 def read_excerpt(delivery_id: UUID, attempt: int) -> str | None:
     """Return the start of an attempt's response, if it is available and the user may see it."""
-    if not g.actor.role.may(Role.OPERATOR):
-        return None
-    try:
-        found = open_response(connection(), runtime().endpoint_keyring, delivery_id, attempt)
-    except (KeyUnavailableError, UndecryptableError):
-        return None  # the attempt's page shows the reason
+    found, _ = read_answer(delivery_id, attempt)
     return quote(found.body, encoding_of(found)) if found else None

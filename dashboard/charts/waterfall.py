@@ -12,7 +12,8 @@ from typing import Final
 from fencepost.dashboard import presentation
 from fencepost.dashboard.charts.axis import Axis, Cut, Interval, Tick, without
 from fencepost.dashboard.presentation import Look
-from fencepost.deliveries import explanation
+from fencepost.dashboard.runtime import is_portal
+from fencepost.deliveries import explanation, plain
 from fencepost.deliveries.explanation import FENCED_OUT, describe, describe_fenced, format_offset
 from fencepost.deliveries.models import FencedWrite, TrailRow
 from fencepost.deliveries.states import Fact, State
@@ -28,6 +29,7 @@ _HEADROOM: Final = 0.06
 _LEAST_HEADROOM_MS: Final = 4_000
 _WAITS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
 _LEASED_KINDS: Final = frozenset({SegmentKind.PREPARING, SegmentKind.IN_FLIGHT})
+_OF_WORKERS: Final = _LEASED_KINDS | {SegmentKind.FENCED}
 _LEASED_STATES: Final = frozenset({State.LEASED, State.ATTEMPTED})
 _OPERATOR_FACTS: Final = frozenset({Fact.REPLAYED, Fact.DISCARDED})
 _MOST_STAGES: Final = 40
@@ -64,7 +66,7 @@ class Group:
     @property
     def has_head(self) -> bool:
         """Whether the title gets its own row."""
-        return len(self.bars) != 1 or self.stage.worker_id is not None
+        return len(self.bars) != 1 or self.bars[0].segment.kind in _OF_WORKERS
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +180,7 @@ def _bar(timeline: Timeline, index: int, segment: Segment, axis: Axis) -> Bar:
     return Bar(
         key=f"bar-{index}",
         segment=segment,
-        look=presentation.SEGMENTS[segment.kind],
+        look=presentation.segment_look(segment.kind),
         label=presentation.segment_label(segment),
         offset=format_offset(began),
         took=presentation.milliseconds(segment.duration_ms),
@@ -253,7 +255,7 @@ def stages(timeline: Timeline) -> list[Stage]:
         lease = (ending.worker_id or "", ending.fencing_token or 0)
         if ending.state in _OPERATOR_FACTS:
             result.append(_operator_stage(timeline, ending))
-        elif ending.state == Fact.LEASE_EXPIRED and lease not in late:
+        elif ending.state == Fact.LEASE_EXPIRED and ending.worker_id and lease not in late:
             result.append(_lost_worker(segment))
     return result
 
@@ -267,8 +269,10 @@ def _continues(stage: Stage, segment: Segment) -> bool:
 
 
 def _open(timeline: Timeline, segment: Segment) -> Stage:
-    look = presentation.SEGMENTS[segment.kind]
+    look = presentation.segment_look(segment.kind)
     stage = Stage(look.label.capitalize(), look, attempt=segment.attempt)
+    if is_portal():
+        return stage
     match segment.kind:
         case SegmentKind.INGEST:
             stage.title = "Received"
@@ -306,9 +310,9 @@ def _why_asleep(timeline: Timeline, segment: Segment) -> str:
 def _outcome(segment: Segment, ending: TrailRow | None) -> tuple[str, Look, str]:
     title = f"Attempt {segment.attempt}"
     if ending is None:
-        look = presentation.SEGMENTS[segment.kind]
+        look = presentation.segment_look(segment.kind)
         return title, look, look.label
-    look, detail = presentation.STATES[ending.state], ending.detail or {}
+    look, detail = presentation.row_look(ending), ending.detail or {}
     failed_as = str(detail.get("class") or "failed").replace("_", " ")
     code = ending.http_status_code
     match ending.state:
@@ -323,7 +327,9 @@ def _outcome(segment: Segment, ending: TrailRow | None) -> tuple[str, Look, str]
         case Fact.REPLAYED | Fact.DISCARDED:
             title, said = f"Before attempt {segment.attempt}", "ended by an operator"
         case _:
-            look, said = presentation.SEGMENTS[segment.kind], ""
+            look, said = presentation.segment_look(segment.kind), ""
+    if said and is_portal():
+        said = plain.describe(ending)
     if segment.kind is SegmentKind.PREPARING and said:
         title = f"Before attempt {segment.attempt}"
     return title, look, said
@@ -332,6 +338,8 @@ def _outcome(segment: Segment, ending: TrailRow | None) -> tuple[str, Look, str]
 def _operator_stage(timeline: Timeline, row: TrailRow) -> Stage:
     title = "Replayed" if row.state == Fact.REPLAYED else "Discarded"
     at = timeline.offset_ms(row.created_at)
+    if is_portal():
+        return Stage(plain.describe(row), presentation.STATES[row.state], act_ms=at)
     return Stage(title, presentation.STATES[row.state], note=describe(row), act_ms=at)
 
 
@@ -408,7 +416,7 @@ def shares(timeline: Timeline) -> Sequence[Share]:
     scale = 100 / sum(widths.values())
     for kind, spent in totals.items():
         width = widths[kind] * scale
-        look = presentation.SEGMENTS[kind]
+        look = presentation.segment_look(kind)
         took = presentation.milliseconds(spent)
         result.append(Share(look, kind, took, 100 * spent / whole, round(x, 3), round(width, 3)))
         x += width
@@ -444,10 +452,10 @@ def lines(timeline: Timeline) -> Iterator[Line]:
             continue
         yield Line(
             key=f"row-{row.seq}",
-            look=presentation.STATES[row.state],
+            look=presentation.row_look(row),
             offset=format_offset(row.created_at - timeline.origin),
             at=row.created_at,
-            text=describe(row, before=before),
+            text=plain.describe(row) if is_portal() else describe(row, before=before),
             worker_id=row.worker_id,
             fencing_token=row.fencing_token,
             row=row,

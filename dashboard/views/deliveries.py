@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from flask import Blueprint, Response, g, request
 
-from fencepost.dashboard import filters, layout, presentation
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard import filters, layout
+from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.filters import read_filter
 from fencepost.dashboard.htmx import render_list, render_region
 from fencepost.dashboard.lists import read_listing, read_news
 from fencepost.dashboard.names import keys_of, names_of, pack_ids, unpack_ids
+from fencepost.dashboard.runtime import is_portal
 from fencepost.dashboard.views.overview import is_empty
+from fencepost.deliveries.models import phase_of
 from fencepost.store.deliveries import refresh_deliveries
 
 blueprint = Blueprint("deliveries", __name__)
@@ -19,9 +21,11 @@ blueprint = Blueprint("deliveries", __name__)
 
 @blueprint.get("/deliveries")
 @requires("viewer")
+@in_portal
 def index() -> Response:
     """List deliveries, newest first, within the preferred time window by default."""
-    listing = read_listing(connection(), "deliveries.index", usual=layout.usual_window())
+    usual = None if is_portal() else layout.usual_window()
+    listing = read_listing(connection(), "deliveries.index", usual=usual)
     return render_list(
         "deliveries/list.html",
         url=listing.url,
@@ -36,6 +40,7 @@ def index() -> Response:
 
 @blueprint.get("/_f/deliveries/rows")
 @requires("viewer")
+@in_portal
 def rows() -> Response:
     """Refresh the visible rows by id, so that none moves or disappears when its state changes."""
     scope, shown = read_filter(), request.args.get("ids", "")
@@ -45,11 +50,11 @@ def rows() -> Response:
     return render_region(
         "deliveries/list.html",
         "rows",
-        version=[(row.id, row.seq, presentation.phase(row, g.now), row.id in gone) for row in rows],
+        version=[(row.id, row.seq, phase_of(row, g.now), row.id in gone) for row in rows],
         rows=rows,
         gone=gone,
         ids=shown,
-        params=scope.to_params(),
+        params=filters.to_params(scope),
         names=names_of({row.subscription_id for row in rows}),
         keys=keys_of({row.event_id for row in rows}),
     )
@@ -57,10 +62,11 @@ def rows() -> Response:
 
 @blueprint.get("/_f/deliveries/new")
 @requires("viewer")
+@in_portal
 def new_rows() -> Response:
     """Count the deliveries received since the list was loaded."""
     scope = read_filter()
     news = read_news(connection(), scope)
     return render_region(
-        "deliveries/list.html", "new_rows", version=news, news=news, params=scope.to_params()
+        "deliveries/list.html", "new_rows", version=news, news=news, params=filters.to_params(scope)
     )

@@ -13,7 +13,7 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard import actions
 from fencepost.dashboard.acting import acting
-from fencepost.dashboard.auth import Role, requires
+from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.charts import waterfall
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.exchange import (
@@ -26,17 +26,17 @@ from fencepost.dashboard.exchange import (
 from fencepost.dashboard.htmx import go, render, render_region
 from fencepost.dashboard.lists import csv_file, csv_lines
 from fencepost.dashboard.names import one_of, read_attempt_number, read_id
-from fencepost.dashboard.revealing import read_excerpt
+from fencepost.dashboard.revealing import read_answer, read_excerpt
 from fencepost.dashboard.revealing import reveal as open_payload
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import is_portal
 from fencepost.dashboard.views.deliveries import blueprint
 from fencepost.deliveries import explanation
 from fencepost.deliveries.filters import ActionFilter
+from fencepost.deliveries.models import Delivery
 from fencepost.errors import (
     ConflictError,
     InvalidInputError,
-    KeyUnavailableError,
-    UndecryptableError,
+    NotFoundError,
 )
 from fencepost.shapes import convert
 from fencepost.store import deliveries, timelines
@@ -53,9 +53,9 @@ TABS: Final = {
     "payload": "Payload",
     "audit": "Audit",
 }
-_SCALES: Final = ("linear", "compressed")
 _SUFFIXES: Final = {"application/json": "json", "text/plain": "txt", "application/xml": "xml"}
 
+MOST_SHOWN: Final = 65_536  # bytes; the portal offers a larger payload as a download
 MOST_INLINE: Final = 8_192  # bytes; a command reads a larger body from a file
 _STANDARD_KEY: Final = (
     'KEY=hexkey:$(printf %s "${WEBHOOK_SECRET#whsec_}" | openssl base64 -d -A'
@@ -71,7 +71,7 @@ class ViewOptions:
 
     tab: str = "timeline"
     scale: str = "linear"
-    attempt: int | None = None  # show only this attempt
+    attempt: int | None = None  # show only this attempt; in the portal, its request and answer
     before: int | None = None  # show the rows below this ``seq`` instead of the newest
     all: bool = False  # do not collapse a long timeline
     until: int | None = None  # when the open bars reach the end of the axis, in epoch milliseconds
@@ -82,7 +82,7 @@ class ViewOptions:
             "tab": self.tab, "scale": self.scale, "attempt": self.attempt, "before": self.before,
             "all": 1 if self.all else None, **other,
         }  # fmt: skip
-        defaults = {"tab": "timeline", "scale": "linear"}
+        defaults = {"tab": "timeline", "scale": _scales()[0]}
         return {
             name: value
             for name, value in given.items()
@@ -93,13 +93,18 @@ class ViewOptions:
 def read_options() -> ViewOptions:
     """Parse the query string. Raises InvalidInputError."""
     return ViewOptions(
-        tab=one_of("tab", tuple(TABS)),
-        scale=one_of("scale", _SCALES),
+        tab="timeline" if is_portal() else one_of("tab", tuple(TABS)),
+        scale=one_of("scale", _scales()),
         attempt=_number("attempt"),
         before=_number("before"),
         all=request.args.get("all") == "1",
         until=_number("until"),
     )
+
+
+def _scales() -> tuple[str, str]:
+    """Return the scales, the default first."""
+    return ("compressed", "linear") if is_portal() else ("linear", "compressed")
 
 
 def _number(name: str) -> int | None:
@@ -113,15 +118,44 @@ def _number(name: str) -> int | None:
 
 @blueprint.get("/deliveries/<delivery_id>")
 @requires("viewer")
+@in_portal
 def show(delivery_id: str) -> Response:
-    """Show one tab of a delivery."""
-    view = read_options()
-    context = read_page(read_id(delivery_id, "delivery"), view)
+    """Show one tab of a delivery. The portal has everything on one page."""
+    return _show(read_id(delivery_id, "delivery"), read_options())
+
+
+def _show(delivery_id: UUID, view: ViewOptions) -> Response:
+    context = read_page(delivery_id, view)
+    if is_portal():
+        context |= _read_payload(context["delivery"])
     return render(f"deliveries/{view.tab}.html", **context)
+
+
+def _read_payload(delivery: Delivery) -> dict[str, Any]:
+    event = get_event(connection(), delivery.event_id)
+    context: dict[str, Any] = {"event": event}
+    if event.erased_at is None and event.payload_bytes <= MOST_SHOWN:
+        try:
+            payload = open_payload(delivery.id).payload
+            context["content"] = read_content(payload, Encoding(event.content_type))
+        except (ConflictError, NotFoundError):
+            context["is_unreadable"] = True
+    return context
+
+
+@blueprint.get("/deliveries/<delivery_id>/payload")
+@requires("viewer")
+@in_portal
+def download(delivery_id: str) -> Response:
+    """Download the payload in the portal, where viewers may read it. Operators use ``reveal``."""
+    if not is_portal():
+        abort(404)
+    return _as_file(open_payload(read_id(delivery_id, "delivery")))
 
 
 @blueprint.get("/_f/deliveries/<delivery_id>/timeline")
 @requires("viewer")
+@in_portal
 def timeline_region(delivery_id: str) -> Response:
     """Refresh the timeline."""
     return _region(delivery_id, "deliveries/timeline.html", "timeline")
@@ -167,14 +201,20 @@ def as_csv(delivery_id: str) -> Response:
 
 @blueprint.get("/deliveries/<delivery_id>/attempts/<number>")
 @requires("viewer")
+@in_portal
 def attempt(delivery_id: str, number: str) -> Response:
     """Show one attempt's request, response and timings."""
-    which = read_attempt_number(number)
-    context = read_page(read_id(delivery_id, "delivery"), ViewOptions(tab="attempts"))
-    story: Story = context["story"]
+    which, id_ = read_attempt_number(number), read_id(delivery_id, "delivery")
+    if is_portal():
+        return _show(id_, replace(read_options(), attempt=which))
+    context = read_page(id_, ViewOptions(tab="attempts"))
+    return render("deliveries/attempt.html", **_read_attempt(context["story"], which), **context)
+
+
+def _read_attempt(story: Story, which: int) -> dict[str, Any]:
     conn = connection()
     rows = timelines.read_attempt(conn, story.delivery.id, which)
-    answer, fault = _read_response(story.delivery.id, which)
+    answer, fault = read_answer(story.delivery.id, which)
     exchange = read_exchange(
         rows,
         which,
@@ -184,19 +224,7 @@ def attempt(delivery_id: str, number: str) -> Response:
         response=answer,
     )
     then = explanation.describe(exchange.after, before=exchange.outcome) if exchange.after else ""
-    return render("deliveries/attempt.html", exchange=exchange, fault=fault, then=then, **context)
-
-
-def _read_response(delivery_id: UUID, number: int) -> tuple[timelines.Response | None, str | None]:
-    """Return the stored response, or the reason it cannot be shown."""
-    if not g.actor.role.may(Role.OPERATOR):
-        return None, "Only operators can view responses."
-    try:
-        return timelines.open_response(
-            connection(), runtime().endpoint_keyring, delivery_id, number
-        ), None
-    except (KeyUnavailableError, UndecryptableError) as error:
-        return None, f"The response cannot be decrypted: {error}."
+    return {"exchange": exchange, "fault": fault, "then": then}
 
 
 def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
@@ -226,7 +254,7 @@ def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
             drawn = waterfall.draw(
                 story.timeline,
                 is_compressed=view.scale == "compressed",
-                attempt=view.attempt,
+                attempt=None if is_portal() else view.attempt,
                 is_whole=view.all,
             )
             context |= {
@@ -238,6 +266,8 @@ def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
                 "lines": list(waterfall.lines(story.timeline)),
                 "text": explanation.as_text(story.timeline.rows, story.timeline.fenced),
             }
+            if is_portal() and (which := view.attempt or delivery.attempt_count):
+                context |= _read_attempt(story, which)
         case "attempts":
             stages = waterfall.stages(story.timeline)
             context["sent"] = [
@@ -321,6 +351,7 @@ def replay_through_api(base_url: str, delivery_id: object) -> str:
 
 @blueprint.get("/deliveries/<delivery_id>/confirm/<name>")
 @requires("operator")
+@in_portal
 def confirm(delivery_id: str, name: str) -> Response:
     """Ask for confirmation of an action."""
     return _confirmation(read_id(delivery_id, "delivery"), name)
@@ -328,9 +359,12 @@ def confirm(delivery_id: str, name: str) -> Response:
 
 @blueprint.post("/deliveries/<delivery_id>/<any(replay, discard):name>")
 @requires("operator")
+@in_portal
 def act(delivery_id: str, name: str) -> BaseResponse:
     """Replay or discard a delivery."""
     id_ = read_id(delivery_id, "delivery")
+    if is_portal() and (name != "replay" or get_delivery(connection(), id_).discarded_at):
+        return _confirmation(id_, name, status=409)
     do = deliveries.replay_delivery if name == "replay" else deliveries.discard_delivery
     reason = request.form.get("reason")
     try:
@@ -338,6 +372,12 @@ def act(delivery_id: str, name: str) -> BaseResponse:
             do(conn, id_, actor=actor, reason=reason)
     except InvalidInputError as error:
         return _confirmation(id_, name, faults={error.field: str(error)}, status=422)
+    except ConflictError:
+        if not is_portal():
+            raise
+        if explanation.why_not_sendable(read_story(connection(), id_, limit=1).about):
+            return _confirmation(id_, name, status=409)
+        # It is on its way already, as after a double click, and its page says so.
     return go(url_for("deliveries.show", delivery_id=id_))
 
 
@@ -388,23 +428,30 @@ def _file_name(revealed: Revealed) -> str:
 
 
 def _available_actions(story: Story) -> list[actions.Action]:
-    return actions.of_delivery(
+    possible = actions.of_delivery(
         story.delivery.current_state,
         is_discarded=story.delivery.discarded_at is not None,
         is_sendable=explanation.why_not_sendable(story.about) is None,
     )
+    return [each for each in possible if _is_offered(each.name)]
+
+
+def _is_offered(name: str) -> bool:
+    return name == "replay" or (name == "discard" and not is_portal())
 
 
 def _confirmation(
     delivery_id: UUID, name: str, *, faults: Mapping[str, str] | None = None, status: int = 200
 ) -> Response:
-    if name not in {action.name for action in actions.OF_DELIVERIES.values()}:
+    if not _is_offered(name):
         abort(404)
     told = read_story(connection(), delivery_id, limit=1)
     context: dict[str, Any] = {
         "delivery": told.delivery,
         "action": next((one for one in _available_actions(told) if one.name == name), None),
-        "obstacle": explanation.why_not_sendable(told.about),
+        "obstacle": told.explanation.next
+        if is_portal()
+        else explanation.why_not_sendable(told.about),
         "name": name,
         "faults": faults,
         "reason": request.form.get("reason", ""),

@@ -127,7 +127,14 @@ def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) ->
             following = f"Fan-out encrypts it{_unless_no_worker(context)}."
         case _:
             state, following, due = _waiting(delivery, timeline, context)
-    return Explanation(state, following, due, tuple(causes(timeline)))
+    return Explanation(state, following, due, (*causes(timeline), *_exemption(delivery, context)))
+
+
+def _exemption(delivery: Delivery, context: DeliveryContext) -> Iterator[str]:
+    """Name the setting that the trail of a tenant's endpoint leaves out."""
+    is_blocked = delivery.last_error in {ErrorClass.ADDRESS_FORBIDDEN, ErrorClass.INVALID_URL}
+    if is_blocked and context.subscription.tenant not in {None, "*"}:
+        yield "Tenants' endpoints reach only public addresses and FENCEPOST_TENANT_ALLOW_NETWORKS."
 
 
 def _delivered(delivery: Delivery, timeline: Timeline, context: DeliveryContext) -> tuple[str, str]:
@@ -504,6 +511,9 @@ def _line(offset: timedelta, state: str, what: str) -> str:
 
 
 def _received(row: TrailRow, detail: Mapping[str, object]) -> str:
+    if backfill := detail.get("backfill"):
+        published = detail.get("published_at")
+        return f"Created by backfill {backfill} for an event published at {published}"
     return f"Payload received by node {detail.get('node') or row.worker_id}"
 
 

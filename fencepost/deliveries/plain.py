@@ -118,6 +118,9 @@ def describe(row: TrailRow) -> str:
     """Describe a trail row in a single line."""
     detail = row.detail or {}
     match row.state:
+        case State.RECEIVED if published := detail.get("published_at"):
+            at = format_moment(datetime.fromisoformat(str(published)))
+            text = f"Your endpoint had missed this event of {at}"
         case State.ATTEMPTED:
             text = f"We sent it to {detail.get('url', 'your server')}"
         case State.DELIVERED | Fact.FAILED:

@@ -108,7 +108,7 @@ d.replay_id = %(f_replay)s
 
 -- name: worker
 -- A scalar subquery forces one index lookup per row; EXISTS could become a scan of the whole trail.
-(d.worker_id = %(f_worker)s
+(d.worker_id = %(f_worker)s AND fencepost_tenant() IS NULL
  OR (SELECT true FROM webhook_delivery_attempts a
       WHERE a.delivery_id = d.id AND a.worker_id = %(f_worker)s LIMIT 1) IS TRUE)
 

@@ -13,6 +13,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import dict_row
 
+from fencepost.deliveries import plain
 from fencepost.deliveries.explanation import DeliveryContext, Explanation, explain
 from fencepost.deliveries.models import SILENT_AFTER, Delivery, Event, FencedWrite, TrailRow
 from fencepost.deliveries.timeline import Excerpt, Timeline, build
@@ -21,7 +22,7 @@ from fencepost.errors import NotFoundError
 from fencepost.store.audit import log_action, need_transaction
 from fencepost.store.deliveries import get_delivery, read_fenced, read_response, read_trail
 from fencepost.store.events import get_event, read_payload
-from fencepost.store.lists import fetch_all, fetch_column
+from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import load
 from fencepost.store.subscriptions import get_subscription
 
@@ -83,7 +84,8 @@ def read_story(
         is_tenant_paused=context.tenant_paused_reason is not None,
         excerpt=excerpt,
     )
-    return Story(delivery, timeline, context, explain(delivery, timeline, context))
+    tell = plain.explain if context.is_bound else explain
+    return Story(delivery, timeline, context, tell(delivery, timeline, context))
 
 
 def _read_excerpt(
@@ -191,6 +193,11 @@ def open_response(
         body=base64.b64decode(stored["body"]),
         is_truncated=bool(stored["is_truncated"]),
     )
+
+
+def read_address(conn: Connection[Any], delivery_id: UUID, attempt: int) -> str | None:
+    """Return the IP address that an attempt reached. For bound requests, whose trail omits it."""
+    return fetch_value(conn, _SQL.read_address, {"id": delivery_id, "attempt": attempt})
 
 
 def read_attempt(conn: Connection[Any], delivery_id: UUID, attempt: int) -> list[TrailRow]:

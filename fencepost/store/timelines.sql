@@ -16,7 +16,7 @@ SELECT min(a.created_at) FILTER (WHERE a.seq = 1) AS origin,
 
 -- name: read_context
 -- "behind" is the delivery that blocks this one in an ordered subscription. It takes one index lookup.
-SELECT fencepost_now() AS now,
+SELECT fencepost_now() AS now, fencepost_tenant() IS NOT NULL AS is_bound,
        coalesce((SELECT e.erased_at IS NOT NULL FROM webhook_events e WHERE e.id = %(event_id)s), false) AS is_erased,
        w.workers, w.last_beat, w.trouble,
        n.paused_reason AS tenant_paused_reason, n.max_in_flight AS tenant_max_in_flight, n.rate_limit_per_second AS tenant_rate,
@@ -45,6 +45,13 @@ SELECT a.seq, a.state, a.created_at, a.worker_id, a.fencing_token, a.http_status
          ORDER BY seq LIMIT 1) sent
   JOIN webhook_delivery_attempts a ON a.delivery_id = %(id)s AND a.seq BETWEEN sent.seq - 1 AND sent.seq + 2
  ORDER BY a.seq
+
+-- name: read_address
+-- Only the tenants' view has this column.
+SELECT a.address FROM webhook_delivery_attempts a
+ WHERE a.delivery_id = %(id)s
+   AND a.seq = (SELECT min(seq) + 1 FROM webhook_delivery_attempts
+                 WHERE delivery_id = %(id)s AND state = 'ATTEMPTED' AND detail @> jsonb_build_object('attempt', %(attempt)s::bigint))
 
 -- name: read_trails
 -- The ids are repeated so that the planner can prune the trail's daily partitions.

@@ -26,7 +26,7 @@ def test_a_length_of_time(seconds: float, text: str) -> None:
 @pytest.mark.parametrize(
     ("ago", "text"),
     [
-        (0.2, "now"), (12, "12 s ago"), (59.9, "59 s ago"), (240, "4 m ago"), (7200, "2 h ago"),
+        (0.2, "now"), (12, "12 s ago"), (59.9, "59 s ago"), (240, "4 min ago"), (7200, "2 h ago"),
         (-38, "in 38 s"), (86400 * 6, "2026-11-24"), (-86400 * 6, "2026-12-06"),
     ],
 )  # fmt: skip

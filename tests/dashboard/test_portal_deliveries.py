@@ -1,0 +1,181 @@
+"""What customers see of their deliveries, in the portal and with a bound token."""
+
+from __future__ import annotations
+
+import re
+from datetime import timedelta
+from ipaddress import ip_network
+
+import pytest
+
+from fencepost.dashboard.views import delivery
+from fencepost.deliveries import plain
+from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.states import Cause, State
+from fencepost.store import deliveries, subscriptions, tenants
+from fencepost.store.settlements import Settlement, settle_many
+from support import trails
+from support.dashboard import Api, assert_nothing_internal, portal_client
+
+INSIDE = "10.1.2.3"  # only ever written to the trail
+HIDDEN = ("worker-a", "worker-b", "web-1", "user dana", "globex owes", INSIDE, "FENCEPOST_")
+BY_OPERATOR = {"actor": "user dana", "reason": "globex owes"}
+
+
+@pytest.fixture
+def sub(stage):
+    return stage.subscription(tenant="acme").id
+
+
+@pytest.fixture
+def guest(app, stage):
+    return portal_client(app, stage)
+
+
+@pytest.fixture
+def api(app, stage):
+    return Api(app.test_client(), {"admin": stage.token("admin", tenant="acme")})
+
+
+def end(stage, id_, cause=Cause.RETRY, **how):
+    lease, origin = stage.claim(id_), State.LEASED
+    if cause not in {Cause.RELEASE, Cause.REFUSE}:
+        stage.attempt(lease)
+        origin = State.ATTEMPTED
+    if cause in {Cause.RETRY, Cause.RELEASE}:
+        how["delay"] = timedelta(minutes=30)
+    settle_many(stage.conn, [Settlement(lease, origin, cause, **how)], worker_id=lease.worker_id)
+
+
+def read(guest, path):
+    answer = guest.get(f"/portal{path}")
+    assert answer.status_code == 200
+    assert_nothing_internal(answer.text, *HIDDEN, "data-worker", "data-token", "fenced", ">None")
+    return answer.text
+
+
+def test_one_page_has_timeline_answer_and_payload_even_if_read_only(app, stage, sub, viewer):
+    guest, (id_,) = portal_client(app, stage, read_only=True), stage.deliveries(sub)
+    stage.give_payload(id_, b'{"note": "<b>paid"}')
+    for attempt, body in enumerate((b"starting up", b"<i>busy"), 1):
+        end(stage, id_, status=503, error=ErrorClass.HTTP_5XX)
+        stage.answer(id_, attempt, body)
+    page = read(guest, f"/deliveries/{id_}")
+    for text in ("Your server answered 503", "Next try <time", "&lt;b&gt;paid", "&lt;i&gt;busy"):
+        assert text in page
+    assert page.count('data-seg="in_flight"') == 2
+    assert 'data-testid="replay"' not in page
+    assert "starting up" in read(guest, f"/deliveries/{id_}/attempts/1")
+    assert guest.get(f"/portal/deliveries/{id_}/payload").data == b'{"note": "<b>paid"}'
+    assert guest.post(f"/portal/deliveries/{id_}/replay").status_code == 403
+    assert viewer.get(f"/deliveries/{id_}/payload").status_code == 404
+    stranger = portal_client(app, stage, "globex")
+    assert stranger.get(f"/portal/deliveries/{id_}/payload").status_code == 404
+
+
+def test_a_large_payload_is_a_download(guest, stage, sub):
+    (id_,) = stage.deliveries(sub)
+    stage.give_payload(id_, b"x" * (delivery.MOST_SHOWN + 1))
+    page = read(guest, f"/deliveries/{id_}")
+    assert "x" * 100 not in page
+    assert f"/deliveries/{id_}/payload" in page
+
+
+def test_no_step_of_a_troubled_delivery_shows_the_inside(guest, api, stage, sub):
+    (id_,) = stage.deliveries(sub)
+
+    def check():
+        read(guest, f"/deliveries/{id_}?all=1&tab=audit")
+        read(guest, "/deliveries")
+        found, timeline = api.get(f"/deliveries/{id_}"), api.get(f"/deliveries/{id_}/timeline")
+        text = str([found, timeline, api.get(f"/events/{found['event_id']}")])
+        assert [each for each in (*HIDDEN, "key_id") if each in text] == []
+        assert not any(row["fencing_token"] for row in (found, *timeline["rows"]))
+
+    check()
+    lease = stage.claim(id_)
+    check()
+    assert api.get("/deliveries?worker=worker-a")["data"] == []
+    stage.attempt(lease)
+    check()
+    stage.expire(id_)
+    assert not stage.settle(lease, 200)
+    check()
+    for reason in ("paused", "tenant_paused", "limited", "draining", "key_unavailable"):
+        end(stage, id_, Cause.RELEASE, reason=reason, message="set FENCEPOST_KEYS")
+    check()
+    for error in ErrorClass:
+        end(stage, id_, error=error, message=f"{INSIDE} port 80: refused", detail={"ip": INSIDE})
+    end(stage, id_, Cause.REFUSE, error=ErrorClass.INVALID_URL, reason="invalid_url")
+    check()
+    for act in (deliveries.replay_delivery, deliveries.discard_delivery):
+        with stage.conn.transaction():
+            act(stage.conn, id_, **BY_OPERATOR)
+        check()
+    assert "more stages" in read(guest, f"/_f/deliveries/{id_}/timeline")
+
+
+def test_an_expired_lease_is_our_problem_and_may_cause_a_duplicate():
+    trail = trails.fenced_out()
+    told = plain.explain(trails.delivery(trail.rows), trail.build(10**5), trails.circumstances(0))
+    assert "our side" in plain.describe(trail.rows[4])
+    assert "more than once" in told.causes[0]
+
+
+def test_operators_reasons_for_a_pause_are_hidden(guest, api, stage, sub):
+    (id_,) = stage.deliveries(sub)
+    api.post(f"/subscriptions/{sub}/pause", json={"reason": "moving"})
+    assert api.get(f"/subscriptions/{sub}")["paused_reason"] == "moving"
+    api.post(f"/subscriptions/{sub}/resume")
+    for pause, what in ((subscriptions.pause_subscription, sub), (tenants.pause_tenant, "acme")):
+        with stage.conn.transaction():
+            pause(stage.conn, what, **BY_OPERATOR)
+        assert "paused" in read(guest, f"/deliveries/{id_}")
+    for path in (f"/subscriptions/{sub}", "/tenants/acme"):
+        assert api.get(path)["paused_reason"] == "paused by an operator"
+
+
+def test_an_answer_from_the_inside_is_withheld(make_app, guest, api, operator, stage, sub):
+    (id_,) = stage.deliveries(sub)
+    moved = "302 Found to http://intranet/, not followed"
+    end(stage, id_, status=302, error=ErrorClass.REDIRECT, message=moved, detail={"ip": INSIDE})
+    stage.answer(id_, 1, b"intranet", status=302)
+    path = f"/deliveries/{id_}/attempts/1"
+    attempt = api.get(path)
+    assert (attempt["response"], attempt["ip"]) == (None, None)
+    assert "intranet" not in read(guest, path) + str(attempt)
+    assert "intranet" in operator.get(path).text
+    allowing = make_app(tenant_allow_networks=(ip_network("10.0.0.0/8"),))
+    assert "intranet" in read(portal_client(allowing, stage), path)
+
+
+def test_the_list_filters_by_status_and_id(guest, stage, sub):
+    (failed, cancelled), (pending, delivered) = stage.dead(sub, 2), stage.deliveries(sub, 2)
+    stage.discard(cancelled)
+    stage.send(delivered, 200)
+    for query, id_ in (
+        ("status=failed", failed),
+        ("status=pending&from=-1d", pending),
+        (f"status=delivered&sub={sub}", delivered),
+        (f"q={cancelled}&worker=worker-b", cancelled),
+    ):
+        page = read(guest, f"/deliveries?{query}")
+        assert re.findall(r'<tr id="row-([^"]+)', page) == [str(id_)]
+        assert "state=" not in page
+    assert guest.get("/portal/deliveries?status=lost").status_code == 422
+
+
+def test_replay_takes_one_click_and_survives_two(guest, stage, sub):
+    id_, cancelled = stage.dead(sub, 2)
+    stage.discard(cancelled)
+    read(guest, f"/deliveries/{id_}/confirm/replay")
+    for _ in range(2):
+        assert guest.post(f"/portal/deliveries/{id_}/replay").status_code == 303
+    assert "You replayed it" in read(guest, f"/deliveries/{id_}")
+    trail = deliveries.read_trail(stage.conn, id_)
+    assert [row.state for row in trail].count("REPLAYED") == 1
+    assert trail[-1].fencing_token == 1
+    assert guest.post(f"/portal/deliveries/{id_}/discard").status_code == 404
+    refused = guest.post(f"/portal/deliveries/{cancelled}/replay")
+    assert refused.status_code == 409
+    assert_nothing_internal(refused.text)
