@@ -155,11 +155,18 @@ def _headers(
     yield "Fencepost-Delivery", str(delivery.id)
     yield "Fencepost-Attempt", str(number)
     yield "Fencepost-Token", MASK if sent.fencing_token is None else str(sent.fencing_token)
-    yield "Fencepost-Event-Type", delivery.event_type
+    yield from _type_headers(delivery.event_type)
     if event.traceparent and events.HEADER not in map(str.lower, subscription.header_names):
         yield events.HEADER, events.child_traceparent(event.traceparent, delivery.id, number)
     for name in subscription.header_names:
         yield name, MASK
+
+
+def _type_headers(event_type: str) -> Iterator[tuple[str, str]]:
+    tested = events.tested_type(event_type)
+    yield "Fencepost-Event-Type", tested or event_type
+    if tested:
+        yield "Fencepost-Test", "true"
 
 
 def headers_to_copy(delivery: Delivery, event: Event, number: int) -> list[tuple[str, str]]:
@@ -168,7 +175,7 @@ def headers_to_copy(delivery: Delivery, event: Event, number: int) -> list[tuple
         ("Content-Type", event.content_type),
         ("Fencepost-Delivery", str(delivery.id)),
         ("Fencepost-Attempt", str(number)),
-        ("Fencepost-Event-Type", delivery.event_type),
+        *_type_headers(delivery.event_type),
     ]
 
 

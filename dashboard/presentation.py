@@ -13,6 +13,7 @@ from fencepost.deliveries.explanation import FENCED_OUT, WAIT_REASONS, format_du
 from fencepost.deliveries.models import COUNT_CAP, Delivery, Tenant, TrailRow, phase_of
 from fencepost.deliveries.states import HELD, Fact, Phase, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
+from fencepost.events import tested_type
 from fencepost.text import format_moment
 
 _MINUTE: Final = 60
@@ -25,6 +26,7 @@ exact: Final = format_moment  # in UTC; app.js converts to local time
 outcome: Final = plain.outcome
 hint: Final = plain.hint
 describe: Final = plain.describe
+tested: Final = tested_type
 
 
 def duration(seconds: float) -> str:

@@ -33,7 +33,8 @@ def show(event_id: str) -> Response:
         refs = events.read_refs(connection(), runtime().keyring, context["event"].id)
     except (KeyUnavailableError, UndecryptableError):
         refs = None
-    return render("events/show.html", refs=refs, **context)
+    finding = events.read_finding(connection(), context["event"].id)
+    return render("events/show.html", refs=refs, finding=finding, **context)
 
 
 @blueprint.get("/_f/events/<event_id>/deliveries")
