@@ -113,7 +113,7 @@ def draw(
         segment.kind not in _IDLE and 100 * segment.duration_ms < _SLIVER * (axis.end - axis.start)
         for segment in segments
     ) and bool(_cuts(segments, is_compressed=True)))  # fmt: skip
-    growing = [each.end_ms for each in segments if each.is_open and not _is_cut(each)]
+    growing = [each.end_ms for each in segments if each.is_open and each.end_ms < axis.end]
     return Waterfall(
         rows=tuple(_rows(timeline, shown if is_whole else list(fold(shown)), axis)),
         ticks=tuple(axis.ticks),
@@ -129,10 +129,16 @@ def _axis(segments: Sequence[Segment], *, is_compressed: bool) -> Axis:
     if not segments:
         return Axis(0, 1)
     start, end = segments[0].start_ms, max(segment.end_ms for segment in segments)
-    if any(segment.is_open and not _is_cut(segment) for segment in segments):
+    cuts = _cuts(segments, is_compressed=is_compressed)
+    is_end_cut = bool(cuts) and cuts[-1][1] == end
+    if any(
+        each.is_open and not _is_cut(each) and not (is_end_cut and each.duration_ms)
+        for each in segments
+    ):
         # Leave room for the open bar to grow until the next redraw.
-        end += max(_LEAST_HEADROOM_MS, int((end - start) * _HEADROOM))
-    return Axis(start, end, _cuts(segments, is_compressed=is_compressed))
+        drawn = end - start - sum(stop - begin for begin, stop in cuts)
+        end += max(_LEAST_HEADROOM_MS, int(drawn * _HEADROOM))
+    return Axis(start, end, cuts)
 
 
 def _is_cut(segment: Segment) -> bool:

@@ -174,7 +174,7 @@ def _region(delivery_id: str, template: str, block: str) -> Response:
     story: Story = context["story"]
     version = (
         story.delivery.seq, len(story.timeline.fenced), story.explanation, context["obstacle"],
-        context["refusals"], request.query_string, str(g.actor.role),
+        context["refusals"], request.query_string, g.actor,
         view.until is not None and _milliseconds(story.about.now) >= view.until,
     )  # fmt: skip
     return render_region(template, block, version=version, **context)

@@ -8,6 +8,7 @@ from ipaddress import ip_network
 
 import pytest
 
+from fencepost.dashboard.charts import waterfall
 from fencepost.dashboard.views import delivery
 from fencepost.deliveries import plain
 from fencepost.deliveries.models import ErrorClass
@@ -120,6 +121,12 @@ def test_an_expired_lease_is_our_problem_and_may_cause_a_duplicate():
     told = plain.explain(trails.delivery(trail.rows), trail.build(10**5), trails.circumstances(0))
     assert "our side" in plain.describe(trail.rows[4])
     assert "more than once" in told.causes[0]
+
+
+def test_a_long_wait_for_the_next_try_leaves_the_axis_to_the_attempts():
+    fall = waterfall.draw(trails.failed_once(delay_ms=10**8).build(10**7), is_compressed=True)
+    assert fall.rows[1].bars[-1].width > 50
+    assert (fall.room_ms, fall.rows[-1].bars[0].growth) == (None, 0)
 
 
 def test_operators_reasons_for_a_pause_are_hidden(guest, api, stage, sub):
