@@ -69,7 +69,9 @@ def small_steps(
     """Return the steps that must not wait behind the heavy ones."""
     producer = Producer(keyring, settings.schema, settings.node_name)
     keep = timedelta(days=settings.retention_days)
-    return RoundRobin(Upkeep(db), Alerts(db, producer=producer, keep=keep), clock=clock)
+    return RoundRobin(
+        Upkeep(db), Alerts(db, producer=producer, keep=keep), Notices(db, producer), clock=clock
+    )
 
 
 class Upkeep:
@@ -207,6 +209,24 @@ class Alerts:
                 for one in changed:
                     state = "closed" if one.closed_at else "opened"
                     log.warning("alert.%s kind=%s summary=%r", state, one.kind, one.summary)
+        return alerts.INTERVAL.total_seconds()
+
+
+class Notices:
+    """Tells customers of paused and failing endpoints.
+
+    A step of its own, since a worker of 0.2 may be the one that evaluates the alerts.
+    """
+
+    def __init__(self, db: StepConnection, producer: Producer) -> None:
+        self._db = db
+        self._producer = producer
+
+    def __call__(self) -> float:
+        """Publish the notices that are due, unless another worker is doing it."""
+        with self._db.use() as conn, conn.transaction():
+            if self._producer.keyring.can_seal and (due := alerts.claim_notices(conn)):
+                alerts.publish_notices(conn, due, self._producer)
         return alerts.INTERVAL.total_seconds()
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Final
@@ -129,3 +129,48 @@ class Alert:
             return text
         lasted = (self.closed_at - self.since).total_seconds()
         return f"Resolved after {format_duration(lasted * 1000)}: {text}"
+
+
+# Notices: what customers are told about their own endpoints
+
+FAILING_FOR_LONG: Final = timedelta(hours=1)
+MOST_TOLD: Final = 20
+"""Recipients of one notice, or n endpoints that fail together would cause n * n events."""
+_NOTICES: Final = {
+    ("failing", "failing"): "keeps failing",
+    ("paused", "failing"): "was paused because it kept failing",
+    ("paused", "gone"): "was paused because it answered 410 Gone",
+    ("paused", "manual"): "was paused by our team",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """A tenant's endpoint was paused or keeps failing. ``recipients`` are its other endpoints."""
+
+    id: UUID
+    kind: str
+    reason: str
+    since: datetime
+    tenant: str
+    subscription_id: UUID
+    name: str
+    url: str  # masked
+    recipients: Sequence[UUID] = ()
+
+    @property
+    def event_type(self) -> str:
+        """The type of the events published for this notice."""
+        return f"fencepost.endpoint.{self.kind}"
+
+    @property
+    def payload(self) -> dict[str, object]:
+        """The event as the customer gets it."""
+        return {
+            "type": self.event_type,
+            "id": str(self.id),
+            "endpoint": {"id": str(self.subscription_id), "name": self.name, "url": self.url},
+            "reason": self.reason,
+            "since": f"{self.since.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}",
+            "summary": f"Your endpoint {self.name} {_NOTICES[self.kind, self.reason]}",
+        }

@@ -1,4 +1,4 @@
-"""Evaluates the alert rules, and opens, closes and lists alerts."""
+"""Evaluates the alert rules, keeps the alerts, and publishes notices to customers."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from functools import cache
 from typing import Any, Final, LiteralString
 
 from psycopg import Connection, sql
-from psycopg.rows import kwargs_row
+from psycopg.rows import class_row, kwargs_row
 
 from fencepost.deliveries.models import SILENT_AFTER
+from fencepost.events import JSON, encode
+from fencepost.publish import NewEvent, Producer, publish_own
 from fencepost.stats import alerts
-from fencepost.stats.alerts import DEATH_WINDOW, RULES, Alert, AlertKind, Reading
+from fencepost.stats.alerts import DEATH_WINDOW, RULES, Alert, AlertKind, Notice, Reading
 from fencepost.stats.figures import OURS
 from fencepost.store import health
 from fencepost.store.lists import fetch_value
@@ -93,6 +95,38 @@ def list_alerts(conn: Connection[Any], *, limit: int = 100) -> Sequence[Alert]:
 def forget_alerts(conn: Connection[Any], *, keep: timedelta) -> None:
     """Delete alerts that closed more than ``keep`` ago."""
     conn.execute(_SQL.forget_alerts, {"keep": keep})
+
+
+def claim_notices(conn: Connection[Any], *, limit: int = 200) -> Sequence[Notice]:
+    """Return the notices that are due and mark them as told. Publish them in this transaction."""
+    if not fetch_value(conn, _SQL.take_notices):
+        return ()
+    conn.execute(_SQL.forget_notices)
+    params = {"after": alerts.FAILING_FOR_LONG, "most_told": alerts.MOST_TOLD, "limit": limit}
+    with conn.cursor(row_factory=class_row(Notice)) as cur:
+        return cur.execute(_SQL.claim_notices, params).fetchall()
+
+
+def publish_notices(conn: Connection[Any], notices: Sequence[Notice], producer: Producer) -> None:
+    """Publish each notice to its recipients, and with its tenant to the operator."""
+    hooks = [(one.event_type, one.payload | {"tenant": one.tenant}) for one in notices]
+    publish_own(conn, hooks, producer=producer)
+    batch = [
+        producer.seal(NewEvent(one.event_type, encode(one.payload, JSON), subscription=recipient))
+        for one in notices
+        for recipient in one.recipients
+    ]
+    params = {
+        "event_ids": [each.id for each in batch],
+        "event_types": [each.event.event_type for each in batch],
+        "payload_bytes": [len(each.event.payload) for each in batch],
+        "key_ids": [each.key_id for each in batch],
+        "sealed": [each.sealed for each in batch],
+        "subscriptions": [each.event.subscription for each in batch],
+        "node": producer.node,
+    }
+    if batch:
+        conn.execute(_SQL.publish_notices, params)
 
 
 def _params(kind: AlertKind) -> dict[str, object]:

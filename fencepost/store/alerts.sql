@@ -221,3 +221,71 @@ SELECT {columns}
 
 -- name: forget_alerts
 DELETE FROM webhook_alerts WHERE closed_at < fencepost_now() - %(keep)s
+
+-- name: take_notices
+SELECT pg_try_advisory_xact_lock('webhook_notices'::regclass::oid::integer, 0) AND EXISTS (SELECT FROM webhook_tenants) AS is_ours
+
+-- name: forget_notices
+DELETE FROM webhook_notices n
+ WHERE (SELECT CASE n.kind
+               WHEN 'paused' THEN s.state = 'paused' AND s.paused_at = n.since
+               ELSE EXISTS (SELECT FROM webhook_failing_subscriptions f WHERE f.subscription_id = s.id)
+                    OR EXISTS (SELECT FROM webhook_alerts a
+                                WHERE a.closed_at IS NULL AND a.kind = 'subscription.failing' AND a.subscription_id = s.id) END
+          FROM webhook_subscriptions s WHERE s.id = n.subscription_id AND s.removed_at IS NULL) IS NOT TRUE
+
+-- name: claim_notices
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+wrong AS (
+    SELECT s.id, 'paused' AS kind, s.paused_at AS since
+      FROM webhook_subscriptions s WHERE s.state = 'paused' AND s.removed_at IS NULL
+    UNION ALL
+    SELECT a.subscription_id, 'failing', a.since
+      FROM webhook_alerts a WHERE a.closed_at IS NULL AND a.opened_at IS NOT NULL AND a.kind = 'subscription.failing'
+    UNION ALL
+    -- Endpoints too quiet for the alert. Rollups show that they still fail, and leave out the notices themselves.
+    SELECT f.subscription_id, 'failing', f.since
+      FROM webhook_failing_subscriptions f CROSS JOIN t
+     WHERE (SELECT true FROM webhook_rollups r
+             WHERE r.subscription_id = f.subscription_id AND r.minutes = 1 AND r.ended > r.delivered
+               AND r.starts_at >= greatest(f.since + %(after)s, t.now - %(after)s)
+             LIMIT 1)
+),
+told AS (
+    INSERT INTO webhook_notices (subscription_id, kind, since)
+    SELECT w.id, w.kind, min(w.since)
+      FROM wrong w
+      JOIN webhook_subscriptions s ON s.id = w.id AND s.tenant <> '*' AND s.removed_at IS NULL
+     WHERE (w.kind = 'paused' OR s.state = 'active') AND w.since >= coalesce(s.resumed_at, '-infinity')
+       AND NOT EXISTS (SELECT FROM webhook_notices n WHERE n.subscription_id = w.id AND n.kind = w.kind)
+     GROUP BY w.id, w.kind
+     ORDER BY min(w.since)
+     LIMIT %(limit)s
+    RETURNING *
+)
+SELECT fencepost_uuid7(t.now) AS id, n.kind, greatest(n.since, s.tenant_since) AS since,
+       s.tenant, s.id AS subscription_id, s.name, s.endpoint_masked AS url,
+       -- An operator's own words are not for customers.
+       CASE WHEN n.kind = 'failing' OR s.paused_reason LIKE 'failing without one success %%' THEN 'failing'
+            WHEN s.paused_reason = 'the endpoint answered 410 Gone' THEN 'gone'
+            ELSE 'manual' END AS reason,
+       -- An unexpected event that keeps failing would hold up an ordered endpoint.
+       ARRAY(SELECT o.id FROM webhook_subscriptions o
+              WHERE o.tenant = s.tenant AND o.id <> s.id AND o.state = 'active' AND o.removed_at IS NULL
+                AND (NOT o.ordered OR 'fencepost.endpoint.' || n.kind LIKE ANY (o.tenant_patterns))
+              ORDER BY EXISTS (SELECT FROM webhook_failing_subscriptions f WHERE f.subscription_id = o.id), o.id
+              LIMIT %(most_told)s) AS recipients
+  FROM told n
+  JOIN webhook_subscriptions s ON s.id = n.subscription_id
+ CROSS JOIN t
+ -- A customer who paused it knows already.
+ WHERE n.kind = 'failing'
+    OR (SELECT o.tenant FROM webhook_operator_actions o
+         WHERE o.target = s.id::text AND o.action = 'subscription.pause' AND o.outcome = 'done'
+         ORDER BY o.id DESC LIMIT 1) IS NULL
+
+-- name: publish_notices
+SELECT webhook_publish_notices(
+           %(event_ids)s::uuid[], %(event_types)s::text[], %(payload_bytes)s::integer[], %(key_ids)s::text[],
+           %(sealed)b::bytea[], %(subscriptions)s::uuid[], %(node)s::text)

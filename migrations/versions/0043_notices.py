@@ -1,6 +1,6 @@
-"""Notices.
+"""Notices to customers whose endpoint is paused or failing.
 
-Locks: none.
+Locks: ACCESS SHARE on webhook_subscriptions.
 """
 
 from fencepost.store.schema import execute_sql
@@ -10,5 +10,5 @@ down_revision = "0042"
 
 
 def upgrade() -> None:
-    """Apply the revision."""
+    """Create their table and the function that publishes them."""
     execute_sql("0043_notices.sql")

@@ -1,0 +1,137 @@
+"""Customers are told once when an endpoint was paused or keeps failing."""
+
+from __future__ import annotations
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from datetime import timedelta
+
+import pytest
+
+from fencepost.publish import Producer
+from fencepost.stats.alerts import MOST_TOLD, AlertKind, Reading
+from fencepost.store import alerts, fanout
+from fencepost.store.settlements import note_health, pause_failing, pause_gone
+from fencepost.store.subscriptions import pause_subscription, resume_subscription
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.upkeep import Notices
+from fencepost.worker.worker import Worker
+from support.factories import make_deliveries, make_subscription, pass_time, subscribe
+from support.moves import fail, roll
+from support.receiver import Receiver
+from support.workers import WorkerThread
+
+HOUR = 3600
+
+
+@pytest.fixture
+def db(stage):
+    return stage.conn
+
+
+@pytest.fixture
+def sub(db):
+    return make_subscription(db, tenant="acme")
+
+
+def due(db):
+    with db.transaction():
+        db.execute("SET LOCAL ROLE fencepost_worker")
+        return [(one.kind, one.reason) for one in alerts.claim_notices(db)]
+
+
+def act(db, action, sub, **arguments):
+    with db.transaction():
+        action(db, sub, actor="Dana", **arguments)
+
+
+def fail_at(db, sub, seconds, event_type="invoice.paid"):
+    pass_time(db, seconds)
+    fail(db, make_deliveries(db, sub, event_type=event_type), delay=9e6)
+    note_health(db, failing=[sub], succeeding=[])
+    roll(db)
+
+
+def test_a_worker_tells_the_other_endpoint_and_the_hook(
+    db, sub, db_url, settings, endpoint_keyring
+):
+    with Receiver() as other, Receiver() as hook:
+        subscribe(db, endpoint_keyring, other.url, tenant="acme", event_type_patterns=["a"])
+        subscribe(db, endpoint_keyring, hook.url, event_type_patterns=["fencepost.endpoint.%"])
+        act(db, pause_subscription, sub, reason="they never pay")
+        with WorkerThread(Worker(settings(db_url, tenant_allow_networks="127.0.0.0/8"))):
+            theirs, ours = (json.loads(each.wait_for(1)[0].body) for each in (other, hook))
+    assert ours == theirs | {"tenant": "acme"}
+    assert theirs == {
+        "type": "fencepost.endpoint.paused",
+        "id": ours["id"],
+        "endpoint": {"id": str(sub), "name": "orders", "url": "http://127.0.0.1/"},
+        "reason": "manual",
+        "since": ours["since"],
+        "summary": "Your endpoint orders was paused by our team",
+    }
+
+
+def test_concurrent_workers_tell_it_once_and_nobody_else(db, sub, db_url, keyring):
+    other = make_subscription(db, tenant="acme")
+    make_subscription(db, tenant="acme", ordered=True, event_type_patterns=["a"])
+    for tenant in (None, "*", "globex"):
+        make_subscription(db, tenant=tenant)
+    ours = [make_subscription(db, tenant=tenant) for tenant in (None, "*")]
+    pause_gone(db, [sub, *ours], worker_id="a")
+
+    def step(_):
+        with closing(StepConnection(db_url, name="test notices")) as link:
+            Notices(link, Producer(keyring))()
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(step, range(4)))
+    rows = fanout.lock_outbox(db, 100)
+    assert len(rows) == 2
+    fanout.fan_out(db, [(row, None) for row in rows], worker_id="a")
+    sent = db.execute("SELECT subscription_id, tenant FROM webhook_deliveries").fetchall()
+    assert sent == [(other, "acme")]
+
+
+def test_each_pause_is_told_once_unless_it_is_the_customers_own(db, sub):
+    pause_gone(db, [sub], worker_id="a")
+    assert [due(db), due(db)] == [[("paused", "gone")], []]
+    act(db, resume_subscription, sub)
+    with db.transaction():
+        db.execute("SET LOCAL fencepost.tenant = 'acme'")
+        db.execute("SET LOCAL search_path = public_fencepost_tenant, public")
+        act(db, pause_subscription, sub)
+    assert due(db) == []
+    act(db, resume_subscription, sub)
+    fail_at(db, sub, 0)
+    pause_failing(db, [sub], worker_id="a", after=timedelta())
+    assert [due(db), due(db)] == [[("paused", "failing")], []]
+
+
+def test_a_quiet_endpoint_is_reported_once_if_it_still_fails_after_an_hour(db, sub):
+    for start in (0, 10 * HOUR):
+        fail_at(db, sub, start)
+        fail_at(db, sub, start + 2 * HOUR, "fencepost.endpoint.paused")
+        assert due(db) == []  # a notice that fails causes no other
+        fail_at(db, sub, start + 3 * HOUR)
+        assert due(db) == [("failing", "failing")]
+        fail_at(db, sub, start + 6 * HOUR)
+        assert due(db) == []
+        note_health(db, failing=[], succeeding=[sub])
+        assert due(db) == []
+
+
+def test_a_busy_endpoint_is_reported_when_its_alert_opens(db, sub):
+    for seconds, expected in ((0, []), (601, [("failing", "failing")]), (700, [])):
+        pass_time(db, seconds)
+        alerts.follow(db, [Reading(AlertKind.SUBSCRIPTION_FAILING, sub, 0.6)])
+        assert due(db) == expected
+
+
+def test_of_many_endpoints_the_healthy_are_told(db, sub):
+    others = [make_subscription(db, tenant="acme") for _ in range(MOST_TOLD + 2)]
+    note_health(db, failing=others[:2], succeeding=[])
+    pause_gone(db, [sub], worker_id="a")
+    (notice,) = alerts.claim_notices(db)
+    assert set(notice.recipients) == set(others[2:])
