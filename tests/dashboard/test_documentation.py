@@ -1,0 +1,272 @@
+"""The customers' documentation, the code that it shows, and the event type picker."""
+
+from __future__ import annotations
+
+import html
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from fencepost.dashboard.views.docs import list_fields
+from fencepost.deliveries.retry import PRESETS
+from fencepost.store.patterns import warn_unknown
+from fencepost.subscriptions.signing import generate_secret, sign
+from fencepost.worker.worker import Worker
+from support.dashboard import assert_nothing_internal, portal_client
+from support.factories import describe, publish, subscribe
+from support.receiver import Receiver
+from support.workers import WorkerThread
+
+SCHEMA = {
+    "required": ["lines"],
+    "properties": {
+        "lines": {"type": "array", "items": {"$ref": "#/$defs/line"}},
+        "note": {"type": ["string", "null"], "description": "<i>Free</i>", "enum": ["a", None]},
+        "anything": True,
+    },
+    "oneOf": [{"required": ["card"], "properties": {"card": {"const": "visa"}}}, True],
+    "$defs": {"line": {"type": "object", "properties": {"parent": {"$ref": "#/$defs/line"}}}},
+}
+
+
+@pytest.fixture(autouse=True)
+def _catalogue(stage):
+    describe(stage.conn, "invoice.paid", "<i>Paid</i>", example={"note": "<i>é"}, schema=SCHEMA)
+    describe(stage.conn, "invoice.sent", "It was sent.", deprecated=True)
+    describe(stage.conn, "ping", group="<i>Misc", schema=True)
+
+
+@pytest.fixture
+def guest(app, stage):
+    return portal_client(app, stage)
+
+
+def test_guests_see_described_types_only_and_operators_a_preview(app, stage, guest, viewer):
+    publish(stage.conn, "secret.plan")
+    for query in ("?type=invoice.paid", ""):
+        page = guest.get(f"/portal/docs{query}").text
+        assert_nothing_internal(page, "secret.plan", "<i>", 'data-testid="preview"')
+        assert "lines[].parent" in page
+        assert "&lt;i&gt;é" in page
+    assert all(name in page for name in [*PRESETS, "fencepost.endpoint.paused"])
+    for name in ("secret.plan", "%00", "%E2%98%83"):
+        assert guest.get(f"/portal/docs?type={name}").status_code == 404
+    assert 'data-testid="preview"' in viewer.get("/docs").text
+    for path in ("/docs", "/portal/docs", "/portal/docs?type=invoice.paid"):
+        assert "lines[]" not in app.test_client().get(path, follow_redirects=True).text
+
+
+def test_it_can_be_published(make_app):
+    anyone = make_app(public_docs="1", portal_name="Initech").test_client()
+    assert anyone.get("/docs?type=ping").location == "/portal/docs?type=ping"
+    assert anyone.get("/docs?type=%0A%ff", follow_redirects=True).status_code == 404
+    page = anyone.get("/portal/docs").text
+    assert "Initech" in page
+    assert "lines[]" in page
+    assert_nothing_internal(page)
+    assert anyone.get("/portal/subscriptions").status_code != 200
+
+
+def test_fields_follow_references_and_stop_at_recursion():
+    fields, is_cut = list_fields(SCHEMA)
+    assert not is_cut
+    assert [(each.path, each.kind, each.is_required) for each in fields] == [
+        ("lines", "array", True),
+        ("lines[].parent", "object", False),
+        ("note", "string or null", False),
+        ("anything", "", False),
+        ("card", "", False),
+    ]
+
+
+def test_a_schema_that_multiplies_is_cut_at_its_deepest_fields():
+    levels = {
+        str(n): {"properties": {name: {"$ref": f"#/$defs/{n + 1}"} for name in "abc"}}
+        for n in range(40)
+    }
+    fields, is_cut = list_fields({"$ref": "#/$defs/0", "$defs": levels})
+    assert is_cut
+    assert {"a", "b", "c"} < {each.path for each in fields}
+
+
+# Each argument of a program is a case: secret|id|timestamp|signatures|file with the body.
+PROGRAMS = {
+    "Python": (
+        [sys.executable, "-IS", "main.py"],
+        """SNIPPET
+import sys
+for case in sys.argv[1:]:
+    c = case.split("|")
+    headers = {"webhook-id": c[1], "webhook-timestamp": c[2], "webhook-signature": c[3]}
+    print(str(verify(c[0], headers, open(c[4], "rb").read())).lower())""",
+    ),
+    "Node": (
+        ["node", "main.mjs"],
+        """SNIPPET
+import { readFileSync } from "node:fs";
+for (const c of process.argv.slice(2).map((each) => each.split("|"))) {
+  const headers = {"webhook-id": c[1], "webhook-timestamp": c[2], "webhook-signature": c[3]};
+  console.log(verify(c[0], headers, readFileSync(c[4])));
+}""",
+    ),
+    "Go": (
+        ["go", "build", "-gcflags=all=-N -l -dwarf=false", "-o", "main", "snippet.go", "main.go"],
+        """package main
+import ("os"; "strconv"; "strings")
+func main() { for _, each := range os.Args[1:] {
+  c := strings.Split(each, "|")
+  h := map[string]string{"webhook-id": c[1], "webhook-timestamp": c[2], "webhook-signature": c[3]}
+  body, _ := os.ReadFile(c[4])
+  ok := verify(c[0], func(name string) string { return h[name] }, body)
+  os.Stdout.WriteString(strconv.FormatBool(ok) + " ")
+}}""",
+    ),
+    "PHP": (
+        ["php", "main.php"],
+        """SNIPPET
+foreach (array_slice($argv, 1) as $each) {
+  $c = explode('|', $each);
+  $headers = ['Webhook-Id' => $c[1], 'Webhook-Timestamp' => $c[2], 'Webhook-Signature' => $c[3]];
+  echo json_encode(verify($c[0], $headers, file_get_contents($c[4]))), ' ';
+}""",
+    ),
+    "Ruby": (
+        ["ruby", "main.rb"],
+        """SNIPPET
+ARGV.map { |each| each.split("|") }.each do |c|
+  headers = {"webhook-id" => c[1], "webhook-timestamp" => c[2], "webhook-signature" => c[3]}
+  puts verify(c[0], headers, File.binread(c[4]))
+end""",
+    ),
+    "Java": (
+        ["javac", "Main.java"],
+        """SNIPPET
+class Main { public static void main(String[] cases) throws Exception { for (var each : cases) {
+  var c = each.split("[|]");
+  var h = java.util.Map.of(
+      "webhook-id", c[1], "webhook-timestamp", c[2], "webhook-signature", c[3]);
+  var body = new java.io.FileInputStream(c[4]).readAllBytes();
+  System.out.println(Webhooks.verify(c[0], h::get, body));
+}}}""",
+    ),
+}
+
+
+def build(language, snippet, folder, cache):
+    """Return a function that runs the snippet. A slow compiler must not age the signatures."""
+    (name, *arguments), program = PROGRAMS[language]
+    path = f"{os.environ.get('PATH', os.defpath)}:{sys.prefix}/bin:/usr/local/bin:/usr/local/go/bin"
+    if not shutil.which(name, path=path):
+        pytest.skip(f"{name} is not installed, so the {language} snippet was not run")
+    environ = {"PATH": path, "GOCACHE": cache, "GOTOOLCHAIN": "local", "CGO_ENABLED": "0"}
+
+    def run(*command):
+        done = subprocess.run(command, cwd=folder, env=environ, capture_output=True, check=False)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.decode().split()
+
+    (folder / arguments[-1]).write_text(program.replace("SNIPPET", snippet))
+    (folder / f"snippet.{language.lower()}").write_text(snippet)
+    if compiled := {"Go": ["./main"], "Java": ["java", "Main"]}.get(language):
+        run(name, *arguments)
+    return lambda cases: run(*(compiled or [name, *arguments]), *cases)
+
+
+@pytest.mark.parametrize("language", PROGRAMS)
+def test_the_code_on_the_page_accepts_a_real_request_and_no_forged_one(
+    language, viewer, stage, endpoint_keyring, settings, db_url, tmp_path
+):
+    page = viewer.get("/docs").text
+    shown = dict(re.findall(r'<pre[^>]* id="verify-(\w+)"[^>]*>(.*?)</pre>', page, re.DOTALL))
+    assert shown.keys() == PROGRAMS.keys()
+    cache = f"{sys.prefix}/go-cache" if os.access(sys.prefix, os.W_OK) else str(tmp_path / "cache")
+    verify = build(language, html.unescape(shown[language]), tmp_path, cache)
+    with Receiver() as receiver:
+        _, secret = subscribe(stage.conn, endpoint_keyring, receiver.url)
+        stage.conn.execute("""SELECT webhook_publish('invoice.paid', '{"to": "Zoë"}')""")
+        with WorkerThread(Worker(settings(db_url))):
+            request = receiver.wait_for(1)[0]
+    for name in re.findall(r"<dt><code>((?:webhook|Fencepost)-[\w-]+)", page):
+        assert request.header(name)
+    id_, at, real = (
+        request.header(f"webhook-{each}") for each in ("id", "timestamp", "signature")
+    )
+    (tmp_path / "real").write_bytes(request.body)
+    (tmp_path / "changed").write_bytes(request.body + b" ")
+    other = generate_secret()
+
+    def case(secret=secret, id_=id_, at=at, signature=real, body="real"):
+        return f"{secret}|{id_}|{at}|{signature}|{body}"
+
+    def signed(*secrets, shift=0):
+        time = int(at) + shift
+        _, value = sign(
+            "standard", secrets=secrets, message_id=id_, timestamp=time, body=request.body
+        )
+        return case(at=time, signature=value)
+
+    good = [case(), signed(other, secret), signed(secret, other)]
+    bad = [
+        case(body="changed"), case(id_="other"), case(secret=other), case(secret=""),
+        signed(secret, shift=-310), signed(secret, shift=3600),
+        *(case(at=each) for each in (int(at) + 1, "", "soon", "9" * 400)),
+        *(case(signature=each) for each in ("", "v1,", real[:-2], real.replace("v1,", "v2,"))),
+    ]  # fmt: skip
+    assert verify(good + bad) == ["true"] * len(good) + ["false"] * len(bad)
+
+
+# The picker
+
+
+def save(guest, path="", **fields):
+    form = {"name": "shop", "url": "https://shop.example/hooks", **fields}
+    return guest.post(f"/portal/subscriptions{path}", data=form)
+
+
+def saved(stage):
+    return stage.conn.execute("SELECT id, event_types FROM webhook_subscriptions").fetchone()
+
+
+def ticked(page):
+    return re.findall(r'name="picked" value="([^"]+)" checked', page)
+
+
+def test_an_unknown_pattern_is_pointed_out_once_before_it_is_saved(guest, stage):
+    fields = {"picked": ["ping"], "event_types": "invoice.payed"}
+    answer = save(guest, **fields)
+    assert (answer.status_code, saved(stage), ticked(answer.text)) == (422, None, ["ping"])
+    assert "invoice.paid?" in answer.text
+    assert_nothing_internal(answer.text, "<i>")
+    (warned,) = re.findall(r'name="warned" value="([^"]+)"', answer.text)
+    assert save(guest, event_types="another.typo", warned=warned).status_code == 422
+    assert save(guest, **fields, warned=warned).status_code == 201
+    id_, patterns = saved(stage)
+    assert patterns == ["ping", "invoice.payed"]
+    assert ticked(guest.get(f"/portal/subscriptions/{id_}/edit").text) == ["ping"]
+    save(guest, f"/{id_}/update", picked=["invoice.*"], event_types="invoice.payed")
+    assert saved(stage)[1] == ["invoice.*", "invoice.payed"]
+    save(guest, f"/{id_}/update", picked=["*", "ping"])
+    assert saved(stage)[1] == ["*"]
+
+
+def test_only_a_catalogue_makes_a_pattern_unknown(conn):
+    patterns = ["*", "fencepost.*", "invoice.*", "*.paid", "invoices.*", "Invoice.paid", "zzz"]
+    assert warn_unknown(conn, patterns) == {}
+    describe(conn, "invoice.paid")
+    warnings = warn_unknown(conn, patterns)
+    assert list(warnings) == patterns[-3:]
+    assert warnings["invoices.*"].endswith(" invoice.*?")
+
+
+def test_a_large_catalogue_is_folded(guest, stage):
+    stage.conn.execute(
+        "INSERT INTO webhook_event_types (name)"
+        " SELECT 'g' || n / 20 || '.t' || n FROM generate_series(1, 2000) n"
+    )
+    assert guest.get("/portal/docs").text.count('href="?type=g') == 2000
+    page = save(guest, picked=["g1.t20"], event_types="typo").text
+    assert re.findall(r"<details open><summary>(g\d+)", page) == ["g1"]
