@@ -1,14 +1,27 @@
-"""The action buttons of deliveries, subscriptions and tenants, with their confirmation texts."""
+"""Actions on deliveries, subscriptions and tenants: their buttons, and the limits of tenants."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
+from uuid import UUID
 
+from flask import g
+from psycopg import Connection
+from werkzeug.exceptions import TooManyRequests
+
+from fencepost.dashboard.acting import acting
 from fencepost.dashboard.auth import Actor, Role
+from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.models import Subscription, Tenant
 from fencepost.deliveries.states import Cause, State, causes_from
+from fencepost.errors import ConflictError
+from fencepost.store import subscriptions
+from fencepost.store.publishing import publish_test
+from fencepost.subscriptions.egress import EndpointRules
+
+TESTS_PER_MINUTE: Final = 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,12 +67,17 @@ OF_SUBSCRIPTIONS: Final = (
     ),
     Action(
         "test", "Send test event",
-        "A worker sends it an ordinary delivery of type fencepost.test.", Role.OPERATOR, "arrow",
+        "Only this endpoint gets it. It is signed and retried like any other event.",
+        Role.OPERATOR, "arrow",
+    ),
+    Action(
+        "reveal-secret", "Reveal secret",
+        "Anyone who has the secret can forge requests to this endpoint.", Role.ADMIN, "lock",
     ),
     Action(
         "rotate-secret", "Rotate secret",
-        "A new signing secret is created. The old one stays valid for 24 hours, so that the "
-        "receiver has time to switch.", Role.ADMIN, "loop",
+        "A new signing secret is created. Until the old one stops, requests are signed with "
+        "both, so that the receiver has time to switch.", Role.ADMIN, "loop",
     ),
     Action(
         "revoke-secret", "Revoke old secrets",
@@ -68,7 +86,7 @@ OF_SUBSCRIPTIONS: Final = (
     ),
     Action(
         "remove", "Remove",
-        "It receives no more events, and its pending deliveries move to the DLQ. Its history "
+        "It receives no more events, and its pending deliveries are not sent. Its history "
         "is kept.", Role.ADMIN, "bin", "danger",
     ),
 )  # fmt: skip
@@ -110,3 +128,42 @@ def of_subscription(
     hidden = {"pause" if subscription.state == "paused" else "resume"}
     hidden |= set() if has_old_secrets else {"revoke-secret"}
     return [each for each in OF_SUBSCRIPTIONS if each.name not in hidden and role.may(each.role)]
+
+
+# What bound sessions and tokens are held to, on pages and in the API
+
+
+def endpoint_rules() -> EndpointRules:
+    """Return the rules for URLs, with refusals worded for the current actor."""
+    return runtime().settings.endpoint_rules.for_actor(g.actor.tenant)
+
+
+def why_full(conn: Connection[Any]) -> str | None:
+    """Return why the current actor cannot add another endpoint, if that is so."""
+    most = runtime().settings.tenant_max_endpoints
+    if g.actor.tenant is None or subscriptions.count_endpoints(conn, g.actor.tenant) < most:
+        return None
+    if not most:
+        return "To add an endpoint, contact support."
+    return f"You have reached your endpoint limit of {most}. Remove one, or contact support."
+
+
+def reserve_endpoint(conn: Connection[Any]) -> None:
+    """Raise ConflictError unless this transaction may add an endpoint."""
+    if g.actor.tenant is not None:
+        subscriptions.lock_allowance(conn, g.actor.tenant)
+    if why := why_full(conn):
+        raise ConflictError(why)
+
+
+def send_test(subscription_id: UUID, event_type: str | None) -> UUID:
+    """Publish a test event and return its id. A tenant that sends too many gets a 429."""
+    with acting("subscription.test", subscription_id) as (conn, actor):
+        if g.actor.tenant is not None:
+            subscriptions.lock_allowance(conn, g.actor.tenant)
+            if subscriptions.count_tests(conn, g.actor.tenant) >= TESTS_PER_MINUTE:
+                message = f"You can send {TESTS_PER_MINUTE} tests a minute. Wait, then try again."
+                raise TooManyRequests(message, retry_after=60)
+        return publish_test(
+            conn, subscription_id, producer=runtime().producer(), actor=actor, event_type=event_type
+        )

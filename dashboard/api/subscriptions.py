@@ -8,6 +8,7 @@ from typing import Any
 from flask import request
 
 from fencepost import shapes
+from fencepost.dashboard import actions
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import (
@@ -28,7 +29,6 @@ from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.models import Subscription
 from fencepost.shapes import convert
 from fencepost.store import subscriptions
-from fencepost.store.publishing import publish_test
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.spec import read_change, read_spec
 
@@ -59,8 +59,9 @@ def list_subscriptions() -> Listed[shapes.Subscription]:
 def create_subscription(body: dict[str, Any]) -> Created[shapes.SubscriptionWithSecret]:
     """Create a subscription. Its signing secret is returned only once."""
     body["tenant"] = own_tenant(body.get("tenant"))
-    spec = read_spec(body, runtime().settings.endpoint_rules)
+    spec = read_spec(body, actions.endpoint_rules())
     with acting("subscription.add") as (conn, actor):
+        actions.reserve_endpoint(conn)
         added, secret = subscriptions.add_subscription(
             conn, runtime().endpoint_keyring, spec, actor=actor
         )
@@ -86,7 +87,7 @@ def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
     id_ = read_id(subscription_id, "subscription")
     with acting("subscription.update", id_) as (conn, actor):
         current = subscriptions.lock_subscription(conn, id_)
-        change = read_change(body, current, runtime().settings.endpoint_rules)
+        change = read_change(body, current, actions.endpoint_rules())
         changed = subscriptions.update_subscription(
             conn, runtime().endpoint_keyring, id_, change, actor=actor
         )
@@ -159,9 +160,7 @@ def revoke_secret(subscription_id: str, body: dict[str, Any]) -> shapes.RevokedS
 @accepts()
 def test_subscription(subscription_id: str, body: dict[str, Any]) -> Accepted[shapes.Published]:
     """Publish a test event to this subscription only. It is delivered like any other."""
-    id_ = read_id(subscription_id, "subscription")
-    with acting("subscription.test", id_, asked=body) as (conn, actor):
-        event_id = publish_test(conn, id_, producer=runtime().producer(), actor=actor)
+    event_id = actions.send_test(read_id(subscription_id, "subscription"), body.get("event_type"))
     return {"id": str(event_id), "duplicate": False}, 202
 
 

@@ -1,44 +1,46 @@
-"""``/subscriptions``: the list, each subscription's page, and the forms that change it."""
+"""``/subscriptions``: the list, each subscription's page, and the result of a test."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
-from flask import Blueprint, Response, abort, g, request, url_for
+from flask import Blueprint, Response, g, request, url_for
 from sqlalchemy import select
-from werkzeug.exceptions import Forbidden
-from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard import actions
-from fencepost.dashboard.acting import acting
-from fencepost.dashboard.auth import own_tenant, requires
+from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
 from fencepost.dashboard.database import connection
-from fencepost.dashboard.htmx import go, render, render_list, render_region, shared
+from fencepost.dashboard.exchange import encoding_of, read_content
+from fencepost.dashboard.htmx import is_htmx, render, render_list, render_region, shared
 from fencepost.dashboard.models import Subscription as SubscriptionRow
-from fencepost.dashboard.models import Tenant, count_rows, db
+from fencepost.dashboard.models import count_rows, db
 from fencepost.dashboard.names import one_of, read_id, subscriptions_of
 from fencepost.dashboard.periods import Period, read_period
 from fencepost.dashboard.presentation import minute
-from fencepost.dashboard.revealing import read_last_failure, whole_url
-from fencepost.dashboard.runtime import runtime
-from fencepost.deliveries.filters import ActionFilter, DeliveryFilter
+from fencepost.dashboard.revealing import read_answer, read_last_failure, whole_url
+from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.deliveries.filters import ActionFilter, DeliveryFilter, Page
 from fencepost.deliveries.models import COUNT_CAP, Subscription
 from fencepost.deliveries.retry import PRESETS, RetryPolicy
-from fencepost.errors import InvalidInputError
+from fencepost.deliveries.states import State
+from fencepost.errors import NotFoundError
+from fencepost.events import EVERY_TENANT, tested_type
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Percentiles
 from fencepost.store import backlog, deliveries, subscriptions
 from fencepost.store.audit import list_actions
+from fencepost.store.events import get_event
 from fencepost.store.figures import read_figures_of_each, read_pulse
-from fencepost.store.publishing import publish_test
 from fencepost.store.subscriptions import has_old_secrets
+from fencepost.store.tenants import get_tenant
+from fencepost.store.workers import read_slowdowns
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.spec import read_change, read_spec
 
 blueprint = Blueprint("subscriptions", __name__)
 
@@ -52,34 +54,34 @@ NEWEST: Final = "newest"  # the only order that supports pagination
 _MOST_SORTED: Final = 1_000
 _RECENT_DELIVERIES: Final = 20
 _ATTEMPTS_SHOWN: Final = 12
-_FIELDS: Final = (
-    "event_types", "signature_scheme", "signature_header", "retry_preset", "max_attempts",
-    "rate_limit_per_second", "max_in_flight", "ordered",
-)  # fmt: skip
-"""The optional fields. Name and URL are always submitted."""
+_BEHIND_AFTER: Final = timedelta(seconds=5)
+_TEST_IS_LATE: Final = timedelta(minutes=1)
 _NUMBERS: Final = frozenset({"max_attempts", "rate_limit_per_second", "max_in_flight"})
 
 
 @blueprint.get("/subscriptions")
 @requires("viewer")
+@in_portal
 def index() -> Response:
     """List the top subscriptions by a metric, or page through all of them by age."""
-    context = _list()
+    context = _list_endpoints() if is_portal() else _list()
     return render_list("subscriptions/list.html", url=context["here"], **context)
 
 
 @blueprint.get("/_f/subscriptions")
 @requires("viewer")
+@in_portal
 @shared
 def list_region() -> Response:
     """Refresh the table."""
-    context = _list()
+    context = _list_endpoints() if is_portal() else _list()
     version = (context["table"], context["here"], str(g.actor.role))
     return render_region("subscriptions/list.html", "rows", version=version, **context)
 
 
 @blueprint.get("/subscriptions/<subscription_id>")
 @requires("viewer")
+@in_portal
 def show(subscription_id: str) -> Response:
     """Show one subscription."""
     frame = _frame(subscription_id)
@@ -90,6 +92,7 @@ def show(subscription_id: str) -> Response:
 
 @blueprint.get("/_f/subscriptions/<subscription_id>/state")
 @requires("viewer")
+@in_portal
 @shared
 def state_region(subscription_id: str) -> Response:
     """Refresh the settings and backlog."""
@@ -116,13 +119,14 @@ def charts_region(subscription_id: str) -> Response:
 
 @blueprint.get("/_f/subscriptions/<subscription_id>/lists")
 @requires("viewer")
+@in_portal
 @shared
 def lists_region(subscription_id: str) -> Response:
     """Refresh the responses, dead letters and newest deliveries."""
     frame = _frame(subscription_id)
     context = read_lists(frame["id"], frame["period"])
     newest = [(row.id, row.seq) for row in context["rows"]]
-    version = (context["answers"], context["groups"], newest, frame["period"].params())
+    version = (context.get("answers"), context.get("groups"), newest, frame["period"].params())
     return render_region(_SHOW, "lists", version=version, **frame | context)
 
 
@@ -153,21 +157,40 @@ def _list() -> dict[str, Any]:
     }  # fmt: skip
     if sort != NEWEST:
         return context | {"table": read_table(period, sort=sort, state=state, limit=_ROWS)}
+    page, links = _read_page(period.tenant, link)
+    rows = _read_rows(
+        [row.id for row in page.rows],
+        set(backlog.read_failing(connection(), tenant=period.whose)),
+        period,
+    )
+    return context | links | {"table": Table(rows, len(page.rows), NEWEST)}
+
+
+def _list_endpoints() -> dict[str, Any]:
+    """Load the portal's list, which has no statistics."""
+    conn = connection()
+    page, links = _read_page(g.actor.tenant, partial(url_for, ".index"))
+    ids = [row.id for row in page.rows]
+    health, slowdowns = backlog.read_health(conn, ids), read_slowdowns(conn, ids)
+    return links | {
+        "table": [(row, health[row.id], slowdowns.get(row.id)) for row in page.rows],
+        "why_full": actions.why_full(conn),
+    }
+
+
+def _read_page(
+    tenant: str | None, link: Callable[..., str]
+) -> tuple[Page[Subscription], dict[str, Any]]:
+    """Return the requested page, newest first, and the links to it and its neighbours."""
     cursors = runtime().cursors()
     after, before = request.args.get("after") or None, request.args.get("before") or None
     page = subscriptions.list_subscriptions(
         connection(),
         after=cursors.read(after, scope=_SCOPE, field="after"),
         before=cursors.read(before, scope=_SCOPE, field="before"),
-        tenant=period.tenant,
+        tenant=tenant,
     )
-    rows = _read_rows(
-        [row.id for row in page.rows],
-        set(backlog.read_failing(connection(), tenant=period.whose)),
-        period,
-    )
-    return context | {
-        "table": Table(rows, len(page.rows), NEWEST),
+    return page, {
         "here": link(after=after, before=before),
         "next": link(after=cursors.write(page.next, scope=_SCOPE)) if page.next else None,
         "prev": link(before=cursors.write(page.prev, scope=_SCOPE)) if page.prev else None,
@@ -300,27 +323,31 @@ def _read_rows(ids: Sequence[UUID], failing: set[UUID], period: Period) -> Seque
 # The page of one subscription
 
 
-@dataclass(frozen=True, slots=True)
-class Pause:
-    """When and by whom a subscription was paused. ``actor`` is None if a worker paused it."""
-
-    since: datetime | None
-    actor: str | None
-
-
 def read_state(id_: UUID) -> dict[str, Any]:
     """Load a subscription's settings, status and backlog."""
     conn = connection()
     subscription = subscriptions.get_subscription(conn, id_, with_removed=True)
-    tenant_pause = select(Tenant.paused_reason).where(Tenant.id == subscription.tenant)
+    health, tenant = backlog.read_health(conn, [id_])[id_], subscription.tenant
+    owner = get_tenant(conn, tenant) if tenant and tenant != EVERY_TENANT else None
+    standing = backlog.read_backlog(conn, id_, tenant=g.actor.tenant)
+    is_behind = g.now - (standing.oldest_due_at or g.now) > _BEHIND_AFTER
+    has_limits = subscription.ordered or any(
+        each.rate_limit_per_second or each.max_in_flight
+        for each in (subscription, owner or subscription)
+    )
     return {
         "subscription": subscription,
-        "tenant_pause": subscription.tenant and db.session.scalar(tenant_pause),
+        "owner": owner,
+        "is_limited": is_behind and has_limits and backlog.has_workers(conn),
+        "health": health,
+        "slowdown": read_slowdowns(conn, [id_]).get(id_),
         "whole_url": whole_url(id_),
-        "pause": _read_pause(id_) if subscription.state == "paused" else None,
-        "is_failing": id_ in backlog.read_failing(conn, tenant=g.actor.tenant),
+        "paused_by": _who_paused(health) if subscription.state == "paused" else None,
+        "is_failing": health.failing_since is not None
+        if is_portal()
+        else id_ in backlog.read_failing(conn, tenant=g.actor.tenant),
         "failure": read_last_failure(id_),
-        "standing": backlog.read_backlog(conn, id_, tenant=g.actor.tenant),
+        "standing": standing,
         "strip": draw_strip(subscription),
         "actions": actions.of_subscription(
             subscription, g.actor.role, has_old_secrets=has_old_secrets(conn, id_)
@@ -335,28 +362,28 @@ def read_lists(id_: UUID, period: Period) -> dict[str, Any]:
     """Load a subscription's responses, dead letters and newest deliveries."""
     conn = connection()
     own = DeliveryFilter(sub=(id_,))
-    answers = backlog.count_answers(conn, id_, period.window)
-    return {
+    context: dict[str, Any] = {
         "subscription": subscriptions.get_subscription(conn, id_, with_removed=True),
-        "period": period,
+        "rows": deliveries.list_deliveries(conn, own, limit=_RECENT_DELIVERIES).rows,
+    }
+    if is_portal():
+        return context
+    answers = backlog.count_answers(conn, id_, period.window)
+    return context | {
         "answers": answers,
         "newest": backlog.ANSWERED
         if sum(each.count for each in answers) >= backlog.ANSWERED
         else None,
         "groups": backlog.read_groups(conn, own),
-        "rows": deliveries.list_deliveries(conn, own, limit=_RECENT_DELIVERIES).rows,
     }
 
 
-def _read_pause(id_: UUID) -> Pause:
-    """Look up the current pause in the audit log."""
-    since = db.session.scalar(select(SubscriptionRow.paused_at).where(SubscriptionRow.id == id_))
-    acts = list_actions(
-        connection(),
-        ActionFilter(action="subscription.pause", target=str(id_), outcome="done", since=since),
-        limit=1,
+def _who_paused(health: backlog.Health) -> str | None:
+    """Look up the current pause in the audit log, where a tenant finds only its own."""
+    pauses = ActionFilter(
+        action="subscription.pause", target=str(health.id), outcome="done", since=health.paused_at
     )
-    return Pause(since, acts.rows[0].actor if acts.rows else None)
+    return next((each.actor for each in list_actions(connection(), pauses, limit=1).rows), None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -399,183 +426,51 @@ def draw_strip(subscription: Subscription) -> Strip:
     )
 
 
-# Actions
+# The result of a test
 
 
-@blueprint.get("/subscriptions/<subscription_id>/confirm/<name>")
-@requires("operator")
-def confirm(subscription_id: str, name: str) -> Response:
-    """Ask for confirmation of an action."""
-    return _confirmation(read_id(subscription_id, "subscription"), name)
-
-
-@blueprint.post("/subscriptions/<subscription_id>/<any(pause, resume, test):name>")
-@requires("operator")
-def act(subscription_id: str, name: str) -> BaseResponse:
-    """Pause or resume a subscription, or send it a test event."""
-    id_ = read_id(subscription_id, "subscription")
-    url = url_for(".show", subscription_id=id_)
-    try:
-        with acting(f"subscription.{name}", id_) as (conn, actor):
-            if name == "pause":
-                reason = request.form.get("reason", "").strip() or None
-                subscriptions.pause_subscription(conn, id_, reason=reason, actor=actor)
-            elif name == "resume":
-                subscriptions.resume_subscription(conn, id_, actor=actor)
-            else:
-                event_id = publish_test(conn, id_, producer=runtime().producer(), actor=actor)
-                url = url_for("events.show", event_id=event_id)
-    except InvalidInputError as error:
-        return _confirmation(id_, name, faults={error.field: str(error)}, status=422)
-    return go(url)
-
-
-@blueprint.post("/subscriptions/<subscription_id>/rotate-secret")
-@requires("admin")
-def rotate(subscription_id: str) -> Response:
-    """Create a new signing secret and show it once."""
-    id_ = read_id(subscription_id, "subscription")
-    with acting("subscription.rotate_secret", id_) as (conn, actor):
-        subscription, secret = subscriptions.rotate_secret(
-            conn, runtime().endpoint_keyring, id_, actor=actor
-        )
-    return render(
-        "subscriptions/secret.html", subscription=subscription, secret=secret, is_new=False
-    )
-
-
-@blueprint.post("/subscriptions/<subscription_id>/<any('revoke-secret', remove):name>")
-@requires("admin")
-def administer(subscription_id: str, name: str) -> BaseResponse:
-    """Revoke a subscription's old secrets, or remove the subscription."""
-    id_ = read_id(subscription_id, "subscription")
-    with acting(f"subscription.{name.replace('-', '_')}", id_) as (conn, actor):
-        if name == "remove":
-            subscriptions.remove_subscription(conn, id_, actor=actor)
-        else:
-            subscriptions.revoke_secret(conn, id_, actor=actor)
-    return go(url_for(".show", subscription_id=id_))
-
-
-def _confirmation(
-    id_: UUID, name: str, *, faults: Mapping[str, str] | None = None, status: int = 200
-) -> Response:
-    action = next((each for each in actions.OF_SUBSCRIPTIONS if each.name == name), None)
-    if action is None:
-        abort(404)
-    if not g.actor.role.may(action.role):
-        raise Forbidden(f"This needs the role {action.role}.")
-    found = subscriptions.get_subscription(connection(), id_)
-    standing = backlog.read_backlog(connection(), id_, tenant=g.actor.tenant)
-    return render(
-        "subscriptions/confirm.html",
-        status=status,
-        subscription=found,
-        action=action,
-        standing=standing,
-        faults=faults,
-        reason=request.form.get("reason", ""),
-    )
-
-
-# Creating and editing
-
-
-@blueprint.get("/subscriptions/new")
-@requires("admin")
-def new() -> Response:
-    """Show the form for a new subscription."""
-    return _form({"tenant": request.args.get("tenant", "")})
-
-
-@blueprint.post("/subscriptions")
-@requires("admin")
-def add() -> Response:
-    """Create a subscription and show its secret once."""
-    try:
-        spec = read_spec(_changed({}), runtime().settings.endpoint_rules)
-        with acting("subscription.add") as (conn, actor):
-            added, secret = subscriptions.add_subscription(
-                conn, runtime().endpoint_keyring, spec, actor=actor
-            )
-    except InvalidInputError as error:
-        return _form(request.form, fault=error)
-    return render(
-        "subscriptions/secret.html", subscription=added, secret=secret, is_new=True, status=201
-    )
-
-
-@blueprint.get("/subscriptions/<subscription_id>/edit")
-@requires("admin")
-def edit(subscription_id: str) -> Response:
-    """Show the edit form."""
-    subscription = subscriptions.get_subscription(
-        connection(), read_id(subscription_id, "subscription")
-    )
-    return _form(_form_values(subscription), id_=subscription.id)
-
-
-@blueprint.post("/subscriptions/<subscription_id>/update")
-@requires("admin")
-def change(subscription_id: str) -> BaseResponse:
-    """Update only the fields that the user changed."""
-    id_ = read_id(subscription_id, "subscription")
-    try:
-        with acting("subscription.update", id_) as (conn, actor):
-            current = subscriptions.lock_subscription(conn, id_)
-            rules = runtime().settings.endpoint_rules
-            changes = read_change(_changed(_form_values(current)), current, rules)
-            subscriptions.update_subscription(
-                conn, runtime().endpoint_keyring, id_, changes, actor=actor
-            )
-    except InvalidInputError as error:
-        return _form(request.form, id_=id_, fault=error)
-    return go(url_for(".show", subscription_id=id_))
-
-
-def _form(
-    given: Mapping[str, str], *, id_: UUID | None = None, fault: InvalidInputError | None = None
-) -> Response:
-    stored = select(SubscriptionRow.tenant).where(SubscriptionRow.id == id_)
-    return render(
-        "subscriptions/form.html",
-        status=422 if fault else 200,
-        id=id_,
-        given=given,
-        fixed_tenant=g.actor.tenant or (id_ and db.session.scalar(stored)),
-        faults={fault.field: str(fault)} if fault else {},
-        schemes=signing.SCHEMES,
-        presets=list(PRESETS),
-    )
-
-
-def _form_values(found: Subscription) -> Mapping[str, str]:
-    """Return a subscription's form values, with the URL masked."""
-    rate = found.rate_limit_per_second
-    return {
-        "name": found.name,
-        "url": found.endpoint_masked,
-        "event_types": " ".join(found.event_types),
-        "signature_scheme": found.signature_scheme,
-        "signature_header": found.signature_header or "",
-        "retry_preset": found.retry_preset or "",
-        "max_attempts": str(found.max_attempts),
-        "rate_limit_per_second": "" if rate is None else f"{rate:g}",
-        "max_in_flight": str(found.max_in_flight or ""),
-        "ordered": "1" if found.ordered else "",
+@blueprint.get("/subscriptions/<subscription_id>/tests/<event_id>")
+@requires("viewer")
+@in_portal
+def test_result(subscription_id: str, event_id: str) -> Response:
+    """Show the answer to a test event. The page asks again until there is one."""
+    conn = connection()
+    sub = subscriptions.get_subscription(conn, read_id(subscription_id, "subscription"))
+    event = get_event(conn, read_id(event_id, "event"))
+    rows = deliveries.list_of_event(conn, event.id)
+    delivery = next((row for row in rows if row.subscription_id == sub.id), None)
+    if delivery is None and event.only_subscription_id != sub.id:
+        raise NotFoundError("This endpoint has no such test.")
+    context: dict[str, Any] = {
+        "subscription": sub,
+        "event": event,
+        "event_type": tested_type(event.event_type) or event.event_type,
+        "delivery": delivery,
     }
+    if delivery and (delivery.last_status or delivery.last_error or delivery.dead_at):
+        answer, _ = read_answer(delivery.id, delivery.attempt_count)
+        context |= {
+            "outcome": "delivered" if delivery.current_state is State.DELIVERED else "failed",
+            "content": answer and read_content(answer.body, encoding_of(answer)),
+            "is_cut": answer and answer.is_truncated,
+        }
+    else:
+        delay = _find_delay(sub, event.created_at)
+        if is_htmx() and request.args.get("shown") == delay:
+            return Response(status=204)  # or screen readers would repeat it
+        context |= {"outcome": "held" if delay else "pending", "delay": delay}
+    return render("subscriptions/test.html", **context)
 
 
-def _changed(shown: Mapping[str, str]) -> dict[str, Any]:
-    """Return the submitted fields that differ from ``shown``. Cleared ones reset to defaults."""
-    given = {name: request.form.get(name, "").strip() for name in ("name", "url", *_FIELDS)}
-    fields: dict[str, Any] = {"name": given["name"], "url": given["url"]}
-    for name in _FIELDS:
-        if given[name] != shown.get(name, ""):
-            fields[name] = form_value(name, given[name])
-    if tenant := own_tenant(request.form.get("tenant") or None):  # ids are never trimmed
-        fields["tenant"] = tenant
-    return fields
+def _find_delay(sub: Subscription, published_at: datetime) -> str:
+    """Return what holds up a test, or an empty string if its answer is expected any moment."""
+    if backlog.read_health(connection(), [sub.id])[sub.id].tenant_paused_at:
+        return "tenant"
+    if sub.state == "paused":
+        return "paused"
+    if not backlog.has_workers(connection()):
+        return "stopped"
+    return "late" if g.now - published_at > _TEST_IS_LATE else ""
 
 
 def form_value(name: str, text: str) -> object:

@@ -10,6 +10,7 @@ from uuid import UUID
 
 import click
 
+from fencepost.cli.dlq import backfill
 from fencepost.cli.root import Group
 from fencepost.cli.session import Session, actor, session
 from fencepost.cli.terminal import (
@@ -31,6 +32,7 @@ from fencepost.settings.table import decode
 from fencepost.shapes.convert import new_secret_json, subscription_json
 from fencepost.store import subscriptions as store
 from fencepost.store.deliveries import count_by_state
+from fencepost.store.patterns import warn_unknown
 from fencepost.store.publishing import publish_test
 from fencepost.store.subscriptions import open_urls, revoke_secret, rotate_secret
 from fencepost.subscriptions import signing
@@ -48,6 +50,9 @@ def subscription_command() -> None:
 
     Commands that take a SUBSCRIPTION accept its name or its id.
     """
+
+
+subscription_command.add_command(backfill)
 
 
 @subscription_command.command(
@@ -139,6 +144,8 @@ def add(
                 )
             _print_existing(existing, as_json=as_json)
             return
+        for warning in warn_unknown(db.conn, spec.terms.event_types).values():
+            say(f"Warning: {warning}")
         added, secret = store.add_subscription(db.conn, keyring, spec, actor=actor())
     if as_json:
         print_json(new_secret_json(added, secret))
@@ -257,7 +264,7 @@ def _unmasked_url(db: Session, subscription_id: UUID) -> str | None:
     "pause", examples=("fencepost subscription pause shop --reason maintenance",)
 )
 @_WHICH
-@click.option("--reason", metavar="TEXT", help="Reason for the pause, visible to all users.")
+@click.option("--reason", metavar="TEXT", help="Reason for the pause, hidden from its tenant.")
 def pause(which: str, tenant: str | None, reason: str | None) -> None:
     """Hold a subscription's deliveries until it is resumed."""
     with session() as db:
@@ -320,16 +327,23 @@ def revoke(which: str, tenant: str | None) -> None:
 
 @subscription_command.command("test", examples=("fencepost subscription test shop",))
 @_WHICH
+@click.option(
+    "--event-type",
+    metavar="TYPE",
+    help="Send this type's example from the catalogue. Default: fencepost.test.",
+)
 @json_option
-def test(which: str, tenant: str | None, *, as_json: bool) -> None:
+def test(which: str, tenant: str | None, event_type: str | None, *, as_json: bool) -> None:
     """Send a test event to one subscription.
 
-    Publishes a fencepost.test event and prints its id. See the result with `fencepost event show`.
+    Prints the event's id. See the result with `fencepost event show`.
     """
     with session(require=("keys",)) as db:
         sub = store.find_subscription(db.conn, which, tenant)
         producer = Producer.of(db.settings)
-        event_id = publish_test(db.conn, sub.id, producer=producer, actor=actor())
+        event_id = publish_test(
+            db.conn, sub.id, producer=producer, actor=actor(), event_type=event_type
+        )
     if as_json:
         print_json({"id": str(event_id)})
     else:

@@ -17,7 +17,7 @@ from psycopg.rows import dict_row
 
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.models import COUNT_CAP
+from fencepost.deliveries.models import COUNT_CAP, SILENT_AFTER
 from fencepost.deliveries.states import State
 from fencepost.stats.figures import Window
 from fencepost.store import lists
@@ -34,7 +34,7 @@ CAP_OF_EACH: Final = 1_000
 LATELY: Final = timedelta(hours=1)
 
 NEWEST: Final = 50
-"""How many of a subscription's failed deliveries are searched for its last failure."""
+"""How many of a subscription's deliveries are searched for its last failure or answer."""
 
 ANSWERED: Final = 2_000
 """The sample size of ``count_answers``. Each row may cost a disk read."""
@@ -100,6 +100,20 @@ class Failure:
 
 
 @dataclass(frozen=True, slots=True)
+class Health:
+    """Since when a subscription is paused or has only failed, and its last known answer."""
+
+    id: UUID
+    paused_at: datetime | None
+    tenant_paused_at: datetime | None
+    failing_since: datetime | None
+    delivery_id: UUID | None
+    status: int | None
+    error: str | None
+    at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
 class Fenced:
     """Recent stale writes that fencing refused, counted up to ``CAP_OF_EACH``."""
 
@@ -156,6 +170,17 @@ def read_last_failures(conn: Connection[Any], subs: Collection[UUID]) -> Mapping
     """Return each subscription's last failure among its recent failures and dead letters."""
     rows = fetch_all(conn, Failure, _SQL.read_last_failures, {"subs": list(subs), "newest": NEWEST})
     return {row.id: row for row in rows}
+
+
+def read_health(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, Health]:
+    """Return the health of each subscription. Unlike ``read_failing``, one success restores it."""
+    rows = fetch_all(conn, Health, _SQL.read_health, {"subs": list(subs), "newest": NEWEST})
+    return {row.id: row for row in rows}
+
+
+def has_workers(conn: Connection[Any]) -> bool:
+    """Return whether any worker runs. Bound requests may ask too."""
+    return bool(fetch_value(conn, _SQL.has_workers, {"silent_after": SILENT_AFTER}))
 
 
 def count_fenced(

@@ -337,6 +337,28 @@ SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
         ORDER BY coalesce(d.dead_at, d.updated_at) DESC
         LIMIT 1) f
 
+-- name: read_health
+-- The time of an answer is not indexed, so search the newest deliveries. While it fails, those may all be waiting.
+SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.paused_at AS tenant_paused_at,
+       f.since AS failing_since, a.id AS delivery_id, a.last_status AS status, a.last_error AS error, a.updated_at AS at
+  FROM webhook_subscriptions s
+  LEFT JOIN webhook_tenants n ON n.id = s.tenant AND n.paused_reason IS NOT NULL
+  LEFT JOIN webhook_failing_subscriptions f ON f.subscription_id = s.id
+  LEFT JOIN LATERAL (
+       SELECT d.*
+         FROM ((SELECT d.* FROM webhook_deliveries d WHERE d.subscription_id = s.id ORDER BY d.id DESC LIMIT %(newest)s)
+               UNION ALL
+               (SELECT d.* FROM webhook_deliveries d
+                 WHERE d.subscription_id = s.id AND d.last_error IS NOT NULL AND f.since IS NOT NULL
+                 ORDER BY d.id DESC LIMIT 1)) d
+        WHERE d.current_state IN ('DELIVERED', 'RETRIED', 'DLQ') AND d.attempt_count > d.budget_start AND d.discarded_at IS NULL
+        ORDER BY d.updated_at DESC, d.id DESC
+        LIMIT 1) a ON true
+ WHERE s.id = ANY (%(subs)s)
+
+-- name: has_workers
+SELECT EXISTS (SELECT FROM webhook_workers WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped')
+
 -- name: count_answers
 SELECT d.last_status AS status, count(*)
   FROM (SELECT d.last_status

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import timedelta
 from typing import Any, cast
 from uuid import UUID
@@ -54,7 +54,7 @@ _CONFLICTS = frozenset({"tenant_is_not_removed", "earlier_deliveries_keep_url"})
 def add_subscription(
     conn: Connection[Any], endpoint_keyring: Keyring, spec: SubscriptionSpec, *, actor: str
 ) -> tuple[Subscription, str]:
-    """Add a subscription to future events. Return it and its secret, which is shown only once."""
+    """Add a subscription to future events. Return it and its secret."""
     need_transaction(conn)
     endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
     with conn.cursor(row_factory=dict_row) as cur:
@@ -91,6 +91,22 @@ def find_duplicate(
         if id_ not in urls or urls[id_] == spec.endpoint.url:
             return get_subscription(conn, id_)
     return None
+
+
+def lock_allowance(conn: Connection[Any], tenant: str) -> None:
+    """Make other transactions wait that check this tenant's endpoints or tests against a limit."""
+    need_transaction(conn)
+    conn.execute(_SQL.lock_allowance, {"tenant": tenant})
+
+
+def count_endpoints(conn: Connection[Any], tenant: str) -> int:
+    """Count a tenant's subscriptions, except removed ones."""
+    return cast("int", fetch_value(conn, _SQL.count_endpoints, {"tenant": tenant}))
+
+
+def count_tests(conn: Connection[Any], tenant: str) -> int:
+    """Count the test events that a tenant itself sent in the last minute."""
+    return cast("int", fetch_value(conn, _SQL.count_tests, {"tenant": tenant}))
 
 
 def get_subscription(
@@ -207,9 +223,10 @@ def pause_subscription(
     previous = lock_subscription(conn, subscription_id)
     why = check_line(reason or f"paused by {actor}", field="reason", longest=LONGEST_REASON)
     paused = _run(conn, _SQL.pause_subscription, {"id": subscription_id, "reason": why})
-    if paused is not None:
-        _log(conn, "pause", paused, actor, reason=why)
-    return paused or previous
+    if paused is None:
+        return previous
+    _log(conn, "pause", paused, actor, reason=why)
+    return replace(paused, paused_reason=why)  # a tenant can read its reason only once it is logged
 
 
 def resume_subscription(
@@ -347,7 +364,7 @@ def rotate_secret(
     overlap: timedelta = signing.OVERLAP,
     actor: str,
 ) -> tuple[Subscription, str]:
-    """Create a signing secret. Return the subscription and the secret, which is shown only once.
+    """Create a signing secret. Return the subscription and the secret.
 
     The old secret stays valid for ``overlap`` (0 to 30 days). At most three are valid at a time;
     older ones expire immediately.
@@ -368,6 +385,20 @@ def rotate_secret(
     conn.execute(sql.SQL(_SQL.rotate_secret).format(columns=sql.SQL("id")), params)
     _log(conn, "rotate_secret", sub, actor, overlap_seconds=overlap.total_seconds())
     return sub, secret
+
+
+def reveal_secret(
+    conn: Connection[Any], endpoint_keyring: Keyring, subscription_id: UUID, *, actor: str
+) -> tuple[Subscription, str]:
+    """Return a subscription and its current secret, or raise ConflictError if no key opens it."""
+    sub = lock_subscription(conn, subscription_id)
+    ((secret_id, sealed),) = conn.execute(_SQL.get_current_secret, {"id": sub.id})
+    try:
+        secret = endpoint_keyring.open(sealed, context=_secret_context(sub.id, secret_id))
+    except (KeyUnavailableError, UndecryptableError) as error:
+        raise ConflictError("The secret cannot be decrypted. Try later, or rotate it.") from error
+    log_change(conn, actor, "subscription.reveal_secret", sub.id, {})
+    return sub, secret.decode()
 
 
 def revoke_secret(conn: Connection[Any], subscription_id: UUID, *, actor: str) -> int:

@@ -4,7 +4,7 @@
 id, name, endpoint_origin, endpoint_masked, event_types, signature_scheme, signature_header, header_names,
 max_attempts, backoff_base_seconds, backoff_cap_seconds, retry_preset, retry_statuses, no_retry_statuses,
 nullif(abs(max_in_flight), 0) AS max_in_flight,   -- see webhook_negate_limit
-rate_limit_per_second, ordered, state, paused_reason, created_at, removed_at, tenant
+rate_limit_per_second, ordered, state, fencepost_pause_reason(id, paused_reason) AS paused_reason, created_at, removed_at, tenant
 
 -- name: make_ids
 -- The ids are needed before the insert, because sealed values are bound to them.
@@ -44,6 +44,19 @@ SELECT {columns} FROM webhook_subscriptions
 -- name: lock_name
 -- URLs are sealed, so no unique index can compare them.
 SELECT pg_advisory_xact_lock(hashtextextended('webhook_subscriptions ' || %(name)s, 0))
+
+-- name: lock_allowance
+-- Its own statement, so that the count that follows sees what the previous holder committed.
+SELECT pg_advisory_xact_lock(hashtextextended('webhook_tenants allowance ' || %(tenant)s, 0))
+
+-- name: count_endpoints
+SELECT count(*) FROM webhook_subscriptions WHERE tenant = %(tenant)s AND removed_at IS NULL
+
+-- name: count_tests
+-- Time is not indexed, so search the tenant's newest actions.
+SELECT count(*)
+  FROM (SELECT * FROM webhook_operator_actions WHERE tenant = %(tenant)s ORDER BY id DESC LIMIT 1000) a
+ WHERE action = 'subscription.test' AND outcome = 'done' AND created_at > fencepost_now() - interval '1 minute'
 
 -- name: list_namesakes
 SELECT id FROM webhook_subscriptions
@@ -164,3 +177,6 @@ SELECT k.id, k.sealed
   FROM webhook_signing_secrets k
  WHERE k.subscription_id = %(id)s AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())
  ORDER BY k.created_at DESC, k.id DESC
+
+-- name: get_current_secret
+SELECT id, sealed FROM webhook_signing_secrets WHERE subscription_id = %(id)s ORDER BY expires_at DESC NULLS FIRST LIMIT 1
