@@ -13,6 +13,7 @@ from fencepost.store.connections import connect
 from fencepost.store.subscriptions import add_subscription, find_duplicate
 from fencepost.subscriptions.spec import read_spec
 from support.commands import Commands
+from support.factories import describe
 from support.waiting import eventually
 
 URL = "http://127.0.0.1:8999/hooks?token=secret"
@@ -156,3 +157,11 @@ def test_concurrent_scripts_add_a_subscription_once(fencepost, db_url, settings,
             eventually(lambda: conn.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchone())
             first, _ = add_subscription(conn, endpoint_keyring, spec, actor="test")
         assert second.result()["id"] == str(first.id)
+
+
+def test_the_catalogue_points_out_typos_and_supplies_tests(fencepost: Commands, stage) -> None:
+    describe(stage.conn, "invoice.paid")
+    added = fencepost.run("subscription", "add", "shop", URL, "--event-type", "invoice.payed")
+    assert "Did you mean invoice.paid?" in added.stderr
+    fencepost.json("subscription", "test", "shop", "--event-type", "invoice.paid")
+    assert stage.value("SELECT event_type FROM webhook_events") == "fencepost.test.invoice.paid"

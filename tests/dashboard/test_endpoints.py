@@ -166,7 +166,7 @@ def test_a_pause_is_explained_without_the_operators_name_or_reason(customer, sta
 
 
 def test_failures_slowdowns_and_limits_are_shown(customer, stage):
-    sub = stage.subscription(tenant="acme", rate_limit_per_second=1).id
+    sub = stage.subscription(tenant="acme", max_in_flight=1).id
     first, _ = stage.deliveries(sub, 2, due="fencepost_now() - interval '1 minute'")
     stage.send(first, 503)
     settlements.note_health(stage.conn, failing=[sub], succeeding=[])
