@@ -482,6 +482,7 @@ class SealedEndpoint:
     secret_ids: list[UUID]
     secrets_sealed: list[bytes] = field(repr=False)
     is_tenant_paused: bool = False
+    has_tenant: bool = False
 
 
 def read_payloads(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UUID, SealedPayload]:

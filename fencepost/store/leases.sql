@@ -192,7 +192,7 @@ refused AS MATERIALIZED (
 visitable AS MATERIALIZED (
     SELECT v.*, s.resumed_at, nullif(abs(s.max_in_flight), 0) AS max_in_flight, s.rate_limit_per_second AS rate,
            s.ordered AND s.removed_at IS NULL AS is_ordered,
-           CASE WHEN s.ordered OR s.max_in_flight <> 0 OR s.rate_limit_per_second IS NOT NULL
+           CASE WHEN (s.ordered OR s.max_in_flight <> 0 OR s.rate_limit_per_second IS NOT NULL) AND s.removed_at IS NULL
                 THEN (SELECT f.version FROM webhook_flows f WHERE f.subscription_id = s.id) END AS version,
            CASE WHEN s.removed_at IS NULL THEN t.now ELSE 'infinity' END AS due_by
       FROM visited v
@@ -662,6 +662,7 @@ SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.signature_scheme, s.signatu
        s.max_attempts, s.backoff_base_seconds, s.backoff_cap_seconds, s.retry_preset,
        s.retry_statuses, s.no_retry_statuses, s.state = 'paused' AS is_paused, s.removed_at IS NOT NULL AS is_removed,
        s.config_version, (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL AS is_tenant_paused,
+       coalesce(s.tenant, '*') <> '*' AS has_tenant,
        coalesce((SELECT array_agg(k.id ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k
                   WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())), '{}') AS secret_ids,
        coalesce((SELECT array_agg(k.sealed ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k

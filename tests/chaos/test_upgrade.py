@@ -14,10 +14,12 @@ from functools import partial
 from itertools import cycle
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import psycopg
 import pytest
 import requests
+from alembic import command
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
@@ -26,7 +28,7 @@ from fencepost.receiver import verify
 from fencepost.store.schema import migrate
 from support.commands import Commands
 from support.dashboard import free_port
-from support.factories import subscribe
+from support.factories import make_subscription, subscribe
 from support.invariants import check
 from support.postgres import Producer
 from support.programs import RELEASES, Program, Running, migrate_as, of_release
@@ -264,29 +266,54 @@ def test_0_2_0_runs_beside_tenants_without_a_wrong_delivery(  # noqa: PLR0915 - 
         eventually(lambda: count(db, "ENCRYPTED", "before") == 2, within=60)
         eventually(lambda: ask_old("GET", "/deliveries", "none") == 401, within=60)
 
+        upgrade = command.upgrade
+        with patch.object(command, "upgrade", lambda config, _: upgrade(config, "0035")):
+            migrate(url)
+        make_subscription(db, tenant="early")
         migrate(url)
 
+        limits = "SELECT tenant, max_in_flight FROM webhook_subscriptions, webhook_flows"
+        assert db.execute(f"{limits} WHERE id = subscription_id").fetchall() == [("early", 0)]
         today = Commands(environ, url)
         today.run("subscription", "resume", "plain")
         add = partial(today.json, "subscription", "add", "--event-type=invoice.*")
         acme = add("acme", f"{receiver.url}/acme", "--tenant=acme")["id"]
-        add("globex", f"{receiver.url}/globex", "--tenant=globex")
+        add("globex", f"{receiver.url}/globex", "--tenant=globex", "--ordered")
         add("all", f"{receiver.url}/all", "--tenant=*")
         create_token = partial(today.json, "token", "create", "--role=admin")
         admin, bound = create_token("ours")["token"], create_token("a", "--tenant=acme")["token"]
         assert ask_old("GET", "/deliveries", bound) == 401
-        assert ask_old("PATCH", f"/subscriptions/{acme}", admin, json={"event_types": ["*"]}) == 200
+        assert ask_old("GET", "/subscriptions", admin) == 200
+        edit = partial(ask_old, "PATCH", f"/subscriptions/{acme}", admin)
+        assert edit(json={"event_types": ["*"]}) == 422, "it rejects the negated limit"
+        assert edit(json={"event_types": ["*"], "max_in_flight": None}) == 200
         publish("acme", "globex", None)
         sealed = [*program, "publish", "invoice.paid", "--data={}", "--json"]
         published[None].append(json.loads(subprocess.check_output(sealed, env=before))["id"])
         eventually(lambda: count(db, "DELIVERED", "before") == 6, within=60)
         assert db.execute("SELECT count(*) FROM webhook_deliveries").fetchone() == (6,)
 
+        # With only the old worker running, a tenant's due delivery waits while later ones pass it.
+        late = add("late", f"{receiver.url}/late")["id"]
+        today.run("subscription", "pause", "late")
+        publish(None)
+        eventually(lambda: count(db, "DELIVERED", "before") == 8, within=60)
+        db.execute("UPDATE webhook_subscriptions SET tenant = 'initech' WHERE id = %s", (late,))
+        today.run("subscription", "resume", "late")
+        publish(None)
+        eventually(lambda: count(db, "DELIVERED", "before") == 10, within=60)
+        assert not arrived("late")
+
         running.enter_context(Program(environ(url), tmp_path / "today.log", name="today"))
         eventually(lambda: arrived("acme"), within=60)
         publish(*["acme", "globex", None] * 50)
         done = "SELECT count(*) FROM webhook_deliveries WHERE current_state = 'DELIVERED'"
-        eventually(lambda: db.execute(done).fetchone() == (310,), within=60)
+        eventually(lambda: db.execute(done).fetchone() == (315,), within=60)
+        assert db.execute(
+            "SELECT DISTINCT split_part(a.worker_id, '-', 1) FROM webhook_delivery_attempts a"
+            " JOIN webhook_deliveries d ON d.id = a.delivery_id AND a.state = 'LEASED'"
+            " JOIN webhook_subscriptions s ON s.id = d.subscription_id AND s.tenant <> '*'"
+        ).fetchall() == [("today",)]
         assert ask_old("GET", "/deliveries", admin) == 200
         assert old.is_running
         check(db, receiver.requests)

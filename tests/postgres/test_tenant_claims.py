@@ -291,16 +291,16 @@ def test_a_paused_tenant_waits_and_then_its_new_events_overtake_the_backlog(db):
     assert [one.lease.delivery_id for one in claim(db, Room(1, 1), live=live).claimed] == new
 
 
-def test_a_pause_and_an_edit_of_a_subscription_do_not_deadlock(own, superuser_url):
+def test_a_removal_and_an_edit_of_a_subscription_do_not_deadlock(own, superuser_url):
     make_subscription(own, tenant="acme")
-    with psycopg.connect(superuser_url, autocommit=True) as other, ThreadPoolExecutor() as pool:
+    with psycopg.connect(superuser_url) as other, ThreadPoolExecutor() as pool:
         waits = f"SELECT pg_blocking_pids({other.info.backend_pid})"
         with own.transaction():
             own.execute("SELECT FROM webhook_subscriptions FOR NO KEY UPDATE")
-            pause = pool.submit(change, other, "paused_reason = 'unpaid'")
+            removal = pool.submit(remove_tenant, other, "acme", actor="test")
             eventually(lambda: own.execute(waits).fetchone()[0])
             own.execute("UPDATE webhook_subscriptions SET tenant = tenant, max_in_flight = 3")
-        pause.result()
+        removal.result()
     assert own.execute("SELECT max_in_flight FROM webhook_subscriptions").fetchone() == (-3,)
 
 
@@ -348,8 +348,7 @@ def run_old(db, name, **params):
         return cur.execute(statement, params).fetchall()
 
 
-@pytest.mark.parametrize("setting", ["paused_reason", "max_in_flight", "rate_limit_per_second"])
-def test_old_workers_claim_nothing_of_a_paused_or_limited_tenant_and_all_of_the_rest(db, setting):
+def test_old_workers_claim_nothing_of_a_tenant_and_all_of_the_rest(db):
     for terms in ({}, {"ordered": True}, {"max_in_flight": 3}, {"rate_limit_per_second": 5}):
         (sub,) = endpoints(db, "acme", **terms)
         make_deliveries(db, sub, lane=1)
@@ -360,16 +359,15 @@ def test_old_workers_claim_nothing_of_a_paused_or_limited_tenant_and_all_of_the_
     pass_time(db, 60)
     reaped = run_old(db, "reap_expired", worker_id="old", batch=100, silence=timedelta())
     assert len(reaped) == len(leased) > 0
-    change(db, f"{setting} = 9")
+    query = "UPDATE webhook_subscriptions SET removed_at = now() WHERE id = %s"
+    db.execute(query, endpoints(db, "acme"))
     endpoints(db, "acme")
-    for edited in (None, 7, None):  # what an old dashboard writes
+    for edited, slots in ((None, 99), (7, 2), (None, 99)):  # what an old dashboard writes
         others = endpoints(db, None, each=1) + endpoints(db, "*", each=1, ordered=True)
         rows = run_old(
             db, "claim_due", worker_id="old", lease=LEASE, cursor=FIRST, visits=200, turn=0,
-            slots=2, share=9, suspects=1, takes_replays=True,
+            slots=slots, share=9, suspects=1, takes_replays=True,
         )  # fmt: skip
         assert {row["subscription_id"] for row in rows} == set(others)
         assert (rows[0]["ready_in"], rows[0]["due_in"]) == (None, None)
         db.execute("UPDATE webhook_subscriptions SET max_in_flight = %s", (edited,))
-    change(db, f"{setting} = NULL")
-    assert db.execute("SELECT count(max_in_flight) FROM webhook_subscriptions").fetchone() == (0,)

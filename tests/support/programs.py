@@ -169,7 +169,9 @@ def of_release(release: str, environ: Mapping[str, str], folder: Path) -> dict[s
         # Named to the method it would be refused by the first patch releases of Python 3.11.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(place)  # noqa: S202 - it is our own
-    return {**environ, "PYTHONPATH": str(place), "FENCEPOST_TRANSPORT": "requests"}  # their default
+    # It refuses to start with a setting that it does not know.
+    known = {name: value for name, value in environ.items() if "_TENANT_" not in name}
+    return {**known, "PYTHONPATH": str(place), "FENCEPOST_TRANSPORT": "requests"}  # their default
 
 
 def migrate_as(environ: Mapping[str, str], log: Path) -> None:
