@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
+from uuid import UUID
 
 import psycopg
 from psycopg import Connection
@@ -15,7 +16,7 @@ from fencepost.deliveries.models import SILENT_AFTER, Lease
 from fencepost.store.connections import is_outage
 from fencepost.store.leases import read_server_start, reap_expired, renew_many
 from fencepost.store.refused import note_refused, write_batch
-from fencepost.store.workers import Beat, beat
+from fencepost.store.workers import Beat, Slowed, beat, write_slowdowns
 from fencepost.worker import hooks, metrics
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
@@ -23,6 +24,7 @@ from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 log = logging.getLogger(__name__)
 
 LARGEST_BATCH = 200
+REPORT_SECONDS = 2.0
 
 _LATE = -1
 """Replaces the reaper's connection count after late heartbeats, to force a new grace period."""
@@ -99,6 +101,32 @@ class Heartbeat:
             if is_outage(error) or isinstance(error, NEEDS_RECONNECT):
                 raise
             log.warning("registry.refused error=%s", error.diag.message_primary)
+
+
+class ReportSlowdowns:
+    """Records the subscriptions that this worker has slowed down, for pages to show."""
+
+    def __init__(
+        self, db: StepConnection, *, worker_id: str, in_flight: InFlight, clock: Callable[[], float]
+    ) -> None:
+        self._db = db
+        self._worker_id = worker_id
+        self._in_flight = in_flight
+        self._clock = clock
+        self._written: dict[UUID, Slowed] | None = {}
+
+    def __call__(self) -> float:
+        """Write what has changed, if anything."""
+        current = self._in_flight.slowdowns()
+        if current != self._written:
+            written, self._written = self._written or {}, None  # a failed write may have committed
+            changed = dict(current.items() - written.items())
+            with self._db.use() as conn:
+                write_slowdowns(
+                    conn, changed, current=current, worker_id=self._worker_id, now=self._clock()
+                )
+            self._written = current
+        return REPORT_SECONDS
 
 
 class Reaper:

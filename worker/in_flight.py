@@ -10,9 +10,10 @@ from datetime import datetime, timedelta
 from typing import Final, TypeVar
 from uuid import UUID
 
-from fencepost.deliveries.models import Lease
+from fencepost.deliveries.models import ErrorClass, Lease
 from fencepost.stats.histograms import Histogram
 from fencepost.store.leases import Claimed, Claims, Party, Room
+from fencepost.store.workers import Failure, Slowed
 
 WAIT_MEMORY = timedelta(minutes=10)
 """How long to remember that a subscription hit a limit. Every claim sends these as parameters."""
@@ -34,6 +35,9 @@ FIRST_SHARE = 2
 MOST_REMEMBERED = 2000
 """Number of subscriptions tracked. The least recently used one is evicted."""
 
+CALM_SECONDS = 300.0
+"""A slowdown is over this long after its last failure, even if too few requests came to end it."""
+
 SPAN_SECONDS: Final = 300.0
 _SLICE_SECONDS: Final = 10.0
 """The window over which throughput is measured, and its resolution."""
@@ -51,6 +55,14 @@ class HeldLease:
     is_lost: bool = False
     is_settling: bool = False
     """The outcome is known. The slot is free, but the lease is renewed until it is written."""
+
+
+@dataclass(slots=True)
+class _Setback:
+    share_before: int
+    since: float
+    failure: Failure
+    failed_at: float
 
 
 class InFlight:
@@ -81,6 +93,7 @@ class InFlight:
         self._waited: dict[Party, tuple[str, datetime]] = {}
         self._slots_full_at: datetime | None = None
         self._deferred = 0
+        self._setbacks: dict[UUID, _Setback] = {}
         self._lock = threading.Lock()
         self._dropped = threading.Condition(self._lock)
 
@@ -137,14 +150,34 @@ class InFlight:
             return taken
 
     def learn(
-        self, subscription_id: UUID, *, failed: bool, timed_out: bool, tenant: str | None = None
+        self, subscription_id: UUID, failure: Failure | None, *, tenant: str | None = None
     ) -> None:
         """Adjust a subscription's share after a response."""
         with self._lock:
-            if failed:
-                self._shares.failed(subscription_id, timed_out=timed_out, tenant=tenant)
-            else:
+            setback = self._setbacks.get(subscription_id)
+            if failure is None:
                 self._shares.succeeded(subscription_id)
+                if setback and self._shares.of(subscription_id) >= setback.share_before:
+                    del self._setbacks[subscription_id]
+                return
+            now = self._clock()
+            if setback:
+                setback.failure, setback.failed_at = failure, now
+            elif len(self._setbacks) < MOST_REMEMBERED:
+                share = self._shares.of(subscription_id)
+                self._setbacks[subscription_id] = _Setback(share, now, failure, now)
+            timed_out = failure.error == ErrorClass.TIMEOUT
+            self._shares.failed(subscription_id, timed_out=timed_out, tenant=tenant)
+
+    def slowdowns(self) -> dict[UUID, Slowed]:
+        """Return the subscriptions that failed recently and have not regained their share."""
+        with self._lock:
+            calm = self._clock() - CALM_SECONDS
+            self._setbacks = {id_: s for id_, s in self._setbacks.items() if s.failed_at > calm}
+            return {
+                id_: Slowed(setback.since, self._shares.of(id_), setback.failure)
+                for id_, setback in self._setbacks.items()
+            }
 
     def hand_over(self, lease: Lease) -> bool:
         """Free the slot of a finished delivery and return whether its lease was lost."""

@@ -127,6 +127,10 @@ class RoundRobin:
         self._clock = clock
         self._due = dict.fromkeys(steps, -math.inf)
 
+    def add(self, step: Step) -> None:
+        """Add a step, before the loop starts."""
+        self._due[step] = -math.inf
+
     def __call__(self) -> float:
         """Call the steps that are due and return the seconds until the next one is."""
         for step in sorted(self._due, key=self._due.__getitem__):

@@ -104,7 +104,8 @@ class Preparer:
         endpoint_keyring: Keyring,
         clock: Callable[[], float],
     ) -> None:
-        self._settings = settings
+        self._rules = settings.endpoint_rules
+        self._tenant_rules = self._rules.for_customers()
         self._keyring = keyring
         self._endpoint_keyring = endpoint_keyring
         self._key_waits = KeyWaits(clock)
@@ -183,7 +184,7 @@ class Preparer:
         """Decrypt and cache an endpoint. Validate it again, in case the row was edited by hand."""
         ring, id_ = self._endpoint_keyring, str(sealed.id)
         url = ring.open(sealed.endpoint_sealed, context=("endpoint", id_)).decode()
-        check_url(url, self._settings.endpoint_rules)
+        check_url(url, self._tenant_rules if sealed.has_tenant else self._rules)
         headers: dict[str, str] = {}
         if sealed.headers_sealed is not None:
             headers = json.loads(ring.open(sealed.headers_sealed, context=("headers", id_)))

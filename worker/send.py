@@ -17,10 +17,11 @@ from fencepost.deliveries.models import ErrorClass, Outgoing, Reply
 from fencepost.deliveries.retry import Outcome, RetryPolicy, Verdict, classify, parse_retry_after
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
-from fencepost.events import trace_id
+from fencepost.events import tested_type, trace_id
 from fencepost.logs import Lines
 from fencepost.store.leases import Attempted
 from fencepost.store.settlements import Settlement
+from fencepost.store.workers import Failure
 from fencepost.subscriptions.signing import sign
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import InFlight
@@ -76,12 +77,19 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
             ("Fencepost-Delivery", str(claimed.lease.delivery_id)),
             ("Fencepost-Attempt", str(attempted.attempt_count)),
             ("Fencepost-Token", str(claimed.lease.fencing_token)),
-            ("Fencepost-Event-Type", claimed.event_type),
+            *_type(claimed.event_type),
             *_trace(prepared, attempted),
             *endpoint.headers,
         ),
         body=prepared.body,
+        is_to_tenant=endpoint.sealed.has_tenant,
     )
+
+
+def _type(event_type: str) -> tuple[tuple[str, str], ...]:
+    if tested := tested_type(event_type):
+        return ("Fencepost-Event-Type", tested), ("Fencepost-Test", "true")
+    return (("Fencepost-Event-Type", event_type),)
 
 
 def _trace(prepared: Prepared, attempted: Attempted) -> tuple[tuple[str, str], ...]:
@@ -114,7 +122,7 @@ class Sender:
 
     Args:
         settle: receives each outcome and must not block.
-        keep_responses: ``none``, ``failures`` or ``all``.
+        keep_responses: ``none``, ``failures`` or ``all``. ``failures`` includes all test events.
         report: receives each outcome before ``settle`` does.
         on_free: called when a slot becomes free.
     """
@@ -183,18 +191,20 @@ class Sender:
         if settlement.is_ours or settlement.was_aborted:
             return
         timed_out = settlement.error is ErrorClass.TIMEOUT
+        failure = None
+        if timed_out or settlement.cause in (Cause.RETRY, Cause.EXHAUST):
+            asked_to_wait = settlement.reason == "retry_after"
+            failure = Failure(settlement.error or "", settlement.status, asked_to_wait)
         self._in_flight.learn(
-            sent.prepared.claimed.subscription_id,
-            failed=timed_out or settlement.cause in (Cause.RETRY, Cause.EXHAUST),
-            timed_out=timed_out,
-            tenant=sent.prepared.claimed.tenant,
+            sent.prepared.claimed.subscription_id, failure, tenant=sent.prepared.claimed.tenant
         )
 
     def _with_response(self, sent: SentRequest, reply: Reply, settlement: Settlement) -> Settlement:
         """Attach the encrypted response, if it is to be stored."""
         if reply.status is None or self._keep == "none":
             return settlement
-        if settlement.cause is Cause.SUCCEED and self._keep != "all":
+        is_routine = settlement.cause is Cause.SUCCEED and self._keep != "all"
+        if is_routine and not tested_type(sent.prepared.claimed.event_type):
             return settlement
         kept = {
             "status": reply.status,

@@ -23,7 +23,7 @@ from fencepost.store.workers import Beat, beat
 from fencepost.worker import metrics
 from fencepost.worker.claim import Claim, ReplayThrottle
 from fencepost.worker.fanout import FanOut, IdleWait, NotifyListener
-from fencepost.worker.heartbeat import Heartbeat, Reaper
+from fencepost.worker.heartbeat import Heartbeat, Reaper, ReportSlowdowns
 from fencepost.worker.in_flight import InFlight, Throughput
 from fencepost.worker.loop import LONGEST_PAUSE, Loop, Step, StepConnection, pause_after
 from fencepost.worker.prepare import Preparer
@@ -153,7 +153,11 @@ class Worker:
             on_new=self._wake_claim,
             clock=elapsed,
         )
-        upkeep = small_steps(self._connect("upkeep"), settings, keyring=keyring, clock=elapsed)
+        db = self._connect("upkeep")
+        upkeep = small_steps(db, settings, keyring=keyring, clock=elapsed)
+        upkeep.add(
+            ReportSlowdowns(db, worker_id=self.worker_id, in_flight=self.in_flight, clock=elapsed)
+        )
         self._claim_loop = self._loop("claim", self._claim)
         self._settle_loop = self._loop("settle", self._settle)
         self._heartbeat_loop = self._loop("heartbeat", self._heartbeat)

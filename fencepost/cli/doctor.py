@@ -24,6 +24,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import Purpose
 from fencepost.errors import (
     FencepostError,
+    InvalidInputError,
     KeyUnavailableError,
     SchemaError,
     SettingsError,
@@ -39,6 +40,7 @@ from fencepost.store.refused import read_refused
 from fencepost.store.schema import check_revision, head, revision
 from fencepost.store.settlements import read_keyless
 from fencepost.store.workers import keyring_for_workers
+from fencepost.subscriptions.urls import check_url
 from fencepost.text import format_moment
 
 _SKEW: Final = 5.0  # seconds, like the next two
@@ -110,6 +112,7 @@ def _examine() -> Iterator[Finding]:
             yield from check_work(conn)
             yield from check_refused(conn)
             yield from check_egress(conn)
+            yield from check_tenant_endpoints(conn, settings)
             yield from check_storage(conn)
     except SchemaError as error:
         yield Finding("problem", "schema", str(error))
@@ -145,6 +148,14 @@ def check_settings(settings: Settings) -> Iterator[Finding]:
             "endpoints",
             f"subscriptions may reach {listed}, including any internal service there",
             "unset FENCEPOST_ALLOW_NETWORKS unless your receivers are in these networks",
+        )
+    if settings.tenant_allow_networks:
+        listed = ", ".join(map(str, settings.tenant_allow_networks))
+        yield Finding(
+            "warning",
+            "tenants",
+            f"customers can send requests to {listed} and read the answers",
+            "unset FENCEPOST_TENANT_ALLOW_NETWORKS unless these networks hold only their receivers",
         )
 
 
@@ -517,6 +528,23 @@ def check_replica(settings: Settings) -> Iterator[Finding]:
         )
 
 
+def check_tenant_endpoints(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
+    """Check the endpoints of tenants that can be judged without a DNS lookup."""
+    rules, refusals = settings.endpoint_rules.of_tenants(), []
+    for origin in health.list_tenant_addresses(conn):
+        try:
+            check_url(origin, rules)
+        except InvalidInputError as error:
+            refusals.append(f"{origin}: {error}")
+    if refusals:
+        yield Finding(
+            "warning",
+            "tenants",
+            f"nothing is sent to {len(refusals)} of their servers, such as {refusals[0]}",
+            "change these URLs or that setting, then replay their dead letters",
+        )
+
+
 def check_egress(conn: Connection[Any]) -> Iterator[Finding]:
     """Check outbound connectivity, based on the last hour's requests."""
     ways = health.read_ways_out(conn)
@@ -524,12 +552,13 @@ def check_egress(conn: Connection[Any]) -> Iterator[Finding]:
         yield Finding("ok", "egress", "receivers answer")
     for way in ways:
         if way.error == ErrorClass.ADDRESS_FORBIDDEN:
+            setting = f"FENCEPOST_{'TENANT_' if way.is_blocked_for_tenants else ''}ALLOW_NETWORKS"
             yield Finding(
                 "warning",
                 "egress",
                 f"{way.deliveries} recent deliveries, such as those of {way.subscription}, were"
                 " blocked because the address is not allowed",
-                "use a public address, or add the endpoint's network to FENCEPOST_ALLOW_NETWORKS",
+                f"use a public address, or add the endpoint's network to {setting}",
             )
         elif way.error is not None and all(other.error is not None for other in ways):
             yield Finding(

@@ -146,6 +146,12 @@ class WayOut:
     error: str | None
     deliveries: int
     subscription: str
+    is_blocked_for_tenants: bool
+
+
+def list_tenant_addresses(conn: Connection[Any]) -> list[str]:
+    """Return the origins of tenants' endpoints whose host may be an IP address or loopback."""
+    return [origin for (origin,) in conn.execute(_SQL.list_tenant_addresses)]
 
 
 def other_tables(conn: Connection[Any]) -> list[str]:

@@ -127,7 +127,8 @@ SELECT r.slot_name::text AS name, k.bytes
  ORDER BY k.bytes DESC;
 
 -- name: read_ways_out
-SELECT CASE WHEN d.last_status IS NULL THEN d.last_error END AS error, count(*) AS deliveries, min(s.name) AS subscription
+SELECT CASE WHEN d.last_status IS NULL THEN d.last_error END AS error, count(*) AS deliveries, min(s.name) AS subscription,
+       (d.last_error = 'address_forbidden' AND s.tenant <> '*') IS TRUE AS is_blocked_for_tenants
   FROM (SELECT d.subscription_id, d.last_error, d.last_status
           FROM webhook_deliveries d
          WHERE d.id >= fencepost_uuid7_floor(fencepost_now() - interval '1 hour')
@@ -135,5 +136,10 @@ SELECT CASE WHEN d.last_status IS NULL THEN d.last_error END AS error, count(*) 
          LIMIT 1000) d
   JOIN webhook_subscriptions s ON s.id = d.subscription_id
  WHERE d.last_status IS NOT NULL OR d.last_error IN ('dns', 'connect', 'tls', 'timeout', 'address_forbidden')
- GROUP BY 1
+ GROUP BY 1, 4
  ORDER BY 2 DESC;
+
+-- name: list_tenant_addresses
+SELECT DISTINCT endpoint_origin FROM webhook_subscriptions
+ WHERE tenant <> '*' AND removed_at IS NULL AND endpoint_origin ~ '//([[]|[0-9.:]+$)|localhost|loopback'
+ ORDER BY 1;

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection
+from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.models import SILENT_AFTER, FencedWrite, Slowdown, Worker
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import Purpose
 from fencepost.store.lists import fetch_all
-from fencepost.store.queries import load
+from fencepost.store.queries import load, uuids
 
 _SQL = load("workers.sql")
 
@@ -73,11 +74,44 @@ def beat(conn: Connection[Any], what: Beat) -> None:
     conn.execute(_SQL.beat, asdict(what))
 
 
+class Failure(NamedTuple):
+    """The outcome that halved a subscription's share."""
+
+    error: str
+    status: int | None
+    has_retry_after: bool
+
+
+class Slowed(NamedTuple):
+    """One worker's part of a ``Slowdown``. ``since`` is on that worker's clock."""
+
+    since: float
+    share: int
+    failure: Failure
+
+
+def write_slowdowns(
+    conn: Connection[Any],
+    changed: Mapping[UUID, Slowed],
+    *,
+    current: Collection[UUID],
+    worker_id: str,
+    now: float,
+) -> None:
+    """Record a worker's changed slowdowns, and delete those that are no longer ``current``."""
+    rows = [
+        {"id": str(id_), "age": now - one.since, "share": one.share, **one.failure._asdict()}
+        for id_, one in changed.items()
+    ]
+    params = {"changed": Jsonb(rows), "current": uuids(current), "worker_id": worker_id}
+    conn.execute(_SQL.write_slowdowns, params)
+
+
 def read_slowdowns(
     conn: Connection[Any], subscription_ids: Collection[UUID]
 ) -> dict[UUID, Slowdown]:
     """Return those of the subscriptions that a running worker has slowed down."""
-    params = {"ids": list(subscription_ids), "silence": SILENT_AFTER}
+    params = {"ids": uuids(subscription_ids), "silence": SILENT_AFTER}
     found = fetch_all(conn, Slowdown, _SQL.read_slowdowns, params)
     return {slowdown.subscription_id: slowdown for slowdown in found}
 

@@ -42,6 +42,17 @@ ON CONFLICT (worker_id) DO UPDATE
        clock_ahead = excluded.clock_ahead,
        trouble_since = CASE WHEN excluded.trouble IS NOT NULL THEN coalesce(w.trouble_since, excluded.trouble_since) END;
 
+-- name: write_slowdowns
+WITH ended AS (
+    DELETE FROM webhook_slowdowns WHERE worker_id = %(worker_id)s AND subscription_id NOT IN (SELECT unnest(%(current)s::uuid[]))
+)
+INSERT INTO webhook_slowdowns (subscription_id, worker_id, since, share, error, status, has_retry_after)
+SELECT i.id, %(worker_id)s, fencepost_now() - make_interval(secs => i.age), i.share, i.error, i.status, i.has_retry_after
+  FROM jsonb_to_recordset(%(changed)s) AS i(id uuid, age float8, share int, error text, status int, has_retry_after boolean)
+ON CONFLICT (subscription_id, worker_id) DO UPDATE
+   SET since = excluded.since, share = excluded.share, error = excluded.error, status = excluded.status,
+       has_retry_after = excluded.has_retry_after, noted_at = excluded.noted_at;
+
 -- name: read_slowdowns
 -- Of several workers' reports: the earliest start, the smallest share and the latest cause.
 SELECT DISTINCT ON (subscription_id)

@@ -120,7 +120,7 @@ def read_spec(fields: object, rules: EndpointRules) -> SubscriptionSpec:
     """
     given = _check_names(fields, (*FIELDS, "secret"))
     name = _name(given.get("name"))
-    endpoint = check_url(given.get("url"), rules)
+    endpoint = check_url(given.get("url"), rules.of(read_tenant(given.get("tenant"))))
     if "retry_preset" not in given and not any(map(given.get, (*_BACKOFF, "ordered"))):
         given = {**given, "retry_preset": retry.DEFAULT_PRESET}
     terms = _terms(given, Terms(name=name))
@@ -141,9 +141,12 @@ def read_change(fields: object, current: Subscription, rules: EndpointRules) -> 
     """
     given = _check_names(fields, FIELDS)
     name = _name(given["name"]) if "name" in given else current.name
+    tenant = _tenant(given.get("tenant", current.tenant), current.tenant)
     endpoint = None
     if given.get("url", current.endpoint_masked) != current.endpoint_masked:
-        endpoint = check_url(given["url"], rules)
+        endpoint = check_url(given["url"], rules.of(tenant))
+    elif tenant not in (current.tenant, EVERY_TENANT):
+        check_url(current.endpoint_origin, rules.of(tenant))
     stored = {key: getattr(current, key) for key in asdict(Terms(name=name))}
     terms = _terms(given, Terms(**stored | {"name": name}))
     shown = dict.fromkeys(current.header_names, MASK)

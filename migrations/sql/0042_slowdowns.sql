@@ -12,7 +12,7 @@ CREATE TABLE webhook_slowdowns (
 );
 -- For write_slowdowns and the cascade.
 CREATE INDEX webhook_slowdowns_of_worker ON webhook_slowdowns (worker_id);
-GRANT SELECT, INSERT, UPDATE, DELETE ON webhook_slowdowns TO fencepost_worker;
+GRANT SELECT, INSERT, UPDATE (since, share, error, status, has_retry_after, noted_at), DELETE ON webhook_slowdowns TO fencepost_worker;
 
 CREATE VIEW webhook_reported_slowdowns AS
 SELECT r.subscription_id, r.since, r.share, r.error, r.status, r.has_retry_after, r.noted_at, w.beat_at

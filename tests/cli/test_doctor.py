@@ -66,6 +66,7 @@ def test_traps_in_the_settings(fencepost: Commands) -> None:
         ["warning", "lease:"],
         ["warning", "dashboard:"],
         ["warning", "endpoints:"],
+        ["warning", "tenants:"],
     ]
 
 

@@ -110,6 +110,14 @@ def test_a_way_out_that_is_shut_is_told_from_one_receiver_that_is_down(
     assert "of to address_forbidden, were blocked" in found
 
 
+def test_blocked_endpoints_of_tenants_are_reported_with_their_setting(fencepost, owner):
+    fail(owner, "address_forbidden")
+    owner.execute("UPDATE webhook_subscriptions SET tenant = 'acme'")
+    found = findings(fencepost, tenant_allow_networks=None)
+    named = [line.split()[1] for line in found if "FENCEPOST_TENANT_ALLOW_NETWORKS" in line]
+    assert named == ["egress:", "tenants:"]
+
+
 def test_a_newer_schema_that_serves_is_a_warning(
     fencepost: Commands, owner: Connection[Any]
 ) -> None:

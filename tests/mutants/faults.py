@@ -215,6 +215,13 @@ FAULTS: Final = [
         (TENANT_CLAIMS,),
     ),
     Fault(
+        "a tenant's endpoint gets the operator's networks",
+        "worker/send.py",
+        "is_to_tenant=endpoint.sealed.has_tenant",
+        "is_to_tenant=False",
+        ("tests/postgres/test_tenant_endpoints.py",),
+    ),
+    Fault(
         "a 404 is tried again",
         "fencepost/deliveries/retry.py",
         "frozenset({408, 425, 429,",

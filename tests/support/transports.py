@@ -66,11 +66,18 @@ class Client:
         self._sent: list[Sent] = []
 
     def start(
-        self, url: str, *, headers: Mapping[str, str] | None = None, body: bytes = b'{"a":1}'
+        self,
+        url: str,
+        *,
+        headers: Mapping[str, str] | None = None,
+        body: bytes = b'{"a":1}',
+        is_to_tenant: bool = False,
     ) -> Sent:
         lease = Lease(uuid.uuid4(), "worker", 1)
         ours = {"User-Agent": "Fencepost/test", "Content-Type": "application/json"}
-        sent = Sent(Outgoing(lease, url, tuple((ours | dict(headers or {})).items()), body))
+        sent = Sent(
+            Outgoing(lease, url, tuple((ours | dict(headers or {})).items()), body, is_to_tenant)
+        )
         self._sent.append(sent)
         self.transport.send(sent.outgoing, sent.done)
         return sent

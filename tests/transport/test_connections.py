@@ -359,3 +359,30 @@ def test_a_closed_port_is_a_failure_to_connect(client: Client, serve: Serve) -> 
     assert (reply.status, reply.error) == (None, ErrorClass.CONNECT)
     assert reply.message == f"127.0.0.1 port {server.port}: Connection refused"
     assert reply.detail["ip"] == "127.0.0.1"
+
+
+@pytest.mark.parametrize("host", ["a.test", "localhost"])
+def test_tenants_share_no_verdict_or_connection_with_the_operator(make_client, serve, host):
+    server = serve(answering(OK))
+    client, url = make_client(names={"a.test": ["127.0.0.1"]}), f"http://{host}:{server.port}/"
+    for _ in range(2):
+        assert client.post(url).status == 200
+        refused = client.start(url, is_to_tenant=True).reply()
+        assert refused.message == f"{host} is not allowed; use a server with a public address"
+        assert "ip" not in refused.detail
+
+
+def test_the_networks_of_tenants_are_not_the_operators(make_client, serve):
+    rules = replace(RULES, allow_networks=(), tenant_networks=RULES.allow_networks)
+    client = make_client(names={"a.test": ["127.0.0.1"]}, rules=rules)
+    url = f"http://a.test:{serve(answering(OK)).port}/"
+    assert client.start(url, is_to_tenant=True).reply().status == 200
+    assert client.post(url).error is ErrorClass.ADDRESS_FORBIDDEN
+
+
+def test_a_failed_lookup_for_a_tenant_does_not_block_the_operator(make_client, serve):
+    names = {"a.test": []}
+    client, url = make_client(names=names), f"http://a.test:{serve(answering(OK)).port}/"
+    assert client.start(url, is_to_tenant=True).reply().error is ErrorClass.DNS
+    names["a.test"] = ["127.0.0.1"]
+    assert client.post(url).status == 200

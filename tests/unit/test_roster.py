@@ -128,7 +128,7 @@ def test_no_subscription_may_hold_all_slots(concurrency: int, share: int, at_mos
     board = InFlight(concurrency=concurrency, share=share, backlog=9, clock=lambda: 0.0)
     sub = uuid4()
     for _ in range(100):
-        board.learn(sub, failed=False, timed_out=False)
+        board.learn(sub, None)
     room = board.room(200)
     assert room.shares.get(sub, room.share) == at_most
 

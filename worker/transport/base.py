@@ -17,7 +17,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import InitVar, dataclass
+from dataclasses import InitVar, dataclass, replace
 from enum import StrEnum
 from functools import lru_cache, partial
 from itertools import chain, zip_longest
@@ -73,9 +73,18 @@ class Phase(StrEnum):
     BODY = "reading the answer's body"
 
 
+class Zone:
+    """The operator's endpoints, or tenants'. The two share no verdict, lookup or connection."""
+
+    def __init__(self, rules: EndpointRules, resolver: Resolver) -> None:
+        self.rules, self.resolver = rules, resolver
+        self.parse_url = lru_cache(maxsize=4096)(partial(_parse_url, rules))
+
+
 class Call:
     """One request in flight, and what has arrived of its response."""
 
+    zone: Zone
     endpoint: Endpoint
     target: str  # path and query
     addresses: list[str]  # not tried yet
@@ -224,7 +233,7 @@ class Connection:
         self.poller = select.poll()
         self.poller.register(self.socket, select.POLLIN)
         self.ip = ip
-        self.key = call.endpoint.origin, call.endpoint.host
+        self.key = call.zone, call.endpoint.origin, call.endpoint.host
         self.expires_at = monotonic() + MAX_AGE_SECONDS
         self.call: Call | None = call
         self.client: Client | None = None
@@ -245,13 +254,15 @@ class Transport(ABC):
 
     def __post_init__(self, concurrency: int) -> None:
         self.capacity = concurrency  # requests in flight; further ones are queued
-        self._parse_url = lru_cache(maxsize=4096)(partial(_parse_url, self.rules))
+        strict = self.rules.for_customers()
+        self._own_zone = Zone(self.rules, self.resolver)
+        self._tenant_zone = Zone(strict, replace(self.resolver, rules=strict))
         self._queued: deque[Call] = deque()
         self._running: set[Call] = set()
         self._lost: deque[Lease] = deque()
         self._tasks: deque[Callable[[], None]] = deque()
         self._idle: dict[Connection, float] = {}  # with expiry times, oldest first
-        self._idle_by_host: dict[tuple[str, str], dict[Connection, None]] = {}
+        self._idle_by_host: dict[tuple[Zone, str, str], dict[Connection, None]] = {}
         self._scans_at = self._stops_at = inf
         self._is_closed = self._is_woken = False
         self._lock = threading.Lock()
@@ -399,8 +410,9 @@ class Transport(ABC):
         now = call.started_at = call.phase_at = monotonic()
         self._scans_at = min(self._scans_at, now + self.deadline)
         _check_headers(call.outgoing.headers)
-        call.endpoint, call.target = self._parse_url(call.outgoing.url)
-        while idle := self._idle_by_host.get((call.endpoint.origin, call.endpoint.host)):
+        call.zone = self._tenant_zone if call.outgoing.is_to_tenant else self._own_zone
+        call.endpoint, call.target = call.zone.parse_url(call.outgoing.url)
+        while idle := self._idle_by_host.get((call.zone, call.endpoint.origin, call.endpoint.host)):
             connection = next(reversed(idle))
             if now < self._take(connection) and connection.client and not connection.poller.poll(0):
                 call.connection, connection.call = connection, call
@@ -414,7 +426,7 @@ class Transport(ABC):
         call.detail = {"reused": False}
         call.enter(Phase.LOOK_UP)
         resolved = partial(self._step, self._resolved, call)
-        call.lookup = self.resolver.begin(call.endpoint.host, partial(self.post, resolved))
+        call.lookup = call.zone.resolver.begin(call.endpoint.host, partial(self.post, resolved))
         self._limit_phase(call, (call.lookup.started_at or monotonic()) + self.resolver.budget)
         if call.lookup.is_answered.is_set():
             resolved()
@@ -423,7 +435,7 @@ class Transport(ABC):
         lookup, call.lookup = call.lookup, None
         if lookup is None:
             return
-        ips = self.resolver.finish(lookup, call.endpoint.port)
+        ips = call.zone.resolver.finish(lookup, call.endpoint.port)
         # Alternate between IPv6 and IPv4, since either may be broken (RFC 8305).
         preferred = [ip for ip in ips if (":" in ip) == (":" in ips[0])]
         pairs = zip_longest(preferred, [ip for ip in ips if (":" in ip) != (":" in ips[0])])
@@ -437,8 +449,8 @@ class Transport(ABC):
         now = monotonic()
         self._limit_phase(call, now + (call.connects_by - now) / len(call.addresses))
         ip = call.detail["ip"] = call.addresses.pop(0)
-        if reason := self.rules.refusal(ip, call.endpoint.port):
-            raise errors.AddressForbiddenError(f"{ip} is {reason}")
+        if reason := call.zone.rules.refusal(ip, call.endpoint.port):
+            raise errors.forbidden(call.zone.rules, call.endpoint.host, f"{ip} is {reason}")
         try:
             call.connection = Connection(call, ip)
             with suppress(BlockingIOError):
@@ -483,7 +495,7 @@ class Transport(ABC):
         calls.remove(call)
         try:
             if call.lookup:
-                self.resolver.leave(call.lookup)
+                call.zone.resolver.leave(call.lookup)
                 call.lookup = None
             elif connection and reusable and not error and call.keeps_connection():
                 self._keep(connection, idle_seconds(call.header("keep-alive")))

@@ -10,6 +10,7 @@ from typing import Final
 
 from fencepost.deliveries.models import ErrorClass
 from fencepost.errors import FencepostError, InvalidInputError
+from fencepost.subscriptions.egress import NOT_PUBLIC, EndpointRules
 
 log = logging.getLogger(__name__)
 
@@ -49,6 +50,11 @@ class LocalFaultError(TransportError):
 
 
 timeout = partial(TransportError, error_class=ErrorClass.TIMEOUT)
+
+
+def forbidden(rules: EndpointRules, host: str, in_full: str) -> AddressForbiddenError:
+    """Create the error for a blocked address. A tenant does not learn what a name leads to."""
+    return AddressForbiddenError(NOT_PUBLIC.format(host=host) if rules.is_discreet else in_full)
 
 
 def bad_response(reason: str) -> TransportError:

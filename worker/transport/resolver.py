@@ -84,7 +84,8 @@ class Resolver:
         # One forbidden address rejects them all: a mixed answer is an attack or a mistake.
         for ip in lookup.addresses:
             if reason := self.rules.refusal(ip, port):
-                raise errors.AddressForbiddenError(f"{host} leads to {clean_text(ip)}, {reason}")
+                in_full = f"{host} leads to {clean_text(ip)}, {reason}"
+                raise errors.forbidden(self.rules, host, in_full)
         return lookup.addresses
 
     def leave(self, lookup: Lookup) -> None:
