@@ -39,9 +39,8 @@ def scope_in_words(action: BulkAction) -> str:
             return f"Selected deliveries to {whom}" if whom else "Selected deliveries"
         if not whom and not is_portal():
             whom = ", ".join(f"tenant {each}" for each in action.filter.get("tenant", ()))
-        whom = whom or f"any {word('subscription')}"
-        what = f"Events that {whom} missed" if missed else f"Deliveries to {whom} that failed"
-        return f"{what} since {since:%Y-%m-%d %H:%M} UTC"
+        whom = whom or f"all {word('subscriptions')}"
+        return f"{'Missed' if missed else 'Failed'} since {since:%Y-%m-%d %H:%M} UTC, for {whom}"
     return in_words(DeliveryFilter.from_json(dict(action.filter)))
 
 

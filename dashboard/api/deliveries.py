@@ -18,10 +18,10 @@ from fencepost.dashboard.database import PREVIEW_TIMEOUT, transaction
 from fencepost.dashboard.exchange import read_exchange
 from fencepost.dashboard.filters import for_actor
 from fencepost.dashboard.names import read_attempt_number, read_id
-from fencepost.dashboard.revealing import reveal
+from fencepost.dashboard.revealing import read_answer, reveal
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import LONGEST_TEXT, DeliveryFilter
-from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
+from fencepost.errors import InvalidInputError
 from fencepost.events import check_tenant
 from fencepost.shapes import convert
 from fencepost.store import deliveries, timelines
@@ -111,10 +111,7 @@ def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
         rows = timelines.read_attempt(conn, id_, attempt)
         event = get_event(conn, story.delivery.event_id)
         if g.actor.role.may(Role.OPERATOR):
-            try:
-                response = timelines.open_response(conn, runtime().endpoint_keyring, id_, attempt)
-            except (KeyUnavailableError, UndecryptableError) as error:
-                fault = f"The answer cannot be opened: {error}."
+            response, fault = read_answer(id_, attempt)
     exchange = read_exchange(
         rows,
         attempt,

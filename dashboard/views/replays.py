@@ -18,7 +18,7 @@ from fencepost.dashboard.database import connection, transaction
 from fencepost.dashboard.filters import read_filter
 from fencepost.dashboard.htmx import render, render_region
 from fencepost.dashboard.layout import Navigation
-from fencepost.dashboard.models import Delivery, db
+from fencepost.dashboard.models import Delivery, Subscription, db
 from fencepost.dashboard.presentation import about
 from fencepost.dashboard.runtime import is_portal, runtime
 from fencepost.deliveries import explanation
@@ -198,13 +198,19 @@ def _show(
     if replay.state != "DRAFT":
         return render("replays/show.html", status=status, **_context(replay, _failures(replay)))
     parts = bulk.measure_parts(connection(), replay.id)
+    shown = bulk.list_parts(connection(), replay.id, limit=_PARTS_SHOWN)
+    paused = select(Subscription.name).where(
+        Subscription.id.in_([part.subscription_id for part in shown]),
+        Subscription.state == "paused",
+    )
     return bulk_pages.ask(
         replay,
         faults=faults,
         status=status,
         effect=_effect(replay),
         reasons=_reasons(replay.not_eligible),
-        parts=bulk.list_parts(connection(), replay.id, limit=_PARTS_SHOWN),
+        parts=shown,
+        paused=sorted(db.session.scalars(paused)),
         part_count=parts.count,
         estimate=""
         if request.form.get("rate")

@@ -644,8 +644,8 @@ def draft_backfill(
         "actor": actor,
         "life": DRAFT_LIFE,
     }
-    missed = sql.SQL(_SQL.missed).format(range=sql.SQL(_SQL.backfill_range))
-    (backfill,) = _query(conn, Replay, _SQL.draft_backfill, params, missed=missed)
+    wanted = sql.SQL(_SQL.wanted).format(range=sql.SQL(_SQL.backfill_range))
+    (backfill,) = _query(conn, Replay, _SQL.draft_backfill, params, wanted=wanted)
     _log(conn, backfill, "draft", actor=actor, affected=0)
     return backfill
 
@@ -665,7 +665,7 @@ def _backfill_batch(conn: Connection[Any], replay: Replay, part: _Part, limit: i
     """Create the next deliveries, never more than were confirmed. A locked row postpones them."""
     query = sql.SQL(f"{_SQL.backfill_batch}\n{_SQL.advance}").format(
         range=sql.SQL(_SQL.backfill_range),
-        missed=sql.SQL(_SQL.missed).format(range=sql.SQL(_MOVES.any_row)),
+        wanted=sql.SQL(_SQL.wanted).format(range=sql.SQL(_MOVES.any_row)),
         columns=columns(Replay, "r"),
     )
     params: dict[str, object] = {

@@ -391,24 +391,30 @@ e.id >= fencepost_uuid7_floor(greatest(%(since)s - interval '1 hour', 'epoch'))
 AND e.id < fencepost_uuid7_floor(%(until)s + interval '1 hour')
 AND (coalesce(%(tenant)s::text, '*') = '*' OR e.tenant = %(tenant)s)
 
--- name: missed
+-- name: wanted
 -- Types must match both the draft's patterns and today's.
 SELECT e.id
   FROM webhook_backfill_events e
  WHERE {range} AND (%(tenant)s::text IS NOT NULL OR e.tenant IS NULL)
    AND e.created_at BETWEEN %(since)s AND %(until)s
    AND e.event_type LIKE ANY (%(drafted_patterns)s::text[]) AND e.event_type LIKE ANY (%(patterns)s::text[])
-   AND NOT EXISTS (SELECT FROM webhook_deliveries d WHERE d.event_id = e.id AND d.subscription_id = %(subscription_id)s)
 
 -- name: draft_backfill
 WITH
+-- Not a join: the statistics take a new subscription for empty, and a nested loop would then be quadratic.
+missed AS (
+    {wanted}
+    EXCEPT
+    SELECT d.event_id FROM webhook_deliveries d
+     WHERE d.subscription_id = %(subscription_id)s AND d.id >= fencepost_uuid7_floor(%(since)s)
+),
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 drafted AS (
     INSERT INTO webhook_replays
            (id, filter, snapshot, reason, rate_per_second, matched, eligible, created_by, created_at, expires_at)
     SELECT fencepost_uuid7(t.now), %(filter)s, pg_current_snapshot(), %(reason)s, %(rate)s, c.n, c.n, %(actor)s, t.now,
            t.now + %(life)s
-      FROM (SELECT count(*) AS n FROM ({missed}) m) c CROSS JOIN t
+      FROM (SELECT count(*) AS n FROM missed) c CROSS JOIN t
     RETURNING *
 ),
 part AS (
@@ -429,7 +435,8 @@ SELECT FROM webhook_subscriptions WHERE id = %(subscription_id)s FOR SHARE NOWAI
 UPDATE webhook_replay_parts SET next_batch_at = fencepost_now() + interval '1 second' WHERE replay_id = %(replay_id)s
 
 -- name: backfill_batch
--- Creates deliveries and their trails, and updates counters and cursor, in one statement.
+-- Creates deliveries and their trails, and updates counters and cursor, in one statement. Deliveries are looked up by
+-- ranges in the order of one index, so that stale statistics cannot make another look cheaper.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 s AS MATERIALIZED (SELECT * FROM webhook_subscriptions WHERE id = %(subscription_id)s AND removed_at IS NULL),
@@ -443,11 +450,13 @@ edge AS MATERIALIZED (
 ),
 -- An event's place in the outbox survives only in its deliveries.
 looked AS MATERIALIZED (
-    SELECT e.id, row_number() OVER published AS place, max(own.position) OVER published AS behind
+    SELECT e.id, own.subscription_id IS NULL AS is_missing, row_number() OVER published AS place,
+           max(own.position) OVER published AS behind
       FROM webhook_events e
-      LEFT JOIN LATERAL (SELECT d.position FROM webhook_deliveries d
-                          WHERE (SELECT ordered FROM s) AND d.event_id = e.id AND d.subscription_id = %(subscription_id)s
-                         OFFSET 0) own ON true
+      LEFT JOIN LATERAL (SELECT d.event_id, d.subscription_id, d.position FROM webhook_deliveries d
+                          WHERE (d.event_id, d.subscription_id) >= (e.id, %(subscription_id)s)
+                          ORDER BY d.event_id, d.subscription_id LIMIT 1) own
+        ON own.event_id = e.id AND own.subscription_id = %(subscription_id)s
       LEFT JOIN LATERAL (SELECT d.position FROM webhook_deliveries d
                           WHERE (SELECT ordered FROM s) AND d.event_id = e.id
                           ORDER BY d.position DESC LIMIT 1) other ON true
@@ -456,8 +465,8 @@ looked AS MATERIALIZED (
     WINDOW published AS (ORDER BY e.created_at, other.position, e.id ROWS UNBOUNDED PRECEDING)
 ),
 picked AS MATERIALIZED (
-    SELECT l.* FROM (SELECT * FROM looked ORDER BY place) l
-     CROSS JOIN LATERAL ({missed} AND e.id = l.id OFFSET 0) m
+    SELECT l.* FROM (SELECT * FROM looked WHERE is_missing ORDER BY place) l
+     CROSS JOIN LATERAL ({wanted} AND e.id = l.id OFFSET 0) m
      ORDER BY l.place
      LIMIT %(limit)s
 ),
@@ -473,11 +482,13 @@ earlier AS MATERIALIZED (
     SELECT greatest(0,
            (SELECT max(d.position)
               FROM (SELECT d.position FROM webhook_deliveries d
-                     WHERE (SELECT ordered FROM s) AND d.subscription_id = %(subscription_id)s
-                       AND d.id < (SELECT fencepost_uuid7_floor(min(created_at)) FROM held)
-                     ORDER BY d.id DESC LIMIT %(looks)s) d),
+                     WHERE (SELECT ordered FROM s) AND d.subscription_id >= %(subscription_id)s
+                       AND (d.subscription_id, d.id)
+                           < (%(subscription_id)s, (SELECT fencepost_uuid7_floor(min(created_at)) FROM held))
+                     ORDER BY d.subscription_id DESC, d.id DESC LIMIT %(looks)s) d),
            (SELECT d.position FROM webhook_deliveries d
-             WHERE d.replay_id = %(replay_id)s ORDER BY d.id DESC LIMIT 1)) AS position
+             WHERE d.replay_id BETWEEN %(replay_id)s AND %(replay_id)s
+             ORDER BY d.replay_id DESC, d.id DESC LIMIT 1)) AS position
 ),
 new AS MATERIALIZED (
     SELECT h.*, (ARRAY(SELECT fencepost_uuid7(t.now) FROM held CROSS JOIN t ORDER BY 1))[h.n] AS delivery_id FROM held h

@@ -13,6 +13,7 @@ from fencepost.store import bulk, deliveries, events, retention, tenants
 from fencepost.store.lists import read_clock
 from fencepost.store.verify import verify
 from support import factories, moves
+from support.commands import Commands
 from support.dashboard import assert_nothing_internal, portal_client
 
 
@@ -78,7 +79,7 @@ def test_a_customer_sends_a_new_endpoint_exactly_what_it_missed(app, stage):
     assert url in page(client.get("/portal/replays"))
     again = client.post(form, data={"since": "-1h"}, follow_redirects=True)
     assert "replay-start" not in page(again)
-    assert not verify(stage.conn).faults
+    assert not verify(stage.conn).rows
 
 
 @pytest.mark.parametrize("tenant", [None, "*"])
@@ -101,7 +102,7 @@ def test_two_backfills_and_a_crash_double_nothing(stage, monkeypatch, tenant, su
     with ThreadPoolExecutor() as pool:
         assert sum(pool.map(finish, both)) == len(expected)
     assert sorted(backfilled(stage)) == sorted(expected)
-    assert not verify(stage.conn).faults
+    assert not verify(stage.conn).rows
 
 
 def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(stage):
@@ -156,3 +157,48 @@ def test_failed_since_goes_by_the_last_failure_and_includes_retries(app, stage):
     batch(stage.conn, bulk.take_due(stage.conn))
     replayed = stage.value("SELECT array_agg(id) FROM webhook_deliveries WHERE replay_id NOTNULL")
     assert set(replayed) == {dead, retried}
+
+
+def test_the_command_counts_before_it_starts(stage, environ, db_url):
+    publish(stage, count=2)
+    stage.subscription("late", tenant="acme")
+    fencepost, command = Commands(environ, db_url), ("subscription", "backfill", "late")
+    assert fencepost.json(*command, "--from", "1970-01-01", "--dry-run")["eligible"] == 2
+    assert not stage.value("SELECT count(*) FROM webhook_replays")
+    assert fencepost.json(*command, "--from", "-1d", "--yes")["state"] == "RUNNING"
+
+
+def test_replays_and_backfills_share_a_tenants_hourly_limit(make_app, stage):
+    app = make_app(tenant_replays_per_hour=2)
+    publish(stage)
+    sub = stage.subscription(tenant="acme").id
+    dead = stage.deliveries(sub, 5)
+    for id_ in dead:
+        stage.send(id_, 404)
+    now = read_clock(stage.conn)
+    factories.stop_time(stage.conn, now)
+    bound, unbound = stage.token("operator", tenant="acme"), stage.token("admin")
+
+    def post(path, token=bound, **body):
+        headers = {"Authorization": f"Bearer {token}"}
+        return app.test_client().post(f"/api/v1/{path}", json=body, headers=headers)
+
+    first, second = (
+        post(f"subscriptions/{sub}/backfill", since="-1d", reason="late").json["id"] for _ in "12"
+    )
+    assert post(f"replays/{first}/start").status_code == 200
+    with ThreadPoolExecutor() as pool:
+        answers = list(pool.map(post, (f"deliveries/{id_}/replay" for id_ in dead[:4])))
+    assert sorted(each.status_code for each in answers) == [200, 429, 429, 429]
+    assert stage.value("SELECT count(dead_at) FROM webhook_deliveries") == 4
+    assert post(f"replays/{first}/start").status_code == 200
+    assert post(f"deliveries/{dead[4]}/replay", unbound).status_code == 200
+
+    factories.stop_time(stage.conn, now + timedelta(minutes=10))
+    in_portal = portal_client(app, stage).post(f"/portal/replays/{second}/start")
+    for refused in (in_portal, post(f"replays/{second}/start")):
+        assert (refused.status_code, refused.headers["Retry-After"]) == (429, "3000")
+        assert "50 min" in refused.text
+    factories.stop_time(stage.conn, now + timedelta(hours=1))
+    waiting = stage.value("SELECT id FROM webhook_deliveries WHERE dead_at NOTNULL LIMIT 1")
+    assert post(f"deliveries/{waiting}/replay").status_code == 200
