@@ -2,11 +2,35 @@
 
 from __future__ import annotations
 
+import json
+import math
+import re
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Literal
+from typing import Any, Final, Literal, get_args
+
+from fencepost.errors import InvalidInputError
+from fencepost.events import JSON, MAX_DEPTH, check_event_type, encode
+from fencepost.schemas import compile_schema, find_mismatch
+from fencepost.text import check_line, keep_lines, one_line
 
 Validation = Literal["off", "note", "refuse"]
+VALIDATIONS: Final = get_args(Validation)
+LONGEST_DESCRIPTION: Final = 20_000
+LONGEST_GROUP: Final = 100
+MOST_COUNTED: Final = 1000
+
+_MAX_JSON_BYTES: Final = 500_000  # of an example, and of a schema
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
+_RULES: Final = frozenset({
+    "type", "properties", "required", "items", "prefixItems", "enum", "const", "allOf", "anyOf",
+    "oneOf", "not", "if", "$ref", "$schema", "$dynamicRef", "additionalProperties", "contains",
+    "patternProperties", "unevaluatedProperties", "propertyNames", "dependentRequired",
+    "dependentSchemas", "minProperties", "maxProperties", "minItems", "maxItems", "uniqueItems",
+    "minLength", "maxLength", "pattern", "format", "minimum", "maximum", "multipleOf",
+})  # fmt: skip
+_NOTES: Final = ("title", "description", "example", "default", "deprecated", "$", "x-")
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,3 +50,142 @@ class EventType:
     def summary(self) -> str:
         """The description's first paragraph, on one line."""
         return " ".join(self.description.partition("\n\n")[0].split())
+
+
+@dataclass(frozen=True, slots=True)
+class Entry(EventType):
+    """A type that is described or was published, as operators see it."""
+
+    described: bool = True
+    has_schema: bool = False
+    last_published_at: datetime | None = None
+    mismatches: int = 0  # retained events that broke the schema; stops after MOST_COUNTED
+
+
+@dataclass(frozen=True, slots=True)
+class Contents:
+    """The checked fields of a file's types by name. Only ``validation`` may be missing."""
+
+    types: dict[str, dict[str, Any]]
+    warnings: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Imported:
+    """The names of a file's types, by what its import did or would do."""
+
+    added: list[str]
+    updated: list[str]
+    unchanged: list[str]
+    warnings: list[str]
+    dry_run: bool
+
+    def __str__(self) -> str:
+        added, updated, unchanged = map(len, (self.added, self.updated, self.unchanged))
+        if self.dry_run:
+            return f"{added} to add, {updated} to update, {unchanged} unchanged. Nothing was saved."
+        return f"{added} added, {updated} updated, {unchanged} unchanged."
+
+
+def check_fields(given: Mapping[str, object]) -> dict[str, Any]:
+    """Validate and normalize any of a type's fields, or raise InvalidInputError."""
+    for name in given:
+        if name not in _CHECKS:
+            raise InvalidInputError(
+                name, f"there is no field {name[:60]!r}; use {', '.join(_CHECKS)}"
+            )
+    return {name: _CHECKS[name](value) for name, value in given.items()}
+
+
+def example_problem(example: object, schema: object) -> str | None:
+    """Say how an example breaks its schema. It is no error: documents often abridge examples."""
+    if example is None or schema is None:
+        return None
+    mismatch = find_mismatch(compile_schema(schema), encode(example, JSON), may_quote_keys=True)
+    return mismatch and f"the example does not match the schema at {mismatch}"
+
+
+def _name(value: object) -> str:
+    if not isinstance(value, str):
+        raise InvalidInputError("name", "name must be given as text, such as invoice.paid")
+    try:
+        check_event_type(value)
+    except InvalidInputError as error:
+        raise InvalidInputError("name", f"name {value[:60]!r}: {error}") from None
+    return value
+
+
+def _description(value: object) -> str:
+    if not isinstance(value, str) or len(value) > LONGEST_DESCRIPTION:
+        raise InvalidInputError(
+            "description", f"description must be text of at most {LONGEST_DESCRIPTION} characters"
+        )
+    text = "\n".join(value.splitlines()).strip()
+    if keep_lines(text) != text:
+        raise InvalidInputError("description", "description must not contain control characters")
+    return text
+
+
+def _group(value: object) -> str:
+    return "" if value == "" else check_line(value, field="group", longest=LONGEST_GROUP)
+
+
+def _schema(value: object) -> object:
+    if _json("schema", value) is None:
+        return None
+    compile_schema(value)
+    # Unknown keywords are legal, so a payload pasted by mistake would pass and check nothing.
+    if isinstance(value, dict) and _RULES.isdisjoint(value):
+        for key in value:
+            if not key.startswith(_NOTES):
+                raise InvalidInputError(
+                    "schema",
+                    f"schema does not look like a JSON Schema: it has {key[:60]!r}, but no keyword"
+                    " such as type or properties",
+                )
+    return value
+
+
+def _json(field: str, document: object) -> object:
+    def visit(value: object, path: tuple[str, ...]) -> None:
+        problem = None
+        if len(path) > MAX_DEPTH:
+            problem = f"is nested more than {MAX_DEPTH} levels deep"
+        elif isinstance(value, float) and not math.isfinite(value):
+            problem = "has NaN or an infinite number, which JSON cannot hold,"
+        elif isinstance(value, dict | list):
+            for key, each in value.items() if isinstance(value, dict) else enumerate(value):
+                visit(each, (*path, str(key)))
+        if problem:
+            raise InvalidInputError(field, f"{field} {problem} at {one_line('.'.join(path))[:100]}")
+
+    visit(document, ("$",))
+    text = json.dumps(document, ensure_ascii=False, separators=(",", ":"))
+    if _SURROGATE.search(text):
+        raise InvalidInputError(field, f"{field} must not contain an unpaired surrogate")
+    if len(text.encode()) > _MAX_JSON_BYTES:
+        raise InvalidInputError(field, f"{field} must be at most {_MAX_JSON_BYTES} bytes as JSON")
+    return document
+
+
+def _validation(value: object) -> object:
+    if value not in VALIDATIONS:
+        raise InvalidInputError("validation", "validation must be off, note or refuse")
+    return value
+
+
+def _deprecated(value: object) -> bool:
+    if not isinstance(value, bool):
+        raise InvalidInputError("deprecated", "deprecated must be true or false")
+    return value
+
+
+_CHECKS: Final[Mapping[str, Callable[[object], object]]] = {
+    "name": _name,
+    "description": _description,
+    "group": _group,
+    "example": lambda value: _json("example", value),
+    "schema": _schema,
+    "validation": _validation,
+    "deprecated": _deprecated,
+}

@@ -3,6 +3,7 @@
 from fencepost.dashboard.api import (  # noqa: F401  # importing them adds their routes
     bulk,
     deliveries,
+    event_types,
     events,
     operations,
     people,

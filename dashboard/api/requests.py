@@ -26,6 +26,7 @@ MAX_BODY_BYTES: Final = 65_536  # for JSON bodies other than payloads
 
 View = TypeVar("View", bound=Callable[..., Any])
 
+_MAX_DOCUMENTS_BYTES: Final = 2_000_000
 _CHUNK_BYTES: Final = 65_536
 _PLAIN: Final = frozenset({"", "identity"})
 _MAX_DIGITS: Final = 18  # always fits in a bigint
@@ -142,7 +143,7 @@ def accepts(shape: type[Any] = Nothing, *, validate: bool = True) -> Callable[[V
 def read_fields(shape: type[Any]) -> dict[str, Any]:
     """Read the body and validate it against ``shape``, rejecting unknown fields."""
     required: frozenset[str] = shape.__required_keys__
-    body = read_object(is_optional=not required)
+    body = read_object(is_optional=not required, has_documents="schema" in shape.__annotations__)
     for name in body:
         if name not in required | shape.__optional_keys__:
             raise InvalidInputError(name, f"There is no field {name[:60]!r} here.")
@@ -154,30 +155,35 @@ def read_fields(shape: type[Any]) -> dict[str, Any]:
         message, _, path = str(error).partition(" - at ")
         name = _NAMES.findall(path)[-1]
         raise InvalidInputError(name, f"{name}: {message[0].lower()}{message[1:]}.") from None
+    except UnicodeEncodeError:
+        raise _unparsable("Text must not contain an unpaired surrogate.") from None
     return body
 
 
-def read_object(*, is_optional: bool = False) -> dict[str, Any]:
+def read_object(*, is_optional: bool = False, has_documents: bool = False) -> dict[str, Any]:
     """Read the body as a JSON object. If ``is_optional``, an empty body means ``{}``."""
-    data = read_body(MAX_BODY_BYTES)
+    data = read_body(_MAX_DOCUMENTS_BYTES if has_documents else MAX_BODY_BYTES)
     if not data and is_optional:
         return {}
     charset = request.mimetype_params.get("charset", "utf-8").lower()
     if request.mimetype != _JSON or charset not in {"utf-8", "utf8"}:
         message = "Send a JSON object as Content-Type: application/json."
         raise ProblemError(415, message, field="Content-Type")
-    return parse_object(data)
+    return parse_object(data, has_documents=has_documents)
 
 
-def parse_object(data: bytes) -> dict[str, Any]:
-    """Parse a UTF-8 JSON object, rejecting duplicate keys and text that cannot be stored."""
+def parse_object(data: bytes, *, has_documents: bool = False) -> dict[str, Any]:
+    """Parse a UTF-8 JSON object, rejecting duplicate keys and text that cannot be stored.
+
+    With ``has_documents``, such as schemas, numbers keep their type and the caller checks text.
+    """
     try:
         members = json.loads(
             data.decode("utf-8-sig"),
             object_pairs_hook=_unique,
             parse_constant=_refuse_constant,
-            parse_int=_integer,
-            parse_float=_number,
+            parse_int=int if has_documents else _integer,
+            parse_float=float if has_documents else _number,
         )
     except UnicodeDecodeError:
         raise _unparsable("The body is not UTF-8.") from None
@@ -186,10 +192,12 @@ def parse_object(data: bytes) -> dict[str, Any]:
     except json.JSONDecodeError as error:
         message = f"The body is not JSON: {error.msg}, line {error.lineno} column {error.colno}."
         raise _unparsable(message) from None
+    except ValueError:
+        raise _unparsable("The body holds a number that is too large.") from None
     if not isinstance(members, dict):
         raise _unparsable("The body must be a JSON object.")
     for name, value in members.items():
-        if not _is_storable(name) or not _is_storable(value):
+        if not _is_storable(name) or not (has_documents or _is_storable(value)):
             message = "Text must not contain NUL or an unpaired surrogate."
             raise InvalidInputError(_shown(name), message)
     return members

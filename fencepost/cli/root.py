@@ -26,6 +26,7 @@ COMMANDS: Final = {
     "delivery": ("delivery", "Inspect, replay and discard deliveries."),
     "dlq": ("dlq", "List, replay and discard dead letters."),
     "event": ("event", "Inspect events and erase their payloads."),
+    "event-type": ("event_type", "Manage the catalogue of event types."),
     "search": ("delivery", "Find events and deliveries by reference, id, key or name."),
     "stats": ("stats", "Show counts, latencies and retry rates."),
     "verify": ("verify", "Check that nothing was lost or written by a stale worker."),
@@ -84,7 +85,7 @@ class Root(Group):
         if cmd_name not in COMMANDS:
             return None
         module = importlib.import_module(f"fencepost.cli.{COMMANDS[cmd_name][0]}")
-        return cast("click.Command", getattr(module, f"{cmd_name}_command"))
+        return cast("click.Command", getattr(module, f"{cmd_name.replace('-', '_')}_command"))
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the list of commands without importing any."""

@@ -39,6 +39,7 @@ class Fencepost:
         self.replays = resources.Replays(self._api)
         self.discards = resources.Discards(self._api)
         self.subscriptions = resources.Subscriptions(self._api)
+        self.event_types = resources.EventTypes(self._api)
         self.tenants = resources.Tenants(self._api)
         self.users = resources.Users(self._api)
         self.tokens = resources.Tokens(self._api)

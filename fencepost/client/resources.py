@@ -11,12 +11,13 @@ from urllib.parse import unquote
 from uuid import UUID
 
 from fencepost import shapes
-from fencepost.client.connection import Connection
+from fencepost.client.connection import PREFIX, Connection
 from fencepost.deliveries.filters import moment_texts
-from fencepost.events import check_tenant
+from fencepost.events import check_event_type, check_tenant
 from fencepost.shapes import (
     DeadTraits,
     DeliveryTraits,
+    EventTypeChange,
     Limits,
     Order,
     SubscriptionChange,
@@ -244,9 +245,53 @@ class Subscriptions(_Resource):
         path = ("subscriptions", subscription_id, "revoke-secret")
         return self._api.post(shapes.RevokedSecrets, *path)
 
-    def test(self, subscription_id: Id) -> shapes.Published:
-        """Publish a test event to this subscription only."""
-        return self._api.post(shapes.Published, "subscriptions", subscription_id, "test")
+    def test(self, subscription_id: Id, *, event_type: str | None = None) -> shapes.Published:
+        """Publish a test event, or a described type's example, to this subscription only."""
+        return self._api.post(
+            shapes.Published, "subscriptions", subscription_id, "test", event_type=event_type
+        )
+
+
+class EventTypes(_Resource):
+    """The event catalogue."""
+
+    def list(self) -> Iterator[shapes.CatalogueEntry]:
+        """List the described types by group, and then those that were only published."""
+        return iter(self._api.get(shapes.Listing[shapes.CatalogueEntry], "event-types")["data"])
+
+    def get(self, name: str) -> shapes.DetailedCatalogueEntry:
+        """Return a type with its example and schema."""
+        return self._api.get(shapes.DetailedCatalogueEntry, *self._path(name))
+
+    def create(self, name: str, **fields: Unpack[EventTypeChange]) -> shapes.DetailedCatalogueEntry:
+        """Describe a type."""
+        return self._api.post(shapes.DetailedCatalogueEntry, "event-types", name=name, **fields)
+
+    def update(self, name: str, **fields: Unpack[EventTypeChange]) -> shapes.DetailedCatalogueEntry:
+        """Change the given fields. None removes an example or a schema."""
+        return self._api.patch(shapes.DetailedCatalogueEntry, *self._path(name), **fields)
+
+    def delete(self, name: str) -> None:
+        """Forget a type's description. Its events are still accepted and delivered."""
+        self._api.delete(*self._path(name))
+
+    def import_file(
+        self, content: bytes, *, validation: shapes.Validation | None = None, dry_run: bool = False
+    ) -> shapes.Imported:
+        """Add or update all the types in an OpenAPI, AsyncAPI or Fencepost file, or none."""
+        imported: shapes.Imported = self._api.send(
+            "POST",
+            f"{PREFIX}/event-types/import",
+            params={"validation": validation, "dry_run": int(dry_run)},
+            data=content,
+            headers={"Content-Type": "application/yaml"},
+        ).json()
+        return imported
+
+    @staticmethod
+    def _path(name: str) -> tuple[str, ...]:
+        check_event_type(name)
+        return "event-types", *name.split("/")
 
 
 class Tenants(_Resource):

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final, Generic, Literal, TypeAlias, TypedDict
 
 from msgspec import Meta
 
-from fencepost import events
+from fencepost import catalogue, events
 from fencepost.accounts import LONGEST_NAME, LONGEST_TOKEN_DAYS, ROLES, SCOPES
 from fencepost.deliveries import filters, retry
 from fencepost.deliveries.filters import OUTCOMES
@@ -31,6 +31,8 @@ __all__ = [
     "Attempt",
     "Batch",
     "Because",
+    "CatalogueEntry",
+    "CatalogueFile",
     "Course",
     "DeadGroup",
     "DeadGroups",
@@ -38,11 +40,13 @@ __all__ = [
     "Delivery",
     "DeliveryFilter",
     "DeliveryQuery",
+    "DetailedCatalogueEntry",
     "DetailedReplay",
     "DetailedTenant",
     "Discard",
     "Draft",
     "Event",
+    "EventTypeChange",
     "Explanation",
     "Fault",
     "FencedDelivery",
@@ -51,11 +55,14 @@ __all__ = [
     "Found",
     "FoundThings",
     "IdempotencyKey",
+    "ImportQuery",
+    "Imported",
     "Key",
     "Keyless",
     "Keys",
     "Limits",
     "Listing",
+    "NewEventType",
     "NewSubscription",
     "NewTenant",
     "NewUser",
@@ -88,6 +95,7 @@ __all__ = [
     "Tenant",
     "TenantId",
     "TenantLink",
+    "TestEvent",
     "Timeline",
     "Token",
     "TokenQuery",
@@ -755,6 +763,15 @@ class Rotation(TypedDict, total=False):
     ]
 
 
+class TestEvent(TypedDict, total=False):
+    """A request to send a test event."""
+
+    event_type: Annotated[
+        EventType,
+        Meta(description="a described type, sent with its example; default `fencepost.test`"),
+    ]
+
+
 class Subscription(TypedDict):
     """An endpoint and the events it receives. Secrets are masked."""
 
@@ -791,6 +808,74 @@ class RevokedSecrets(Subscription):
     """A subscription after its old secrets were revoked."""
 
     revoked: Annotated[int, Meta(description="number of secrets revoked")]
+
+
+# The event catalogue
+
+Validation: TypeAlias = Annotated[
+    catalogue.Validation, Meta(description="what happens to a payload that breaks the schema")
+]
+CatalogueFile: TypeAlias = Annotated[
+    Any, Meta(description="OpenAPI with `webhooks`, AsyncAPI 2 or 3, or a list of `event_types`")
+]
+
+
+class EventTypeChange(TypedDict, total=False):
+    """The fields to set. Null removes an example or a schema."""
+
+    description: Annotated[str, Meta(max_length=catalogue.LONGEST_DESCRIPTION)]
+    group: Annotated[str, Meta(max_length=catalogue.LONGEST_GROUP, examples=["Billing"])]
+    example: Annotated[Any, Meta(description="a payload, for documentation and test events")]
+    schema: Annotated[Detail | bool | None, Meta(description="a self-contained JSON Schema")]
+    validation: Validation
+    deprecated: bool
+
+
+class NewEventType(EventTypeChange):
+    """A request to describe an event type."""
+
+    name: EventType
+
+
+class CatalogueEntry(TypedDict):
+    """An event type that is described or was published."""
+
+    name: str
+    described: bool
+    description: str
+    group: str
+    has_schema: bool
+    validation: Validation
+    deprecated: bool
+    updated_at: Moment | None
+    last_published_at: Annotated[Moment | None, Meta(description="null for bound tokens")]
+    mismatches: Annotated[
+        int, Meta(description="retained events that broke the schema, up to 1,001; 0 if bound")
+    ]
+
+
+class DetailedCatalogueEntry(CatalogueEntry):
+    """An event type with its example and schema."""
+
+    example: Any
+    schema: Detail | bool | None
+
+
+class ImportQuery(TypedDict, total=False):
+    """Parameters for importing event types."""
+
+    dry_run: Annotated[Literal["0", "1", "false", "true"], Meta(description="save nothing")]
+    validation: Annotated[catalogue.Validation, Meta(description="for each type with a schema")]
+
+
+class Imported(TypedDict):
+    """The names of a file's types, by what its import did or would do."""
+
+    added: list[str]
+    updated: list[str]
+    unchanged: list[str]
+    warnings: list[str]
+    dry_run: bool
 
 
 # Tenants

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from datetime import datetime
 from typing import Any
+from uuid import UUID
 
 from psycopg import Connection
+from psycopg.errors import UntranslatableCharacter
 from psycopg.rows import class_row
 
-from fencepost.catalogue import EventType
-from fencepost.errors import NotFoundError
+from fencepost.catalogue import MOST_COUNTED, Contents, Entry, EventType, Imported, check_fields
+from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import EVENT_TYPE, MAX_EVENT_TYPE
+from fencepost.store.audit import log_action, need_transaction
 from fencepost.store.queries import load, texts
 
 _SQL = load("event_types.sql")
@@ -33,5 +39,116 @@ def get_event_type(conn: Connection[Any], name: str) -> EventType:
     """Return a described type, or raise NotFoundError."""
     found = get_event_types(conn, [name])
     if not found:
-        raise NotFoundError(f"The catalogue has no event type {name[:MAX_EVENT_TYPE]!r}.")
+        raise _unknown(name)
     return found[0]
+
+
+def list_entries(conn: Connection[Any], name: str | None = None) -> list[Entry]:
+    """Like ``list_event_types``, followed by the undescribed types that were published last.
+
+    On a tenant's connection, nothing counts as published.
+    """
+    cursor = conn.cursor(row_factory=class_row(Entry))
+    return cursor.execute(_SQL.list_entries, {"name": name, "most": MOST_COUNTED}).fetchall()
+
+
+def get_entry(conn: Connection[Any], name: str) -> Entry:
+    """Return a described or published type in full, or raise NotFoundError."""
+    if not re.fullmatch(EVENT_TYPE, name) or not (found := list_entries(conn, name)):
+        raise _unknown(name)
+    (full,) = get_event_types(conn, [name]) or [EventType(name)]
+    return replace(found[0], example=full.example, schema=full.schema)
+
+
+def list_mismatches(conn: Connection[Any], name: str) -> list[tuple[UUID, str, datetime]]:
+    """Return the newest events that broke a type's schema: which, how and when."""
+    return conn.execute(_SQL.list_mismatches, {"name": name}).fetchall()
+
+
+def add_event_type(conn: Connection[Any], fields: Mapping[str, object], *, actor: str) -> Entry:
+    """Describe a type, or raise ConflictError if it is described already."""
+    new = EventType(**check_fields(fields))
+    _lock(conn)
+    if get_event_types(conn, [new.name]):
+        raise ConflictError(f"{new.name} is already in the catalogue; edit it instead.")
+    _save(conn, None, new, "event_type.add", actor)
+    return get_entry(conn, new.name)
+
+
+def update_event_type(
+    conn: Connection[Any], name: str, fields: Mapping[str, object], *, actor: str
+) -> Entry:
+    """Change the given fields, which cannot include the name."""
+    checked = check_fields(fields)
+    _lock(conn)
+    old = get_event_type(conn, name)
+    _save(conn, old, replace(old, name=name, **checked), "event_type.update", actor)
+    return get_entry(conn, name)
+
+
+def remove_event_type(conn: Connection[Any], name: str, *, actor: str) -> None:
+    """Forget a type's description. Its events are still accepted and delivered."""
+    _lock(conn)
+    conn.execute(_SQL.remove, {"name": get_event_type(conn, name).name})
+    log_action(conn, actor=actor, action="event_type.remove", target=name, affected=1)
+
+
+def import_event_types(
+    conn: Connection[Any], contents: Contents, *, actor: str, dry_run: bool = False
+) -> Imported:
+    """Add or update all of a file's types, or none. Other types stay as they are."""
+    _lock(conn)
+    known = {each.name: each for each in get_event_types(conn, contents.types)}
+    result = Imported([], [], [], contents.warnings, dry_run)
+    with conn.transaction(force_rollback=dry_run):
+        for name, fields in contents.types.items():
+            old = known.get(name)
+            new = replace(old or EventType(name), **fields)
+            if _save(conn, old, new, "event_type.import", actor):
+                (result.updated if old else result.added).append(name)
+            else:
+                result.unchanged.append(name)
+    return result
+
+
+def _unknown(name: str) -> NotFoundError:
+    return NotFoundError(f"The catalogue has no event type {name[:MAX_EVENT_TYPE]!r}.")
+
+
+def _lock(conn: Connection[Any]) -> None:
+    need_transaction(conn)
+    conn.execute(_SQL.lock)
+
+
+def _save(
+    conn: Connection[Any], old: EventType | None, new: EventType, action: str, actor: str
+) -> bool:
+    """Write and log a type, unless it is unchanged. Return whether it was written."""
+    if new.validation != "off" and new.schema is None:
+        raise InvalidInputError(
+            "validation",
+            f"{new.name}: validation {new.validation} needs a schema; give one, or set it to off",
+        )
+    before, row = _row(old or EventType("")), _row(new)
+    changed = [field for field in row if row[field] != before[field]]
+    if not changed:
+        return False
+    try:
+        conn.execute(_SQL.save, row)
+    except UntranslatableCharacter:
+        raise InvalidInputError(
+            "group" if new.description.isascii() else "description",
+            f"{new.name}: the database's encoding lacks a character of the description or group",
+        ) from None
+    params = {"changed": ", ".join(changed) if old else None, "validation": new.validation}
+    log_action(conn, actor=actor, action=action, target=new.name, params=params, affected=1)
+    return True
+
+
+def _row(event_type: EventType) -> dict[str, object]:
+    """Return the columns. JSON is in ASCII, which suits a database of any encoding."""
+    plain = ("name", "description", "group", "validation", "deprecated")
+    row = {field: getattr(event_type, field) for field in plain}
+    for field, value in (("example", event_type.example), ("schema", event_type.schema)):
+        row[field] = None if value is None else json.dumps(value, separators=(",", ":"))
+    return row

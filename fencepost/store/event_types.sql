@@ -10,3 +10,38 @@ SELECT name, description, group_name AS "group", example, schema, validation, de
   FROM webhook_event_types
  WHERE name = ANY(%(names)s)
  ORDER BY name
+
+-- name: list_entries
+-- A producer that puts ids into its types makes any number of undescribed ones, hence their limit.
+SELECT * FROM (
+    SELECT name, t.description, t.group_name AS "group", t.validation, t.deprecated, t.updated_at, true AS described,
+           t.schema IS NOT NULL AS has_schema, p.last_published_at,
+           (SELECT count(*) FROM (SELECT FROM webhook_schema_findings f WHERE f.event_type = t.name
+                                   ORDER BY f.event_id LIMIT %(most)s + 1) f) AS mismatches
+      FROM webhook_event_types t LEFT JOIN webhook_published_types p USING (name)
+     WHERE %(name)s::text IS NULL OR name = %(name)s
+    UNION ALL
+   (SELECT name, '', '', 'off', false, NULL, false, false, last_published_at, 0
+      FROM webhook_published_types p
+     WHERE (%(name)s::text IS NULL OR name = %(name)s)
+       AND NOT starts_with(name, 'fencepost.') AND NOT EXISTS (SELECT FROM webhook_event_types t WHERE t.name = p.name)
+     ORDER BY last_published_at DESC LIMIT %(most)s)
+) e
+ ORDER BY NOT described, "group" = '', "group", name
+
+-- name: list_mismatches
+SELECT event_id, message, created_at FROM webhook_schema_findings WHERE event_type = %(name)s ORDER BY event_id DESC LIMIT 10
+
+-- name: lock
+-- Writers compare before they write, so they take turns. Readers do not wait.
+LOCK TABLE webhook_event_types IN SHARE ROW EXCLUSIVE MODE
+
+-- name: save
+INSERT INTO webhook_event_types (name, description, group_name, example, schema, validation, deprecated)
+VALUES (%(name)s, %(description)s, %(group)s, %(example)s, %(schema)s, %(validation)s, %(deprecated)s)
+    ON CONFLICT (name) DO UPDATE
+   SET description = excluded.description, group_name = excluded.group_name, example = excluded.example,
+       schema = excluded.schema, validation = excluded.validation, deprecated = excluded.deprecated, updated_at = excluded.updated_at
+
+-- name: remove
+DELETE FROM webhook_event_types WHERE name = %(name)s

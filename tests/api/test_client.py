@@ -49,6 +49,7 @@ def test_every_operation_can_be_reached(
     app: Flask, fencepost: Fencepost, stage: Stage, asked: list[tuple[str, str]]
 ) -> None:
     use_events(fencepost)
+    use_event_types(fencepost, "catalogued")
     use_subscriptions(fencepost)
     sub = stage.subscription("reached")
     dead, *others = stage.dead(sub.id, 6)
@@ -71,6 +72,22 @@ def use_events(fencepost: Fencepost) -> None:
     assert [each["duplicate"] for each in several] == [False, False]
     assert fencepost.event(several[1]["id"])["content_type"] == "a/b"
     assert fencepost.event(published["id"])["deliveries"] is None
+
+
+def use_event_types(fencepost, name):
+    types = fencepost.event_types
+    assert types.create(name, schema={"type": "object"}) == types.get(name)
+    assert types.update(name, schema=None)["has_schema"] is False
+    assert types.import_file(f"- {{name: '{name}', group: A}}".encode())["updated"] == [name]
+    assert [each["group"] for each in types.list() if each["name"] == name] == ["A"]
+    types.delete(name)
+    with pytest.raises(errors.NotFoundError):
+        types.get(name)
+
+
+@pytest.mark.parametrize("name", ["import", "orders/update", "customer:created"])
+def test_any_event_type_can_be_described(fencepost, name):
+    use_event_types(fencepost, name)
 
 
 def use_subscriptions(fencepost: Fencepost) -> None:

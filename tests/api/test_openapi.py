@@ -71,7 +71,11 @@ def test_what_a_page_can_do_the_api_can_do(app: Flask) -> None:
     }
     assert len(here) > 15
     # These are methods of the API: PATCH and DELETE.
-    by_method = {f"/api/v1/subscriptions/<>/{name}" for name in ("update", "remove")}
+    by_method = {
+        f"/api/v1/{things}/<>/{name}"
+        for things in ("subscriptions", "event-types")
+        for name in ("update", "remove")
+    }
     assert here - forms == by_method | {"/api/v1/tenants/<>/update"}
 
 

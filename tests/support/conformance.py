@@ -11,7 +11,11 @@ from typing import Any, Final
 
 import schemathesis
 from hypothesis import strategies as st
-from schemathesis.openapi.checks import RejectedPositiveData, UseAfterFree
+from schemathesis.openapi.checks import (
+    RejectedPositiveData,
+    UnsupportedMethodResponse,
+    UseAfterFree,
+)
 
 RELATED: Final = frozenset(
     {
@@ -26,6 +30,9 @@ RELATED: Final = frozenset(
     }
 )  # fmt: skip
 """Fields whose values can be rejected even when well-formed."""
+
+DOCUMENTS: Final = frozenset({"file", "schema", "example", "validation", "description", "group"})
+"""Likewise in the catalogue: documents and prose have rules of their own."""
 
 ISSUED: Final = frozenset({"after", "before", "subscription"})
 
@@ -76,6 +83,9 @@ def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> boo
         return False
     if isinstance(failure, UseAfterFree):  # a removed tenant still reports on its erasure
         return not case.path.startswith("/api/v1/tenants/")
+    if isinstance(failure, UnsupportedMethodResponse):  # "import" can also be a type's name
+        return case.path != "/api/v1/event-types/import"
     if not isinstance(failure, RejectedPositiveData):
         return True
-    return response.json().get("field") not in RELATED
+    is_catalogue = case.path.startswith("/api/v1/event-types")
+    return response.json().get("field") not in (DOCUMENTS if is_catalogue else RELATED)

@@ -1,0 +1,101 @@
+"""The event catalogue."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Any
+
+from flask import request
+
+from fencepost import importer, shapes
+from fencepost.dashboard.acting import acting
+from fencepost.dashboard.api.errors import ProblemError
+from fencepost.dashboard.api.requests import accepts, carries, read_body, takes
+from fencepost.dashboard.api.responses import Created, Done, location
+from fencepost.dashboard.api.routes import blueprint
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.database import transaction
+from fencepost.errors import InvalidInputError
+from fencepost.shapes.convert import to_shape
+from fencepost.store import event_types
+
+
+@blueprint.get("/event-types")
+@requires("viewer")
+def list_event_types() -> shapes.Listing[shapes.CatalogueEntry]:
+    """List event types by group. Not paginated.
+
+    Up to 1,000 types that were published but are not described come last, except for bound tokens.
+    """
+    with transaction() as conn:
+        entries = event_types.list_entries(conn)
+    data = [to_shape(shapes.CatalogueEntry, each) for each in entries]
+    return {"data": data, "next": None, "prev": None}
+
+
+@blueprint.post("/event-types")
+@requires("admin")
+@accepts(shapes.NewEventType)
+def add_event_type(body: dict[str, Any]) -> Created[shapes.DetailedCatalogueEntry]:
+    """Describe an event type."""
+    with acting("event_type.add", body["name"]) as (conn, actor):
+        added = event_types.add_event_type(conn, body, actor=actor)
+    headers = location(f"/api/v1/event-types/{added.name}")
+    return to_shape(shapes.DetailedCatalogueEntry, added), 201, headers
+
+
+@blueprint.post("/event-types/import")
+@requires("admin")
+@takes(shapes.ImportQuery)
+@carries(dict.fromkeys(("application/json", "application/yaml"), shapes.CatalogueFile))
+def import_event_types() -> shapes.Imported:
+    """Add or update all the types in a file of up to 5 MB, or none.
+
+    Other types stay. So does a type's `validation`, unless the file or the parameter sets it.
+    """
+    flag = request.args.get("dry_run", "0")
+    if flag not in {"0", "1", "false", "true"}:
+        raise InvalidInputError("dry_run", "dry_run must be true or false")
+    if request.mimetype == "multipart/form-data":
+        message = "Send the file itself as the body, as curl --data-binary @FILE does."
+        raise ProblemError(415, message, field="Content-Type")
+    try:
+        data = read_body(importer.MAX_BYTES)
+    except ProblemError as error:
+        if error.problem.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            raise ProblemError(413, importer.TOO_LARGE, field="file") from None
+        raise
+    contents = importer.read_file(data, validation=request.args.get("validation"))
+    with acting("event_type.import") as (conn, actor):
+        result = event_types.import_event_types(
+            conn, contents, actor=actor, dry_run=flag in {"1", "true"}
+        )
+    return to_shape(shapes.Imported, result)
+
+
+@blueprint.get("/event-types/<type:event_type>")
+@requires("viewer")
+def read_event_type(event_type: str) -> shapes.DetailedCatalogueEntry:
+    """Get an event type with its example and schema."""
+    with transaction() as conn:
+        return to_shape(shapes.DetailedCatalogueEntry, event_types.get_entry(conn, event_type))
+
+
+@blueprint.patch("/event-types/<type:event_type>")
+@requires("admin")
+@accepts(shapes.EventTypeChange)
+def update_event_type(event_type: str, body: dict[str, Any]) -> shapes.DetailedCatalogueEntry:
+    """Change a described event type. Omitted fields are unchanged."""
+    with acting("event_type.update", event_type) as (conn, actor):
+        updated = event_types.update_event_type(conn, event_type, body, actor=actor)
+    return to_shape(shapes.DetailedCatalogueEntry, updated)
+
+
+@blueprint.delete("/event-types/<type:event_type>")
+@requires("admin")
+@accepts()
+def remove_event_type(event_type: str, body: dict[str, Any]) -> Done:
+    """Forget an event type's description. Its events are still accepted and delivered."""
+    with acting("event_type.remove", event_type, asked=body) as (conn, actor):
+        event_types.remove_event_type(conn, event_type, actor=actor)
+    return "", 204

@@ -1,0 +1,196 @@
+"""``/event-types``: the operators' catalogue. Forms' paths have a ``~``, which no type can have."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Final
+
+from flask import Blueprint, Response, request, url_for
+from werkzeug.exceptions import RequestEntityTooLarge
+from werkzeug.wrappers import Response as BaseResponse
+
+from fencepost import importer
+from fencepost.catalogue import MOST_COUNTED, EventType, example_problem
+from fencepost.dashboard.acting import acting
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.database import connection
+from fencepost.dashboard.errors import answer, status_of
+from fencepost.dashboard.htmx import go, render
+from fencepost.dashboard.models import db
+from fencepost.errors import ConflictError, InvalidInputError
+from fencepost.importer.parsing import parse
+from fencepost.store import event_types
+
+blueprint = Blueprint("event_types", __name__)
+
+_ROWS: Final = 200
+_MOST_READ: Final = 4 * importer.MAX_BYTES
+"""Browsers may show no answer to an upload that was cut off, so more is read than is accepted."""
+
+
+@blueprint.url_value_preprocessor
+def _allow_large_forms(_endpoint: object, _values: object) -> None:
+    """Raise the limits before the CSRF check parses the form."""
+    request.max_content_length = request.max_form_memory_size = _MOST_READ
+
+
+@blueprint.errorhandler(RequestEntityTooLarge)
+def _too_large(_error: Exception) -> Response:
+    return answer(413, importer.TOO_LARGE)
+
+
+@blueprint.get("/event-types")
+@requires("viewer")
+def index() -> Response:
+    """List the types by group, after those that still need a description."""
+    wanted = request.args.get("find", "").strip()
+    entries = [
+        each
+        for each in event_types.list_entries(connection())
+        if wanted.casefold() in f"{each.name} {each.group} {each.description}".casefold()
+    ]
+    entries.sort(key=lambda each: each.described)
+    pages = -(-len(entries) // _ROWS)
+    page = max(1, min(request.args.get("page", 1, type=int), pages))
+    return render(
+        "event_types/list.html",
+        rows=entries[(page - 1) * _ROWS : page * _ROWS],
+        total=len(entries),
+        page=page,
+        pages=pages,
+        wanted=wanted,
+        most=MOST_COUNTED,
+    )
+
+
+@blueprint.get("/event-types/<path:event_type>")
+@requires("viewer")
+def show(event_type: str) -> Response:
+    """Show one type, with the events that last broke its schema."""
+    entry = event_types.get_entry(connection(), event_type)
+    return render(
+        "event_types/show.html",
+        entry=entry,
+        texts=_texts(entry),
+        problem=example_problem(entry.example, entry.schema),
+        mismatches=event_types.list_mismatches(connection(), event_type),
+        most=MOST_COUNTED,
+    )
+
+
+@blueprint.get("/event-types/~new")
+@requires("admin")
+def new() -> Response:
+    """Show the form that describes a type."""
+    return render("event_types/form.html", form=_texts(EventType(request.args.get("name", ""))))
+
+
+@blueprint.get("/event-types/<path:event_type>/~edit")
+@requires("admin")
+def edit(event_type: str) -> Response:
+    """Show the form that changes a type."""
+    form = _texts(event_types.get_event_type(connection(), event_type))
+    return render("event_types/form.html", form=form, existing=event_type)
+
+
+@blueprint.post("/event-types")
+@requires("admin")
+def add() -> BaseResponse:
+    """Describe a type."""
+    name = request.form.get("name", "").strip()
+    try:
+        with acting("event_type.add", name) as (conn, actor):
+            event_types.add_event_type(conn, {"name": name, **_read_form()}, actor=actor)
+    except (InvalidInputError, ConflictError) as error:
+        return _form_again(error, None)
+    return go(url_for(".show", event_type=name))
+
+
+@blueprint.post("/event-types/<path:event_type>/update")
+@requires("admin")
+def change(event_type: str) -> BaseResponse:
+    """Change a type."""
+    try:
+        with acting("event_type.update", event_type) as (conn, actor):
+            event_types.update_event_type(conn, event_type, _read_form(), actor=actor)
+    except InvalidInputError as error:
+        return _form_again(error, event_type)
+    return go(url_for(".show", event_type=event_type))
+
+
+@blueprint.get("/event-types/<path:event_type>/~remove")
+@requires("admin")
+def confirm(event_type: str) -> Response:
+    """Ask before removing a type."""
+    name = event_types.get_event_type(connection(), event_type).name
+    return render("event_types/confirm.html", name=name)
+
+
+@blueprint.post("/event-types/<path:event_type>/remove")
+@requires("admin")
+def remove(event_type: str) -> BaseResponse:
+    """Remove a type from the catalogue."""
+    with acting("event_type.remove", event_type) as (conn, actor):
+        event_types.remove_event_type(conn, event_type, actor=actor)
+    return go(url_for(".index"))
+
+
+@blueprint.get("/event-types/~import")
+@requires("admin")
+def choose_file() -> Response:
+    """Show the form that imports a file."""
+    return render("event_types/import.html")
+
+
+@blueprint.post("/event-types/import")
+@requires("admin")
+def import_file() -> Response:
+    """Import a file, or show what that would change."""
+    file = request.files.get("file")
+    data = file.read(importer.MAX_BYTES + 1) if file else b""
+    db.session.close()  # do not hold a connection while parsing
+    try:
+        contents = importer.read_file(data, validation=request.form.get("validation") or None)
+        with acting("event_type.import") as (conn, actor):
+            result = event_types.import_event_types(
+                conn, contents, actor=actor, dry_run="dry_run" in request.form
+            )
+    except InvalidInputError as error:
+        return render("event_types/import.html", status=422, faults={"file": str(error)})
+    return render("event_types/import.html", result=result)
+
+
+def _texts(event_type: EventType) -> Mapping[str, object]:
+    """Return the form's values."""
+    plain = ("name", "description", "group", "validation", "deprecated")
+    texts = {field: getattr(event_type, field) for field in plain}
+    for field, value in (("example", event_type.example), ("schema", event_type.schema)):
+        texts[field] = "" if value is None else json.dumps(value, indent=2, ensure_ascii=False)
+    return texts
+
+
+def _read_form() -> dict[str, object]:
+    form = request.form
+    fields: dict[str, object] = {
+        "description": form.get("description", ""),
+        "group": form.get("group", "").strip(),
+        "validation": form.get("validation", "off"),
+        "deprecated": "deprecated" in form,
+    }
+    for field in ("example", "schema"):
+        try:
+            fields[field] = parse(form.get(field, ""))
+        except ValueError as error:
+            raise InvalidInputError(field, f"{field}: {error}") from None
+    return fields
+
+
+def _form_again(error: InvalidInputError | ConflictError, existing: str | None) -> Response:
+    return render(
+        "event_types/form.html",
+        status=status_of(error),
+        form=request.form,
+        existing=existing,
+        faults={getattr(error, "field", "name"): str(error)},
+    )

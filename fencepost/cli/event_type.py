@@ -1,0 +1,157 @@
+"""``fencepost event-type``: import, inspect and change the event catalogue."""
+
+from __future__ import annotations
+
+import textwrap
+from typing import BinaryIO
+
+import click
+
+from fencepost import importer, shapes
+from fencepost.catalogue import MOST_COUNTED, VALIDATIONS, Entry
+from fencepost.cli.root import Group
+from fencepost.cli.session import actor, session
+from fencepost.cli.terminal import (
+    confirm,
+    json_option,
+    print_facts,
+    print_json,
+    print_table,
+    say,
+    yes_option,
+)
+from fencepost.shapes.convert import to_shape
+from fencepost.store import event_types as store
+from fencepost.text import keep_lines, one_line
+
+_NAME = click.argument("name")
+_VALIDATION = click.option(
+    "--validation",
+    type=click.Choice(VALIDATIONS),
+    help="What happens to a payload that breaks its type's schema.",
+)
+
+
+@click.group("event-type", cls=Group)
+def event_type_command() -> None:
+    """Manage the catalogue of event types."""
+
+
+@event_type_command.command(
+    "import",
+    examples=(
+        "fencepost event-type import openapi.yaml --dry-run",
+        "fencepost event-type import events.yaml --validation note",
+    ),
+)
+@click.argument("file", type=click.File("rb"))
+@_VALIDATION
+@click.option("--dry-run", is_flag=True, help="Show what would change, and save nothing.")
+@json_option
+def import_(file: BinaryIO, validation: str | None, *, dry_run: bool, as_json: bool) -> None:
+    """Add or update all the types in a file, or none.
+
+    Other types stay. So does a type's validation, unless the file or --validation sets it.
+
+    FILE, or - for stdin, is YAML or JSON of up to 5 MB: OpenAPI with webhooks, AsyncAPI 2 or 3, or:
+
+    \b
+      event_types:
+        - name: invoice.paid
+          description: An invoice was paid in full.
+          group: Billing
+          example: {invoice: 7}
+          schema: {type: object, required: [invoice]}
+          validation: note
+          deprecated: false
+    """  # noqa: D301 - click's mark for a block that it must not wrap
+    contents = importer.read_file(file.read(importer.MAX_BYTES + 1), validation=validation)
+    with session() as db:
+        result = store.import_event_types(db.conn, contents, actor=actor(), dry_run=dry_run)
+    if as_json:
+        print_json(to_shape(shapes.Imported, result))
+        return
+    for sign, names in (("+", result.added), ("~", result.updated)):
+        for name in names:
+            click.echo(f"{sign} {name}")
+    for warning in result.warnings:
+        say(f"warning: {one_line(warning)}")
+    click.echo(result)
+
+
+@event_type_command.command("list", examples=("fencepost event-type list",))
+@json_option
+def list_(*, as_json: bool) -> None:
+    """List the described types by group, and then those that were only published."""
+    with session() as db:
+        entries = store.list_entries(db.conn)
+    if as_json:
+        data = [to_shape(shapes.CatalogueEntry, each) for each in entries]
+        print_json({"data": data, "next": None, "prev": None})
+        return
+    print_table(
+        ("name", "group", "validation", "last published", "description"),
+        [
+            (each.name, each.group or None, each.validation, each.last_published_at, _about(each))
+            for each in entries
+        ],
+    )
+
+
+def _about(entry: Entry) -> str:
+    mark = "(deprecated) " if entry.deprecated else ""
+    return textwrap.shorten(mark + entry.summary, 80) if entry.described else "(not described)"
+
+
+@event_type_command.command("show", examples=("fencepost event-type show invoice.paid",))
+@_NAME
+@json_option
+def show(name: str, *, as_json: bool) -> None:
+    """Show a type with its example and schema."""
+    with session(is_snapshot=True) as db:
+        entry = store.get_entry(db.conn, name)
+    _print(entry, as_json=as_json)
+    for field, value in (("example", entry.example), ("schema", entry.schema)):
+        if value is not None and not as_json:
+            click.echo(f"\n{field}")
+            print_json(value)
+
+
+@event_type_command.command(
+    "update", examples=("fencepost event-type update invoice.paid --validation refuse",)
+)
+@_NAME
+@_VALIDATION
+@click.option("--description", help="When it is sent, for your customers.")
+@click.option("--group", help="The heading that it is listed under.")
+@click.option("--deprecated/--no-deprecated", default=None, help="Advise against subscribing.")
+@json_option
+def update(name: str, *, as_json: bool, **options: object) -> None:
+    """Change a described type. Import a file to change its example or schema."""
+    fields = {field: value for field, value in options.items() if value is not None}
+    with session() as db:
+        entry = store.update_event_type(db.conn, name, fields, actor=actor())
+    _print(entry, as_json=as_json)
+
+
+def _print(entry: Entry, *, as_json: bool) -> None:
+    if as_json:
+        print_json(to_shape(shapes.DetailedCatalogueEntry, entry))
+        return
+    facts: dict[str, object] = {**to_shape(shapes.CatalogueEntry, entry, description=None)}
+    if entry.mismatches > MOST_COUNTED:
+        facts["mismatches"] = f"more than {MOST_COUNTED}"
+    print_facts({name.replace("_", " "): value for name, value in facts.items() if value != ""})
+    if entry.description:
+        click.echo(f"\n{keep_lines(entry.description)}")
+
+
+@event_type_command.command("remove", examples=("fencepost event-type remove invoice.paid --yes",))
+@_NAME
+@yes_option
+def remove(name: str, *, yes: bool) -> None:
+    """Forget a type's description. Its events are still accepted and delivered."""
+    confirm("remove it from the catalogue", name, yes=yes)
+    with session() as db:
+        store.remove_event_type(db.conn, name, actor=actor())
+    click.echo(f"{name} is removed from the catalogue.")

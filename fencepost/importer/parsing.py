@@ -1,0 +1,171 @@
+"""Parses JSON, and YAML as JSON's data model.
+
+OpenAPI and AsyncAPI use YAML 1.2. PyYAML's loaders follow 1.1, where ``no`` is a boolean and
+``2026-01-31`` a date, and they accept duplicate keys and any nesting. So only its parser is used.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from typing import Any, Final
+
+import yaml
+
+_DEEPEST: Final = 100
+_TOO_DEEP: Final = f"nested more than {_DEEPEST} levels deep"
+_MOST_REPEATED: Final = 5_000_000  # characters that aliases may add
+_NODE_SIZE: Final = 10
+_CORE: Final = "tag:yaml.org,2002:"
+_WORDS: Final = {
+    spelling: value
+    for word, value in {"": None, "~": None, "null": None, "true": True, "false": False}.items()
+    for spelling in (word, word.title(), word.upper())
+}
+# A leading zero makes text, as in the postcode 01234.
+_INTEGER: Final = re.compile(r"[-+]?(0|[1-9][0-9]{0,999})|0x[0-9a-fA-F]{1,99}|0o[0-7]{1,99}")
+_FLOAT: Final = re.compile(r"[-+]?((0|[1-9][0-9]*)(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]+)?")
+_NOT_FINITE: Final = re.compile(r"[-+]?\.(inf|nan)", re.IGNORECASE)
+_CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
+
+
+class _DuplicateKeyError(ValueError):
+    pass
+
+
+def decode(data: bytes) -> str:
+    """Decode UTF-8, UTF-16 or UTF-32, with or without a byte order mark, or raise ValueError."""
+    try:
+        return data.decode(json.detect_encoding(data)).lstrip("\ufeff")
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"line {line}: this is not UTF-8; save the file as UTF-8") from None
+
+
+def parse(text: str) -> object:
+    """Parse one document, or raise a ValueError that says where it is wrong."""
+    if control := _CONTROL.search(text):
+        line = text.count("\n", 0, control.start()) + 1
+        raise ValueError(f"line {line}: remove the control character U+{ord(control[0]):04X}")
+    try:
+        return _parse_json(text) if text.lstrip()[:1] in {"{", "["} else _Yaml(text).document()
+    except yaml.MarkedYAMLError as error:
+        problem = f"invalid YAML: {error.problem} {error.context or ''}".strip()
+        raise _at(error.problem_mark, problem) from None
+    except yaml.YAMLError as error:
+        raise ValueError(f"invalid YAML: {error}") from None
+
+
+def _parse_json(text: str) -> object:
+    try:
+        return json.loads(text, object_pairs_hook=_unique)
+    except json.JSONDecodeError as error:
+        place = f"line {error.lineno}, column {error.colno}"
+        raise ValueError(f"{place}: invalid JSON: {error.msg}") from None
+    except RecursionError:
+        raise ValueError(_TOO_DEEP) from None
+    except _DuplicateKeyError:
+        with suppress(yaml.YAMLError):
+            _Yaml(text).document()  # raises the same error, with its line
+        raise
+
+
+def _unique(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    members: dict[str, object] = {}
+    for key, value in pairs:
+        if key in members:
+            raise _DuplicateKeyError(f"the key {key[:60]!r} appears twice")
+        members[key] = value
+    return members
+
+
+def _at(mark: Any, problem: str) -> ValueError:  # noqa: ANN401 - each parser has its own class
+    return ValueError(f"line {mark.line + 1}, column {mark.column + 1}: {problem}")
+
+
+class _Yaml:
+    """Builds values from the parser's events."""
+
+    def __init__(self, text: str) -> None:
+        self._parser: Any = getattr(yaml, "CBaseLoader", yaml.BaseLoader)(text)
+        self._anchors: dict[str, tuple[object, int]] = {}
+        self._size = 0  # of everything so far, with aliases expanded
+        self._repeated = 0
+
+    def document(self) -> object:
+        document = None
+        while event := self._parser.get_event():
+            if isinstance(event, yaml.DocumentStartEvent) and (value := self._value(0)) is not None:
+                if document is not None:
+                    raise _at(event.start_mark, "a second document; import each separately")
+                document = value
+        return document
+
+    def _value(self, depth: int, *, is_key: bool = False) -> object:
+        event, before = self._parser.get_event(), self._size
+        if isinstance(event, yaml.AliasEvent):
+            return self._alias(event)
+        if depth > _DEEPEST:
+            raise _at(event.start_mark, _TOO_DEEP)
+        tag = (event.tag or "").removeprefix(_CORE)
+        if tag not in {"", "!", "str", "timestamp", "int", "float", "bool", "null", "seq", "map"}:
+            raise _at(event.start_mark, f"the tag {tag[:60]!r} is not supported")
+        self._size += _NODE_SIZE
+        value: object
+        if isinstance(event, yaml.ScalarEvent):
+            self._size += len(event.value)
+            is_text = tag in {"!", "str"} if tag else event.style
+            value = event.value if is_key or is_text else _scalar(event.value)
+        elif isinstance(event, yaml.SequenceStartEvent):
+            value = [self._value(depth + 1) for _ in iter(self._has_more, False)]
+        else:
+            value = self._mapping(depth + 1)
+        if event.anchor:
+            self._anchors[event.anchor] = value, self._size - before
+        return value
+
+    def _has_more(self) -> bool:
+        if isinstance(self._parser.peek_event(), yaml.CollectionEndEvent):
+            self._parser.get_event()
+            return False
+        return True
+
+    def _alias(self, event: yaml.AliasEvent) -> object:
+        if event.anchor not in self._anchors:
+            raise _at(event.start_mark, "this alias has no complete anchor before it")
+        value, size = self._anchors[event.anchor]
+        self._size += size
+        self._repeated += size
+        if self._repeated > _MOST_REPEATED:
+            raise _at(event.start_mark, "aliases repeat too much; use $ref instead")
+        return value
+
+    def _mapping(self, depth: int) -> dict[str, object]:
+        members: dict[str, object] = {}
+        merged: dict[str, object] = {}
+        while self._has_more():
+            event = self._parser.peek_event()
+            key, value = self._value(depth, is_key=True), self._value(depth)
+            if not isinstance(key, str):
+                raise _at(event.start_mark, "a key must be text")
+            if key in members:
+                raise _at(event.start_mark, f"the key {key[:60]!r} appears twice")
+            if key != "<<" or getattr(event, "style", None):
+                members[key] = value
+                continue
+            for other in reversed(value) if isinstance(value, list) else [value]:
+                if not isinstance(other, dict):
+                    raise _at(event.start_mark, "<< merges only mappings")
+                merged |= other
+        return merged | members
+
+
+def _scalar(text: str) -> object:
+    if text in _WORDS:
+        return _WORDS[text]
+    if _INTEGER.fullmatch(text):
+        return int(text, 0)
+    if _FLOAT.fullmatch(text):
+        return float(text)
+    return float(text.replace(".", "")) if _NOT_FINITE.fullmatch(text) else text
