@@ -27,6 +27,9 @@ SCOPES: Final = (
 
 LONGEST_NAME: Final = 64  # characters in a user or token name
 LONGEST_TOKEN_DAYS: Final = 3650
+PORTAL_LINK_SECONDS: Final = 3600
+LONGEST_LINK_SECONDS: Final = 7 * 86400
+SESSION_SECONDS: Final = 12 * 3600
 SHORTEST: Final = 12  # characters in a new password; NIST SP 800-63B requires at least 8
 _MAX_PASSWORD_BYTES: Final = 1024  # longer passwords are rejected before hashing
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Literal, get_args
@@ -60,6 +60,7 @@ class Entry(EventType):
     has_schema: bool = False
     last_published_at: datetime | None = None
     mismatches: int = 0  # retained events that broke the schema; stops after MOST_COUNTED
+    findings: Sequence[Any] = ()  # the newest of them, from store.events.list_findings
 
 
 @dataclass(frozen=True, slots=True)

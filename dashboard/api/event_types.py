@@ -16,7 +16,7 @@ from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.database import transaction
 from fencepost.errors import InvalidInputError
-from fencepost.shapes.convert import to_shape
+from fencepost.shapes.convert import entry_json, to_shape
 from fencepost.store import event_types
 
 
@@ -41,7 +41,7 @@ def add_event_type(body: dict[str, Any]) -> Created[shapes.DetailedCatalogueEntr
     with acting("event_type.add", body["name"]) as (conn, actor):
         added = event_types.add_event_type(conn, body, actor=actor)
     headers = location(f"/api/v1/event-types/{added.name}")
-    return to_shape(shapes.DetailedCatalogueEntry, added), 201, headers
+    return entry_json(added), 201, headers
 
 
 @blueprint.post("/event-types/import")
@@ -78,7 +78,7 @@ def import_event_types() -> shapes.Imported:
 def read_event_type(event_type: str) -> shapes.DetailedCatalogueEntry:
     """Get an event type with its example and schema."""
     with transaction() as conn:
-        return to_shape(shapes.DetailedCatalogueEntry, event_types.get_entry(conn, event_type))
+        return entry_json(event_types.get_entry(conn, event_type))
 
 
 @blueprint.patch("/event-types/<type:event_type>")
@@ -88,7 +88,7 @@ def update_event_type(event_type: str, body: dict[str, Any]) -> shapes.DetailedC
     """Change a described event type. Omitted fields are unchanged."""
     with acting("event_type.update", event_type) as (conn, actor):
         updated = event_types.update_event_type(conn, event_type, body, actor=actor)
-    return to_shape(shapes.DetailedCatalogueEntry, updated)
+    return entry_json(updated)
 
 
 @blueprint.delete("/event-types/<type:event_type>")

@@ -74,7 +74,6 @@ def show(event_type: str) -> Response:
         entry=entry,
         texts=_texts(entry),
         problem=example_problem(entry.example, entry.schema),
-        mismatches=event_types.list_mismatches(connection(), event_type),
         most=MOST_COUNTED,
     )
 

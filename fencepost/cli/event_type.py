@@ -20,7 +20,7 @@ from fencepost.cli.terminal import (
     say,
     yes_option,
 )
-from fencepost.shapes.convert import to_shape
+from fencepost.shapes.convert import entry_json, to_shape
 from fencepost.store import event_types as store
 from fencepost.text import keep_lines, one_line
 
@@ -115,6 +115,10 @@ def show(name: str, *, as_json: bool) -> None:
         if value is not None and not as_json:
             click.echo(f"\n{field}")
             print_json(value)
+    if entry.findings and not as_json:
+        click.echo()
+        rows = [(each.event_id, each.created_at, each.message) for each in entry.findings]
+        print_table(("event", "found", "mismatch"), rows)
 
 
 @event_type_command.command(
@@ -136,7 +140,7 @@ def update(name: str, *, as_json: bool, **options: object) -> None:
 
 def _print(entry: Entry, *, as_json: bool) -> None:
     if as_json:
-        print_json(to_shape(shapes.DetailedCatalogueEntry, entry))
+        print_json(entry_json(entry))
         return
     facts: dict[str, object] = {**to_shape(shapes.CatalogueEntry, entry, description=None)}
     if entry.mismatches > MOST_COUNTED:

@@ -152,6 +152,28 @@ class Replays(_Resource):
             threading.Event().wait(_POLL_SECONDS)
         return replay
 
+    def draft_backfill(
+        self,
+        subscription_id: Id,
+        *,
+        since: datetime | timedelta | str,
+        until: Bound = None,
+        reason: str | None = None,
+        rate_per_second: float | None = None,
+    ) -> shapes.DetailedReplay:
+        """Count the events that a subscription missed. ``start`` sends them."""
+        period = scope(since, until or "-0s")
+        return self._api.post(
+            shapes.DetailedReplay,
+            "subscriptions",
+            subscription_id,
+            "backfill",
+            since=period["from"],
+            until=period["to"],
+            reason=reason,
+            rate_per_second=rate_per_second,
+        )
+
 
 class Discards(_Resource):
     """Bulk discards. Create a draft, check its counts, then start it."""
@@ -325,9 +347,13 @@ class Tenants(_Resource):
         """Resume a paused tenant."""
         return self._api.post(shapes.Tenant, *self._path(tenant), "resume")
 
-    def link(self, tenant: str, *, role: str = "viewer") -> shapes.TenantLink:
-        """Create a one-time login link for a session that sees only this tenant."""
-        return self._api.post(shapes.TenantLink, *self._path(tenant), "link", role=role)
+    def portal_link(self, tenant: str, **terms: Unpack[shapes.PortalTerms]) -> shapes.PortalLink:
+        """Create a link that logs in to the tenant's portal once."""
+        return self._api.post(shapes.PortalLink, *self._path(tenant), "portal-link", **terms)
+
+    def end_sessions(self, tenant: str) -> shapes.Tenant:
+        """End the tenant's portal sessions and unused links."""
+        return self._api.post(shapes.Tenant, *self._path(tenant), "end-sessions")
 
     @staticmethod
     def _path(tenant: str) -> tuple[str, ...]:

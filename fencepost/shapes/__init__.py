@@ -11,7 +11,14 @@ from typing import Annotated, Any, Final, Generic, Literal, TypeAlias, TypedDict
 from msgspec import Meta
 
 from fencepost import catalogue, events
-from fencepost.accounts import LONGEST_NAME, LONGEST_TOKEN_DAYS, ROLES, SCOPES
+from fencepost.accounts import (
+    LONGEST_LINK_SECONDS,
+    LONGEST_NAME,
+    LONGEST_TOKEN_DAYS,
+    ROLES,
+    SCOPES,
+    SESSION_SECONDS,
+)
 from fencepost.deliveries import filters, retry
 from fencepost.deliveries.filters import OUTCOMES
 from fencepost.deliveries.models import FASTEST_REPLAY, ErrorClass
@@ -29,6 +36,7 @@ __all__ = [
     "Alerts",
     "Answer",
     "Attempt",
+    "Backfill",
     "Batch",
     "Because",
     "CatalogueEntry",
@@ -52,6 +60,7 @@ __all__ = [
     "FencedDelivery",
     "FencedWrite",
     "Figures",
+    "Finding",
     "Found",
     "FoundThings",
     "IdempotencyKey",
@@ -69,6 +78,8 @@ __all__ = [
     "Opaque",
     "Payload",
     "Percentiles",
+    "PortalLink",
+    "PortalTerms",
     "PublishQuery",
     "Published",
     "PublishedBatch",
@@ -94,7 +105,6 @@ __all__ = [
     "SubscriptionWithSecret",
     "Tenant",
     "TenantId",
-    "TenantLink",
     "TestEvent",
     "Timeline",
     "Token",
@@ -416,6 +426,9 @@ class Event(TypedDict):
     traceparent: Annotated[str | None, Meta(description="the publisher's W3C Trace Context")]
     published_at: Moment
     erased_at: Moment | None
+    schema_finding: Annotated[
+        str | None, Meta(description="why the payload does not match its schema; null if bound")
+    ]
     deliveries: Annotated[list[Delivery] | None, Meta(description="null until fanned out")]
 
 
@@ -600,12 +613,28 @@ class ReplayStart(Start, Pace):
     """A request to start a replay. Omitted fields keep their drafted values."""
 
 
+class BackfillTerms(Because, total=False):
+    """The end and rate of a backfill."""
+
+    until: Bound
+    rate_per_second: ReplayRate | None
+
+
+class Backfill(BackfillTerms):
+    """A request to draft a backfill of the events published in a period."""
+
+    since: Bound
+
+
 class Bulk(TypedDict):
     """Fields common to replays and discards."""
 
     id: Id
     state: Annotated[str, Meta(extra_json_schema={"enum": [*BULK_STATES]})]
-    filter: Annotated[Filter, Meta(description="same parameters as for listing deliveries")]
+    filter: Annotated[
+        Filter,
+        Meta(description="as for listing deliveries, or with `failed_since` or `missed_since`"),
+    ]
     reason: str | None
     matched: Annotated[int, Meta(description="deliveries in the filter when it was drafted")]
     eligible: Annotated[int, Meta(description="matching deliveries that can be acted on")]
@@ -854,11 +883,20 @@ class CatalogueEntry(TypedDict):
     ]
 
 
+class Finding(TypedDict):
+    """An event whose payload does not match its type's schema."""
+
+    event_id: Id
+    message: str
+    created_at: Moment
+
+
 class DetailedCatalogueEntry(CatalogueEntry):
     """An event type with its example and schema."""
 
     example: Any
     schema: Detail | bool | None
+    findings: Annotated[list[Finding], Meta(description="the newest ten mismatches")]
 
 
 class ImportQuery(TypedDict, total=False):
@@ -911,10 +949,23 @@ class DetailedTenant(Tenant):
     events_to_erase: Annotated[int | None, Meta(description="null unless it was removed")]
 
 
-class TenantLink(TypedDict):
-    """A login link for one tenant, which is shown only once."""
+class PortalTerms(TypedDict, total=False):
+    """The rights and lifetimes of a portal link."""
 
-    login_url: Annotated[str, Meta(description="can be used once, within a day")]
+    read_only: bool
+    expires_in: Annotated[
+        int, Meta(ge=1, le=LONGEST_LINK_SECONDS, description="seconds to use it; default an hour")
+    ]
+    session_expires_in: Annotated[
+        int, Meta(ge=1, le=SESSION_SECONDS, description="seconds from login; default 12 hours")
+    ]
+
+
+class PortalLink(TypedDict):
+    """A link that logs in to a tenant's portal once. It cannot be retrieved later."""
+
+    url: str
+    expires_at: Moment
 
 
 # Users and tokens

@@ -14,6 +14,7 @@ from uuid import UUID
 import msgspec
 
 from fencepost import shapes
+from fencepost.catalogue import Entry
 from fencepost.deliveries import models
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.explanation import Explanation
@@ -58,16 +59,28 @@ def delivery_json(delivery: models.Delivery) -> shapes.Delivery:
     return to_shape(shapes.Delivery, delivery, state=delivery.current_state)
 
 
+def entry_json(entry: Entry) -> shapes.DetailedCatalogueEntry:
+    """Convert an event type with its example, schema and findings."""
+    findings = [to_shape(shapes.Finding, each) for each in entry.findings]
+    return to_shape(shapes.DetailedCatalogueEntry, entry, findings=findings)
+
+
 def event_json(
     event: models.Event,
     deliveries: Iterable[models.Delivery],
     *,
     refs: Mapping[str, str] | None = None,
+    schema_finding: str | None = None,
 ) -> shapes.Event:
     """Convert an event. Its deliveries are null until it has been fanned out."""
     listed = [delivery_json(each) for each in deliveries] if event.is_fanned_out else None
     return to_shape(
-        shapes.Event, event, published_at=event.created_at, deliveries=listed, refs=refs or {}
+        shapes.Event,
+        event,
+        published_at=event.created_at,
+        deliveries=listed,
+        refs=refs or {},
+        schema_finding=schema_finding,
     )
 
 

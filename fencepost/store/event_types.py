@@ -6,9 +6,7 @@ import json
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from datetime import datetime
 from typing import Any
-from uuid import UUID
 
 from psycopg import Connection
 from psycopg.errors import UntranslatableCharacter
@@ -18,6 +16,7 @@ from fencepost.catalogue import MOST_COUNTED, Contents, Entry, EventType, Import
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import EVENT_TYPE, MAX_EVENT_TYPE
 from fencepost.store.audit import log_action, need_transaction
+from fencepost.store.events import list_findings
 from fencepost.store.queries import load, texts
 
 _SQL = load("event_types.sql")
@@ -57,12 +56,9 @@ def get_entry(conn: Connection[Any], name: str) -> Entry:
     if not re.fullmatch(EVENT_TYPE, name) or not (found := list_entries(conn, name)):
         raise _unknown(name)
     (full,) = get_event_types(conn, [name]) or [EventType(name)]
-    return replace(found[0], example=full.example, schema=full.schema)
-
-
-def list_mismatches(conn: Connection[Any], name: str) -> list[tuple[UUID, str, datetime]]:
-    """Return the newest events that broke a type's schema: which, how and when."""
-    return conn.execute(_SQL.list_mismatches, {"name": name}).fetchall()
+    return replace(
+        found[0], example=full.example, schema=full.schema, findings=list_findings(conn, name)
+    )
 
 
 def add_event_type(conn: Connection[Any], fields: Mapping[str, object], *, actor: str) -> Entry:

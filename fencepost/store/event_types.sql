@@ -13,11 +13,12 @@ SELECT name, description, group_name AS "group", example, schema, validation, de
 
 -- name: list_entries
 -- A producer that puts ids into its types makes any number of undescribed ones, hence their limit.
+-- The range and order keep the count on its index, even if one type has all the findings.
 SELECT * FROM (
     SELECT name, t.description, t.group_name AS "group", t.validation, t.deprecated, t.updated_at, true AS described,
            t.schema IS NOT NULL AS has_schema, p.last_published_at,
-           (SELECT count(*) FROM (SELECT FROM webhook_schema_findings f WHERE f.event_type = t.name
-                                   ORDER BY f.event_id LIMIT %(most)s + 1) f) AS mismatches
+           (SELECT count(*) FROM (SELECT FROM webhook_schema_findings f WHERE f.event_type BETWEEN t.name AND t.name
+                                   ORDER BY f.event_type LIMIT %(most)s + 1) f) AS mismatches
       FROM webhook_event_types t LEFT JOIN webhook_published_types p USING (name)
      WHERE %(name)s::text IS NULL OR name = %(name)s
     UNION ALL
@@ -28,9 +29,6 @@ SELECT * FROM (
      ORDER BY last_published_at DESC LIMIT %(most)s)
 ) e
  ORDER BY NOT described, "group" = '', "group", name
-
--- name: list_mismatches
-SELECT event_id, message, created_at FROM webhook_schema_findings WHERE event_type = %(name)s ORDER BY event_id DESC LIMIT 10
 
 -- name: lock
 -- Writers compare before they write, so they take turns. Readers do not wait.

@@ -136,6 +136,7 @@ def use_bulk_actions(fencepost: Fencepost, sub: UUID, count: int) -> None:
     assert replays.wait(draft["id"], timeout=0)["requeued"] == 0
     assert draft["id"] in {each["id"] for each in replays.list()}
     assert fencepost.deliveries.causes(sub=str(sub))["data"][0]["count"] == count
+    assert replays.draft_backfill(sub, since="-1h")["state"] == "DRAFT"
     given_up = discards.draft(sub=str(sub), until="-0s", reason="obsolete")
     assert discards.start(given_up["id"])["state"] == "RUNNING"
     assert discards.cancel(given_up["id"]) == discards.get(given_up["id"])
@@ -165,7 +166,8 @@ def use_tenants(fencepost, tenant):
     assert [each["id"] for each in fencepost.subscriptions.list(tenant=tenant)] == [added["id"]]
     assert tenants.pause(tenant, reason="they asked")["paused_reason"] == "they asked"
     assert tenants.resume(tenant)["state"] == "active"
-    assert "/login/" in tenants.link(tenant)["login_url"]
+    assert "/portal/login/" in tenants.portal_link(tenant, read_only=True)["url"]
+    assert tenants.end_sessions(tenant) == tenants.end_sessions(tenant)
     tenants.delete(tenant)
     assert tenants.get(tenant).items() >= {"tenant": tenant, "state": "removed"}.items()
 

@@ -19,7 +19,7 @@ from schemathesis.openapi.checks import (
 
 RELATED: Final = frozenset(
     {
-        "code", "from", "min_attempts",  # the range may be reversed
+        "code", "from", "since", "until", "min_attempts",  # the range may be reversed
         "backoff_cap_seconds", "max_attempts", "no_retry_statuses", "retry_statuses",
         "headers", "secret", "signature_header",  # the scheme and the preset decide
         "url",  # the operator decides which hosts are allowed
