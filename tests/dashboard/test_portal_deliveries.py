@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from datetime import timedelta
-from ipaddress import ip_network
 
 import pytest
 
@@ -152,7 +151,7 @@ def test_an_answer_from_the_inside_is_withheld(make_app, guest, api, operator, s
     assert (attempt["response"], attempt["ip"]) == (None, None)
     assert "intranet" not in read(guest, path) + str(attempt)
     assert "intranet" in operator.get(path).text
-    allowing = make_app(tenant_allow_networks=(ip_network("10.0.0.0/8"),))
+    allowing = make_app(tenant_allow_networks="10.0.0.0/8")
     assert "intranet" in read(portal_client(allowing, stage), path)
 
 
