@@ -151,7 +151,7 @@ def add(
         print_json(new_secret_json(added, secret))
     else:
         print_facts({"id": added.id, "name": added.name, "tenant": added.tenant, "secret": secret})
-        say("The secret is not shown again: give it to the receiver now.")
+        say("The secret is not shown again here: give it to the receiver now.")
 
 
 def _print_existing(existing: Subscription, *, as_json: bool) -> None:
