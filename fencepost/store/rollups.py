@@ -50,6 +50,7 @@ A busy subscription's minute has about 80 cells (0.8 kB). That makes 1.2 MB for 
 for 30 days of hours, and a sixth of that for days and weeks.
 """
 
+TYPES_BATCH = 100_000
 FOLD_BATCH: Final = 2_000
 
 _ENDLESS: Final = 2**63 - 1
@@ -106,11 +107,15 @@ def read_progress(conn: Connection[Any]) -> Progress:
 
 
 def roll_up(conn: Connection[Any], *, transactions: int) -> Rolled:
-    """Count the rows committed since the last run, from at most ``transactions`` transactions."""
+    """Count the rows committed since the last run, from at most ``transactions`` transactions.
+
+    Also note the types of new events.
+    """
     at = read_progress(conn)
     is_restored = at.newest < at.upto  # restored from a cluster with higher transaction ids
     # Statistics are stale during a backlog, and a plan for an empty trail would scan all of it.
     conn.execute(_SQL.pin_plan)
+    conn.execute(_SQL.note_types, {"batch": TYPES_BATCH}, prepare=False)
     stop = _ENDLESS if is_restored else at.upto + transactions
     params = {"upto": at.upto, "stop": stop, "pending": at.pending, "begun_at": at.begun_at}
     with conn.cursor(row_factory=class_row(Rolled)) as cur:

@@ -49,7 +49,7 @@ reach AS MATERIALIZED (
 new AS MATERIALIZED (
     SELECT a.delivery_id, a.seq, a.state, a.created_at,
            -- The one detail needed from each kind of row.
-           a.detail ->> CASE a.state WHEN 'LEASED' THEN 'waited_for' WHEN 'ATTEMPTED' THEN 'attempt'
+           a.detail ->> CASE a.state WHEN 'LEASED' THEN 'waited_for' WHEN 'ATTEMPTED' THEN 'attempt' WHEN 'RECEIVED' THEN 'backfill'
                                      WHEN 'RETRIED' THEN 'due_at' WHEN 'FAILED' THEN 'class' WHEN 'DLQ' THEN 'reason' END AS note
       FROM webhook_delivery_attempts a
      WHERE (a.written_in >= %(upto)s AND a.written_in < %(stop)s)
@@ -78,7 +78,7 @@ concerned AS MATERIALIZED (
 old AS MATERIALIZED (
     SELECT c.delivery_id, a.seq, a.state, a.created_at,
            a.detail ->> CASE a.state WHEN 'ATTEMPTED' THEN 'attempt' WHEN 'RETRIED' THEN 'due_at'
-                                     WHEN 'FAILED' THEN 'class' END AS note
+                                     WHEN 'FAILED' THEN 'class' WHEN 'RECEIVED' THEN 'backfill' END AS note
       FROM concerned c
      CROSS JOIN LATERAL (
            SELECT a.seq, a.state, a.created_at, a.detail
@@ -119,7 +119,7 @@ span AS (
     UNION ALL
     SELECT f.subscription_id, f.minute, {total}, t.created_at, f.at
       FROM finish f
-      JOIN told t ON t.delivery_id = f.delivery_id AND t.seq = 1
+      JOIN told t ON t.delivery_id = f.delivery_id AND t.seq = 1 AND t.note IS NULL   -- not backfilled
      WHERE NOT EXISTS (SELECT FROM told x
                         WHERE x.delivery_id = f.delivery_id AND x.state = 'REPLAYED' AND x.seq < f.seq)
 ),
@@ -362,3 +362,27 @@ UPDATE webhook_rollup_progress SET summed_upto = %(upto)s
 
 -- name: note_folded
 UPDATE webhook_rollup_progress SET folded_upto = %(upto)s
+
+-- name: note_types
+-- Events without a subscription have no trail, so this reads the events themselves, by their primary key.
+WITH
+passes AS MATERIALIZED (
+    SELECT p.lag, p.last_id, fencepost_uuid7(fencepost_now() - p.lag + interval '1 millisecond') AS stop FROM webhook_type_passes p
+),
+seen AS MATERIALIZED (
+    SELECT p.lag, e.event_type, max(e.created_at) AS at, (max(ARRAY[e.id]))[1] AS last_id   -- uuid has no max
+      FROM passes p
+     CROSS JOIN LATERAL (
+           SELECT e.id, e.event_type, e.created_at FROM webhook_events e
+            WHERE e.id > p.last_id AND e.id < p.stop ORDER BY e.id LIMIT %(batch)s) e
+     GROUP BY p.lag, e.event_type
+),
+advanced AS (
+    UPDATE webhook_type_passes p SET last_id = s.last_id
+      FROM (SELECT DISTINCT ON (lag) lag, last_id FROM seen ORDER BY lag, last_id DESC) s
+     WHERE s.lag = p.lag
+)
+INSERT INTO webhook_published_types AS t (name, last_published_at)
+SELECT s.event_type, max(s.at) FROM seen s WHERE s.event_type NOT LIKE 'fencepost.%%' GROUP BY s.event_type
+    ON CONFLICT (name) DO UPDATE SET last_published_at = excluded.last_published_at
+ WHERE excluded.last_published_at > t.last_published_at

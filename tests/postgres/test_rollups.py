@@ -294,7 +294,9 @@ def test_what_an_older_version_wrote_is_left_out(db: Connection[Any]) -> None:
     assert figures(db).histogram(Measure.WAITING_WORKER).total == 1
 
 
-@pytest.mark.parametrize("event_type", ["fencepost.test", "fencepost.dlq.growing"])
+@pytest.mark.parametrize(
+    "event_type", ["fencepost.test", "fencepost.test.a.b", "fencepost.dlq.growing"]
+)
 def test_test_events_and_alerts_count_in_no_figure(db, event_type):
     sub = make_subscription(db)
     deliver(db, make_deliveries(db, sub))
