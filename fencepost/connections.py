@@ -5,9 +5,9 @@ SQLAlchemy and Django are detected by duck typing, so neither has to be installe
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar, cast
 
 import psycopg
 from psycopg.abc import Buffer
@@ -22,6 +22,9 @@ Parameters: TypeAlias = Mapping[str, object]
 Rows: TypeAlias = Sequence[Sequence[Any]]
 Run: TypeAlias = Callable[[str, Parameters], Rows]
 AsyncRun: TypeAlias = Callable[[str, Parameters], Awaitable[Rows]]
+_T = TypeVar("_T")
+Steps: TypeAlias = Generator[tuple[str, Parameters], Rows, _T]
+"""Yields statements and is sent their rows, so the same code serves both kinds of connection."""
 
 _ACCEPTED: Final = (
     "a psycopg connection, an SQLAlchemy Session or Connection on psycopg,"
@@ -76,6 +79,26 @@ async def join_async(connection: AnyConnection, *, advice: str = "") -> AsyncRun
             return await cursor.fetchall()
 
     return run_here
+
+
+def follow(steps: Steps[_T], run: Run) -> _T:
+    """Run the statements that ``steps`` yields, and return its result."""
+    try:
+        call = next(steps)
+        while True:
+            call = steps.send(run(*call))
+    except StopIteration as end:
+        return cast("_T", end.value)
+
+
+async def follow_async(steps: Steps[_T], run: AsyncRun) -> _T:
+    """Like ``follow``, for an asynchronous connection."""
+    try:
+        call = next(steps)
+        while True:
+            call = steps.send(await run(*call))
+    except StopIteration as end:
+        return cast("_T", end.value)
 
 
 def address(connection: AnyConnection) -> str:

@@ -25,6 +25,10 @@ class InvalidInputError(FencepostError):
         self.field = field
 
 
+class PayloadMismatchError(InvalidInputError):
+    """The payload does not match the JSON Schema of an event type that refuses such payloads."""
+
+
 class NotFoundError(FencepostError):
     """The resource does not exist, or no longer exists."""
 

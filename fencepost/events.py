@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta
-from decimal import Decimal
+from decimal import ROUND_05UP, Context, Decimal
 from enum import Enum
 from itertools import accumulate
 from typing import Final, NoReturn
@@ -188,14 +188,14 @@ def looks_like_json(body: bytes) -> bool:
     if start.startswith(b"{") or (start.startswith(b"[") and b"=" not in start):
         return True
     try:
-        _check_json(start)
+        parse_json(start)
     except InvalidJsonError:
         return False
     return True
 
 
-def check_payload(payload: bytes, content_type: str, *, max_bytes: int) -> None:
-    """Validate a payload, raising PayloadTooLargeError or InvalidJsonError.
+def check_payload(payload: bytes, content_type: str, *, max_bytes: int) -> object:
+    """Return a payload's JSON value, if any. Raise PayloadTooLargeError or InvalidJsonError.
 
     JSON must follow RFC 8259, in UTF-8 and at most 64 levels deep. Duplicate keys, top-level
     scalars and numbers of any size are allowed. Other content types are opaque and may be empty.
@@ -204,8 +204,7 @@ def check_payload(payload: bytes, content_type: str, *, max_bytes: int) -> None:
         raise PayloadTooLargeError(
             "payload", f"the payload has {len(payload)} bytes, the limit is {max_bytes}"
         )
-    if is_json(content_type):
-        _check_json(payload)
+    return parse_json(payload) if is_json(content_type) else None
 
 
 def encode(payload: object, content_type: str) -> bytes:
@@ -266,7 +265,8 @@ def _parts(event_type: str, content_type: str, payload: bytes) -> tuple[str | by
     return "fencepost.idempotency.v1", event_type, content_type, payload
 
 
-def _check_json(payload: bytes) -> None:
+def parse_json(payload: bytes, *, exact: bool = False) -> object:
+    """Parse JSON, or raise InvalidJsonError. With ``exact``, fractions become decimals."""
     try:
         text = payload.decode("utf-8")
     except UnicodeDecodeError as error:
@@ -280,8 +280,11 @@ def _check_json(payload: bytes) -> None:
     # Check the depth first, because the parser is recursive.
     if _depth(payload) > MAX_DEPTH:
         raise InvalidJsonError("payload", _TOO_DEEP)
+    if not exact:
+        with suppress(ValueError):  # which includes an integer of more than 4,300 digits
+            return _DECODER.decode(text)
     try:
-        _DECODER.decode(text)
+        return _EXACT_DECODER.decode(text)
     except json.JSONDecodeError as error:
         raise InvalidJsonError(
             "payload", f"this is not JSON: {error.msg} at character {error.pos + 1}"
@@ -302,8 +305,23 @@ def _refuse_constant(_name: str) -> NoReturn:
     raise InvalidJsonError("payload", "NaN and Infinity are not JSON")
 
 
-# ``float`` reads any number of digits; ``int`` refuses more than 4,300.
-_DECODER: Final = json.JSONDecoder(parse_constant=_refuse_constant, parse_int=float)
+# Numbers of any size are valid. Those beyond these bounds are rounded, which keeps checks fast.
+_decimal: Final = Context(
+    prec=1000, Emin=-9999, Emax=9999, rounding=ROUND_05UP, traps=[]
+).create_decimal
+
+
+def _integer(digits: str) -> int | Decimal:
+    try:
+        return int(digits)
+    except ValueError:
+        return _decimal(digits)
+
+
+_DECODER: Final = json.JSONDecoder(parse_constant=_refuse_constant)
+_EXACT_DECODER: Final = json.JSONDecoder(
+    parse_constant=_refuse_constant, parse_float=_decimal, parse_int=_integer
+)
 
 
 def check_globs(values: Sequence[object], *, field: str, most: int) -> tuple[str, ...]:

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import logging
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import cache
-from typing import Any, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self
 from uuid import UUID
 
-from fencepost import connections, events
-from fencepost.connections import AnyConnection
+from fencepost import connections, events, schemas
+from fencepost.connections import AnyConnection, Steps
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import WrappedKey
 from fencepost.encryption.sealing import seal_refs
@@ -22,6 +24,7 @@ from fencepost.errors import (
     IdempotencyConflictError,
     InvalidInputError,
     KeyUnavailableError,
+    PayloadMismatchError,
     SchemaError,
     SettingsError,
 )
@@ -29,11 +32,18 @@ from fencepost.events import JSON, encode
 from fencepost.settings import Settings
 from fencepost.store.queries import load
 
+if TYPE_CHECKING:
+    from jsonschema_rs import Validator
+
+log = logging.getLogger(__name__)
+
 TEST_EVENT_TYPE: Final = events.TEST_EVENT_TYPE
 
 _SQL: Final = load("publishing.sql")
 _LARGEST_BATCH: Final = 1000
 _KEY_CACHE_NANOSECONDS: Final = 60_000_000_000  # the workers' keys may change
+_CATALOGUE_CACHE_NANOSECONDS: Final = 5_000_000_000
+_CACHED_TYPES: Final = 10_000
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _OTHER_DRIVERS: Final = (
     ". With another driver, call the SQL function in your transaction instead:"
@@ -86,6 +96,8 @@ def publish(
             the transaction is still usable.
         InvalidInputError: An argument is invalid, the tenant was removed, or it has no such
             subscription. Nothing was published.
+        PayloadMismatchError: The type's JSON Schema refuses the payload. Nothing was published, and
+            the transaction is still usable. Requires ``fencepost[schemas]``.
         KeyUnavailableError: The workers have none of this process's keys, or AWS KMS did not return
             the key. The transaction is still usable.
         SchemaError: The Fencepost schema is missing or outdated. The transaction is aborted.
@@ -97,9 +109,10 @@ def publish(
     run = _join(connection, producer)
     body = encode(payload, content_type)
     event = NewEvent(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
-    producer.check(event)
+    document = producer.check(event)
     trace = _trace(traceparent)
     producer = _find_keys(producer, run, connections.database_of(connection))
+    connections.follow(producer.catalogue.check(event, document), run)
     (row,) = run(*_call_for(event, producer, trace))
     return producer.read_result(event, row).id
 
@@ -129,17 +142,14 @@ async def apublish(
     run = await _join_async(connection, producer)
     body = encode(payload, content_type)
     event = NewEvent(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
-    producer.check(event)
+    document = producer.check(event)
     trace = _trace(traceparent)
     if producer.needs_keys:
         rows = await run(_in_schema(_SQL.read_payload_keys, producer.schema), {})
         await asyncio.to_thread(producer.load_keys, rows)
     database = connections.database_of(connection)
-    if (cached := producer.cached_for(database)) is None:
-        ((can_read,),) = await run(_SQL.can_read_worker_keys, {"schema": producer.schema})
-        statement = _in_schema(_SQL.read_worker_keys, producer.schema)
-        cached = producer.cache_for(database, await run(statement, {}) if can_read else ())
-    producer = cached
+    producer = await connections.follow_async(_for_database(producer, database), run)
+    await connections.follow_async(producer.catalogue.check(event, document), run)
     (row,) = await run(*_call_for(event, producer, trace))
     return producer.read_result(event, row).id
 
@@ -162,12 +172,14 @@ def publish_sealed_many(
     """
     producer = producer or _producer_of_this_process()
     run = _join(connection, producer)
+    producer = _find_keys(producer, run, connections.database_of(connection))
     for position, event in enumerate(events, start=1):
         try:
-            producer.check(event)
+            document = producer.check(event)
+            if producer.catalogue.version:
+                connections.follow(producer.catalogue.check(event, document), run)
         except InvalidInputError as error:
             raise type(error)(error.field, _with_position(error, position, len(events))) from None
-    producer = _find_keys(producer, run, connections.database_of(connection))
     are_plain = all(map(_is_plain, events))
     if not are_plain and len(events) > _LARGEST_BATCH:  # refuse before the first part is written
         for row in run(_in_schema(_SQL.find_refusal, producer.schema), _recipients(events)):
@@ -280,14 +292,83 @@ def _translate_errors(schema: str) -> Iterator[None]:
 
 
 def _find_keys(producer: Producer, run: connections.Run, database: object) -> Producer:
-    """Return a producer whose key the workers have. Queries only when the cache has expired."""
     if producer.needs_keys:
         producer.load_keys(run(_in_schema(_SQL.read_payload_keys, producer.schema), {}))
-    if (cached := producer.cached_for(database)) is not None:
-        return cached
-    ((can_read,),) = run(_SQL.can_read_worker_keys, {"schema": producer.schema})
-    statement = _in_schema(_SQL.read_worker_keys, producer.schema)
-    return producer.cache_for(database, run(statement, {}) if can_read else ())
+    return connections.follow(_for_database(producer, database), run)
+
+
+def _for_database(producer: Producer, database: object) -> Steps[Producer]:
+    """Return a producer whose key the workers have. Queries only when a cache has expired."""
+    cached = producer.cached_for(database)
+    if cached is None:
+        return (yield from _read_database(producer, database))
+    now, read_at = producer.clock(), cached.catalogue.read_at
+    if read_at is not None and not 0 <= now - read_at < _CATALOGUE_CACHE_NANOSECONDS:
+        yield from cached.catalogue.read(None)
+        cached.catalogue.read_at = now
+    return cached
+
+
+def _read_database(producer: Producer, database: object) -> Steps[Producer]:
+    """Read and cache the workers' keys and the catalogue's version, as far as the login may."""
+    schema = producer.schema
+    ((can_read_keys, can_read_schemas),) = yield _SQL.read_rights, {"schema": schema}
+    statement = _SQL.read_keys_and_version.format(
+        keys=_SQL.worker_keys if can_read_keys else "NULL",
+        version=_SQL.catalogue_version if can_read_schemas else "NULL",
+    )
+    ((keys, version),) = yield _in_schema(statement, schema), {}
+    catalogue = _Catalogue(schema, version, producer.clock() if can_read_schemas else None)
+    return producer.cache_for(database, json.loads(keys or "[]"), catalogue)
+
+
+@dataclass(slots=True)
+class _Catalogue:
+    """The schemas with which one database refuses payloads, each read when first needed."""
+
+    schema: str = ""  # in PostgreSQL's sense
+    version: str | None = None  # None if no type refuses payloads
+    read_at: int | None = None  # None if the database or the login cannot provide schemas
+
+    # By version and type, and shared, because the dashboard makes a producer for each request.
+    validators: ClassVar[dict[tuple[str | None, str | None], Validator | None]] = {}
+
+    def check(self, event: NewEvent, document: object) -> Steps[None]:
+        """Raise PayloadMismatchError if the event is refused. ``document`` saves parsing it."""
+        if self.version is None:
+            return
+        payload = bytes(event.payload)
+        with suppress(KeyError, ValueError, InvalidInputError):
+            validator = self.validators[self.version, event.event_type]
+            if validator is None or validator.is_valid(document or events.parse_json(payload)):
+                return
+        validator = yield from self.read(event.event_type)  # a refusal never relies on the cache
+        found = validator and schemas.find_mismatch(validator, payload, may_quote_keys=True)
+        if not found:
+            return
+        if event.idempotency_key:
+            parameters = {"key": event.idempotency_key, "tenant": event.tenant}
+            ((is_used,),) = yield _in_schema(_SQL.is_key_used, self.schema), parameters
+            if is_used:
+                return  # a repeat gets its first answer, whatever the schema says now
+        raise PayloadMismatchError(
+            "payload", f"the payload does not match the schema of {event.event_type}: {found}"
+        )
+
+    def read(self, event_type: str | None) -> Steps[Validator | None]:
+        """Read the current version, and a type's validator if it refuses payloads."""
+        ((version, text),) = yield _in_schema(_SQL.read_schema, self.schema), {"type": event_type}
+        validator = None
+        try:
+            validator = None if text is None else schemas.compile_text(text)
+        except ImportError:
+            log.warning("Payloads of %s are not refused: install fencepost[schemas]", event_type)
+        except InvalidInputError as error:
+            log.warning("Payloads of %s are not refused: %s", event_type, error)
+        if len(self.validators) >= _CACHED_TYPES:
+            self.validators.clear()
+        self.version, self.validators[version, event_type] = version, validator
+        return validator
 
 
 @cache
@@ -440,6 +521,8 @@ class Producer:
     max_payload_bytes: int = 262_144
     clock: Callable[[], int] = time.time_ns
     """Nanoseconds since 1970. The time in an event id only affects index locality."""
+    catalogue: _Catalogue = field(default_factory=_Catalogue, repr=False, compare=False)
+    """Internal: set by ``cache_for``."""
     _by_database: dict[object, tuple[int, Producer]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -455,13 +538,15 @@ class Producer:
             max_payload_bytes=settings.max_payload_bytes,
         )
 
-    def check(self, event: NewEvent) -> None:
-        """Raise InvalidInputError if any field of the event is invalid."""
+    def check(self, event: NewEvent) -> object:
+        """Return the payload's JSON value, if any. Raise InvalidInputError for an invalid field."""
         events.check_event_type(event.event_type)
         events.check_content_type(event.content_type)
         if event.idempotency_key is not None:
             events.check_idempotency_key(event.idempotency_key)
-        events.check_payload(event.payload, event.content_type, max_bytes=self.max_payload_bytes)
+        return events.check_payload(
+            event.payload, event.content_type, max_bytes=self.max_payload_bytes
+        )
 
     @property
     def needs_keys(self) -> bool:
@@ -480,9 +565,15 @@ class Producer:
         read_again_at, cached = self._by_database.get(database, (0, None))
         return cached if self.clock() < read_again_at else None
 
-    def cache_for(self, database: object, rows: Sequence[Sequence[Any]]) -> Producer:
+    def cache_for(
+        self, database: object, rows: Sequence[Sequence[Any]], catalogue: _Catalogue | None = None
+    ) -> Producer:
         """Cache and return a producer whose key the workers have, or raise KeyUnavailableError."""
-        cached = replace(self, keyring=self.keyring.for_workers(rows, "payloads"))
+        cached = replace(
+            self,
+            keyring=self.keyring.for_workers(rows, "payloads"),
+            catalogue=catalogue or _Catalogue(),
+        )
         self._by_database[database] = self.clock() + _KEY_CACHE_NANOSECONDS, cached
         return cached
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
-from decimal import Decimal
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 from fencepost.errors import InvalidInputError
+from fencepost.events import InvalidJsonError, parse_json
 from fencepost.text import one_line
 
 if TYPE_CHECKING:
@@ -58,18 +57,16 @@ def find_mismatch(
     appear as ``*``.
     """
     try:
-        document = json.loads(payload.decode(), parse_float=Decimal, parse_int=_integer)
-    except (ValueError, RecursionError):
+        document = parse_json(payload, exact=True)
+    except InvalidJsonError:
         return "$: the payload is not JSON"
-    except ArithmeticError:
-        return "$: a number's exponent is too large to check"
     try:
         validator.validate(document)
     except ValueError as error:
         from jsonschema_rs import ValidationError  # noqa: PLC0415 - optional
 
         if not isinstance(error, ValidationError):
-            return "$: the payload has a lone surrogate or is nested too deeply to check"
+            return "$: the payload has a value that cannot be checked, such as a lone surrogate"
         rule = error.schema_path[-1] if error.schema_path else "false"
         path, reason = _path(error.instance_path), error.message
         if not may_quote_keys:
@@ -78,12 +75,6 @@ def find_mismatch(
                 reason = "a property is not allowed"
         return f"{_short(path)}: {_short(reason)} (rule: {_short(str(rule))})"
     return None
-
-
-def _integer(digits: str) -> int | Decimal:
-    with suppress(ValueError):  # more than 4,300 digits
-        return int(digits)
-    return Decimal(digits)
 
 
 def _masked_steps(error: ValidationError, value: Any) -> Iterator[str | int]:  # noqa: ANN401 - JSON

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -11,7 +12,9 @@ from psycopg import Connection
 from psycopg.errors import CheckViolation
 
 from fencepost.encryption.keyring import Keyring
+from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
 from fencepost.events import fingerprint
+from fencepost.schemas import compile_text, find_mismatch
 from fencepost.store import fanout, refused
 from fencepost.store.connections import is_lent
 from fencepost.store.events import index_refs
@@ -25,6 +28,9 @@ LARGEST_BATCH = 200
 MAX_DELIVERIES = 20_000
 BREATH_SECONDS = 0.02
 """Polling interval while busy, so that events are fanned out in batches."""
+
+CHECK_SECONDS = 3.0
+"""Processor time for the schema checks of a batch, so that a slow schema cannot stop deliveries."""
 
 KEYLESS_SECONDS = 0.5
 """Polling interval while waiting for AWS KMS. Workers that have the key fan out in the meantime."""
@@ -112,6 +118,8 @@ class FanOut:
             refused.clear_refused(conn, "fan-out", retried)
         if with_refs := [row.event_id for row in rows if row.has_refs]:
             index_refs(conn, self._keyring, with_refs)
+        if checked := [row for row in rows if row.is_checked]:
+            self._check(conn, checked)
         return fanout.fan_out(conn, [self._seal(row) for row in rows], worker_id=self._worker_id)
 
     def _write_in_parts(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> int:
@@ -120,6 +128,38 @@ class FanOut:
         made, errors = refused.write_batch(conn, rows, lambda part: [self._write(conn, part)])
         refused.note_refused(conn, "fan-out", {row.event_id: error for row, error in errors})
         return sum(made)
+
+    def _check(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> None:
+        """Note mismatches, also of types that refuse them, since not every producer can check."""
+        deadline = time.thread_time() + CHECK_SECONDS
+        findings = []
+        for row, schema, sealed in fanout.read_checked(conn, rows):
+            if time.thread_time() >= deadline:
+                findings.append((row, "not checked: the checks before it took too long"))
+            elif found := self._find_mismatch(row, schema, sealed):
+                findings.append((row, found))
+        if findings:
+            fanout.note_findings(conn, findings)
+            row, found = findings[0]
+            log.warning(
+                "schema.findings count=%d event=%s first=%r", len(findings), row.event_id, found
+            )
+
+    def _find_mismatch(self, row: OutboxRow, schema: str, sealed: bytes | None) -> str | None:
+        try:
+            payload = row.payload
+            if payload is None:
+                payload = self._keyring.open_payload(
+                    sealed or b"",
+                    event_id=row.event_id,
+                    content_type=row.content_type,
+                    event_type=row.event_type,
+                )
+            return find_mismatch(compile_text(schema), payload)
+        except (KeyUnavailableError, UndecryptableError):
+            return "not checked: the worker could not decrypt the payload"
+        except (InvalidInputError, ImportError) as error:
+            return f"not checked: {error}"
 
     def _seal(self, row: OutboxRow) -> tuple[OutboxRow, Sealed | None]:
         if row.payload is None:

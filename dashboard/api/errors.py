@@ -61,7 +61,6 @@ _HTTP_DETAILS: Final = {
     408: "The body did not arrive in time.",
     413: "The body is too large.",
     415: "This media type is not accepted here.",
-    429: "Too many requests; wait as long as Retry-After says.",
 }
 
 
@@ -153,6 +152,7 @@ _STATUS_BY_ERROR: Final[tuple[tuple[type[Exception], int, str], ...]] = (
     (TooManyLinesError, 413, "too_large"),
     (PayloadTooLargeError, 413, "too_large"),
     (InvalidJsonError, 400, "invalid_json"),
+    (errors.PayloadMismatchError, 422, "schema_mismatch"),
     (errors.InvalidInputError, 422, "invalid"),
     (errors.NotFoundError, 404, "not_found"),
     (errors.IdempotencyConflictError, 409, "idempotency_key_reused"),
@@ -227,8 +227,8 @@ def _from_http(error: HTTPException) -> Problem:
     if (seconds := getattr(error, "retry_after", None)) is not None:
         headers["Retry-After"] = str(seconds)
     detail = _HTTP_DETAILS.get(status, "The request failed.")
-    if status == HTTPStatus.FORBIDDEN and error.description:  # names the role or scope
-        detail = error.description
+    if status in {HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS} and error.description:
+        detail = error.description  # names the role, scope or limit
     return Problem(status, code_of(status), detail, headers=headers)
 
 

@@ -71,7 +71,8 @@ def read_event(event_id: str) -> shapes.Event:
         refs = None
         with suppress(KeyUnavailableError, UndecryptableError):
             refs = events.read_refs(conn, runtime().keyring, id_)
-    return convert.event_json(event, rows, refs=refs)
+        finding = events.read_finding(conn, id_)
+    return convert.event_json(event, rows, refs=refs, schema_finding=finding)
 
 
 @blueprint.post("/events/<event_id>/erase")
@@ -83,7 +84,8 @@ def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
     with acting("event.erase", id_, asked=body) as (conn, actor):
         event = events.erase_event(conn, id_, actor=actor, reason=body.get("reason"))
         rows = deliveries.list_of_event(conn, id_)
-    return convert.event_json(event, rows)
+        finding = events.read_finding(conn, id_)
+    return convert.event_json(event, rows, schema_finding=finding)
 
 
 @blueprint.post("/events/<type:event_type>")
@@ -98,7 +100,8 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
 
     ``Content-Type`` defaults to ``application/json``. JSON sent with a form content type, as by
     ``curl -d``, is also treated as ``application/json``. ``Idempotency-Key`` makes retries safe,
-    and ``traceparent`` is propagated to deliveries. The 202 is sent after the commit.
+    and ``traceparent`` is propagated to deliveries. The 202 is sent after the commit. A payload
+    that its type's schema refuses gets a 422 with the code ``schema_mismatch``.
     """
     refuse_own_deliveries()
     producer = runtime().producer()

@@ -29,7 +29,7 @@ from fencepost.events import trace_id
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.shapes.convert import event_json
 from fencepost.store.deliveries import list_of_event
-from fencepost.store.events import erase_event, get_event, read_refs
+from fencepost.store.events import erase_event, get_event, read_finding, read_refs
 from fencepost.store.keys import DatabaseKeyStore
 
 
@@ -50,8 +50,9 @@ def show(event_id: UUID, *, as_json: bool) -> None:
         deliveries = list_of_event(db.conn, event_id)
         names = subscription_names(db, deliveries)
         refs = _readable_refs(db, event_id)
+        finding = read_finding(db.conn, event_id)
     if as_json:
-        print_json(event_json(event, deliveries, refs=refs))
+        print_json(event_json(event, deliveries, refs=refs, schema_finding=finding))
         return
     print_facts(
         {
@@ -60,6 +61,7 @@ def show(event_id: UUID, *, as_json: bool) -> None:
             "tenant": event.tenant,
             "references": ", ".join(f"{name}:{value}" for name, value in refs.items()) or None,
             "content": f"{event.content_type}, {event.payload_bytes} bytes",
+            "schema check": finding,
             "idempotency key": event.idempotency_key,
             "trace": event.traceparent and trace_id(event.traceparent),
             "published": event.created_at,
@@ -112,8 +114,9 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
     with session() as db:
         event = erase_event(db.conn, event_id, actor=actor(), reason=reason)
         deliveries = list_of_event(db.conn, event_id)
+        finding = read_finding(db.conn, event_id)
     if as_json:
-        print_json(event_json(event, deliveries))
+        print_json(event_json(event, deliveries, schema_finding=finding))
     else:
         click.echo(f"The payload of {event_id} is erased.")
 

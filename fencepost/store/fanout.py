@@ -12,7 +12,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import class_row, scalar_row
 
-from fencepost.store.queries import bigints, byteas, load, texts
+from fencepost.store.queries import bigints, byteas, load, texts, uuids
 
 _SQL = load("fanout.sql")
 _PARTS: Final = {
@@ -45,6 +45,7 @@ class OutboxRow:
     tenant: str | None = None
     is_for_one: bool = False  # names its subscription
     has_refs: bool = False
+    is_checked: bool = False  # its type asks for a schema check
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +146,29 @@ def fan_out(
     }
     row = conn.execute(_FAN_OUT, params).fetchone()
     return 0 if row is None else int(row[1])
+
+
+def read_checked(
+    conn: Connection[Any], rows: Sequence[OutboxRow]
+) -> list[tuple[OutboxRow, str, bytes | None]]:
+    """Return each row with its type's schema and, if the producer encrypted it, its payload."""
+    by_id = {row.event_id: row for row in rows}
+    params = {"ids": uuids(by_id), "types": texts(row.event_type for row in by_id.values())}
+    return [
+        (by_id[id_], schema, sealed)
+        for schema, ids, payloads in conn.execute(_SQL.read_checked, params, binary=True)
+        for id_, sealed in zip(ids, payloads, strict=True)
+    ]
+
+
+def note_findings(conn: Connection[Any], findings: Sequence[tuple[OutboxRow, str]]) -> None:
+    """Record what schema checks found."""
+    params = {
+        "ids": uuids(row.event_id for row, _ in findings),
+        "types": texts(row.event_type for row, _ in findings),
+        "messages": texts(message for _, message in findings),
+    }
+    conn.execute(_SQL.note_findings, params)
 
 
 def ensure_partitions(conn: Connection[Any]) -> int:

@@ -89,7 +89,8 @@ SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_o
 SELECT o.id, o.event_id, o.payload, e.event_type, e.content_type, e.idempotency_key IS NOT NULL AS is_keyed,
        o.event_id IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out') AS was_refused,
        e.tenant, e.only_subscription_id IS NOT NULL AS is_for_one,
-       {may_have_refs} AND (SELECT true FROM webhook_references r WHERE r.event_id = o.event_id) IS TRUE AS has_refs
+       {may_have_refs} AND (SELECT true FROM webhook_references r WHERE r.event_id = o.event_id) IS TRUE AS has_refs,
+       e.event_type IN (SELECT t.name FROM webhook_event_types t WHERE t.validation <> 'off') AS is_checked
   FROM {outbox} o
   JOIN webhook_events e ON e.id = o.event_id
  WHERE o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
@@ -201,6 +202,19 @@ trail AS (
       FROM matched m CROSS JOIN t
 )
 SELECT (SELECT count(*) FROM gone) AS events, (SELECT count(*) FROM matched) AS deliveries;
+
+-- name: read_checked
+SELECT t.schema::text, c.ids, c.sealed
+  FROM (SELECT i.name, array_agg(i.id) AS ids,
+               array_agg((SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = i.id)) AS sealed
+          FROM unnest(%(ids)s::uuid[], %(types)s::text[]) AS i(id, name)
+         GROUP BY i.name) c
+  JOIN webhook_event_types t ON t.name = c.name AND t.validation <> 'off';
+
+-- name: note_findings
+INSERT INTO webhook_schema_findings (event_id, event_type, message)
+SELECT * FROM unnest(%(ids)s::uuid[], %(types)s::text[], %(messages)s::text[])
+    ON CONFLICT DO NOTHING;
 
 -- name: ensure_partitions
 SELECT webhook_ensure_partitions() AS made;

@@ -11,12 +11,25 @@ SELECT require_sealed, max_payload_bytes FROM webhook_publish_settings;
 -- name: read_payload_keys
 SELECT id, number, kms_key, wrapped FROM {schema}.webhook_payload_keys();
 
--- name: can_read_worker_keys
--- Older schemas lack this function, and some logins are only allowed to publish.
-SELECT coalesce(has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_worker_keys'), 'EXECUTE'), false);
+-- name: read_rights
+-- Older schemas lack these functions, and some logins are only allowed to publish.
+SELECT has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_worker_keys'), 'EXECUTE'),
+       has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_refusing_schema'), 'EXECUTE');
 
--- name: read_worker_keys
-SELECT key_checks FROM {schema}.webhook_worker_keys();
+-- name: read_keys_and_version
+SELECT ({keys})::text, ({version})::text;
+
+-- name: worker_keys
+SELECT json_agg(json_build_array(key_checks)) FROM {schema}.webhook_worker_keys()
+
+-- name: catalogue_version
+({schema}.webhook_refusing_schema(NULL)).version
+
+-- name: read_schema
+SELECT version, schema FROM {schema}.webhook_refusing_schema(%(type)s::text);
+
+-- name: is_key_used
+SELECT {schema}.webhook_is_key_used(%(key)s::text, %(tenant)s::text);
 
 -- name: publish_sealed
 -- The trace is passed as a transaction setting. The node argument depends on it so that it is set first.

@@ -17,6 +17,7 @@ from fencepost.store import people
 from fencepost.worker.worker import Worker
 from support import doors, invariants
 from support.commands import Commands
+from support.factories import describe
 from support.receiver import Receiver
 from support.workers import WorkerThread
 
@@ -160,3 +161,34 @@ def test_a_bound_token_publishes_for_its_own_tenant_only(api, owner):
         for id_ in (uuid4(), *others)
     ]
     assert len({refusal["detail"] for refusal in refusals}) == 1
+
+
+def test_a_schema_refuses_at_once_and_only_operators_see_findings(api, owner, commands):
+    with owner.transaction():
+        _, token = people.create_token(owner, "checked", role="operator", tenant="c", actor="test")
+    bound = {"Authorization": f"Bearer {token}"}
+    event_id = api.publish("checked", b"{}", headers=bound)["id"]
+    describe(owner, "checked", schema={"required": ["id"]}, validation="refuse")
+    finding = '$: "id" is a required property (rule: required)'
+    for problem, line in (
+        (api.publish("checked", b"{}", status=422), None),
+        (
+            batch(
+                api,
+                {},
+                {"event_type": "checked", "idempotency_key": "k"},
+                headers=bound,
+                status=422,
+            ),
+            2,
+        ),
+    ):
+        assert (problem["code"], problem.get("line")) == ("schema_mismatch", line)
+        assert problem["detail"].endswith(finding)
+    assert finding in commands.run("publish", "checked", "--data", "{}", status=2).stderr
+    owner.execute(
+        "INSERT INTO webhook_schema_findings VALUES (%s, 'checked', %s)", (event_id, finding)
+    )
+    assert api.get(f"/events/{event_id}")["schema_finding"] == finding
+    assert api.get(f"/events/{event_id}", headers=bound)["schema_finding"] is None
+    assert finding in commands.run("event", "show", event_id).stdout

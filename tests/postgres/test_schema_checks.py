@@ -1,0 +1,265 @@
+"""Payloads are checked against the catalogue, and published types are recorded."""
+
+import json
+import sys
+import time
+from contextlib import nullcontext
+from datetime import timedelta
+from unittest.mock import Mock
+from uuid import uuid4
+
+import psycopg
+import pytest
+
+from fencepost import (
+    IdempotencyConflictError,
+    InvalidInputError,
+    PayloadMismatchError,
+    connections,
+    publish,
+)
+from fencepost.encryption.keyring import Keyring
+from fencepost.publish import NewEvent, Producer, publish_sealed_many
+from fencepost.schemas import compile_schema, find_mismatch
+from fencepost.store import rollups
+from fencepost.store.events import get_event, list_findings, read_finding
+from fencepost.store.publishing import publish_test
+from fencepost.store.retention import expire_events
+from fencepost.worker import fanout
+from fencepost.worker.worker import Worker
+from support import doors, factories
+from support.factories import describe, make_subscription
+from support.receiver import Receiver
+from support.workers import WorkerThread
+
+TYPE = "invoice.paid"
+SCHEMA = {"properties": {"total": {"type": "integer"}}, "required": ["total"]}
+GOOD, BAD = b'{"total":7}', b'{"total":"secret"}'
+FINDING = '$.total: the value is not of type "integer" (rule: type)'
+SECOND = 10**9
+
+
+@pytest.fixture
+def producer(keyring):
+    return Producer(keyring, clock=Mock(return_value=time.time_ns()))
+
+
+def fan_out(db, keyring):
+    db.execute("SET ROLE fencepost_worker")
+    link = Mock(opened=0, use=lambda: nullcontext(db))
+    fanout.FanOut(link, keyring=keyring, worker_id="w", on_new=Mock(), idle_wait=Mock())()
+    db.execute("RESET ROLE")
+
+
+@pytest.mark.parametrize(
+    "schema", ["{}", [], None, {"type": "text"}, {"pattern": "("}, {"$ref": "#/no"}, {"const": {1}}]
+)
+def test_what_is_no_schema_is_refused(schema):
+    with pytest.raises(InvalidInputError) as refused:
+        compile_schema(schema)
+    assert refused.value.field == "schema"
+
+
+def test_a_reference_reads_neither_files_nor_urls(tmp_path):
+    file = tmp_path / "schema.json"
+    file.write_text("{}")
+    with Receiver() as receiver:
+        for address in (file.as_uri(), receiver.url):
+            for keyword in ("$ref", "$schema"):
+                with pytest.raises(InvalidInputError):
+                    compile_schema({keyword: address})
+    assert not receiver.requests
+
+
+@pytest.mark.parametrize(
+    ("schema", "payload", "path"),
+    [
+        ({"items": SCHEMA}, '[{"total":1.0},{"total":"4111"}]', "$[1].total"),
+        ({"additionalProperties": SCHEMA}, '{"4111":{"total":0.5}}', "$.*.total"),
+        ({**SCHEMA, "additionalProperties": False}, '{"total":1,"4111":1}', "$"),
+        ({"unevaluatedProperties": False}, '{"4111":1}', "$"),
+        ({"propertyNames": {"maxLength": 1}}, '{"4111":1}', "$"),
+        ({"anyOf": [{"const": "€"}, {"enum": [1]}]}, "4111", "$"),
+        ({"const": "€\0"}, "4111", "$"),
+        ({"maximum": 2**53}, str(2**53 + 1), "$"),
+        ({"maximum": 1}, "4111e99999999999999999999", "$"),
+        pytest.param({"maximum": 1}, "4111" * 5000, "$", id="digits"),
+        ({"maxLength": 9}, r'"4111\ud800"', "$"),
+        ({"pattern": r"^(a|aa)+\1(?=c)"}, f'"{"a" * 99}4111"', "$"),
+        pytest.param({"items": {"$ref": "#"}}, "[" * 9999 + "]" * 9999, "$", id="deep"),
+        (True, "<a>4111</a>", "$"),
+        (False, "4111", "$"),
+    ],
+)
+def test_a_finding_has_the_path_and_nothing_of_the_payload(schema, payload, path):
+    found = find_mismatch(compile_schema(schema), payload.encode())
+    assert found.startswith(f"{path}: ")
+    assert "4111" not in found
+    assert found.isascii()
+    assert found.isprintable()
+
+
+def test_every_library_refuses_and_its_transaction_goes_on(db_url, keyring):
+    with psycopg.connect(db_url, autocommit=True) as conn:
+        describe(conn, schema=SCHEMA, validation="refuse")
+        accepted = set()
+        for name in doors.DOORS.keys() - {"sql"}:
+            producer = Producer(keyring)
+            with doors.DOORS[name](db_url) as transaction:
+                transaction.execute("SET LOCAL ROLE fencepost_producer")
+                with pytest.raises(PayloadMismatchError) as refused:
+                    transaction.publish(TYPE, BAD, idempotency_key="new", producer=producer)
+                assert str(refused.value).endswith(FINDING)
+                accepted.add((transaction.publish(TYPE, GOOD, producer=producer),))
+        assert set(conn.execute("SELECT id FROM webhook_events")) == accepted
+
+
+def test_one_mismatch_refuses_the_whole_batch(db, producer):
+    describe(db, schema=SCHEMA, validation="refuse")
+    good = NewEvent(TYPE, GOOD)
+    with pytest.raises(PayloadMismatchError, match=r"^event 1002: "):
+        publish_sealed_many(db, [*[good] * 1001, NewEvent(TYPE, BAD), good], producer=producer)
+    assert not db.execute("SELECT FROM webhook_events").rowcount
+
+
+def test_the_content_type_neither_evades_nor_fails_the_check(db, producer):
+    describe(db, schema=SCHEMA | {"additionalProperties": {"type": "number"}}, validation="refuse")
+    for payload in (GOOD, b'{"total":1,"more":1e999}'):
+        publish(db, TYPE, payload, content_type="application/cloudevents+json", producer=producer)
+    for payload in (BAD, b"\xff", b""):
+        with pytest.raises(PayloadMismatchError):
+            publish(db, TYPE, payload, content_type="text/plain", producer=producer)
+
+
+def test_a_stricter_schema_applies_in_five_seconds_and_a_looser_one_at_once(db, producer):
+    publish(db, TYPE, BAD, producer=producer)
+    for schema, payload in ((SCHEMA, BAD), (False, GOOD)):
+        describe(db, schema=schema, validation="refuse")
+        producer.clock.return_value += 5 * SECOND
+        with pytest.raises(PayloadMismatchError):
+            publish(db, TYPE, payload, producer=producer)
+    describe(db, schema=False, validation="note")
+    publish(db, TYPE, BAD, producer=producer)
+
+
+def test_a_check_needs_no_round_trip(db, producer, keyring, monkeypatch):
+    describe(db, schema=SCHEMA, validation="refuse")
+    publish(db, TYPE, GOOD, producer=producer)
+    run = Mock(wraps=connections.join(db))
+    monkeypatch.setattr(connections, "join", Mock(return_value=run))
+    publish(db, TYPE, GOOD, producer=producer)
+    assert run.call_count == 1
+    run.reset_mock()
+    publish(db, TYPE, GOOD, producer=Producer(keyring, clock=producer.clock))
+    assert run.call_count == 3  # a new producer reads its rights and the workers' keys
+
+
+@pytest.mark.parametrize("tenant", [None, "acme"])
+def test_a_repeat_gets_its_first_answer_under_a_stricter_schema(db, keyring, tenant):
+    def send(payload, tenant):
+        return publish(
+            db, TYPE, payload, idempotency_key="k", tenant=tenant, producer=Producer(keyring)
+        )
+
+    first = send(BAD, tenant)
+    describe(db, schema=SCHEMA, validation="refuse")
+    assert send(BAD, tenant) == first
+    with pytest.raises(IdempotencyConflictError):
+        send({}, tenant)
+    with pytest.raises(PayloadMismatchError):
+        send(BAD, "globex")
+
+
+def test_a_noted_event_is_delivered_and_only_checked_types_are_decrypted(db, producer, keyring):
+    make_subscription(db)
+    describe(db, schema=SCHEMA, validation="note")
+    describe(db, "other", schema=SCHEMA)
+    events = [NewEvent(TYPE, GOOD), NewEvent(TYPE, BAD), NewEvent("other", BAD)]
+    ids = [each.id for each in publish_sealed_many(db, events, producer=producer)]
+    watched = Mock(wraps=keyring)
+    fan_out(db, watched)
+    assert [read_finding(db, id_) for id_ in ids] == [None, FINDING, None]
+    assert [(each.event_id, each.message) for each in list_findings(db, TYPE)] == [
+        (ids[1], FINDING)
+    ]
+    assert watched.open_payload.call_count == 2
+    assert db.execute("SELECT FROM webhook_deliveries").rowcount == 3
+
+
+def test_what_a_producer_cannot_refuse_is_noted_until_it_expires(
+    db, producer, keyring, monkeypatch, caplog
+):
+    describe(db, schema=SCHEMA | {"title": uuid4().hex}, validation="refuse")  # never compiled
+    db.execute("SELECT webhook_publish(%s, %s)", (TYPE, BAD))
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "jsonschema_rs", None)
+        for tenant in (None, "acme"):
+            publish(db, TYPE, BAD, tenant=tenant, producer=producer)
+    assert caplog.text.count("fencepost[schemas]") == 1
+    db.execute("DROP FUNCTION webhook_refusing_schema")
+    publish(db, TYPE, BAD, producer=Producer(keyring))
+    fan_out(db, keyring)
+    assert [each.message for each in list_findings(db, TYPE)] == [FINDING] * 4
+    factories.pass_time(db, timedelta(days=3).total_seconds())
+    assert expire_events(db, keep=timedelta(days=1)).events == 4
+    assert not list_findings(db, TYPE)
+
+
+@pytest.mark.parametrize("lacking", ["key", "schema", "time"])
+def test_a_check_that_cannot_run_says_so_and_holds_nothing_up(
+    db, producer, keyring, monkeypatch, lacking
+):
+    describe(db, schema={"type": 7} if lacking == "schema" else SCHEMA, validation="refuse")
+    event_id = publish(db, TYPE, GOOD, producer=producer)
+    if lacking == "time":
+        monkeypatch.setattr(fanout, "CHECK_SECONDS", 0)
+    fan_out(db, Keyring([("other", bytes(range(32)))]) if lacking == "key" else keyring)
+    assert read_finding(db, event_id).startswith("not checked: ")
+    assert get_event(db, event_id).is_fanned_out
+
+
+def test_published_types_include_history_and_late_events(db, producer, monkeypatch):
+    def record(seconds):
+        factories.pass_time(db, seconds)
+        db.execute("SET ROLE fencepost_worker")
+        for _ in range(4):
+            rollups.roll_up(db, transactions=16)
+        db.execute("RESET ROLE")
+        return dict(db.execute("SELECT * FROM webhook_published_types").fetchall())
+
+    def send(name, age):
+        aged = Producer(producer.keyring, clock=lambda: producer.clock() - age * SECOND)
+        return get_event(db, publish(db, name, {}, producer=aged)).created_at
+
+    monkeypatch.setattr(rollups, "TYPES_BATCH", 2)
+    ages = [("old", 99_999), ("old", 99_998), ("older", 999_999), ("new", 1), ("new", 0)]
+    expected = {name: send(name, age) for name, age in ages}
+    publish_test(db, make_subscription(db), producer=producer, actor="dana")
+    assert record(1) == expected
+    expected["late"] = send("late", 1800)
+    assert record(3600) == expected
+
+
+def test_a_test_of_a_type_sends_its_example_and_says_that_it_is_a_test(
+    db_url, settings, producer, endpoint_keyring
+):
+    example = {"total": 7, "currency": "€"}
+    with Receiver() as receiver, psycopg.connect(db_url) as conn:
+        describe(conn, example=example)
+        describe(conn, "bare")
+        describe(conn, "x" * 128)
+        id_, _ = factories.subscribe(conn, endpoint_keyring, receiver.url)
+        for name in ("unknown", "a\0", "fencepost.dlq.growing", "x" * 128, 7):
+            with pytest.raises(InvalidInputError) as refused:
+                publish_test(conn, id_, producer=producer, actor="dana", event_type=name)
+            assert refused.value.field == "event_type"
+        for name in (TYPE, "bare", None):
+            event_id = publish_test(conn, id_, producer=producer, actor="dana", event_type=name)
+            assert get_event(conn, event_id).event_type.startswith("fencepost.test")
+        conn.commit()
+        with WorkerThread(Worker(settings(db_url))):
+            requests = receiver.wait_for(3)
+    bodies = {got.header("Fencepost-Event-Type"): json.loads(got.body) for got in requests}
+    assert bodies.keys() == {TYPE, "bare", "fencepost.test"}
+    assert (bodies[TYPE], bodies["bare"]["type"]) == (example, "bare")
+    assert {got.header("Fencepost-Test") for got in requests} == {"true"}
