@@ -157,7 +157,7 @@ def revoke_secret(subscription_id: str, body: dict[str, Any]) -> shapes.RevokedS
 
 @blueprint.post("/subscriptions/<subscription_id>/test")
 @requires("operator")
-@accepts()
+@accepts(shapes.TestEvent)
 def test_subscription(subscription_id: str, body: dict[str, Any]) -> Accepted[shapes.Published]:
     """Publish a test event to this subscription only. It is delivered like any other."""
     event_id = actions.send_test(read_id(subscription_id, "subscription"), body.get("event_type"))
