@@ -278,7 +278,7 @@ def test_0_2_0_runs_beside_tenants_without_a_wrong_delivery(  # noqa: PLR0915 - 
         today.run("subscription", "resume", "plain")
         add = partial(today.json, "subscription", "add", "--event-type=invoice.*")
         acme = add("acme", f"{receiver.url}/acme", "--tenant=acme")["id"]
-        add("globex", f"{receiver.url}/globex", "--tenant=globex", "--ordered")
+        add("globex", f"{receiver.url}/globex", "--tenant=globex")
         add("all", f"{receiver.url}/all", "--tenant=*")
         create_token = partial(today.json, "token", "create", "--role=admin")
         admin, bound = create_token("ours")["token"], create_token("a", "--tenant=acme")["token"]
@@ -298,7 +298,10 @@ def test_0_2_0_runs_beside_tenants_without_a_wrong_delivery(  # noqa: PLR0915 - 
         today.run("subscription", "pause", "late")
         publish(None)
         eventually(lambda: count(db, "DELIVERED", "before") == 8, within=60)
-        db.execute("UPDATE webhook_subscriptions SET tenant = 'initech' WHERE id = %s", (late,))
+        db.execute(
+            "UPDATE webhook_subscriptions SET tenant = 'initech', ordered = true WHERE id = %s",
+            (late,),
+        )
         today.run("subscription", "resume", "late")
         publish(None)
         eventually(lambda: count(db, "DELIVERED", "before") == 10, within=60)

@@ -14,7 +14,7 @@ from fencepost.publish import Producer
 from fencepost.store.connections import confine
 from fencepost.store.publishing import publish_test
 from fencepost.store.subscriptions import get_subscription
-from fencepost.store.workers import read_slowdowns
+from fencepost.store.workers import Failure, read_slowdowns
 from fencepost.subscriptions.spec import read_change, read_spec
 from fencepost.worker.heartbeat import ReportSlowdowns
 from fencepost.worker.in_flight import CALM_SECONDS
@@ -141,3 +141,11 @@ def test_a_slowdown_is_shown_to_its_tenant_until_it_ends(own, start, endpoint_ke
     else:
         worker.say_goodbye()
     assert seen_by("acme") is None
+
+
+def test_upkeep_reports_slowdowns(own, start):
+    sub, worker = make_subscription(own), start()
+    worker.in_flight.learn(sub, Failure("timeout", None, has_retry_after=False))
+    for step in ("heartbeat", "upkeep"):
+        worker.steps[step]()
+    assert read_slowdowns(own, [sub])[sub].error == "timeout"
