@@ -1,4 +1,4 @@
-"""Bulk replays and discards. Create a draft, check its counts, then start it."""
+"""Bulk replays, backfills and discards. Create a draft, check its counts, then start it."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import Created, Listed, as_page, location, read_positions
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires
+from fencepost.dashboard.bulk_pages import COUNT_TIMEOUT
 from fencepost.dashboard.database import PREVIEW_TIMEOUT, transaction
 from fencepost.dashboard.filters import for_actor
 from fencepost.dashboard.names import read_id
@@ -50,6 +51,30 @@ def draft_replay(body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
         parts = bulk.list_parts(conn, draft.id)
     path = f"/api/v1/replays/{draft.id}"
     return convert.detailed_replay_json(draft, parts), 201, location(path)
+
+
+@blueprint.post("/subscriptions/<subscription_id>/backfill")
+@requires("operator")
+@accepts(shapes.Backfill)
+def draft_backfill(subscription_id: str, body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
+    """Draft a replay of the events that a subscription missed.
+
+    These are the retained events that it would get today but has no delivery for. Check
+    `eligible`, then start the replay.
+    """
+    id_ = read_id(subscription_id, "subscription")
+    with acting("replay.draft", timeout=COUNT_TIMEOUT) as (conn, actor):
+        draft = bulk.draft_backfill(
+            conn,
+            id_,
+            bulk.read_past(conn, "since", body["since"]),
+            bulk.read_past(conn, "until", body.get("until", "-0s")),
+            reason=body.get("reason"),
+            rate=body.get("rate_per_second"),
+            actor=actor,
+        )
+        parts = bulk.list_parts(conn, draft.id)
+    return convert.detailed_replay_json(draft, parts), 201, location(f"/api/v1/replays/{draft.id}")
 
 
 @blueprint.get("/replays/<replay_id>")
