@@ -29,6 +29,7 @@ _RULES: Final = frozenset({
     "patternProperties", "unevaluatedProperties", "propertyNames", "dependentRequired",
     "dependentSchemas", "minProperties", "maxProperties", "minItems", "maxItems", "uniqueItems",
     "minLength", "maxLength", "pattern", "format", "minimum", "maximum", "multipleOf",
+    "exclusiveMinimum", "exclusiveMaximum", "dependencies", "unevaluatedItems",
 })  # fmt: skip
 _NOTES: Final = ("title", "description", "example", "default", "deprecated", "$", "x-")
 

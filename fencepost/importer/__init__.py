@@ -107,6 +107,14 @@ def _openapi(webhooks: Node, warnings: list[str]) -> Found:
             "example": _example(example, schema),
             "schema": schema,
         }
+        match schema:
+            case {"properties": {"type": {"const": str(name)} | {"enum": [str(name)]}}} if (
+                name != fields["name"] and not operation["x-fencepost"]["name"]
+            ):
+                warnings.append(
+                    f"{operation}: its payload has the type {name[:128]!r}. If you publish it under"
+                    " that name, add x-fencepost: {name: ...}"
+                )
         yield webhooks[key], fields | _deprecation(operation) | operation["x-fencepost"].mapping()
 
 

@@ -155,7 +155,7 @@ class _Bundler:
                 schema[key] = self._copy(node[key], scope)
             elif key in _NAME_SCHEMAS and isinstance(value, dict):
                 schema[key] = {name: self._copy(node[key][name], scope) for name in value}
-        return schema if self._is_draft_4 else _without_openapi_3_0(schema)
+        return schema if self._is_draft_4 else _standardize(schema)
 
     def _refer(self, node: Node, scope: Node) -> str:
         ref = node["$ref"].text()
@@ -179,8 +179,10 @@ class _Bundler:
         return self._refs[target.path]
 
 
-def _without_openapi_3_0(schema: dict[str, Any]) -> dict[str, Any]:
-    """Translate ``nullable`` and boolean bounds, which many newer documents still have."""
+def _standardize(schema: dict[str, Any]) -> dict[str, Any]:
+    """Translate YAML's unquoted ``null``, and OpenAPI 3.0's ``nullable`` and boolean bounds."""
+    if isinstance(schema.get("type"), list):
+        schema["type"] = ["null" if each is None else each for each in schema["type"]]
     for flag, bound in (("exclusiveMinimum", "minimum"), ("exclusiveMaximum", "maximum")):
         if isinstance(schema.get(flag), bool) and schema.pop(flag) and bound in schema:
             schema[flag] = schema.pop(bound)

@@ -76,7 +76,8 @@ def test_what_a_page_can_do_the_api_can_do(app: Flask) -> None:
         for things in ("subscriptions", "event-types")
         for name in ("update", "remove")
     }
-    assert here - forms == by_method | {"/api/v1/tenants/<>/update"}
+    # /replays/new is a second form for POST /replays.
+    assert here - forms == by_method | {"/api/v1/tenants/<>/update", "/api/v1/replays/new"}
 
 
 def test_whoever_has_a_token_may_read_it(api: Api, document: dict[str, Any]) -> None:

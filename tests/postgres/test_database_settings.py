@@ -108,6 +108,11 @@ def empty_url(server, request):
 def test_a_database_of_another_encoding_is_migrated_and_delivers(empty_url, environ, settings):
     fencepost = Commands(environ, empty_url)
     fencepost.run("migrate")
+    fencepost.run("event-type", "import", "-", stdin="- {name: a, group: Käse, example: 🧀}")
+    assert fencepost.json("event-type", "show", "a")["example"] == "🧀"
+    with connect(empty_url, role="owner") as owner:
+        is_latin = owner.info.parameter_status("server_encoding") == "LATIN1"
+    fencepost.run("event-type", "update", "a", "--group=🧀", status=2 if is_latin else 0)
     payload = '{"name":"Käse 🧀"}'.encode()
     with (
         Receiver(in_turn(Answer(500, body=payload * 99), Answer(204))) as receiver,

@@ -1,0 +1,131 @@
+"""The catalogue by command, API and page."""
+
+import io
+
+import pytest
+
+from fencepost.publish import publish
+from support.commands import Commands
+from support.dashboard import Api
+from support.factories import describe
+
+FILE = b"""
+event_types:
+  - name: customer:created
+  - {name: orders/update, description: <b>Changed</b>, example: {id: 1}, schema: {required: [id]}}
+"""
+NAMES = ["customer:created", "orders/update"]
+ONE = "/event-types/orders/update"
+
+
+@pytest.fixture
+def api(app, stage):
+    return Api(app.test_client(), {"admin": stage.token("admin")})
+
+
+@pytest.fixture
+def fencepost(environ, db_url):
+    return Commands(environ, db_url)
+
+
+def everything(stage):
+    return [
+        stage.value(f"SELECT array_agg(r::text ORDER BY r::text) FROM webhook_{table} r")
+        for table in ("event_types", "operator_actions", "catalogue_version")
+    ]
+
+
+def test_importing_again_changes_only_what_the_file_changed(api, stage):
+    before = everything(stage)
+    assert api.post("/event-types/import?dry_run=true", data=FILE)["added"] == NAMES
+    assert everything(stage) == before
+    assert api.post("/event-types/import?validation=note", data=FILE)["added"] == NAMES
+    assert [each["validation"] for each in api.get("/event-types")["data"]] == ["off", "note"]
+    api.call("PATCH", ONE, json={"validation": "refuse"}, status=200)
+    before = everything(stage)
+    assert api.post("/event-types/import", data=FILE)["unchanged"] == NAMES
+    assert everything(stage) == before
+    assert api.post("/event-types/import", data=FILE.replace(b"1", b"true"))["updated"] == NAMES[1:]
+    newest, *_ = api.get("/audit?action=event_type&target=orders/update")["data"]
+    assert newest["params"] == {"changed": "example", "validation": "refuse"}
+
+
+def test_a_bad_file_changes_nothing_at_any_door(api, admin, post, fencepost, stage):
+    describe(stage.conn, "checked", schema={}, validation="refuse")
+    before = everything(stage)
+    for data, status, message in (
+        (FILE + b"  - {name: a, schema: {type: 7}}", 422, "not a valid JSON Schema"),
+        (FILE + b"  - name: checked", 422, "needs a schema"),
+        (FILE + b"#" * 10_000_000, 413, "larger than 5 MB"),
+    ):
+        assert message in api.post("/event-types/import", data=data, status=status)["detail"]
+        assert message in fencepost.run("event-type", "import", "-", stdin=data, status=2).stderr
+        page = post(admin, "/event-types/import", file=(io.BytesIO(data), "events.yaml"))
+        page.request.input_stream.close()
+        assert page.status_code == 422
+        assert message in page.text
+    assert everything(stage) == before
+
+
+def test_fields_are_checked_and_documents_kept_as_they_are(api):
+    fields = {"example": {"z": 1.0, "a": "\0🧀"}, "schema": {"maximum": 2**64}}
+    api.post("/event-types", json={"name": "a", **fields}, status=201)
+    api.post("/event-types", json={"name": "a"}, status=409)
+    for field, value in (("schema", []), ("group", "\0"), ("description", "\ud800"), ("name", "b")):
+        problem = api.call("PATCH", "/event-types/a", json={field: value}, status=422).json
+        assert problem["field"] == field
+    assert api.get("/event-types/a").items() >= fields.items()
+    api.get("/event-types/%00", status=404)
+
+
+def test_only_operators_see_what_was_published(api, app, viewer, fencepost, stage):
+    conn = stage.conn
+    describe(conn, "a.b")
+    conn.execute("INSERT INTO webhook_published_types VALUES ('a.b', now()), ('inner', now())")
+    with conn.transaction():
+        event = publish(conn, "a.b", {}, producer=app.extensions["fencepost"].producer())
+    conn.execute("INSERT INTO webhook_schema_findings VALUES (%s, 'a.b', 'why')", (event,))
+    known, inner = api.get("/event-types")["data"]
+    assert (known["mismatches"], inner["described"]) == (1, False)
+    assert inner["last_published_at"]
+    assert "(not described)" in fencepost.run("event-type", "list").stdout
+    assert str(event) in fencepost.run("event-type", "show", "a.b").stdout
+    assert str(event) in viewer.get("/event-types/a.b").text
+    for path in ("/event-types", "/event-types/inner"):
+        assert 'data-testid="undescribed"' in viewer.get(path).text
+
+    bound = Api(api.client, {"admin": stage.token("admin", tenant="acme", scopes=["event-types"])})
+    assert bound.get("/event-types")["data"] == [
+        known | {"last_published_at": None, "mismatches": 0}
+    ]
+    assert bound.get("/event-types/a.b")["findings"] == []
+    bound.get("/event-types/inner", status=404)
+    bound.post("/event-types/import", data=FILE, status=403)
+    bound.call("DELETE", "/event-types/a.b", status=403)
+
+
+def test_the_commands(fencepost):
+    for options, summary in ((["--dry-run"], "2 to add"), ([], "2 added"), ([], "2 unchanged")):
+        assert summary in fencepost.run("event-type", "import", "-", *options, stdin=FILE).stdout
+    fencepost.run("event-type", "update", "orders/update", "--deprecated")
+    fencepost.run("event-type", "update", "orders/update", "--validation", "note")
+    shown = fencepost.json("event-type", "show", "orders/update")
+    assert (shown["validation"], shown["deprecated"], shown["example"]) == ("note", True, {"id": 1})
+    fencepost.run("event-type", "remove", "orders/update", "--yes")
+    fencepost.run("event-type", "show", "orders/update", status=1)
+
+
+def test_the_pages(admin, post, api):
+    assert "2 added" in post(admin, "/event-types/import", file=(io.BytesIO(FILE), "a.yaml")).text
+    for path in ("/event-types?find=CHANGED&page=9", ONE, f"{ONE}/~edit"):
+        assert "&lt;b&gt;Changed" in admin.get(path).text
+    refused = post(admin, f"{ONE}/update", description="kept", schema="{")
+    assert refused.status_code == 422
+    assert 'id="fault-schema"' in refused.text
+    assert ">kept<" in refused.text
+    assert post(admin, f"{ONE}/update", schema="type: object", validation="note").location == ONE
+    assert api.get(ONE)["schema"] == {"type": "object"}
+    assert post(admin, "/event-types", name="orders/update").status_code == 409
+    assert post(admin, f"{ONE}/remove").status_code == 303
+    assert admin.get(ONE).status_code == 404
+    assert admin.get(post(admin, "/event-types", name="import").location).status_code == 200
