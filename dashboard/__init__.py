@@ -7,7 +7,7 @@ from typing import Final
 
 from flask import Flask
 
-from fencepost.dashboard import auth, database, errors, layout, security, views
+from fencepost.dashboard import auth, branding, database, errors, layout, security, views
 from fencepost.dashboard.api import openapi
 from fencepost.dashboard.api.routes import blueprint as api
 from fencepost.dashboard.database import Replica
@@ -60,7 +60,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
         coalescer=Coalescer(lambda: min(_LONGEST_DELAY, hub.viewers * _DELAY_PER_STREAM)),
         replica=Replica(is_set=settings.replica_url is not None),
     )
-    layout.serve_assets(app)
+    layout.serve_assets(app, branding.files(settings))
     security.add_headers(app)
     errors.init_app(app)
     auth.init_app(app)

@@ -16,9 +16,9 @@ from werkzeug.exceptions import Forbidden, NotFound, Unauthorized
 from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
+from fencepost.accounts import SESSION_SECONDS
 from fencepost.dashboard.database import bind, connection, transaction
 from fencepost.dashboard.runtime import (
-    SESSION_SECONDS,
     cookie_name,
     cookie_options,
     is_portal,
@@ -50,7 +50,7 @@ _CREATE_VERBS: Final = {
     "tenants": "create",
 }
 _METHOD_VERBS: Final = {"POST": "add", "PATCH": "update", "DELETE": "remove"}
-_PLACEHOLDER: Final = re.compile(r"<(any\(.*\):)?(?:tenant:)?(\w+)>")
+_PLACEHOLDER: Final = re.compile(r"<(any\(.*\):)?(?:\w+:)?(\w+)>")
 _IN_HEX: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
 _INSTALLATION: Final = re.compile(
     r"(/api/v1|/_f|/settings)?/(users|keys|workers|metrics|password|end-sessions)\b"
@@ -96,7 +96,8 @@ class Actor:
 class TenantConverter(PathConverter):
     """Matches any text as a tenant's id, for ``authorize`` to check."""
 
-    regex = r"[\s\S]+?(?<!/pause)(?<!/resume)(?<!/link)"  # those are routes; such ids go in hex
+    # These endings are routes; such ids go in hex.
+    regex = r"[\s\S]+?(?<!/pause)(?<!/resume)(?<!/portal-link)(?<!/end-sessions)"
     part_isolating = False
 
     def to_python(self, value: str) -> str:
@@ -142,9 +143,9 @@ def in_portal(view: View) -> View:
     return view
 
 
-def is_in_portal(endpoint: str) -> bool:
+def is_in_portal(view: object) -> bool:
     """Return whether the portal has a route."""
-    return hasattr(current_app.view_functions.get(endpoint), _PORTAL_ATTRIBUTE)
+    return hasattr(view, _PORTAL_ATTRIBUTE)
 
 
 def declared_role(view: Callable[..., Any]) -> Role | Literal["public"] | None:
@@ -165,7 +166,7 @@ def authorize() -> None:
 
     Routes that declare no role are closed to everyone. Denied writes go to the audit log.
     """
-    if is_portal() and not is_in_portal(request.endpoint or ""):
+    if is_portal() and not is_in_portal(current_app.view_functions.get(request.endpoint or "")):
         raise NotFound("There is no such page.")
     if request.endpoint is None:
         return  # no such route: Flask answers 404 or 405 next
@@ -240,9 +241,15 @@ def access_key() -> bytes | None:
     return session_key()
 
 
-def begin_session(response: Response, token: str) -> None:
-    """End any previous session, reset the CSRF token and set the new session cookie."""
+def begin_session(response: Response, token: str, tenant: str | None = None) -> None:
+    """End any previous session, reset the CSRF token and set the new session cookie.
+
+    A product makes a new link for each tab, so a tenant's next login leaves its open forms valid.
+    """
+    kept = dict(session) if session.get("tenant") == tenant else {}
     _log_out()
+    if tenant is not None:
+        session.update(kept, tenant=tenant)
     _set_cookie(response, _COOKIE, token, SESSION_SECONDS)
 
 
@@ -284,8 +291,10 @@ def _required_scope() -> str:
 
 def _is_for_operators() -> bool:
     """Return whether the route concerns the whole installation, or changes a tenant's terms."""
+    if _required_scope() == "event-types":
+        return request.method not in _READS or not _is_api()
     changes_tenant = _required_scope() == "tenants" and (
-        request.method not in _READS or request.endpoint == "tenants.confirm"
+        request.method not in _READS or "/confirm/" in str(request.url_rule)
     )
     return changes_tenant or _INSTALLATION.match(str(request.url_rule)) is not None
 
@@ -300,7 +309,11 @@ def _is_api() -> bool:
 
 def _log_denied(actor: Actor, denial: str) -> None:
     arguments = request.view_args or {}
-    ids = [str(value) for name, value in arguments.items() if name.endswith(("_id", "tenant"))]
+    ids = [
+        str(value)
+        for name, value in arguments.items()
+        if name.endswith(("_id", "tenant", "event_type"))
+    ]
     rule = "" if request.url_rule is None else request.url_rule.rule
     with transaction() as conn:
         log_action(

@@ -17,7 +17,7 @@ from werkzeug.exceptions import HTTPException, SecurityError
 from fencepost.dashboard.database import TooSlowError, as_ours, explained
 from fencepost.dashboard.htmx import VARY, is_htmx
 from fencepost.dashboard.models import db
-from fencepost.dashboard.runtime import is_below
+from fencepost.dashboard.runtime import is_below, is_portal, reword
 from fencepost.errors import (
     ConflictError,
     DatabaseUnavailableError,
@@ -34,7 +34,6 @@ log = logging.getLogger(__name__)
 
 _PLAIN_TEXT: Final = {"Content-Type": "text/plain; charset=utf-8"}
 
-HOME: Final = "/overview"
 _HIDDEN: Final = re.compile(r"[\x00-\x20\x7f]")
 _TITLES: Final = {
     400: "Bad request",
@@ -49,6 +48,11 @@ _TITLES: Final = {
     500: "Internal error",
     503: "Not available right now",
 }
+_FOR_CUSTOMERS: Final = {
+    404: "There is nothing at this address. It may have been removed.",
+    503: "Try again in a moment. If you were searching, pick an endpoint or a shorter time.",
+}
+"""These replace messages that may describe the installation."""
 _STATUS_OF: Final[tuple[tuple[type[FencepostError], int], ...]] = (
     (NotFoundError, 404),
     (ConflictError, 409),
@@ -77,7 +81,11 @@ def status_of(error: FencepostError) -> int:
 def answer(status: int, message: str, *, field: str | None = None) -> Response:
     """Return an error page, or plain text for htmx. ``field`` names the invalid parameter."""
     if status == 401:  # noqa: PLR2004
-        return _to_login() if _wants_page() else _no_login()
+        if is_portal() and not is_htmx():
+            return entrance("out", 401)
+        return _to_login() if is_portal() or _wants_page() else _no_login()
+    if is_portal():
+        message = _FOR_CUSTOMERS.get(status) or reword(message)
     if is_htmx():
         response = make_response(keep_lines(message), status, _PLAIN_TEXT)
     else:
@@ -95,6 +103,11 @@ def answer(status: int, message: str, *, field: str | None = None) -> Response:
     if status == 503:  # noqa: PLR2004
         response.headers["Retry-After"] = "5"
     return response
+
+
+def entrance(state: str, status: int = 200, **context: object) -> Response:
+    """Return the portal's page for a customer who is not logged in."""
+    return make_response(render_template("session/portal.html", state=state, **context), status)
 
 
 def _wants_page() -> bool:
@@ -158,13 +171,18 @@ def _defect(error: Exception) -> Response:
     return answer(500, f"An unexpected error occurred. It was logged as {incident}.")
 
 
+def home_path() -> str:
+    """Return the first page after a login."""
+    return "/subscriptions" if is_portal() else "/overview"
+
+
 def safe_next(wanted: str | None, root: str = "") -> str:
-    """Return ``wanted`` if it is a dashboard path below ``root``, otherwise the overview.
+    """Return ``wanted`` if it is a dashboard path below ``root``, otherwise the home page.
 
     Checking the host is not enough: ``////evil.example`` has none, but Werkzeug redirects to it as
     ``//evil.example``.
     """
-    home = root + HOME
+    home = root + home_path()
     if wanted is None or not wanted.startswith("/") or wanted[1:2] in {"/", "\\"}:
         return home
     if "\\" in wanted or _HIDDEN.search(wanted):
@@ -188,6 +206,6 @@ def login_url() -> str:
         query = request.full_path.removeprefix(request.path).removesuffix("?")
         wanted = root + quote(request.path, safe="/*") + query
     else:
-        wanted = root + HOME
+        wanted = root + home_path()
     target = safe_next(wanted, root)
-    return url_for("session.login", next=None if target == root + HOME else target)
+    return url_for("session.login", next=None if target == root + home_path() else target)

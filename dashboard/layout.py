@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cached_property
+from io import BytesIO
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -26,16 +27,17 @@ from sqlalchemy import select
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import __version__
-from fencepost.dashboard import names, presentation
+from fencepost.dashboard import branding, names, presentation
 from fencepost.dashboard.auth import Actor, Role, in_portal, public
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.filters import dead_letters
 from fencepost.dashboard.models import Replay, db
-from fencepost.dashboard.runtime import cookie_prefix, is_portal, runtime, word
+from fencepost.dashboard.runtime import cookie_options, cookie_prefix, is_portal, runtime, word
 from fencepost.deliveries.filters import DeliveryFilter, moment
 from fencepost.deliveries.models import COUNT_CAP
 from fencepost.errors import InvalidInputError
 from fencepost.resources import resource
+from fencepost.settings.values import IMAGE_TYPES
 from fencepost.store.deliveries import count_capped
 from fencepost.text import keep_lines
 
@@ -72,7 +74,7 @@ def init_app(app: Flask) -> None:
     app.jinja_env.finalize = _safe_to_show
     app.jinja_env.globals["present"] = presentation
     app.jinja_env.globals["version"] = __version__
-    app.jinja_env.globals.update(portal=is_portal, word=word, routes=app.view_functions)
+    app.jinja_env.globals.update(portal=is_portal, word=word, logo=_logo, routes=app.view_functions)
     # As globals, so that a block rendered on its own can use the macros too.
     app.jinja_env.globals["ui"] = app.jinja_env.get_template("_ui.html").module
     app.jinja_env.globals["fig"] = app.jinja_env.get_template("_figures.html").module
@@ -84,6 +86,13 @@ def _safe_to_show(value: object) -> object:
     return keep_lines(value) if type(value) is str else value  # markup is already escaped
 
 
+def _logo() -> str:
+    settings = runtime().settings
+    if not settings.portal_logo or branding.logo_origin(settings):
+        return settings.portal_logo
+    return _assets().url(branding.logo_name(settings))
+
+
 def _context() -> dict[str, Any]:
     actor: Actor | None = g.get("actor")
     name = request.blueprint or ""
@@ -92,6 +101,8 @@ def _context() -> dict[str, Any]:
         "may": lambda role: actor is not None and actor.role.may(Role(role)),
         "environment": "" if is_portal() else runtime().settings.environment,
         "company": runtime().settings.portal_name,
+        "accent": runtime().settings.portal_accent,
+        "is_partitioned": cookie_options()["partitioned"],
         "nav": Navigation(),
         "now": g.get("now"),
         "section": f"{_BELONGS_TO.get(name, name)}.index",  # the navigation link to highlight
@@ -139,6 +150,8 @@ PREFERENCES: Final[Mapping[str, Preference]] = {
 def chosen() -> Mapping[str, str]:
     """Return this browser's preferences, with defaults for missing or invalid values."""
     cookies = {name: request.cookies.get(cookie(name), "") for name in PREFERENCES}
+    if is_portal():  # a product asks for the theme of the page around the frame
+        cookies["theme"] = request.args.get("theme", cookies["theme"])
     return {
         name: cookies[name] if cookies[name] in one.values else one.default
         for name, one in PREFERENCES.items()
@@ -176,35 +189,31 @@ blueprint = Blueprint("assets", __name__)
 
 
 class Assets:
-    """An index of the static folder. ``build`` changes whenever any file does."""
+    """The static folder, and ``added`` files. ``build`` changes whenever any file does."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, added: Mapping[str, bytes] | None = None) -> None:
         self.names: dict[str, str] = {}  # plain name to hashed name
-        self._files: dict[str, Path] = {}
-        everything = hashlib.sha256()
-        for path in sorted(folder.rglob("*")):
-            if path.suffix not in _SERVED:
-                continue
-            digest = hashlib.sha256(path.read_bytes()).hexdigest()
-            everything.update(digest.encode())
-            name = path.relative_to(folder)
-            hashed = str(name.with_name(f"{name.stem}.{digest[:12]}{name.suffix}"))
-            self.names[str(name)] = hashed
-            self._files[hashed] = path
-        self.build = everything.hexdigest()[:12]
+        self._files: dict[str, bytes] = {}
+        paths = (path for path in sorted(folder.rglob("*")) if path.suffix in _SERVED)
+        found = {str(path.relative_to(folder)): path.read_bytes() for path in paths}
+        for name, content in {**found, **(added or {})}.items():
+            stem, _, suffix = name.rpartition(".")
+            self.names[name] = f"{stem}.{hashlib.sha256(content).hexdigest()[:12]}.{suffix}"
+            self._files[self.names[name]] = content
+        self.build = hashlib.sha256(" ".join(self._files).encode()).hexdigest()[:12]
 
     def url(self, name: str) -> str:
         """Return a file's URL. Raises KeyError if there is no such file."""
         return url_for("assets.file", name=self.names[name])
 
-    def find(self, hashed: str) -> Path | None:
+    def find(self, hashed: str) -> bytes | None:
         """Return the file with a hashed name. Only files indexed at startup are served."""
         return self._files.get(hashed)
 
 
-def serve_assets(app: Flask) -> Assets:
+def serve_assets(app: Flask, added: Mapping[str, bytes]) -> Assets:
     """Register the static routes and the ``asset`` template function."""
-    assets = Assets(resource("static"))
+    assets = Assets(resource("static"), added)
     app.extensions["fencepost_assets"] = assets
     app.register_blueprint(blueprint)
     app.jinja_env.globals["asset"] = assets.url
@@ -216,10 +225,13 @@ def serve_assets(app: Flask) -> Assets:
 @in_portal
 def file(name: str) -> Response:
     """Serve a static file as immutable."""
-    path = _assets().find(name)
-    if path is None:
+    content = _assets().find(name)
+    if content is None:
         abort(404)
-    response = send_file(path, max_age=YEAR_SECONDS, conditional=True)
+    media = IMAGE_TYPES.get(Path(name).suffix)  # not every Python knows WebP
+    response = send_file(
+        BytesIO(content), media, download_name=Path(name).name, etag=name, max_age=YEAR_SECONDS
+    )
     response.headers["Cache-Control"] = f"public, max-age={YEAR_SECONDS}, immutable"
     return response
 

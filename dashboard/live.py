@@ -142,12 +142,13 @@ class Hub:
 
         ``mark`` is the id of the last event the page received from any process. If it is missing or
         too old, the first signal is ``resync``. The stream ends when ``session`` does. One tenant
-        gets a quarter of the streams at most.
+        gets a quarter of the streams at most, and all tenants together half.
         """
         with self._changed:
             if len(self._viewers) >= self._limit or self._stopping.is_set():
                 return None
-            if tenant and sum(one.tenant == tenant for one in self._viewers) >= self._limit / 4:
+            bound = [one.tenant for one in self._viewers if one.tenant]
+            if tenant and (bound.count(tenant) >= self._limit / 4 or len(bound) >= self._limit / 2):
                 return None
             viewer = Viewer(topics, mark=mark, session=session, tenant=tenant)
             self._viewers.add(viewer)

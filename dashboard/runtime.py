@@ -19,7 +19,6 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer
 from fencepost.settings import Settings
 
-SESSION_SECONDS: Final = 12 * 3600
 PORTAL: Final = "/portal"
 IN_PORTAL: Final = "fencepost.portal"  # set in the WSGI environment
 _LOOPBACK: Final = re.compile(r"((.+\.)?localhost|127(\.\d+){3}|\[::1\])(:\d+)?")
@@ -30,7 +29,11 @@ _WORDS: Final = {
     "dead letter": "failed delivery",
     "dead letters": "failed deliveries",
     "dlq": "failed",
+    "in the dlq": "failed",
+    "tenant": "account",
+    "a tenant": "an account",
 }
+_NOUNS: Final = re.compile(rf"\B'[^']*'|(?<!\S)({'|'.join(_WORDS)})\b(?![.-]\w)", re.IGNORECASE)
 T = TypeVar("T")
 
 
@@ -72,6 +75,11 @@ def request_id() -> str:
     return str(g.request_id)
 
 
+def base_url() -> str:
+    """Return where customers reach this server."""
+    return runtime().settings.public_url or request.url_root.rstrip("/")
+
+
 def is_portal() -> bool:
     """Return whether this request is for the customers' portal."""
     return has_request_context() and IN_PORTAL in request.environ
@@ -83,6 +91,11 @@ def word(noun: str) -> str:
         return noun
     theirs = _WORDS.get(noun.lower(), noun)
     return theirs[:1].upper() + theirs[1:] if noun[:1].isupper() else theirs
+
+
+def reword(message: str) -> str:
+    """Apply ``word`` to a message, except to what it quotes."""
+    return _NOUNS.sub(lambda found: word(found[0]), message)
 
 
 def cookie_prefix() -> str:

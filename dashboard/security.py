@@ -9,18 +9,20 @@ from typing import Final
 from urllib.parse import urlsplit
 from wsgiref.types import StartResponse, WSGIEnvironment
 
-from flask import Flask, Response, request
+from flask import Flask, Response, request, session
 from flask.sessions import SecureCookieSessionInterface
-from flask_wtf.csrf import CSRFError, CSRFProtect
+from flask_wtf.csrf import CSRFError, CSRFProtect, validate_csrf
 from werkzeug.exceptions import Forbidden, SecurityError
 from werkzeug.middleware.proxy_fix import ProxyFix
 from werkzeug.sansio.utils import host_is_trusted
 
-from fencepost.dashboard.errors import answer
+from fencepost.accounts import SESSION_SECONDS
+from fencepost.dashboard.branding import logo_origin
+from fencepost.dashboard.errors import answer, entrance
+from fencepost.dashboard.htmx import is_htmx
 from fencepost.dashboard.runtime import (
     IN_PORTAL,
     PORTAL,
-    SESSION_SECONDS,
     cookie_name,
     cookie_options,
     is_below,
@@ -75,6 +77,7 @@ def protect_forms(app: Flask) -> None:
     )
     app.before_request(refuse_foreign_origins)
     csrf.init_app(app)
+    app.before_request(_refuse_old_tabs)
     app.register_error_handler(CSRFError, _refuse_token)
 
 
@@ -98,7 +101,20 @@ def _is_ours(origin: str) -> bool:
     return (theirs.scheme, theirs.netloc) == (ours.scheme, ours.netloc)
 
 
+def _refuse_old_tabs() -> None:
+    """Keep a page from loading another tenant's rows and forms after the browser changed login."""
+    if is_portal() and is_htmx() and (token := request.headers.get("X-CSRF-Token")):
+        try:
+            validate_csrf(token)
+        except ValueError as error:
+            raise CSRFError from error
+
+
 def _refuse_token(_error: CSRFError) -> Response:
+    if is_portal() and request.endpoint == "session.use_link" and not session:
+        return entrance("blocked", 403)
+    if is_portal():
+        return answer(403, "This page is from an earlier login, so nothing changed. Reload it.")
     return answer(403, "This form is out of date. Reload the page and try again.")
 
 
@@ -111,6 +127,8 @@ def _policy() -> str:
     policy, settings = CONTENT_SECURITY_POLICY, runtime().settings
     if is_portal() and settings.portal_origins:
         policy = policy.removesuffix("'none'") + " ".join(settings.portal_origins)
+    if is_portal() and (origin := logo_origin(settings)):
+        policy = policy.replace("img-src", f"img-src {origin}")
     return policy
 
 

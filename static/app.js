@@ -9,7 +9,9 @@
   /* The server puts preferences on <html>; /settings writes the same cookies. */
   const keep = (name, value) => {
     root.dataset[name] = value;
-    document.cookie = `fencepost_${name}=${value}; path=/; max-age=31536000; samesite=lax`;
+    const [owner, path] = "portal" in root.dataset ? ["portal_", root.dataset.prefix] : ["", "/"];
+    const site = root.dataset.portal ? "none; secure; partitioned" : "lax";
+    document.cookie = `fencepost_${owner}${name}=${value}; path=${path}; max-age=31536000; samesite=${site}`;
   };
 
   /* ---- times: by the server's clock, in the user's format ---- */
@@ -48,7 +50,7 @@
     if (s >= 86400) return moment.toISOString().slice(0, 10);
     if (s < 1) return "now";
     const words =
-      s < 60 ? `${Math.floor(s)} s` : s < 3600 ? `${Math.floor(s / 60)} m` : `${Math.floor(s / 3600)} h`;
+      s < 60 ? `${Math.floor(s)} s` : s < 3600 ? `${Math.floor(s / 60)} min` : `${Math.floor(s / 3600)} h`;
     return gap > 0 ? `${words} ago` : `in ${words}`;
   }
 
@@ -177,10 +179,12 @@
       const box = document.createElement("textarea");
       box.value = text;
       box.className = "unseen";
-      document.body.append(box);
+      const focused = document.activeElement;
+      (focused.closest("dialog") ?? document.body).append(box);
       box.select();
       const done = document.execCommand("copy");
       box.remove();
+      focused.focus();
       if (!done) prompt("Copy this:", text);
       return done;
     }

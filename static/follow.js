@@ -4,7 +4,8 @@
 
 (() => {
   const KEY = "fencepost.follow";
-  const isOn = () => sessionStorage.getItem(KEY) === "1";
+  const kept = "portal" in document.documentElement.dataset ? {} : sessionStorage; // as in live.js
+  const isOn = () => kept[KEY] === "1";
   const IN_USE = "#rows :focus, #rows:hover, #rows input:checked, dialog[open]";
 
   function show() {
@@ -19,7 +20,7 @@
 
   document.addEventListener("change", (event) => {
     if (event.target.id !== "follow") return;
-    sessionStorage.setItem(KEY, event.target.checked ? "1" : "0");
+    kept[KEY] = event.target.checked ? "1" : "0";
     follow();
   });
   document.addEventListener("htmx:after:swap", () => {

@@ -12,6 +12,9 @@
   const IDLE = 60_000;
   const PAUSED = "fencepost.paused";
 
+  // A frame on another site may be denied storage, and the portal must not share the dashboard's.
+  const kept = "portal" in root.dataset ? {} : sessionStorage;
+
   let source = null;
   let opened = ""; // the current stream's topics
   let last = ""; // id of the newest event: a new EventSource does not remember it
@@ -24,7 +27,7 @@
 
   const fire = (name, detail) =>
     document.body.dispatchEvent(new CustomEvent(`live:${name}`, { detail }));
-  const isPaused = () => sessionStorage.getItem(PAUSED) === "1";
+  const isPaused = () => kept[PAUSED] === "1";
   const isOpen = () => source && source.readyState !== EventSource.CLOSED;
   const after = (name, milliseconds, action) => {
     clearTimeout(timers[name]);
@@ -129,11 +132,11 @@
 
   function toggle() {
     if (isPaused()) {
-      sessionStorage.removeItem(PAUSED);
+      delete kept[PAUSED];
       show("reconnecting");
       openAnew();
     } else {
-      sessionStorage.setItem(PAUSED, "1");
+      kept[PAUSED] = "1";
       close();
       stop("poll", "hidden");
       show("paused");
@@ -160,7 +163,7 @@
   addEventListener("pagehide", close);
   addEventListener("pageshow", (event) => event.persisted && openAnew());
   document.addEventListener("htmx:after:swap", () => {
-    if (source && topics() !== opened) open();
+    if ((source || root.dataset.live === "still") && topics() !== opened) open();
   });
   document.addEventListener("click", (event) => {
     if (event.target.closest?.("#live-pill")) toggle();
@@ -170,7 +173,7 @@
   if (isPaused()) show("paused");
   else if (document.hidden) show("hidden");
   else {
-    show("reconnecting");
+    show(topics() ? "reconnecting" : "still");
     open();
   }
 })();

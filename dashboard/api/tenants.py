@@ -1,10 +1,8 @@
-"""Tenants: their status, limits, pauses, login links and removal."""
+"""Tenants: their status, limits, pauses, portal links and removal."""
 
 from __future__ import annotations
 
 from typing import Any
-
-from flask import url_for
 
 from fencepost import shapes
 from fencepost.dashboard.acting import acting
@@ -20,10 +18,11 @@ from fencepost.dashboard.api.responses import (
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import own_tenant, requires
 from fencepost.dashboard.database import transaction
+from fencepost.dashboard.runtime import base_url
 from fencepost.deliveries.filters import Page
 from fencepost.shapes.convert import detailed_tenant_json, tenant_json
 from fencepost.store import people, tenants
-from fencepost.text import path_segment
+from fencepost.text import path_segment, rfc3339
 
 
 @blueprint.get("/tenants")
@@ -109,11 +108,26 @@ def resume_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
         return tenant_json(tenants.resume_tenant(conn, tenant, actor=actor))
 
 
-@blueprint.post("/tenants/<tenant:tenant>/link")
+@blueprint.post("/tenants/<tenant:tenant>/portal-link")
 @requires("admin")
-@accepts(shapes.RoleChange)
-def link_tenant(tenant: str, body: dict[str, Any]) -> shapes.TenantLink:
-    """Create a login link for a dashboard session that sees only this tenant."""
-    with acting("tenant.link", tenant, asked=body) as (conn, actor):
-        secret = people.make_tenant_link(conn, tenant, role=body["role"], actor=actor)
-    return {"login_url": url_for("session.link", token=secret, _external=True)}
+@accepts(shapes.PortalTerms)
+def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
+    """Create a link that logs in to the tenant's portal once.
+
+    Redirect your customer to it, or show it in a frame. Opening it does not use it up; the button
+    on its page does.
+    """
+    with acting("tenant.portal_link", tenant, asked=body) as (conn, actor):
+        link = people.make_portal_link(conn, tenant, base_url=base_url(), actor=actor, **body)
+    return {"url": link.url, "expires_at": rfc3339(link.expires_at)}
+
+
+@blueprint.post("/tenants/<tenant:tenant>/end-sessions")
+@requires("admin")
+@accepts()
+def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
+    """End a tenant's portal sessions and unused links."""
+    with acting("tenant.end_sessions", tenant, asked=body) as (conn, actor):
+        found = tenants.get_tenant(conn, tenant)
+        people.end_portal_sessions(conn, tenant, actor=actor)
+    return tenant_json(found)

@@ -15,10 +15,11 @@ from sqlalchemy import func, select
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard import names
-from fencepost.dashboard.auth import public, requires
+from fencepost.dashboard.auth import in_portal, public, requires
 from fencepost.dashboard.charts import lines_and_bars
 from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
 from fencepost.dashboard.database import connection
+from fencepost.dashboard.errors import home_path
 from fencepost.dashboard.htmx import render_list, render_region, shared
 from fencepost.dashboard.layout import Navigation
 from fencepost.dashboard.models import Delivery, Subscription, Tenant, count_rows, db
@@ -57,9 +58,10 @@ _FORGOTTEN_AFTER: Final = timedelta(hours=1)  # workers silent for longer are hi
 
 @blueprint.get("/")
 @public
+@in_portal
 def home() -> BaseResponse:
-    """Redirect to the overview."""
-    return redirect(url_for("overview.index"))
+    """Redirect to the first page."""
+    return redirect(request.script_root + home_path())
 
 
 @blueprint.get("/overview")

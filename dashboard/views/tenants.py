@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from flask import Blueprint, Response, g, request, url_for
 from sqlalchemy import func, select
-from werkzeug.exceptions import Forbidden
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard import actions
@@ -21,14 +20,14 @@ from fencepost.dashboard.htmx import go, render, render_region
 from fencepost.dashboard.layout import rows_per_page
 from fencepost.dashboard.models import Subscription, db
 from fencepost.dashboard.periods import read_period
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import base_url, runtime
 from fencepost.dashboard.views.dlq import read_shown, shown_groups
 from fencepost.dashboard.views.subscriptions import form_value, read_table
 from fencepost.deliveries.filters import DeliveryFilter, Page
 from fencepost.deliveries.models import Tenant
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.events import check_tenant
-from fencepost.store import backlog, tenants
+from fencepost.store import backlog, people, tenants
 
 blueprint = Blueprint("tenants", __name__)
 
@@ -148,9 +147,35 @@ def change(tenant: str) -> BaseResponse:
     return go(url_for(".show", tenant=tenant))
 
 
+@blueprint.get("/tenants/<tenant:tenant>/confirm/portal")
+@requires("admin")
+def portal(tenant: str) -> Response:
+    """Offer to create a portal link, or to end the tenant's sessions."""
+    return render("tenants/portal.html", tenant=tenants.get_tenant(connection(), tenant).id)
+
+
+@blueprint.post("/tenants/<tenant:tenant>/portal-link")
+@requires("admin")
+def create_link(tenant: str) -> Response:
+    """Create a portal link and show it once."""
+    with acting("tenant.portal_link", tenant) as (conn, actor):
+        link = people.make_portal_link(
+            conn, tenant, base_url=base_url(), read_only="read_only" in request.form, actor=actor
+        )
+    return render("tenants/portal.html", tenant=tenant, link=link)
+
+
+@blueprint.post("/tenants/<tenant:tenant>/end-sessions")
+@requires("admin")
+def end_sessions(tenant: str) -> Response:
+    """End the tenant's portal sessions and unused links."""
+    with acting("tenant.end_sessions", tenant) as (conn, actor):
+        tenants.get_tenant(conn, tenant)
+        ended = people.end_portal_sessions(conn, tenant, actor=actor)
+    return render("tenants/portal.html", tenant=tenant, ended=ended)
+
+
 def _form(id_: str, name: str, *, fault: InvalidInputError | None = None) -> Response:
-    if g.actor.tenant is not None:
-        raise Forbidden("Only the sender can change a tenant.")
     return render(
         "tenants/confirm.html",
         status=422 if fault else 200,

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 import click
 
-from fencepost.accounts import ROLES
+from fencepost.accounts import LONGEST_LINK_SECONDS, PORTAL_LINK_SECONDS, SESSION_SECONDS
 from fencepost.cli.root import Group
 from fencepost.cli.session import actor, connected, session
 from fencepost.cli.terminal import (
@@ -25,6 +25,7 @@ from fencepost.shapes.convert import detailed_tenant_json, tenant_json
 from fencepost.store import people
 from fencepost.store import tenants as store
 from fencepost.store.subscriptions import list_subscriptions
+from fencepost.text import rfc3339
 
 _BATCHES: Final = 20  # that a removal erases itself; workers do the rest
 _NO_LIMIT: Final = "none"
@@ -164,18 +165,44 @@ def resume(tenant: str) -> None:
     click.echo(f"{tenant} is active.")
 
 
-@tenant_command.command("link", examples=("fencepost tenant link acme --role operator",))
+@tenant_command.command("link", examples=("fencepost tenant link acme --read-only",))
 @_TENANT
-@click.option("--role", type=click.Choice(ROLES), default="viewer", help="The session's role.")
-def link(tenant: str, role: str) -> None:
-    """Print a login link for a session that sees only this tenant.
+@click.option("--read-only", is_flag=True, help="Allow no changes, and show no secrets.")
+@click.option(
+    "--expires-in",
+    type=click.IntRange(1, LONGEST_LINK_SECONDS),
+    default=PORTAL_LINK_SECONDS,
+    metavar="SECONDS",
+    help="How long the link can be used.",
+)
+@click.option(
+    "--session-expires-in",
+    type=click.IntRange(1, SESSION_SECONDS),
+    default=SESSION_SECONDS,
+    metavar="SECONDS",
+    help="How long its login lasts.",
+)
+@click.option("--json", is_flag=True, expose_value=False, help="Print JSON, as it does anyway.")
+def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options above
+    """Print a link that logs in to the tenant's portal once.
 
-    It can be used once, within a day.
+    It begins with FENCEPOST_PUBLIC_URL, or else with the address in FENCEPOST_BIND.
     """
     with session() as db:
-        secret = people.make_tenant_link(db.conn, tenant, role=role, actor=actor())
-    click.echo(f"/login/{secret}")
-    say("Append this path to the dashboard's URL.")
+        made = people.make_portal_link(
+            db.conn, tenant, base_url=db.settings.base_url, actor=actor(), **terms
+        )
+    print_json({"url": made.url, "expires_at": rfc3339(made.expires_at)})
+
+
+@tenant_command.command("end-sessions", examples=("fencepost tenant end-sessions acme",))
+@_TENANT
+def end_sessions(tenant: str) -> None:
+    """End a tenant's portal sessions and unused links."""
+    with session() as db:
+        store.get_tenant(db.conn, tenant)
+        ended = people.end_portal_sessions(db.conn, tenant, actor=actor())
+    click.echo(f"Sessions and unused links ended: {ended}.")
 
 
 @tenant_command.command("remove", examples=("fencepost tenant remove acme --yes",))

@@ -199,6 +199,8 @@ class Settings:
             unset = (name for name in sorted(require) if PREFIX + name.upper() not in texts)
             errors += [_not_set(name) for name in unset]
         errors += _conflicts(values)
+        if "secret_key" in require:  # by the dashboard, which alone needs the logo
+            errors += _missing_logo(values["portal_logo"])
         if errors:
             raise SettingsError("\n".join(errors))
         _fill_defaults(values)
@@ -208,6 +210,13 @@ class Settings:
     def heartbeat_seconds(self) -> float:
         """How often leases are renewed: every third of the lease, and at least every 10 s."""
         return min(self.lease_seconds / 3, 10.0)
+
+    @property
+    def base_url(self) -> str:
+        """Where links lead that are made outside a request."""
+        is_everywhere = self.bind.host in {"0.0.0.0", "::"}  # noqa: S104  # compared, not bound
+        address = replace(self.bind, host="localhost") if is_everywhere else self.bind
+        return self.public_url or f"http://{address}"
 
     @property
     def endpoint_rules(self) -> EndpointRules:
@@ -275,6 +284,12 @@ def _not_set(name: str) -> str:
         f"{PREFIX}{name.upper()}: is not set; copy it from the workers, or make the first with:"
         f" {example}"
     )
+
+
+def _missing_logo(logo: str | None) -> list[str]:
+    if not logo or "://" in logo or (os.access(logo, os.R_OK) and Path(logo).is_file()):
+        return []
+    return [f"{PREFIX}PORTAL_LOGO: cannot read {logo!r}"]
 
 
 def _conflicts(values: Mapping[str, Any]) -> list[str]:

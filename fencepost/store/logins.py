@@ -21,7 +21,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
-from fencepost.accounts import fold_name, is_password
+from fencepost.accounts import SESSION_SECONDS, fold_name, is_password
 from fencepost.deliveries.models import Session, User
 from fencepost.deliveries.retry import clean_text
 from fencepost.errors import NotFoundError
@@ -34,7 +34,7 @@ _COLUMNS = sql.SQL(load("people.sql").user_columns)
 _PARTS: Final = {"columns": _COLUMNS, "is_open": sql.SQL(_SQL.is_open)}
 
 IDLE: Final = timedelta(minutes=30)
-LONGEST: Final = timedelta(hours=12)
+LONGEST: Final = timedelta(seconds=SESSION_SECONDS)
 _LIMITS: Final = {"idle": IDLE, "longest": LONGEST}
 _LONGEST_AGENT: Final = 200
 
@@ -63,7 +63,7 @@ NOWHERE: Final = Client()
 
 @dataclass(frozen=True, slots=True)
 class Guest:
-    """A visitor who used a tenant's login link. Guests have no account."""
+    """A visitor who used a portal link. Guests have no account."""
 
     id: UUID
     tenant: str
@@ -102,8 +102,8 @@ def read_session(conn: Connection[Any], token: str) -> User | None:
 
 
 def read_guest(conn: Connection[Any], token: str) -> Guest | None:
-    """Like ``read_session``, for a session that is bound to a tenant."""
-    return fetch_one(conn, Guest, _SQL.read_guest, {"token_hash": session_key(token), **_LIMITS})
+    """Return a portal session's guest. It lasts as long as its link said, used or not."""
+    return fetch_one(conn, Guest, _SQL.read_guest, {"token_hash": session_key(token)})
 
 
 def session_key(token: str) -> bytes:
@@ -187,11 +187,12 @@ class Checked:
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """The result of a login. On success it has the session token, and the user unless a guest."""
+    """The result of a login. On success it has the session token, and the user or tenant."""
 
     user: User | None = None
     session: str | None = field(default=None, repr=False)
     wait_seconds: int = 0
+    tenant: str | None = None
 
 
 def log_in(
@@ -265,15 +266,24 @@ def use_login_link(conn: Connection[Any], token: str, *, client: Client = NOWHER
     need_transaction(conn)
     query = sql.SQL(_SQL.use_login_link).format(columns=_COLUMNS)
     user = fetch_one(conn, User, query, {"token_hash": session_key(token)})
-    if user is not None:
-        return Login(user, _enter(conn, user, client, by_link=True))
+    return Login() if user is None else Login(user, _enter(conn, user, client, by_link=True))
+
+
+def is_portal_link(conn: Connection[Any], token: str) -> bool:
+    """Return whether a portal link can still be used, without using it."""
+    return bool(fetch_column(conn, _SQL.find_portal_link, {"link_hash": session_key(token)}))
+
+
+def use_portal_link(conn: Connection[Any], token: str) -> Login:
+    """Like ``use_login_link``, for a guest."""
+    need_transaction(conn)
     session = secrets.token_urlsafe(32)
-    params = {"link_hash": session_key(token), "token_hash": session_key(session), **_LIMITS}
-    guest = fetch_one(conn, Guest, _SQL.use_tenant_link, params)
+    params = {"link_hash": session_key(token), "token_hash": session_key(session)}
+    guest = fetch_one(conn, Guest, _SQL.use_portal_link, params)
     if guest is None:
         return Login()
     _audit_guest(conn, guest, "guest.login")
-    return Login(session=session)
+    return Login(session=session, tenant=guest.tenant)
 
 
 def _audit_guest(conn: Connection[Any], guest: Guest, action: str) -> None:

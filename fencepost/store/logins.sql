@@ -131,26 +131,18 @@ sessions AS (
 )
 DELETE FROM webhook_login_links l USING t WHERE l.expires_at <= t.now
 
--- name: use_tenant_link
+-- name: find_portal_link
+SELECT id FROM webhook_tenant_sessions WHERE token_hash = %(link_hash)s AND opened_at IS NULL AND expires_at > fencepost_now()
+
+-- name: use_portal_link
 UPDATE webhook_tenant_sessions
-   SET token_hash = %(token_hash)s, opened_at = fencepost_now(), expires_at = fencepost_now() + %(idle)s
+   SET token_hash = %(token_hash)s, opened_at = fencepost_now(), expires_at = fencepost_now() + session_life
  WHERE token_hash = %(link_hash)s AND opened_at IS NULL AND expires_at > fencepost_now()
 RETURNING id, tenant, role
 
 -- name: read_guest
--- Extends the session at most once a minute.
-WITH
-found AS MATERIALIZED (
-    SELECT s.*, least(fencepost_now() + %(idle)s, s.opened_at + %(longest)s) AS extended
-      FROM webhook_tenant_sessions s
-     WHERE s.token_hash = %(token_hash)s AND s.opened_at IS NOT NULL AND s.expires_at > fencepost_now()
-),
-seen AS (
-    UPDATE webhook_tenant_sessions s SET expires_at = f.extended
-      FROM found f
-     WHERE s.token_hash = f.token_hash AND f.expires_at < f.extended - interval '1 minute'
-)
-SELECT id, tenant, role FROM found
+SELECT id, tenant, role FROM webhook_tenant_sessions
+ WHERE token_hash = %(token_hash)s AND opened_at IS NOT NULL AND expires_at > fencepost_now()
 
 -- name: end_guest_session
 DELETE FROM webhook_tenant_sessions WHERE token_hash = %(token_hash)s RETURNING id, tenant, role

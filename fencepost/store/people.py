@@ -9,7 +9,8 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Collection
-from datetime import timedelta
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
@@ -18,8 +19,10 @@ from psycopg import Connection, sql
 from fencepost.accounts import (
     LONGEST_NAME,
     LONGEST_TOKEN_DAYS,
+    PORTAL_LINK_SECONDS,
     ROLES,
     SCOPES,
+    SESSION_SECONDS,
     check_name,
     fold_name,
 )
@@ -27,7 +30,7 @@ from fencepost.deliveries.models import ApiToken, User
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant
 from fencepost.store.audit import log_action, log_change, need_transaction
-from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
+from fencepost.store.lists import fetch_all, fetch_column, fetch_one
 from fencepost.store.logins import make_login_link, session_key, shut_out
 from fencepost.store.queries import load
 from fencepost.text import check_line
@@ -273,18 +276,51 @@ def _audit_token(conn: Connection[Any], token: ApiToken, actor: str, action: str
 # A tenant's access
 
 
-def make_tenant_link(conn: Connection[Any], tenant: str, *, role: str, actor: str) -> str:
-    """Return the token of a single-use link to a bound session, unless the tenant was removed."""
+@dataclass(frozen=True, slots=True)
+class PortalLink:
+    """A link that logs in to the portal once."""
+
+    url: str = field(repr=False)
+    expires_at: datetime
+
+
+def make_portal_link(
+    conn: Connection[Any],
+    tenant: str,
+    *,
+    base_url: str,
+    read_only: bool = False,
+    expires_in: int = PORTAL_LINK_SECONDS,
+    session_expires_in: int = SESSION_SECONDS,
+    actor: str,
+) -> PortalLink:
+    """Create a link, with lifetimes in seconds. Raise ConflictError if the tenant was removed."""
     need_transaction(conn)
     token = secrets.token_urlsafe(32)
-    terms = {"tenant": check_tenant(tenant), "role": check_role(role)}
-    params = {"token_hash": session_key(token), "life": INVITATION_LIFE, **terms}
-    guest_id = fetch_value(conn, _SQL.add_tenant_link, params)
-    if guest_id is None:
+    params = {
+        "token_hash": session_key(token),
+        "tenant": check_tenant(tenant),
+        "role": "viewer" if read_only else "admin",
+        "life": timedelta(seconds=expires_in),
+        "session_life": timedelta(seconds=session_expires_in),
+    }
+    row = conn.execute(_SQL.add_portal_link, params).fetchone()
+    if row is None:
         raise _removed(tenant)
-    details = {"role": role, "guest": str(guest_id)}
-    log_action(conn, actor=actor, action="tenant.link", target=tenant, params=details, affected=1)
-    return token
+    guest_id, expires_at = row
+    details = {"read_only": read_only, "guest": str(guest_id)}
+    log_action(
+        conn, actor=actor, action="tenant.portal_link", target=tenant, params=details, affected=1
+    )
+    return PortalLink(f"{base_url}/portal/login/{token}", expires_at)
+
+
+def end_portal_sessions(conn: Connection[Any], tenant: str, *, actor: str) -> int:
+    """End a tenant's sessions and unused links, and return how many there were."""
+    need_transaction(conn)
+    ended = conn.execute(_SQL.end_portal_sessions, {"tenant": check_tenant(tenant)}).rowcount
+    log_action(conn, actor=actor, action="tenant.end_sessions", target=tenant, affected=ended)
+    return ended
 
 
 def end_access(conn: Connection[Any], tenant: str) -> None:

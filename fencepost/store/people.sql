@@ -66,14 +66,17 @@ UPDATE {tokens} SET revoked_at = fencepost_now()
  WHERE id = %(id)s AND revoked_at IS NULL
 RETURNING {columns}
 
--- name: add_tenant_link
+-- name: add_portal_link
 WITH expired AS (
     DELETE FROM webhook_tenant_sessions
      WHERE token_hash IN (SELECT token_hash FROM webhook_tenant_sessions WHERE expires_at <= fencepost_now() FOR UPDATE SKIP LOCKED)
 )
-INSERT INTO webhook_tenant_sessions (token_hash, tenant, role, expires_at)
-VALUES (%(token_hash)s, %(tenant)s, %(role)s, fencepost_now() + %(life)s)
-RETURNING id
+INSERT INTO webhook_tenant_sessions (token_hash, tenant, role, expires_at, session_life)
+VALUES (%(token_hash)s, %(tenant)s, %(role)s, fencepost_now() + %(life)s, %(session_life)s)
+RETURNING id, expires_at
+
+-- name: end_portal_sessions
+DELETE FROM webhook_tenant_sessions WHERE tenant = %(tenant)s AND expires_at > fencepost_now()
 
 -- name: end_access
 WITH sessions AS (DELETE FROM webhook_tenant_sessions WHERE tenant = %(tenant)s)

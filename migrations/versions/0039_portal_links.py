@@ -1,6 +1,6 @@
-"""Portal links.
+"""Give each portal link the lifetime of its session.
 
-Locks: none.
+Locks: ACCESS EXCLUSIVE on ``webhook_tenant_sessions``, briefly.
 """
 
 from fencepost.store.schema import execute_sql

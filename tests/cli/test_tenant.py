@@ -27,7 +27,10 @@ def test_a_tenant_from_creation_to_removal_and_back(fencepost):
     assert "paused" in fencepost.run("tenant", "list").stdout
     fencepost.run("tenant", "resume", "acme")
     assert "127.0.0.1:8999" in fencepost.run("tenant", "show", "acme").stdout
-    assert fencepost.run("tenant", "link", "acme").stdout.startswith("/login/")
+    link = fencepost.json("tenant", "link", "acme", "--read-only", "--expires-in", "60")
+    assert link.keys() == {"url", "expires_at"}
+    assert link["url"].startswith("http://127.0.0.1:")
+    assert "ended: 1." in fencepost.run("tenant", "end-sessions", "acme").stdout
     fencepost.run("tenant", "remove", "acme", status=2)
     fencepost.run("tenant", "remove", "acme", "--yes")
     assert fencepost.json("tenant", "list")["data"] == []

@@ -15,12 +15,11 @@ from fencepost.dashboard.live import Viewer, signals, wanted_by
 from fencepost.dashboard.models import Subscription, db
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
-from fencepost.store import backlog, bulk, logins, people
+from fencepost.store import backlog, bulk, people
 from fencepost.store.connections import confine, connect
 from fencepost.store.schema import migrate
 from support import factories
-from support.access import log_in_as_guest
-from support.dashboard import Api
+from support.dashboard import Api, portal_client
 from support.stage import add_minute
 
 
@@ -68,32 +67,19 @@ def test_a_tenant_creates_for_itself_alone(app, acme, stage):
     acme.get("/tokens", status=401)
 
 
-def test_a_link_works_once_and_is_no_session(stage):
-    with stage.conn.transaction():
-        link = people.make_tenant_link(stage.conn, "acme", role="viewer", actor="test")
-        assert logins.read_guest(stage.conn, link) is None
-        session = logins.use_login_link(stage.conn, link).session
-        for used in (link, session):
-            assert logins.use_login_link(stage.conn, used).session is None
-        for minutes, is_open in ((20, True), (40, True), (80, False)):
-            factories.pass_time(stage.conn, 60 * minutes)
-            assert (logins.read_guest(stage.conn, session) is not None) is is_open
-
-
 def test_removal_ends_tokens_sessions_and_their_streams(make_app, stage):
-    guest, program = make_app().test_client(), make_app().test_client()
-    log_in_as_guest(guest, stage, "acme")
+    guest, program = portal_client(make_app(), stage), make_app().test_client()
     program.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {stage.token(tenant='acme')}"
-    with guest.get("/live") as one, program.get("/live") as other:
-        assert guest.get("/live").status_code == 503  # the tenant's share of the streams
+    with guest.get("/portal/live") as one, program.get("/live") as other:
+        assert guest.get("/portal/live").status_code == 503  # the tenant's share of the streams
         remove(stage, "acme")
         assert "event: bye" in one.text
         assert "event: bye" in other.text
-    assert (guest.get("/dlq").status_code, program.get("/dlq").status_code) == (302, 401)
+    assert (guest.get("/portal/live").status_code, program.get("/dlq").status_code) == (401, 401)
     with pytest.raises(ConflictError):
         stage.token(tenant="acme")
     with pytest.raises(ConflictError):
-        log_in_as_guest(guest, stage, "acme")
+        portal_client(guest.application, stage)
 
 
 def test_signals_are_about_the_tenants_own_rows(app, stage, source, subs, monkeypatch):
@@ -103,11 +89,10 @@ def test_signals_are_about_the_tenants_own_rows(app, stage, source, subs, monkey
     poll = source.look(wanted_by(viewers))
     assert [signals(poll, one) for one in viewers] == [{}, {"overview": {}, "dlq": {"delta": 2}}]
 
-    (own,), joined, guest = stage.dead(subs["acme"], 1), [], app.test_client()
+    (own,), joined, guest = stage.dead(subs["acme"], 1), [], portal_client(app, stage)
     hub = app.extensions["fencepost"].hub
     monkeypatch.setattr(hub, "join", lambda topics, **_: joined.extend(topics))
-    log_in_as_guest(guest, stage, "acme")
-    guest.get(f"/live?t=delivery:{own},delivery:{foreign},replay:{uuid4()}")
+    guest.get(f"/portal/live?t=delivery:{own},delivery:{foreign},replay:{uuid4()}")
     assert joined == [f"delivery:{own}"]
 
 
@@ -144,9 +129,9 @@ def test_every_transaction_of_the_request_is_confined_and_no_other(make_app, db_
 def test_an_export_stays_confined_to_its_end(app, stage, subs, monkeypatch):
     monkeypatch.setattr(lists, "BATCH", 1)
     stage.dead(subs["globex"], 2)
-    own, guest = stage.dead(subs["acme"], 3), app.test_client()
-    log_in_as_guest(guest, stage, "acme")
-    lines = guest.get("/dlq/export.csv").text.splitlines()[1:]
+    own = stage.dead(subs["acme"], 3)
+    headers = {"Authorization": f"Bearer {stage.token('admin', tenant='acme')}"}
+    lines = app.test_client().get("/dlq/export.csv", headers=headers).text.splitlines()[1:]
     assert {line.split(",")[0] for line in lines} == set(map(str, own))
 
 

@@ -22,13 +22,14 @@ from fencepost.publish import publish
 from fencepost.store import backlog, bulk, events, fanout, people
 from fencepost.store.connections import confine
 from support import factories
-from support.access import log_in_as_guest, routes
+from support.access import routes
+from support.dashboard import portal_client
 from support.stage import add_minute
 
 MARK = "foreign"
 CLOSED = re.compile(
     r"\w+ .*/(users|keys|workers|metrics|password|end-sessions)\b"
-    r"|(?!GET)\w+ .*/tenants|.*/tenants/.*/confirm/"
+    r"|(?!GET)\w+ .*/tenants|.*/tenants/.*/confirm/|(?!GET /api)\w+ .*/event-types"
 )
 PLACES = {"number": "1", "event_type": "a.b"}
 KINDS = {
@@ -75,14 +76,16 @@ class Caller:
                 return super().to_dict(**options)
 
         app.request_class = type("NotingRequest", (Request,), {"parameter_storage_class": Noting})
-        log_in_as_guest(self.client, stage, "acme")
-        self.csrf = token(self.client)
-        bearer = {"Authorization": f"Bearer {stage.token('admin', tenant='acme')}"}
-        self.headers = bearer if by == "token" else {}
+        if by == "token":
+            self.root, self.csrf = "", token(self.client)
+            self.headers = {"Authorization": f"Bearer {stage.token('admin', tenant='acme')}"}
+        else:
+            self.root, self.headers, self.client = "/portal", {}, portal_client(app, stage)
+            self.csrf = self.client.environ_base["HTTP_X_CSRF_TOKEN"]
         self.routes = [
             route
             for route in routes(app)
-            if route.needs != PUBLIC and (by == "token" or not is_api(route))
+            if route.needs != PUBLIC and (by == "token" or route.in_portal)
         ]
 
     def view(self, route, ids):
@@ -121,7 +124,7 @@ class Caller:
             media = "application/json" if "<" in route.path else "application/x-ndjson"
             options |= {"data": '{"event_type": "a.b", "payload": {}}', "content_type": media}
         with self.client.open(
-            address(route, ids), method=route.method, headers=self.headers, **options
+            self.root + address(route, ids), method=route.method, headers=self.headers, **options
         ) as answer:
             text = "" if answer.mimetype == "text/event-stream" else answer.text
         assert answer.status_code < 500, (route, given)
@@ -228,6 +231,7 @@ def rows_of_others(stage):
 @pytest.fixture
 def own(app, stage):
     factories.stop_time(stage.conn, stage.value("SELECT fencepost_now()"))
+    factories.describe(stage.conn, "a.b")
     ids = furnish(app, stage, "ours", "acme")
     return ids | {"prefix": ids["delivery_id"][:8]}  # the clock stands, so others' ids share it
 
@@ -254,7 +258,7 @@ def test_a_foreign_id_is_like_one_that_never_existed(app, stage, own, token, by)
     # Reads come first: the tenant's audit log repeats the ids of its denied writes.
     for route in sorted(caller.routes, key=lambda route: route.method != "GET"):
         places = [(f"<{kind}>", kind) for kind in own if f"<{kind}>" in route.path]
-        is_usual = is_api(route) == (by == "token")  # a page's filters are left to the session
+        is_usual = route.in_portal == (by == "session")  # the session tries its pages' filters
         filters = sorted(caller.filters(route, own) - PLAIN.keys()) if is_usual else []
         for name, kind in places + [(n, k) for n in filters for k in KINDS.get(n, ["delivery_id"])]:
             expected = ask(route, name, never[kind])

@@ -1,7 +1,201 @@
-"""The way into the portal, and what it keeps from customers."""
+"""The way into the portal, its branding, and what it keeps from customers."""
 
-from support.dashboard import portal_client
+from __future__ import annotations
+
+import html
+import re
+from datetime import datetime, timedelta
+from itertools import product
+
+import pytest
+
+from fencepost.dashboard import branding
+from fencepost.dashboard.security import CONTENT_SECURITY_POLICY
+from fencepost.errors import SettingsError
+from fencepost.settings import Settings
+from support import factories
+from support.access import routes
+from support.dashboard import Api, assert_nothing_internal, form_token, portal_client, portal_link
+
+PRODUCT = "https://app.example.test"
+HOME = "/portal/subscriptions"
 
 
-def test_the_portal_lacks_the_operators_pages(app, stage):
-    assert portal_client(app, stage).get("/portal/workers").status_code == 404
+@pytest.fixture
+def api(app, stage):
+    return Api(app.test_client(), {"admin": stage.token("admin")})
+
+
+def use(client, link, **options):
+    token = re.search(r'"X-CSRF-Token":"([^"]+)"', client.get(link, **options).text)[1]
+    return client.post(link, data={"csrf_token": token}, **options)
+
+
+def outside(answer):
+    """Return why the entrance says that the customer is not logged in."""
+    assert_nothing_internal(answer.text, "password")
+    return answer.status_code, re.search(r'data-state="(\w+)"', answer.text)[1]
+
+
+def test_a_link_is_used_up_by_its_button_alone(app, api):
+    link, client = api.post("/tenants/acme/portal-link"), app.test_client()
+    assert link.keys() == {"url", "expires_at"}
+    client.set_cookie("fencepost_portal_session", link["url"].rpartition("/")[2], path="/portal")
+    assert outside(client.get(HOME)) == (401, "out")
+    assert outside(client.get(link["url"])) == (200, "ready")
+    assert outside(app.test_client().post(link["url"])) == (403, "blocked")
+    assert use(client, link["url"]).location == HOME
+    session = client.get_cookie("fencepost_portal_session", path="/portal").value
+    for used in (link["url"], f"/portal/login/{session}"):
+        assert outside(app.test_client().get(used)) == outside(use(client, used)) == (410, "gone")
+    assert client.get("/portal", follow_redirects=True).status_code == 200
+
+
+def test_link_and_session_last_as_long_as_stated(app, api, stage):
+    now, client = stage.value("SELECT date_trunc('second', fencepost_now())"), app.test_client()
+    factories.stop_time(stage.conn, now)
+    terms = {"expires_in": 60, "session_expires_in": 7200}
+    early, late = (api.post("/tenants/acme/portal-link", json=terms) for _ in range(2))
+    assert datetime.fromisoformat(late["expires_at"]) == now + timedelta(seconds=60)
+    use(client, early["url"])
+    for seconds, status in ((60, 200), (7199, 200), (7200, 401)):
+        factories.stop_time(stage.conn, now + timedelta(seconds=seconds))
+        assert outside(use(client, late["url"])) == (410, "gone")
+        assert client.get(HOME).status_code == status
+    target = client.get(HOME, headers={"HX-Request": "true"}).headers["HX-Redirect"]
+    assert outside(client.get(target)) == (200, "out")
+    for field, bad in (("expires_in", 0), ("session_expires_in", 10**6), ("read_only", "no")):
+        assert api.post("/tenants/a/portal-link", json={field: bad}, status=422)["field"] == field
+
+
+def test_ending_sessions_and_removal_close_the_portal_for_one_tenant(app, api, stage):
+    other = portal_client(app, stage, "globex")
+    for method, path in (("POST", "/tenants/acme/end-sessions"), ("DELETE", "/tenants/acme")):
+        client, unused = portal_client(app, stage), portal_link(stage)
+        api.call(method, path)
+        assert outside(client.get(HOME)) == (401, "out")
+        assert outside(use(client, unused)) == (410, "gone")
+    assert other.get(HOME).status_code == 200
+    api.post("/tenants/acme/portal-link", status=409)
+
+
+def test_an_operator_opens_the_portal_and_stays_logged_in(admin, post):
+    page = post(admin, "/tenants/acme/portal-link", read_only="1").text
+    use(admin, re.search(r'data-testid="link">([^<]+)', page)[1])
+    page = admin.get(HOME).text
+    assert 'data-testid="read-only"' in page
+    admin.post("/portal/logout", data={"csrf_token": form_token(page)})
+    assert outside(admin.get(HOME)) == (401, "out")
+    assert "ended: 0." in post(admin, "/tenants/acme/end-sessions").text
+
+
+def test_links_and_logins_work_on_their_own_side_only(app, stage):
+    client, ours, theirs = app.test_client(), f"/login/{stage.link()}", portal_link(stage)
+    assert outside(use(client, f"/portal{ours}")) == (410, "gone")
+    assert use(client, theirs.removeprefix("/portal")).status_code == 422
+    assert use(client, ours).status_code == use(client, theirs).status_code == 303
+    user = client.get_cookie("fencepost_session").value
+    guest = client.get_cookie("fencepost_portal_session", path="/portal").value
+    client.set_cookie("fencepost_session", guest)
+    client.set_cookie("fencepost_portal_session", user, path="/portal")
+    assert client.get("/overview").status_code == 302
+    headers = {"Authorization": f"Bearer {stage.token('admin')}"}
+    assert outside(client.get(HOME, headers=headers)) == (401, "out")
+
+
+def test_an_old_tab_works_until_another_tenant_logs_in(app, stage):
+    client = portal_client(app, stage)
+    for tenant, status in (("acme", 200), ("globex", 403)):
+        use(client, portal_link(stage, tenant))
+        assert client.get(HOME, headers={"HX-Request": "true"}).status_code == status
+        client.post(HOME, data={"url": "https://hooks.example.test/in", "event_types": "*"})
+    assert stage.value("SELECT array_agg(tenant) FROM webhook_subscriptions") == ["acme"]
+
+
+def test_other_routes_are_missing_and_read_only_changes_nothing(app, stage):
+    client = portal_client(app, stage, read_only=True)
+    for route in routes(app):
+        if not route.in_portal or (route.method != "GET" and route.needs != "public"):
+            path = "/portal" + re.sub(r"<\w+>", "1", route.path)
+            status = client.open(path, method=route.method).status_code
+            assert status == (403 if route.in_portal else 404), route
+
+
+def test_only_the_portal_can_be_framed(make_app, stage):
+    app = make_app(portal_origins=PRODUCT)
+    client = portal_client(app, stage)
+    framed = CONTENT_SECURITY_POLICY.replace("ancestors 'none'", f"ancestors {PRODUCT}")
+    for path, who in product(("/subscriptions", "/login/x", "/no"), (client, app.test_client())):
+        assert who.get(path).headers["Content-Security-Policy"] == CONTENT_SECURITY_POLICY
+        assert who.get(f"/portal{path}").headers["Content-Security-Policy"] == framed
+    assert client.post("/portal/logout", headers={"Origin": PRODUCT}).status_code == 403
+
+
+def test_cookies_are_partitioned_where_browsers_accept_that(make_app, stage):
+    app = make_app(portal_origins=PRODUCT, public_url="https://hooks.test")
+    for base in ("https://hooks.test", "http://127.0.0.1:8080", "http://hooks.test"):
+        answer = use(app.test_client(), portal_link(stage) + "?theme=dark", base_url=base)
+        cookies = answer.headers.getlist("Set-Cookie")
+        assert len(cookies) == 3
+        for cookie in cookies:
+            assert re.match(r"(__Secure-)?fencepost_portal_.*; Path=/portal;", cookie)
+            found = {each in cookie for each in ("; Partitioned", "; Secure", "; SameSite=None")}
+            assert found == {base != "http://hooks.test"}
+
+
+def test_the_portal_works_below_a_prefix_which_cannot_lead_out(make_app, stage):
+    client = make_app(proxy_hops=1).test_client()
+    client.environ_base["HTTP_X_FORWARDED_PREFIX"] = "/hooks"
+    link = Api(client, {"admin": stage.token("admin")}).post("/tenants/acme/portal-link")["url"]
+    assert use(client, link).location == f"/hooks{HOME}"
+    paths = re.findall(r'(?:href|src|action)="(/[^"]*)', client.get(f"/hooks{HOME}").text)
+    assert {path[:14] for path in paths} == {"/hooks/portal/"}
+    client.environ_base["HTTP_X_FORWARDED_PREFIX"] = "/portal"
+    assert outside(client.get("/portal/login")) == (200, "out")
+
+
+def test_customers_leave_streams_for_operators(app):
+    hub = app.extensions["fencepost"].hub
+    joined = [hub.join(frozenset(), tenant=tenant) is not None for tenant in (*"abc", None)]
+    assert joined == [True, True, False, True]
+
+
+def test_the_portal_alone_has_the_companys_brand(make_app, tmp_path):
+    (logo := tmp_path / "ours.webp").write_bytes(b"picture")
+    brand = {"portal_name": "A <b> & Co", "portal_accent": "#F0A", "environment": "staging"}
+    client = make_app(portal_logo=logo, **brand).test_client()
+    page = client.get(HOME).text
+    assert page.count(html.escape(brand["portal_name"])) == 3
+    assert "staging" not in page
+    image = client.get(re.search(r'<img src="([^"]+)', page)[1])
+    assert (image.mimetype, image.data) == ("image/webp", b"picture")
+    assert "#ff00aa" in client.get(re.search(r"/portal/static/accent[\w.]+", page)[0]).text
+    assert not re.search("accent|logo|; Co", client.get("/login").text)
+    answer = make_app(portal_logo=f"{PRODUCT}/logo.png").test_client().get(HOME)
+    assert f"img-src {PRODUCT} 'self'" in answer.headers["Content-Security-Policy"]
+
+
+def test_any_accent_can_be_read():
+    assert branding.contrast("#767676", "#ffffff") == pytest.approx(4.54, abs=0.01)
+    for digits in product("037bf", repeat=3):
+        css = branding.files(Settings.load({"FENCEPOST_PORTAL_ACCENT": "".join(digits)}))
+        brand, label, light, dark = re.findall(r"#\w+", css["accent.css"].decode())
+        for pair in ((brand, label), (light, "#f6f7f9"), (dark, "#1b222b")):
+            assert branding.contrast(*pair) >= 4.5
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("PORTAL_ORIGINS", "*"),
+        ("PORTAL_ORIGINS", f"{PRODUCT}/settings"),
+        ("PORTAL_ORIGINS", f"{PRODUCT};"),
+        ("PORTAL_ACCENT", "red"),
+        ("PORTAL_LOGO", "missing.png"),
+        ("PORTAL_LOGO", "http://example.test/logo.png"),
+        ("PUBLIC_URL", "example.test"),
+    ],
+)
+def test_a_bad_setting_is_named(name, text):
+    with pytest.raises(SettingsError, match=name):
+        Settings.load({f"FENCEPOST_{name}": text}, require=["secret_key"])

@@ -38,12 +38,14 @@ WORKER = {
         "webhook_keyless_deliveries",
         "webhook_operator_actions",
         "webhook_payloads",
+        "webhook_published_types",
         "webhook_reference_hashes",
         "webhook_reference_keys",
         "webhook_refused_rows",
         "webhook_responses",
         "webhook_rollup_sums",
         "webhook_rollups",
+        "webhook_schema_findings",
         "webhook_workers",
         "webhook_wrapped_keys",
     },
@@ -122,11 +124,11 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
             "webhook_payload_keys", "webhook_publish", "webhook_publish_sealed",
             "webhook_publish_json", "webhook_publish_sealed_many", "webhook_worker_keys",
             "webhook_publish_sealed_for", "webhook_publish_sealed_many_for",
-            "webhook_publish_refusal",
+            "webhook_publish_refusal", "webhook_refusing_schema", "webhook_is_key_used",
         },
         "tenant": {
             "webhook_payload_keys", "webhook_worker_keys", "webhook_publish_test",
-            "webhook_publish_sealed_many_for",
+            "webhook_publish_sealed_many_for", "webhook_refusing_schema", "webhook_is_key_used",
         },
     }  # fmt: skip
     allowed["dashboard"] = allowed["producer"] | {"webhook_publish_test", "webhook_erase_removed"}

@@ -5,16 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 from flask import Flask
-from flask.testing import FlaskClient
 
-from fencepost.dashboard.auth import PUBLIC, Role, declared_role
-from fencepost.store.people import make_tenant_link
-
-if TYPE_CHECKING:
-    from support.stage import Stage
+from fencepost.dashboard.auth import PUBLIC, Role, declared_role, is_in_portal
 
 _IMPLICIT_METHODS: Final = frozenset({"HEAD", "OPTIONS"})
 _CONVERTER: Final = re.compile(r"<(?:any\((?P<words>.*?)\):|\w+:)?(?P<name>\w+)>")
@@ -27,6 +22,7 @@ class Route:
     path: str
     method: str
     needs: Role | Literal["public"] | None
+    in_portal: bool
 
     def is_open_to(self, role: Role | None) -> bool:
         """Return whether ``role`` may use this route. None means an anonymous user."""
@@ -38,8 +34,9 @@ class Route:
 def routes(app: Flask) -> list[Route]:
     """List all routes, expanding each ``any(...)`` converter into its alternatives."""
     return sorted(
-        Route(path, method, declared_role(app.view_functions[rule.endpoint]))
+        Route(path, method, declared_role(view), is_in_portal(view))
         for rule in app.url_map.iter_rules()
+        for view in [app.view_functions[rule.endpoint]]
         for path in _expand(rule.rule)
         for method in (rule.methods or set()) - _IMPLICIT_METHODS
     )
@@ -52,14 +49,6 @@ def as_markdown(app: Flask) -> str:
         marks = ("✓" if route.is_open_to(role) else "" for role in (None, *Role))
         lines.append(f"| `{route.method} {route.path}` | {' | '.join(marks)} |")
     return "\n".join(lines)
-
-
-def log_in_as_guest(client: FlaskClient, stage: Stage, tenant: str) -> None:
-    """Use a login link for an admin of the tenant."""
-    with stage.conn.transaction():
-        link = "/login/" + make_tenant_link(stage.conn, tenant, role="admin", actor="test")
-    (token,) = re.findall(r'name="csrf_token" value="([^"]+)"', client.get(link).text)
-    assert client.post(link, data={"csrf_token": token}).status_code == 303
 
 
 def _expand(rule: str) -> Iterator[str]:

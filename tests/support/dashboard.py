@@ -18,7 +18,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 from werkzeug.test import TestResponse
 
-from fencepost.store.people import make_tenant_link
+from fencepost.store.people import make_portal_link
 from support.stage import Stage
 from support.waiting import eventually
 
@@ -140,10 +140,9 @@ def form_token(page: str) -> str:
     return str(re.findall(r'name="csrf_token" value="([^"]+)"', page)[0])
 
 
-def portal_link(stage: Stage, tenant: str = "acme", *, read_only: bool = False) -> str:
+def portal_link(stage: Stage, tenant: str = "acme", **terms: Any) -> str:
     with stage.conn.transaction():
-        role = "viewer" if read_only else "admin"
-        return "/portal/login/" + make_tenant_link(stage.conn, tenant, role=role, actor="test")
+        return make_portal_link(stage.conn, tenant, base_url="", actor="test", **terms).url
 
 
 def portal_client(

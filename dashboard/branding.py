@@ -1,0 +1,66 @@
+"""The company's logo and colour in the portal."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from fencepost.settings import Settings
+
+_BLACK, _WHITE = "#000000", "#ffffff"
+_LIGHT_PANEL, _DARK_PANEL = "#f6f7f9", "#1b222b"  # app.css's backgrounds with the least contrast
+_TINT: Final = 0.12  # the most accent that it mixes into them
+_AA: Final = 4.6  # WCAG's 4.5, and room for rounding
+
+
+def files(settings: Settings) -> dict[str, bytes]:
+    """Return the static files that the settings add, by name."""
+    found = {}
+    if settings.portal_accent:
+        found["accent.css"] = _stylesheet(settings.portal_accent).encode()
+    if settings.portal_logo and not logo_origin(settings):
+        found[logo_name(settings)] = Path(settings.portal_logo).read_bytes()
+    return found
+
+
+def logo_name(settings: Settings) -> str:
+    """Return the logo's name among the static files."""
+    return "logo" + Path(settings.portal_logo).suffix.lower()
+
+
+def logo_origin(settings: Settings) -> str | None:
+    """Return the origin of a logo that is served elsewhere."""
+    logo = settings.portal_logo
+    return f"https://{urlsplit(logo).netloc}" if "://" in logo else None
+
+
+def contrast(one: str, other: str) -> float:
+    """Return the WCAG 2 contrast ratio of two ``#rrggbb`` colours."""
+    darker, lighter = sorted(map(_luminance, (one, other)))
+    return (lighter + 0.05) / (darker + 0.05)
+
+
+def _stylesheet(brand: str) -> str:
+    """Buttons get the colour itself, and text its nearest shade that can be read."""
+    label = _WHITE if contrast(brand, _WHITE) >= min(_AA, contrast(brand, _BLACK)) else _BLACK
+    light, dark = _readable(brand, _LIGHT_PANEL, _BLACK), _readable(brand, _DARK_PANEL, _WHITE)
+    return f":root{{--brand:{brand};--on-brand:{label};--accent:light-dark({light},{dark})}}\n"
+
+
+def _readable(colour: str, background: str, towards: str) -> str:
+    shades = (_mix(colour, towards, percent / 100) for percent in range(101))
+    return next(each for each in shades if contrast(each, _mix(background, each, _TINT)) >= _AA)
+
+
+def _mix(base: str, added: str, share: float) -> str:
+    channels = zip(bytes.fromhex(base[1:]), bytes.fromhex(added[1:]), strict=True)
+    return "#" + bytes(round(a + (b - a) * share) for a, b in channels).hex()
+
+
+def _luminance(colour: str) -> float:
+    red, green, blue = (
+        value / 12.92 if value <= 0.04045 else ((value + 0.055) / 1.055) ** 2.4  # noqa: PLR2004  # sRGB
+        for value in (byte / 255 for byte in bytes.fromhex(colour[1:]))
+    )
+    return float(0.2126 * red + 0.7152 * green + 0.0722 * blue)
