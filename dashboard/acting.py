@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -10,10 +11,12 @@ from uuid import UUID
 from flask import g
 from psycopg import Connection
 from psycopg.errors import ObjectInUse
+from werkzeug.exceptions import Forbidden, TooManyRequests
 
 from fencepost.dashboard.database import transaction
+from fencepost.dashboard.runtime import runtime
 from fencepost.errors import ConflictError
-from fencepost.store.audit import log_action
+from fencepost.store.audit import log_action, read_replay_wait
 
 
 @contextmanager
@@ -36,6 +39,8 @@ def acting(
                 yield conn, actor
             except ObjectInUse as in_use:  # by rows that a bound request cannot see
                 raise ConflictError(str(in_use.diag.message_primary)) from in_use
+            if g.actor.tenant is not None and action in {"delivery.replay", "replay.start"}:
+                _limit_replays(conn, g.actor.tenant)
     except ConflictError as error:
         with transaction() as conn:
             log_action(
@@ -48,3 +53,17 @@ def acting(
                 outcome="refused",
             )
         raise
+
+
+def _limit_replays(conn: Connection[Any], tenant: str) -> None:
+    """Refuse the replay that this transaction has logged, if it is one too many."""
+    most = runtime().settings.tenant_replays_per_hour
+    if not most:
+        raise Forbidden("Replays are turned off.")
+    if (wait := read_replay_wait(conn, tenant, most)) is not None:
+        seconds = max(1, math.ceil(wait.total_seconds()))
+        raise TooManyRequests(
+            f"You have reached the limit on replays ({most:,} per hour)."
+            f" Try again in {math.ceil(seconds / 60)} min.",
+            retry_after=seconds,
+        )

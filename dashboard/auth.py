@@ -22,6 +22,7 @@ from fencepost.dashboard.runtime import (
     cookie_name,
     cookie_options,
     is_portal,
+    is_public_docs,
     request_id,
 )
 from fencepost.deliveries.retry import clean_text
@@ -175,6 +176,8 @@ def authorize() -> None:
         return
     actor = authenticate()
     if actor is None:
+        if is_public_docs():
+            return
         raise Unauthorized
     if actor.tenant is not None:
         bind(actor.tenant)

@@ -246,8 +246,9 @@ def favicon() -> BaseResponse:
 @blueprint.get("/robots.txt")
 @public
 def robots() -> Response:
-    """Keep crawlers out."""
-    return Response("User-agent: *\nDisallow: /\n", mimetype="text/plain")
+    """Keep crawlers out of all but public documentation."""
+    allow = f"Allow: {request.script_root}/portal/docs\n" if runtime().settings.public_docs else ""
+    return Response(f"User-agent: *\n{allow}Disallow: /\n", mimetype="text/plain")
 
 
 def _assets() -> Assets:

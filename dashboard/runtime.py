@@ -85,6 +85,11 @@ def is_portal() -> bool:
     return has_request_context() and IN_PORTAL in request.environ
 
 
+def is_public_docs() -> bool:
+    """Return whether this request is for documentation that anyone may read."""
+    return request.blueprint == "docs" and runtime().settings.public_docs
+
+
 def word(noun: str) -> str:
     """Return the customer's word for one of our nouns in the portal, and the noun elsewhere."""
     if not is_portal():

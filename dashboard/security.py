@@ -27,6 +27,7 @@ from fencepost.dashboard.runtime import (
     cookie_options,
     is_below,
     is_portal,
+    is_public_docs,
     runtime,
 )
 
@@ -136,7 +137,8 @@ def _protect(response: Response) -> Response:
     response.headers["Content-Security-Policy"] = _policy()
     response.headers["X-Content-Type-Options"] = "nosniff"
     response.headers["Referrer-Policy"] = "same-origin"
-    response.headers["X-Robots-Tag"] = "noindex"
+    if not is_public_docs():
+        response.headers["X-Robots-Tag"] = "noindex"
     if request.is_secure:
         # Over plain HTTP, browsers ignore this header and warn on every page.
         response.headers["Cross-Origin-Opener-Policy"] = "same-origin"

@@ -20,9 +20,9 @@ from fencepost.dashboard.auth import own_tenant, requires
 from fencepost.dashboard.database import transaction
 from fencepost.dashboard.runtime import base_url
 from fencepost.deliveries.filters import Page
-from fencepost.shapes.convert import detailed_tenant_json, tenant_json
+from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape
 from fencepost.store import people, tenants
-from fencepost.text import path_segment, rfc3339
+from fencepost.text import path_segment
 
 
 @blueprint.get("/tenants")
@@ -119,7 +119,7 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
     """
     with acting("tenant.portal_link", tenant, asked=body) as (conn, actor):
         link = people.make_portal_link(conn, tenant, base_url=base_url(), actor=actor, **body)
-    return {"url": link.url, "expires_at": rfc3339(link.expires_at)}
+    return to_shape(shapes.PortalLink, link)
 
 
 @blueprint.post("/tenants/<tenant:tenant>/end-sessions")

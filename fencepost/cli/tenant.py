@@ -21,11 +21,11 @@ from fencepost.cli.terminal import (
     yes_option,
 )
 from fencepost.deliveries.models import COUNT_CAP, Tenant
-from fencepost.shapes.convert import detailed_tenant_json, tenant_json
+from fencepost.shapes import PortalLink
+from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape
 from fencepost.store import people
 from fencepost.store import tenants as store
 from fencepost.store.subscriptions import list_subscriptions
-from fencepost.text import rfc3339
 
 _BATCHES: Final = 20  # that a removal erases itself; workers do the rest
 _NO_LIMIT: Final = "none"
@@ -192,7 +192,7 @@ def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options abov
         made = people.make_portal_link(
             db.conn, tenant, base_url=db.settings.base_url, actor=actor(), **terms
         )
-    print_json({"url": made.url, "expires_at": rfc3339(made.expires_at)})
+    print_json(to_shape(PortalLink, made))
 
 
 @tenant_command.command("end-sessions", examples=("fencepost tenant end-sessions acme",))
