@@ -16,14 +16,15 @@ from psycopg import sql
 from fencepost.dashboard import create_app
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import Embedded
+from fencepost.resources import resource
 from fencepost.settings import Settings
 from support.browser import CHECKS, ELSEWHERE, TELL_VIOLATIONS, Watched
-from support.dashboard import Site, free_port, start, stop
+from support.dashboard import Site, free_port, portal_link, start, stop
 from support.lively import Lively
 from support.programs import Program, wait_for_workers
 from support.receiver import Receiver, in_turn
 from support.stage import Stage
-from support.tour import Tour, tour
+from support.tour import FOR_STRANGERS, TENANT, Tour, portal_tour, tour
 
 _CHECK = "check"
 
@@ -165,6 +166,43 @@ def page(new_page: Callable[..., Page]) -> Page:
 def places(site: Site) -> Tour:
     """Every page, with something on it."""
     return tour(site.stage)
+
+
+@pytest.fixture(scope="session")
+def branded(make_site: Callable[..., Site]) -> Site:
+    """One whose portal has a company's name, logo, and a colour too light for text."""
+    return make_site(
+        "branded",
+        FENCEPOST_PORTAL_NAME="Ledgerly",
+        FENCEPOST_PORTAL_LOGO=str(resource("static") / "favicon.svg"),
+        FENCEPOST_PORTAL_ACCENT="#14b8a6",
+    )
+
+
+@pytest.fixture(scope="session")
+def portal_places(branded: Site) -> Tour:
+    return portal_tour(branded.stage)
+
+
+@pytest.fixture
+def portal_pages(
+    new_page: Callable[..., Page], branded: Site, portal_places: Tour
+) -> Callable[..., Iterator[tuple[str, Page, str]]]:
+    """Name each page of the portal, with a browser that may open it and its path."""
+
+    def visit(**options: Any) -> Iterator[tuple[str, Page, str]]:
+        stranger, customer, newcomer = (new_page(None, at=branded, **options) for _ in range(3))
+        for page, tenant in ((customer, "acme"), (newcomer, TENANT)):
+            page.goto(portal_link(branded.stage, tenant))
+            page.get_by_role("button", name="Continue").click()
+            page.wait_for_url("**/subscriptions")
+        for name, paths in portal_places.items():
+            for number, path in enumerate(paths, 1):
+                yield f"{name}-{number}", stranger if name in FOR_STRANGERS else customer, path
+        for name in ("subscriptions", "deliveries", "replays"):
+            yield f"empty-{name}", newcomer, f"/portal/{name}"
+
+    return visit
 
 
 @pytest.fixture(scope="session")

@@ -47,6 +47,15 @@ def test_take_pictures(
         )
 
 
+@pytest.mark.parametrize("width", [1280, 320])
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+def test_take_pictures_of_the_portal(portal_pages, scheme, width):
+    look = {"color_scheme": scheme, "viewport": {"width": width, "height": 800}}
+    for name, page, path in portal_pages(**look):
+        page.goto(path)
+        page.screenshot(path=FOLDER / f"{scheme}-{width}" / f"portal-{name}.png", full_page=True)
+
+
 def test_take_the_picture_of_the_readme(
     new_page: Callable[..., Page], make_site: Callable[..., Site]
 ) -> None:

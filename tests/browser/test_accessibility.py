@@ -38,6 +38,14 @@ def test_no_page_has_a_barrier(new_page: Callable[..., Page], places: Tour) -> N
     assert not found, "\n".join(found)
 
 
+def test_the_portal_has_no_barrier(portal_pages):
+    found = []
+    for name, page, path in portal_pages():
+        page.goto(path)
+        found += judge(page, name)
+    assert not found, "\n".join(found)
+
+
 def test_the_door_has_no_barrier(new_page: Callable[..., Page], places: Tour) -> None:
     page = new_page(None)
     page.allow("422")  # type: ignore[attr-defined]

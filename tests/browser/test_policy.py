@@ -50,6 +50,11 @@ def test_a_page_of_strangers_is_clean(
     look(page, chain.from_iterable(places[name] for name in FOR_STRANGERS), scheme)
 
 
+def test_the_portal_is_clean(portal_pages):
+    for _, page, path in portal_pages(color_scheme="dark"):
+        look(page, [path], "dark")
+
+
 def test_what_is_inserted_by_force_is_blocked(new_page: Callable[..., Page]) -> None:
     """The watch over the other tests works: it hears the policy."""
     page = new_page()

@@ -49,7 +49,7 @@ PLAIN = {
 """Filters that take no id, with values that also match the rows of others."""
 FIELDS = {
     "name": "new", "url": "https://hooks.example.test/new", "role": "viewer", "reason": "why",
-    "filter": {},
+    "filter": {}, "since": "-1d",
 }  # fmt: skip
 VOLATILE = re.compile(r'"request_id": "\w+"|[\w-]{50,}\.[\w-]{6}\.[\w-]{27}')
 UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")

@@ -10,12 +10,14 @@ from itertools import product
 import pytest
 
 from fencepost.dashboard import branding
+from fencepost.dashboard.auth import is_in_portal
 from fencepost.dashboard.security import CONTENT_SECURITY_POLICY
 from fencepost.errors import SettingsError
 from fencepost.settings import Settings
 from support import factories
 from support.access import routes
 from support.dashboard import Api, assert_nothing_internal, form_token, portal_client, portal_link
+from support.tour import INSIDE, pages, portal_tour
 
 PRODUCT = "https://app.example.test"
 HOME = "/portal/subscriptions"
@@ -119,6 +121,26 @@ def test_other_routes_are_missing_and_read_only_changes_nothing(app, stage):
             path = "/portal" + re.sub(r"<\w+>", "1", route.path)
             status = client.open(path, method=route.method).status_code
             assert status == (403 if route.in_portal else 404), route
+
+
+def test_no_page_shows_or_links_to_anything_internal(make_app, stage):
+    app, places = make_app(environment=INSIDE, node_name=INSIDE), portal_tour(stage)
+    endpoints = {name for name, view in app.view_functions.items() if is_in_portal(view)}
+    assert set(places) == endpoints & {rule.endpoint for rule in pages(app)}
+    for read_only in (False, True):
+        client, seen = portal_client(app, stage, read_only=read_only), set()
+        wanted = [HOME] if read_only else [path for paths in places.values() for path in paths]
+        for path in wanted:  # which grows
+            if (form := re.sub("=[^&]*", "", path)) in seen or "/static/" in path:
+                continue
+            seen.add(form)
+            assert path.startswith("/portal/")
+            answer = client.get(path, follow_redirects=True)
+            assert answer.status_code == 200, path
+            assert_nothing_internal(answer.text, INSIDE, "web-1")
+            wanted += map(html.unescape, re.findall(r'(?:href|hx-get)="(/[^"#]*)', answer.text))
+    for path in (f"{HOME}/1", "/portal/workers", "/portal/deliveries?sub=1"):
+        assert_nothing_internal(client.get(path).text, INSIDE)
 
 
 def test_only_the_portal_can_be_framed(make_app, stage):

@@ -20,11 +20,13 @@ WORKER = {
         "webhook_dead_groups",
         "webhook_failing_subscriptions",
         "webhook_keyless_deliveries",
+        "webhook_notices",
         "webhook_outbox",
         "webhook_refused_rows",
         "webhook_replay_outcomes",
         "webhook_rollup_sums",
         "webhook_rollups",
+        "webhook_slowdowns",
         "webhook_tenant_outbox",
         "webhook_workers",
     },
@@ -36,6 +38,7 @@ WORKER = {
         "webhook_failing_subscriptions",
         "webhook_fenced_writes",
         "webhook_keyless_deliveries",
+        "webhook_notices",
         "webhook_operator_actions",
         "webhook_payloads",
         "webhook_published_types",
@@ -46,6 +49,7 @@ WORKER = {
         "webhook_rollup_sums",
         "webhook_rollups",
         "webhook_schema_findings",
+        "webhook_slowdowns",
         "webhook_workers",
         "webhook_wrapped_keys",
     },
@@ -118,7 +122,7 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
     allowed = {
         "worker": {
             "webhook_ensure_partitions", "webhook_expire_events", "webhook_expire_trail",
-            "webhook_publish_own", "webhook_erase_removed",
+            "webhook_publish_own", "webhook_erase_removed", "webhook_publish_notices",
         },
         "producer": {
             "webhook_payload_keys", "webhook_publish", "webhook_publish_sealed",

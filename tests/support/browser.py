@@ -36,7 +36,7 @@ class Watched:
         if not any(text in fault for text in self.allowed):
             self.faults.append(fault)
 
-    def watch(self, page: Page, own: str) -> None:
+    def watch(self, page: Page, *own: str) -> None:
         """Note whatever its console says, every error, and every request that is not to ``own``."""
         page.on("pageerror", lambda error: self.note(f"error: {error}"))
         page.on("console", lambda message: self.note(f"{message.type}: {message.text}"))
@@ -47,8 +47,8 @@ class Watched:
         if answer.status >= 400:
             self.note(f"status {answer.status}: {answer.url}")
 
-    def _note_origin(self, url: str, own: str) -> None:
-        if not url.startswith((own, "data:", "about:")):
+    def _note_origin(self, url: str, own: tuple[str, ...]) -> None:
+        if not url.startswith((*own, "data:", "about:")):
             self.note(f"request to {url}")
 
 
@@ -59,8 +59,7 @@ def playwright() -> Iterator[Playwright]:
         yield found
 
 
-@pytest.fixture(scope="session")
-def browser(playwright: Playwright) -> Iterator[Browser]:
+def launch_options() -> dict[str, Any]:
     program = next(filter(None, map(shutil.which, PROGRAMS)), None)
     if program is None:
         pytest.fail("There is no Chromium on this machine: apt-get install chromium")
@@ -68,7 +67,12 @@ def browser(playwright: Playwright) -> Iterator[Browser]:
     # /dev/shm is small in containers; root needs the sandbox off, and loads nothing but our pages.
     arguments = ["--disable-dev-shm-usage", f"--host-resolver-rules=MAP {ELSEWHERE} 127.0.0.1"]
     arguments += ["--no-sandbox"] if os.getuid() == 0 else []
-    found = playwright.chromium.launch(executable_path=program, args=arguments)
+    return {"executable_path": program, "args": arguments}
+
+
+@pytest.fixture(scope="session")
+def browser(playwright: Playwright) -> Iterator[Browser]:
+    found = playwright.chromium.launch(**launch_options())
     yield found
     found.close()
 

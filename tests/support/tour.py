@@ -11,7 +11,10 @@ from werkzeug.routing import Rule
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import Discard, Replay
 from fencepost.deliveries.states import State
-from fencepost.store import bulk
+from fencepost.store import bulk, deliveries, subscriptions
+from fencepost.store.connections import confine
+from support import factories
+from support.dashboard import portal_link
 from support.stage import Stage, add_hour
 
 Tour = dict[str, list[str]]
@@ -21,12 +24,13 @@ NO_PAGES: Final = frozenset(
     {
         "assets.file", "assets.favicon", "assets.robots", "health.healthz", "health.readyz",
         "health.metrics", "live.stream", "overview.home", "deliveries.as_json",
-        "deliveries.as_csv", "dlq.export", "openapi.read_document",
+        "deliveries.as_csv", "dlq.export", "openapi.read_document", "deliveries.download",
     }
 )  # fmt: skip
 """Endpoints that answer with something else: files, figures, streams, redirects."""
 FOR_STRANGERS: Final = frozenset({"session.login", "session.link"})
 """Endpoints whose pages show themselves to those who are not logged in."""
+INSIDE: Final = "inside-only"
 TENANT: Final = "the-longest-id-".ljust(128, "w")
 
 
@@ -66,6 +70,7 @@ def tour(stage: Stage) -> Tour:
     who = stage.value("SELECT id FROM webhook_users WHERE name = 'a colleague'")
     customer = stage.subscription("a customer's", tenant=TENANT)
     (theirs,) = stage.dead(customer.id, 1)
+    _describe(stage)
     tenant = f"/tenants/{TENANT}"
     shown, confirm = f"/deliveries/{sent}", f"/subscriptions/{sub.id}/confirm"
     return {
@@ -91,8 +96,17 @@ def tour(stage: Stage) -> Tour:
             "/dlq", f"/dlq?sub={sub.id}&code=404", "/dlq?q=nothing-like-it", "/dlq?group=none",
             f"/dlq?group=none&sub={sub.id}&code=404", "/dlq?group=none&q=nothing-like-it",
         ],
+        "docs.index": ["/docs"],
+        "event_types.index": ["/event-types"],
+        "event_types.show": ["/event-types/invoice.paid"],
+        "event_types.new": ["/event-types/~new"],
+        "event_types.choose_file": ["/event-types/~import"],
+        "event_types.edit": ["/event-types/invoice.paid/~edit"],
+        "event_types.confirm": ["/event-types/invoice.paid/~remove"],
         "events.show": [f"/events/{event}", f"/events/{fresh}"],
         "replays.index": ["/replays"],
+        "replays.new": ["/replays/new"],
+        "replays.backfill": [f"/subscriptions/{sub.id}/backfill"],
         "replays.show": [f"/replays/{each.id}" for each in (draft, nothing, running, cancelled)],
         "replays.confirm_cancel": [f"/replays/{running.id}/confirm/cancel"],
         "search.index": ["/search", f"/search?q={str(waiting)[:8]}", "/search?q=nothing-like-it"],
@@ -110,13 +124,69 @@ def tour(stage: Stage) -> Tour:
             *(f"{confirm}/{name}" for name in ("pause", "test", "rotate-secret", "remove")),
             f"/subscriptions/{paused.id}/confirm/resume",
         ],
+        "subscriptions.test_result": [f"/subscriptions/{sub.id}/tests/{event}"],
         "tenants.index": ["/tenants"],
         "tenants.show": [tenant],
         "tenants.confirm": [f"{tenant}/confirm/pause"],
         "tenants.edit": [f"{tenant}/confirm/update"],
+        "tenants.portal": [f"{tenant}/confirm/portal"],
         "workers.index": ["/workers"],
         "audit.index": ["/audit"],
     }  # fmt: skip
+
+
+def portal_tour(stage: Stage) -> Tour:
+    """Like ``tour``, for the customer acme. Whatever it must not see is named ``INSIDE``."""
+    _describe(stage)
+    for tenant in (INSIDE, None, "*"):
+        stage.dead(stage.subscription(INSIDE, tenant=tenant).id, 1)
+    sub = stage.subscription("Billing", tenant="acme", event_types=["invoice.*"]).id
+    paused = stage.subscription("x" * 80, tenant="acme").id
+    sent, failed, retried, given_up = stage.deliveries(sub, 4, event_type="invoice.paid")
+    stage.beat(INSIDE)
+    stage.attempt(lease := stage.claim(sent, INSIDE))
+    stage.expire(sent, INSIDE)
+    stage.settle(lease, 200)
+    for delivery, status in ((sent, 200), (failed, 404), (retried, 503), (given_up, 404)):
+        stage.send(delivery, status, INSIDE)
+        stage.give_payload(delivery, b'{"invoice": 7, "paid": true}')
+    stage.answer(failed, 1, b"No such route", status=404)
+    (held,) = stage.deliveries(paused)
+    with stage.conn.transaction():
+        by = {"actor": f"user {INSIDE}", "reason": INSIDE}
+        deliveries.discard_delivery(stage.conn, given_up, **by)
+        subscriptions.pause_subscription(stage.conn, paused, **by)
+        confine(stage.conn, "acme")
+        draft, running = _draft(stage, sub), _start(stage, _draft(stage, sub))
+    event = stage.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", failed)
+    shown = f"/subscriptions/{sub}"
+    found = {
+        "subscriptions.index": ["/subscriptions"],
+        "subscriptions.new": ["/subscriptions/new"],
+        "subscriptions.show": [shown, f"/subscriptions/{paused}"],
+        "subscriptions.edit": [f"{shown}/edit"],
+        "subscriptions.confirm": [f"{shown}/confirm/{name}" for name in ("test", "rotate-secret")],
+        "subscriptions.test_result": [f"{shown}/tests/{event}"],
+        "deliveries.index": ["/deliveries"],
+        "deliveries.show": [f"/deliveries/{each}" for each in (failed, held)],
+        "deliveries.attempt": [f"/deliveries/{sent}/attempts/2"],
+        "deliveries.confirm": [f"/deliveries/{sent}/confirm/replay"],
+        "replays.index": ["/replays"],
+        "replays.new": ["/replays/new"],
+        "replays.backfill": [f"{shown}/backfill"],
+        "replays.show": [f"/replays/{each.id}" for each in (draft, running)],
+        "replays.confirm_cancel": [f"/replays/{running.id}/confirm/cancel"],
+        "docs.index": ["/docs", "/docs?type=invoice.paid"],
+        "session.login": ["/login"],
+        "session.link": [portal_link(stage, expires_in=86400).removeprefix("/portal")],
+    }
+    return {name: [f"/portal{path}" for path in paths] for name, paths in found.items()}
+
+
+def _describe(stage: Stage) -> None:
+    schema = {"type": "object", "properties": {"invoice": {"type": "integer"}}}
+    about = {"group": "Invoices", "example": {"invoice": 7}, "schema": schema}
+    factories.describe(stage.conn, "invoice.paid", "An invoice was paid in full.", **about)
 
 
 def pages(app: Flask) -> list[Rule]:
