@@ -159,7 +159,13 @@ def init_app(app: Flask) -> None:
     """Authorize every request before its view runs."""
     app.url_map.converters["tenant"] = TenantConverter
     app.before_request(_note_origin)
+    app.before_request(_keep_to_portal)
     app.before_request(authorize)
+
+
+def _keep_to_portal() -> None:
+    if is_portal() and not is_in_portal(current_app.view_functions.get(request.endpoint or "")):
+        raise NotFound("There is no such page.")
 
 
 def authorize() -> None:
@@ -167,8 +173,6 @@ def authorize() -> None:
 
     Routes that declare no role are closed to everyone. Denied writes go to the audit log.
     """
-    if is_portal() and not is_in_portal(current_app.view_functions.get(request.endpoint or "")):
-        raise NotFound("There is no such page.")
     if request.endpoint is None:
         return  # no such route: Flask answers 404 or 405 next
     needed = declared_role(current_app.view_functions[request.endpoint])
