@@ -22,7 +22,8 @@ from fencepost.dashboard.models import Subscription, db
 from fencepost.dashboard.periods import read_period
 from fencepost.dashboard.runtime import base_url, runtime
 from fencepost.dashboard.views.dlq import read_shown, shown_groups
-from fencepost.dashboard.views.subscriptions import form_value, read_table
+from fencepost.dashboard.views.subscription_changes import form_value
+from fencepost.dashboard.views.subscriptions import read_table
 from fencepost.deliveries.filters import DeliveryFilter, Page
 from fencepost.deliveries.models import Tenant
 from fencepost.errors import InvalidInputError, NotFoundError
