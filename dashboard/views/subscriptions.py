@@ -330,6 +330,10 @@ def read_state(id_: UUID) -> dict[str, Any]:
     health, tenant = backlog.read_health(conn, [id_])[id_], subscription.tenant
     owner = get_tenant(conn, tenant) if tenant and tenant != EVERY_TENANT else None
     standing = backlog.read_backlog(conn, id_, tenant=g.actor.tenant)
+    if is_portal():
+        is_failing = health.failing_since is not None
+    else:
+        is_failing = id_ in backlog.read_failing(conn, tenant=g.actor.tenant)
     is_behind = g.now - (standing.oldest_due_at or g.now) > _BEHIND_AFTER
     has_limits = subscription.ordered or any(
         each.rate_limit_per_second or each.max_in_flight
@@ -343,9 +347,7 @@ def read_state(id_: UUID) -> dict[str, Any]:
         "slowdown": read_slowdowns(conn, [id_]).get(id_),
         "whole_url": whole_url(id_),
         "paused_by": _who_paused(health) if subscription.state == "paused" else None,
-        "is_failing": health.failing_since is not None
-        if is_portal()
-        else id_ in backlog.read_failing(conn, tenant=g.actor.tenant),
+        "is_failing": is_failing,
         "failure": read_last_failure(id_),
         "standing": standing,
         "strip": draw_strip(subscription),
