@@ -33,8 +33,8 @@ class Group:
 
 
 def event_groups() -> list[Group]:
-    """Load the described types. Those without a group are grouped by their first word."""
-    types = list_event_types(connection())
+    """Group the described types, by their first word if they name no group."""
+    types = described_types()
     sizes = Counter(_family(each) for each in types)
     members = defaultdict(list)
     for each in types:
@@ -45,6 +45,11 @@ def event_groups() -> list[Group]:
         is_whole = not others and sizes[family] == len(members[name]) > 1
         groups.append(Group(name, members[name], family if is_whole else None))
     return groups
+
+
+def described_types() -> list[EventType]:
+    """Load the described types."""
+    return list_event_types(connection())
 
 
 def _family(event_type: EventType) -> str | None:

@@ -22,7 +22,7 @@ from fencepost.catalogue import EventType
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.htmx import render
-from fencepost.dashboard.picker import event_groups, picker_form
+from fencepost.dashboard.picker import described_types, event_groups, picker_form
 from fencepost.dashboard.runtime import PORTAL, is_portal, runtime
 from fencepost.deliveries import retry
 from fencepost.resources import resource
@@ -90,7 +90,12 @@ def _pretty(document: object) -> str:
 @blueprint.record_once
 def _share_with_other_pages(state: BlueprintSetupState) -> None:
     jinja = state.app.jinja_env
-    jinja.globals.update(event_groups=event_groups, picker_form=picker_form, snippets=_snippets)
+    jinja.globals.update(
+        event_groups=event_groups,
+        described_types=described_types,
+        picker_form=picker_form,
+        snippets=_snippets,
+    )
     jinja.globals["pick"] = jinja.get_template("_event_types.html").module
 
 

@@ -258,7 +258,8 @@ told AS (
       FROM wrong w
       JOIN webhook_subscriptions s ON s.id = w.id AND s.tenant <> '*' AND s.removed_at IS NULL
      WHERE (w.kind = 'paused' OR s.state = 'active') AND w.since >= coalesce(s.resumed_at, '-infinity')
-       AND NOT EXISTS (SELECT FROM webhook_notices n WHERE n.subscription_id = w.id AND n.kind = w.kind)
+       -- One lookup per row. With stale statistics, NOT EXISTS could compare every pair.
+       AND (SELECT true FROM webhook_notices n WHERE n.subscription_id = w.id AND n.kind = w.kind) IS NULL
      GROUP BY w.id, w.kind
      ORDER BY min(w.since)
      LIMIT %(limit)s

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.store.event_types import list_event_types
+from fencepost.store.event_types import list_entries
 
 _MOST_SUGGESTIONS: Final = 3  # each compares a pattern with the whole catalogue
 
@@ -17,9 +17,10 @@ _MOST_SUGGESTIONS: Final = 3  # each compares a pattern with the whole catalogue
 def warn_unknown(conn: Connection[Any], patterns: Iterable[str]) -> dict[str, str]:
     """Return a warning for each valid pattern that matches no type, unless none is described."""
     wanted = [each for each in patterns if each != "*" and not each.startswith("fencepost.")]
-    names = [each.name for each in list_event_types(conn)] if wanted else []
-    if not names:
+    known = list_entries(conn) if wanted else []  # tenants get only the described ones
+    if not any(each.described for each in known):
         return {}
+    names = [each.name for each in known]
     unknown = [each for each in wanted if not fnmatch.filter(names, each)]
     warnings = {each: f"{each} matches no known event type." for each in unknown}
     families = list({f"{name.rpartition('.')[0]}.*" for name in names if "." in name})

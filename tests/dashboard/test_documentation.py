@@ -192,9 +192,7 @@ def test_the_code_on_the_page_accepts_a_real_request_and_no_forged_one(
             request = receiver.wait_for(1)[0]
     for name in re.findall(r"<dt><code>((?:webhook|Fencepost)-[\w-]+)", page):
         assert request.header(name)
-    id_, at, real = (
-        request.header(f"webhook-{each}") for each in ("id", "timestamp", "signature")
-    )
+    id_, at, real = (request.header(f"webhook-{each}") for each in ("id", "timestamp", "signature"))
     (tmp_path / "real").write_bytes(request.body)
     (tmp_path / "changed").write_bytes(request.body + b" ")
     other = generate_secret()
@@ -236,7 +234,7 @@ def ticked(page):
 
 
 def test_an_unknown_pattern_is_pointed_out_once_before_it_is_saved(guest, stage):
-    fields = {"picked": ["ping"], "event_types": "invoice.payed"}
+    fields = {"picked": ["ping"], "event_types": "invoice.pad"}
     answer = save(guest, **fields)
     assert (answer.status_code, saved(stage), ticked(answer.text)) == (422, None, ["ping"])
     assert "invoice.paid?" in answer.text
@@ -245,10 +243,10 @@ def test_an_unknown_pattern_is_pointed_out_once_before_it_is_saved(guest, stage)
     assert save(guest, event_types="another.typo", warned=warned).status_code == 422
     assert save(guest, **fields, warned=warned).status_code == 201
     id_, patterns = saved(stage)
-    assert patterns == ["ping", "invoice.payed"]
+    assert patterns == ["ping", "invoice.pad"]
     assert ticked(guest.get(f"/portal/subscriptions/{id_}/edit").text) == ["ping"]
-    save(guest, f"/{id_}/update", picked=["invoice.*"], event_types="invoice.payed")
-    assert saved(stage)[1] == ["invoice.*", "invoice.payed"]
+    save(guest, f"/{id_}/update", picked=["invoice.*"], event_types="invoice.pad")
+    assert saved(stage)[1] == ["invoice.*", "invoice.pad"]
     save(guest, f"/{id_}/update", picked=["*", "ping"])
     assert saved(stage)[1] == ["*"]
 
@@ -262,11 +260,19 @@ def test_only_a_catalogue_makes_a_pattern_unknown(conn):
     assert warnings["invoices.*"].endswith(" invoice.*?")
 
 
+def test_an_undescribed_type_is_known_to_operators_only(guest, stage):
+    stage.conn.execute("INSERT INTO webhook_published_types VALUES ('secret.plan', now())")
+    assert warn_unknown(stage.conn, ["secret.*"]) == {}
+    assert save(guest, event_types="secret.*").status_code == 422
+    assert "secret.plan" not in save(guest, event_types="secret.plain").text
+
+
 def test_a_large_catalogue_is_folded(guest, stage):
     stage.conn.execute(
         "INSERT INTO webhook_event_types (name)"
         " SELECT 'g' || n / 20 || '.t' || n FROM generate_series(1, 2000) n"
     )
     assert guest.get("/portal/docs").text.count('href="?type=g') == 2000
+    assert '<option value="g1.t20">' in guest.get("/portal/deliveries").text
     page = save(guest, picked=["g1.t20"], event_types="typo").text
     assert re.findall(r"<details open><summary>(g\d+)", page) == ["g1"]
