@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -56,7 +55,6 @@ _RECENT_DELIVERIES: Final = 20
 _ATTEMPTS_SHOWN: Final = 12
 _BEHIND_AFTER: Final = timedelta(seconds=5)
 _TEST_IS_LATE: Final = timedelta(minutes=1)
-_NUMBERS: Final = frozenset({"max_attempts", "rate_limit_per_second", "max_in_flight"})
 
 
 @blueprint.get("/subscriptions")
@@ -473,16 +471,3 @@ def _find_delay(sub: Subscription, published_at: datetime) -> str:
     if not backlog.has_workers(connection()):
         return "stopped"
     return "late" if g.now - published_at > _TEST_IS_LATE else ""
-
-
-def form_value(name: str, text: str) -> object:
-    """Convert a form field to the type that the API takes."""
-    if name == "ordered":
-        return bool(text)
-    if not text:
-        return None
-    if name == "event_types":
-        return text.replace(",", " ").split()
-    if name in _NUMBERS and re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", text):
-        return float(text) if "." in text else int(text)
-    return text  # an invalid number is rejected later, with its field name
