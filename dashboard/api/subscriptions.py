@@ -57,7 +57,7 @@ def list_subscriptions() -> Listed[shapes.Subscription]:
 @requires("admin")
 @accepts(shapes.NewSubscription, validate=False)
 def create_subscription(body: dict[str, Any]) -> Created[shapes.SubscriptionWithSecret]:
-    """Create a subscription. Its signing secret is returned only once."""
+    """Create a subscription, and return it with its signing secret."""
     body["tenant"] = own_tenant(body.get("tenant"))
     spec = read_spec(body, actions.endpoint_rules())
     with acting("subscription.add") as (conn, actor):
@@ -127,11 +127,24 @@ def resume_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
     return _as_json(sub)
 
 
+@blueprint.post("/subscriptions/<subscription_id>/reveal-secret")
+@requires("admin")
+@accepts()
+def reveal_secret(subscription_id: str, body: dict[str, Any]) -> shapes.SubscriptionWithSecret:
+    """Get the current signing secret. The access is recorded in the audit log."""
+    id_ = read_id(subscription_id, "subscription")
+    with acting("subscription.reveal_secret", id_, asked=body) as (conn, actor):
+        sub, secret = subscriptions.reveal_secret(
+            conn, runtime().endpoint_keyring, id_, actor=actor
+        )
+    return convert.new_secret_json(sub, secret, url=whole_url(id_))
+
+
 @blueprint.post("/subscriptions/<subscription_id>/rotate-secret")
 @requires("admin")
 @accepts(shapes.Rotation)
 def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.SubscriptionWithSecret:
-    """Create a signing secret, returned only once. The old one stays valid during the overlap."""
+    """Create a signing secret. The old one stays valid during the overlap."""
     id_ = read_id(subscription_id, "subscription")
     overlap = signing.OVERLAP
     if "overlap_seconds" in body:
