@@ -24,7 +24,7 @@ from fencepost.store import event_types
 
 blueprint = Blueprint("event_types", __name__)
 
-_ROWS: Final = 200
+_ROWS: Final = 100
 _MOST_READ: Final = 4 * importer.MAX_BYTES
 """Browsers may show no answer to an upload that was cut off, so more is read than is accepted."""
 

@@ -217,7 +217,7 @@ class Subscriptions(_Resource):
     def create(
         self, name: str, url: str, *, secret: str | None = None, **terms: Unpack[Terms]
     ) -> shapes.SubscriptionWithSecret:
-        """Create a subscription. Its signing secret is returned only once."""
+        """Create a subscription, and return it with its signing secret."""
         return self._api.post(
             shapes.SubscriptionWithSecret,
             "subscriptions",
@@ -253,6 +253,12 @@ class Subscriptions(_Resource):
     def resume(self, subscription_id: Id) -> shapes.Subscription:
         """Resume a paused subscription."""
         return self._api.post(shapes.Subscription, "subscriptions", subscription_id, "resume")
+
+    def reveal_secret(self, subscription_id: Id) -> shapes.SubscriptionWithSecret:
+        """Return the current signing secret. The access is recorded in the audit log."""
+        return self._api.post(
+            shapes.SubscriptionWithSecret, "subscriptions", subscription_id, "reveal-secret"
+        )
 
     def rotate_secret(
         self, subscription_id: Id, *, overlap: timedelta | None = None

@@ -828,7 +828,7 @@ class Subscription(TypedDict):
 
 
 class SubscriptionWithSecret(Subscription):
-    """A subscription with its new signing secret, which is shown only once."""
+    """A subscription with its signing secret."""
 
     secret: str
 

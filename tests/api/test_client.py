@@ -98,6 +98,7 @@ def use_subscriptions(fencepost: Fencepost) -> None:
     assert subscriptions.update(id_, event_types=None, name="none")["event_types"] == ["*"]
     assert subscriptions.pause(id_, reason="they asked")["paused_reason"] == "they asked"
     assert subscriptions.resume(id_)["state"] == "active"
+    assert subscriptions.reveal_secret(id_)["secret"] == added["secret"]
     assert subscriptions.rotate_secret(id_, overlap=timedelta(hours=1))["secret"] != added["secret"]
     assert subscriptions.revoke_secret(id_)["revoked"] == 1
     assert not subscriptions.test(id_)["duplicate"]

@@ -96,6 +96,7 @@ def every_request() -> list[tuple[str, str, dict[str, Any]]]:
         ("PATCH", f"/subscriptions/{id_}", {"json": {"name": "b"}}),
         ("DELETE", f"/subscriptions/{id_}", {}),
         ("POST", f"/subscriptions/{id_}/backfill", {"json": {"since": "-1h"}}),
+        ("POST", f"/subscriptions/{id_}/reveal-secret", {}),
         ("GET", "/event-types", {}),
         ("POST", "/event-types", {"json": {"name": "a.b"}}),
         ("POST", "/event-types/import", {"json": [{"name": "a.b"}]}),
