@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from http import HTTPStatus
 from typing import Any
+from urllib.parse import quote
 
 from flask import request
 
@@ -40,7 +41,7 @@ def add_event_type(body: dict[str, Any]) -> Created[shapes.DetailedCatalogueEntr
     """Describe an event type."""
     with acting("event_type.add", body["name"]) as (conn, actor):
         added = event_types.add_event_type(conn, body, actor=actor)
-    headers = location(f"/api/v1/event-types/{added.name}")
+    headers = location(f"/api/v1/event-types/{quote(added.name, safe='')}")
     return entry_json(added), 201, headers
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 import schemathesis
 from hypothesis import strategies as st
 from schemathesis.openapi.checks import (
+    AllowHeaderMismatch,
     RejectedPositiveData,
     UnsupportedMethodResponse,
     UseAfterFree,
@@ -83,8 +84,8 @@ def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> boo
         return False
     if isinstance(failure, UseAfterFree):  # a removed tenant still reports on its erasure
         return not case.path.startswith("/api/v1/tenants/")
-    if isinstance(failure, UnsupportedMethodResponse):  # "import" can also be a type's name
-        return case.path != "/api/v1/event-types/import"
+    if isinstance(failure, UnsupportedMethodResponse | AllowHeaderMismatch):
+        return case.path != "/api/v1/event-types/import"  # which is also the path of a type
     if not isinstance(failure, RejectedPositiveData):
         return True
     is_catalogue = case.path.startswith("/api/v1/event-types")
