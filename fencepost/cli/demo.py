@@ -15,13 +15,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from random import Random
 from typing import Any, Final
 from uuid import UUID
 
 import click
 from psycopg import Connection
 
+from fencepost.catalogue import Contents
 from fencepost.cli.root import Command
 from fencepost.cli.run import Running, pasteable, print_access, running, supervise
 from fencepost.cli.session import actor, open_connection
@@ -35,7 +35,9 @@ from fencepost.settings import Settings
 from fencepost.store import subscriptions as store
 from fencepost.store.connections import Role, errors_as_ours
 from fencepost.store.deliveries import count_by_state, list_deliveries
+from fencepost.store.event_types import import_event_types, list_event_types
 from fencepost.store.keys import DatabaseKeyStore
+from fencepost.store.people import make_portal_link
 from fencepost.subscriptions.spec import read_change, read_spec
 
 _PAUSE: Final = 0.5  # seconds between events
@@ -43,6 +45,12 @@ _THROTTLED, _FAILING, _QUICK = 0.15, 0.6, 0.9  # cumulative fractions of the fla
 _TRIES = 2  # attempts that may fail
 _TENANTS: Final = ("acme", "globex")
 _RETIRED: Final = frozenset({"demo-well", "demo-flaky", "demo-down"})  # the demo of version 0.2
+_EVENT_TYPES: Final[Mapping[str, tuple[str, Mapping[str, str | int]]]] = {
+    "order.created": ("An order was placed.", {"items": 3, "total": 12900}),
+    "order.shipped": ("An order has left the warehouse.", {"carrier": "dhl"}),
+    "invoice.paid": ("An invoice was paid in full.", {"amount": 12900, "currency": "EUR"}),
+    "invoice.sent": ("An invoice was sent.", {"amount": 12900, "due_in_days": 30}),
+}
 
 
 @click.command("demo", cls=Command, examples=("fencepost demo", "fencepost demo --seconds 30"))
@@ -58,7 +66,7 @@ def demo_command(seconds: float | None) -> None:
 
     Starts everything that `fencepost up` does, plus two customers with two endpoints each, and
     publishes two events per second. One endpoint is flaky and one is broken. Retry delays are short
-    enough to watch.
+    enough to watch. Prints a link to each customer's portal.
 
     Ctrl-C stops everything. The data stays in FENCEPOST_HOME.
     """
@@ -69,7 +77,9 @@ def demo_command(seconds: float | None) -> None:
         if services is None:
             return
         _subscribe(services, targets)
+        _describe_event_types(services)
         print_access(services, token_name="demo")  # noqa: S106 - its name, not its text
+        _print_portal_links(services)
         _print_receivers(targets)
         click.echo(f"Logs       {logs}")
         click.echo("Ctrl-C stops everything.")
@@ -87,6 +97,8 @@ def _environ() -> dict[str, str]:
     """Return the environment for the child processes, with loopback endpoints allowed."""
     environ = dict(os.environ)
     environ.setdefault("FENCEPOST_ALLOW_NETWORKS", "127.0.0.0/8")
+    environ.setdefault("FENCEPOST_TENANT_ALLOW_NETWORKS", "127.0.0.0/8")
+    environ.setdefault("FENCEPOST_PORTAL_NAME", "Demo Shop")
     environ.setdefault("FENCEPOST_ALLOW_HTTP", "1")
     if "FENCEPOST_BIND" not in environ and "FENCEPOST_CONFIG" not in environ:
         environ["FENCEPOST_BIND"] = _free_address(Settings.load(environ))
@@ -102,6 +114,18 @@ def _free_address(settings: Settings) -> str:
         except OSError:
             probe.bind((settings.bind.host, 0))
         return f"{settings.bind.host}:{probe.getsockname()[1]}"
+
+
+def _print_portal_links(services: Running) -> None:
+    with open_connection(services.settings, "dashboard") as conn, conn.transaction():
+        links = {
+            tenant: make_portal_link(
+                conn, tenant, base_url=services.url, expires_in=86_400, actor=actor()
+            )
+            for tenant in _TENANTS
+        }
+    for tenant, link in links.items():
+        click.echo(f"Portal     {link.url}  (as {tenant}; once, within a day)")
 
 
 def _print_receivers(targets: Sequence[Receiver]) -> None:
@@ -128,7 +152,10 @@ def _subscribe(services: Running, targets: Sequence[Receiver]) -> None:
     rules = services.settings.endpoint_rules
     with open_connection(services.settings, "dashboard") as conn, conn.transaction():
         existing = {one.name: one for one in store.list_subscriptions(conn, limit=200).rows}
-        others = existing.keys() - _RETIRED - {receiver.behaviour.name for receiver in targets}
+        ours = {receiver.behaviour.name for receiver in targets}
+        others = existing.keys() - _RETIRED - ours
+        if existing.keys() & ours:  # keep what was added in the portals of an earlier run
+            others = {name for name in others if existing[name].tenant not in _TENANTS}
         if others:
             raise ConflictError(
                 f"this database has a subscription of its own ({min(others)}), which would get"
@@ -146,6 +173,27 @@ def _subscribe(services: Running, targets: Sequence[Receiver]) -> None:
             fields = {"name": behaviour.name, "url": receiver.url, "tenant": behaviour.tenant}
             spec = read_spec({**fields, **behaviour.terms}, rules)
             store.add_subscription(conn, keyring, spec, actor=who)
+
+
+def _describe_event_types(services: Running) -> None:
+    """Fill an empty catalogue."""
+    types = {}
+    for name, (description, details) in _EVENT_TYPES.items():
+        example = {"type": name, "customer": "example", "order": "1000", **details}
+        fields = {
+            key: {"type": "integer" if isinstance(value, int) else "string"}
+            for key, value in example.items()
+        }
+        types[name] = {
+            "description": description,
+            "group": f"{name.partition('.')[0].title()}s",
+            "example": example,
+            "schema": {"type": "object", "properties": fields, "required": list(fields)},
+            "validation": "note",
+        }
+    with open_connection(services.settings, "dashboard") as conn, conn.transaction():
+        if not list_event_types(conn):
+            import_event_types(conn, Contents(types, warnings=[]), actor=actor())
 
 
 # Traffic
@@ -192,7 +240,7 @@ class Traffic:
             return
         tenant = _TENANTS[self._published % len(_TENANTS)]
         refs = {"order": str(4711 + self._published)}
-        event_type, details = make_event(self._random)
+        event_type, (_, details) = self._random.choice(list(_EVENT_TYPES.items()))
         payload = {"type": event_type, "customer": tenant, **refs, **details}
         try:
             with self._connection("producer") as conn, conn.transaction():
@@ -384,16 +432,3 @@ def _handler(
             """Suppress the access log."""
 
     return Handler
-
-
-def make_event(random: Random) -> tuple[str, Mapping[str, object]]:
-    """Return a random event type and its details."""
-    amount = random.randrange(500, 50_000)
-    return random.choice(
-        (
-            ("order.created", {"items": random.randrange(1, 6), "total": amount}),
-            ("order.shipped", {"carrier": random.choice(("dhl", "ups", "post"))}),
-            ("invoice.paid", {"amount": amount, "currency": "EUR"}),
-            ("invoice.sent", {"amount": amount, "due_in_days": 30}),
-        )
-    )

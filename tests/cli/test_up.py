@@ -19,6 +19,7 @@ from typing import Any
 
 import psycopg
 import pytest
+import requests
 
 from support.waiting import eventually
 
@@ -219,6 +220,9 @@ def test_the_demo_shows_failures_recoveries_and_dead_letters(
 ) -> None:
     demo = Command(environ_of_home, "demo")
     mend_host, mend = demo.says(r"curl -X POST http://(\S+?)(/mend)").groups()
+    for tenant in ("acme", "globex"):
+        link = demo.says(rf"Portal +(\S+)  \(as {tenant};")[1]
+        assert requests.get(link, timeout=20).status_code == 200
     shown = demo.says(r"  (.*fencepost delivery show \S+)\n")[1]
     # As somebody pastes it into another shell, which has none of the demo's settings.
     story = subprocess.check_output(
@@ -237,6 +241,9 @@ def test_the_demo_shows_failures_recoveries_and_dead_letters(
     assert replay["state"] == "DONE"
     assert replay["requeued"] >= 1
 
+    own = ("own", f"http://{mend_host}/", "--tenant", "globex")
+    demo.environ = demo.environ | {"FENCEPOST_TENANT_ALLOW_NETWORKS": "127.0.0.0/8"}
+    demo.run("subscription", "add", *own).check_returncode()
     assert demo.end(signal.SIGINT) == 0
     told = re.search(r"Published \d+ events; deliveries: .*DELIVERED.*", demo.output)
     assert told is not None
@@ -249,7 +256,7 @@ def test_the_demo_shows_failures_recoveries_and_dead_letters(
     again.says(r"Published \d+ events")
     assert again.wait() in {0, 1}, "1: all dead letters are mended, and a second is short"
     names = json.loads(again.run("subscription", "list", "--json").stdout)["data"]
-    assert len(names) == 4, "the second run takes the first one's subscriptions over"
+    assert len(names) == 5, "the second run takes the first one's subscriptions over"
 
 
 def test_the_demo_keeps_away_from_real_subscriptions(environ: Any, db_url: str) -> None:
