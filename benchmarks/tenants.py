@@ -1,29 +1,33 @@
-"""Compare the engine's cost with few and many tenants, then time a bound token's requests.
+"""Compare the engine's cost with few and many tenants, then time the portal and a bound token.
 
-The requests run on deliveries and events without payloads or trails, which lists do not read.
+The history has no payloads or trails, which lists do not read. A worker adds complete deliveries.
 """
 
 from __future__ import annotations
 
 import argparse
+import re
 import statistics
+import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
+import requests
 from history import bulk, fetch_row, log
 from pages import Address, dashboard
 from psycopg import Connection
 
-from fencepost.bench.database import Database, own_database
+from fencepost.bench.database import Database, own_database, workers
 from fencepost.bench.figures import Plan
+from fencepost.cli.demo import receivers
 from fencepost.publish import Producer, publish
 from fencepost.store import fanout
 from fencepost.store.events import index_refs
 from fencepost.store.leases import Room, claim_due
-from fencepost.store.people import create_token
+from fencepost.store.people import create_token, make_portal_link
 
 FEW, ROUNDS = 100, 25
 SUBSCRIPTIONS = """
@@ -60,8 +64,18 @@ SELECT fencepost_uuid7(at), id, md5(k::text)::uuid, 'invoice.paid', 5, 't' || ow
 BUFFERS = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relname ~ 'webhook'"
 URLS = (
     "deliveries", "deliveries?state=dlq", "deliveries?code=5xx", "deliveries?type=none",
-    "deliveries?q=order:4711", "search?q=4711", "search?q=hooks", "subscriptions", "tenants/{}",
+    "deliveries?q=order:4711", "search?q=4711", "search?q=hooks", "subscriptions",
+    "tenants/{tenant}",
 )  # fmt: skip
+PAGES = (
+    "subscriptions", "subscriptions/new", "subscriptions/{sub}", "subscriptions/{sub}/edit",
+    "subscriptions/{sub}/confirm/pause", "subscriptions/{sub}/backfill", "{test}", "deliveries",
+    "deliveries?from=-30d&status=failed", "deliveries?from=-30d&status=pending",
+    "deliveries?from=-30d&type=none", "deliveries?sub={sub}", "deliveries?q=4711",
+    "deliveries/{delivery}", "deliveries/{delivery}/payload", "deliveries/{delivery}/attempts/1",
+    "deliveries/{delivery}/confirm/replay", "replays", "replays/new", "replays/{replay}", "docs",
+)  # fmt: skip
+CSRF, ID = r'name="csrf_token" value="(.+?)"', "([-0-9a-f]{36})"
 
 
 def steps(conn: Connection[Any], db: Database, tenants: range) -> Iterator[str]:
@@ -107,21 +121,47 @@ def compare(databases: dict[int, Database]) -> None:
         conn.close()
 
 
-def time_requests(db: Database, *, tenants: int, deliveries: int) -> None:
-    """Add a history, and time the API for the largest tenant and a small one."""
-    with db.connect("owner") as conn:
-        with bulk(conn):
-            conn.execute(HISTORY, {"events": deliveries // 3, "tenants": tenants})
-        conn.execute("VACUUM ANALYZE")
-        (small,) = fetch_row(conn, "SELECT max(tenant) FROM webhook_deliveries WHERE seq = 3")
+def use_portal(link: str, endpoint: str) -> tuple[str, dict[str, str]]:
+    """Add an endpoint, test it and draft a replay. Return the cookies and the ids for ``PAGES``."""
+    portal = link.partition("/login/")[0]
+    with requests.Session() as browser:
+
+        def submit(page: str, action: str, **form: str) -> requests.Response:
+            form["csrf_token"] = re.findall(CSRF, browser.get(page).text)[0]
+            response = browser.post(action, form)
+            response.raise_for_status()
+            return response
+
+        home = submit(link, link).url
+        added = submit(home, f"{portal}/subscriptions", url=endpoint)
+        new = re.findall(f"subscriptions/{ID}", added.text)[0]
+        test = submit(home, f"{portal}/subscriptions/{new}/test").url
+        while not (deliveries := re.findall(f"deliveries/{ID}", browser.get(test).text)):
+            threading.Event().wait(0.2)
+        replay = submit(home, f"{portal}/replays/new", since="-1d").url
+        ids = {
+            "sub": min(set(re.findall(f"subscriptions/{ID}", browser.get(home).text)) - {new}),
+            "test": test.removeprefix(f"{portal}/"),
+            "delivery": deliveries[0],
+            "replay": re.findall(ID, replay)[0],
+        }
+        return "; ".join(f"{each.name}={each.value}" for each in browser.cookies), ids
+
+
+def time_requests(db: Database, tenant: str) -> None:
+    """Time a tenant's portal and API."""
+    with db.connect("owner") as conn, dashboard(db.environ) as site:
+        with conn.transaction():
+            _, token = create_token(conn, "a", role="viewer", tenant=tenant, actor="bench")
+            base_url = f"http://127.0.0.1:{site.port}"
+            link = make_portal_link(conn, tenant, base_url=base_url, actor="bench")
+        with receivers() as targets, workers(db, 1):
+            cookies, ids = use_portal(link.url, targets[-1].url)
+        headers = {"": {"Cookie": cookies}, "/api": {"Authorization": f"Bearer {token}"}}
         print("  p50 ms  p95 ms  max ms      kB")
-        with dashboard(db.environ) as site:
-            for tenant in ("t0", small):
-                with conn.transaction():
-                    _, token = create_token(conn, "a", role="viewer", tenant=tenant, actor="bench")
-                for url in (f"/api/v1/{url.format(tenant)}" for url in URLS):
-                    headers = {"/api": {"Authorization": f"Bearer {token}"}}
-                    print(site.time(Address(url, tenant, [url]), headers)[0], flush=True)
+        for rule in [f"/portal/{page}" for page in PAGES] + [f"/api/v1/{url}" for url in URLS]:
+            address = Address(rule, tenant, [rule.format(tenant=tenant, **ids)])
+            print(site.time(address, headers)[0], flush=True)
 
 
 def main() -> None:
@@ -133,7 +173,12 @@ def main() -> None:
     with own_database(Plan(), say=log) as many:
         with own_database(Plan(), say=log) as few:
             compare({FEW: few, args.tenants: many})
-        time_requests(many, tenants=args.tenants, deliveries=args.deliveries)
+        with many.connect("owner") as conn:
+            with bulk(conn):
+                conn.execute(HISTORY, {"events": args.deliveries // 3, "tenants": args.tenants})
+            conn.execute("VACUUM ANALYZE")
+        for tenant in ("t0", "t1"):  # the largest, and a small one
+            time_requests(many, tenant)
 
 
 if __name__ == "__main__":
