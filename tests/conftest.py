@@ -138,13 +138,20 @@ def settings(environ: Environ) -> MakeSettings:
 # PostgreSQL
 
 
+def _memory_folder():
+    """Return a roomy folder in memory, if there is one: databases are cloned twice as fast."""
+    folder = Path("/dev/shm")  # noqa: S108 - for mkdtemp
+    has_room = folder.is_dir() and shutil.disk_usage(folder).free > 12 * 2**30
+    return folder if has_room and "TEST_FSYNC" not in os.environ else None
+
+
 @pytest.fixture(scope="session")
 def server() -> Iterator[Embedded]:
     """One server for each process that runs tests; gone with it, however it ends.
 
     No fsync: tests kill processes, not the machine.
     """
-    home = Path(tempfile.mkdtemp(prefix="fencepost-test-"))
+    home = Path(tempfile.mkdtemp(prefix="fencepost-test-", dir=_memory_folder()))
     bin_dir = os.environ.get("TEST_PG_BIN")
     chosen = Embedded(
         home / "home",
