@@ -147,7 +147,7 @@ def _shown(name: str, value: str, names: Mapping[UUID, str]) -> str:
 def read_filter(source: MultiDict[str, str] | None = None) -> DeliveryFilter:
     """Parse a filter from ``source`` or the query string. Raises InvalidInputError."""
     given = (request.args if source is None else source).to_dict(flat=False)
-    if source is None and is_portal():
+    if is_portal():
         given = {name: given[name] for name in _IN_PORTAL if name in given}
         if status := names.one_of("status", ("", *_STATUSES)):
             given |= {"state": list(_STATUSES[status]), "discarded": ["0"]}

@@ -64,7 +64,6 @@ def index() -> Response:
 
 
 @blueprint.post("/replays")
-@in_portal
 @requires("operator")
 def draft() -> BaseResponse:
     """Create a draft and ask for confirmation."""

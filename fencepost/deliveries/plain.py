@@ -62,7 +62,7 @@ _ERRORS: Final[Mapping[str | None, tuple[str, str]]] = {
     ),
     ErrorClass.INVALID_HEADER: (
         "One of the endpoint's headers cannot be sent",
-        "Edit the endpoint, and correct or remove the header.",
+        "Contact support to correct or remove the header.",
     ),
     ErrorClass.PAYLOAD_ERASED: ("The payload was erased", ""),
     ErrorClass.SUBSCRIPTION_REMOVED: ("The endpoint was removed", ""),

@@ -86,9 +86,15 @@ def columns(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
     """Return the column list for ``kind``, optionally qualified by a table name."""
     of_table = () if table is None else (table,)
     column = partial(sql.Identifier, *of_table)
+    if_own = partial(sql.SQL(_SQL.if_own).format, id=column("id"), started_at=column("started_at"))
     hidden = {
         "state": sql.SQL("{} AS state").format(column("true_state")),
         "filter": sql.SQL("coalesce({}, {}) AS filter").format(column("scope"), column("filter")),
+        "failure": sql.SQL(_SQL.failure).format(column("failure")),
+        "reason": if_own(column=column("reason"), other=None, name=sql.SQL("reason")),
+        "started_by": if_own(
+            column=column("started_by"), other="an operator", name=sql.SQL("started_by")
+        ),
     }
     return sql.SQL(", ").join(hidden.get(each.name, column(each.name)) for each in fields(kind))
 
@@ -239,6 +245,7 @@ def start(
     if wanted.reason is None:
         raise InvalidInputError("reason", f"reason is required: say why you {kind.thing} these")
     started = _change(conn, action, _SQL.start, {"state": "RUNNING", **given}, actor=actor)
+    started = replace(started, started_by=actor, reason=wanted.reason)  # hidden until it is logged
     _log(conn, started, "start", actor=actor, affected=started.eligible)
     return started
 

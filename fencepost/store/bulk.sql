@@ -2,6 +2,16 @@
 -- action's row: other workers skip it, and a pause or cancel waits for the batch to end.
 -- Write "state" and read "true_state": see webhook_hide_bulk_action.
 
+-- name: failure
+CASE WHEN fencepost_tenant() IS NULL OR {0} IS NULL THEN {0} ELSE 'there was a problem on our side' END AS failure
+
+-- name: if_own
+-- An operator can start a tenant's draft. The tenant reads by whom and why only if its own audit log has the start.
+CASE WHEN fencepost_tenant() IS NULL OR {started_at} IS NULL
+       OR (SELECT true FROM (SELECT target, action, outcome FROM webhook_operator_actions) o
+            WHERE o.target = {id}::text AND o.action IN ('replay.start', 'discard.start') AND o.outcome = 'done' LIMIT 1)
+     THEN {column} ELSE {other} END AS {name}
+
 -- name: get_one
 SELECT {columns} FROM {table} WHERE id = %(id)s
 

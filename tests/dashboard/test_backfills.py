@@ -14,7 +14,7 @@ from fencepost.store.lists import read_clock
 from fencepost.store.verify import verify
 from support import factories, moves
 from support.commands import Commands
-from support.dashboard import assert_nothing_internal, portal_client
+from support.dashboard import Api, assert_nothing_internal, portal_client
 
 
 def publish(stage, kind="a.b", tenant="acme", *, to=None, count=1, waits=False):
@@ -77,6 +77,8 @@ def test_a_customer_sends_a_new_endpoint_exactly_what_it_missed(app, stage):
     assert backfilled(stage) == missed
     assert 'replay-requeued">3<' in page(client.get(url))
     assert url in page(client.get("/portal/replays"))
+    sent = stage.value("SELECT id FROM webhook_deliveries WHERE lane = 1 LIMIT 1")
+    assert "had missed this event" in page(client.get(f"/portal/deliveries/{sent}"))
     again = client.post(form, data={"since": "-1h"}, follow_redirects=True)
     assert "replay-start" not in page(again)
     assert not verify(stage.conn).rows
@@ -105,7 +107,7 @@ def test_two_backfills_and_a_crash_double_nothing(stage, monkeypatch, tenant, su
     assert not verify(stage.conn).rows
 
 
-def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(stage):
+def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(stage, viewer):
     published = publish(stage, tenant=None, count=3)
     sub = stage.subscription(ordered=True, event_types=["a.b"]).id
     for kind in ("a.b", "c.d", "c.d", "a.b"):
@@ -119,6 +121,7 @@ def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(stage):
     (first,) = deliveries.list_of_event(stage.conn, published[0])
     row = deliveries.read_trail(stage.conn, first.id)[0]
     assert (row.detail["backfill"], row.created_at) == (str(backfill.id), first.created_at)
+    assert f"Created by backfill {backfill.id}" in viewer.get(f"/deliveries/{first.id}").text
 
 
 def test_erasure_retention_and_removal_hold_during_a_backfill(stage, superuser_url):
@@ -157,6 +160,35 @@ def test_failed_since_goes_by_the_last_failure_and_includes_retries(app, stage):
     batch(stage.conn, bulk.take_due(stage.conn))
     replayed = stage.value("SELECT array_agg(id) FROM webhook_deliveries WHERE replay_id NOTNULL")
     assert set(replayed) == {dead, retried}
+
+
+def test_the_portal_takes_no_filter_that_would_replay_a_cancelled_delivery(app, stage):
+    (cancelled,) = stage.dead(stage.subscription(tenant="acme").id, 1)
+    stage.discard(cancelled)
+    client, form = portal_client(app, stage), {"all": 1, "discarded": 1, "since": "-1h"}
+    page(client.post("/portal/replays", data=form), 404)
+    draft = client.post("/portal/replays/new?state=x", data=form, follow_redirects=True)
+    assert "replay-start" not in page(draft)
+
+
+@pytest.mark.parametrize("things", ["replays", "discards"])
+def test_a_tenant_reads_no_operators_name_reason_or_database_error(app, stage, things):
+    stage.dead(stage.subscription(tenant="acme").id, 1)
+    bound, unbound = (
+        Api(app.test_client(), {"admin": stage.token("admin", tenant=each)})
+        for each in ("acme", None)
+    )
+    own, taken = (
+        f"/{things}/{bound.post(f'/{things}', json={'filter': {}}, status=201)['id']}" for _ in "12"
+    )
+    started = bound.post(f"{own}/start", json={"reason": "fixed"})
+    for each in (started, bound.get(own)):
+        assert (each["started_by"], each["reason"]) == (each["created_by"], "fixed")
+    unbound.post(f"{taken}/start", json={"reason": "globex owes"})
+    stage.conn.execute(f"UPDATE webhook_{things} SET failure = 'globex broke it'")
+    assert bound.post(f"{taken}/cancel")["started_by"] == "an operator"
+    assert "globex" not in str([bound.get(taken), bound.get(f"/{things}")])
+    assert str(unbound.get(taken)).count("globex") == 2
 
 
 def test_the_command_counts_before_it_starts(stage, environ, db_url):

@@ -14,7 +14,7 @@ from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.states import Cause, State
 from fencepost.store import deliveries, subscriptions, tenants
 from fencepost.store.settlements import Settlement, settle_many
-from support import trails
+from support import factories, trails
 from support.dashboard import Api, assert_nothing_internal, portal_client
 
 INSIDE = "10.1.2.3"  # only ever written to the trail
@@ -79,6 +79,31 @@ def test_a_large_payload_is_a_download(guest, stage, sub):
     page = read(guest, f"/deliveries/{id_}")
     assert "x" * 100 not in page
     assert f"/deliveries/{id_}/payload" in page
+
+
+def test_a_test_is_shown_as_its_type_with_a_badge(guest, stage, sub):
+    factories.describe(stage.conn, "a.b", example={})
+    guest.post(f"/portal/subscriptions/{sub}/test", data={"event_type": "a.b"})
+    stage.conn.execute("DELETE FROM webhook_payloads")  # the factory seals its own
+    factories.fan_out(stage.conn)
+    id_ = stage.value("SELECT id FROM webhook_deliveries")
+    for path in ("/deliveries", f"/deliveries/{id_}", f"/subscriptions/{sub}"):
+        assert re.search(r'>a\.b(</\w+>)? ?<span class="tag">test<', read(guest, path)), path
+
+
+def test_only_operators_see_a_schema_finding(api, viewer, stage, sub):
+    stage.deliveries(sub)
+    event = stage.value(
+        "INSERT INTO webhook_schema_findings"
+        " SELECT id, event_type, '<total> is required' FROM webhook_events RETURNING event_id"
+    )
+    assert "&lt;total&gt; is required" in viewer.get(f"/events/{event}").text
+    assert api.get(f"/events/{event}")["schema_finding"] is None
+
+
+def test_the_operators_charts_cannot_be_asked_for_as_a_fragment(guest, sub):
+    guest.environ_base |= {"HTTP_HX_REQUEST": "true", "HTTP_HX_TARGET": "div#charts"}
+    assert "percentiles" not in read(guest, f"/subscriptions/{sub}")
 
 
 def test_no_step_of_a_troubled_delivery_shows_the_inside(guest, api, stage, sub):
