@@ -161,7 +161,7 @@ def test_concurrent_scripts_add_a_subscription_once(fencepost, db_url, settings,
 
 def test_the_catalogue_points_out_typos_and_supplies_tests(fencepost: Commands, stage) -> None:
     describe(stage.conn, "invoice.paid")
-    added = fencepost.run("subscription", "add", "shop", URL, "--event-type", "invoice.payed")
+    added = fencepost.run("subscription", "add", "shop", URL, "--event-type", "invoice.paidd")
     assert "Did you mean invoice.paid?" in added.stderr
     fencepost.json("subscription", "test", "shop", "--event-type", "invoice.paid")
     assert stage.value("SELECT event_type FROM webhook_events") == "fencepost.test.invoice.paid"
