@@ -351,7 +351,8 @@ def action_name(method: str, rule: str, arguments: Mapping[str, Any]) -> str:
     verb = rest[0] if rest else _METHOD_VERBS[method]
     if not rest and method == "POST":
         verb = _CREATE_VERBS.get(subject, verb)
-    return f"{noun}.{verb}".replace("-", "_")
+    name = f"{noun}.{verb}".replace("-", "_")
+    return "replay.draft" if name in {"replay.new", "subscription.backfill"} else name
 
 
 # Known devices. A signed cookie identifies a browser that a user has logged in from before, so that

@@ -74,7 +74,7 @@ def init_app(app: Flask) -> None:
     app.jinja_env.finalize = _safe_to_show
     app.jinja_env.globals["present"] = presentation
     app.jinja_env.globals["version"] = __version__
-    app.jinja_env.globals.update(portal=is_portal, word=word, logo=_logo, routes=app.view_functions)
+    app.jinja_env.globals.update(portal=is_portal, word=word, logo=_logo)
     # As globals, so that a block rendered on its own can use the macros too.
     app.jinja_env.globals["ui"] = app.jinja_env.get_template("_ui.html").module
     app.jinja_env.globals["fig"] = app.jinja_env.get_template("_figures.html").module

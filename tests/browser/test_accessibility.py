@@ -42,7 +42,10 @@ def test_the_portal_has_no_barrier(portal_pages):
     found = []
     for name, page, path in portal_pages():
         page.goto(path)
-        found += judge(page, name)
+        for scheme, width in (("light", 1280), ("dark", 320)):
+            page.emulate_media(color_scheme=scheme)
+            page.set_viewport_size({"width": width, "height": 800})
+            found += [f"{name}, {scheme}: {each}" for each in violations(page)]
     assert not found, "\n".join(found)
 
 

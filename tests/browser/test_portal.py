@@ -123,6 +123,8 @@ def test_six_steps_in_a_frame_on_another_site(strict_page, sender, product, widt
     six_steps(frame, sender.stage, tenant)
     expect(frame.get_by_test_id("delivery-state")).to_contain_text("Delivered")
 
+    # This page has no live region, whose refresh would race with the logout.
+    frame.goto(f"{sender.url}/portal/subscriptions/new")
     frame.get_by_role("button", name="Light or dark theme").press("Enter")
     follow(frame, frame.get_by_role("button", name="Log out"))
     expect(frame.get_by_test_id("entrance")).to_have_attribute("data-state", "out")

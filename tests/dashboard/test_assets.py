@@ -29,6 +29,7 @@ BUDGETS = {
     "regions.js": (2_000, 1_000),
     "selection.css": (2_300, 1_000),
     "selection.js": (5_000, 2_000),
+    "subscriptions.css": (2_000, 800),
 }
 
 

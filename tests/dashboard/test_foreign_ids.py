@@ -231,7 +231,8 @@ def rows_of_others(stage):
 @pytest.fixture
 def own(app, stage):
     factories.stop_time(stage.conn, stage.value("SELECT fencepost_now()"))
-    factories.describe(stage.conn, "a.b")
+    for name in ("a.b", "ours"):
+        factories.describe(stage.conn, name)
     ids = furnish(app, stage, "ours", "acme")
     return ids | {"prefix": ids["delivery_id"][:8]}  # the clock stands, so others' ids share it
 
@@ -279,12 +280,14 @@ def test_a_foreign_id_is_like_one_that_never_existed(app, stage, own, token, by)
     assert rows_of_others(stage) == before
 
 
-def test_nothing_that_a_tenant_reads_changes_when_others_arrive(app, stage, own, token):
-    caller = Caller(app, stage, "token", token)
+@pytest.mark.parametrize("by", ["token", "session"])
+def test_nothing_that_a_tenant_reads_changes_when_others_arrive(app, stage, own, token, by):
+    caller = Caller(app, stage, by, token)
     questions = [
         (route, given)
         for route in caller.routes
         if route.method == "GET"
+        if by == "session" or not route.path.endswith("/payload")  # which only the portal has
         for names in [sorted(caller.filters(route, own))]
         for given in (
             {},

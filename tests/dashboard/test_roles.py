@@ -103,7 +103,7 @@ def test_every_route_is_open_to_those_it_says_and_closed_to_all_others(
 def test_what_is_denied_has_the_name_of_what_is_done(app: Flask) -> None:
     folder = Path(str(fencepost.store.__file__)).parent
     written = " ".join(path.read_text() for path in folder.glob("*.py"))
-    known = set(re.findall(r'"([a-z]+\.[a-z_]+)"', written))
+    known = set(re.findall(r'"([a-z_]+\.[a-z_]+)"', written))
     known |= {f"subscription.{name}_secret" for name in ("rotate", "revoke")} | {"event.publish"}
     bulk = ("draft", "start", "pause", "resume", "cancel")  # composed where both are done
     known |= {f"{kind}.{name}" for kind in ("replay", "discard") for name in bulk}
