@@ -161,6 +161,7 @@ def time_requests(db: Database, tenant: str) -> None:
         print("  p50 ms  p95 ms  max ms      kB")
         for rule in [f"/portal/{page}" for page in PAGES] + [f"/api/v1/{url}" for url in URLS]:
             address = Address(rule, tenant, [rule.format(tenant=tenant, **ids)])
+            site.time(address, headers)  # each process compiles a template on first use
             print(site.time(address, headers)[0], flush=True)
 
 

@@ -137,7 +137,7 @@ def _confirmation(id_: UUID, name: str, *, fault: InvalidInputError | None = Non
     if not g.actor.role.may(action.role):
         raise Forbidden(f"This needs the role {action.role}.")
     found = subscriptions.get_subscription(connection(), id_)
-    standing = backlog.read_backlog(connection(), id_, tenant=g.actor.tenant)
+    standing = backlog.read_backlog(connection(), id_, tenant=g.actor.tenant, counts_dead=False)
     return render(
         "subscriptions/confirm.html",
         status=422 if fault else 200,

@@ -327,7 +327,7 @@ def read_state(id_: UUID) -> dict[str, Any]:
     subscription = subscriptions.get_subscription(conn, id_, with_removed=True)
     health, tenant = backlog.read_health(conn, [id_])[id_], subscription.tenant
     owner = get_tenant(conn, tenant) if tenant and tenant != EVERY_TENANT else None
-    standing = backlog.read_backlog(conn, id_, tenant=g.actor.tenant)
+    standing = backlog.read_backlog(conn, id_, tenant=g.actor.tenant, counts_dead=not is_portal())
     if is_portal():
         is_failing = health.failing_since is not None
     else:

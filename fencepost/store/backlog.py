@@ -130,7 +130,11 @@ class Answers:
 
 
 def read_backlog(
-    conn: Connection[Any], sub: UUID | None = None, *, tenant: str | None = None
+    conn: Connection[Any],
+    sub: UUID | None = None,
+    *,
+    tenant: str | None = None,
+    counts_dead: bool = True,
 ) -> Backlog:
     """Return the backlog, with counts capped at ``COUNT_CAP``."""
     scope = by_time = sql.SQL(_SQL.everything if sub is None else _SQL.of_one).format()
@@ -147,6 +151,7 @@ def read_backlog(
         "tenant": tenant,
         "subs": list(read_sources(conn, sub, tenant)),
         "most": COUNT_CAP + 1,
+        "most_dead": COUNT_CAP + 1 if counts_dead else 0,
         "lately": LATELY,
         "few": _DISCARDED_SCAN_LIMIT,
     }

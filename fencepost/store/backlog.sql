@@ -261,13 +261,13 @@ SELECT (SELECT count(*) FROM due) AS waiting,
                  WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL AND {scope}
                  -- Matches the group index, for an index-only scan.
                  ORDER BY d.subscription_id, coalesce(d.last_error, ''), coalesce(d.last_status, 0)
-                 LIMIT %(most)s) c) AS dead,
+                 LIMIT %(most_dead)s) c) AS dead,
        (SELECT count(*)
           FROM (SELECT
                   FROM webhook_deliveries d
                  WHERE d.dead_at >= t.now - %(lately)s AND d.discarded_at IS NULL AND {by_time}
                  ORDER BY d.dead_at DESC
-                 LIMIT %(most)s) c) AS dead_lately,
+                 LIMIT %(most_dead)s) c) AS dead_lately,
        -- Looks past a limited number of discarded deliveries.
        (SELECT min(d.dead_at) FILTER (WHERE d.discarded_at IS NULL)
           FROM (SELECT d.dead_at, d.discarded_at

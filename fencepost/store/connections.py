@@ -175,10 +175,13 @@ def confine(conn: Connection[Any], tenant: str, *, schema: str = "public") -> No
     """Limit the current transaction to a tenant's rows. Nothing outlasts it, even in a pooler.
 
     Table names then resolve to the tenant's views, and the role has no rights on the tables.
+    A tenant's rows are scattered, so at the default page cost the planner would rather walk through
+    everybody's than use the tenant's index.
     """
     conn.execute(
         "SELECT set_config('role', 'fencepost_tenant', true), set_config('search_path', %s, true),"
-        " set_config('fencepost.tenant', %s, true)",
+        " set_config('fencepost.tenant', %s, true), set_config('random_page_cost', '1.1', true),"
+        " set_config('max_parallel_workers_per_gather', '0', true)",
         (f'"{views_of(schema)}", "{schema}", pg_temp', tenant),
     )
 
