@@ -25,6 +25,7 @@ from psycopg import Connection
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import Embedded
 from fencepost.receiver import verify
+from fencepost.store import bulk
 from fencepost.store.schema import migrate
 from support.commands import Commands
 from support.dashboard import free_port
@@ -279,7 +280,7 @@ def test_0_2_0_runs_beside_tenants_without_a_wrong_delivery(  # noqa: PLR0915 - 
         add = partial(today.json, "subscription", "add", "--event-type=invoice.*")
         acme = add("acme", f"{receiver.url}/acme", "--tenant=acme")["id"]
         add("globex", f"{receiver.url}/globex", "--tenant=globex")
-        add("all", f"{receiver.url}/all", "--tenant=*")
+        every = add("all", f"{receiver.url}/all", "--tenant=*")["id"]
         create_token = partial(today.json, "token", "create", "--role=admin")
         admin, bound = create_token("ours")["token"], create_token("a", "--tenant=acme")["token"]
         assert ask_old("GET", "/deliveries", bound) == 401
@@ -292,6 +293,11 @@ def test_0_2_0_runs_beside_tenants_without_a_wrong_delivery(  # noqa: PLR0915 - 
         published[None].append(json.loads(subprocess.check_output(sealed, env=before))["id"])
         eventually(lambda: count(db, "DELIVERED", "before") == 6, within=60)
         assert db.execute("SELECT count(*) FROM webhook_deliveries").fetchone() == (6,)
+
+        with db.transaction():  # this backfill waits for the new worker
+            waiting = bulk.draft_backfill(db, every, bulk.read_past(db, "since", "-1h"), actor="t")
+            bulk.start_replay(db, waiting.id, actor="t", reason="late")
+        assert ask_old("GET", f"/replays/{waiting.id}", admin) == 200
 
         # With only the old worker running, a tenant's due delivery waits while later ones pass it.
         late = add("late", f"{receiver.url}/late")["id"]
@@ -311,7 +317,10 @@ def test_0_2_0_runs_beside_tenants_without_a_wrong_delivery(  # noqa: PLR0915 - 
         eventually(lambda: arrived("acme"), within=60)
         publish(*["acme", "globex", None] * 50)
         done = "SELECT count(*) FROM webhook_deliveries WHERE current_state = 'DELIVERED'"
-        eventually(lambda: db.execute(done).fetchone() == (315,), within=60)
+        eventually(lambda: db.execute(done).fetchone() == (317,), within=60)
+        add("second", f"{receiver.url}/second", "--tenant=acme")
+        today.json("subscription", "backfill", "second", "--from=-1h", "--yes")
+        eventually(lambda: db.execute(done).fetchone() == (368,), within=60)
         assert db.execute(
             "SELECT DISTINCT split_part(a.worker_id, '-', 1) FROM webhook_delivery_attempts a"
             " JOIN webhook_deliveries d ON d.id = a.delivery_id AND a.state = 'LEASED'"
@@ -320,7 +329,7 @@ def test_0_2_0_runs_beside_tenants_without_a_wrong_delivery(  # noqa: PLR0915 - 
         assert ask_old("GET", "/deliveries", admin) == 200
         assert old.is_running
         check(db, receiver.requests)
-    assert arrived("acme") == sorted(published["acme"])
+    assert arrived("acme") == arrived("second") == sorted(published["acme"])
     assert arrived("globex") == sorted(published["globex"])
     assert arrived("plain") == sorted(published[None])
-    assert arrived("all") == sorted(published[None][2:] + published["acme"] + published["globex"])
+    assert arrived("all") == sorted(published[None] + published["acme"] + published["globex"])
