@@ -32,6 +32,7 @@ _WORDS: Final = {
     "in the dlq": "failed",
     "tenant": "account",
     "a tenant": "an account",
+    "an operator": "support",
 }
 _NOUNS: Final = re.compile(rf"\B'[^']*'|(?<!\S)({'|'.join(_WORDS)})\b(?![.-]\w)", re.IGNORECASE)
 T = TypeVar("T")
