@@ -155,7 +155,7 @@ BEGIN
         tenants := array_replace(tenants, NULL, bound);
     END IF;
 
-    -- The first transaction to insert a key owns it; the others wait here for it and then see
+    -- Whoever inserts a key first owns it; the others wait here for that transaction and then see
     -- its event. A key that vanished meanwhile (rolled back, or its event was removed) is tried again.
     WHILE keyed > 0 LOOP
         INSERT INTO webhook_idempotency_keys (key, event_id, mac)
@@ -176,7 +176,7 @@ BEGIN
         END IF;
         first_ids := event_ids;
         EXIT WHEN owned + tenants_owned = keyed;   -- all are new
-        -- The locks keep these keys from being deleted before we commit.
+        -- Until we commit, nobody removes what we are about to answer with.
         SELECT array_agg(CASE WHEN i.key IS NULL THEN i.event_id ELSE coalesce(k.event_id, t.event_id) END ORDER BY i.place),
                array_agg(coalesce(k.mac, t.mac) ORDER BY i.place)
           INTO first_ids, first_macs

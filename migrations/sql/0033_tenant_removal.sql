@@ -196,7 +196,7 @@ BEGIN
                      WHERE e.id > began_behind AND e.id < fencepost_uuid7_floor(border)
                      ORDER BY e.id LIMIT most);
     is_over := cardinality(looked) < most;
-    -- Lock, then check again, because a replay may be running. A later replay finds the delivery gone.
+    -- Locked first and looked at again then: somebody may be replaying one. Whoever comes later finds it gone.
     finished := ARRAY(SELECT d.id FROM webhook_deliveries d
                        WHERE d.event_id = ANY (looked) AND d.updated_at < border
                          AND (d.current_state = 'DELIVERED' OR d.discarded_at IS NOT NULL)

@@ -1,4 +1,4 @@
-"""Turns and limits of tenants. Workers of 0.2 cannot claim for a paused or limited one.
+"""Turns and limits of tenants, whose deliveries workers of 0.2 cannot claim.
 
 Locks: ACCESS EXCLUSIVE on subscriptions, while they are read for a check and an index.
 """
