@@ -2,72 +2,16 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
-from typing import Final
+from typing import TYPE_CHECKING
 
-from flask import Flask
+if TYPE_CHECKING:
+    from flask import Flask
 
-from fencepost.dashboard import auth, branding, database, errors, layout, security, views
-from fencepost.dashboard.api import openapi
-from fencepost.dashboard.api.routes import blueprint as api
-from fencepost.dashboard.database import Replica
-from fencepost.dashboard.live import DatabaseSource, Hub
-from fencepost.dashboard.models import db
-from fencepost.dashboard.runtime import Coalescer, Runtime
-from fencepost.resources import resource
-from fencepost.settings import Settings
-from fencepost.store.keys import DatabaseKeyStore
-
-FORM_BYTES = 2 * 1024 * 1024  # the API sets its own limits
-_DELAY_PER_STREAM: Final = 0.01
-_LONGEST_DELAY: Final = 0.25
-"""Seconds a shared region waits to coalesce requests. Pages refresh about once a second, so a few
-viewers barely wait, and any number of them cost the database no more than four do."""
+    from fencepost.settings import Settings
 
 
 def create_app(settings: Settings, *, streams: int = 40) -> Flask:
-    """Create the application without opening a connection, so that a server can fork afterwards.
+    """Import and create the application. gunicorn's master imports only this package."""
+    from fencepost.dashboard import app  # noqa: PLC0415
 
-    ``settings`` must include a database URL and the event, endpoint and cookie keys. ``streams``
-    limits the live streams in this process, each of which holds a thread.
-    """
-    app = Flask(__name__, static_folder=None, template_folder=str(resource("templates")))
-    app.config.update(
-        SECRET_KEY=settings.secret(),
-        MAX_CONTENT_LENGTH=FORM_BYTES,
-        MAX_FORM_MEMORY_SIZE=FORM_BYTES,
-        PERMANENT_SESSION_LIFETIME=timedelta(hours=12),
-        PROPAGATE_EXCEPTIONS=False,
-    )
-    app.json.sort_keys = False  # type: ignore[attr-defined]  # keep the declared field order
-    app.jinja_env.trim_blocks = True
-    app.jinja_env.lstrip_blocks = True
-    app.url_map.strict_slashes = False
-    security.mount_portal(app)
-    if settings.proxy_hops:
-        security.trust_proxies(app, settings.proxy_hops)
-    security.check_hosts(app, settings.trusted_hosts)
-    database.init_app(app, settings)
-    with app.app_context():
-        hub = Hub(DatabaseSource(db.engine), limit=streams)
-    key_store = DatabaseKeyStore(settings, "dashboard")
-    app.extensions["fencepost"] = Runtime(
-        settings=settings,
-        keyring=settings.keyring(key_store),
-        endpoint_keyring=settings.endpoint_keyring(key_store),
-        secret=settings.secret(),
-        hub=hub,
-        coalescer=Coalescer(lambda: min(_LONGEST_DELAY, hub.viewers * _DELAY_PER_STREAM)),
-        replica=Replica(is_set=settings.replica_url is not None),
-    )
-    layout.serve_assets(app, branding.files(settings))
-    security.add_headers(app)
-    errors.init_app(app)
-    auth.init_app(app)
-    security.protect_forms(app)
-    security.csrf.exempt(api)  # it takes tokens and ignores cookies
-    layout.init_app(app)
-    views.register(app)
-    app.register_blueprint(openapi.blueprint)
-    app.register_blueprint(api)
-    return app
+    return app.create_app(settings, streams=streams)

@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 REPLICA: Final = "replica"  # bind name of the standby's pool
 _TENANT: Final = "fencepost.tenant"
-POOL_SIZE: Final = 8
+POOL_SIZE: Final = 16  # each is opened when first needed
 _PAGE_LIMIT: Final = timedelta(seconds=2)  # fail rather than tie up a connection workers may need
 _UNDEFINED: Final = (
     psycopg.errors.UndefinedTable,

@@ -157,7 +157,7 @@ def test_an_outage_is_over_when_it_is_over(
     api.publish("a.b", b"{}")
     before = count_events()
     with away(superuser, name):
-        for _ in range(12):  # more than the pool has connections
+        for _ in range(20):  # more than the pool has connections
             assert api.publish("a.b", b"{}", status=503)["code"] == "database_unavailable"
     assert api.publish("a.b", b"{}")["duplicate"] is False
     assert count_events() == before + 1
