@@ -9,6 +9,7 @@ import secrets
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, Final, Self, TypeVar, cast
 from uuid import UUID
 
@@ -28,6 +29,11 @@ _MIN_DISTINCT_BYTES: Final = 8
 _ANOTHER: Final = " (another)"
 _T = TypeVar("_T")
 
+# What ``sealing.bind`` puts before and after an event's id.
+_EVENT: Final = sealing.bind("fencepost.event.v1", bytes(16))[:-16]
+_PAYLOAD: Final = sealing.bind("fencepost.payload.v1", bytes(16))[:-16]
+_bind_types: Final = lru_cache(maxsize=1024)(sealing.bind)
+
 
 class Keyring:
     """Encryption keys by id, usually built with ``Keyring.parse``.
@@ -36,7 +42,7 @@ class Keyring:
     an id are each tried. The repr shows only ids, but Python cannot wipe keys from memory.
     """
 
-    __slots__ = ("_first", "_keys", "_mac_keys", "wrapped")
+    __slots__ = ("_by_id", "_first", "_keys", "_mac_keys", "wrapped")
 
     def __init__(
         self,
@@ -46,6 +52,7 @@ class Keyring:
         is_kms_first: bool = False,
     ) -> None:
         self._keys: Final = tuple(keys)
+        self._by_id: Final = {id_: [key for other, key in keys if other == id_] for id_, _ in keys}
         self._first: Final = None if is_kms_first else self._keys[0]
         self._mac_keys: Final[dict[bytes, bytes]] = {}
         self.wrapped: Final = wrapped
@@ -182,7 +189,7 @@ class Keyring:
     def mac(self, *parts: str | bytes) -> bytes:
         """Return a keyed fingerprint: the key id's length, the key id and a 32-byte HMAC."""
         key_id, key = self._sealing_key()
-        digest = hmac.digest(self._mac_key(key_id, key), sealing.bind(*parts), "sha256")
+        digest = sealing.digest(self._mac_key(key_id, key), sealing.bind(*parts))
         return bytes((len(key_id),)) + key_id.encode("ascii") + digest
 
     def verify_mac(self, mac: bytes, *parts: str | bytes) -> bool:
@@ -190,7 +197,7 @@ class Keyring:
         key_id = mac_key_id(mac)
         data, given = sealing.bind(*parts), mac[1 + len(key_id) :]
         return any(
-            hmac.compare_digest(given, hmac.digest(self._mac_key(key_id, key), data, "sha256"))
+            hmac.compare_digest(given, sealing.digest(self._mac_key(key_id, key), data))
             for key in self._named(key_id)
         )
 
@@ -200,7 +207,7 @@ class Keyring:
         If several keys share the id, blobs from releases up to 0.2.0 count as "id (another)".
         """
         key_id = sealing.key_id_of(blob)
-        keys = [key for other_id, key in self._keys if other_id == key_id]
+        keys = self._by_id.get(key_id, [])
         is_first = len(keys) < 2 or sealing.is_wrapped_by(keys[0], blob)  # noqa: PLR2004
         return key_id if is_first else key_id + _ANOTHER
 
@@ -234,8 +241,7 @@ class Keyring:
         return use(last)
 
     def _named(self, key_id: str) -> Sequence[bytes]:
-        keys = [key for other_id, key in self._keys if other_id == key_id]
-        if keys:
+        if keys := self._by_id.get(key_id):
             return keys
         if self.wrapped is not None:
             return [self.wrapped.find(key_id)]
@@ -263,11 +269,11 @@ def _check(purpose: Purpose, key_id: str, key: bytes) -> str:
 
 
 def _event(event_id: UUID) -> bytes:
-    return sealing.bind("fencepost.event.v1", event_id.bytes)
+    return _EVENT + event_id.bytes
 
 
 def _payload(event_id: UUID, content_type: str, event_type: str) -> bytes:
-    return sealing.bind("fencepost.payload.v1", event_id.bytes, content_type, event_type)
+    return _PAYLOAD + event_id.bytes + _bind_types(content_type, event_type)
 
 
 @dataclass(frozen=True, slots=True)

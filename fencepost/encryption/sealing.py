@@ -24,17 +24,19 @@ Releases up to 0.2.0 wrote a fully random nonce, which matches no check value.
 
 from __future__ import annotations
 
-import hmac
 import json
 import os
 import re
 import zlib
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 from uuid import UUID
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.hmac import HMAC
 
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 
@@ -65,8 +67,23 @@ class WrongKeyError(KeyUnavailableError):
 
 def bind(*parts: str | bytes) -> bytes:
     """Concatenate parts unambiguously by prefixing each with its length."""
-    raw = [part.encode() if isinstance(part, str) else part for part in parts]
-    return b"".join([piece for part in raw for piece in (len(part).to_bytes(4, "big"), part)])
+    bound = b""
+    for part in parts:
+        raw = part.encode() if isinstance(part, str) else part
+        bound += len(raw).to_bytes(4) + raw
+    return bound
+
+
+def digest(key: bytes, data: bytes) -> bytes:
+    """Return HMAC-SHA256. ``hmac.digest`` would set the key up and yield the GIL on every call."""
+    mac = _keyed(key).copy()
+    mac.update(data)
+    return mac.finalize()
+
+
+@lru_cache(maxsize=1024)
+def _keyed(key: bytes) -> HMAC:
+    return HMAC(key, SHA256())
 
 
 def derive(key: bytes, info: bytes) -> bytes:
@@ -74,9 +91,10 @@ def derive(key: bytes, info: bytes) -> bytes:
 
     ``key`` must be 32 uniformly random bytes, because the extract step is skipped.
     """
-    return hmac.digest(key, info + b"\x01", "sha256")
+    return digest(key, info + b"\x01")
 
 
+@lru_cache(maxsize=64)
 def check_value(key: bytes) -> bytes:
     """Return 8 bytes that identify a key without revealing anything about it."""
     return derive(key, bind("fencepost.check-value.v1"))[:8]
@@ -92,10 +110,11 @@ def seal(data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes) -> b
 
 def unseal(blob: bytes, *, key: bytes, place: bytes, aad: bytes) -> bytes:
     """Decrypt the result of ``seal``, or raise UndecryptableError or WrongKeyError."""
-    start = _wrapped_at(blob) + _NONCE_BYTES + _WRAPPED_BYTES
+    key_id = key_id_of(blob)
+    start = 6 + len(key_id) + _NONCE_BYTES + _WRAPPED_BYTES
     if len(blob) < start + _NONCE_BYTES + _TAG_BYTES:
         raise UndecryptableError(_DAMAGED)
-    data_key = _unwrap(blob, key=key, place=place)
+    data_key = _unwrap(blob, key, key_id, place)
     nonce = blob[start : start + _NONCE_BYTES]
     try:
         return AESGCM(data_key).decrypt(nonce, blob[start + _NONCE_BYTES :], aad)
@@ -105,13 +124,18 @@ def unseal(blob: bytes, *, key: bytes, place: bytes, aad: bytes) -> bytes:
 
 def rewrap(blob: bytes, *, old_key: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
     """Wrap a blob's data key with a different key, leaving the bytes after the header unchanged."""
-    data_key = _unwrap(blob, key=old_key, place=place)
+    data_key = _unwrap(blob, old_key, key_id_of(blob), place)
     rest = blob[_wrapped_at(blob) + _NONCE_BYTES + _WRAPPED_BYTES :]
     return _wrap(data_key, key=key, key_id=key_id, place=place) + rest
 
 
 def key_id_of(blob: bytes) -> str:
     """Return the id of the key that wraps ``blob``, after checking the header and its version."""
+    return _read_label(blob[: 6 + int.from_bytes(blob[5:6])])
+
+
+@lru_cache(maxsize=64)
+def _read_label(blob: bytes) -> str:
     end = _wrapped_at(blob)
     if blob[0] > _VERSION:
         raise KeyUnavailableError(
@@ -149,10 +173,9 @@ def _wrap(data_key: bytes, *, key: bytes, key_id: str, place: bytes) -> bytes:
     return bytes((_VERSION,)) + check.to_bytes(4, "big") + label + nonce + wrapped
 
 
-def _unwrap(blob: bytes, *, key: bytes, place: bytes) -> bytes:
-    start = _wrapped_at(blob)
+def _unwrap(blob: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
+    start = 6 + len(key_id)
     middle, end = start + _NONCE_BYTES, start + _NONCE_BYTES + _WRAPPED_BYTES
-    key_id = key_id_of(blob)
     if len(blob) < end:
         raise UndecryptableError(_DAMAGED)
     aad = bind("fencepost.data-key.v1", place, key_id)

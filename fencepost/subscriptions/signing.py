@@ -14,14 +14,15 @@ Sources: Standard Webhooks 1.0; Stripe's documentation of webhook signatures.
 from __future__ import annotations
 
 import base64
-import hmac
 import re
 from collections.abc import Sequence
 from datetime import timedelta
+from functools import lru_cache
 from secrets import token_bytes
 from types import MappingProxyType
 from typing import Final, Literal, TypeAlias
 
+from fencepost.encryption.sealing import digest
 from fencepost.errors import InvalidInputError
 
 Scheme: TypeAlias = Literal["standard", "stripe", "prefixed"]
@@ -91,7 +92,7 @@ def sign(
     match scheme:
         case "standard":
             signed = f"{message_id}.{timestamp}.".encode() + body
-            value = " ".join(f"v1,{_base64_hmac(secret, signed)}" for secret in secrets)
+            value = " ".join([f"v1,{_base64_hmac(secret, signed)}" for secret in secrets])
         case "stripe":
             value = _timestamped(secrets, timestamp, f"{timestamp}.".encode() + body)
         case "prefixed":
@@ -102,16 +103,16 @@ def sign(
 
 
 def _base64_hmac(secret: str, signed: bytes) -> str:
-    key = _standard_key(secret)
+    key = _cached_key(secret)
     if key is None:
         raise ValueError("this secret cannot sign in the scheme 'standard'")
-    return base64.b64encode(hmac.digest(key, signed, "sha256")).decode("ascii")
+    return base64.b64encode(digest(key, signed)).decode("ascii")
 
 
 def _timestamped(secrets: Sequence[str], timestamp: int, signed: bytes) -> str:
     # Receivers compare lower-case hex and split on commas, so do not add spaces.
-    digests = (hmac.digest(secret.encode(), signed, "sha256").hex() for secret in secrets)
-    return ",".join((f"t={timestamp}", *(f"v1={digest}" for digest in digests)))
+    digests = [f"v1={digest(secret.encode(), signed).hex()}" for secret in secrets]
+    return ",".join((f"t={timestamp}", *digests))
 
 
 def _standard_key(secret: str) -> bytes | None:
@@ -122,3 +123,6 @@ def _standard_key(secret: str) -> bytes | None:
     except ValueError:
         return None
     return key if len(key) in _KEY_BYTES else None
+
+
+_cached_key = lru_cache(maxsize=1024)(_standard_key)
