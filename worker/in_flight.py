@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -27,11 +28,19 @@ MAX_DEFERRED = 10_000
 PRESSED_SECONDS = 60.0
 """How long to remember that a limit or ordering made deliveries wait for an outcome."""
 
-LONG_TURN, SHORT_TURN, SHORT_TURN_SECONDS = 64, 16, 2.0
+LONG_TURN, SHORT_TURN, SHORT_TURN_SECONDS = 400, 16, 2.0
 """How many deliveries a tenant starts in one claim. Long turns are cheaper, but others wait for
 them, so turns are short while anybody else has been served recently."""
 
-FIRST_SHARE = 2
+FIRST_SHARE, USUAL_SHARE, LARGEST_SHARE = 2, 32, 400
+"""Open requests per subscription: at first, after enough successes, and at the end of a boost."""
+
+SLOWER, SLACK_MS = 1.25, 50
+"""A response that exceeds the receiver's best time by this factor and margin has been queued."""
+
+BOOST_SECONDS = 10.0
+"""A boost ends after this long without a claim, since the receiver may have scaled down."""
+
 MOST_REMEMBERED = 2000
 """Number of subscriptions tracked. The least recently used one is evicted."""
 
@@ -70,24 +79,25 @@ class InFlight:
 
     Args:
         concurrency: maximum number of open requests.
-        share: maximum number of open requests per subscription.
+        share: maximum number of open requests per subscription, or None to allow ``Boosts``.
         backlog: number of unwritten outcomes above which claiming stops.
     """
 
     def __init__(
-        self, *, concurrency: int, share: int, backlog: int, clock: Callable[[], float]
+        self, *, concurrency: int, share: int | None, backlog: int, clock: Callable[[], float]
     ) -> None:
         self._concurrency = concurrency
         # A hanging receiver must leave room for others, however few slots there are.
-        most = min(share, concurrency - concurrency // 4)
+        most = min(share or USUAL_SHARE, concurrency - concurrency // 4)
         self._shares = AdaptiveLimits(most=most, concurrency=concurrency)
+        self._boosts = Boosts(slots=0 if share else concurrency // 2, clock=clock)
         self._backlog = backlog
         self._clock = clock
         self._held: dict[Lease, HeldLease] = {}
         self._running: Counter[UUID] = Counter()  # open requests by subscription
         self._tenants: Counter[str] = Counter()  # and by tenant
         self._last_tenant: str | None = None
-        self._short_turns_until = 0.0
+        self._served_at = self._short_turns_until = -math.inf
         self._in_flight = 0
         self._pressed: dict[Party, float] = {}
         self._waited: dict[Party, tuple[str, datetime]] = {}
@@ -106,7 +116,7 @@ class InFlight:
             return Room(
                 slots=0 if is_behind else min(at_most, free),
                 share=self._shares.first,
-                shares=self._shares.all(self._running),
+                shares=self._shares.all(self._running) | self._boosts.shares(self._running),
                 held=dict(self._running),
                 waited=dict(self._waited),
                 slots_full_at=self._slots_full_at,
@@ -125,19 +135,12 @@ class InFlight:
         """
         with self._lock:
             taken = [one for one in claims.claimed if one.lease not in self._held]
-            for one in taken:
-                self._held[one.lease] = HeldLease(one, until)
-                self._running[one.subscription_id] += 1
-                if one.tenant is not None:
-                    self._tenants[one.tenant] += 1
-                if one.tenant != self._last_tenant:
-                    self._last_tenant = one.tenant
-                    self._short_turns_until = self._clock() + SHORT_TURN_SECONDS
-            self._in_flight += len(taken)
+            self._hold(taken, until)
             cutoff = claims.now - WAIT_MEMORY
             self._waited = {id_: wait for id_, wait in self._waited.items() if wait[1] > cutoff}
+            boosted = self._boosts.shares(self._running)
             for subscription_id, held in self._running.items():
-                if held >= self._shares.of(subscription_id):
+                if held >= (boosted.get(subscription_id) or self._shares.of(subscription_id)):
                     self._note_wait(subscription_id, "slot", claims.now)
             for tenant, room in self._tenant_rooms().items():
                 if room == 0:
@@ -150,14 +153,21 @@ class InFlight:
             return taken
 
     def learn(
-        self, subscription_id: UUID, failure: Failure | None, *, tenant: str | None = None
+        self,
+        subscription_id: UUID,
+        failure: Failure | None,
+        *,
+        tenant: str | None = None,
+        latency_ms: int | None = None,
     ) -> None:
-        """Adjust a subscription's share after a response."""
+        """Adjust a subscription's share after a response. Only a 2xx has a ``latency_ms``."""
         with self._lock:
             setback = self._setbacks.get(subscription_id)
             if failure is None:
-                self._shares.succeeded(subscription_id)
-                if setback and self._shares.of(subscription_id) >= setback.share_before:
+                share = self._shares.succeeded(subscription_id)
+                if latency_ms is not None:
+                    self._boosts.succeeded(subscription_id, latency_ms)
+                if setback and share >= setback.share_before:
                     del self._setbacks[subscription_id]
                 return
             now = self._clock()
@@ -168,6 +178,7 @@ class InFlight:
                 self._setbacks[subscription_id] = _Setback(share, now, failure, now)
             timed_out = failure.error == ErrorClass.TIMEOUT
             self._shares.failed(subscription_id, timed_out=timed_out, tenant=tenant)
+            self._boosts.failed(subscription_id)
 
     def slowdowns(self) -> dict[UUID, Slowed]:
         """Return the subscriptions that failed recently and have not regained their share."""
@@ -193,13 +204,20 @@ class InFlight:
         with self._lock:
             self._deferred = min(count, MAX_DEFERRED)
 
-    def can_wait(self, lease: Lease) -> bool:
+    def can_wait(self, lease: Lease, *, is_delivered: bool = False) -> bool:
         """Return whether an outcome can wait to be batched with others.
 
-        It cannot if little is in flight, or if a global limit or ordering holds deliveries back.
+        It cannot if a global limit or ordering holds deliveries back. A retry's delay starts when
+        it is written, so only successes wait while little is in flight.
         """
+        if 2 * (len(self._held) - self._in_flight - self._deferred) > self._backlog:
+            return False  # claiming is about to stop
+        if is_delivered and not self._pressed:
+            return True
         with self._lock:
-            if self._in_flight < BUSY or (held := self._held.get(lease)) is None:
+            if self._in_flight < BUSY and not is_delivered:
+                return False
+            if (held := self._held.get(lease)) is None:
                 return False
             return self._pressed.keys().isdisjoint(
                 (held.claimed.subscription_id, held.claimed.tenant)
@@ -262,6 +280,21 @@ class InFlight:
         with self._lock:
             return self._dropped.wait_for(lambda: not self._held, timeout)
 
+    def _hold(self, taken: Sequence[Claimed], until: float) -> None:
+        now = self._clock()
+        for one in taken:
+            self._held[one.lease] = HeldLease(one, until)
+            if one.tenant is not None:
+                self._tenants[one.tenant] += 1
+            if one.tenant != self._last_tenant:
+                self._last_tenant = one.tenant
+                self._short_turns_until = self._served_at + SHORT_TURN_SECONDS
+            self._served_at = now
+        for subscription_id, count in Counter([one.subscription_id for one in taken]).items():
+            self._running[subscription_id] += count
+            self._boosts.claimed(subscription_id, self._running[subscription_id], now)
+        self._in_flight += len(taken)
+
     def _tenant_room(self, held: int) -> int:
         """Return how many requests a tenant may open. It holds at most twice what stays free."""
         free = self._concurrency - self._in_flight
@@ -279,8 +312,8 @@ class InFlight:
 
     def _note_pressed(self, parties: Iterable[Party]) -> None:
         now = self._clock()
-        self._pressed = {id_: until for id_, until in self._pressed.items() if until > now}
-        self._pressed.update((id_, now + PRESSED_SECONDS) for id_ in parties)
+        recent = {id_: until for id_, until in self._pressed.items() if until > now}
+        self._pressed = recent | dict.fromkeys(parties, now + PRESSED_SECONDS)
 
     def _release(self, claimed: Claimed) -> None:
         self._in_flight -= 1
@@ -296,7 +329,7 @@ def _count_down(counts: Counter[_K], key: _K) -> None:
 
 @dataclass(slots=True)
 class _Limit:
-    share: int = FIRST_SHARE
+    share: int
     is_slow: bool = False
     tenant: str | None = None
 
@@ -315,11 +348,13 @@ class AdaptiveLimits:
         self._known: OrderedDict[UUID, _Limit] = OrderedDict()
         self.first = min(FIRST_SHARE, most)
 
-    def succeeded(self, subscription_id: UUID) -> None:
-        """Increase the share by one."""
+    def succeeded(self, subscription_id: UUID) -> int:
+        """Increase the share by one, and return it."""
         known = self._of(subscription_id)
-        known.share = min(self._most, known.share + 1)
+        if known.share < self._most:
+            known.share += 1
         known.is_slow = False
+        return known.share
 
     def failed(self, subscription_id: UUID, *, timed_out: bool, tenant: str | None = None) -> None:
         """Halve the share, to a minimum of one."""
@@ -359,11 +394,81 @@ class AdaptiveLimits:
     def _of(self, subscription_id: UUID) -> _Limit:
         known = self._known.get(subscription_id)
         if known is None:
-            known = self._known[subscription_id] = _Limit()
+            known = self._known[subscription_id] = _Limit(self.first)
             if len(self._known) > MOST_REMEMBERED:
                 self._known.popitem(last=False)
         self._known.move_to_end(subscription_id)
         return known
+
+
+@dataclass(slots=True)
+class _Boost:
+    share: float = USUAL_SHARE
+    best_ms: float = math.inf
+    used: int = 0  # open requests after the last claim
+    claimed_at: float = -math.inf
+    barred_until: float = -math.inf
+
+
+class Boosts:
+    """Shares above ``USUAL_SHARE``, for receivers that keep up. The caller must hold a lock.
+
+    A share that is in use grows by a quarter per round of requests, and halves per round once the
+    receiver queues them. A failure ends the boost for ``CALM_SECONDS``. Boosted subscriptions
+    divide ``slots`` between them, so others have room even if all of them begin to hang.
+    """
+
+    def __init__(self, *, slots: int, clock: Callable[[], float]) -> None:
+        self._slots = slots
+        self._clock = clock
+        self._known: dict[UUID, _Boost] = {}  # least recently claimed first
+        self._busy: dict[UUID, _Boost] = {}  # those that have recently filled the usual share
+
+    def claimed(self, subscription_id: UUID, held: int, now: float) -> None:
+        """Record how many requests a subscription has open after a claim."""
+        boost = self._known[subscription_id] = self._known.pop(subscription_id, None) or _Boost()
+        boost.used, boost.claimed_at = held, now
+        if held >= USUAL_SHARE:
+            self._busy[subscription_id] = boost
+        if len(self._known) > MOST_REMEMBERED:
+            del self._known[oldest := next(iter(self._known))]
+            self._busy.pop(oldest, None)
+
+    def succeeded(self, subscription_id: UUID, latency_ms: int) -> None:
+        """Grow or shrink a share, depending on how long a response took."""
+        if (boost := self._known.get(subscription_id)) is None:
+            return
+        boost.best_ms = min(boost.best_ms, latency_ms)
+        if latency_ms > boost.best_ms * SLOWER + SLACK_MS or boost.share > 2 * boost.used:
+            boost.share = max(USUAL_SHARE, boost.share - 0.5)
+        elif boost.used >= USUAL_SHARE and boost.claimed_at >= boost.barred_until:
+            boost.share = min(LARGEST_SHARE, boost.share + 0.25)
+
+    def failed(self, subscription_id: UUID) -> None:
+        """End a boost, or a receiver that limits its connections would fail again and again."""
+        if boost := self._known.get(subscription_id):
+            boost.share, boost.barred_until = USUAL_SHARE, self._clock() + CALM_SECONDS
+
+    def shares(self, held: Mapping[UUID, int]) -> dict[UUID, int]:
+        """Return the boosted shares, given each subscription's open requests."""
+        cutoff, wanted = self._clock() - BOOST_SECONDS, {}
+        for id_, boost in list(self._busy.items()):
+            if boost.claimed_at < cutoff:
+                boost.share, boost.used = USUAL_SHARE, 0
+            if boost.share > USUAL_SHARE:
+                wanted[id_] = int(boost.share)
+            elif boost.used < USUAL_SHARE:
+                del self._busy[id_]
+        if not wanted or (each := self._slots // len(wanted)) <= USUAL_SHARE:
+            return {}
+        above = {id_: count for id_, count in held.items() if count > USUAL_SHARE}
+        left, shares = max(0, self._slots - sum(above.values())), {}
+        for id_, most in wanted.items():
+            here = above.get(id_, 0)
+            if (share := min(most, each, here + left)) > USUAL_SHARE:
+                shares[id_] = share
+                left -= max(0, share - here)
+        return shares
 
 
 class Throughput:

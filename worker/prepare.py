@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
@@ -118,6 +118,15 @@ class Preparer:
         """Return the deliveries that can be sent, and settlements for the rest."""
         payloads = read_payloads(conn, {claimed.event_id for claimed in claims})
         endpoints = read_endpoints(conn, {claimed.subscription_id for claimed in claims})
+        return self.prepare_from(claims, payloads, endpoints)
+
+    def prepare_from(
+        self,
+        claims: Sequence[Claimed],
+        payloads: Mapping[UUID, SealedPayload],
+        endpoints: Mapping[UUID, SealedEndpoint],
+    ) -> tuple[list[Prepared], list[Settlement]]:
+        """Like ``prepare``, with rows that have already been read."""
         for id_, sealed in endpoints.items():
             if id_ in self._opened and self._opened[id_].sealed != sealed:
                 del self._opened[id_]  # the subscription has changed

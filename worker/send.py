@@ -14,7 +14,14 @@ from typing import Final
 
 from fencepost import __version__, events
 from fencepost.deliveries.models import ErrorClass, Outgoing, Reply
-from fencepost.deliveries.retry import Outcome, RetryPolicy, Verdict, classify, parse_retry_after
+from fencepost.deliveries.retry import (
+    SUCCESSES,
+    Outcome,
+    RetryPolicy,
+    Verdict,
+    classify,
+    parse_retry_after,
+)
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.events import tested_type, trace_id
@@ -188,16 +195,18 @@ class Sender:
 
     def _learn(self, sent: SentRequest, settlement: Settlement) -> None:
         """Shrink the share of an overloaded or unreachable receiver, and grow a healthy one's."""
+        claimed = sent.prepared.claimed
+        if settlement.error is None:
+            self._in_flight.learn(claimed.subscription_id, None, latency_ms=settlement.latency_ms)
+            return
         if settlement.is_ours or settlement.was_aborted:
             return
         timed_out = settlement.error is ErrorClass.TIMEOUT
         failure = None
         if timed_out or settlement.cause in (Cause.RETRY, Cause.EXHAUST):
             asked_to_wait = settlement.reason == "retry_after"
-            failure = Failure(settlement.error or "", settlement.status, asked_to_wait)
-        self._in_flight.learn(
-            sent.prepared.claimed.subscription_id, failure, tenant=sent.prepared.claimed.tenant
-        )
+            failure = Failure(settlement.error, settlement.status, asked_to_wait)
+        self._in_flight.learn(claimed.subscription_id, failure, tenant=claimed.tenant)
 
     def _with_response(self, sent: SentRequest, reply: Reply, settlement: Settlement) -> Settlement:
         """Attach the encrypted response, if it is to be stored."""
@@ -225,6 +234,11 @@ def decide(
 ) -> Settlement:
     """Decide an attempt's outcome from the response and the remaining attempts."""
     claimed, sealed = sent.prepared.claimed, sent.prepared.endpoint.sealed
+    if reply.status in SUCCESSES:
+        return Settlement(
+            claimed.lease, State.ATTEMPTED, Cause.SUCCEED, None, reply.status, reply.latency_ms,
+            None, reply.message, reply.detail,
+        )  # fmt: skip
     outcome = classify(
         reply,
         retry_statuses=sealed.retry_statuses,
@@ -268,8 +282,6 @@ def undecided(sent: SentRequest, reply: Reply) -> Settlement:
 def _decision(
     sent: SentRequest, reply: Reply, outcome: Outcome, rng: random.Random
 ) -> tuple[Cause, timedelta | None, str | None]:
-    if outcome.verdict is Verdict.DELIVERED:
-        return Cause.SUCCEED, None, None
     if outcome.verdict is Verdict.REJECT:
         return Cause.REJECT, None, "not_retryable"
     claimed, sealed = sent.prepared.claimed, sent.prepared.endpoint.sealed

@@ -42,7 +42,7 @@ HEALTH_MEMORY = timedelta(minutes=1)
 LOCKED_SECONDS, REFUSED_SECONDS = 0.1, 30.0
 """Retry delays for an outcome whose row is locked, and for one that the database refused."""
 
-ENOUGH, LINGER_SECONDS = 200, 0.008
+ENOUGH, LINGER_SECONDS = 200, 0.04
 """An outcome waits this long for a batch of this size. Larger batches are barely cheaper."""
 
 _T = TypeVar("_T")
@@ -89,7 +89,9 @@ class Settle:
 
     def put(self, settlement: Settlement) -> None:
         """Queue a settlement without blocking. ``InFlight`` bounds the length of the queue."""
-        self._queue.put(settlement, can_wait=self._in_flight.can_wait(settlement.lease))
+        is_delivered = settlement.cause is Cause.SUCCEED
+        can_wait = self._in_flight.can_wait(settlement.lease, is_delivered=is_delivered)
+        self._queue.put(settlement, can_wait=can_wait)
 
     def __call__(self) -> float:
         """Write one batch, or retry the one that failed.
@@ -262,7 +264,7 @@ class BatchQueue(Generic[_T]):
                 self._wakeup.wait(within)
         self._is_waiting = False
         self._wakeup.clear()
-        if self._items and not self._is_urgent and len(self._items) < self._enough:
+        if within and self._items and not self._is_urgent and len(self._items) < self._enough:
             self._wakeup.wait(self._linger)
         self._is_urgent = False
         return [self._items.popleft() for _ in range(min(most, len(self._items)))]

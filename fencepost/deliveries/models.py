@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import ClassVar, Final, Literal, LiteralString
+from typing import ClassVar, Final, Literal, LiteralString, NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
@@ -46,8 +46,7 @@ class ErrorClass(StrEnum):
     LOCAL_ERROR = "local_error"
 
 
-@dataclass(frozen=True, slots=True)
-class Lease:
+class Lease(NamedTuple):
     """The right to change a delivery's state. Every guarded write checks all three fields."""
 
     delivery_id: UUID
@@ -67,7 +66,7 @@ class Slowdown:
     has_retry_after: bool  # whether that response asked to wait
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # built for every request, and frozen dataclasses are slow to build
 class Outgoing:
     """An HTTP request that is ready to send because its ATTEMPTED row is committed."""
 
@@ -78,7 +77,7 @@ class Outgoing:
     is_to_tenant: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Reply:
     """The result of a request, which always has a status or an error class.
 

@@ -20,6 +20,7 @@ DEFAULT_BASE: Final = timedelta(seconds=15)
 DEFAULT_CAP: Final = timedelta(hours=1)
 DEFAULT_PRESET: Final = "three-days"  # for new subscriptions without retry settings
 MAX_RETRY_AFTER: Final = timedelta(hours=24)
+SUCCESSES: Final = frozenset(range(200, 300))
 DEFAULT_RETRY_STATUSES: Final = frozenset({408, 425, 429, *range(500, 600)})
 # These requests cannot be sent, and would be identical on a retry.
 _NEVER_SENDABLE: Final = frozenset({ErrorClass.INVALID_URL, ErrorClass.INVALID_HEADER})
@@ -194,7 +195,7 @@ def classify(
     no_retry_statuses: Collection[int] = (),
     preset: str | None = None,
 ) -> Outcome:
-    """Classify a reply by its status, regardless of its body. No other code interprets statuses.
+    """Classify a reply by its status, regardless of its body.
 
     ``retry_statuses`` and ``preset`` extend the defaults. ``no_retry_statuses`` overrides them all.
     """
@@ -203,7 +204,7 @@ def classify(
         error = reply.error or ErrorClass.BAD_RESPONSE
         verdict = Verdict.REJECT if error in _NEVER_SENDABLE else Verdict.RETRY
         return Outcome(verdict, error, reply.message, None)
-    if HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
+    if status in SUCCESSES:
         return Outcome(Verdict.DELIVERED, None, reply.message, status)
     error = _class_of(status)
     if preset is not None and PRESETS[preset].retries_all_but_gone:

@@ -77,6 +77,9 @@ class Settings:
         read.flag, "`1` rejects unencrypted payloads from the SQL functions", default="0"
     )
     bind: read.Address = setting(read.address, "dashboard address", default="127.0.0.1:8080")
+    dashboard_processes: int = setting(
+        read.whole(1, 64), "dashboard processes; each uses about one core at most", default="1"
+    )
     worker_bind: read.Address | None = setting(
         read.optional_address, "where a worker serves `/metrics` and `/healthz`", default="off"
     )
@@ -111,8 +114,10 @@ class Settings:
         "requests in flight per worker process",
         shown="`64` with `requests`, `1000` with `curl`",
     )
-    max_in_flight_per_subscription: int = setting(
-        read.whole(1, 1000), "requests in flight per worker and subscription", default="32"
+    max_in_flight_per_subscription: int | None = setting(
+        read.whole(1, 1000),
+        "requests in flight per worker and subscription",
+        shown="`32`, and up to `400` while the receiver answers as fast",
     )
     allow_networks: tuple[Network, ...] = setting(
         read.networks,

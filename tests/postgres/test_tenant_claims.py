@@ -98,8 +98,13 @@ def test_tenants_whose_receivers_hang_leave_slots_to_others(db, hanging):
 def test_turns_are_short_while_others_are_served(db):
     now = 0.0
     in_flight = InFlight(concurrency=1000, share=32, backlog=100, clock=lambda: now)
-    for tenant, turn in (("acme", SHORT_TURN), ("acme", LONG_TURN), ("zeta", SHORT_TURN)):
-        now += 60
+    for pause, tenant, turn in (
+        (0, "acme", LONG_TURN),
+        (1, "zeta", SHORT_TURN),
+        (1, "acme", SHORT_TURN),
+        (60, "acme", LONG_TURN),
+    ):
+        now += pause
         endpoints(db, tenant)
         in_flight.take(claim(db), until=now)
         assert in_flight.room(400).tenant_rooms["acme"] == turn

@@ -7,13 +7,12 @@ from contextlib import suppress
 from fencepost.errors import SettingsError
 from fencepost.settings import Settings
 from fencepost.worker.transport.base import Transport
-from fencepost.worker.transport.requests import RequestsTransport
 from fencepost.worker.transport.resolver import Resolver
 
 
 def make_transport(settings: Settings) -> Transport:
     """Create the configured transport. Raise SettingsError if its library is missing."""
-    kind: type[Transport] = RequestsTransport
+    kind: type[Transport]
     if settings.transport == "curl":
         try:
             from fencepost.worker.transport.curl import CurlTransport  # noqa: PLC0415
@@ -22,6 +21,10 @@ def make_transport(settings: Settings) -> Transport:
             raise SettingsError(message) from error
         kind = CurlTransport
         sys.setswitchinterval(0.0005)  # the only sending thread must not wait 5 ms for the GIL
+    else:
+        from fencepost.worker.transport.requests import RequestsTransport  # noqa: PLC0415
+
+        kind = RequestsTransport
     # Each connection takes two descriptors, and many systems ship a low soft limit.
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):

@@ -51,6 +51,10 @@ MAX_ADDRESSES: Final = 4  # tried per host
 MAX_IDLE_SECONDS: Final = 1.5  # gunicorn closes idle connections after 2 s, others later
 MAX_AGE_SECONDS: Final = 30.0  # of a connection, and so of the DNS answer behind it
 
+_BURST: Final = 32
+"""Requests started before responses are read again. A fast receiver then needs few connections for
+a large batch, and its latency does not include our work on the rest."""
+
 _TICK_SECONDS: Final = 0.01  # least time between two scans for timeouts
 _PAUSE_SECONDS: Final = 0.1  # after a bug in the loop
 _INTERIM: Final = frozenset(range(100, 200)) - {101}  # no upgrade was requested, so 101 is final
@@ -344,7 +348,7 @@ class Transport(ABC):
     def _turn(self) -> None:
         if self._lost:
             self._abort_lost()
-        for _ in range(min(len(self._queued), self.capacity - len(self._running))):
+        for _ in range(min(_BURST, len(self._queued), self.capacity - len(self._running))):
             self._step(self._begin, self._queued.popleft())
         longest = 60 if self._stops_at == inf else _TICK_SECONDS
         wait = min(self._drive([]), self._scans_at - monotonic(), longest)
