@@ -13,7 +13,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.bench.database import Database, Workers, own_database, workers
+from fencepost.bench.database import Database, Processes, own_database, workers
 from fencepost.bench.figures import HANGING, WELL, Plan, waits
 from fencepost.bench.receivers import receivers
 from fencepost.publish import Producer, publish
@@ -41,7 +41,7 @@ def unfinished(conn: Connection[Any], tenant: str) -> int:
     return int(count)
 
 
-def trickle(db: Database, pool: Workers, *, rate: float, seconds: float) -> None:
+def trickle(db: Database, pool: Processes, *, rate: float, seconds: float) -> None:
     """Publish the small tenant's events at random moments, and wait until they are delivered."""
     producer, chance, tick = Producer.of(db.settings), random.SystemRandom(), threading.Event()
     with db.connect("owner") as conn:

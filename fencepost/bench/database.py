@@ -1,4 +1,4 @@
-"""The benchmark's temporary database and the worker processes that run against it."""
+"""The benchmark's temporary database and the processes that run against it."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import os
 import secrets
 import shutil
 import subprocess
+import sys
 import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -47,6 +48,11 @@ class Database:
     settings: Settings
     environ: Mapping[str, str] = field(repr=False)
     folder: Path  # temporary, for logs and configuration files
+    python: str = sys.executable  # has the release of Fencepost that is measured
+
+    def run(self, *arguments: str) -> str:
+        """Run a ``fencepost`` command on this database and return its output."""
+        return run_command(self.python, self.environ, *arguments)
 
     def connect(self, role: Role) -> Connection[Any]:
         """Connect in autocommit mode, without a statement timeout."""
@@ -57,7 +63,9 @@ class Database:
 
 
 @contextmanager
-def own_database(plan: Plan, *, say: Callable[[str], None]) -> Iterator[Database]:
+def own_database(
+    plan: Plan, *, say: Callable[[str], None], python: str = sys.executable
+) -> Iterator[Database]:
     """Create a temporary database on the configured server, or else on an embedded one."""
     configured = Settings.load()
     folder = Path(tempfile.mkdtemp(prefix="fencepost-bench-"))
@@ -71,8 +79,12 @@ def own_database(plan: Plan, *, say: Callable[[str], None]) -> Iterator[Database
         with server as database_url:
             environ = _environ(plan, folder, database_url)
             settings = Settings.load(environ)
-            migrate(database_url, settings.schema)
-            yield Database(settings, environ, folder)
+            if python == sys.executable:
+                migrate(database_url, settings.schema)
+            else:
+                del environ["FENCEPOST_TENANT_ALLOW_NETWORKS"]  # 0.2.0 refuses it as unknown
+                run_command(python, environ, "migrate")
+            yield Database(settings, environ, folder, python)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
@@ -80,11 +92,11 @@ def own_database(plan: Plan, *, say: Callable[[str], None]) -> Iterator[Database
 @contextmanager
 def _on_embedded(folder: Path) -> Iterator[str]:
     with Embedded(folder / "home") as server:
-        _make_log_files(server.superuser_url())
+        make_log_files(server.superuser_url())
         yield server.url()
 
 
-def _make_log_files(url: str) -> None:
+def make_log_files(url: str) -> None:
     """Preallocate WAL segments, as a server that has been running for a while would have.
 
     Creating one writes and syncs 16 MB of zeros, which stalls every commit for up to 250 ms. After
@@ -141,32 +153,48 @@ def _environ(plan: Plan, folder: Path, url: str) -> dict[str, str]:
     return kept | {f"FENCEPOST_{name}": text for name, text in own.items()}
 
 
-class WorkerError(FencepostError):
-    """A worker exited or failed to start."""
+class ProcessError(FencepostError):
+    """A process failed, or did not finish its work in time."""
 
 
-class Workers:
-    """Running worker processes, keyed by log file."""
+class Processes:
+    """Running processes, keyed by log file."""
 
     def __init__(self, processes: dict[Path, subprocess.Popen[bytes]]) -> None:
         self._processes = processes
 
+    @property
+    def pids(self) -> dict[str, int]:
+        """The process ids by name."""
+        return {log.stem: process.pid for log, process in self._processes.items()}
+
+    def wait_for(
+        self, what: str, is_done: Callable[[], bool], *, timeout: float = _START_TIMEOUT
+    ) -> None:
+        """Poll a condition. Raise ProcessError on timeout, or if a process exits."""
+        until, tick = time.monotonic() + timeout, threading.Event()
+        while not is_done():
+            self.check()
+            if time.monotonic() > until:
+                raise ProcessError(f"timed out waiting for {what}")
+            tick.wait(0.02)
+
     def check(self) -> None:
-        """Raise WorkerError if a worker has exited."""
+        """Raise ProcessError if a process has exited."""
         for log, process in self._processes.items():
             if (status := process.poll()) is not None:
-                raise WorkerError(f"a worker {describe_exit(status)}: {_end_of(log)}")
+                raise ProcessError(f"{log.stem} {describe_exit(status)}: {_end_of(log)}")
 
     def cpu_seconds(self) -> float:
         """Return the total CPU time used so far."""
         return sum(figures.cpu_seconds(process.pid) for process in self._processes.values())
 
     def memory_mb(self, *, peak: bool = False) -> float | None:
-        """Return the current or peak RSS of the largest worker, or None if unknown."""
+        """Return the current or peak RSS of the largest process, or None if unknown."""
         return figures.memory_mb((process.pid for process in self._processes.values()), peak=peak)
 
     def stop(self, timeout: float) -> None:
-        """Terminate the workers, and kill any still running after ``timeout`` seconds."""
+        """Terminate the processes, and kill any still running after ``timeout`` seconds."""
         for process in self._processes.values():
             process.terminate()
         until = time.monotonic() + timeout
@@ -178,36 +206,55 @@ class Workers:
                 process.wait()
 
 
-@contextmanager
-def workers(db: Database, count: int) -> Iterator[Workers]:
+def run_command(python: str, environ: Mapping[str, str], *arguments: str) -> str:
+    """Run a ``fencepost`` command and return its output. Raise ProcessError if it fails."""
+    argv = bound_to_parent(_command(python, *arguments))
+    done = subprocess.run(argv, env=environ, capture_output=True, text=True, check=False)  # noqa: S603 - our own program
+    if done.returncode:
+        output = (done.stdout + done.stderr)[-1000:]
+        raise ProcessError(f"fencepost {arguments[0]} {describe_exit(done.returncode)}: {output}")
+    return done.stdout.strip()
+
+
+def workers(db: Database, count: int) -> AbstractContextManager[Processes]:
     """Start workers, wait until all are ready, and stop them when the block exits."""
-    logs = [db.folder / f"worker-{index + 1}.log" for index in range(count)]
-    pool = Workers({log: _start(db, log) for log in logs})
+    commands = {f"worker-{index + 1}": module_argv("fencepost.worker") for index in range(count)}
+    return _running(db, commands, db.environ, count)
+
+
+def services(db: Database, count: int, port: int) -> AbstractContextManager[Processes]:
+    """Run ``count`` workers and the API with the commands that an operator uses."""
+    commands = {
+        "workers": _command(db.python, "worker", f"--processes={count}"),
+        "API": _command(db.python, "dashboard"),
+    }
+    return _running(db, commands, {**db.environ, "FENCEPOST_BIND": f"127.0.0.1:{port}"}, count)
+
+
+def _command(python: str, *arguments: str) -> list[str]:
+    return [python, "-P", "-m", "fencepost", *arguments]
+
+
+@contextmanager
+def _running(
+    db: Database, commands: Mapping[str, list[str]], environ: Mapping[str, str], count: int
+) -> Iterator[Processes]:
+    by_log = {db.folder / f"{name}.log": argv for name, argv in commands.items()}
+    pool = Processes({log: _start(argv, environ, log) for log, argv in by_log.items()})
     try:
         with db.connect("owner") as conn:
-            _await(pool, lambda: conn.execute(_SQL.count_running_workers).fetchone() == (count,))
+            pool.wait_for(
+                "the workers to start",
+                lambda: conn.execute(_SQL.count_running_workers).fetchone() == (count,),
+            )
         yield pool
     finally:
         pool.stop(db.settings.deadline_seconds + _DRAIN_MARGIN)
 
 
-def _start(db: Database, log: Path) -> subprocess.Popen[bytes]:
+def _start(argv: list[str], environ: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:
     with log.open("ab") as out:
-        return subprocess.Popen(  # noqa: S603 - our own program
-            bound_to_parent(module_argv("fencepost.worker")),
-            env=dict(db.environ),
-            stdout=out,
-            stderr=out,
-        )
-
-
-def _await(pool: Workers, is_ready: Callable[[], bool]) -> None:
-    until, tick = time.monotonic() + _START_TIMEOUT, threading.Event()
-    while not is_ready():
-        pool.check()
-        if time.monotonic() > until:
-            raise WorkerError("timed out waiting for the workers to start")
-        tick.wait(0.05)
+        return subprocess.Popen(bound_to_parent(argv), env=environ, stdout=out, stderr=out)  # noqa: S603 - our own program
 
 
 def _end_of(log: Path) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import platform
 import random
@@ -36,8 +37,10 @@ _USED_BY_ENDED: Final = slice(13, 15)
 _GOLDEN: Final = 0.6180339887498949
 """Multiples of the golden ratio spread evenly mod 1, so fractions hold in any range of events."""
 
-Part = Literal["drain", "published", "steady"]
-PARTS: Final[tuple[Part, ...]] = ("drain", "published", "steady")
+Part = Literal["drain", "published", "steady", "one-endpoint", "latency", "http", "unsubscribed"]
+DEFAULT_PARTS: Final[tuple[Part, ...]] = ("drain", "published", "steady")
+API_PARTS: Final[tuple[Part, ...]] = ("latency", "http", "unsubscribed")
+PARTS: Final[tuple[Part, ...]] = (*DEFAULT_PARTS, "one-endpoint", *API_PARTS)
 
 WELL: Final = "well"
 FAILING: Final = "failing"
@@ -50,7 +53,7 @@ class Plan:
 
     transport: str = "curl"
     workers: int = 1
-    parts: tuple[Part, ...] = PARTS
+    parts: tuple[Part, ...] = DEFAULT_PARTS
     deliveries: int = 20_000
     seconds: float = 5.0
     rate: float | None = None
@@ -61,6 +64,8 @@ class Plan:
     hanging: float = 0.0
     backlog: int = 0
     is_sleeping: bool = False
+    connections: int = 64
+    has_tenant: bool = False
 
     @property
     def names(self) -> list[str]:
@@ -84,9 +89,13 @@ class Plan:
     def events(self, count: int, *, start: int = 0) -> Iterator[tuple[str, bytes]]:
         """Generate event types and payloads."""
         for number in range(start, start + count):
-            head = f'{{"number": {number}, "padding": "'
-            padding = max(0, self.payload - len(head) - 2)
-            yield f"bench.{self.name_of(number)}", f'{head}{"x" * padding}"}}'.encode()
+            yield f"bench.{self.name_of(number)}", self.body(number)
+
+    def body(self, number: int) -> bytes:
+        """Return the payload of the event with this number."""
+        head = f'{{"number": {number}, "padding": "'
+        padding = max(0, self.payload - len(head) - 2)
+        return f'{head}{"x" * padding}"}}'.encode()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,6 +110,28 @@ class Drained:
     postgres_cpu_us: float | None
     receiver_cpu_us: float | None
     memory_mb: Mapping[int, float]
+
+    @property
+    def cpu_seconds_per_1000(self) -> dict[str, float]:
+        """CPU time per 1,000 deliveries, for each program that could be measured."""
+        used = {
+            "workers": self.worker_cpu_us,
+            "PostgreSQL": self.postgres_cpu_us,
+            "receiver": self.receiver_cpu_us,
+        }
+        return {name: us / 1000 for name, us in used.items() if us is not None}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Called:
+    """Results of a part that publishes one event per HTTP call."""
+
+    events: int
+    per_second: float  # from the first call to the last webhook, or else the last fan-out
+    latency_ms: Waits | None  # from the start of a call to its webhook's arrival
+    cpu_seconds_per_1000: Mapping[str, float]  # by program
+    rss_mb: float | None  # of all worker and API processes, at the end
+    pss_mb: float | None  # the same, with shared pages divided among their users
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,6 +151,8 @@ class Figures:
     drained: Drained | None
     published_to_delivered_per_second: float | None  # first commit to last outcome
     steady: Steady | None
+    one_endpoint: Drained | None
+    called: Mapping[Part, Called]
     worker_rss_mb: float | None  # peak of the largest worker
     receiver: str
     receiver_per_second: float  # without Fencepost running
@@ -128,10 +161,19 @@ class Figures:
     timeline: Sequence[str] = ()  # of a random delivery
 
     @property
+    def parts(self) -> dict[Part, Drained | Called]:
+        """The results of the parts that measure CPU time."""
+        drains: dict[Part, Drained | None] = {
+            "drain": self.drained,
+            "one-endpoint": self.one_endpoint,
+        }
+        return {**{part: found for part, found in drains.items() if found}, **self.called}
+
+    @property
     def is_limited_by_receiver(self) -> bool:
         """Whether the receiver was too slow for the result to be trusted."""
-        drained = self.drained.per_second if self.drained else None
-        reached = max(drained or 0.0, self.published_to_delivered_per_second or 0.0)
+        rates = (found.per_second for part, found in self.parts.items() if part != "unsubscribed")
+        reached = max(rate or 0.0 for rate in (*rates, self.published_to_delivered_per_second))
         return self.receiver_per_second < _RECEIVER_HEADROOM * reached
 
     def to_json(self) -> dict[str, Any]:
@@ -155,6 +197,10 @@ class Figures:
             },
             "queue_wait_ms": _waits(steady.queue_wait_ms if steady else None),
             "ingest_ms": _waits(steady.ingest_ms if steady else None),
+            "parts": {
+                part: asdict(found) | {"cpu_seconds_per_1000": found.cpu_seconds_per_1000}
+                for part, found in self.parts.items()
+            },
             "receiver": self.receiver,
             "receiver_is_limit": self.is_limited_by_receiver,
             "invariants": {name: list(map(str, rows)) for name, rows in self.broken.items()},
@@ -269,13 +315,24 @@ def cpu_seconds(pid: int) -> float:
 
 def cpu_seconds_of_all(parent: int) -> float:
     """Return the CPU time of a process and all its children, running or exited."""
-    return cpu_seconds(parent) + sum(map(cpu_seconds, children(parent)))
+    return sum(map(cpu_seconds, family(parent)))
 
 
 def memory_mb(pids: Iterable[int], *, peak: bool = False) -> float | None:
     """Return the largest current or peak RSS among these processes, or None if unknown."""
     sizes = (_proc_value(f"/proc/{pid}/status", "VmHWM:" if peak else "VmRSS:") for pid in pids)
     return max((int(size.split()[0]) / 1024 for size in sizes if size), default=None)
+
+
+def total_memory_mb(pids: Iterable[int], kind: Literal["Rss", "Pss"]) -> float | None:
+    """Return the combined memory of these processes, or None if unknown."""
+    sizes = (_proc_value(f"/proc/{pid}/smaps_rollup", f"{kind}:") for pid in pids)
+    return sum(int(size.split()[0]) / 1024 for size in sizes if size) or None
+
+
+def family(pid: int) -> list[int]:
+    """Return the ids of a process and its running children."""
+    return [pid, *children(pid)]
 
 
 def children(pid: int) -> list[int]:
@@ -338,6 +395,13 @@ class Waits:
     p50: float
     p95: float
     p99: float
+
+    @classmethod
+    def of(cls, waits: Iterable[float]) -> Self:
+        """Return the nearest-rank percentiles of one or more waits."""
+        ranked = sorted(waits)
+        p50, p95, p99 = (ranked[math.ceil(len(ranked) * p / 100) - 1] for p in (50, 95, 99))
+        return cls(p50=p50, p95=p95, p99=p99)
 
 
 def drained_per_second(conn: Connection[Any], since: object) -> float | None:

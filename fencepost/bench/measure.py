@@ -1,4 +1,4 @@
-"""Runs the three parts of the benchmark, sampling CPU time and memory along the way."""
+"""Runs the parts of the benchmark, sampling CPU time and memory along the way."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
@@ -16,8 +16,18 @@ from psycopg import Connection
 from psycopg.rows import dict_row
 
 from fencepost.bench import figures, load
-from fencepost.bench.database import Database, Workers, workers
-from fencepost.bench.figures import WELL, Drained, Figures, Plan, Sample, Series, Steady
+from fencepost.bench.api import measure_api
+from fencepost.bench.database import Database, Processes, workers
+from fencepost.bench.figures import (
+    DEFAULT_PARTS,
+    WELL,
+    Drained,
+    Figures,
+    Plan,
+    Sample,
+    Series,
+    Steady,
+)
 from fencepost.bench.load import Running, producing
 from fencepost.bench.receivers import Arrivals, Receivers
 from fencepost.errors import FencepostError
@@ -45,12 +55,16 @@ def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
         run = _Run(db, plan, to, watch, subscriptions, conn, figures.postmaster(server.pop("pid")))
         run.prepare()
         began = run.now()  # excludes the sleeping backlog, which has no payloads to verify
-        drained, published, steady, peak = run.all_parts()
+        drained, published, steady, peak = run.default_parts()
+        one_endpoint = run.drain_one_endpoint() if "one-endpoint" in plan.parts else None
+        called = measure_api(db, plan, to)
         return Figures(
             plan=plan,
             drained=drained,
             published_to_delivered_per_second=published,
             steady=steady,
+            one_endpoint=one_endpoint,
+            called=called,
             worker_rss_mb=peak,
             receiver=to.kind,
             receiver_per_second=to.alone_per_second,
@@ -91,8 +105,17 @@ class _Run:
                     start = self._drained
                     load.add_due(self.db, self.plan, self.plan.backlog, start=start, show=show)
 
-    def all_parts(self) -> tuple[Drained | None, float | None, Steady | None, float | None]:
+    def drain_one_endpoint(self) -> Drained | None:
+        """Create a backlog for a single subscription, and drain it with new workers."""
+        plan = replace(self.plan, parts=("drain",), subscriptions=1, backlog=0)
+        run = replace(self, plan=plan)
+        run.prepare()
+        return run.default_parts()[0]
+
+    def default_parts(self) -> tuple[Drained | None, float | None, Steady | None, float | None]:
         """Start the workers, run the parts in order, and stop the workers."""
+        if set(self.plan.parts).isdisjoint(DEFAULT_PARTS):
+            return None, None, None, None
         drained, published, steady = None, None, None
         since, sampler = self.now(), Sampler(self.to, self.server)
         with workers(self.db, self.plan.workers) as pool:
@@ -166,7 +189,7 @@ class Sampler:
 
     to: Receivers
     server: int | None  # the postmaster's pid, if it is local
-    pool: Workers | None = None  # None until the workers start
+    pool: Processes | None = None  # None until the workers start
     samples: list[Sample] = field(init=False, default_factory=list)
     _arrivals: Arrivals = field(init=False)
 
@@ -192,7 +215,7 @@ class Follower:
     """Waits for each part of a run to finish."""
 
     conn: Connection[Any]
-    pool: Workers
+    pool: Processes
     well: list[UUID]  # the healthy subscriptions, whose deliveries must all finish
     is_endless: bool  # the backlog outlasts the run, so do not wait for outcomes
     watch: Watch

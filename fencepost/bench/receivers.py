@@ -96,7 +96,7 @@ class Arrivals:
 @contextmanager
 def receivers(plan: Plan, folder: Path) -> Iterator[Receivers]:
     """Run the receivers for the duration of the block, with their files in ``folder``."""
-    port, hanging_port, failing_port = _free_port(), _free_port(), _free_port()
+    port, hanging_port, failing_port = free_port(), free_port(), free_port()
     nginx = shutil.which("nginx", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
     with ExitStack() as stack:
         if nginx is None:
@@ -145,19 +145,24 @@ def _program(argv: list[str], log: Path, port: int) -> Iterator[int]:
 
 def _await(process: subprocess.Popen[bytes], log: Path, port: int) -> None:
     until, tick = time.monotonic() + _TIMEOUT, threading.Event()
-    while True:
-        try:
-            socket.create_connection(("127.0.0.1", port), timeout=1).close()
-        except OSError:
-            if process.poll() is not None or time.monotonic() > until:
-                output = " ".join(log.read_text(encoding="utf-8", errors="replace").split())
-                raise ReceiverError(f"the receiver did not start: {output[-300:]}") from None
-            tick.wait(0.02)
-        else:
-            return
+    while not is_listening(port):
+        if process.poll() is not None or time.monotonic() > until:
+            output = " ".join(log.read_text(encoding="utf-8", errors="replace").split())
+            raise ReceiverError(f"the receiver did not start: {output[-300:]}")
+        tick.wait(0.02)
 
 
-def _free_port() -> int:
+def is_listening(port: int) -> bool:
+    """Return whether a loopback port accepts connections."""
+    try:
+        socket.create_connection(("127.0.0.1", port), timeout=1).close()
+    except OSError:
+        return False
+    return True
+
+
+def free_port() -> int:
+    """Return an unused loopback port."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return int(probe.getsockname()[1])

@@ -14,6 +14,20 @@ from typing import Final, cast
 _LENGTH: Final = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
 _END: Final = b"\r\n\r\n"
 _FAILING: Final = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n"
+NO_CONTENT: Final = b"HTTP/1.1 204 No Content\r\n\r\n"
+
+
+def split_messages(unread: bytes) -> tuple[list[bytes], bytes]:
+    """Return the complete HTTP messages in a buffer, and the rest. None may be chunked."""
+    messages = []
+    while (head := unread.find(_END)) >= 0:
+        length = _LENGTH.search(unread, 0, head + 2)
+        end = head + len(_END) + (int(length[1]) if length else 0)
+        if len(unread) < end:
+            break
+        messages.append(unread[:end])
+        unread = unread[end:]
+    return messages, unread
 
 
 class Responder(asyncio.Protocol):
@@ -33,17 +47,8 @@ class Responder(asyncio.Protocol):
         """Reply to every complete request in the buffer."""
         if self._answer is None:
             return
-        unread, answers = self._unread + data, []
-        while (head := unread.find(_END)) >= 0:
-            length = _LENGTH.search(unread, 0, head + 2)
-            end = head + len(_END) + (int(length[1]) if length else 0)
-            if len(unread) < end:
-                break
-            answers.append(self._answer_to(unread))
-            unread = unread[end:]
-        self._unread = unread
-        if answers:
-            self._transport.write(b"".join(answers))
+        requests, self._unread = split_messages(self._unread + data)
+        self._transport.write(b"".join(map(self._answer_to, requests)))
 
     def _answer_to(self, request: bytes) -> bytes:
         Responder.requests += 1
@@ -72,7 +77,7 @@ def main() -> None:
     args = parser.parse_args()
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
-    answer = b"HTTP/1.1 204 No Content\r\n\r\n"
+    answer = NO_CONTENT
     if args.body:
         answer = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % args.body + b"x" * args.body
     if args.fail:

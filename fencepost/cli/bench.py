@@ -8,7 +8,18 @@ from typing import Any, Final
 import click
 
 from fencepost.bench.database import own_database
-from fencepost.bench.figures import PARTS, Figures, Plan, Waits, machine, versions
+from fencepost.bench.figures import (
+    API_PARTS,
+    DEFAULT_PARTS,
+    PARTS,
+    Called,
+    Drained,
+    Figures,
+    Plan,
+    Waits,
+    machine,
+    versions,
+)
 from fencepost.bench.measure import measure
 from fencepost.bench.receivers import receivers
 from fencepost.cli.root import Command
@@ -26,6 +37,7 @@ _DELIVERIES: Final = {"requests": 20_000, "curl": 80_000}  # about ten seconds o
     examples=(
         "fencepost bench",
         "fencepost bench --transport curl --workers 2",
+        "fencepost bench --part one-endpoint --part http --part latency",
         "fencepost bench --hanging 0.5 --rate 500 --json",
         "fencepost bench --backlog 1000000 --sleeping",
     ),
@@ -42,7 +54,7 @@ _DELIVERIES: Final = {"requests": 20_000, "curl": 80_000}  # about ten seconds o
     "parts",
     type=click.Choice(PARTS),
     multiple=True,
-    default=PARTS,
+    default=DEFAULT_PARTS,
     help="Part to run. Repeatable.",
 )
 @click.option(
@@ -50,11 +62,26 @@ _DELIVERIES: Final = {"requests": 20_000, "curl": 80_000}  # about ten seconds o
     type=click.IntRange(1),
     help="Deliveries to drain; `published` uses half as many. Default: about ten seconds of work.",
 )
-@click.option("--seconds", type=click.FloatRange(0.1), default=5.0, help="Duration of `steady`.")
+@click.option(
+    "--seconds",
+    type=click.FloatRange(0.1),
+    default=5.0,
+    help="Duration of `steady` and of each HTTP part.",
+)
 @click.option(
     "--rate",
     type=click.FloatRange(0, min_open=True),
-    help="Events per second in `steady`. Default: half the rate of the previous part.",
+    help="Events per second in `steady` (default: half the rate of the previous part)"
+    " and `latency` (default: 100).",
+)
+@click.option(
+    "--connections",
+    type=click.IntRange(1, 500),
+    default=Plan().connections,
+    help="Concurrent calls in `http` and `unsubscribed`.",
+)
+@click.option(
+    "--for-tenant", "has_tenant", is_flag=True, help="Publish a tenant's events in the HTTP parts."
 )
 @click.option("--payload", type=click.IntRange(1, 262_144), default=500, help="Bytes per payload.")
 @click.option(
@@ -77,21 +104,18 @@ def bench_command(*, as_json: bool, sleeping: bool, deliveries: int | None, **op
     Runs real workers and a receiver against a temporary database, either embedded or on the
     configured server. Compare results only between runs on the same machine.
 
-    There are three parts: `drain` empties a backlog, `published` publishes and delivers at full
-    speed, and `steady` measures latency at a fixed rate.
+    Three parts run by default: `drain` empties a backlog, `published` publishes and delivers at
+    full speed, and `steady` measures the queue wait at a fixed rate. `one-endpoint` empties the
+    backlog of a single subscription.
+
+    The HTTP parts publish one event per call: `http` at full speed to one endpoint, `unsubscribed`
+    to none, and `latency` at a fixed rate, timing each event from the call to the receiver.
 
     Exits with 1 if the run violates an invariant.
     """
     count = deliveries or _DELIVERIES[options["transport"]]
     plan = Plan(is_sleeping=sleeping, deliveries=count, **options)
-    if plan.failing + plan.hanging > _MAX_UNHEALTHY:
-        raise click.UsageError("--failing and --hanging: they add up to more than 0.9")
-    if plan.parts == ("steady",) and plan.rate is None:
-        raise click.UsageError("--part steady: needs --rate when run alone")
-    if sleeping and not plan.backlog:
-        raise click.UsageError("--sleeping: needs --backlog")
-    if plan.transport == "curl" and find_spec("pycurl") is None:
-        raise click.UsageError("--transport curl: needs pycurl: pip install 'fencepost[curl]'")
+    _check(plan)
     with own_database(plan, say=say) as db, receivers(plan, db.folder) as to:
         say(f"The receiver ({to.kind}) answers {to.alone_per_second:,.0f} requests/s when alone.")
         figures = measure(db, plan, to, progress)
@@ -107,24 +131,40 @@ def bench_command(*, as_json: bool, sleeping: bool, deliveries: int | None, **op
         raise click.ClickException("the run violated an invariant; its results are invalid")
 
 
+def _check(plan: Plan) -> None:
+    parts = set(plan.parts)
+    if plan.failing + plan.hanging > _MAX_UNHEALTHY:
+        raise click.UsageError("--failing and --hanging: they add up to more than 0.9")
+    if parts.intersection(DEFAULT_PARTS) == {"steady"} and plan.rate is None:
+        raise click.UsageError("--part steady: needs --rate without `drain` or `published`")
+    if plan.is_sleeping and not plan.backlog:
+        raise click.UsageError("--sleeping: needs --backlog")
+    has_other_work = plan.failing or plan.hanging or (plan.backlog and not plan.is_sleeping)
+    if has_other_work and (others := parts.difference(DEFAULT_PARTS)):
+        raise click.UsageError(
+            f"--part {min(others)}: cannot run with --failing, --hanging or a due --backlog"
+        )
+    if plan.has_tenant and parts.isdisjoint(API_PARTS):
+        raise click.UsageError("--for-tenant: needs --part http, unsubscribed or latency")
+    if plan.transport == "curl" and find_spec("pycurl") is None:
+        raise click.UsageError("--transport curl: needs pycurl: pip install 'fencepost[curl]'")
+
+
 def _print(figures: Figures) -> None:
-    host, packages, drained, steady = machine(), versions(), figures.drained, figures.steady
+    host, packages = machine(), versions()
     mark = " (the receiver is the limit)" if figures.is_limited_by_receiver else ""
+    facts: dict[str, str | None] = {}
+    for part, found in figures.parts.items():
+        facts |= _facts_of(part, found, mark)
     published = figures.published_to_delivered_per_second
+    facts["published and delivered"] = _number(published, f"events/s{mark}")
+    if steady := figures.steady:
+        facts[f"queue wait at {steady.rate:,.0f}/s"] = _waits(steady.queue_wait_ms)
+        facts["ingest before that"] = _waits(steady.ingest_ms)
+    facts["memory of a worker"] = _number(figures.worker_rss_mb, "MB at most")
     print_facts(
         {
-            "drained": _number(drained.per_second if drained else None, f"deliveries/s{mark}"),
-            "published and delivered": _number(published, f"events/s{mark}"),
-            f"queue wait at {steady.rate if steady else 0:,.0f}/s": _waits(
-                steady.queue_wait_ms if steady else None
-            ),
-            "ingest before that": _waits(steady.ingest_ms if steady else None),
-            "processor time, workers": _per_delivery(drained.worker_cpu_us if drained else None),
-            "processor time, PostgreSQL": _per_delivery(
-                drained.postgres_cpu_us if drained else None
-            ),
-            "processor time, receiver": _per_delivery(drained.receiver_cpu_us if drained else None),
-            "memory of a worker": _number(figures.worker_rss_mb, "MB at most"),
+            **{name: text for name, text in facts.items() if text},
             "receiver alone": f"{figures.receiver_per_second:,.0f} requests/s ({figures.receiver})",
             "invariants": "broken" if figures.broken else "hold",
             "machine": f"{host['cores']} cores, {host['processor']}, {host['memory_mb']:,} MB",
@@ -134,17 +174,27 @@ def _print(figures: Figures) -> None:
             f" synchronous_commit {figures.server['synchronous_commit']}",
         }
     )
-    click.echo("\nTimeline of a random delivery:")
-    for line in figures.timeline:
-        click.echo(line)
+    if figures.timeline:
+        click.echo("\n".join(("\nTimeline of a random delivery:", *figures.timeline)))
+
+
+def _facts_of(part: str, found: Drained | Called, mark: str) -> dict[str, str | None]:
+    unit = "events" if isinstance(found, Called) else "deliveries"
+    facts = {part: _number(found.per_second, f"{unit}/s{mark}")}
+    if cpu := found.cpu_seconds_per_1000:
+        shares = ", ".join(f"{name} {seconds:.3f}" for name, seconds in cpu.items())
+        facts[f"{part}, CPU"] = f"{sum(cpu.values()):.3f} s per 1,000 ({shares})"
+    if isinstance(found, Called):
+        facts[f"{part}, call to receiver"] = _waits(found.latency_ms)
+        if found.rss_mb and found.pss_mb:
+            facts[f"{part}, workers and API"] = (
+                f"{found.rss_mb:,.0f} MB RSS, {found.pss_mb:,.0f} MB PSS"
+            )
+    return facts
 
 
 def _number(value: float | None, unit: str) -> str | None:
     return None if value is None else f"{value:,.0f} {unit}"
-
-
-def _per_delivery(value: float | None) -> str | None:
-    return _number(value, "µs per delivery")
 
 
 def _waits(waits: Waits | None) -> str | None:

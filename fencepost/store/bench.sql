@@ -73,3 +73,10 @@ SELECT w.p[1] AS wait_p50, w.p[2] AS wait_p95, w.p[3] AS wait_p99, w.i[1] AS ing
 
 -- name: pick_one
 SELECT id FROM webhook_deliveries WHERE current_state = 'DELIVERED' ORDER BY id OFFSET %(place)s LIMIT 1;
+
+-- name: find_waiting
+SELECT id FROM {outbox} LIMIT 1;
+
+-- name: count_recorded
+SELECT (SELECT count(*) FROM webhook_events WHERE event_type = %(event_type)s),
+       (SELECT count(*) FROM webhook_deliveries WHERE event_type = %(event_type)s AND current_state = 'DELIVERED');

@@ -65,12 +65,30 @@ def test_a_part_alone_leaves_the_others_out(bench: Commands) -> None:
     assert found["invariants"] == {}
 
 
+def test_one_endpoint_and_the_http_parts_have_their_figures(bench: Commands) -> None:
+    names = ("one-endpoint", "latency", "http", "unsubscribed")
+    options = ("--deliveries=20", "--seconds=0.2", "--rate=50", "--connections=2", "--for-tenant")
+    result = bench.run("bench", *(f"--part={name}" for name in names), *options, "--json")
+    found = json.loads(result.stdout)
+    parts = found["parts"]
+    assert found["invariants"] == {}
+    assert tuple(parts) == names
+    assert all(part["per_second"] > 0 for part in parts.values())
+    assert parts["latency"]["events"] == 10
+    assert 0 < parts["latency"]["latency_ms"]["p50"] <= parts["latency"]["latency_ms"]["p99"]
+    assert 0 < parts["http"]["pss_mb"] < parts["http"]["rss_mb"]
+    assert parts["http"]["cpu_seconds_per_1000"].keys() >= {"workers", "API", "receiver", "caller"}
+
+
 @pytest.mark.parametrize(
     ("options", "says"),
     [
         (("--sleeping",), "needs --backlog"),
         (("--part", "steady"), "needs --rate"),
         (("--failing", "0.5", "--hanging", "0.5"), "more than 0.9"),
+        (("--part", "steady", "--part", "http"), "needs --rate"),
+        (("--part", "http", "--hanging", "0.5"), "cannot run with"),
+        (("--for-tenant",), "needs --part"),
         (("--transport", "pigeon"), "pigeon"),
     ],
 )

@@ -19,6 +19,7 @@ GUARDED = "worker/transport/"
 OTHERS = {
     "dashboard/security.py": "gives up on a client that keeps silent",
     "dashboard/views/live.py": "notices that a client has left",
+    "fencepost/bench/caller.py": "calls the dashboard that it started",
     "fencepost/bench/receivers.py": "asks receivers of its own",
     "fencepost/bench/responder.py": "is a receiver",
     "fencepost/cli/demo.py": "looks for a free port",

@@ -1,0 +1,111 @@
+"""The parts that publish one event per HTTP call.
+
+They set up Fencepost through its command line and API, so they can also measure another release.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any, Final
+
+from psycopg import Connection, sql
+
+from fencepost.bench import figures
+from fencepost.bench.caller import Caller
+from fencepost.bench.database import Database, Processes, services
+from fencepost.bench.figures import API_PARTS, WELL, Called, Part, Plan, Waits
+from fencepost.bench.receivers import Arrivals, Receivers, free_port, is_listening
+from fencepost.store.queries import load
+
+_SQL: Final = load("bench.sql")
+_WARM_UP: Final = 0.25  # as a fraction of the measured time
+_RATE: Final = 100.0
+
+
+def measure_api(db: Database, plan: Plan, to: Receivers) -> dict[Part, Called]:
+    """Run the plan's HTTP parts. No worker may be running."""
+    parts = [part for part in API_PARTS if part in plan.parts]
+    if not parts:
+        return {}
+    port, token = free_port(), db.run("token", "create", "bench", "--role", "admin")
+    with (
+        services(db, plan.workers, port) as programs,
+        closing(Caller(port, token)) as caller,
+        db.connect("owner") as conn,
+    ):
+        programs.wait_for("the API to start", lambda: is_listening(port))
+        tenant = {"tenant": "bench"} if plan.has_tenant else {}
+        for name, url in ("http", to.url(WELL)), ("latency", f"http://127.0.0.1:{caller.port}/"):
+            fields = {"name": name, "url": url, "event_types": [f"bench.{name}"], **tenant}
+            caller.post("subscriptions", json.dumps(fields).encode())
+        run = _Run(plan, to, programs, caller, conn)
+        return {part: run.measure(part) for part in parts}
+
+
+@dataclass(frozen=True, slots=True)
+class _Run:
+    plan: Plan
+    to: Receivers
+    programs: Processes
+    caller: Caller
+    conn: Connection[Any]
+
+    def measure(self, part: Part) -> Called:
+        """Warm up, measure, and check that the database has every event and outcome."""
+        warm_up, _ = self._publish(part, self.plan.seconds * _WARM_UP, start=0)
+        before, began = self._cpu_seconds(), time.monotonic()
+        count, latencies = self._publish(part, self.plan.seconds, start=warm_up)
+        took, after = time.monotonic() - began, self._cpu_seconds()
+        total = warm_up + count
+        expected = (total, 0 if part == "unsubscribed" else total)
+        params = {"event_type": f"bench.{part}"}
+        self._wait_for(
+            f"the records of {total} events",
+            lambda: self.conn.execute(_SQL.count_recorded, params).fetchone() == expected,
+        )
+        pids = [pid for parent in self.programs.pids.values() for pid in figures.family(parent)]
+        return Called(
+            events=count,
+            per_second=count / took,
+            latency_ms=Waits.of(latencies) if latencies else None,
+            cpu_seconds_per_1000={
+                name: (after[name] - before[name]) / count * 1000 for name in after
+            },
+            rss_mb=figures.total_memory_mb(pids, "Rss"),
+            pss_mb=figures.total_memory_mb(pids, "Pss"),
+        )
+
+    def _publish(self, part: Part, seconds: float, *, start: int) -> tuple[int, Sequence[float]]:
+        """Publish and wait for the workers. Return the number of events, and any latencies."""
+        plan = self.plan
+        path = f"events/bench.{part}{'?tenant=bench' if plan.has_tenant else ''}"
+        if part == "latency":
+            rate = plan.rate or _RATE
+            numbers = range(start, start + max(1, int(rate * seconds)))
+            bodies = {number: plan.body(number) for number in numbers}
+            return len(bodies), self.caller.pace(path, bodies, rate=rate)
+        arrivals, body = Arrivals(self.to), plan.body(0)
+        count = self.caller.saturate(path, body, connections=plan.connections, seconds=seconds)
+        if part == "http":
+            self._wait_for(f"{count} webhooks", lambda: arrivals() >= count)
+        else:
+            outbox = "webhook_tenant_outbox" if plan.has_tenant else "webhook_outbox"
+            query = sql.SQL(_SQL.find_waiting).format(outbox=sql.Identifier(outbox))
+            self._wait_for("the fan-out", lambda: self.conn.execute(query).fetchone() is None)
+        return count, ()
+
+    def _wait_for(self, what: str, is_done: Callable[[], bool]) -> None:
+        # The longer the run, the further the workers may have fallen behind.
+        self.programs.wait_for(what, is_done, timeout=60 + 10 * self.plan.seconds)
+
+    def _cpu_seconds(self) -> dict[str, float]:
+        if not figures.is_measurable():
+            return {}
+        server = figures.postmaster(self.conn.info.backend_pid)
+        pids = {**self.programs.pids, "PostgreSQL": server, "receiver": self.to.pid}
+        used = {name: figures.cpu_seconds_of_all(pid) for name, pid in pids.items() if pid}
+        return used | {"caller": time.process_time()}

@@ -1,0 +1,156 @@
+"""Calls the HTTP API, and times the webhooks that result.
+
+It shares the CPU with what it measures, so it uses bare sockets on one thread.
+"""
+
+from __future__ import annotations
+
+import re
+import selectors
+import socket
+import time
+from collections.abc import Callable
+from typing import Final, cast
+
+from fencepost.bench.responder import NO_CONTENT, split_messages
+from fencepost.errors import FencepostError
+
+_NUMBER: Final = re.compile(rb'\r\n\r\n\{"number": (\d+)')
+_CLOSING: Final = re.compile(rb"\r\n(?i:connection: *close)")
+_TIMEOUT: Final = 60.0
+_LONGEST_IDLE: Final = 1.0  # the server may be about to close an older connection
+
+
+class CallError(FencepostError):
+    """A call was refused, or its response or webhook did not arrive."""
+
+
+class Caller:
+    """A client of the API on ``api_port``, and a receiver on ``port`` that shares its clock."""
+
+    def __init__(self, api_port: int, token: str) -> None:
+        self._api = ("127.0.0.1", api_port)
+        self._headers = (
+            f"Host: 127.0.0.1:{api_port}\r\nAuthorization: Bearer {token}\r\n"
+            "Content-Type: application/json\r\n"
+        )
+        self._listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
+        self.port: int = self._listener.getsockname()[1]
+        self._selector = selectors.DefaultSelector()
+        self._selector.register(self._listener, selectors.EVENT_READ)
+        self._unread: dict[socket.socket, bytes] = {}
+        self._busy: set[socket.socket] = set()
+        self._idle: dict[socket.socket, float] = {}  # since when
+        self._arrivals: dict[int, float] = {}  # by event number
+
+    def close(self) -> None:
+        """Close all sockets."""
+        self._selector.close()
+        for sock in (self._listener, *self._unread):
+            sock.close()
+
+    def post(self, path: str, body: bytes) -> None:
+        """Make one call and wait for its success."""
+        self._send(self._request(path, body))
+        self._wait_until(lambda: not self._busy)
+
+    def saturate(self, path: str, body: bytes, *, connections: int, seconds: float) -> int:
+        """Keep a call open on each connection, and return how many were made."""
+        request, count, until = self._request(path, body), 0, time.perf_counter() + seconds
+        while not count or time.perf_counter() < until:
+            for _ in range(connections - len(self._busy)):
+                self._send(request)
+                count += 1
+            self._poll(seconds)
+        self._wait_until(lambda: not self._busy)
+        return count
+
+    def pace(self, path: str, bodies: dict[int, bytes], *, rate: float) -> list[float]:
+        """Publish numbered events, and return the milliseconds from each call to its webhook.
+
+        A call never waits for an earlier one, which would hide a stall from the percentiles.
+        """
+        began, starts = time.perf_counter(), {}
+        for index, (number, body) in enumerate(bodies.items()):
+            self._poll(0)  # even when behind schedule
+            while (left := began + index / rate - time.perf_counter()) > 0:
+                self._poll(left)
+            starts[number] = time.perf_counter()
+            self._send(self._request(path, body))
+        self._wait_until(lambda: not self._busy and starts.keys() <= self._arrivals.keys())
+        return [(self._arrivals[number] - start) * 1000 for number, start in starts.items()]
+
+    def _request(self, path: str, body: bytes) -> bytes:
+        head = f"POST /api/v1/{path} HTTP/1.1\r\n{self._headers}Content-Length: {len(body)}\r\n\r\n"
+        return head.encode() + body
+
+    def _send(self, request: bytes) -> None:
+        try:
+            sock = self._free_connection()
+            sock.sendall(request)
+        except OSError as error:
+            raise CallError(f"cannot call the API: {error}") from error
+        self._busy.add(sock)
+
+    def _free_connection(self) -> socket.socket:
+        while self._idle:
+            sock, since = self._idle.popitem()
+            if time.perf_counter() - since < _LONGEST_IDLE:
+                return sock
+            self._drop(sock)
+        return self._add(socket.create_connection(self._api), self._on_response)
+
+    def _add(
+        self, sock: socket.socket, on_message: Callable[[socket.socket, bytes], None]
+    ) -> socket.socket:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._selector.register(sock, selectors.EVENT_READ, on_message)
+        self._unread[sock] = b""
+        return sock
+
+    def _drop(self, sock: socket.socket) -> None:
+        if sock in self._busy:
+            raise CallError("the API closed a connection without responding")
+        self._selector.unregister(sock)
+        self._idle.pop(sock, None)
+        del self._unread[sock]
+        sock.close()
+
+    def _wait_until(self, is_done: Callable[[], bool]) -> None:
+        while not is_done():
+            if not self._poll(_TIMEOUT):
+                raise CallError(f"no response or webhook arrived for {_TIMEOUT:g} s")
+
+    def _poll(self, timeout: float) -> bool:
+        """Handle what arrives first, and return whether anything did."""
+        ready = self._selector.select(timeout)
+        for key, _ in ready:
+            sock = cast("socket.socket", key.fileobj)
+            if sock is self._listener:
+                self._add(sock.accept()[0], self._on_webhook)
+                continue
+            try:
+                data = sock.recv(65_536)
+            except ConnectionError:
+                data = b""
+            messages, self._unread[sock] = split_messages(self._unread[sock] + data)
+            for message in messages:
+                key.data(sock, message)
+            if not data:
+                self._drop(sock)
+        return bool(ready)
+
+    def _on_response(self, sock: socket.socket, response: bytes) -> None:
+        if not response.startswith(b"HTTP/1.1 2"):
+            head, _, body = response.decode(errors="replace").partition("\r\n\r\n")
+            raise CallError(f"the API answered {head.splitlines()[0]}: {body[:300]}")
+        self._busy.remove(sock)
+        if _CLOSING.search(response):
+            self._drop(sock)
+        else:
+            self._idle[sock] = time.perf_counter()
+
+    def _on_webhook(self, sock: socket.socket, request: bytes) -> None:
+        if number := _NUMBER.search(request):
+            self._arrivals.setdefault(int(number[1]), time.perf_counter())
+        sock.sendall(NO_CONTENT)
