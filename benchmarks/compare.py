@@ -1,0 +1,177 @@
+"""Compare this code with another release: runs in turns on one server, with medians and ratios.
+
+python benchmarks/compare.py --baseline OTHER_VENV/bin/python
+
+The other environment needs ``fencepost[server,curl]`` on the same Python build. Each release
+migrates and verifies databases of its own. The goals are relative to 0.2.0. Linux only.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import statistics
+import sys
+import tempfile
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from fencepost.bench.api import measure_api
+from fencepost.bench.database import make_log_files, own_database, run_command
+from fencepost.bench.figures import API_PARTS, Plan, machine, versions
+from fencepost.bench.receivers import receivers
+from fencepost.errors import FencepostError
+from fencepost.local.postgres import Embedded
+
+DRAINS = {
+    "drain": ("--transport=curl",),
+    "one-endpoint": ("--transport=curl", "--subscriptions=1"),
+    "default": (),
+}
+PARTS = (*DRAINS, *API_PARTS)
+ROWS = (
+    ("drain", "rate", "Backlog to 100 endpoints, deliveries/s", "≥ 1.5"),
+    ("one-endpoint", "rate", "Backlog to one endpoint, deliveries/s", "≥ 3"),
+    ("http", "rate", "One event per HTTP call, published and delivered, per s", "≥ 8"),
+    ("unsubscribed", "rate", "One event per HTTP call, no subscriber, per s", "≥ 8"),
+    ("latency", "p50", "HTTP call to receiver at {rate:g} events/s, p50 ms", "≤ 0.1"),
+    ("latency", "p99", "HTTP call to receiver at {rate:g} events/s, p99 ms", "≤ 0.1"),
+    ("drain", "cpu", "CPU seconds per 1,000 deliveries, 100 endpoints", "≤ 0.6"),
+    ("one-endpoint", "cpu", "CPU seconds per 1,000 deliveries, one endpoint", "≤ 0.3"),
+    ("http", "cpu", "CPU seconds per 1,000 deliveries, one event per HTTP call", ""),
+    ("http", "rss", "Memory of workers and API, sum of RSS, MB", "≤ 0.4"),
+    ("http", "pss", "Memory of workers and API, PSS, MB", "≤ 0.4"),
+    ("default", "rate", "Default transport, 100 endpoints, deliveries/s", ""),
+)
+
+Results = Iterator[tuple[str, dict[str, float]]]
+"""Parts, each with its figures by name."""
+
+
+def log(text: str) -> None:
+    """Report progress on stderr."""
+    print(text, file=sys.stderr)
+
+
+def drain(python: str, args: argparse.Namespace) -> Results:
+    """Drain backlogs with the release's own ``fencepost bench``, which verifies the data."""
+    common = ("--part=drain", f"--workers={args.workers}", f"--deliveries={args.deliveries}")
+    for part, options in DRAINS.items():
+        if part in args.parts:
+            found = json.loads(
+                run_command(python, os.environ, "bench", "--json", *common, *options)
+            )
+            if found["receiver_is_limit"]:
+                log(f"{part}: the receiver is the bottleneck")
+            names = ("worker", "postgres", "receiver")
+            cpu = {name: found[f"{name}_cpu_us"] / 1000 for name in names}
+            yield part, {"rate": found["deliveries_per_second"], "cpu": sum(cpu.values()), **cpu}
+
+
+def call(python: str, args: argparse.Namespace) -> Results:
+    """Publish through the release's HTTP API, and verify the data."""
+    plan = Plan(
+        parts=tuple(part for part in API_PARTS if part in args.parts),
+        workers=args.workers,
+        seconds=args.seconds,
+        rate=args.rate,
+        connections=args.connections,
+    )
+    if not plan.parts:
+        return
+    with own_database(plan, say=log, python=python) as db, receivers(plan, db.folder) as to:
+        results = measure_api(db, plan, to)
+        db.run("verify", "--all")
+    for part, called in results.items():
+        cpu = called.cpu_seconds_per_1000
+        found = {"rate": called.per_second, "cpu": sum(cpu.values()), **cpu}
+        if called.rss_mb and called.pss_mb:
+            found |= {"rss": called.rss_mb, "pss": called.pss_mb}
+        if called.latency_ms:
+            found |= {"p50": called.latency_ms.p50, "p99": called.latency_ms.p99}
+        yield part, found
+
+
+def number(value: float) -> str:
+    """Format with three significant digits, or more for a large number."""
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"  # noqa: PLR2004
+
+
+def cells(old: Sequence[float], new: Sequence[float], goal: str) -> list[str]:
+    """Return each side's median and range, the ratio of the medians, and the goal's outcome."""
+    if not old or not new:
+        return [summary(old), summary(new), "", goal]
+    ratio = statistics.median(new) / statistics.median(old)
+    if goal:
+        sign, bound = goal.split()
+        is_met = ratio >= float(bound) if sign == "≥" else ratio <= float(bound)
+        goal += ": met" if is_met else ": missed"
+    return [summary(old), summary(new), number(ratio), goal]
+
+
+def summary(values: Sequence[float]) -> str:
+    """Format the median, and the range if there were several runs."""
+    if not values:
+        return ""
+    spread = f" ({number(min(values))} to {number(max(values))})" if len(values) > 1 else ""
+    return number(statistics.median(values)) + spread
+
+
+def compare(sides: Mapping[str, str], args: argparse.Namespace) -> None:
+    """Measure the sides in turns and print a Markdown table."""
+    values: defaultdict[tuple[str, str, str], list[float]] = defaultdict(list)
+    for run in range(args.runs):
+        for measure in (drain, call):
+            for side in sorted(sides, reverse=bool(run % 2)):  # neither always goes first
+                for part, found in measure(sides[side], args):
+                    details = ", ".join(f"{name} {number(value)}" for name, value in found.items())
+                    log(f"run {run + 1}, {side}, {part}: {details}")
+                    for name, value in found.items():
+                        values[side, part, name].append(value)
+    print("| | Baseline | This version | Ratio | Goal |\n|---|---|---|---|---|")
+    for part, name, label, goal in ROWS:
+        if part in args.parts:
+            row = cells(values["baseline", part, name], values["this", part, name], goal)
+            print(f"| {label.format(rate=args.rate)} | {' | '.join(row)} |")
+    host = machine()
+    print(
+        f"\nRuns: {args.runs}. Workers: {args.workers}. Python {versions()['python']},"
+        f" {host['cores']} cores, {host['processor']}. The data of every run was verified."
+    )
+
+
+def main() -> None:
+    """Parse the arguments, start a server and compare."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--baseline", help="the other release's Python (default: this code alone)")
+    parser.add_argument("--baseline-only", action="store_true")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--workers", type=int, default=2)
+    parser.add_argument("--deliveries", type=int, default=12_000, help="enough for 2 s or more")
+    parser.add_argument("--seconds", type=float, default=4.0, help="of each HTTP part")
+    parser.add_argument("--rate", type=float, default=100.0, help="events per second in latency")
+    parser.add_argument("--connections", type=int, default=Plan().connections)
+    args = parser.parse_args()
+    sides = {} if args.baseline_only else {"this": sys.executable}
+    if args.baseline:
+        sides["baseline"] = str(Path(args.baseline).absolute())
+    if not sides:
+        parser.error("--baseline-only needs --baseline")
+    # A wheel is installed with bytecode. Compiling at every start would cost a checkout memory.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    with tempfile.TemporaryDirectory(prefix="fencepost-compare-") as folder:
+        Path(folder).chmod(0o711)  # PostgreSQL may run as another user
+        with Embedded(Path(folder, "home")) as server:
+            make_log_files(server.superuser_url())
+            os.environ["FENCEPOST_DATABASE_URL"] = server.superuser_url()
+            compare(sides, args)
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except FencepostError as error:
+        sys.exit(str(error))

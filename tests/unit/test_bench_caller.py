@@ -1,0 +1,71 @@
+"""The benchmark's HTTP client, and the arithmetic on its results."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from contextlib import closing, contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+from compare import cells
+
+from fencepost.bench.caller import Caller, CallError
+from fencepost.bench.figures import Plan, Waits
+from fencepost.bench.responder import split_messages
+
+ACCEPTED = b"HTTP/1.1 202 Accepted\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}"
+
+
+@contextmanager
+def calling(respond):
+    class Api(BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.wfile.write(respond(self.rfile.read(int(self.headers["Content-Length"]))))
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Api) as api:
+        threading.Thread(target=api.serve_forever, args=(0.01,)).start()
+        try:
+            with closing(Caller(api.server_port, "token")) as caller:
+                yield caller
+        finally:
+            api.shutdown()
+
+
+def test_paced_calls_do_not_wait_for_earlier_ones():
+    all_called = threading.Barrier(3, timeout=30)
+
+    def deliver(body):
+        all_called.wait()
+        with socket.create_connection(("127.0.0.1", caller.port)) as sock:
+            sock.sendall(b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+            sock.recv(100)
+        return ACCEPTED
+
+    with calling(deliver) as caller:
+        latencies = caller.pace("events/a", {n: Plan().body(n) for n in range(3)}, rate=1000)
+    assert len(latencies) == 3
+    assert min(latencies) > 0
+
+
+@pytest.mark.parametrize(
+    ("response", "says"), [(ACCEPTED.replace(b"202", b"503"), "503"), (b"", "without responding")]
+)
+def test_a_failed_call_ends_the_run(response, says):
+    with calling(lambda _: response) as caller, pytest.raises(CallError, match=says):
+        caller.saturate("events/a", b"{}", connections=1, seconds=0.01)
+
+
+def test_an_incomplete_message_stays_in_the_buffer():
+    for cut in range(len(ACCEPTED)):
+        assert split_messages(ACCEPTED + ACCEPTED[:cut]) == ([ACCEPTED], ACCEPTED[:cut])
+
+
+def test_percentiles_are_by_nearest_rank():
+    assert Waits.of(range(200, 0, -1)) == Waits(p50=100, p95=190, p99=198)
+    assert Waits.of([7]) == Waits(p50=7, p95=7, p99=7)
+
+
+def test_a_goal_applies_to_the_ratio_of_medians():
+    assert cells([1, 2, 9], [6], "≥ 3") == ["2 (1 to 9)", "6", "3", "≥ 3: met"]
+    assert cells([10], [2], "≤ 0.1")[2:] == ["0.2", "≤ 0.1: missed"]
