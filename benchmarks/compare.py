@@ -65,6 +65,8 @@ def drain(python: str, args: argparse.Namespace) -> Results:
             )
             if found["receiver_is_limit"]:
                 log(f"{part}: the receiver is the bottleneck")
+            if args.deliveries < 1.5 * found["deliveries_per_second"]:
+                log(f"{part}: so short that CPU time may include start-up; raise --deliveries")
             names = ("worker", "postgres", "receiver")
             cpu = {name: found[f"{name}_cpu_us"] / 1000 for name in names}
             yield part, {"rate": found["deliveries_per_second"], "cpu": sum(cpu.values()), **cpu}
@@ -135,6 +137,10 @@ def compare(sides: Mapping[str, str], args: argparse.Namespace) -> None:
         if part in args.parts:
             row = cells(values["baseline", part, name], values["this", part, name], goal)
             print(f"| {label.format(rate=args.rate)} | {' | '.join(row)} |")
+    for side in sides:
+        rates = values[side, "http", "rate"]
+        if "latency" in args.parts and rates and statistics.median(rates) < 1.5 * args.rate:
+            print(f"\nLatency ({side}) includes queueing near full load. Try a lower --rate.")
     host = machine()
     print(
         f"\nRuns: {args.runs}. Workers: {args.workers}. Python {versions()['python']},"
@@ -150,7 +156,7 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--workers", type=int, default=2)
-    parser.add_argument("--deliveries", type=int, default=12_000, help="enough for 2 s or more")
+    parser.add_argument("--deliveries", type=int, default=8000, help="enough for 2 s or more")
     parser.add_argument("--seconds", type=float, default=4.0, help="of each HTTP part")
     parser.add_argument("--rate", type=float, default=100.0, help="events per second in latency")
     parser.add_argument("--connections", type=int, default=Plan().connections)
