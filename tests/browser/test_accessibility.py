@@ -24,7 +24,8 @@ def judge(page: Page, what: str) -> list[str]:
         page.emulate_media(color_scheme=scheme)
         for width in (1280, 320):
             page.set_viewport_size({"width": width, "height": 800})
-            found += [f"{what}, {scheme}, {width}: {each}" for each in violations(page)]
+            barriers = violations(page, only_colours=scheme == "dark")  # all else is the same
+            found += [f"{what}, {scheme}, {width}: {each}" for each in barriers]
     return found
 
 

@@ -33,9 +33,9 @@ def healthy(owner: Connection[Any]) -> None:
 def test_a_healthy_installation_has_only_good_news(fencepost: Commands) -> None:
     assert findings(fencepost, allow_networks=None) == []
     found = json.loads(fencepost.run_quietly("doctor", "--json", status=1).stdout)["data"]
-    network, fsync = [finding for finding in found if finding["level"] != "ok"]
+    network, tenants, fsync = [finding for finding in found if finding["level"] != "ok"]
     assert fsync["level"] == "problem"
-    assert network["level"] == "warning", "the tests' own loopback exemption"
+    assert network["level"] == tenants["level"] == "warning", "the tests' loopback exemptions"
 
 
 def test_rows_that_are_set_aside_are_named_with_the_reason(fencepost, owner):

@@ -82,11 +82,12 @@ def browser(playwright: Playwright) -> Iterator[Browser]:
 _TAGS: Final = ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa"]
 
 
-def violations(page: Page) -> list[str]:
+def violations(page: Page, *, only_colours: bool = False) -> list[str]:
     """Judge a page as it is now; the policy does not concern what a debugger runs."""
     if page.evaluate("typeof axe") == "undefined":
         page.evaluate((files("axe_playwright_python") / "axe.min.js").read_text("utf-8"))
-    found = page.evaluate("(tags) => axe.run({runOnly: tags, resultTypes: ['violations']})", _TAGS)
+    rules = ["color-contrast", "link-in-text-block"] if only_colours else _TAGS
+    found = page.evaluate("(runOnly) => axe.run({runOnly, resultTypes: ['violations']})", rules)
     return [
         f"{rule['id']}: {node['target'][0]}: {node['failureSummary']}"
         for rule in found["violations"]
