@@ -7,6 +7,8 @@ SETUP := $(VENV)/fencepost-setup
 DEMO := $(VENV)/fencepost-demo
 PG15_BIN ?= /usr/lib/postgresql/15/bin
 PYTEST := $(BIN)/python -m pytest
+# Each file stays in one process, so that its large fixtures are built once.
+BY_FILE := --dist loadfile --no-loadscope-reorder
 CODE := fencepost worker dashboard migrations tests scripts benchmarks examples
 # Tests that kill processes or drive a browser get one pytest run per folder.
 APART := tests/chaos tests/acceptance
@@ -56,7 +58,7 @@ test: setup ## every test but those of `make browser`, PostgreSQL, PgBouncer and
 	$(CHROMIUM)
 	@sh scripts/program.sh pgbouncer
 	@sh scripts/program.sh systemd systemd-analyze
-	$(PYTEST) -n auto --maxprocesses 4 --dist loadgroup $(addprefix --ignore=,$(APART) $(BROWSER) $(HOSTS) $(ENCRYPTED))
+	$(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) $(addprefix --ignore=,$(APART) $(BROWSER) $(HOSTS) $(ENCRYPTED))
 	$(PYTEST) -n 2 tests/chaos $(addprefix --ignore=,$(ALONE))
 	$(PYTEST) $(ALONE)
 	$(PYTEST) tests/acceptance
@@ -65,7 +67,7 @@ test: setup ## every test but those of `make browser`, PostgreSQL, PgBouncer and
 	TEST_TRANSPORT=requests $(PYTEST) -n auto --maxprocesses 4 $(ALSO_WITH_REQUESTS)
 
 test-pg15: setup ## the tests on PostgreSQL again, on the oldest version that is supported, and over TLS
-	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n auto --maxprocesses 4 --dist loadgroup tests/postgres $(ENCRYPTED)
+	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) tests/postgres $(ENCRYPTED)
 
 test-lowest: $(VENV)/lowest/bin/pytest ## a part of the tests with the lowest versions that pyproject.toml allows
 	$(VENV)/lowest/bin/python -m pytest -n auto --maxprocesses 4 $(ELSEWHERE) tests/cli/test_up.py tests/dashboard/test_pages.py
@@ -85,7 +87,7 @@ test-servers: setup ## the tests on PostgreSQL on versions 16 and 17, with a new
 	@sh scripts/servers.sh $(VENV)/servers
 	for version in 16 17; do \
 	    PATH="$(abspath $(VENV))/servers/bin:$$PATH" TEST_PG_BIN='$(abspath $(VENV))/servers/postgresql-'$$version/bin \
-	        $(PYTEST) -n auto --maxprocesses 4 --dist loadgroup tests/postgres || exit 1; \
+	        $(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) tests/postgres || exit 1; \
 	done
 
 conformance: setup ## fuzz the HTTP API against its OpenAPI document

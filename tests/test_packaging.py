@@ -22,9 +22,6 @@ import pytest
 from support.commands import Terminal, steps
 from support.waiting import eventually
 
-# The environments are made once, by the one process that runs these tests.
-pytestmark = pytest.mark.xdist_group("packaging")
-
 ROOT = Path(__file__).resolve().parent.parent
 TUTORIAL = list(steps((ROOT / "docs" / "tutorial.md").read_text(encoding="utf-8")))
 

@@ -14,14 +14,6 @@ from fencepost.worker.loop import StepConnection
 from support.moves import acting_as, make_step
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
-    """Run the tests that share a large database in one process, so that it is built once."""
-    for item in items:
-        for name in {"crowd", "crowded", "history", "paths"}.intersection(item.fixturenames):
-            item.add_marker(pytest.mark.xdist_group(name))
-
-
 @pytest.fixture
 def db(superuser: Connection[Any]) -> Iterator[Connection[Any]]:
     """A superuser's transaction that is rolled back; who must commit has a ``db`` of their own."""
