@@ -223,6 +223,7 @@ def _paths(rule: Rule, samples: Samples) -> Mapping[str, Sequence[str]]:
         "discard_id": {"": samples.discards},
         "user_id": {"": samples.users},
         "tenant": {},  # this history has none: see tenants.py
+        "event_type": {},  # nor a catalogue
         "number": {"": ["1"]},
         "name": {"": ["replay" if "deliver" in rule.rule else "test"]},
     }

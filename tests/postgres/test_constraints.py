@@ -123,6 +123,13 @@ REFUSED: Final = [
             ("rate_is_positive", "'a', 1, 0"),
         )
     ),
+    *(
+        Refused(name, f"INSERT INTO webhook_event_types (name, schema, validation) VALUES ({row})")
+        for name, row in (
+            ("validation_known", "'a', '{}', 'x'"),
+            ("validation_needs_schema", "'a', NULL, 'note'"),
+        )
+    ),
     Refused("clear_or_sealed", "INSERT INTO webhook_references VALUES (gen_random_uuid())"),
     Refused(
         "token_is_unbound",
