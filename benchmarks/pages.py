@@ -92,6 +92,7 @@ Query = Mapping[str, str]
 _NOT_MEASURED: Final = {
     "assets.file": "a file", "assets.favicon": "a file", "assets.robots": "a file",
     "live.stream": "never ends", "session.link": "reads nothing",
+    "deliveries.download": "see tenants.py", "subscriptions.test_result": "see tenants.py",
 }  # fmt: skip
 _LISTS: Final = frozenset({"deliveries.index", "dlq.index", "api.list_deliveries"})
 _WINDOWED: Final = frozenset({
