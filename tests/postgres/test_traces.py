@@ -106,7 +106,7 @@ def test_each_attempt_carries_it_on(
     transport: str,
 ) -> None:
     caplog.set_level(logging.INFO, "fencepost.worker.send")
-    answers = in_turn(Answer(500), Answer(204), Answer(204))
+    answers = in_turn(Answer(500), Answer(204))  # for each event
     with (
         Receiver(answers) as receiver,
         WorkerThread(Worker(settings(db_url, transport=transport))),
@@ -117,14 +117,14 @@ def test_each_attempt_carries_it_on(
             db.execute("SELECT webhook_publish('a.b', '{}')")
         first, second = receiver.wait_for(2)
         db.execute("SELECT webhook_publish('a.b', '{}')")
-        *_, untraced = receiver.wait_for(3)
+        *_, untraced = receiver.wait_for(4)
     half = UUID(first.header("fencepost-delivery")).int % 2**64
     assert [got.header("traceparent") for got in (first, second)] == [
         f"00-{TRACE}-{half + attempt:016x}-01" for attempt in (1, 2)
     ]
     assert "traceparent" not in {name.lower() for name, _ in untraced.headers}
     lines = "\n".join(record.getMessage() for record in caplog.records).splitlines()
-    assert [line.rpartition(" trace_id=")[2] for line in lines] == [TRACE, TRACE, "None"]
+    assert [line.rpartition(" trace_id=")[2] for line in lines] == [TRACE, TRACE, "None", "None"]
 
 
 def test_a_header_that_a_subscription_sets_itself_is_sent_alone(
