@@ -140,7 +140,7 @@ def use_portal(link: str, endpoint: str) -> tuple[str, dict[str, str]]:
             threading.Event().wait(0.2)
         replay = submit(home, f"{portal}/replays/new", since="-1d").url
         ids = {
-            "sub": min(set(re.findall(f"subscriptions/{ID}", browser.get(home).text)) - {new}),
+            "sub": max(set(re.findall(f"subscriptions/{ID}", browser.get(home).text)) - {new}),
             "test": test.removeprefix(f"{portal}/"),
             "delivery": deliveries[0],
             "replay": re.findall(ID, replay)[0],

@@ -46,7 +46,7 @@ LOOKED_AT: Final = 150_000
 """The most rows that one page scans (about 60 ms). The next page continues from there."""
 APART_LOOKED_AT: Final = 40_000
 """The scan limit for scattered rows: dead letters, or those of one subscription."""
-TENANT_LOOKED_AT: Final = 10_000
+TENANT_LOOKED_AT: Final = 5_000
 """The scan limit for a tenant's deliveries, each of which may be on a page of its own."""
 TRAILS_LOOKED_AT: Final = 4_000
 """The scan limit when each row needs a trail lookup."""
