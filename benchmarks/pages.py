@@ -92,6 +92,7 @@ Query = Mapping[str, str]
 _NOT_MEASURED: Final = {
     "assets.file": "a file", "assets.favicon": "a file", "assets.robots": "a file",
     "live.stream": "never ends", "session.link": "reads nothing",
+    "deliveries.download": "see tenants.py", "subscriptions.test_result": "see tenants.py",
 }  # fmt: skip
 _LISTS: Final = frozenset({"deliveries.index", "dlq.index", "api.list_deliveries"})
 _WINDOWED: Final = frozenset({
@@ -223,6 +224,7 @@ def _paths(rule: Rule, samples: Samples) -> Mapping[str, Sequence[str]]:
         "discard_id": {"": samples.discards},
         "user_id": {"": samples.users},
         "tenant": {},  # this history has none: see tenants.py
+        "event_type": {},  # nor a catalogue
         "number": {"": ["1"]},
         "name": {"": ["replay" if "deliver" in rule.rule else "test"]},
     }
