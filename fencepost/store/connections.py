@@ -135,6 +135,16 @@ def prepare(
     _set(conn, {**_DEFAULTS, **settings})
 
 
+def prefer_indexes(conn: Connection[Any]) -> None:
+    """Avoid table scans on a connection that only repeats statements on a few rows.
+
+    A plan that was cached while a table was tiny would otherwise scan it for every row of a burst,
+    until the next ANALYZE. Behind a pooler no plan is cached.
+    """
+    if conn.prepare_threshold is not None:
+        conn.execute("SET enable_seqscan = off")
+
+
 def prepare_for_migration(conn: Connection[Any]) -> None:
     """Override the database's own settings on a direct connection, and lift its time limits."""
     settings = {

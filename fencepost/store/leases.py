@@ -10,16 +10,17 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, LiteralString
 from uuid import UUID
 
 import psycopg
 from psycopg import Connection, RawCursor
 from psycopg.pq import TransactionStatus
-from psycopg.rows import args_row, class_row, dict_row, scalar_row
+from psycopg.rows import TupleRow, args_row, class_row, dict_row, scalar_row, tuple_row
 
 from fencepost.deliveries.models import Lease
-from fencepost.store.queries import bigints, load, moments, positional, texts, uuids
+from fencepost.store.queries import bigints, jsonbs, load, moments, positional, run, texts, uuids
 from fencepost.store.refused import is_about_no_row, note_refused, write_batch
 
 _SQL = load("leases.sql")
@@ -40,8 +41,6 @@ Party = UUID | str
 """What takes turns and has limits: a subscription, by its UUID, or a tenant."""
 
 FIRST, _LAST = UUID(int=0), UUID(int=2**128 - 1)
-_SUSPECT = 2
-"""The lane for deliveries whose leases keep expiring, and which may be crashing workers."""
 
 _LATE = timedelta(seconds=1)
 """A subscription is behind when one of its deliveries has been due for this long."""
@@ -189,33 +188,33 @@ def claim_due(
         "tenant_waited_at": moments(at for _, at in tenant_waits),
     }
 
-    def claim(only: Sequence[UUID] | None) -> list[dict[str, Any]]:
+    def claim(only: Sequence[UUID] | None) -> tuple[dict[str, Any], list[TupleRow]]:
         nonlocal has_tenants
         statement = _CLAIM_WITH_TENANTS if has_tenants else _CLAIM
-        ids = None if only is None else uuids(only)
-        query, values = positional(statement, {**params, "only": ids})
-        with RawCursor(conn, row_factory=dict_row) as cur:
-            rows = cur.execute(query, values, binary=True).fetchall()
-        if rows[0]["has_tenants"] and not has_tenants:
+        params["only"] = None if only is None else uuids(only)
+        with RawCursor(conn, row_factory=tuple_row) as cur:
+            rows = cur.execute(*positional(statement, params), binary=True).fetchall()
+            summary = dict_row(cur)(rows.pop([row[0] is None for row in rows].index(True)))
+        if summary["has_tenants"] and not has_tenants:
             has_tenants = True
             return claim(only)
-        return rows
+        return summary, rows
 
     try:
-        rows = claim(None)
+        summary, rows = claim(None)
         # An empty result lets the worker sleep, so search the rest of these tenants. Do it in steps
         # if they have open requests: a thousand hanging endpoints would slow down every claim.
-        if rows[0]["id"] is None and (unsearched := rows[0].get("may_have_more")):
+        if not rows and (unsearched := summary.get("may_have_more")):
             if room.tenant_rooms.keys() >= set(unsearched):
-                rows[0]["due_in"] = 0.0
+                summary["due_in"] = 0.0
             else:
                 params["depth"] = _ANY_DEPTH
-                rows = claim(None)
-        return _claims(rows, worker_id, room, cursor, visits)
+                summary, rows = claim(None)
+        return _claims((summary, rows), worker_id, room, cursor, visits)
     except psycopg.Error as error:
         if is_about_no_row(conn, error) or conn.info.transaction_status != TransactionStatus.IDLE:
             raise
-        (trial,) = claim(())
+        trial, _ = claim(())
         picked: dict[UUID, UUID] = dict(trial["picked"])
         if not picked:
             raise
@@ -264,52 +263,43 @@ def _set_aside_refused(
 
 
 def _claims(
-    rows: Sequence[Mapping[str, Any]], worker_id: str, room: Room, cursor: Party, visits: int
+    result: tuple[Mapping[str, Any], Sequence[TupleRow]],
+    worker_id: str,
+    room: Room,
+    cursor: Party,
+    visits: int,
 ) -> Claims:
-    first = rows[0]
-    taken = [row for row in rows if row["id"] is not None]
-    needed = None
-    if len(taken) == room.slots:
-        # The next claim starts after the last party served. Suspects do not count, because
-        # they are taken from any visited subscription.
-        served = [row for row in taken if row["lane"] != _SUSPECT]
-        last = max(served, key=lambda row: row["n"], default=None)
-        following = cursor if last is None else last["tenant"] or last["subscription_id"]
-        needed = 0 if last is None else last["n"]
-    else:
-        following = (
-            FIRST if first["visited"] < visits else first.get("last_tenant") or first["last"]
-        )
-    kept_back = dict(zip(first["subscriptions"] or (), first["reasons"] or (), strict=True))
+    summary, rows = result
+    claimed, behind, last_turn = [], {}, 0
+    for row in rows:
+        id_, token, turn, is_late = row[:4]
+        one = Claimed(Lease(id_, worker_id, token), *row[4:13])
+        claimed.append(one)
+        if is_late:
+            behind[one.subscription_id.int] = one.subscription_id  # a UUID is slow to hash
+        # If the slots are filled, the next claim starts after the last party served. Suspects do
+        # not count, because they are taken from any visited subscription.
+        if turn > last_turn and not one.is_suspect:
+            last_turn, cursor = turn, one.tenant or one.subscription_id
+    is_full = len(claimed) == room.slots
+    if not is_full:
+        is_over = summary["visited"] < visits
+        cursor = FIRST if is_over else summary.get("last_tenant") or summary["last"]
+    kept_back = dict(zip(summary["subscriptions"] or (), summary["reasons"] or (), strict=True))
     kept_back.update(
-        zip(first.get("tenants") or (), first.get("tenant_reasons") or (), strict=True)
+        zip(summary.get("tenants") or (), summary.get("tenant_reasons") or (), strict=True)
     )
     return Claims(
-        claimed=tuple(_claimed(row, worker_id) for row in taken),
-        now=first["now"],
-        visited=first["visited"],
-        cursor=following,
+        claimed=tuple(claimed),
+        now=summary["now"],
+        visited=summary["visited"],
+        cursor=cursor,
         kept_back=kept_back,
-        ready_in=first["ready_in"],
-        due_in=first["due_in"],
-        needed=needed,
-        behind=frozenset(row["subscription_id"] for row in taken if row["is_late"]),
-        has_tenants=first["has_tenants"],
-    )
-
-
-def _claimed(row: Mapping[str, Any], worker_id: str) -> Claimed:
-    return Claimed(
-        lease=Lease(row["id"], worker_id, row["fencing_token"]),
-        event_id=row["event_id"],
-        event_type=row["event_type"],
-        subscription_id=row["subscription_id"],
-        attempt_count=row["attempt_count"],
-        budget_start=row["budget_start"],
-        max_attempts=row["max_attempts"],
-        first_attempt_at=row["first_attempt_at"],
-        is_suspect=row["lane"] == _SUSPECT,
-        tenant=row["tenant"],
+        ready_in=summary["ready_in"],
+        due_in=summary["due_in"],
+        needed=last_turn if is_full else None,
+        behind=frozenset(behind.values()),
+        has_tenants=summary["has_tenants"],
     )
 
 
@@ -351,25 +341,32 @@ def attempt_many(
     the result has lost its lease and must not be sent; the fenced write is recorded.
     """
 
-    def write(some: Sequence[tuple[Lease, str, int]]) -> list[Attempted]:
+    def write(query: LiteralString, some: Sequence[tuple[Lease, str, int]]) -> list[Attempted]:
+        numbers: dict[tuple[str, int], int] = {}
+        endpoints = [numbers.setdefault(one[1:], len(numbers) + 1) for one in some]
         params = {
             "worker_id": worker_id,
             "lease": lease,
-            "ids": uuids(lease_.delivery_id for lease_, _, _ in some),
-            "tokens": bigints(lease_.fencing_token for lease_, _, _ in some),
-            "urls": texts(url for _, url, _ in some),
-            "config_versions": bigints(version for _, _, version in some),
+            "ids": uuids([lease_.delivery_id for lease_, _, _ in some]),
+            "tokens": bigints([lease_.fencing_token for lease_, _, _ in some]),
+            "endpoints": bigints(endpoints),
+            "details": jsonbs(
+                {"attempt": 1, "url": url, "config_version": version} for url, version in numbers
+            ),
         }
-        with conn.cursor(row_factory=args_row(Attempted), binary=True) as cur:
-            return cur.execute(_SQL.attempt_many, params).fetchall()
+        return run(conn, query, params, args_row(Attempted))
 
-    rows, refused = write_batch(conn, attempts, write)
+    rows, refused = write_batch(conn, attempts, partial(write, _SQL.attempt_many))
+    missed: list[Attempted] = []
+    if len(rows) + len(refused) < len(attempts):
+        missed, unchecked = write_batch(conn, attempts, partial(write, _SQL.check_attempts))
+        refused += unchecked
     if refused:
         errors = {lease_.delivery_id: error for (lease_, _, _), error in refused}
         note_refused(conn, "attempt", errors)
         _, now = read_server_start(conn)
-        rows += [Attempted(id_, 0, now, now, is_repeat=False, is_refused=True) for id_ in errors]
-    return {row.id: row for row in rows}
+        missed += [Attempted(id_, 0, now, now, is_repeat=False, is_refused=True) for id_ in errors]
+    return {row.id: row for row in missed + rows}  # the check takes written rows for repeats
 
 
 def renew_many(
@@ -487,8 +484,7 @@ class SealedEndpoint:
 
 def read_payloads(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UUID, SealedPayload]:
     """Read the payloads of these events, by event id."""
-    with conn.cursor(row_factory=args_row(SealedPayload), binary=True) as cur:
-        rows = cur.execute(_SQL.read_payloads, {"event_ids": uuids(event_ids)}).fetchall()
+    rows = run(conn, _SQL.read_payloads, {"event_ids": uuids(event_ids)}, args_row(SealedPayload))
     return {row.event_id: row for row in rows}
 
 

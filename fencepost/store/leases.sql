@@ -1,47 +1,54 @@
 -- Every claim increments the delivery's fencing token. Every later write is guarded by id, worker_id and that token.
--- Rows are locked by one primary-key probe each, in id order, so that batches never deadlock and stale statistics
--- cannot change the plan: the lateral lock is never pulled up, and coalesce(worker_id) rules out the index of held
--- rows.
+-- Rows are locked by one primary-key probe each, skipping locked ones, so that batches never deadlock and stale
+-- statistics cannot change the plan: the lateral lock is never pulled up, and coalesce(worker_id) rules out the index of
+-- held rows. An update by ctid saves a second probe. It skips a row that changed after the statement began, as if locked.
+-- LIMIT (SELECT NULL::int) limits nothing, but makes a generic plan expect one row of an array. Expecting ten, it would
+-- scan a table that is still small, and look so costly that every small batch would be planned again.
 -- No index mentions the state: a waiting delivery has a due time and no worker, a held one has a worker.
 
 -- name: attempt_many
--- Validate and renew each lease and count the attempt before sending. Locked rows are skipped and reported.
+-- Validate and renew each lease and count the attempt before sending. "details" has the trail's JSON for a first attempt
+-- at each endpoint, and "endpoints" points into it.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
-i AS MATERIALIZED (
-    SELECT * FROM unnest(%(ids)s::uuid[], %(tokens)s::bigint[], %(urls)s::text[], %(config_versions)s::bigint[])
-                  AS i(id, token, url, config_version)
-),
 held AS MATERIALIZED (
-    SELECT i.*
-      FROM (SELECT * FROM i ORDER BY id) i
+    SELECT l.place, i.token, i.endpoint, (SELECT now FROM t)
+      FROM (SELECT unnest(%(ids)s::uuid[]), unnest(%(tokens)s::bigint[]), unnest(%(endpoints)s::bigint[]))
+           AS i(id, token, endpoint)
      CROSS JOIN LATERAL (
-           SELECT FROM webhook_deliveries d
+           SELECT d.ctid AS place FROM webhook_deliveries d
             WHERE d.id = i.id
               AND coalesce(d.worker_id, '') = %(worker_id)s     -- guard: this process
               AND d.fencing_token = i.token                     -- guard: this lease
               AND d.current_state = 'LEASED'                    -- guard: not attempted already
               FOR NO KEY UPDATE OF d SKIP LOCKED) l
+     LIMIT (SELECT NULL::int)
 ),
 moved AS (
     UPDATE webhook_deliveries d
        SET current_state = 'ATTEMPTED', attempt_count = d.attempt_count + 1, seq = d.seq + 1,
-           lease_expires_at = t.now + %(lease)s, first_attempt_at = coalesce(d.first_attempt_at, t.now),
-           moved_in = pg_current_xact_id(), updated_at = t.now
-      FROM held h CROSS JOIN t
-     WHERE d.id = h.id
-    RETURNING d.id, d.seq, h.token, d.attempt_count, d.first_attempt_at, h.url, h.config_version
+           lease_expires_at = h.now + %(lease)s, first_attempt_at = coalesce(d.first_attempt_at, h.now),
+           moved_in = pg_current_xact_id(), updated_at = h.now
+      FROM held h
+     WHERE d.ctid = h.place
+    RETURNING d.id, d.attempt_count, d.first_attempt_at, h.now, h.token, d.seq, h.endpoint
 ),
 trail AS (
     INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, worker_id, fencing_token, detail, created_at)
     SELECT m.id, m.seq, 'ATTEMPTED', %(worker_id)s, m.token,
-           jsonb_build_object('attempt', m.attempt_count, 'url', m.url, 'config_version', m.config_version), t.now
-      FROM moved m CROSS JOIN t
-),
--- An unmatched lease was already written by an earlier try, is still ours but locked, or is lost.
-missed AS MATERIALIZED (
+           CASE m.attempt_count WHEN 1 THEN (%(details)s::jsonb[])[m.endpoint]
+                ELSE (%(details)s::jsonb[])[m.endpoint] || jsonb_build_object('attempt', m.attempt_count) END, m.now
+      FROM moved m
+)
+SELECT m.id, m.attempt_count, m.first_attempt_at, m.now, false AS is_repeat FROM moved m;
+
+-- name: check_attempts
+-- For a batch of which attempt_many missed some. Each lease is attempted by now, is still ours but was locked, or is lost.
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+checked AS MATERIALIZED (
     SELECT i.id, i.token, told.is_ours, l.is_locked
-      FROM i
+      FROM unnest(%(ids)s::uuid[], %(tokens)s::bigint[]) AS i(id, token)
       LEFT JOIN LATERAL (
            SELECT true AS is_locked FROM webhook_deliveries d
             WHERE d.id = i.id AND coalesce(d.worker_id, '') = %(worker_id)s AND d.fencing_token = i.token
@@ -52,19 +59,16 @@ missed AS MATERIALIZED (
             WHERE a.delivery_id = i.id AND a.worker_id = %(worker_id)s
               AND a.fencing_token = i.token AND a.state = 'ATTEMPTED'
             ORDER BY a.delivery_id, a.seq DESC LIMIT 1) told ON true
-     WHERE NOT EXISTS (SELECT FROM moved m WHERE m.id = i.id AND m.token = i.token)
 ),
 fenced AS (
     INSERT INTO webhook_fenced_writes (delivery_id, worker_id, fencing_token, would_write, noted_at)
     SELECT i.id, %(worker_id)s, i.token, 'ATTEMPTED', t.now
-      FROM missed i CROSS JOIN t
+      FROM checked i CROSS JOIN t
      WHERE i.is_ours IS NULL AND i.is_locked IS NULL
     ON CONFLICT ON CONSTRAINT webhook_fenced_writes_once DO NOTHING
 )
-SELECT m.id, m.attempt_count, m.first_attempt_at, t.now, false AS is_repeat, false AS is_locked FROM moved m CROSS JOIN t
-UNION ALL
-SELECT i.id, 0, t.now, t.now, i.is_ours IS NOT NULL, i.is_ours IS NULL
-  FROM missed i CROSS JOIN t
+SELECT i.id, 0, t.now, t.now, i.is_ours IS NOT NULL AS is_repeat, i.is_ours IS NULL AS is_locked
+  FROM checked i CROSS JOIN t
  WHERE i.is_ours OR i.is_locked;
 
 -- name: renew_many
@@ -266,10 +270,10 @@ allowed AS (
 {able},
 -- A suspect may crash its worker, so a worker holds only one at a time.
 suspects AS MATERIALIZED (
-    SELECT d.id, o.subscription_id, o.n, o.k, o.tenant, o.due_by, o.resumed_at, o.waited_at, o.waited_for
+    SELECT d.place, o.subscription_id, o.n, o.k, o.tenant, o.due_by, o.resumed_at, o.waited_at, o.waited_for
       FROM able o
      CROSS JOIN LATERAL (
-           SELECT d.id
+           SELECT d.ctid AS place
              FROM webhook_deliveries d
             WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = o.subscription_id
               AND d.lane = 2 AND d.next_attempt_at <= o.due_by AND (NOT o.is_ordered OR d.id = o.head_id)
@@ -289,13 +293,13 @@ rooms AS MATERIALIZED (
      WHERE o.allowance > 0 AND (o.has_live OR o.has_replays OR o.head_id IS NOT NULL)
 ),
 -- Ordered subscriptions without a tenant get the slots that the others leave.
-due AS MATERIALIZED (
-    SELECT d.id, l.subscription_id, l.n, l.k, l.tenant, l.due_by, l.resumed_at, l.waited_at, l.waited_for
+due AS (
+    SELECT d.place, l.subscription_id, l.n, l.k, l.tenant, l.due_by, l.resumed_at, l.waited_at, l.waited_for
       FROM (SELECT *, (room + %(turn)s) / 5 AS fifth FROM rooms ORDER BY head_id IS NOT NULL AND tenant IS NULL, n, k) l
       -- Live deliveries that overtake a backlog in their own lane, from where find_live saw the first.
      CROSS JOIN LATERAL (
            SELECT ARRAY(
-                  SELECT d.id FROM webhook_deliveries d
+                  SELECT d.ctid AS place FROM webhook_deliveries d
                    WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = l.subscription_id
                      AND d.lane = 0 AND l.head_id IS NULL AND l.live_at IS NOT NULL
                      AND d.next_attempt_at BETWEEN l.live_at AND l.due_by
@@ -305,27 +309,27 @@ due AS MATERIALIZED (
                      AND d.id NOT IN (SELECT id FROM refused)
                    ORDER BY d.next_attempt_at
                    LIMIT l.room - l.fifth
-                     FOR NO KEY UPDATE OF d SKIP LOCKED) AS ids
+                     FOR NO KEY UPDATE OF d SKIP LOCKED) AS places
            OFFSET 0) ahead
      CROSS JOIN LATERAL (
-           SELECT unnest(ahead.ids) AS id
+           SELECT unnest(ahead.places) AS place
            UNION ALL
-           SELECT d.id
-             FROM (VALUES (0, l.room - cardinality(ahead.ids) - CASE WHEN l.has_replays THEN l.fifth ELSE 0 END),
+           SELECT d.place
+             FROM (VALUES (0, l.room - cardinality(ahead.places) - CASE WHEN l.has_replays THEN l.fifth ELSE 0 END),
                           (1, CASE WHEN l.has_replays THEN l.room ELSE 0 END)) AS part(lane, room)
             CROSS JOIN LATERAL (
-                  SELECT d.id FROM webhook_deliveries d
+                  SELECT d.ctid AS place FROM webhook_deliveries d
                    WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = l.subscription_id
                      AND d.lane = part.lane AND d.next_attempt_at <= l.due_by
-                     AND d.id <> ALL (ahead.ids) AND d.id NOT IN (SELECT id FROM refused)
+                     AND d.ctid <> ALL (ahead.places) AND d.id NOT IN (SELECT id FROM refused)
                    ORDER BY d.next_attempt_at
                    LIMIT part.room
                      FOR NO KEY UPDATE OF d SKIP LOCKED) d
             WHERE l.head_id IS NULL
            UNION ALL
            -- A head that is locked or refused stays the head: its subscription waits.
-           SELECT d.id
-             FROM (SELECT d.id FROM webhook_deliveries d
+           SELECT d.place
+             FROM (SELECT d.ctid AS place FROM webhook_deliveries d
                     WHERE l.head_id IS NOT NULL AND d.id = l.head_id AND d.current_state IN ('ENCRYPTED', 'RETRIED') AND d.lane <> 2
                       AND d.next_attempt_at <= l.due_by AND d.id NOT IN (SELECT id FROM refused)
                       FOR NO KEY UPDATE OF d SKIP LOCKED) d
@@ -334,24 +338,25 @@ due AS MATERIALIZED (
 ),
 -- The planner takes an array for ten rows. Its estimate of "due" grows with the backlog, until the update scans the table.
 picked AS MATERIALIZED (
-    SELECT p.*, v.resumed_at AS tenant_resumed_at, v.waited_at AS tenant_waited_at, v.waited_for AS tenant_waited_for
+    SELECT p.*, v.resumed_at AS tenant_resumed_at, v.waited_at AS tenant_waited_at, v.waited_for AS tenant_waited_for,
+           (SELECT now FROM t)
       FROM unnest(ARRAY(SELECT ROW(x.*) FROM (SELECT * FROM due UNION ALL SELECT * FROM suspects) x))
-           AS p(id uuid, subscription_id uuid, n int, k int, tenant text, due_by timestamptz, resumed_at timestamptz,
+           AS p(place tid, subscription_id uuid, n int, k int, tenant text, due_by timestamptz, resumed_at timestamptz,
                 waited_at timestamptz, waited_for text)
       LEFT JOIN tenants v ON v.tenant = p.tenant
+     LIMIT (SELECT NULL::int)
 ),
 moved AS (
     UPDATE webhook_deliveries d
        SET current_state = 'LEASED', worker_id = %(worker_id)s,
            fencing_token = d.fencing_token + 1,       -- every lease has its own token
-           lease_expires_at = t.now + %(lease)s, seq = d.seq + 1,
-           moved_in = pg_current_xact_id(), updated_at = t.now
+           lease_expires_at = p.now + %(lease)s, seq = d.seq + 1,
+           moved_in = pg_current_xact_id(), updated_at = p.now
       FROM picked p
-     CROSS JOIN t
-     WHERE d.id = p.id AND coalesce(p.id = ANY ((SELECT %(only)s::uuid[])::uuid[]), true)
+     WHERE d.ctid = p.place AND coalesce(d.id = ANY ((SELECT %(only)s::uuid[])::uuid[]), true)
     RETURNING d.id, d.event_id, d.event_type, d.subscription_id, d.fencing_token, d.seq, d.attempt_count, d.budget_start,
-              d.max_attempts, d.first_attempt_at, d.lane, p.n, p.k, p.tenant, p.due_by,
-              d.lane = 0 AND d.next_attempt_at <= greatest(p.resumed_at, p.tenant_resumed_at, t.now - %(late)s) AS is_late,
+              d.max_attempts, d.first_attempt_at, d.lane, p.n, p.k, p.tenant, p.due_by, p.now,
+              d.lane = 0 AND d.next_attempt_at <= greatest(p.resumed_at, p.tenant_resumed_at, p.now - %(late)s) AS is_late,
               CASE WHEN p.tenant_resumed_at >= greatest(d.next_attempt_at, p.resumed_at) THEN 'paused'
                    WHEN p.resumed_at >= d.next_attempt_at THEN NULL
                    WHEN p.tenant_waited_at >= greatest(d.next_attempt_at, p.waited_at) THEN p.tenant_waited_for
@@ -374,11 +379,14 @@ spent AS (
 trail AS (
     INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, worker_id, fencing_token, detail, created_at)
     SELECT m.id, m.seq, 'LEASED', %(worker_id)s, m.fencing_token,
-           CASE WHEN m.tenant_waited_for IS NULL
-                THEN jsonb_build_object('lease_seconds', extract(epoch FROM %(lease)s), 'waited_for', m.waited_for)
-                ELSE jsonb_build_object('lease_seconds', extract(epoch FROM %(lease)s), 'waited_for', m.tenant_waited_for,
-                                        'tenant_wait', true) END, t.now
-      FROM moved m CROSS JOIN t
+           CASE WHEN m.tenant_waited_for IS NOT NULL
+                THEN jsonb_build_object('lease_seconds', extract(epoch FROM %(lease)s), 'waited_for', m.tenant_waited_for,
+                                        'tenant_wait', true)
+                -- Built once for each reason.
+                ELSE (SELECT jsonb_object_agg(why, jsonb_build_object('lease_seconds', extract(epoch FROM %(lease)s),
+                                                                      'waited_for', why))
+                        FROM (SELECT DISTINCT waited_for FROM moved) AS w(why)) -> m.waited_for END, m.now
+      FROM moved m
 ),
 -- Subscriptions that a limit may be holding back, the reason, and the time until the next token.
 kept_back AS (
@@ -399,16 +407,16 @@ coming AS (
         ON d.due_at > t.now
      GROUP BY t.now
 )
-SELECT v.*, t.now, k.subscriptions, k.reasons, k.ready_in, least(c.due_in, v.tenant_due_in) AS due_in,
-       m.id, m.event_id, m.event_type, m.subscription_id, m.tenant, m.fencing_token, m.attempt_count, m.budget_start,
-       m.max_attempts, m.first_attempt_at, m.lane, m.n, m.is_late,
-       -- With an empty "only" nothing is leased, and this lists what would have been.
-       CASE WHEN cardinality(%(only)s::uuid[]) = 0 THEN ARRAY(SELECT ARRAY[id, subscription_id] FROM picked) END AS picked
-  FROM t
- CROSS JOIN summary v
- CROSS JOIN kept_back k
- CROSS JOIN coming c
-  LEFT JOIN moved m ON true;
+-- One row for each delivery, and one for the summary.
+SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscription_id, m.attempt_count, m.budget_start,
+       m.max_attempts, m.first_attempt_at, m.lane = 2 AS is_suspect, m.tenant, s.*
+  FROM moved m
+  FULL JOIN (
+       SELECT v.*, t.now, k.subscriptions, k.reasons, k.ready_in, least(c.due_in, v.tenant_due_in) AS due_in,
+              -- With an empty "only" nothing is leased, and this lists what would have been.
+              CASE WHEN cardinality(%(only)s::uuid[]) = 0 THEN ARRAY(
+                   SELECT ARRAY[d.id, p.subscription_id] FROM picked p JOIN webhook_deliveries d ON d.ctid = p.place) END AS picked
+         FROM t CROSS JOIN summary v CROSS JOIN kept_back k CROSS JOIN coming c) s ON false;
 
 -- name: visited_without_tenants
 -- Visits nothing once there is a tenant.
@@ -652,10 +660,10 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
         WHERE d.current_state = 'ENCRYPTED' OR d.next_attempt_at < t.now - interval '5 seconds') searched;
 
 -- name: read_payloads
-SELECT e.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e.traceparent, p.sealed
-  FROM unnest(%(event_ids)s::uuid[]) AS i(id)
-  JOIN webhook_events e ON e.id = i.id
-  LEFT JOIN webhook_payloads p ON p.event_id = i.id;
+SELECT i.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e.traceparent,
+       (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = i.id)
+  FROM (SELECT unnest(%(event_ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id)
+  JOIN webhook_events e ON e.id = i.id;
 
 -- name: read_endpoints
 SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.signature_scheme, s.signature_header, s.headers_sealed,
@@ -667,5 +675,5 @@ SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.signature_scheme, s.signatu
                   WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())), '{}') AS secret_ids,
        coalesce((SELECT array_agg(k.sealed ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k
                   WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())), '{}') AS secrets_sealed
-  FROM unnest(%(subscription_ids)s::uuid[]) AS i(id)
+  FROM (SELECT unnest(%(subscription_ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id)
   JOIN webhook_subscriptions s ON s.id = i.id;

@@ -9,12 +9,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, LiteralString, cast
+from typing import Any, Final, LiteralString, TypeVar, cast
 from uuid import UUID
 
 import psycopg
 from psycopg.adapt import Dumper
 from psycopg.pq import Format
+from psycopg.rows import RowFactory
+
+_Row = TypeVar("_Row")
 
 _NAME = re.compile(r"^-- name: (\w+)$", re.MULTILINE)
 _PLACEHOLDER = re.compile(r"%\((\w+)\)s")
@@ -51,6 +54,17 @@ def load(file: str) -> Queries:
     return Queries(
         {name: cast("LiteralString", text.strip()) for name, text in zip(names, texts, strict=True)}
     )
+
+
+def run(
+    conn: psycopg.Connection[Any],
+    query: LiteralString,
+    params: Mapping[str, object],
+    rows: RowFactory[_Row],
+) -> list[_Row]:
+    """Run a frequent statement with the least overhead, and return its rows."""
+    cur = psycopg.RawCursor(conn, row_factory=rows)
+    return cur.execute(*positional(query, params), binary=True).fetchall()
 
 
 def positional(query: LiteralString, params: Mapping[str, object]) -> tuple[bytes, list[object]]:
@@ -119,7 +133,7 @@ _moments = _kind("timestamptz")
 
 def uuids(values: Iterable[UUID]) -> _Array:
     """Encode a ``uuid[]``."""
-    return _uuids([_UUID_LENGTH + value.bytes for value in values])
+    return _uuids([_UUID_LENGTH + value.int.to_bytes(16) for value in values])
 
 
 def bigints(values: Iterable[int | None]) -> _Array:

@@ -8,18 +8,20 @@ from datetime import timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from psycopg import Connection, RawCursor
+from psycopg import Connection
 from psycopg.rows import args_row, class_row, scalar_row
+from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.models import COUNT_CAP, ErrorClass, Keyless, Lease
 from fencepost.deliveries.states import Cause, Fact, State, move
 from fencepost.store import queries
-from fencepost.store.queries import bigints, bools, byteas, floats, jsonbs, texts, uuids
+from fencepost.store.queries import bigints, bools, byteas, floats, jsonbs, run, texts, uuids
 from fencepost.store.refused import write_batch
 
 _SQL = queries.load("settlements.sql")
 
 _OUTCOMES = frozenset({Cause.SUCCEED, Cause.RETRY, Cause.EXHAUST, Cause.REJECT, Cause.REFUSE})
+_PLAIN_SUCCESS: Final = (State.ATTEMPTED, Cause.SUCCEED, None, None)
 
 _MAX_REASONS: Final = 5
 _MEMORY: Final = timedelta(hours=1)
@@ -69,11 +71,11 @@ class Settled:
 
     id: UUID
     token: int
-    settled: bool
-    locked: bool
-    fenced: bool
-    paused: bool
-    still_to_pause: UUID | None
+    settled: bool = True
+    locked: bool = False
+    fenced: bool = False
+    paused: bool = False
+    still_to_pause: UUID | None = None
 
 
 def settle_many(
@@ -83,7 +85,34 @@ def settle_many(
 
     State and trail are written by one idempotent statement that skips locked rows. A lost lease
     only adds a fenced write. Pass each lease at most once; batches of 100 to 400 are cheapest.
+    The results are in no particular order.
     """
+    if not settlements or not all(map(_is_plain_success, settlements)):
+        return _settle(conn, settlements, worker_id)
+    leases = [item.lease for item in settlements]
+    params = {
+        "worker_id": worker_id,
+        "numbers": bigints(range(len(leases))),
+        "ids": uuids([lease.delivery_id for lease in leases]),
+        "tokens": bigints([lease.fencing_token for lease in leases]),
+        "statuses": bigints([item.status for item in settlements]),
+        "latencies": bigints([item.latency_ms for item in settlements]),
+        "details": Jsonb([item.detail for item in settlements], queries.to_json),
+    }
+    (written,) = run(conn, _SQL.deliver_many, params, scalar_row)
+    settled = [Settled(leases[n].delivery_id, leases[n].fencing_token) for n in written]
+    if missed := set(range(len(leases))).difference(written):
+        settled += _settle(conn, [settlements[n] for n in missed], worker_id)
+    return settled
+
+
+def _is_plain_success(item: Settlement) -> bool:
+    return (item.state, item.cause, item.response, item.message) == _PLAIN_SUCCESS
+
+
+def _settle(
+    conn: Connection[Any], settlements: Sequence[Settlement], worker_id: str
+) -> list[Settled]:
     moves = [move(item.state, item.cause) for item in settlements]
     params = {
         "worker_id": worker_id,
@@ -110,8 +139,7 @@ def settle_many(
             for item, step in zip(settlements, moves, strict=True)
         ),
     }
-    with RawCursor(conn, row_factory=args_row(Settled)) as cur:
-        return cur.execute(*queries.positional(_SQL.settle_many, params), binary=True).fetchall()
+    return run(conn, _SQL.settle_many, params, args_row(Settled))
 
 
 def _detail(item: Settlement) -> Mapping[str, object]:

@@ -1,5 +1,39 @@
 -- The trail records the worker and token that were presented, not the row's, so that a broken guard would show.
 
+-- name: deliver_many
+-- What settle_many does for successes, at a fraction of its start-up cost. Returns the numbers of those it wrote.
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+held AS MATERIALIZED (
+    SELECT l.place, i.n, i.token, i.status, i.latency, (SELECT now FROM t), i.detail
+      FROM (SELECT unnest(%(numbers)s::bigint[]), unnest(%(ids)s::uuid[]), unnest(%(tokens)s::bigint[]),
+                   unnest(%(statuses)s::bigint[]), unnest(%(latencies)s::bigint[]), jsonb_array_elements(%(details)s::jsonb))
+           AS i(n, id, token, status, latency, detail)
+     CROSS JOIN LATERAL (
+           SELECT d.ctid AS place FROM webhook_deliveries d
+            WHERE d.id = i.id
+              AND coalesce(d.worker_id, '') = %(worker_id)s     -- guard: this process
+              AND d.fencing_token = i.token                     -- guard: this lease
+              AND d.current_state = 'ATTEMPTED'                 -- guard: attempted
+              FOR NO KEY UPDATE OF d SKIP LOCKED) l
+     LIMIT (SELECT NULL::int)
+),
+moved AS (
+    UPDATE webhook_deliveries d
+       SET current_state = 'DELIVERED', worker_id = NULL, lease_expires_at = NULL, seq = d.seq + 1, next_attempt_at = NULL,
+           expiries = 0, lane = CASE WHEN d.lane = 2 THEN 0 ELSE d.lane END, last_status = h.status, last_error = NULL,
+           moved_in = pg_current_xact_id(), updated_at = h.now
+      FROM held h
+     WHERE d.ctid = h.place
+    RETURNING h.n, d.id, d.seq, h.token, h.status, h.latency, h.now, h.detail
+),
+trail AS (
+    INSERT INTO webhook_delivery_attempts
+           (delivery_id, seq, state, worker_id, fencing_token, http_status_code, latency_ms, detail, created_at)
+    SELECT m.id, m.seq, 'DELIVERED', %(worker_id)s, m.token, m.status, m.latency, m.detail, m.now FROM moved m
+)
+SELECT ARRAY(SELECT n FROM moved);
+
 -- name: settle_many
 -- Handles every way a holder can end its lease, guarded as in leases.sql. Locked rows are skipped and reported.
 WITH
@@ -13,12 +47,13 @@ i AS MATERIALIZED (
                   %(pauses)s::boolean[], %(notes)s::text[])
            AS i(id, token, from_state, to_state, fact, is_outcome, delay, refund, status, latency, error,
                 message, detail, reason, response, pauses, note)
+     LIMIT (SELECT NULL::int)
 ),
 held AS MATERIALIZED (
-    SELECT i.*
-      FROM (SELECT * FROM i ORDER BY id) i
+    SELECT l.place, i.*
+      FROM i
      CROSS JOIN LATERAL (
-           SELECT FROM webhook_deliveries d
+           SELECT d.ctid AS place FROM webhook_deliveries d
             WHERE d.id = i.id
               AND coalesce(d.worker_id, '') = %(worker_id)s     -- guard: this process
               AND d.fencing_token = i.token                     -- guard: this lease
@@ -39,7 +74,7 @@ moved AS (
            dead_reason = CASE WHEN h.to_state = 'DLQ' THEN h.reason END,
            moved_in = pg_current_xact_id(), updated_at = t.now
       FROM held h CROSS JOIN t
-     WHERE d.id = h.id
+     WHERE d.ctid = h.place
     RETURNING d.id, d.seq, h.token, d.subscription_id, d.attempt_count, h.to_state, h.fact, h.delay, h.status,
               h.latency, h.message, h.detail, h.reason, h.response, h.pauses
 ),
@@ -90,7 +125,7 @@ noted AS (
 ),
 -- Match the token too: after a stall, one batch can end two leases on the same delivery.
 missed AS MATERIALIZED (
-    SELECT i.* FROM i WHERE NOT EXISTS (SELECT FROM moved m WHERE m.id = i.id AND m.token = i.token)
+    SELECT i.* FROM i WHERE (i.id, i.token) NOT IN (SELECT id, token FROM moved)
 ),
 -- Still ours in this snapshot, so the row was locked. If the lease was lost just now, the next try sees that.
 locked AS MATERIALIZED (
@@ -115,18 +150,18 @@ fenced AS (
               AND a.fencing_token = i.token AND a.state = coalesce(i.fact, i.to_state)
             ORDER BY a.delivery_id, a.seq DESC LIMIT 1) told ON true
      WHERE told.is_ours IS NULL
-       AND NOT EXISTS (SELECT FROM locked l WHERE l.id = i.id AND l.token = i.token)
+       AND (i.id, i.token) NOT IN (SELECT * FROM locked)
     ON CONFLICT ON CONSTRAINT webhook_fenced_writes_once DO NOTHING
     RETURNING delivery_id, fencing_token
 )
-SELECT i.id, i.token, m.id IS NOT NULL AS settled, l.id IS NOT NULL AS locked, f.delivery_id IS NOT NULL AS fenced,
-       p.id IS NOT NULL AS paused,
+-- IN is hashed. Joins that expect few rows would compare every pair.
+SELECT m.id, m.token, true AS settled, false AS locked, false AS fenced, p.id IS NOT NULL AS paused,
        CASE WHEN m.pauses AND p.id IS NULL THEN m.subscription_id END AS still_to_pause
-  FROM i
-  LEFT JOIN moved m ON m.id = i.id AND m.token = i.token
-  LEFT JOIN locked l ON l.id = i.id AND l.token = i.token
-  LEFT JOIN fenced f ON f.delivery_id = i.id AND f.fencing_token = i.token
-  LEFT JOIN paused p ON p.id = m.subscription_id;
+  FROM moved m
+  LEFT JOIN paused p ON p.id = m.subscription_id
+UNION ALL
+SELECT i.id, i.token, false, (i.id, i.token) IN (SELECT * FROM locked), (i.id, i.token) IN (SELECT * FROM fenced), false, NULL
+  FROM missed i;
 
 -- name: note_failing
 -- A locked subscription is skipped until its next failure: a resume may be clearing its record.

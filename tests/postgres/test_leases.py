@@ -10,8 +10,9 @@ import pytest
 from psycopg import Connection
 
 from fencepost.deliveries.models import Lease
-from fencepost.deliveries.states import Cause
+from fencepost.deliveries.states import Cause, State
 from fencepost.store.leases import attempt_many, reap_expired, renew_many
+from fencepost.store.settlements import Settlement, settle_many
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.moves import LEASE, attempt_claimed, claim, fenced, row_of, settle
 
@@ -73,6 +74,33 @@ def test_a_stale_worker_writes_nothing_and_is_noted(
     assert trail(db, id_) == told
     assert fenced(db) == [("a", 1, would)]
     assert new.lease.fencing_token == 2
+
+
+def test_a_success_counts_only_after_its_attempt(db):
+    make_deliveries(db, make_subscription(db), 2)
+    early, sent = claim(db)
+    attempt_claimed(db, sent)
+    ends = [Settlement(one.lease, State.ATTEMPTED, Cause.SUCCEED) for one in (early, sent)]
+    rows = {row.id: (row.settled, row.fenced) for row in settle_many(db, ends, worker_id="a")}
+    assert rows == {early.lease.delivery_id: (False, True), sent.lease.delivery_id: (True, False)}
+
+
+def test_each_attempt_of_a_batch_records_its_own_number_and_endpoint(db):
+    sub = make_subscription(db)
+    make_deliveries(db, sub)
+    (retried,) = claim(db)
+    attempt_claimed(db, retried)
+    settle(db, retried.lease, Cause.RETRY, delay=timedelta())
+    make_deliveries(db, sub, 3)
+    claims = claim(db)
+    attempts = list(zip([one.lease for one in claims], "xyxx", (1, 1, 2, 1), strict=True))
+    attempt_many(db, attempts, worker_id="a", lease=LEASE)
+    for lease, url, version in attempts:
+        (detail,) = db.execute(
+            "SELECT detail FROM webhook_delivery_attempts WHERE delivery_id = %s ORDER BY seq DESC",
+            (lease.delivery_id,),
+        ).fetchone()
+        assert detail == {"attempt": lease.fencing_token, "url": url, "config_version": version}
 
 
 def test_the_same_worker_with_an_older_token_is_as_stale_as_another(db: Connection[Any]) -> None:

@@ -27,7 +27,7 @@ STATEMENTS = {
     "payloads": "JOIN webhook_events e ON e.id = i.id",
     "endpoints": "AS is_removed",
     "attempt": "attempt_count = d.attempt_count + 1",
-    "settle": "budget_start = d.budget_start + h.refund",
+    "settle": "SET current_state = 'DELIVERED'",
     "renew": "renewed AS (",
     "beat": "ON CONFLICT (worker_id) DO UPDATE",
 }

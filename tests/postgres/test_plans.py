@@ -18,9 +18,11 @@ from psycopg.types.json import Jsonb
 from psycopg.types.numeric import Int8Dumper
 
 from conftest import _create
+from fencepost.store.connections import prefer_indexes
 from fencepost.store.leases import _CLAIM, _CLAIM_WITH_TENANTS, FIRST, Room, attempt_many, claim_due
 from fencepost.store.queries import load
 from support.factories import make_deliveries, make_subscription
+from support.moves import deliver
 
 WAITING = 300_000
 BATCH = 200
@@ -104,7 +106,15 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "late": timedelta(),
             "rows": 100,
         },
-        "attempt_many": {**guarded, "urls": ["u"] * n, "config_versions": [1] * n},
+        "attempt_many": {**guarded, "endpoints": [1] * n, "details": [Jsonb({})]},
+        "check_attempts": guarded,
+        "deliver_many": {
+            **guarded,
+            "numbers": list(range(n)),
+            "statuses": [200] * n,
+            "latencies": [1] * n,
+            "details": Jsonb([{}] * n),
+        },
         "renew_many": guarded,
         "list_lost": guarded,
         "reap_expired": {
@@ -153,6 +163,8 @@ def nodes(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
         ("leases.sql", "renew_many"),
         ("leases.sql", "list_lost"),
         ("leases.sql", "reap_expired"),
+        ("leases.sql", "check_attempts"),
+        ("settlements.sql", "deliver_many"),
         ("settlements.sql", "settle_many"),
     ],
 )
@@ -177,11 +189,38 @@ def test_no_plan_reads_a_table_or_a_whole_index(
             ("webhook_deliveries", "webhook_delivery_attempts")
         ):
             continue
-        if node["Node Type"] == "ModifyTable" or not node["Actual Loops"]:
+        if node["Node Type"] in ("ModifyTable", "Tid Scan") or not node["Actual Loops"]:
             continue
         assert node["Node Type"] in ("Index Scan", "Index Only Scan"), node
-        if name in ("attempt_many", "renew_many", "list_lost", "settle_many"):
+        if name not in ("claim_due", "find_live", "reap_expired"):
             assert node["Index Name"].endswith("_pkey"), node
     # What is read: some pages for each row of the batch, and nothing that grows with the backlog.
     touched = explained["Plan"]["Shared Hit Blocks"] + explained["Plan"]["Shared Read Blocks"]
     assert touched < 60 * BATCH
+
+
+@pytest.mark.parametrize("analysed", [0, 60])
+def test_plans_for_single_deliveries_are_cached_and_still_serve_a_grown_table(superuser, analysed):
+    conn = superuser
+    conn.execute("ALTER TABLE webhook_deliveries SET (autovacuum_enabled = off)")
+    sub = make_subscription(conn)
+    deliver(conn, make_deliveries(conn, sub, analysed))
+    conn.execute("ANALYZE webhook_deliveries")
+    conn.adapters.register_dumper(int, Int8Dumper)
+    prefer_indexes(conn)
+    for _ in range(12):
+        deliver(conn, make_deliveries(conn, sub))
+    cached = conn.execute(
+        "SELECT generic_plans > 0 FROM pg_prepared_statements WHERE statement ~ 'moved AS'"
+    )
+    assert cached.fetchall() == [(True,)] * 3
+    make_deliveries(conn, sub, 3000, due="now() + interval '1 day'")
+    ids = make_deliveries(conn, sub, 50)
+    reads = """
+        SELECT sum(pg_stat_get_xact_tuples_returned(oid))
+          FROM pg_class WHERE relname ~ '^webhook_deliveries'"""
+    with conn.transaction():
+        before = conn.execute(reads).fetchone()
+        deliver(conn, ids)
+        after = conn.execute(reads).fetchone()
+    assert after[0] - before[0] < 20 * len(ids)
