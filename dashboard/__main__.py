@@ -1,40 +1,41 @@
-"""Serve the dashboard with threaded gunicorn: ``python -P -m fencepost.dashboard``."""
+"""Serve the dashboard with threaded gunicorn: ``python -P -m fencepost.dashboard``.
+
+gunicorn's master only supervises, so it imports neither the application nor the database driver.
+"""
 
 from __future__ import annotations
 
-import gc
 import logging
+import os
+import pickle
 import signal
 import sys
 import threading
+import traceback
 from collections.abc import Mapping
 from types import FrameType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from flask import Flask
 from gunicorn.app.base import BaseApplication
 from gunicorn.glogging import Logger
-from gunicorn.workers.gthread import ThreadWorker
 
 from fencepost import logs
 from fencepost.dashboard import create_app
-from fencepost.dashboard.models import db
-from fencepost.dashboard.runtime import Runtime
-from fencepost.errors import FencepostError
+from fencepost.errors import FencepostError, SettingsError
 from fencepost.local import processes
-from fencepost.local.postgres import database
-from fencepost.settings import Settings
 
-PROCESSES: Final = 2
-THREADS: Final = 64
-STREAMS: Final = 40  # per process, leaving the other threads free for requests
-COLLECTED_AFTER: Final = 20_000
-"""Garbage collection threshold, as in the worker. Few of a page's objects outlive the request, and
-a full collection takes longer than most pages."""
+if TYPE_CHECKING:
+    from flask import Flask
+    from gunicorn.workers.gthread import ThreadWorker
+
+    from fencepost.dashboard.runtime import Runtime
+    from fencepost.settings import Settings
+
+THREADS: Final = 128  # started on demand
+STREAMS: Final = 80  # per process, leaving the other threads free for requests
 
 _OPTIONS: Final[Mapping[str, object]] = {
     "worker_class": "gthread",
-    "workers": PROCESSES,
     "threads": THREADS,
     "worker_connections": 1000,
     "timeout": 30,
@@ -49,6 +50,30 @@ _OPTIONS: Final[Mapping[str, object]] = {
 }
 _ENDING: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 _SINGLE: Final = frozenset({"AUTHORIZATION", "IDEMPOTENCY-KEY"})
+
+
+class Plan(NamedTuple):
+    """The few settings that the master reads, and all of them pickled for its workers."""
+
+    bind: str
+    workers: int
+    log_format: str
+    is_embedded: bool
+    pickled: bytes
+
+    @classmethod
+    def of(cls, settings: Settings) -> Plan:
+        """Pack the settings."""
+        bind, workers = str(settings.bind), settings.dashboard_processes
+        return cls(bind, workers, settings.log_format, settings.is_embedded, pickle.dumps(settings))
+
+    def settings(self) -> Settings:
+        """Unpack the settings, which imports their modules."""
+        settings: Settings = pickle.loads(self.pickled)  # noqa: S301  # our own
+        return settings
+
+    def __repr__(self) -> str:
+        return f"<Plan for {self.bind}>"  # the settings hold keys
 
 
 class ServerLog(Logger):  # type: ignore[misc]  # gunicorn has no types
@@ -67,8 +92,8 @@ class ServerLog(Logger):  # type: ignore[misc]  # gunicorn has no types
 class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
     """Runs gunicorn in this process, so that no folder on its path can shadow the package."""
 
-    def __init__(self, settings: Settings) -> None:
-        self._settings = settings
+    def __init__(self, plan: Plan) -> None:
+        self._plan = plan
         super().__init__()
 
     def load_config(self) -> None:
@@ -79,16 +104,18 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
             "pre_request": join_repeated,
             "worker_exit": close_pool,
         }
-        for name, value in {**_OPTIONS, **hooks, "bind": str(self._settings.bind)}.items():
+        chosen = {"bind": self._plan.bind, "workers": self._plan.workers}
+        for name, value in {**_OPTIONS, **hooks, **chosen}.items():
             self.cfg.set(name, value)
 
     def load(self) -> Flask:
         """Create the application in each worker process, after the fork."""
-        app = create_app(self._settings, streams=STREAMS)
+        from fencepost.local import memory
+
+        app = create_app(self._plan.settings(), streams=STREAMS)
+        memory.tune()
         # Fetch keys from AWS KMS now, so that the first request does not wait for them.
         threading.Thread(target=has_keys, args=(app,), daemon=True).start()
-        gc.freeze()  # exclude startup objects from future collections
-        gc.set_threshold(COLLECTED_AFTER)
         return app
 
 
@@ -123,7 +150,7 @@ def close_pool(_server: object, worker: ThreadWorker) -> None:
     if app is not None:
         app.extensions["fencepost"].hub.close()
         with app.app_context():
-            db.engine.dispose()
+            app.extensions["sqlalchemy"].engine.dispose()
 
 
 def join_repeated(_worker: object, request: Any) -> None:  # noqa: ANN401  # gunicorn has no types
@@ -141,17 +168,54 @@ def join_repeated(_worker: object, request: Any) -> None:  # noqa: ANN401  # gun
             request.headers = [*others, (name, ", ".join(values))]
 
 
+def read_plan() -> Plan:
+    """Load the settings in a child process, because checking them imports 30 MB of libraries."""
+    reading, writing = os.pipe()
+    if (child := os.fork()) == 0:
+        try:
+            with os.fdopen(writing, "wb") as answer:
+                pickle.dump(_plan_or_error(), answer)
+        except Exception:  # noqa: BLE001  # printed here, since the child must never return
+            traceback.print_exc()
+        finally:
+            os._exit(0)
+    os.close(writing)
+    with os.fdopen(reading, "rb") as pipe:
+        pickled = pipe.read()
+    os.waitpid(child, 0)
+    if not pickled:
+        raise FencepostError("the process that reads the settings crashed")
+    found: Plan | SettingsError = pickle.loads(pickled)  # noqa: S301  # our own
+    if isinstance(found, SettingsError):
+        raise found
+    return found
+
+
+def _plan_or_error() -> Plan | SettingsError:
+    from fencepost.settings import Settings
+
+    try:
+        return Plan.of(Settings.load(require=("keys", "endpoint_keys", "secret_key")))
+    except SettingsError as error:
+        return error
+
+
 def main() -> int:
     """Serve until signalled. Return 2 for invalid settings and 1 if there is no database."""
     logs.install(logging.INFO)
     try:
-        settings = Settings.load(require=("keys", "endpoint_keys", "secret_key"))
-        logs.set_format(settings.log_format)
-        with database(settings) as resolved:
-            Server(resolved).run()
+        plan = read_plan()
+        logs.set_format(plan.log_format)
+        if plan.is_embedded:
+            from fencepost.local.postgres import database
+
+            with database(plan.settings()) as connected:
+                Server(Plan.of(connected)).run()
+        else:
+            Server(plan).run()
     except FencepostError as error:
         sys.stderr.write(f"fencepost dashboard: {error}\n")
-        return 2 if "Settings" in type(error).__name__ else 1
+        return 2 if isinstance(error, SettingsError) else 1
     finally:
         processes.leave()
     return 0

@@ -2,6 +2,11 @@
 
 __version__ = "0.3.0.dev0"
 
+import sys
+from importlib import import_module
+from types import ModuleType
+from typing import TYPE_CHECKING
+
 from fencepost.errors import (
     ConflictError,
     DatabaseUnavailableError,
@@ -16,7 +21,9 @@ from fencepost.errors import (
     SettingsError,
     UndecryptableError,
 )
-from fencepost.publish import apublish, publish
+
+if TYPE_CHECKING:
+    from fencepost.publish import apublish, publish  # noqa: TC004 - see _Package
 
 __all__ = [
     "ConflictError",
@@ -35,3 +42,23 @@ __all__ = [
     "apublish",
     "publish",
 ]
+
+
+class _Package(ModuleType):
+    """Imports ``publish`` on first use, which saves receivers and supervising processes 25 MB."""
+
+    def __getattr__(self, name: str) -> object:
+        if name not in {"apublish", "publish"}:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return vars(self).setdefault(name, getattr(import_module("fencepost.publish"), name))
+
+    def __setattr__(self, name: str, value: object) -> None:
+        # Importing the module `publish` would put it in the place of the function.
+        if name != "publish" or not isinstance(value, ModuleType):
+            super().__setattr__(name, value)
+
+    def __dir__(self) -> list[str]:
+        return sorted({*vars(self), *__all__})
+
+
+sys.modules[__name__].__class__ = _Package

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import gc
 import logging
 import os
 import signal
@@ -13,14 +12,10 @@ from types import FrameType
 
 from fencepost import logs
 from fencepost.errors import FencepostError, SettingsError
-from fencepost.local import processes
-from fencepost.local.postgres import Embedded
+from fencepost.local import memory, processes
+from fencepost.local.postgres import database
 from fencepost.settings import Settings
 from fencepost.worker.worker import Worker
-
-GC_THRESHOLD = 20_000
-"""Allocations between garbage collections. Reference counting frees nearly everything, and Python's
-default of 700 cost a busy worker 5% of its time."""
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -29,17 +24,13 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--name", help="prefix of the worker id (default: the node name)")
     options = parser.parse_args(arguments)
     logs.install(logging.INFO)
-    gc.freeze()  # imported modules are never garbage
-    gc.set_threshold(GC_THRESHOLD)
+    memory.tune()
     stop = threading.Event()
     stop_on_signal(stop)
     try:
         settings = Settings.load(require=("keys", "endpoint_keys"))
         logs.set_format(settings.log_format)
-        if not settings.is_embedded:
-            return Worker(settings, name=options.name).run(stop)
-        with Embedded(settings.home) as embedded:
-            connected = settings.connected_to(embedded.url())
+        with database(settings) as connected:
             return Worker(connected, name=options.name).run(stop)
     except FencepostError as error:
         sys.stderr.write(f"{error}\n")

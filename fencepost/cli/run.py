@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import http.client
-import logging
+import json
 import os
 import shlex
 import shutil
@@ -20,7 +20,6 @@ from typing import Any, Final
 import click
 from psycopg import Connection
 
-from fencepost import logs
 from fencepost.accounts import hash_nothing
 from fencepost.cli.migrate import prepare
 from fencepost.cli.root import Command
@@ -235,30 +234,23 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
         environ["FENCEPOST_TRANSPORT"] = transport
     settings = Settings.load(environ, require=("keys", "endpoint_keys"))
     argv = module_argv("fencepost.worker", *(() if name is None else ("--name", name)))
-    if processes == 1:
-        os.execve(argv[0], argv, environ)  # noqa: S606 - deliberately without a shell
-    programs = [
-        Program(f"worker {index + 1}", argv, _numbered(environ, settings, index))
-        for index in range(processes)
-    ]
-    logs.set_format(settings.log_format)
-    supervisor = Supervisor(programs, say=logging.getLogger(__name__).warning)
-    with StopSignal() as stop:
-        try:
-            supervisor.start()
-            while not stop.wait(0.2):
-                supervisor.restart_exited()
-        finally:
-            timeout = settings.deadline_seconds + DRAIN_MARGIN
-            supervisor.stop(timeout, is_urgent=lambda: stop.is_urgent)
+    if processes > 1:
+        plan = {
+            "argv": argv,
+            "overrides": [_own_port(settings, index) for index in range(processes)],
+            "patience": settings.deadline_seconds + DRAIN_MARGIN,
+            "log_format": settings.log_format,
+        }
+        argv = module_argv("fencepost.local.workers", json.dumps(plan))
+    os.execve(argv[0], argv, environ)  # noqa: S606 - deliberately without a shell
 
 
-def _numbered(environ: Mapping[str, str], settings: Settings, index: int) -> dict[str, str]:
-    """Return the environment for one worker process, with its own metrics port."""
+def _own_port(settings: Settings, index: int) -> dict[str, str]:
+    """Return the variable that gives one worker process its own metrics port, if it needs one."""
     bind = settings.worker_bind
     if bind is None or bind.port == 0:
-        return dict(environ)
-    return {**environ, "FENCEPOST_WORKER_BIND": str(replace(bind, port=bind.port + index))}
+        return {}
+    return {"FENCEPOST_WORKER_BIND": str(replace(bind, port=bind.port + index))}
 
 
 @click.command(
@@ -270,6 +262,7 @@ def dashboard_command() -> None:
     """Run the dashboard and the HTTP API.
 
     Listens on FENCEPOST_BIND. On SIGTERM, open requests finish and live pages reconnect.
+    Set FENCEPOST_DASHBOARD_PROCESSES to use more than one core.
     """
     argv = module_argv("fencepost.dashboard")
     os.execv(argv[0], argv)  # noqa: S606 - deliberately without a shell

@@ -12,10 +12,6 @@ from datetime import datetime
 from typing import Any, Final, TypeVar
 
 import click
-from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
-from rich.table import Table
-from rich.text import Text
 
 from fencepost.text import format_moment, keep_lines, one_line
 
@@ -60,6 +56,10 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
     """Print rows under their headings."""
     texts = [[cell(value) for value in row] for row in rows]
     if sys.stdout.isatty():
+        from rich.console import Console
+        from rich.table import Table
+        from rich.text import Text
+
         table = Table(*columns, box=None, pad_edge=False, header_style="bold")
         for row in texts:
             table.add_row(*(Text(text, overflow="fold") for text in row))
@@ -125,6 +125,9 @@ def progress(what: str, total: int) -> Iterator[Show]:
     if not sys.stderr.isatty():
         yield _plain(what, total)
         return
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
+
     columns = BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
     with Progress("{task.description}", *columns, console=Console(stderr=True)) as bar:
         task = bar.add_task(what, total=total)

@@ -1,4 +1,7 @@
-"""Migrations, the schema version check, and the guards generated from the state machine."""
+"""Migrations, the schema version check, and the guards generated from the state machine.
+
+Alembic and SQLAlchemy take 30 MB, so only the functions that migrate import them.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,7 @@ from functools import partial
 from typing import Any, cast
 
 import psycopg
-from alembic import command, op
-from alembic.config import Config
-from alembic.script import ScriptDirectory
 from psycopg import Connection, sql
-from sqlalchemy import create_engine, make_url, pool, text
 
 from fencepost.deliveries.states import FINISHED, HELD, INITIAL, WAITING, Fact, State, legal_moves
 from fencepost.errors import SchemaError
@@ -68,8 +67,9 @@ def migrate(url: str, schema: str = "public", *, patience: timedelta = timedelta
 
 
 def head() -> str:
-    """Return the revision that this version needs."""
-    latest = ScriptDirectory.from_config(_config()).get_current_head()
+    """Return the revision that this version needs. Each file's name begins with its revision."""
+    files = (resource("migrations") / "versions").glob("[0-9]*.py")
+    latest = max((file.name.partition("_")[0] for file in files), default=None)
     if latest is None:
         raise SchemaError("The migrations are missing from this installation.")
     return latest
@@ -183,14 +183,11 @@ def _retry_race(step: Callable[[], None]) -> None:
     return step()
 
 
-def _config() -> Config:
-    config = Config()
-    config.set_main_option("script_location", str(resource("migrations")).replace("%", "%%"))
-    return config
-
-
 def _upgrade(url: str, schema: str, patience: timedelta) -> str:
     """Run the revisions as the owner role, so that it owns every object."""
+    from alembic import command
+    from alembic.config import Config
+    from sqlalchemy import create_engine, make_url, pool, text
 
     def open_connection() -> Connection[Any]:
         conn = connect_as_login(url)
@@ -212,7 +209,8 @@ def _upgrade(url: str, schema: str, patience: timedelta) -> str:
             check_revision(raw)
             return current
         connection.commit()
-        config = _config()
+        config = Config()
+        config.set_main_option("script_location", str(resource("migrations")).replace("%", "%%"))
         config.attributes.update(connection=connection, schema=schema)
         _retry_locks(partial(command.upgrade, config, "head"), connection.rollback, patience)
         connection.commit()
@@ -243,6 +241,8 @@ def execute_sql(*names: str) -> Connection[Any]:
 
     Lock waits time out after two seconds, because other queries queue up behind them.
     """
+    from alembic import op
+
     conn = cast("Connection[Any]", op.get_bind().connection.driver_connection)
     conn.execute("SET LOCAL lock_timeout = '2s'")
     for name in names:
@@ -255,6 +255,8 @@ def execute_in_views(name: str) -> None:
 
     A name means the table unless its view exists, so drop a view in order to redefine it.
     """
+    from alembic import op
+
     conn = execute_sql()
     views = connections.views_of(op.get_context().version_table_schema or "public")
     path = fetch_value(conn, "SHOW search_path")

@@ -12,14 +12,12 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import Page, expect
 
-from fencepost.dashboard.__main__ import PROCESSES, STREAMS
+from fencepost.dashboard.__main__ import STREAMS
 from support.dashboard import Site, start
 from support.lively import NOISE, Lively, is_live
 from support.waiting import eventually
 
 pytestmark = pytest.mark.check(6)
-
-CAP = PROCESSES * STREAMS
 
 TURNED = "Object.defineProperty(document, 'hidden', {get: () => window.name !== 'in front'})"
 """A script for pages that are looked at one by one: a browser without windows shows all of them."""
@@ -58,8 +56,8 @@ class Tabs:
         return head.decode()
 
     def fill(self) -> None:
-        """Open as many as there may be: the kernel spreads them over the processes unevenly."""
-        eventually(lambda: self.ask() and len(self.open) == CAP)
+        """Open as many as there may be."""
+        eventually(lambda: self.ask() and len(self.open) == STREAMS)
 
     def close(self) -> None:
         for sock in self.open:
@@ -97,7 +95,7 @@ def test_the_others_are_refused_and_poll_and_pages_answer(
     began = time.monotonic()
     tabs.close()
     is_live(page)
-    eventually(lambda: tabs.ask() and len(tabs.open) == CAP - 1, within=35)
+    eventually(lambda: tabs.ask() and len(tabs.open) == STREAMS - 1, within=35)
     assert time.monotonic() - began < 35
 
 

@@ -1,0 +1,25 @@
+"""Tunes malloc and the garbage collector for a long-running process with many threads."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import os
+from typing import Final
+
+_M_ARENA_MAX: Final = -8
+_GC_THRESHOLD: Final = 20_000
+"""Allocations between garbage collections. Reference counting frees nearly everything, and Python's
+default of 700 cost a busy worker 5% of its time."""
+
+
+def tune() -> None:
+    """Apply the tuning. Call it after the imports and before the first thread starts."""
+    gc.freeze()  # imported modules are never garbage
+    gc.set_threshold(_GC_THRESHOLD)
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "gnu_get_libc_version"):
+        # Each arena keeps its own free memory, and threads that share the GIL gain little by them.
+        if "MALLOC_ARENA_MAX" not in os.environ:
+            libc.mallopt(_M_ARENA_MAX, 1)
+        libc.malloc_trim(0)

@@ -1,0 +1,80 @@
+"""Each long-running process imports only what it uses, which decides most of its memory."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+
+import pytest
+from alembic.script import ScriptDirectory
+
+from fencepost.dashboard.__main__ import Plan, Server
+from fencepost.resources import resource
+from fencepost.store.schema import head
+from support.dashboard import free_port, start, stop
+from support.programs import Running
+from support.waiting import eventually
+
+NEVER = {"alembic", "boto3", "mako", "requests", "rich"}
+OF_PAGES = {"click", "flask", "jinja2", "sqlalchemy", "werkzeug", "yaml"}
+OF_WORK = {"cryptography", "psycopg", "pycurl"}
+
+# Runs a module. Its process, and each one forked from it, lists its imports as it exits.
+LISTING = """
+import atexit, os, runpy, sys
+@atexit.register
+def write():
+    with open(f"{folder}/{{os.getpid()}}.imports", "w") as file:
+        print(*sys.modules, file=file)
+runpy.run_module({module!r}, run_name="__main__", alter_sys=True)
+"""
+
+
+def imports(folder):
+    return {int(file.stem): set(file.read_text().split()) for file in folder.glob("*.imports")}
+
+
+def python(code):
+    return subprocess.check_output([sys.executable, "-P", "-c", code], text=True)
+
+
+def test_a_worker_imports_nothing_of_pages_commands_or_migrations(environ, db_url, tmp_path):
+    code = LISTING.format(folder=tmp_path, module="fencepost.worker")
+    given = environ(db_url, transport="curl")
+    with Running([sys.executable, "-P", "-c", code], given, tmp_path / "log") as worker:
+        eventually(lambda: "worker.started" in worker.log.read_text())
+        worker.send(signal.SIGTERM)
+        assert worker.wait() == 0
+    assert imports(tmp_path)[worker.pid] & (NEVER | OF_PAGES | OF_WORK) == OF_WORK
+
+
+def test_the_dashboard_is_one_process_under_a_bare_master(environ, db_url, tmp_path):
+    code = LISTING.format(folder=tmp_path, module="fencepost.dashboard")
+    bind = f"127.0.0.1:{free_port()}"
+    given = environ(db_url, bind=bind, transport=None)
+    master = start(given, tmp_path / "log", f"http://{bind}", ("-c", code))
+    stop(master)
+    found = imports(tmp_path)
+    assert found.pop(master.pid) & (NEVER | OF_PAGES | OF_WORK) == set()
+    (serving,) = found.values()
+    assert serving & {*NEVER, "pycurl", "flask"} == {"flask"}
+
+
+def test_a_setting_gives_the_dashboard_more_processes(settings):
+    assert Server(Plan.of(settings(dashboard_processes=3))).cfg.workers == 3
+
+
+def test_the_supervisor_of_workers_imports_no_library():
+    found = python("import sys, fencepost.local.workers; print(*sys.modules)").split()
+    assert set(found) & (NEVER | OF_PAGES | OF_WORK) == set()
+
+
+@pytest.mark.parametrize("first", ["fencepost", "fencepost.publish"])
+def test_publish_is_the_function_whichever_is_imported_first(first):
+    code = f"import {first}; from fencepost import *; print(publish.__name__, apublish.__name__)"
+    assert python(code) == "publish apublish\n"
+
+
+def test_the_last_revision_is_known_without_alembic():
+    assert head() == ScriptDirectory(str(resource("migrations"))).get_current_head()
