@@ -302,27 +302,37 @@ def statements() -> Iterator[str]:
         "ALTER TABLE webhook_delivery_attempts ADD CONSTRAINT trail_state_known"
         f" CHECK (state IN ({_listed([*State, *Fact])}))"
     )
+    yield from triggers()
 
-    # The WHEN clauses do the checking. The function is only called to raise the error.
+
+def triggers() -> Iterator[str]:
+    """Yield the DDL for the triggers alone, which reads no table.
+
+    The WHEN clauses do the checking, and the function only raises the error. PostgreSQL parses a
+    clause again for every statement, so they are kept short. A trigger BEFORE UPDATE would lock and
+    copy each row once more.
+    """
     yield from _trigger(
         "webhook_deliveries_legal_move",
-        "BEFORE UPDATE",
+        "AFTER UPDATE",
         # Allow a legal transition with its exact number of trail rows, or a heartbeat.
-        "(OLD.current_state || '>' || NEW.current_state || '+' || (NEW.seq - OLD.seq)"
-        f" <> ALL (ARRAY[{_listed(moves_in_sql())}])"
-        " AND NOT (NEW.current_state = OLD.current_state AND NEW.seq = OLD.seq))"
+        "(OLD.current_state || '>' || NEW.current_state || '+' || (NEW.seq - OLD.seq)::text"
+        f" <> ALL ('{{{','.join(moves_in_sql())}}}')"
+        " AND (NEW.current_state <> OLD.current_state OR NEW.seq <> OLD.seq))"
         # Only a claim increments the token, and only an attempt increments the count.
-        " OR NEW.fencing_token <> OLD.fencing_token + (CASE WHEN NEW.current_state = 'LEASED'"
-        " AND OLD.current_state <> 'LEASED' THEN 1 ELSE 0 END)"
-        " OR NEW.attempt_count <> OLD.attempt_count + (CASE WHEN NEW.current_state = 'ATTEMPTED'"
-        " AND OLD.current_state <> 'ATTEMPTED' THEN 1 ELSE 0 END)"
-        " OR NEW.budget_start < OLD.budget_start"
-        # A lease changes workers only through a claim.
-        " OR (OLD.worker_id IS NOT NULL AND NEW.worker_id IS NOT NULL"
-        " AND NEW.worker_id <> OLD.worker_id)"
-        " OR (NEW.id, NEW.event_id, NEW.subscription_id, NEW.event_type, NEW.created_at)"
-        " IS DISTINCT FROM"
-        " (OLD.id, OLD.event_id, OLD.subscription_id, OLD.event_type, OLD.created_at)",
+        " OR NEW.fencing_token <> OLD.fencing_token"
+        " + (NEW.current_state = 'LEASED' AND OLD.current_state <> 'LEASED')::int"
+        " OR NEW.attempt_count <> OLD.attempt_count"
+        " + (NEW.current_state = 'ATTEMPTED' AND OLD.current_state <> 'ATTEMPTED')::int"
+        # A lease changes workers only through a claim, where one side is NULL.
+        " OR NEW.worker_id <> OLD.worker_id",
+    )
+    fixed = ("id", "event_id", "subscription_id", "event_type", "created_at")
+    yield from _trigger(
+        "webhook_deliveries_legal_values",
+        f"AFTER UPDATE OF budget_start, {', '.join(fixed)}",
+        "NEW.budget_start < OLD.budget_start OR "
+        + " OR ".join(f"NEW.{name} <> OLD.{name}" for name in fixed),
     )
     yield from _trigger(
         "webhook_deliveries_legal_start",
