@@ -193,13 +193,13 @@ def furnish_others(app, stage, own):
     (shared,) = factories.make_deliveries(stage.conn, others[2]["subscription_id"])
     with stage.conn.transaction():
         stage.conn.execute(
-            "ALTER TABLE webhook_deliveries DISABLE TRIGGER webhook_deliveries_legal_move"
+            "ALTER TABLE webhook_deliveries DISABLE TRIGGER webhook_deliveries_legal_values"
         )
         stage.conn.execute(
             "UPDATE webhook_deliveries SET event_id = %s WHERE id = %s", (own["event_id"], shared)
         )
         stage.conn.execute(
-            "ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_move"
+            "ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_values"
         )
     others[2]["delivery_id"] = str(shared)
     headers = {"Authorization": f"Bearer {stage.token(tenant=MARK)}"}

@@ -110,7 +110,6 @@ def test_every_pair_of_states_is_judged_as_the_table_judges_it(
         (State.LEASED, "fencing_token = fencing_token - 1"),
         (State.RETRIED, "attempt_count = attempt_count + 1"),
         (State.ATTEMPTED, "attempt_count = attempt_count - 1"),
-        (State.DELIVERED, "budget_start = budget_start - 1"),
         (State.LEASED, "worker_id = 'another'"),
         (State.LEASED, "seq = seq + 1"),
         (State.LEASED, "seq = seq - 1"),
@@ -149,6 +148,13 @@ def test_what_belongs_to_a_state_must_be_there(
     with pytest.raises(psycopg.errors.CheckViolation) as caught:
         owner.execute(f"UPDATE webhook_deliveries SET {change} WHERE id = %s", (id_,))
     assert caught.value.diag.constraint_name == constraint
+
+
+def test_a_refunded_attempt_is_not_charged_again(owner: Connection[Any]) -> None:
+    id_ = _put(owner, State.DELIVERED)
+    owner.execute("UPDATE webhook_deliveries SET budget_start = 1 WHERE id = %s", (id_,))
+    with pytest.raises(psycopg.errors.CheckViolation, match="illegal move"):
+        owner.execute("UPDATE webhook_deliveries SET budget_start = 0 WHERE id = %s", (id_,))
 
 
 def test_a_heartbeat_is_no_move(owner: Connection[Any]) -> None:
@@ -271,7 +277,7 @@ def test_the_catalog_holds_the_table_of_moves(owner: Connection[Any]) -> None:
         " WHERE tgname = 'webhook_deliveries_legal_move'"
     ).fetchone()
     assert row is not None
-    assert sorted(re.findall(r"'([A-Z]+>[A-Z]+\+\d)'", row[0])) == schema.moves_in_sql()
+    assert sorted(re.findall(r"[A-Z]+>[A-Z]+\+\d", row[0])) == schema.moves_in_sql()
     checks = dict(
         owner.execute(
             "SELECT conname, pg_get_constraintdef(oid) FROM pg_constraint"
