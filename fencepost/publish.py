@@ -8,7 +8,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import cache
@@ -112,7 +112,8 @@ def publish(
     document = producer.check(event)
     trace = _trace(traceparent)
     producer = _find_keys(producer, run, connections.database_of(connection))
-    connections.follow(producer.catalogue.check(event, document), run)
+    if not producer.catalogue.accepts(event, document):
+        connections.follow(producer.catalogue.check(event), run)
     (row,) = run(*_call_for(event, producer, trace))
     return producer.read_result(event, row).id
 
@@ -149,7 +150,8 @@ async def apublish(
         await asyncio.to_thread(producer.load_keys, rows)
     database = connections.database_of(connection)
     producer = await connections.follow_async(_for_database(producer, database), run)
-    await connections.follow_async(producer.catalogue.check(event, document), run)
+    if not producer.catalogue.accepts(event, document):
+        await connections.follow_async(producer.catalogue.check(event), run)
     (row,) = await run(*_call_for(event, producer, trace))
     return producer.read_result(event, row).id
 
@@ -176,8 +178,8 @@ def publish_sealed_many(
     for position, event in enumerate(events, start=1):
         try:
             document = producer.check(event)
-            if producer.catalogue.version:
-                connections.follow(producer.catalogue.check(event, document), run)
+            if not producer.catalogue.accepts(event, document):
+                connections.follow(producer.catalogue.check(event), run)
         except InvalidInputError as error:
             raise type(error)(error.field, _with_position(error, position, len(events))) from None
     are_plain = all(map(_is_plain, events))
@@ -201,6 +203,27 @@ def publish_sealed_many(
                     _with_position(error, position, len(events))
                 ) from None
     return published
+
+
+def seal_each(
+    run: connections.Run, events: Sequence[NewEvent], *, producer: Producer
+) -> list[Sealed | None]:
+    """Check and encrypt unrelated events, with None for each invalid one. Nothing is written.
+
+    Use ``producer`` for one database only.
+    """
+    producer = _find_keys(producer, run, None)
+
+    def seal(event: NewEvent) -> Sealed | None:
+        try:
+            document = producer.check(event)
+            if not producer.catalogue.accepts(event, document):
+                connections.follow(producer.catalogue.check(event), run)
+        except InvalidInputError:
+            return None
+        return producer.seal(event)
+
+    return [seal(event) for event in events]
 
 
 def publish_test(
@@ -333,15 +356,21 @@ class _Catalogue:
     # By version and type, and shared, because the dashboard makes a producer for each request.
     validators: ClassVar[dict[tuple[str | None, str | None], Validator | None]] = {}
 
-    def check(self, event: NewEvent, document: object) -> Steps[None]:
-        """Raise PayloadMismatchError if the event is refused. ``document`` saves parsing it."""
+    def accepts(self, event: NewEvent, document: object) -> bool:
+        """Return whether the cache alone shows that the event passes. ``document`` is its JSON."""
         if self.version is None:
-            return
-        payload = bytes(event.payload)
-        with suppress(KeyError, ValueError, InvalidInputError):
+            return True
+        try:
             validator = self.validators[self.version, event.event_type]
-            if validator is None or validator.is_valid(document or events.parse_json(payload)):
-                return
+            return validator is None or validator.is_valid(
+                document or events.parse_json(bytes(event.payload))
+            )
+        except (KeyError, ValueError, InvalidInputError):
+            return False
+
+    def check(self, event: NewEvent) -> Steps[None]:
+        """Raise PayloadMismatchError if the event is refused."""
+        payload = bytes(event.payload)
         validator = yield from self.read(event.event_type)  # a refusal never relies on the cache
         found = validator and schemas.find_mismatch(validator, payload, may_quote_keys=True)
         if not found:
