@@ -11,6 +11,7 @@ import pickle
 import signal
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Mapping
 from types import FrameType
@@ -18,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from gunicorn.app.base import BaseApplication
 from gunicorn.glogging import Logger
+from gunicorn.workers.gthread import TConn, ThreadWorker
 
 from fencepost import logs
 from fencepost.dashboard import create_app
@@ -26,7 +28,6 @@ from fencepost.local import processes
 
 if TYPE_CHECKING:
     from flask import Flask
-    from gunicorn.workers.gthread import ThreadWorker
 
     from fencepost.dashboard.runtime import Runtime
     from fencepost.settings import Settings
@@ -35,7 +36,6 @@ THREADS: Final = 128  # started on demand
 STREAMS: Final = 80  # per process, leaving the other threads free for requests
 
 _OPTIONS: Final[Mapping[str, object]] = {
-    "worker_class": "gthread",
     "threads": THREADS,
     "worker_connections": 1000,
     "timeout": 30,
@@ -89,6 +89,39 @@ class ServerLog(Logger):  # type: ignore[misc]  # gunicorn has no types
         self.error_log.propagate = True
 
 
+class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
+    """gunicorn's threaded worker, with a short path for publishing single events."""
+
+    _notified_at = 0.0
+
+    def run(self) -> None:
+        """Serve until told to stop."""
+        from fencepost.dashboard.short_path import ShortPath
+
+        self._short_path = ShortPath(self)
+        super().run()
+
+    def notify(self) -> None:
+        """Touch the file that the master watches once a second, not in every turn of the loop."""
+        if (now := time.monotonic()) >= self._notified_at + 1:
+            self._notified_at = now
+            super().notify()
+
+    def enqueue_req(self, conn: TConn) -> None:
+        """Let the short path decide whether a request needs a thread."""
+        self._short_path.begin(conn)
+
+    def finish_request(self, conn: TConn, fs: object) -> None:
+        """Take a connection back after its response."""
+        self._short_path.end(conn)
+        super().finish_request(conn, fs)
+
+    def murder_keepalived(self, *args: object, **options: object) -> None:
+        """Enforce timeouts. gunicorn calls this at least once a second."""
+        self._short_path.pass_on_slow_clients()
+        super().murder_keepalived(*args, **options)
+
+
 class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
     """Runs gunicorn in this process, so that no folder on its path can shadow the package."""
 
@@ -99,6 +132,7 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
     def load_config(self) -> None:
         """Set what gunicorn would read from its command line."""
         hooks = {
+            "worker_class": Worker,
             "logger_class": ServerLog,
             "post_worker_init": end_streams_on_signals,
             "pre_request": join_repeated,

@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar, cast
 from uuid import UUID
 
 from flask import Flask, current_app, g, request, session
@@ -111,9 +111,9 @@ class TenantConverter(PathConverter):
         return path_segment(value)
 
 
-def own_tenant(asked: str | None) -> str | None:
+def own_tenant(asked: str | None, actor: Actor | None = None) -> str | None:
     """Return the tenant to act for. A bound actor gets its own, or 403 if it asks for another."""
-    actor: Actor = g.actor
+    actor = actor or cast("Actor", g.actor)
     if actor.tenant is not None and asked not in (None, actor.tenant):
         if asked != EVERY_TENANT:
             check_tenant(asked)

@@ -74,15 +74,20 @@ def bind(tenant: str) -> None:
     request.environ[_TENANT] = tenant  # unlike g, this lasts through a streamed response
 
 
+def connect(url: str, settings: Settings) -> Connection[Any]:
+    """Open an autocommit connection with the dashboard's role and limits."""
+    return connections.connect(
+        url,
+        role="dashboard",
+        schema=settings.schema,
+        name="fencepost web",
+        statement_limit=_PAGE_LIMIT,
+    )
+
+
 def _pool(url: str, settings: Settings) -> dict[str, Any]:
     def open_connection() -> Connection[Any]:
-        conn = connections.connect(
-            url,
-            role="dashboard",
-            schema=settings.schema,
-            name="fencepost web",
-            statement_limit=_PAGE_LIMIT,
-        )
+        conn = connect(url, settings)
         conn.autocommit = False
         # A custom plan touches only the relevant partitions of the trail. A prepared statement's
         # generic plan touches all of them, which takes 80 ms for a year of data.

@@ -15,7 +15,8 @@ from typing import Any, Final, NamedTuple, NoReturn
 from urllib.parse import unquote_to_bytes
 from uuid import UUID
 
-from flask import request
+from flask import g, request
+from werkzeug.datastructures import MultiDict
 
 from fencepost import events as payloads
 from fencepost import shapes
@@ -24,7 +25,7 @@ from fencepost.dashboard.api.errors import LineError, ProblemError, TooManyLines
 from fencepost.dashboard.api.requests import accepts, carries, read_body, takes
 from fencepost.dashboard.api.responses import Accepted
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import own_tenant, requires
+from fencepost.dashboard.auth import Actor, own_tenant, requires
 from fencepost.dashboard.database import transaction
 from fencepost.dashboard.names import read_id
 from fencepost.dashboard.runtime import runtime
@@ -105,15 +106,12 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
     """
     refuse_own_deliveries()
     producer = runtime().producer()
-    payloads.check_event_type(event_type)
-    if _ID.match(event_type):  # a mistyped action on an event must not publish one
-        raise InvalidInputError("event_type", "this is an event's id, not an event type")
+    check_type_in_path(event_type)
     content_type, key, address = _content_type(), _idempotency_key(), _address_in_query()
     body = read_body(producer.max_payload_bytes)
     if not body:
         raise ProblemError(400, "The body is empty; send the payload in it.", code="empty_body")
-    if request.mimetype in _FORMS and payloads.looks_like_json(body):
-        content_type = payloads.JSON
+    content_type = type_of_payload(content_type, body)
     with transaction(timeout=_TIMEOUT) as conn:
         event = NewEvent(event_type, body, content_type, key, *address)
         (published,) = publish_sealed_many(
@@ -156,6 +154,19 @@ def publish_batch() -> Accepted[shapes.PublishedBatch]:
     return {"events": [_as_json(each) for each in published]}, 202
 
 
+def check_type_in_path(event_type: str) -> None:
+    """Raise InvalidInputError unless the rest of a path is an event type."""
+    payloads.check_event_type(event_type)
+    if _ID.match(event_type):  # a mistyped action on an event must not publish one
+        raise InvalidInputError("event_type", "this is an event's id, not an event type")
+
+
+def type_of_payload(content_type: str, body: bytes) -> str:
+    """Return the content type to publish with. ``curl -d`` labels JSON as a form."""
+    is_form = content_type.partition(";")[0].strip().lower() in _FORMS
+    return payloads.JSON if is_form and payloads.looks_like_json(body) else content_type
+
+
 class Address(NamedTuple):
     """Whom an event is for, and what it can be found by."""
 
@@ -173,15 +184,20 @@ def _read_address(tenant: object, refs: object, subscription: object) -> Address
 
 
 def _address_in_query() -> Address:
-    for pair in request.query_string.split(b"&"):
+    return address_in(request.query_string, request.args, g.actor)
+
+
+def address_in(query: bytes, args: MultiDict[str, str], actor: Actor) -> Address:
+    """Read the address from a query string, which ``args`` holds in parsed form."""
+    for pair in query.split(b"&"):
         try:
             unquote_to_bytes(pair).decode()
         except UnicodeDecodeError:  # Werkzeug would keep the escape, and so name another tenant
             name = pair.partition(b"=")[0].decode(errors="replace")
             raise InvalidInputError(name, f"{name} must be percent-encoded UTF-8") from None
-    refs = payloads.parse_refs(request.args.getlist("ref"))
-    address = _read_address(request.args.get("tenant"), refs, request.args.get("subscription"))
-    return address._replace(tenant=own_tenant(address.tenant))
+    refs = payloads.parse_refs(args.getlist("ref"))
+    address = _read_address(args.get("tenant"), refs, args.get("subscription"))
+    return address._replace(tenant=own_tenant(address.tenant, actor))
 
 
 def _event_of(entry: Entry, batch: Address) -> NewEvent:

@@ -13,6 +13,7 @@ from typing import IO, Any, Final, NoReturn, TypedDict, TypeVar
 
 import msgspec
 from flask import current_app, request
+from werkzeug.datastructures import MultiDict
 from werkzeug.exceptions import ClientDisconnected, HTTPException
 
 from fencepost.dashboard.api.errors import ProblemError
@@ -307,11 +308,15 @@ def _parameters_of(shape: type[Any]) -> Mapping[str, Parameter]:
 
 
 def refuse_unknown() -> None:
+    """Check this request's query parameters."""
+    if request.endpoint is not None:
+        check_parameters(current_app.view_functions[request.endpoint], request.args)
+
+
+def check_parameters(view: Callable[..., Any], args: MultiDict[str, str]) -> None:
     """Raise ``InvalidInputError`` for unknown, wrongly repeated or missing query parameters."""
-    if request.endpoint is None:
-        return
-    known = parameters_of(current_app.view_functions[request.endpoint])
-    for name, values in request.args.lists():
+    known = parameters_of(view)
+    for name, values in args.lists():
         parameter = known.get(name)
         if parameter is None:
             raise InvalidInputError(name, "There is no such parameter here.")
@@ -320,7 +325,7 @@ def refuse_unknown() -> None:
         if any("\0" in value for value in values):
             raise InvalidInputError(name, "This parameter holds a NUL.")
     for name, parameter in known.items():
-        if parameter.is_required and name not in request.args:
+        if parameter.is_required and name not in args:
             raise InvalidInputError(name, f"The parameter {name} is missing.")
 
 

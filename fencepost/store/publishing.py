@@ -1,22 +1,28 @@
-"""The settings that the SQL publishing functions enforce, and test events."""
+"""The settings that the SQL publishing functions enforce, test events and HTTP calls."""
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
+from weakref import WeakSet
 
-from psycopg import Connection
+from psycopg import Connection, OperationalError
+from psycopg.errors import error_from_result
+from psycopg.pq import ExecStatus, Format
+from psycopg.pq.abc import PGresult
 
 from fencepost.errors import InvalidInputError
 from fencepost.events import TEST_EVENT_TYPE, check_event_type, require_text
-from fencepost.publish import Producer
+from fencepost.publish import NewEvent, Producer, Sealed
 from fencepost.publish import publish_test as publish_to_one
 from fencepost.store.audit import log_change
 from fencepost.store.lists import fetch_all
-from fencepost.store.queries import load
+from fencepost.store.queries import bigints, byteas, load, positional, texts, uuids
 from fencepost.store.subscriptions import lock_subscription
 
 _SQL = load("publishing.sql")
+_PREPARED: Final[WeakSet[Connection[Any]]] = WeakSet()
 
 
 class PublishSettings(NamedTuple):
@@ -35,6 +41,59 @@ def configure(conn: Connection[Any], *, require_sealed: bool, max_payload_bytes:
 def read(conn: Connection[Any]) -> PublishSettings:
     """Return the stored settings."""
     return fetch_all(conn, PublishSettings, _SQL.read_publish_settings)[0]
+
+
+class Call(NamedTuple):
+    """An HTTP call whose token was allowed to publish when it was last read."""
+
+    token_id: UUID
+    event: NewEvent
+    traceparent: str | None = None
+
+
+def publish_calls(
+    conn: Connection[Any], batch: Sequence[tuple[Call, Sealed]], *, stamp: bytes, node: str
+) -> tuple[bytes, list[int]]:
+    """Return the current stamp, and the 1-based places of the events that were published.
+
+    See ``webhook_publish_calls``. No event may name a subscription.
+    """
+    params = {
+        "stamp": stamp,
+        "node": node.encode(),
+        "token_ids": uuids([call.token_id for call, _ in batch]),
+        "event_ids": uuids([sealed.id for _, sealed in batch]),
+        "event_types": texts([call.event.event_type for call, _ in batch]),
+        "content_types": texts([call.event.content_type for call, _ in batch]),
+        "idempotency_keys": texts([call.event.idempotency_key for call, _ in batch]),
+        "sizes": bigints([len(call.event.payload) for call, _ in batch]),
+        "key_ids": texts([sealed.key_id for _, sealed in batch]),
+        "payloads": byteas([sealed.sealed for _, sealed in batch]),
+        "macs": byteas([sealed.mac for _, sealed in batch]),
+        "tenants": texts([call.event.tenant for call, _ in batch]),
+        "refs": byteas([sealed.refs for _, sealed in batch]),
+        "traceparents": texts([call.traceparent for call, _ in batch]),
+    }
+    # Straight to libpq, because the values are already in wire format.
+    statement, values = cast("tuple[bytes, list[bytes]]", positional(_SQL.publish_calls, params))
+    binary = [Format.BINARY] * len(values)
+    if conn.prepare_threshold is None:  # behind a pooler
+        result = conn.pgconn.exec_params(statement, values, param_formats=binary)
+    else:
+        if conn not in _PREPARED:
+            _check(conn.pgconn.prepare(b"publish_calls", statement))
+            _PREPARED.add(conn)
+        result = conn.pgconn.exec_prepared(b"publish_calls", values, param_formats=binary)
+    _check(result)
+    places = (result.get_value(0, 1) or b"").split()
+    return result.get_value(0, 0) or b"", list(map(int, places))
+
+
+def _check(result: PGresult) -> None:
+    if result.status != ExecStatus.FATAL_ERROR:
+        return
+    error = error_from_result(result)
+    raise error if error.sqlstate else OperationalError(str(error))  # libpq's own errors have none
 
 
 def publish_test(

@@ -72,6 +72,12 @@ SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac, p.place, p.ref
            CASE WHEN t.set IS NOT NULL THEN %(node)s::text END, array_replace(%(tenants)s::text[], '', NULL),
            array_replace(%(refs)b::bytea[], '', NULL), array_replace(%(subscriptions)s::text[], '', NULL)::uuid[]) p;
 
+-- name: publish_calls
+SELECT stamp, array_to_string(places, ' ')
+  FROM webhook_publish_calls(
+           %(stamp)s, %(node)s, %(token_ids)s, %(event_ids)s, %(event_types)s, %(content_types)s, %(idempotency_keys)s,
+           %(sizes)s, %(key_ids)s, %(payloads)s, %(macs)s, %(tenants)s, %(refs)s, %(traceparents)s);
+
 -- name: find_refusal
 SELECT r.place, r.refusal
   FROM {schema}.webhook_publish_refusal(

@@ -135,7 +135,11 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
             "webhook_publish_sealed_many_for", "webhook_refusing_schema", "webhook_is_key_used",
         },
     }  # fmt: skip
-    allowed["dashboard"] = allowed["producer"] | {"webhook_publish_test", "webhook_erase_removed"}
+    allowed["dashboard"] = allowed["producer"] | {
+        "webhook_publish_test",
+        "webhook_erase_removed",
+        "webhook_publish_calls",
+    }
     for role, expected in allowed.items():
         rows = superuser.execute(
             "SELECT proname FROM pg_proc WHERE prosecdef AND proname LIKE 'webhook%%'"

@@ -1,0 +1,326 @@
+"""Publishes single events from gunicorn's loop, without Flask or a thread for each call.
+
+The short path refuses nothing. It takes a call only if the ordinary view has recently accepted one
+with the same token, host and content type, and then copies that response's headers. Whatever it
+does not turn into a new event goes to gunicorn's parser and the view, byte for byte.
+
+gunicorn's loop reads the calls. One thread commits all that are waiting, and answers them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import re
+import selectors
+import socket
+import threading
+import time
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import lru_cache
+from queue import SimpleQueue
+from typing import Final, NamedTuple
+from urllib.parse import parse_qsl, unquote
+
+from flask import Flask, Response, g, request, request_finished
+from gunicorn import SERVER
+from gunicorn.workers.gthread import TConn, ThreadWorker
+from werkzeug.datastructures import MultiDict
+from werkzeug.exceptions import HTTPException
+from werkzeug.http import http_date
+
+from fencepost import events
+from fencepost.dashboard.api import errors
+from fencepost.dashboard.api.events import (
+    address_in,
+    check_type_in_path,
+    publish_event,
+    type_of_payload,
+)
+from fencepost.dashboard.api.requests import check_parameters
+from fencepost.dashboard.auth import Actor
+from fencepost.dashboard.security import client_socket
+from fencepost.dashboard.shared_commits import Committer
+from fencepost.errors import InvalidInputError
+from fencepost.publish import NewEvent
+from fencepost.store.publishing import Call
+
+log = logging.getLogger(__name__)
+
+COMPARED: Final = (
+    "authorization", "content-encoding", "content-type", "host", "x-forwarded-host",
+    "x-forwarded-prefix", "x-forwarded-proto", "x-forwarded-protocol", "x-forwarded-ssl",
+)  # fmt: skip
+"""Headers that must equal the precedent's, because they can change the view's response."""
+UNUSUAL: Final = frozenset({"expect", "fencepost-delivery", "transfer-encoding"})
+
+_ROUTE: Final = "/api/v1/events/"
+_ENDPOINT: Final = "api.publish_event"
+_HEAD: Final = re.compile(
+    rf'POST ((?:/[\w.~-]+)*?){_ROUTE}([\w.:%/-]+)(?:\?([!"$-~]*))? (HTTP/1\.[01])\r\n'
+    r"((?:[A-Za-z0-9-]++:[ -~]*+\r\n){1,64}+)\r\n",
+    re.ASCII,
+)
+"""Stricter than gunicorn's parser, so that the two never disagree about a request."""
+_IS_JSON: Final = f"Content-Type: {events.JSON}\r\n"
+_LONGEST_HEAD: Final = 4000  # below all of gunicorn's limits
+_LONGEST_REQUEST: Final = 65_536
+_LARGEST_BATCH: Final = 200
+_PRECEDENTS: Final = 10_000
+_PRECEDENT_SECONDS: Final = 60  # the view then records the token's last use again
+_PATIENCE_SECONDS: Final = 0.5  # a slower client gets a thread, and the view's timeouts
+
+
+class Head(NamedTuple):
+    """The request line and headers of a call that may take the short path."""
+
+    event_type: str
+    query: str
+    version: str
+    headers: dict[str, str]
+    keeps_alive: bool
+    body_start: int
+    body_end: int
+    precedent_key: bytes
+
+
+def read_head(data: bytes) -> Head | None:
+    """Parse the start of a request, or return None if it is incomplete or unusual."""
+    match = _HEAD.match(data[:_LONGEST_HEAD].decode("latin-1"))
+    if match is None:
+        return None
+    prefix, event_type, query, version, block = match.groups("")
+    lines = [line.partition(":") for line in block.splitlines()]
+    headers = {name.lower(): value.strip() for name, _, value in lines}
+    length = headers.get("content-length", "")
+    connection = headers.get("connection", "close" if version == "HTTP/1.0" else "keep-alive")
+    connection, start = connection.lower(), match.end()
+    if (
+        len(headers) < len(lines)
+        or not UNUSUAL.isdisjoint(headers)
+        or connection not in {"close", "keep-alive"}
+        or not length.isdigit()
+        or not start < (end := start + int(length)) <= _LONGEST_REQUEST
+    ):
+        return None
+    compared = "\n".join([prefix, version, *[headers.get(name, "\0") for name in COMPARED]])
+    key = hashlib.blake2s(compared.encode()).digest()  # so that no token is kept
+    return Head(
+        unquote(event_type), query, version, headers, connection != "close", start, end, key
+    )
+
+
+def read_call(app: Flask, head: Head, body: bytes, actor: Actor) -> Call | None:
+    """Apply the view's checks of the path and the query. Return None if one fails."""
+    tenant, refs = actor.tenant, None
+    try:
+        _check_route(app, head.event_type)
+        if head.query:
+            args = MultiDict(parse_qsl(head.query, keep_blank_values=True))
+            check_parameters(publish_event, args)
+            tenant, refs, subscription = address_in(head.query.encode(), args, actor)
+            if subscription is not None:
+                return None
+        content_type = type_of_payload(head.headers.get("content-type", events.JSON), body)
+        key = head.headers.get("idempotency-key")
+        event = NewEvent(head.event_type, body, content_type, key, tenant, refs or None)
+    except (InvalidInputError, HTTPException, LookupError):
+        return None
+    trace = head.headers.get(events.HEADER)
+    return Call(actor.id, event, trace if trace and events.is_traceparent(trace) else None)
+
+
+@lru_cache(maxsize=4096)
+def _check_route(app: Flask, event_type: str) -> None:
+    check_type_in_path(event_type)
+    if app.url_map.bind("").match(_ROUTE + event_type, "POST")[0] != _ENDPOINT:
+        raise LookupError(event_type)
+
+
+class _Precedent(NamedTuple):
+    """Whose call the view accepted, and the headers it added to the response."""
+
+    actor: Actor
+    headers: str
+    until: float
+
+
+@dataclass(slots=True)
+class _Request:
+    """A complete request that waits for its commit."""
+
+    conn: TConn
+    data: bytes
+    head: Head
+    precedent: _Precedent
+    call: Call
+
+
+class ShortPath:
+    """Looks at each request before gunicorn gives it a thread."""
+
+    def __init__(self, worker: ThreadWorker) -> None:
+        self._worker: Final = worker
+        self._app: Final[Flask] = worker.wsgi
+        self._precedents: Final[dict[bytes, _Precedent]] = {}
+        self._candidates: Final[dict[socket.socket | None, Head]] = {}  # the view has them now
+        self._incomplete: Final[dict[TConn, tuple[bytes, float]]] = {}  # with a deadline
+        self._waiting: Final[SimpleQueue[_Request]] = SimpleQueue()
+        self._kept_alive: Final[Future[bool]] = Future()
+        self._kept_alive.set_result(True)
+        request_finished.connect(self._note_precedent, self._app)
+        threading.Thread(target=self._commit_forever, name="publish", daemon=True).start()
+
+    # In gunicorn's loop, where nothing may block
+
+    def begin(self, conn: TConn) -> None:
+        """Take a connection that is new or has something to read."""
+        if conn.parser is not None and conn.parser.unreader.buf.getvalue():
+            self._to_view(conn, b"")  # pipelined
+        else:
+            self._read(conn, b"", time.monotonic() + _PATIENCE_SECONDS)
+
+    def end(self, conn: TConn) -> None:
+        """Forget a connection's request, which may not have reached the view."""
+        self._candidates.pop(conn.sock, None)
+
+    def pass_on_slow_clients(self) -> None:
+        """Give threads to the connections whose requests are overdue."""
+        while self._incomplete:
+            conn, (data, until) = next(iter(self._incomplete.items()))
+            if time.monotonic() < until:
+                break
+            self._stop_waiting(conn)
+            self._to_view(conn, data)
+
+    def _read(self, conn: TConn, data: bytes, until: float) -> None:
+        try:
+            more = conn.sock.recv(_LONGEST_REQUEST, socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            self._wait(conn, data, until)
+            return
+        except OSError:
+            more = b""
+        data += more
+        if not data:
+            self._close(conn)
+            return
+        try:
+            is_taken = bool(more) and self._take(conn, data, until)
+        except Exception:  # or one request would end the process
+            log.exception("api.defect")
+            is_taken = False
+        if not is_taken:
+            self._to_view(conn, data)
+
+    def _take(self, conn: TConn, data: bytes, until: float) -> bool:
+        head, now = read_head(data), time.monotonic()
+        if head is None or len(data) > head.body_end or now > until:
+            return False
+        precedent = self._precedents.get(head.precedent_key)
+        if precedent is None or now > precedent.until:
+            self._candidates[conn.sock] = head
+            return False
+        if len(data) < head.body_end:
+            self._wait(conn, data, until)
+            return True
+        call = read_call(self._app, head, data[head.body_start :], precedent.actor)
+        if call is not None:
+            self._waiting.put(_Request(conn, data, head, precedent, call))
+        return call is not None
+
+    def _wait(self, conn: TConn, data: bytes, until: float) -> None:
+        self._incomplete[conn] = data, until
+        self._worker.poller.register(
+            conn.sock, selectors.EVENT_READ, lambda _: self._read(conn, *self._stop_waiting(conn))
+        )
+
+    def _stop_waiting(self, conn: TConn) -> tuple[bytes, float]:
+        self._worker.poller.unregister(conn.sock)
+        return self._incomplete.pop(conn)
+
+    def _to_view(self, conn: TConn, data: bytes) -> None:
+        if data:
+            conn.init()
+            conn.parser.unreader.unread(data)
+        ThreadWorker.enqueue_req(self._worker, conn)
+
+    def _close(self, conn: TConn) -> None:
+        self._worker.nr_conns -= 1
+        conn.close()
+
+    def _release(self, answered: list[tuple[TConn, bool]]) -> None:
+        for conn, keeps_alive in answered:
+            if keeps_alive:
+                conn.init()
+                self._worker.finish_request(conn, self._kept_alive)
+            else:
+                self._close(conn)
+
+    # In other threads
+
+    def _commit_forever(self) -> None:
+        committer = Committer(self._app.extensions["fencepost"])
+        while True:
+            self._commit_waiting(committer)
+
+    def _commit_waiting(self, committer: Committer) -> None:
+        batch, in_loop = [self._waiting.get()], self._worker.method_queue.defer
+        while len(batch) < _LARGEST_BATCH and not self._waiting.empty():
+            batch.append(self._waiting.get())
+        try:
+            ids = committer.publish([each.call for each in batch])
+        except Exception as error:  # noqa: BLE001  # it becomes the response
+            in_loop(self._release, [(each.conn, self._send_error(each, error)) for each in batch])
+            return
+        answered = []
+        for each, id_ in zip(batch, ids, strict=True):
+            if id_ is None:
+                in_loop(self._to_view, each.conn, each.data)
+            else:
+                body = f'{{"id":"{id_}","duplicate":false}}\n'
+                answered.append((each.conn, self._send(each, "202 ACCEPTED", _IS_JSON, body)))
+        in_loop(self._release, answered)
+
+    def _send_error(self, to: _Request, error: Exception) -> bool:
+        with self._app.app_context():
+            response = errors.answer(error)
+        headers = _format_headers(response, without={"Content-Length", "Cache-Control"})
+        return self._send(to, response.status, headers, response.get_data(as_text=True))
+
+    def _send(self, to: _Request, status: str, headers: str, body: str) -> bool:
+        """Respond without blocking, and return whether to keep the connection."""
+        has_room = len(self._worker.keepalived_conns) < self._worker.max_keepalived
+        keeps_alive = to.head.keeps_alive and self._worker.alive and has_room
+        response = (
+            f"{to.head.version} {status}\r\nServer: {SERVER}\r\nDate: {_date(int(time.time()))}\r\n"
+            f"Connection: {'keep-alive' if keeps_alive else 'close'}\r\n"
+            f"{headers}Content-Length: {len(body)}\r\n{to.precedent.headers}\r\n{body}"
+        ).encode("latin-1")
+        try:
+            sent = to.conn.sock.send(response, socket.MSG_DONTWAIT)
+        except OSError:  # the client is gone, or has long stopped reading
+            return False
+        return bool(keeps_alive and sent == len(response))
+
+    def _note_precedent(self, _app: Flask, response: Response) -> None:
+        head = self._candidates.pop(client_socket(), None)
+        if head is None or (request.endpoint, response.status_code) != (_ENDPOINT, 202):
+            return
+        if len(self._precedents) >= _PRECEDENTS:
+            self._precedents.clear()
+        headers = _format_headers(response, without={"Content-Length", "Content-Type"})
+        until = time.monotonic() + _PRECEDENT_SECONDS
+        self._precedents[head.precedent_key] = _Precedent(g.actor, headers, until)
+
+
+def _format_headers(response: Response, *, without: set[str]) -> str:
+    return "".join(
+        f"{name}: {value}\r\n" for name, value in response.headers if name not in without
+    )
+
+
+@lru_cache(maxsize=1)
+def _date(second: int) -> str:
+    return http_date(second)

@@ -1,0 +1,322 @@
+"""Single events published without Flask, in shared commits: no caller can tell the difference."""
+
+import json
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPResponse
+from uuid import UUID, uuid4
+
+import pytest
+from werkzeug.test import EnvironBuilder, run_wsgi_app
+
+from fencepost.dashboard import create_app
+from fencepost.dashboard.shared_commits import Committer
+from fencepost.dashboard.short_path import COMPARED, UNUSUAL, read_head
+from fencepost.encryption.keyring import Keyring
+from fencepost.publish import NewEvent
+from fencepost.settings import Settings
+from fencepost.store import events, people, workers
+from fencepost.store.publishing import Call
+from support.factories import describe
+from support.waiting import eventually
+
+TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+
+
+def make_token(owner, tenant=None):
+    with owner.transaction():
+        return people.create_token(owner, "shop", role="operator", tenant=tenant, actor="test")
+
+
+def read(connection):
+    response = HTTPResponse(connection)
+    response.begin()
+    headers = [pair for pair in response.getheaders() if pair[0] != "Date"]
+    return response.status, headers, json.loads(response.read())
+
+
+class Caller:
+    """A client with a token of its own, whose calls have a precedent."""
+
+    def __init__(self, site, owner, tenant=None):
+        self.port, self.owner = int(site.rpartition(":")[2]), owner
+        self.table = "webhook_tenant_tokens" if tenant else "webhook_api_tokens"
+        self.token, self.secret = make_token(owner, tenant)
+        eventually(self.post_by_short_path)
+
+    def open(self):
+        return socket.create_connection(("127.0.0.1", self.port), timeout=60)
+
+    def write(self, path="a.b", body=b"{}", headers=(), version="1.1"):
+        usual = {"Host": "127.0.0.1", "Authorization": f"Bearer {self.secret}"}
+        fields = {**usual, "Content-Length": len(body), **dict(headers)}
+        lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
+        return f"POST /api/v1/events/{path} HTTP/{version}\r\n{lines}\r\n".encode() + body
+
+    def post(self, **parts):
+        with self.open() as connection:
+            connection.sendall(self.write(**parts))
+            return read(connection)
+
+    def post_by_view(self, headers=(), **parts):
+        return self.post(headers={**dict(headers), "Fencepost-Delivery": "none"}, **parts)
+
+    def post_by_short_path(self, **parts):
+        """Return None if the view answered, which alone records the use of a token."""
+        self.change_token("last_used_at = NULL")
+        answer = self.post(**parts)
+        return None if self.change_token("name = name") else answer
+
+    def change_token(self, change):
+        query = f"UPDATE {self.table} SET {change} WHERE id = %s RETURNING last_used_at"
+        return self.owner.execute(query, (self.token.id,)).fetchone()[0]
+
+
+@pytest.fixture(scope="module", params=[None, "acme"])
+def caller(request, site, owner):
+    owner.execute(
+        "INSERT INTO webhook_tenants (id, removed_at) VALUES ('gone', now()) ON CONFLICT DO NOTHING"
+    )
+    return Caller(site, owner, request.param)
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [
+        {},
+        {"version": "1.0"},
+        {"path": "orders/a%3Ab?tenant=acme"},
+        {"path": "a.b?ref=order:47+11&ref=city:K%C3%B6ln"},
+        {"body": b'"' + b"x" * 60_000 + b'"'},
+        {"body": b"\0\xff\r\n\r\n", "headers": {"Content-Type": "image/png"}},
+        {"headers": {"Content-Type": "application/x-www-form-urlencoded"}},
+        {"headers": {"traceparent": TRACE, "Connection": "Close"}},
+        {"headers": {"traceparent": f"01{TRACE[2:]}-more"}},
+        {"headers": {"traceparent": "invalid"}},
+    ],
+)
+def test_both_paths_store_and_answer_the_same(caller, owner, api_settings, parts):
+    def outcome(status, headers, document):
+        id_, keyring = UUID(document.pop("id")), api_settings.keyring()
+        (row,) = owner.execute(
+            "SELECT to_jsonb(e) - 'id' - 'created_at', o.tenant,"
+            "       e.id IN (SELECT event_id FROM webhook_outbox)"
+            "  FROM webhook_events e JOIN webhook_outboxes o ON o.event_id = e.id WHERE e.id = %s",
+            (id_,),
+        )
+        sealed = events.read_payload(owner, keyring, id_), events.read_refs(owner, keyring, id_)
+        return status, headers, document, row, sealed
+
+    short = eventually(lambda: caller.post_by_short_path(**parts))
+    assert outcome(*short) == outcome(*caller.post_by_view(**parts))
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [
+        *({"body": body} for body in (b"", b"{", b"NaN")),
+        *({"path": path} for path in ("a..b", "fencepost.a", "a/erase", "a%FF", UUID(int=1))),
+        *({"path": f"a?tenant={id_}"} for id_ in ("", "*", "gone", "%FF", "%00", "a&tenant=b")),
+        *({"path": f"a?{query}"} for query in ("x", "ref=x", f"subscription={UUID(int=1)}")),
+        *({"headers": {"Idempotency-Key": key}} for key in ("", "a b")),
+        {"headers": {"Idempotency-Key": "a", "idempotency-key": "b"}},
+        {"headers": {"Host": "other.example"}},
+        {"headers": {"Authorization": "Bearer wrong"}},
+        {"headers": {"Content-Encoding": "gzip"}},
+        {"headers": {"Content-Type": ""}},
+    ],
+)
+def test_a_precedent_changes_no_refusal(caller, count_events, parts):
+    before = count_events()
+    answers = caller.post(**parts), caller.post_by_view(**parts)
+    for _, _, problem in answers:
+        del problem["request_id"]
+    assert answers[0] == answers[1]
+    assert count_events() == before
+
+
+def test_the_view_knows_a_key_of_the_short_path(caller):
+    key = {}
+
+    def publish():
+        key["Idempotency-Key"] = uuid4()
+        return caller.post_by_short_path(headers=key)
+
+    _, _, first = eventually(publish)
+    assert caller.post(headers=key)[2] == {"id": first["id"], "duplicate": True}
+    assert caller.post(headers=key, body=b"[]")[0] == 409
+
+
+@pytest.mark.parametrize("tenant", [None, "acme"])
+@pytest.mark.parametrize("column", ["revoked_at", "expires_at"])
+def test_a_token_stops_at_once(site, owner, tenant, column):
+    caller = Caller(site, owner, tenant)
+    caller.change_token(f"{column} = fencepost_now()")
+    assert caller.post()[0] == 401
+
+
+def test_a_request_may_come_in_pieces_or_break_off(caller):
+    data = caller.write()
+    with caller.open() as connection:
+        for cut in (-2, 20, -1):
+            connection.sendall(data[:cut])
+            assert caller.post()[0] == 202
+            connection.sendall(data[cut:])
+            assert read(connection)[0] == 202
+        connection.sendall(data[:-1])
+        connection.shutdown(socket.SHUT_WR)
+        assert read(connection)[2]["code"] == "broken_body"
+
+
+def test_each_of_a_crowd_gets_its_own_answer(caller, owner):
+    def post(number):
+        return caller.post(path=f"crowd.{number}", body=b"{}" if number % 5 else b"{")
+
+    with ThreadPoolExecutor(20) as crowd:
+        for number, (status, _, document) in enumerate(crowd.map(post, range(60))):
+            assert status == (202 if number % 5 else 400)
+            if status == 202:
+                assert events.get_event(owner, document["id"]).event_type == f"crowd.{number}"
+
+
+def test_a_call_that_waits_for_a_key_holds_nobody_up(caller, owner):
+    key = str(uuid4())
+    with caller.open() as connection:
+        with owner.transaction():
+            (first,) = owner.execute(
+                "SELECT webhook_publish('a.b', '{}', idempotency_key => %s, tenant => %s)",
+                (key, caller.token.tenant),
+            ).fetchone()
+            connection.sendall(caller.write(headers={"Idempotency-Key": key}))
+            assert caller.post()[0] == 202
+        assert read(connection)[2] == {"id": str(first), "duplicate": True}
+
+
+def test_a_call_is_not_repeated_after_a_lost_connection(caller, stage):
+    stage.conn.execute(
+        "CREATE FUNCTION cut() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS"
+        " 'BEGIN PERFORM pg_terminate_backend(pg_backend_pid()); RETURN NEW; END';"
+        "CREATE TRIGGER cut BEFORE INSERT ON webhook_events FOR EACH ROW"
+        " WHEN (current_query() ~ 'webhook_publish_calls') EXECUTE FUNCTION cut()"
+    )
+    try:
+        status, headers, problem = eventually(caller.post_by_short_path)
+    finally:
+        stage.conn.execute("DROP FUNCTION cut CASCADE")
+    assert (status, problem["code"]) == (503, "database_unavailable")
+    assert {"Retry-After", "Content-Security-Policy"} <= dict(headers).keys()
+    assert eventually(caller.post_by_short_path)[0] == 202
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "Transfer-Encoding: chunked", "Transfer-Encoding : chunked", "content-length: 2",
+        "Content_Length: 3", "A: b\nC: d", "A: b\rC: d", " folded", "A: \0", "A: " + "b" * 4000,
+        "Expect: 100-continue", "Connection: upgrade",
+    ],
+    ids=lambda line: repr(line[:20]),
+)  # fmt: skip
+def test_a_doubtful_head_is_left_to_gunicorn(line):
+    head = "POST /api/v1/events/a HTTP/1.1\r\nContent-Length: 2\r\n{}\r\n\r\n"
+    assert read_head(head.format("A: b").encode())
+    assert read_head(head.format(line).encode()) is None
+
+
+def test_the_short_path_knows_every_header_that_the_view_reads(environment, role_tokens):
+    asked = set()
+
+    class Watched(dict):
+        def __getitem__(self, name):
+            asked.add(name)
+            return super().__getitem__(name)
+
+        def get(self, name, default=None):
+            asked.add(name)
+            return super().get(name, default)
+
+    app = create_app(Settings.load(environment | {"FENCEPOST_PROXY_HOPS": "1"}))
+    token = {"Authorization": f"Bearer {role_tokens['operator']}"}
+    built = EnvironBuilder("/api/v1/events/a.b", method="POST", data=b"{}", headers=token)
+    _, status, _ = run_wsgi_app(
+        lambda environ, start: app(Watched(environ), start), built.get_environ()
+    )
+    with app.app_context():
+        app.extensions["sqlalchemy"].engine.dispose()
+    assert status == "202 ACCEPTED"
+    headers = {name[5:].lower().replace("_", "-") for name in asked if name.startswith("HTTP_")}
+    handled = {*COMPARED, *UNUSUAL, "connection", "idempotency-key", "traceparent"}
+    assert headers - handled <= {"cookie", "x-forwarded-for", "x-forwarded-port"}  # no effect here
+
+
+# Shared commits
+
+
+@pytest.fixture
+def committer(app):
+    with closing(Committer(app.extensions["fencepost"])) as found:
+        yield found
+
+
+@pytest.fixture
+def call(owner, committer):
+    good = Call(make_token(owner)[0].id, NewEvent(f"a.{uuid4().hex}", b"{}"))
+    eventually(lambda: all(committer.publish([good])))
+    return good
+
+
+def test_good_events_share_a_commit_without_the_bad_ones(committer, call, owner):
+    bound = make_token(owner, "acme")[0].id
+    keyed = Call(bound, NewEvent("a.b", b"{}", idempotency_key="once", tenant="acme"))
+    bad = [
+        call._replace(token_id=uuid4()),
+        call._replace(token_id=bound),
+        Call(bound, NewEvent("a.b", b"{}", tenant="other")),
+        call._replace(event=NewEvent("a.b", b"{")),
+        keyed,
+    ]
+    calls = [keyed, *bad, call._replace(traceparent=TRACE)]
+    first, *skipped, last = eventually(lambda: any(ids := committer.publish(calls)) and ids)
+    assert skipped == [None] * len(bad)
+    rows = owner.execute(
+        "SELECT id, traceparent FROM webhook_events"
+        " WHERE xmin = (SELECT xmin FROM webhook_events WHERE id = %s)",
+        (first,),
+    )
+    assert set(rows) == {(first, None), (last, TRACE)}
+
+
+def test_a_new_schema_applies_at_once(committer, call, owner):
+    describe(owner, call.event.event_type, schema={"type": "array"}, validation="refuse")
+    assert committer.publish([call]) == [None]
+    fitting = call._replace(event=NewEvent(call.event.event_type, b"[]"))
+    eventually(lambda: all(committer.publish([fitting])))
+
+
+def test_the_keys_of_a_new_worker_apply_at_once(committer, call, owner):
+    checks = Keyring.parse(Keyring.generate()).checks("payloads")
+    workers.beat(
+        owner, workers.Beat("w", "n", "1", "curl", 1, 0, "running", 0, None, None, 0, checks)
+    )
+    try:
+        assert committer.publish([call]) == [None]
+    finally:
+        owner.execute("DELETE FROM webhook_workers")
+
+
+def test_the_size_limit_of_the_database_applies(committer, call, owner, api_settings):
+    change = "UPDATE webhook_publish_settings SET max_payload_bytes = %s"
+    owner.execute(change, (1024,))
+    try:
+        assert committer.publish([call._replace(event=NewEvent("a", b"1" * 1025))]) == [None]
+    finally:
+        owner.execute(change, (api_settings.max_payload_bytes,))
+
+
+def test_a_restart_between_two_calls_fails_neither(committer, call, stage):
+    assert stage.value(
+        "SELECT count(pg_terminate_backend(pid, 60000)) FROM pg_stat_activity"
+        " WHERE datname = current_database() AND application_name = 'fencepost web'"
+    )
+    eventually(lambda: all(committer.publish([call])))
