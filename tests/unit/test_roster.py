@@ -168,3 +168,14 @@ def test_an_outcome_cannot_wait_where_a_limit_or_an_order_waits_for_it(
     now[0] = PRESSED_SECONDS
     board.take(claims(), until=9)
     assert board.can_wait(held[0].lease)
+
+
+def test_a_lone_success_can_wait_unless_an_order_or_the_next_claim_waits_for_it() -> None:
+    board, free, ordered = roster(), make(), make()
+    kept_back = {ordered.subscription_id: "order"}
+    board.take(replace(claims(free, ordered), kept_back=kept_back), until=9)
+    board.hand_over(free.lease)
+    assert board.can_wait(free.lease, is_delivered=True)
+    assert not board.can_wait(ordered.lease, is_delivered=True)
+    board.hand_over(ordered.lease)
+    assert not board.can_wait(free.lease, is_delivered=True)

@@ -55,6 +55,7 @@ _BURST: Final = 32
 """Requests started before responses are read again. A fast receiver then needs few connections for
 a large batch, and its latency does not include our work on the rest."""
 
+_MAX_RECENT_HEADS: Final = 128
 _TICK_SECONDS: Final = 0.01  # least time between two scans for timeouts
 _PAUSE_SECONDS: Final = 0.1  # after a bug in the loop
 _INTERIM: Final = frozenset(range(100, 200)) - {101}  # no upgrade was requested, so 101 is final
@@ -85,6 +86,69 @@ class Zone:
         self.parse_url = lru_cache(maxsize=4096)(partial(_parse_url, rules))
 
 
+class Head:
+    """A response's status and headers. It never changes once it is complete."""
+
+    def __init__(self) -> None:
+        self.status: int | None = None
+        self.is_complete = self._is_http_10 = False
+        self.headers: dict[str, list[tuple[str, str]]] = {}  # by lower-case name
+        self.pairs: tuple[tuple[str, str], ...] = ()
+        self.allows_reuse, self.idle_seconds = False, 0.0
+        self._size = self._line_count = 0
+        self._last_header: list[tuple[str, str]] | None = None
+
+    def add(self, lines: list[bytes]) -> None:
+        """Record more lines. Interim responses and junk lines are skipped."""
+        for line in lines:
+            self._size += len(line)
+            if len(line) > MAX_LINE_BYTES or self._size > MAX_HEAD_BYTES:
+                raise errors.bad_response("its head is too long")
+            if self.status is None:
+                if not (match := _STATUS_LINE.fullmatch(line)):
+                    raise errors.bad_response("it has no status line")
+                self._is_http_10, self.status = match[1] == b"0", int(match[2])
+            elif line in {b"\r\n", b"\n"}:
+                if self.status not in _INTERIM:
+                    self._complete()
+                    return
+                self.status, self.headers, self._line_count = None, {}, 0
+            else:
+                self._line_count += 1
+                if self._line_count > MAX_HEADERS:
+                    raise errors.bad_response(f"it has more than {MAX_HEADERS} headers")
+                key, name, value = _split_cached(line) if len(line) < MAX_VALUE else _split(line)
+                if key:
+                    self._last_header = self.headers.setdefault(key, [])
+                    self._last_header.append((name, value))
+                elif value and self._last_header:
+                    name, start = self._last_header[-1]
+                    self._last_header[-1] = name, f"{start} {value}"[:MAX_VALUE]
+
+    def header(self, key: str) -> str:
+        """Return a header's values in lower case, joined by commas."""
+        headers = self.headers.get(key)
+        return ", ".join([value for _, value in headers]).lower() if headers else ""
+
+    def _complete(self) -> None:
+        self.pairs = tuple(chain.from_iterable(self.headers.values()))
+        connection = self.header("connection")
+        closes = "keep-alive" not in connection if self._is_http_10 else "close" in connection
+        self.allows_reuse = not closes and self.status not in {101, 205} and self._is_delimited()
+        self.idle_seconds = idle_seconds(self.header("keep-alive"))
+        self.is_complete = True
+
+    def _is_delimited(self) -> bool:
+        length, coding = self.header("content-length"), self.header("transfer-encoding")
+        if self.status in {204, 304}:
+            return not coding and length in {"", "0"}
+        return coding == "chunked" and not length if coding else length.isdigit()
+
+
+_NO_HEAD: Final = Head()
+_recent_heads: Final[dict[bytes, Head]] = {}  # many receivers repeat theirs until the date changes
+
+
 class Call:
     """One request in flight, and what has arrived of its response."""
 
@@ -102,12 +166,8 @@ class Call:
         self.connection: Connection | None = None
         self.detail: dict[str, object] = {}
         self.status: int | None = None  # set once the final head is complete
-        self.status_seen: int | None = None
-        self.headers: dict[str, list[tuple[str, str]]] = {}  # by lower-case name
-        self.body = b""
-        self.body_size = self._head_size = self._line_count = 0
-        self._last_header: list[tuple[str, str]] | None = None
-        self._is_http_10 = False
+        self.head = _NO_HEAD
+        self.body, self.body_size = b"", 0
 
     def enter(self, phase: Phase, timing: str | None = None) -> None:
         """Begin a phase, and record the duration of the previous one as ``timing``."""
@@ -116,34 +176,19 @@ class Call:
             self.detail[timing] = round((now - self.phase_at) * 10_000) / 10
         self.phase_ends_at, self.phase, self.phase_at = inf, phase, now
 
-    def add_head(self, lines: list[bytes]) -> None:  # noqa: C901
-        """Record lines of the response head. Interim responses and junk lines are skipped."""
-        if not self._head_size:
+    def add_head(self, lines: list[bytes]) -> None:
+        """Record lines of the response head."""
+        if self.head is not _NO_HEAD:
+            self.head.add(lines)
+        else:
             self.enter(Phase.HEAD, "first_byte_ms")
-        for line in lines:
-            self._head_size += len(line)
-            if len(line) > MAX_LINE_BYTES or self._head_size > MAX_HEAD_BYTES:
-                raise errors.bad_response("its head is too long")
-            if self.status_seen is None:
-                if not (match := _STATUS_LINE.fullmatch(line)):
-                    raise errors.bad_response("it has no status line")
-                self._is_http_10, self.status_seen = match[1] == b"0", int(match[2])
-            elif line in {b"\r\n", b"\n"}:
-                if self.status_seen not in _INTERIM:
-                    self.status, self.phase = self.status_seen, Phase.BODY
-                    return
-                self.status_seen, self.headers, self._line_count = None, {}, 0
-            else:
-                self._line_count += 1
-                if self._line_count > MAX_HEADERS:
-                    raise errors.bad_response(f"it has more than {MAX_HEADERS} headers")
-                key, name, value = _split_cached(line) if len(line) < MAX_VALUE else _split(line)
-                if key:
-                    self._last_header = self.headers.setdefault(key, [])
-                    self._last_header.append((name, value))
-                elif value and self._last_header:
-                    name, start = self._last_header[-1]
-                    self._last_header[-1] = name, f"{start} {value}"[:MAX_VALUE]
+            raw = b"".join(lines)
+            self.head = _recent_heads.get(raw) or Head()
+            if not self.head.is_complete:
+                self.head.add(lines)
+                _remember(raw, self.head)
+        if self.head.is_complete:
+            self.status, self.phase = self.head.status, Phase.BODY
 
     def add_body(self, data: bytes) -> bool:
         """Record part of the response body. Return whether to read on."""
@@ -152,20 +197,12 @@ class Call:
         return self.body_size < MAX_BODY_READ
 
     def header(self, key: str) -> str:
-        """Return a response header's values in lower case, joined by commas."""
-        headers = self.headers.get(key)
-        return ", ".join([value for _, value in headers]).lower() if headers else ""
+        """Return a response header, as ``Head.header`` does."""
+        return self.head.header(key)
 
     def keeps_connection(self) -> bool:
         """Return whether the response allows reuse and leaves no doubt about where it ends."""
-        connection = self.header("connection")
-        closes = "keep-alive" not in connection if self._is_http_10 else "close" in connection
-        if closes or self.status in {None, 101, 205} or self.body_size >= MAX_BODY_READ:
-            return False
-        length, coding = self.header("content-length"), self.header("transfer-encoding")
-        if self.status in {204, 304}:
-            return not coding and length in {"", "0"}
-        return coding == "chunked" and not length if coding else length.isdigit()
+        return self.head.allows_reuse and self.body_size < MAX_BODY_READ
 
     def reply(self, error: BaseException | None) -> Reply:
         """Build the result. Once the head is complete, its status counts despite any error."""
@@ -176,11 +213,18 @@ class Call:
             kind, message = errors.describe(error, self.phase, in_handshake=self.phase is Phase.TLS)
             message = clean_text(message)
             if status is None:
-                message += f" (the status line said {self.status_seen})" if self.status_seen else ""
+                message += f" (the status line said {self.head.status})" if self.head.status else ""
                 return Reply(None, kind, message, latency_ms=latency, detail=detail)
-        headers = tuple(chain.from_iterable(self.headers.values()))
+        headers = self.head.pairs
         is_truncated = error is not None or self.body_size > MAX_BODY_KEPT
         return Reply(status, None, message, headers, self.body, is_truncated, latency, detail)
+
+
+def _remember(raw: bytes, head: Head) -> None:
+    if head.is_complete and len(raw) < MAX_VALUE:
+        if len(_recent_heads) >= _MAX_RECENT_HEADS:
+            _recent_heads.clear()
+        _recent_heads[raw] = head
 
 
 def _split(line: bytes) -> tuple[str, str, str]:
@@ -196,7 +240,6 @@ def _split(line: bytes) -> tuple[str, str, str]:
 
 
 _split_cached = lru_cache(maxsize=4096)(_split)  # receivers repeat most of their headers
-_is_name = lru_cache(maxsize=4096)(is_name)
 
 
 def idle_seconds(keep_alive: str | None) -> float:
@@ -211,9 +254,17 @@ def _parse_url(rules: EndpointRules, url: str) -> tuple[Endpoint, str]:
     return endpoint, (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
 
 
+@lru_cache(maxsize=1024)
+def _count_names(*names: str) -> int:
+    return len({name.lower() for name in names if is_name(name)})
+
+
 def _check_headers(headers: tuple[tuple[str, str], ...]) -> None:
-    names = {name.lower() for name, value in headers if _is_name(name) and is_value(value)}
-    if len(names) < len(headers):
+    by_name = dict(headers)
+    text = "".join(by_name.values())
+    is_plain = text.isascii() and text.isprintable() and " " not in text
+    are_values = is_plain or all(map(is_value, by_name.values()))
+    if not are_values or _count_names(*by_name) < len(headers):
         raise InvalidInputError("headers", "a header is repeated or cannot be sent as it is")
 
 
@@ -502,7 +553,7 @@ class Transport(ABC):
                 call.zone.resolver.leave(call.lookup)
                 call.lookup = None
             elif connection and reusable and not error and call.keeps_connection():
-                self._keep(connection, idle_seconds(call.header("keep-alive")))
+                self._keep(connection, call.head.idle_seconds)
             elif connection:
                 self._discard(connection)
         finally:

@@ -170,8 +170,8 @@ class _Client:
             return ssl.SSLError(ssl.SSL_ERROR_SSL, reason)
         if code in _CLOSED or (code in _BROKEN and "Too large" not in message):
             return OSError(number, os.strerror(number)) if number and code in _BROKEN else None
-        is_conflict = "Content-Length" in message and "content-length" in call.headers
-        if code in _BAD_HEADER and call.status_seen and not is_conflict:
+        is_conflict = "Content-Length" in message and "content-length" in call.head.headers
+        if code in _BAD_HEADER and call.head.status and not is_conflict:
             call.add_head([b"\n"])  # libcurl stops at a malformed header, but the status counts
         return errors.bad_response("its head is malformed")
 
