@@ -31,7 +31,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import class_row
 
-from fencepost.deliveries.timeline import RULES, SegmentKind
+from fencepost.deliveries.timeline import RULES
 from fencepost.stats import figures
 from fencepost.stats.figures import BY_KIND, BY_WAIT, DAY, LENGTHS, MINUTE, WIDTH, Measure, floor
 from fencepost.stats.histograms import LAST, LOG_GAMMA, SMALLEST_MS
@@ -160,14 +160,14 @@ def _composed(name: str) -> sql.Composed:
     )
     parts = {
         "rules": rules,
-        "waiting": int(BY_KIND[SegmentKind.WAITING]),
+        **{kind.name.lower(): int(measure) for kind, measure in BY_KIND.items()},
         "waits": _case(BY_WAIT.items(), Measure.WAITING),
         "reasons": _case(figures.REASONS.items(), figures.OTHER_REASON),
         "total": int(Measure.TOTAL),
         "width": WIDTH,
-        "last": LAST,
-        "log_gamma": LOG_GAMMA,
-        "smallest": SMALLEST_MS / 1000,
+        "cell": sql.SQL(_SQL.cell).format(
+            width=WIDTH, last=LAST, log_gamma=LOG_GAMMA, smallest=SMALLEST_MS / 1000
+        ),
         "everything": EVERYTHING,
         "lengths": [length // MINUTE for length in LENGTHS],
         "rows": sql.SQL(_SQL.rows).format(columns=sql.SQL("r.*")),

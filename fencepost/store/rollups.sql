@@ -46,14 +46,22 @@ reach AS MATERIALIZED (
                   WHERE x::text::bigint < %(stop)s) AS pending
       FROM s
 ),
-new AS MATERIALIZED (
-    SELECT a.delivery_id, a.seq, a.state, a.created_at,
-           -- The one detail needed from each kind of row.
-           a.detail ->> CASE a.state WHEN 'LEASED' THEN 'waited_for' WHEN 'ATTEMPTED' THEN 'attempt' WHEN 'RECEIVED' THEN 'backfill'
-                                     WHEN 'RETRIED' THEN 'due_at' WHEN 'FAILED' THEN 'class' WHEN 'DLQ' THEN 'reason' END AS note
+-- Most trails are plain: the five rows of a success at the first attempt, or their start. Such a trail is counted from one
+-- row with its five times, which saves the joins that the others need.
+touched AS MATERIALIZED (
+    SELECT a.delivery_id, min(a.seq) AS first_seq, max(a.seq) AS last_seq, count(*) AS rows,
+           bool_or(a.state IN ('DELIVERED', 'DLQ')) AS finished,
+           count(*) FILTER (WHERE CASE a.seq WHEN 1 THEN a.detail -> 'backfill' IS NULL WHEN 2 THEN a.state = 'ENCRYPTED'
+                                             WHEN 3 THEN a.state = 'LEASED' WHEN 4 THEN a.state = 'ATTEMPTED'
+                                             WHEN 5 THEN a.state = 'DELIVERED' END) > max(a.seq) - min(a.seq) AS is_plain,
+           min(a.created_at) FILTER (WHERE a.seq = 1) AS at1, min(a.created_at) FILTER (WHERE a.seq = 2) AS at2,
+           min(a.created_at) FILTER (WHERE a.seq = 3) AS at3, min(a.created_at) FILTER (WHERE a.seq = 4) AS at4,
+           min(a.created_at) FILTER (WHERE a.seq = 5) AS at5,
+           min(CASE a.detail ->> 'waited_for' {waits} END) FILTER (WHERE a.seq = 3) AS wait
       FROM webhook_delivery_attempts a
      WHERE (a.written_in >= %(upto)s AND a.written_in < %(stop)s)
         OR a.written_in = ANY (%(pending)s::bigint[])
+     GROUP BY a.delivery_id
 ),
 new_fenced AS MATERIALIZED (
     SELECT f.delivery_id, f.noted_at
@@ -62,44 +70,61 @@ new_fenced AS MATERIALIZED (
             OR f.written_in = ANY (%(pending)s::bigint[]))
        AND f.noted_at >= %(begun_at)s
 ),
--- One index lookup per delivery, regardless of the planner's estimate. Usually the whole trail is new. Test events and
--- alerts are not customer traffic and are left out.
-concerned AS MATERIALIZED (
+-- One index lookup per delivery, regardless of the planner's estimate. Test events and alerts are not customer traffic
+-- and are left out.
+concerned AS NOT MATERIALIZED (
     SELECT i.*, d.subscription_id
-      FROM (SELECT n.delivery_id, min(n.seq) AS first_seq, max(n.seq) AS last_seq, count(*) = max(n.seq) AS is_whole,
-                   bool_or(n.state IN ('DELIVERED', 'DLQ')) AS finished
-              FROM new n
-             GROUP BY n.delivery_id) i
+      FROM touched i
      CROSS JOIN LATERAL (
            SELECT d.subscription_id FROM webhook_deliveries d
             WHERE d.id = i.delivery_id AND d.event_type NOT LIKE 'fencepost.%%' OFFSET 0) d
 ),
--- Earlier rows of these trails, which may have been counted long ago.
-old AS MATERIALIZED (
-    SELECT c.delivery_id, a.seq, a.state, a.created_at,
-           a.detail ->> CASE a.state WHEN 'ATTEMPTED' THEN 'attempt' WHEN 'RETRIED' THEN 'due_at'
-                                     WHEN 'FAILED' THEN 'class' WHEN 'RECEIVED' THEN 'backfill' END AS note
+-- The segment that each new row ends, and the total time. Earlier rows may have been counted long ago.
+plain AS MATERIALIZED (
+    SELECT c.subscription_id, date_bin('1 minute', g.finish, 'epoch') AS minute, {cell} AS cell, count(*) AS count
+      FROM concerned c
+      LEFT JOIN LATERAL (
+           SELECT * FROM (
+                  SELECT min(a.created_at) FILTER (WHERE a.seq = c.first_seq - 1) AS last_at,
+                         min(a.created_at) FILTER (WHERE a.seq = 1 AND a.detail ->> 'backfill' IS NULL) AS at1
+                    FROM webhook_delivery_attempts a
+                   WHERE a.delivery_id = c.delivery_id AND a.seq < c.first_seq) o
+            WHERE c.first_seq > 1 OFFSET 0) o ON true
+     CROSS JOIN LATERAL (
+           SELECT {ingest}, coalesce(c.at1, o.last_at), c.at2
+           UNION ALL SELECT c.wait, coalesce(c.at2, o.last_at), c.at3
+           UNION ALL SELECT {preparing}, coalesce(c.at3, o.last_at), c.at4
+           UNION ALL SELECT {in_flight}, coalesce(c.at4, o.last_at), c.at5
+           UNION ALL SELECT {total}, coalesce(c.at1, o.at1), c.at5
+           OFFSET 0) AS g(measure, begin, finish)
+     WHERE c.is_plain AND g.finish >= %(begun_at)s AND g.begin IS NOT NULL
+     GROUP BY 1, 2, 3
+),
+-- The other trails: their new rows, and the earlier ones that these need.
+told AS MATERIALIZED (
+    SELECT c.subscription_id, c.delivery_id, a.*
       FROM concerned c
      CROSS JOIN LATERAL (
-           SELECT a.seq, a.state, a.created_at, a.detail
+           SELECT a.seq, a.state, a.created_at,
+                  (a.written_in >= %(upto)s AND a.written_in < %(stop)s) OR a.written_in = ANY (%(pending)s::bigint[]) AS is_new,
+                  -- The one detail needed from each kind of row.
+                  a.detail ->> CASE a.state WHEN 'LEASED' THEN 'waited_for' WHEN 'ATTEMPTED' THEN 'attempt'
+                                            WHEN 'RECEIVED' THEN 'backfill' WHEN 'RETRIED' THEN 'due_at'
+                                            WHEN 'FAILED' THEN 'class' WHEN 'DLQ' THEN 'reason' END AS note
              FROM webhook_delivery_attempts a
-            WHERE a.delivery_id = c.delivery_id AND a.seq < c.last_seq
+            WHERE a.delivery_id = c.delivery_id AND a.seq <= c.last_seq
               AND a.seq >= CASE WHEN c.finished THEN 1 ELSE c.first_seq - 1 END
-              AND ((a.written_in >= %(upto)s AND a.written_in < %(stop)s)
-                   OR a.written_in = ANY (%(pending)s::bigint[])) IS NOT TRUE
            OFFSET 0) a
-     WHERE NOT c.is_whole
+     WHERE NOT c.is_plain
 ),
-told AS (SELECT n.* FROM new n UNION ALL SELECT o.* FROM old o),
 -- Each new row with the row before it.
 pair AS MATERIALIZED (
-    SELECT c.subscription_id, date_bin('1 minute', n.created_at, 'epoch') AS minute, n.delivery_id, n.seq, n.state,
+    SELECT n.subscription_id, date_bin('1 minute', n.created_at, 'epoch') AS minute, n.delivery_id, n.seq, n.state,
            n.created_at AS at, n.note, b.state AS last_state, b.created_at AS last_at, b.note AS last_note,
            CASE b.state WHEN 'RETRIED' THEN b.note::timestamptz END AS due
-      FROM new n
-      JOIN concerned c ON c.delivery_id = n.delivery_id
+      FROM told n
       JOIN told b ON b.delivery_id = n.delivery_id AND b.seq = n.seq - 1
-     WHERE n.created_at >= %(begun_at)s
+     WHERE n.is_new AND n.created_at >= %(begun_at)s
 ),
 finish AS MATERIALIZED (
     SELECT p.* FROM pair p
@@ -124,12 +149,9 @@ span AS (
                         WHERE x.delivery_id = f.delivery_id AND x.state = 'REPLAYED' AND x.seq < f.seq)
 ),
 cell AS MATERIALIZED (
-    SELECT g.subscription_id, g.minute,
-           g.measure * {width} + least({last}, ceil(
-               ln(greatest(1, date_part('epoch', g.finish - g.begin) / {smallest})) / {log_gamma}))::integer AS cell,
-           count(*) AS count
-      FROM span g
-     GROUP BY 1, 2, 3
+    SELECT * FROM plain
+    UNION ALL
+    SELECT g.subscription_id, g.minute, {cell}, count(*) FROM span g GROUP BY 1, 2, 3
     UNION ALL
     SELECT f.subscription_id, f.minute, CASE CASE f.last_state WHEN 'FAILED' THEN f.last_note ELSE f.note END {reasons} END,
            count(*)
@@ -143,6 +165,11 @@ happened AS (
            p.last_state = 'DISCARDED' AS by_operator, count(*) AS count
       FROM pair p
      GROUP BY 1, 2, 3, 4, 5
+    UNION ALL
+    SELECT p.subscription_id, p.minute,
+           CASE p.cell / {width} WHEN {ingest} THEN 'ENCRYPTED' WHEN {preparing} THEN 'ATTEMPTED' WHEN {in_flight} THEN 'DELIVERED' END,
+           CASE p.cell / {width} WHEN {in_flight} THEN false END, false, p.count
+      FROM plain p
     UNION ALL
     SELECT d.subscription_id, date_bin('1 minute', f.noted_at, 'epoch'), 'fenced', NULL, false, 1
       FROM new_fenced f
@@ -206,7 +233,11 @@ progress AS (
            as_of = CASE WHEN r.upto < %(stop)s THEN r.now ELSE p.as_of END
       FROM reach r
 )
-SELECT (SELECT count(*) FROM new) AS rows, r.upto < %(stop)s AS is_caught_up FROM reach r
+SELECT (SELECT coalesce(sum(rows), 0)::bigint FROM touched) AS rows, r.upto < %(stop)s AS is_caught_up FROM reach r
+
+-- name: cell
+g.measure * {width}
++ least({last}, ceil(ln(greatest(1, date_part('epoch', g.finish - g.begin) / {smallest})) / {log_gamma}))::integer
 
 -- name: add
 -- Adds to the counters. The cells have already been merged.

@@ -126,6 +126,26 @@ def test_figures_are_those_of_the_trails_in_whatever_order_they_were_committed(
     agree(figures(db), tell(db, (one.id for one in everyone)))
 
 
+def test_a_first_success_is_counted_wherever_the_runs_divide_its_trail(db):
+    sub, chance = make_subscription(db), random.Random(1)
+    ids = [one.id for one in walkers(db, sub, 16, chance)]
+    details = {"RECEIVED": "{}", "ENCRYPTED": "{}", "LEASED": '{"waited_for": "rate"}'}
+    details |= {"ATTEMPTED": '{"attempt": 1}', "DELIVERED": "{}"}
+    start = read_clock(db) - timedelta(hours=1)
+    for run in range(5):
+        for cuts, id_ in enumerate(ids):  # one bit for each gap between two rows
+            for n, (state, detail) in enumerate(details.items()):
+                if (cuts % 2**n).bit_count() == run:
+                    db.execute(
+                        "INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, detail,"
+                        " created_at) VALUES (%s, %s, %s, %s, %s)",
+                        (id_, n + 1, state, detail, start + timedelta(seconds=3**n * (cuts + 1))),
+                    )
+        roll(db)
+    assert figures(db, sub).first_delivered == len(ids)
+    agree(figures(db, sub), tell(db, ids))
+
+
 def test_a_commit_that_comes_late_is_added_to_its_own_minute(
     db: Connection[Any], connect: Connect
 ) -> None:
