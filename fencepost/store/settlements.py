@@ -85,7 +85,6 @@ def settle_many(
 
     State and trail are written by one idempotent statement that skips locked rows. A lost lease
     only adds a fenced write. Pass each lease at most once; batches of 100 to 400 are cheapest.
-    The results are in no particular order.
     """
     if not settlements or not all(map(_is_plain_success, settlements)):
         return _settle(conn, settlements, worker_id)
@@ -99,10 +98,13 @@ def settle_many(
         "latencies": bigints([item.latency_ms for item in settlements]),
         "details": Jsonb([item.detail for item in settlements], queries.to_json),
     }
-    (written,) = run(conn, _SQL.deliver_many, params, scalar_row)
-    settled = [Settled(leases[n].delivery_id, leases[n].fencing_token) for n in written]
-    if missed := set(range(len(leases))).difference(written):
-        settled += _settle(conn, [settlements[n] for n in missed], worker_id)
+    (numbers,) = run(conn, _SQL.deliver_many, params, scalar_row)
+    settled = [Settled(lease.delivery_id, lease.fencing_token) for lease in leases]
+    if len(numbers) < len(leases):
+        written = {leases[n] for n in numbers}
+        missed = {n: item for n, item in enumerate(settlements) if item.lease not in written}
+        for n, row in zip(missed, _settle(conn, [*missed.values()], worker_id), strict=True):
+            settled[n] = row
     return settled
 
 
@@ -139,7 +141,9 @@ def _settle(
             for item, step in zip(settlements, moves, strict=True)
         ),
     }
-    return run(conn, _SQL.settle_many, params, args_row(Settled))
+    rows = run(conn, _SQL.settle_many, params, args_row(Settled))
+    by_lease = {(row.id, row.token): row for row in rows}
+    return [by_lease[item.lease.delivery_id, item.lease.fencing_token] for item in settlements]
 
 
 def _detail(item: Settlement) -> Mapping[str, object]:
