@@ -135,7 +135,7 @@ class InFlight:
         """
         with self._lock:
             taken = [one for one in claims.claimed if one.lease not in self._held]
-            self._hold(taken, until)
+            self._hold(taken, claims.behind, until)
             cutoff = claims.now - WAIT_MEMORY
             self._waited = {id_: wait for id_, wait in self._waited.items() if wait[1] > cutoff}
             boosted = self._boosts.shares(self._running)
@@ -198,6 +198,11 @@ class InFlight:
                 held.is_settling = True
                 self._release(held.claimed)
             return held.is_lost
+
+    def is_stocked(self, subscription_id: UUID) -> bool:
+        """Return whether a subscription has so many open requests that a claim would pass it."""
+        with self._lock:
+            return self._boosts.is_stocked(subscription_id, self._running.get(subscription_id, 0))
 
     def set_deferred(self, count: int) -> None:
         """Record how many outcomes wait on locked or refused rows. These do not block claiming."""
@@ -280,7 +285,7 @@ class InFlight:
         with self._lock:
             return self._dropped.wait_for(lambda: not self._held, timeout)
 
-    def _hold(self, taken: Sequence[Claimed], until: float) -> None:
+    def _hold(self, taken: Sequence[Claimed], behind: frozenset[UUID], until: float) -> None:
         now = self._clock()
         for one in taken:
             self._held[one.lease] = HeldLease(one, until)
@@ -290,9 +295,9 @@ class InFlight:
                 self._last_tenant = one.tenant
                 self._short_turns_until = self._served_at + SHORT_TURN_SECONDS
             self._served_at = now
-        for subscription_id, count in Counter([one.subscription_id for one in taken]).items():
-            self._running[subscription_id] += count
-            self._boosts.claimed(subscription_id, self._running[subscription_id], now)
+        for id_, count in Counter([one.subscription_id for one in taken]).items():
+            self._running[id_] += count
+            self._boosts.claimed(id_, self._running[id_], now, is_behind=id_ in behind)
         self._in_flight += len(taken)
 
     def _tenant_room(self, held: int) -> int:
@@ -406,6 +411,7 @@ class _Boost:
     share: float = USUAL_SHARE
     best_ms: float = math.inf
     used: int = 0  # open requests after the last claim
+    is_behind: bool = False
     claimed_at: float = -math.inf
     barred_until: float = -math.inf
 
@@ -413,7 +419,7 @@ class _Boost:
 class Boosts:
     """Shares above ``USUAL_SHARE``, for receivers that keep up. The caller must hold a lock.
 
-    A share that is in use grows by a quarter per round of requests, and halves per round once the
+    A share that is in use grows with each round of requests, and halves per round once the
     receiver queues them. A failure ends the boost for ``CALM_SECONDS``. Boosted subscriptions
     divide ``slots`` between them, so others have room even if all of them begin to hang.
     """
@@ -424,10 +430,10 @@ class Boosts:
         self._known: dict[UUID, _Boost] = {}  # least recently claimed first
         self._busy: dict[UUID, _Boost] = {}  # those that have recently filled the usual share
 
-    def claimed(self, subscription_id: UUID, held: int, now: float) -> None:
+    def claimed(self, subscription_id: UUID, held: int, now: float, *, is_behind: bool) -> None:
         """Record how many requests a subscription has open after a claim."""
         boost = self._known[subscription_id] = self._known.pop(subscription_id, None) or _Boost()
-        boost.used, boost.claimed_at = held, now
+        boost.used, boost.claimed_at, boost.is_behind = held, now, is_behind
         if held >= USUAL_SHARE:
             self._busy[subscription_id] = boost
         if len(self._known) > MOST_REMEMBERED:
@@ -439,15 +445,22 @@ class Boosts:
         if (boost := self._known.get(subscription_id)) is None:
             return
         boost.best_ms = min(boost.best_ms, latency_ms)
-        if latency_ms > boost.best_ms * SLOWER + SLACK_MS or boost.share > 2 * boost.used:
+        limit = boost.best_ms * SLOWER + SLACK_MS
+        if latency_ms > limit or boost.share > 2 * boost.used:
             boost.share = max(USUAL_SHARE, boost.share - 0.5)
         elif boost.used >= USUAL_SHARE and boost.claimed_at >= boost.barred_until:
-            boost.share = min(LARGEST_SHARE, boost.share + 0.25)
+            may_double = 2 * latency_ms <= limit  # even if that doubles the latency
+            boost.share = min(LARGEST_SHARE, boost.share + (1 if may_double else 0.25))
 
     def failed(self, subscription_id: UUID) -> None:
         """End a boost, or a receiver that limits its connections would fail again and again."""
         if boost := self._known.get(subscription_id):
             boost.share, boost.barred_until = USUAL_SHARE, self._clock() + CALM_SECONDS
+
+    def is_stocked(self, subscription_id: UUID, held: int) -> bool:
+        """Return whether a backlog should wait until half its share is free, for a larger claim."""
+        boost = self._busy.get(subscription_id) if held > USUAL_SHARE else None
+        return boost is not None and boost.is_behind and USUAL_SHARE < boost.share < 2 * held
 
     def shares(self, held: Mapping[UUID, int]) -> dict[UUID, int]:
         """Return the boosted shares, given each subscription's open requests."""
@@ -456,7 +469,8 @@ class Boosts:
             if boost.claimed_at < cutoff:
                 boost.share, boost.used = USUAL_SHARE, 0
             if boost.share > USUAL_SHARE:
-                wanted[id_] = int(boost.share)
+                here = held.get(id_, 0)
+                wanted[id_] = here if self.is_stocked(id_, here) else int(boost.share)
             elif boost.used < USUAL_SHARE:
                 del self._busy[id_]
         if not wanted or (each := self._slots // len(wanted)) <= USUAL_SHARE:

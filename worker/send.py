@@ -131,7 +131,7 @@ class Sender:
         settle: receives each outcome and must not block.
         keep_responses: ``none``, ``failures`` or ``all``. ``failures`` includes all test events.
         report: receives each outcome before ``settle`` does.
-        on_free: called when a slot becomes free.
+        on_free: called when a slot becomes free, unless its subscription waits for a larger claim.
     """
 
     def __init__(
@@ -191,7 +191,8 @@ class Sender:
         self._learn(sent, settlement)
         self._report(sent, settlement)
         self._settle(self._with_response(sent, reply, settlement))
-        self._on_free()
+        if not self._in_flight.is_stocked(sent.prepared.claimed.subscription_id):
+            self._on_free()
 
     def _learn(self, sent: SentRequest, settlement: Settlement) -> None:
         """Shrink the share of an overloaded or unreachable receiver, and grow a healthy one's."""

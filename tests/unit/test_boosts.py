@@ -30,12 +30,13 @@ class Backlog:
             concurrency=concurrency, share=share, backlog=9, clock=lambda: self.now
         )
 
-    def claim(self, sub, due=1000):
+    def claim(self, sub, due=1000, behind=()):
         room = self.in_flight.room(due)
         count = min(room.slots, room.shares.get(sub, room.share) - room.held.get(sub, 0))
         leases = [Lease(uuid4(), "w", 1) for _ in range(count)]
         rows = tuple(Claimed(one, sub, "a", sub, 0, 0, 5, None, is_suspect=False) for one in leases)
-        self.in_flight.take(Claims(rows, datetime.now(UTC), 1, FIRST, {}, None, None), until=0)
+        claims = Claims(rows, datetime.now(UTC), 1, FIRST, {}, None, None, behind=frozenset(behind))
+        self.in_flight.take(claims, until=0)
         return leases
 
     def rounds(self, count=20, latency=lambda _: 200, *, sub=SUB, due=1000):
@@ -53,6 +54,7 @@ def test_a_share_grows_to_its_bound_while_latency_is_flat():
     sizes = Backlog().rounds()
     assert sizes[:7] == [2, 4, 8, 16, 32, 40, 50]
     assert sizes[-2:] == [LARGEST_SHARE] * 2
+    assert Backlog().rounds(9, lambda _: 5)[4:] == [32, 64, 128, 256, 400]
 
 
 @pytest.mark.parametrize(("ms_each", "most"), [(10, USUAL_SHARE), (1, 2 * USUAL_SHARE)])
@@ -77,6 +79,17 @@ def test_a_share_that_is_not_used_does_not_grow():
     backlog = Backlog()
     backlog.rounds(due=20)
     assert backlog.rounds(1) == [USUAL_SHARE]
+
+
+@pytest.mark.parametrize(
+    ("behind", "answered", "claimed"), [([SUB], 199, 0), ([SUB], 200, 200), ([], 1, 1)]
+)
+def test_only_a_backlog_waits_until_half_its_share_is_free(behind, answered, claimed):
+    backlog = Backlog()
+    backlog.rounds()
+    backlog.in_flight.drop(backlog.claim(SUB, behind=behind)[:answered])
+    assert backlog.in_flight.is_stocked(SUB) is (claimed == 0)
+    assert len(backlog.claim(SUB)) == claimed
 
 
 def test_a_boost_lapses_without_traffic():
