@@ -6,6 +6,7 @@ import math
 import random
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime, timedelta
 from itertools import islice
 from typing import Any, Final
@@ -14,21 +15,25 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection
 
+from fencepost.store.fanout import Direct, fan_out_and_lease
 from fencepost.store.leases import (
     FIRST,
     Claimed,
     Claims,
     LiveStart,
     Party,
+    Room,
+    SealedEndpoint,
     attempt_many,
     claim_due,
     find_live,
+    read_endpoints,
 )
 from fencepost.store.settlements import Settlement
 from fencepost.worker import hooks, metrics
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
-from fencepost.worker.prepare import UNSUPPORTED_MESSAGE, Prepared, Preparer, release
+from fencepost.worker.prepare import MOST_OPENED, UNSUPPORTED_MESSAGE, Prepared, Preparer, release
 from fencepost.worker.send import Sender, unsent
 
 LOOK_SECONDS, LONGEST_IDLE_SECONDS = 0.4, 2.0
@@ -42,6 +47,9 @@ SOONEST_SECONDS = 0.02
 """Minimum wait for a due time or a rate-limit token, so that deliveries are claimed in batches."""
 
 LARGEST_BATCH = 400
+
+TURN_SECONDS = 0.1
+"""How long the fan-out waits for a claim to end before it goes on without leasing."""
 
 FEWEST_VISITS, VISITS, IDLE_VISITS = 16, 200, 1000
 """Subscriptions visited per statement: more when idle, fewer when the first few fill all slots."""
@@ -64,6 +72,37 @@ THROTTLE_SECONDS: Final = 5.0
 def visits_after(claims: Claims) -> int:
     """Return how many subscriptions the next claim visits: twice as many as this one needed."""
     return VISITS if claims.needed is None else min(VISITS, max(FEWEST_VISITS, 2 * claims.needed))
+
+
+def _is_tight(room: Room) -> bool:
+    """Return whether this worker's open requests keep any party from starting another."""
+    return (
+        not room.may_take_suspect
+        or 0 in room.shares.values()
+        or 0 in room.tenant_rooms.values()
+        or any(held >= room.shares.get(id_, room.share) for id_, held in room.held.items())
+    )
+
+
+class Endpoints:
+    """Caches sealed endpoints for as long as the database reports the same version."""
+
+    def __init__(self) -> None:
+        self._known: dict[tuple[UUID, str], SealedEndpoint] = {}
+
+    def read(
+        self, conn: Connection[Any], versions: Mapping[UUID, str]
+    ) -> dict[UUID, SealedEndpoint]:
+        """Return the endpoints by subscription id, each at least as new as its version."""
+        found = {key[0]: known for key in versions.items() if (known := self._known.get(key))}
+        if len(found) < len(versions):
+            if len(self._known) > MOST_OPENED:
+                self._known.clear()
+            for id_, sealed in read_endpoints(conn, versions.keys() - found.keys()).items():
+                found[id_] = sealed
+                if not sealed.is_tenant_paused:  # resuming the tenant changes no version
+                    self._known[id_, versions[id_]] = sealed
+        return found
 
 
 class Backlogs:
@@ -108,6 +147,9 @@ class Backlogs:
 
 class Claim:
     """Claims and prepares a batch, records its attempts, then sends it.
+
+    The fan-out's thread starts batches too, through ``direct``. The two take turns, so that no slot
+    is given out twice.
 
     Args:
         settle: receives the leases that end without a request.
@@ -155,10 +197,55 @@ class Claim:
         self._taken: Sequence[Claimed] = ()
         self._until = 0.0
         self._ready: list[Prepared] = []
+        self._endpoints = Endpoints()
+        self._turn, self._next_turn = threading.RLock(), threading.Lock()
+        self._is_satisfied = self._pass_is_tight = False
+        self._retry_at = -math.inf
         self.is_finished = threading.Event()
 
     def __call__(self) -> float:
         """Start one batch and return the seconds until the next."""
+        with self._next_turn:  # locks are not fair, and a busy loop would never let the fan-out in
+            self._turn.acquire()
+        try:
+            return self._claim()
+        finally:
+            self._turn.release()
+
+    def direct(self, conn: Connection[Any], batch: int) -> Direct:
+        """Fan out fewer than ``batch`` events, and send those deliveries that need not wait."""
+        with self._next_turn:
+            has_turn = self._turn.acquire(timeout=TURN_SECONDS)
+        try:
+            room = Room(slots=0, share=0)
+            if has_turn and self.is_done and self._may_claim() and not self._is_stopping():
+                room = self._in_flight.room(LARGEST_BATCH)
+                if not self._is_satisfied:  # others may be waiting for these slots
+                    room = replace(room, slots=room.slots // 2)
+            made = fan_out_and_lease(
+                conn, worker_id=self._worker_id, lease=self._lease, room=room, batch=batch
+            )
+            if made.outcome == "done" and made.events:
+                hooks.reach("fanned_out", made)
+            if made.claimed:
+                self._take(Claims(tuple(made.claimed), made.now, 0, FIRST, {}, None, None))
+                self._advance(conn, made)
+            return made
+        finally:
+            if has_turn:
+                self._turn.release()
+
+    @property
+    def wants_room(self) -> bool:
+        """Whether a free slot or a written outcome could give the next claim something to do."""
+        return not self._is_satisfied or self._clock() < self._retry_at + LONGEST_IDLE_SECONDS
+
+    def expect_retry(self) -> None:
+        """Record that an outcome with a new due time is about to be written."""
+        self._retry_at = self._clock()
+
+    def _claim(self) -> float:
+        self._is_satisfied = False
         self._resume()
         if not self._may_claim():
             return FULL_SECONDS
@@ -169,6 +256,7 @@ class Claim:
             return FULL_SECONDS
         if self._cursor == FIRST:
             self._looks, self._pass_is_idle, self._due_at = 0, True, math.inf
+            self._pass_is_tight = False
         is_searching = self._looks > 0 and self._pass_is_idle
         with self._db.use() as conn:
             claims = claim_due(
@@ -191,15 +279,20 @@ class Claim:
             if not claims.claimed:
                 # The worker is idle only if a whole pass found nothing.
                 is_over = claims.cursor == FIRST and self._pass_is_idle
+                self._pass_is_tight |= bool(claims.kept_back) or _is_tight(room)
+                self._is_satisfied = is_over and not self._pass_is_tight
                 self._in_flight.take(claims, until=0)
                 idle = min(LONGEST_IDLE_SECONDS, self._looks * LOOK_SECONDS)
                 return self._next_wait(claims, idle if is_over else 0)
             self._pass_is_idle = False
-            self._until = self._clock() + self._patience
-            self._taken = self._in_flight.take(claims, until=self._until)
-            hooks.reach("claimed", self._taken)
+            self._take(claims)
             self._advance(conn)
         return self._next_wait(claims, 0)
+
+    def _take(self, claims: Claims) -> None:
+        self._until = self._clock() + self._patience
+        self._taken = self._in_flight.take(claims, until=self._until)
+        hooks.reach("claimed", self._taken)
 
     def _next_wait(self, claims: Claims, otherwise: float) -> float:
         """Return the wait until the next rate-limit token or due time, or else ``otherwise``."""
@@ -212,7 +305,8 @@ class Claim:
 
     def finish(self) -> float:
         """Finish the current batch without claiming more, then set ``is_finished``."""
-        self._resume()
+        with self._turn:
+            self._resume()
         self.is_finished.set()
         return FULL_SECONDS
 
@@ -227,20 +321,24 @@ class Claim:
             with self._db.use() as conn:
                 self._advance(conn)
 
-    def _advance(self, conn: Connection[Any]) -> None:
+    def _advance(self, conn: Connection[Any], made: Direct | None = None) -> None:
         if self._taken:
-            self._prepare(conn)
+            self._prepare(conn, made)
         if self._ready:
             self._send(conn)
 
-    def _prepare(self, conn: Connection[Any]) -> None:
+    def _prepare(self, conn: Connection[Any], made: Direct | None) -> None:
         claims = self._taken
         if self._is_stopping():
             self._taken = ()
             self._end(release(claimed, "draining") for claimed in claims)
             return
         try:
-            ready, set_aside = self._preparer.prepare(conn, claims)
+            if made is None:
+                ready, set_aside = self._preparer.prepare(conn, claims)
+            else:
+                endpoints = self._endpoints.read(conn, made.endpoint_versions)
+                ready, set_aside = self._preparer.prepare_from(claims, made.payloads, endpoints)
         except (psycopg.OperationalError, *NEEDS_RECONNECT):
             # Transient: keep the batch and retry for as long as its leases are renewed.
             if self._clock() > self._until:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import math
+import select
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -18,7 +20,7 @@ from fencepost.schemas import compile_text, find_mismatch
 from fencepost.store import fanout, refused
 from fencepost.store.connections import is_lent
 from fencepost.store.events import index_refs
-from fencepost.store.fanout import Look, OutboxRow, Sealed
+from fencepost.store.fanout import Direct, Look, OutboxRow, Sealed
 from fencepost.worker import hooks
 from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 
@@ -28,6 +30,12 @@ LARGEST_BATCH = 200
 MAX_DELIVERIES = 20_000
 BREATH_SECONDS = 0.02
 """Polling interval while busy, so that events are fanned out in batches."""
+
+BUSY_RATE, BURST = 250, 30
+"""Polling replaces notifications once producers are a burst ahead of this many events a second."""
+
+STANDBY_SECONDS = 2.0
+"""How long a worker ignores notifications after another one was quicker to take the lock."""
 
 CHECK_SECONDS = 3.0
 """Processor time for the schema checks of a batch, so that a slow schema cannot stop deliveries."""
@@ -42,13 +50,15 @@ MARK_SECONDS: Final = 3
 """Lifetime of the sleep mark, so that producers soon stop notifying a dead worker."""
 
 SHORTEST_SECONDS: Final = 0.005
-LISTEN_SECONDS = 1.0
 PROOF_SECONDS = 30.0
 """How often the listener sends itself a test notification."""
 
 
 class FanOut:
-    """Encrypts plaintext payloads and creates a delivery for each matching subscription."""
+    """Encrypts plaintext payloads and creates a delivery for each matching subscription.
+
+    ``direct`` fans out and sends in one go. It is tried first while batches are small and plain.
+    """
 
     def __init__(
         self,
@@ -58,12 +68,16 @@ class FanOut:
         worker_id: str,
         on_new: Callable[[], None],
         idle_wait: IdleWait,
+        direct: Callable[[Connection[Any], int], Direct] | None = None,
     ) -> None:
         self._db = db
         self._keyring = keyring
         self._worker_id = worker_id
         self._on_new = on_new
         self._idle_wait = idle_wait
+        self._direct = direct
+        self._is_plain = True
+        self._seen: Look | None = None
         self._opened = 0
         self._last_tenant = ""
 
@@ -72,12 +86,18 @@ class FanOut:
         with self._db.use() as conn:
             if self._db.opened != self._opened:
                 self._idle_wait.reset()  # a server crash loses the sleep mark
-                self._opened = self._db.opened
-            seen = fanout.look(conn)
-            if not seen.is_waiting:
-                return self._idle_wait.rest(conn, seen)
+                self._opened, self._seen = self._db.opened, None
+            direct = self._direct if self._is_plain else None
+            # After a notification the last poll will do: an older one only delays sleep.
+            seen = self._seen if self._idle_wait.take_ring() and direct else None
+            if seen is None:
+                seen = self._seen = fanout.look(conn)
+                if not seen.is_waiting:
+                    return self._idle_wait.rest(conn, seen)
             if not self._keyring.can_seal:
                 return KEYLESS_SECONDS
+            if direct and (wait := self._try_direct(conn, seen, direct)) is not None:
+                return wait
             try:
                 return self._make_batch(conn, seen, self._write)
             except psycopg.Error as error:
@@ -89,6 +109,28 @@ class FanOut:
             # Only as a fallback: savepoints would cost every batch two round trips and a multixact.
             return self._make_batch(conn, seen, self._write_in_parts)
 
+    def _try_direct(
+        self, conn: Connection[Any], seen: Look, direct: Callable[[Connection[Any], int], Direct]
+    ) -> float | None:
+        """Return the wait until the next batch, or None if this one needs the general fan-out."""
+        try:
+            made = direct(conn, LARGEST_BATCH)
+        except psycopg.Error as error:
+            self._on_new()  # the claim step finishes whatever was leased
+            if refused.is_about_no_row(conn, error) or isinstance(error, NEEDS_RECONNECT):
+                raise
+            log.warning("outbox.direct_failed error=%r", refused.reason_of(error))
+            return None
+        if made.outcome == "declined":
+            return None
+        if made.outcome == "locked":
+            return self._idle_wait.stand_by()
+        if made.deliveries > len(made.claimed):
+            self._on_new()
+        if made.events:
+            log.debug("outbox.fanned_out events=%d deliveries=%d", made.events, made.deliveries)
+        return self._idle_wait.after_batch(conn, seen, events=made.events, newest=made.newest)
+
     def _make_batch(
         self,
         conn: Connection[Any],
@@ -97,8 +139,7 @@ class FanOut:
     ) -> float:
         with conn.transaction():
             if not fanout.take_fan_out(conn):
-                return IDLE_SECONDS  # another worker is fanning out
-            self._idle_wait.wake(conn, seen)
+                return self._idle_wait.stand_by()
             locked = fanout.lock_outbox(conn, LARGEST_BATCH)
             if len(locked) == LARGEST_BATCH:
                 locked, self._last_tenant = fanout.add_turns(conn, locked, after=self._last_tenant)
@@ -110,7 +151,12 @@ class FanOut:
             log.debug("outbox.fanned_out events=%d deliveries=%d", len(rows), made)
             hooks.reach("fanned_out", rows)
         is_all = len(rows) == len(locked) < LARGEST_BATCH
-        return BREATH_SECONDS if is_all else 0
+        self._is_plain = (
+            is_all and made <= fanout.TENANT_SHARE and all(row.is_plain for row in rows)
+        )
+        newest = rows[-1].id if rows else None
+        wait = self._idle_wait.after_batch(conn, seen, events=len(rows), newest=newest)
+        return wait if is_all else 0
 
     def _write(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> int:
         if retried := [row.event_id for row in rows if row.was_refused]:
@@ -196,8 +242,10 @@ class IdleWait:
     on commit, and the listener was started before the mark was set. The mark is a sequence, so even
     an old REPEATABLE READ snapshot sees it immediately.
 
-    Only a worker about to fan out clears the mark, and it repeats both steps before it sleeps. If
-    it dies first, or notifications silently fail, others find the event in ``SLEEPING_SECONDS``.
+    The mark stays while events are few. Above ``BUSY_RATE`` the worker that fans out clears it and
+    polls, and repeats both steps before it sleeps again. A worker that loses the fan-out lock stops
+    listening for a while, so that an event wakes only one. If that one dies, or notifications
+    silently fail, others find the event in ``SLEEPING_SECONDS``.
     """
 
     def __init__(self, *, is_listening: Callable[[], bool], clock: Callable[[], float]) -> None:
@@ -206,9 +254,58 @@ class IdleWait:
         self._fell_asleep: int | None = None
         self._marked_at = 0.0
         self._pause = SHORTEST_SECONDS
+        self._was_rung = False
+        self._newest: int | None = None
+        self._standby_until = -math.inf
+        # A leaky bucket: when the events so far would be done at BUSY_RATE.
+        self._empty_at = self._counted_at = clock()
+
+    @property
+    def wants_rings(self) -> bool:
+        """Whether a notification should end the wait."""
+        return self._clock() >= self._standby_until and not self._is_busy
+
+    @property
+    def _is_busy(self) -> bool:
+        return self._empty_at - self._clock() > BURST / BUSY_RATE
+
+    def ring(self) -> None:
+        """Record a notification."""
+        self._was_rung = True
+
+    def take_ring(self) -> bool:
+        """Return whether there was a notification since the last call."""
+        was_rung, self._was_rung = self._was_rung, False
+        return was_rung
+
+    def stand_by(self) -> float:
+        """Leave notifications to the holder of the fan-out lock, and return the wait."""
+        self._standby_until = self._clock() + STANDBY_SECONDS
+        return IDLE_SECONDS
+
+    def after_batch(
+        self, conn: Connection[Any], seen: Look, *, events: int, newest: int | None
+    ) -> float:
+        """Return the wait after fanning out all that was waiting, up to outbox id ``newest``."""
+        self._standby_until = -math.inf
+        if newest is None:  # the events are locked, or an earlier batch took them
+            return BREATH_SECONDS
+        # Outbox ids also count the events that other workers took.
+        published = max(events, newest - (self._newest or newest))
+        self._newest = newest
+        now = self._clock()
+        empty_at = max(self._empty_at, self._counted_at) + published / BUSY_RATE
+        self._empty_at, self._counted_at = min(empty_at, now + 2 * BURST / BUSY_RATE), now
+        if self._is_busy:
+            self.wake(conn, seen)
+            # More workers must not mean smaller batches.
+            return min(IDLE_SECONDS, BREATH_SECONDS * published / events)
+        return self.rest(conn, seen) if self._is_listening() else BREATH_SECONDS
 
     def rest(self, conn: Connection[Any], seen: Look) -> float:
         """Return the wait after a poll that found nothing. ``conn`` must be in autocommit."""
+        if self._is_busy:
+            return BREATH_SECONDS
         if not self._is_listening():
             self.reset()
             return IDLE_SECONDS
@@ -226,7 +323,7 @@ class IdleWait:
         return self._pause
 
     def wake(self, conn: Connection[Any], seen: Look) -> None:
-        """Clear the sleep mark before fanning out. A rollback does not restore it."""
+        """Clear the sleep mark, so that producers stop notifying."""
         self.reset()
         if seen.is_marked:
             fanout.wake_up(conn)
@@ -237,7 +334,7 @@ class IdleWait:
 
 
 class NotifyListener:
-    """Calls ``on_notify`` when a producer notifies, or when a notification may have been missed.
+    """Waits for producers' notifications on the fan-out's own connection, and calls ``on_notify``.
 
     It tests itself periodically through the ``notifier`` connection, and polling slows down only
     while the tests arrive. It does not listen behind a pooler, where another client would receive
@@ -257,47 +354,67 @@ class NotifyListener:
         self._on_notify = on_notify
         self._clock = clock
         self._begun = 0
-        self._listens = False
-        self._tested_at = self._heard_at = float("-inf")
+        self._may_listen = self._listens = self._has_news = False
+        self._tested_at = self._heard_at = -math.inf
 
     @property
     def works(self) -> bool:
         """Whether a test notification arrived recently."""
         return self._clock() - self._heard_at < 2 * PROOF_SECONDS
 
-    def __call__(self) -> float:
-        """Listen for a while."""
+    def wait(self, seconds: float, *, is_wanted: bool = True) -> float:
+        """Wait for a notification and return 0, or return ``seconds`` if it does not listen."""
         try:
             with self._db.use() as conn:
                 if self._db.opened != self._begun:
                     self._begin(conn)
-                    self._begun = self._db.opened
+                if self._listens != (is_wanted and self._may_listen):
+                    (fanout.unlisten if self._listens else fanout.listen)(conn)
+                    # Events committed before LISTEN need a poll.
+                    self._has_news = self._listens = not self._listens
                 if not self._listens:
-                    return PROOF_SECONDS
+                    return seconds
                 self._self_test()
-                for notice in conn.notifies(timeout=LISTEN_SECONDS, stop_after=1):
-                    if notice.payload:
-                        self._heard_at = self._clock()
-                    else:
-                        self._on_notify()
+                self._receive(conn, seconds)
         except Exception:
-            self._heard_at = float("-inf")
-            self._on_notify()  # the fan-out must go back to polling
+            self._heard_at = -math.inf
             raise
+        self._has_news = False
         return 0
 
     def _begin(self, conn: Connection[Any]) -> None:
-        self._tested_at = float("-inf")
-        self._listens = not is_lent(conn)
-        if not self._listens:
+        self._tested_at = self._heard_at = -math.inf
+        self._may_listen, self._listens = not is_lent(conn), False
+        self._begun = self._db.opened
+        self._notifier.close()  # it may have died in the same outage
+        if not self._may_listen:
             log.info("doorbell.unheard reason=pooler")
-            return
-        fanout.listen(conn)
-        self._on_notify()  # pick up events committed before LISTEN
+        # For those that arrive with the result of a statement.
+        conn.add_notify_handler(lambda notice: self._hear(is_test=bool(notice.payload)))
+
+    def _receive(self, conn: Connection[Any], seconds: float) -> None:
+        self._read(conn)  # libpq may hold some that the socket no longer shows
+        if not self._has_news:
+            poll = select.poll()
+            poll.register(conn.fileno(), select.POLLIN)
+            if poll.poll(1000 * seconds):
+                conn.pgconn.consume_input()
+                self._read(conn)
+
+    def _read(self, conn: Connection[Any]) -> None:
+        while notice := conn.pgconn.notifies():
+            self._hear(is_test=bool(notice.extra))
+
+    def _hear(self, *, is_test: bool) -> None:
+        if is_test:
+            self._heard_at = self._clock()
+        else:
+            self._has_news = True
+            self._on_notify()
 
     def _self_test(self) -> None:
         now = self._clock()
         if now - self._tested_at >= PROOF_SECONDS:
+            self._tested_at = now  # also if it fails, or the fan-out would keep backing off
             with self._notifier.use() as other:
                 fanout.ring(other)
-            self._tested_at = now

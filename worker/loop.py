@@ -19,7 +19,7 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.store.connections import STATEMENT_LIMIT, Role, connect, is_outage
+from fencepost.store.connections import STATEMENT_LIMIT, Role, connect, is_outage, prefer_indexes
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +55,8 @@ class Loop:
         self, name: str, step: Step, *, rng: random.Random, longest_pause: float = LONGEST_PAUSE
     ) -> None:
         self.name = name
+        self.listen: Callable[[float], float] = lambda pause: pause
+        """May spend a pause waiting for something else, and returns what is left of it."""
         self.turns = 0  # read by the watchdog
         self._step = step
         self._rng = rng
@@ -93,7 +95,7 @@ class Loop:
             self._woken.clear()
             self.turns += 1
             try:
-                pause = self._step()
+                pause = self.listen(self._step())
             except Exception as error:  # noqa: BLE001 - a failing step must not stop the worker
                 failures += 1
                 pause = pause_after(failures, self._rng, longest=self._longest_pause)
@@ -160,6 +162,8 @@ class StepConnection:
             url, role=role, schema=schema, name=name, statement_limit=statement_limit
         )
         self._conn: Connection[Any] | None = None
+        self.prefers_indexes = False
+        """Set for steps that write deliveries by id; see ``prefer_indexes``."""
         self.opened = 0
         """Number of connections made so far, from which steps detect an outage."""
 
@@ -172,10 +176,13 @@ class StepConnection:
                 progress may have succeeded.
         """
         conn = self._conn
-        if conn is None or conn.closed:
+        is_new = conn is None or conn.closed
+        if conn is None or is_new:
             conn = self._conn = self._open()
             self.opened += 1
         try:
+            if is_new and self.prefers_indexes:
+                prefer_indexes(conn)
             yield conn
         except psycopg.Error as error:
             if conn.closed or conn.broken or is_outage(error):

@@ -13,7 +13,6 @@ from psycopg import Connection
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer, publish_own
 from fencepost.settings import Settings
-from fencepost.shapes.convert import alert_json
 from fencepost.store import alerts, backlog, fanout, rollups, tenants, workers
 from fencepost.store.connections import begin_batch, limit_statements
 from fencepost.store.refused import forget_refused
@@ -204,6 +203,8 @@ class Alerts:
                     changed = alerts.follow(conn, alerts.read_wrong(conn))
                     alerts.forget_alerts(conn, keep=self._keep)
                     if changed:
+                        from fencepost.shapes.convert import alert_json  # noqa: PLC0415 - 2 MB
+
                         events = [(one.kind.event_type, alert_json(one)) for one in changed]
                         publish_own(conn, events, producer=self._producer)
                 for one in changed:

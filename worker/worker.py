@@ -14,11 +14,13 @@ from datetime import timedelta
 from typing import Final
 
 from fencepost import __version__
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.settings import Settings
 from fencepost.store.connections import STATEMENT_LIMIT
 from fencepost.store.keys import DatabaseKeyStore
 from fencepost.store.schema import check_revision
+from fencepost.store.settlements import Settlement
 from fencepost.store.workers import Beat, beat
 from fencepost.worker import metrics
 from fencepost.worker.claim import Claim, ReplayThrottle
@@ -82,18 +84,18 @@ class Worker:
             in_flight=self.in_flight,
             throughput=self._throughput,
             on_taken=self._attempt_log.write,
-            on_settled=self._wake_claim,
+            on_settled=self._on_room,
             clock=elapsed,
         )
         sender = Sender(
             self._transport,
             in_flight=self.in_flight,
-            settle=self._settle.put,
+            settle=self._put_outcome,
             endpoint_keyring=endpoint_keyring,
             keep_responses=settings.keep_responses,
             rng=rng,
             report=self._attempt_log.note,
-            on_free=self._wake_claim,
+            on_free=self._on_room,
         )
         self._heartbeat = Heartbeat(
             self._connect("heartbeat", statement_limit=lease / 3),
@@ -114,7 +116,7 @@ class Worker:
                 settings, keyring=keyring, endpoint_keyring=endpoint_keyring, clock=elapsed
             ),
             sender=sender,
-            settle=self._settle.put,
+            settle=self._put_outcome,
             throttle=throttle,
             # Responses are stored encrypted, so nothing may be sent without keys.
             may_claim=lambda: self.is_well and keyring.can_seal and endpoint_keyring.can_seal,
@@ -123,20 +125,6 @@ class Worker:
             clock=elapsed,
             rng=rng,
         )
-        listener = NotifyListener(
-            self._connect("bell"),
-            self._connect("ringer"),
-            on_notify=self._wake_fan_out,
-            clock=elapsed,
-        )
-        fan_out = FanOut(
-            self._connect("fanout"),
-            keyring=keyring,
-            worker_id=self.worker_id,
-            on_new=self._wake_claim,
-            idle_wait=IdleWait(is_listening=lambda: listener.works, clock=elapsed),
-        )
-        self._fan_out_loop = self._loop("fanout", fan_out)
         reaper = Reaper(
             self._connect("reaper"),
             worker_id=self.worker_id,
@@ -168,12 +156,31 @@ class Worker:
         )
         self._intake = [
             self._claim_loop,
-            self._fan_out_loop,
-            *([self._loop("bell", listener)] if settings.doorbell else []),
+            self._fan_out_loop(keyring),
             self._loop("reaper", reaper),
             self._loop("background", background),
             self._loop("upkeep", upkeep),
         ]
+
+    def _fan_out_loop(self, keyring: Keyring) -> Loop:
+        db = self._connect("fanout")
+        listener: NotifyListener
+        idle_wait = IdleWait(is_listening=lambda: listener.works, clock=elapsed)
+        listener = NotifyListener(
+            db, self._connect("ringer"), on_notify=idle_wait.ring, clock=elapsed
+        )
+        fan_out = FanOut(
+            db,
+            keyring=keyring,
+            worker_id=self.worker_id,
+            on_new=self._wake_claim,
+            idle_wait=idle_wait,
+            direct=self._claim.direct,
+        )
+        loop = self._loop("fanout", fan_out)
+        if self._settings.doorbell:
+            loop.listen = lambda pause: listener.wait(pause, is_wanted=idle_wait.wants_rings)
+        return loop
 
     def run(self, stop: threading.Event) -> int:
         """Work until ``stop`` is set, then drain and return the exit status.
@@ -281,6 +288,7 @@ class Worker:
             name=f"fencepost worker {name}",
             statement_limit=statement_limit,
         )
+        db.prefers_indexes = name in {"fanout", "claim", "settle"}
         self._connections.append(db)
         return db
 
@@ -301,8 +309,14 @@ class Worker:
             key_checks=self._key_checks,
         )
 
-    def _wake_fan_out(self) -> None:
-        self._fan_out_loop.wake()
+    def _put_outcome(self, settlement: Settlement) -> None:
+        if settlement.delay is not None:
+            self._claim.expect_retry()
+        self._settle.put(settlement)
+
+    def _on_room(self) -> None:
+        if self._claim.wants_room:
+            self._claim_loop.wake()
 
     def _wake_claim(self) -> None:
         self._claim_loop.wake()

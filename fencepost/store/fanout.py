@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from datetime import datetime, timedelta
 from itertools import accumulate, takewhile
-from typing import Any, Final, cast
+from typing import Any, Final, Literal, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import class_row, scalar_row
+from psycopg.rows import class_row, scalar_row, tuple_row
 
-from fencepost.store.queries import bigints, byteas, load, texts, uuids
+from fencepost.deliveries.models import Lease
+from fencepost.store.leases import Claimed, Room, SealedPayload
+from fencepost.store.queries import bigints, byteas, load, run, texts, uuids
 
 _SQL = load("fanout.sql")
 _PARTS: Final = {
@@ -30,6 +33,9 @@ TENANT_SHARE: Final = 1000
 """Deliveries of one tenant in a batch. Events that arrive during a batch wait for it to end."""
 TENANTS_PER_TURN: Final = 50
 
+_RECENT_SHARES: Final = 64
+"""Grown shares passed with each event. The others count as new, and the claim takes the rest."""
+
 
 @dataclass(frozen=True, slots=True)
 class OutboxRow:
@@ -46,6 +52,11 @@ class OutboxRow:
     is_for_one: bool = False  # names its subscription
     has_refs: bool = False
     is_checked: bool = False  # its type asks for a schema check
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the database can fan it out without the worker's help."""
+        return self.payload is None and not (self.was_refused or self.has_refs or self.is_checked)
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +159,61 @@ def fan_out(
     return 0 if row is None else int(row[1])
 
 
+@dataclass(slots=True)
+class Direct:
+    """The result of ``fan_out_and_lease``. Nothing was written unless it is ``done``."""
+
+    outcome: Literal["done", "locked", "declined"]
+    events: int
+    newest: int | None  # the highest outbox id
+    deliveries: int
+    now: datetime
+    claimed: list[Claimed] = field(default_factory=list)
+    payloads: dict[UUID, SealedPayload] = field(default_factory=dict)
+    endpoint_versions: dict[UUID, str] = field(default_factory=dict)
+
+
+def fan_out_and_lease(
+    conn: Connection[Any], *, worker_id: str, lease: timedelta, room: Room, batch: int
+) -> Direct:
+    """Empty the outbox, and lease what no pause, limit, order or backlog holds back.
+
+    It declines unless all events are plain, fewer than ``batch``, and fit one tenant's share. The
+    commit of leases is asynchronous: recording their attempts makes it durable.
+    """
+    reduced = [id_ for id_, share in room.shares.items() if share < room.share]
+    known = {*reduced, *room.held, *list(room.shares)[-_RECENT_SHARES:]}
+    params = {
+        "worker_id": worker_id,
+        "lease": lease,
+        "most_events": batch,
+        "most_deliveries": TENANT_SHARE,
+        "slots": room.slots,
+        "room": room.share,
+        "subscriptions": uuids(known),
+        "rooms": bigints(room.shares.get(id_, room.share) - room.held.get(id_, 0) for id_ in known),
+        "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
+        "tenants": texts(room.tenant_rooms),
+        "tenant_rooms": bigints(room.tenant_rooms.values()),
+    }
+    rows = run(conn, _SQL.fan_out_and_lease, params, tuple_row)
+    direct = Direct(*rows[0][:5])
+    for row in rows:
+        id_, token, event, type_, to, attempts, tenant, version, content, trace, sealed = row[5:]
+        if id_ is None:
+            break
+        held = Lease(id_, worker_id, token)
+        direct.claimed.append(
+            Claimed(held, event, type_, to, 0, 0, attempts, None, is_suspect=False, tenant=tenant)
+        )
+        direct.endpoint_versions[to] = version
+        if sealed is not None:
+            direct.payloads[event] = SealedPayload(
+                event, content, is_erased=False, traceparent=trace, sealed=sealed
+            )
+    return direct
+
+
 def read_checked(
     conn: Connection[Any], rows: Sequence[OutboxRow]
 ) -> list[tuple[OutboxRow, str, bytes | None]]:
@@ -221,3 +287,8 @@ def listen(conn: Connection[Any]) -> None:
     with conn.cursor(row_factory=scalar_row) as cur:
         name = cast("str", cur.execute(_SQL.bell).fetchone())
         cur.execute(sql.SQL("LISTEN {}").format(sql.Identifier(name)))
+
+
+def unlisten(conn: Connection[Any]) -> None:
+    """Stop listening."""
+    conn.execute("UNLISTEN *")

@@ -82,7 +82,8 @@ SELECT e.event_type, e.tenant, (SELECT count(*) FROM ({recipients}) s)
 
 -- name: take_fan_out
 -- One worker at a time, so that deliveries are created in publishing order.
-SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_ours;
+-- The statements that follow scan small tables, so prefer_indexes would distort their costs.
+SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_ours, set_config('enable_seqscan', NULL, true);
 
 -- name: waiting
 -- The rows of one outbox that are not set aside. Statements add their own order, limit and lock.
@@ -202,6 +203,11 @@ trail AS (
       FROM matched m CROSS JOIN t
 )
 SELECT (SELECT count(*) FROM gone) AS events, (SELECT count(*) FROM matched) AS deliveries;
+
+-- name: fan_out_and_lease
+SELECT * FROM webhook_fan_out_and_lease(
+    %(worker_id)s, %(lease)s, %(most_events)s, %(most_deliveries)s, %(slots)s,
+    %(room)s, %(subscriptions)s, %(rooms)s, %(tenant_room)s, %(tenants)s, %(tenant_rooms)s);
 
 -- name: read_checked
 SELECT t.schema::text, c.ids, c.sealed

@@ -127,7 +127,7 @@ def test_a_backlog_ramps_up_and_delays_nobody_else(
                 backoff_cap_seconds=0.5,
             )
         for number in range(WORKERS):
-            start(f"w{number}")
+            start(f"w{number}", max_in_flight_per_subscription=MOST)
         wait_for_workers(db, WORKERS)
         with Steady(db_url) as steady:
             receiver.wait_for(1)

@@ -16,10 +16,12 @@ from fencepost.store import fanout
 from fencepost.store.schema import migrate
 from fencepost.worker.fanout import (
     BREATH_SECONDS,
+    BURST,
     IDLE_SECONDS,
     MARK_SECONDS,
     PROOF_SECONDS,
     SLEEPING_SECONDS,
+    STANDBY_SECONDS,
     FanOut,
     IdleWait,
     NotifyListener,
@@ -270,14 +272,14 @@ def test_a_transaction_open_for_hours_costs_no_more_than_sleep(
 def test_the_fan_out_falls_asleep_where_the_bell_works(
     db: Connection[Any], links: Callable[[str], StepConnection], keyring: Keyring
 ) -> None:
-    hears = [False]
+    hears, now = [False], [100]
     link = links("fanout")
     step = FanOut(
         link,
         keyring=keyring,
         worker_id="w",
         on_new=lambda: None,
-        idle_wait=IdleWait(is_listening=lambda: hears[0], clock=lambda: 100),
+        idle_wait=IdleWait(is_listening=lambda: hears[0], clock=lambda: now[0]),
     )
     assert step() == IDLE_SECONDS
     assert not fanout.look(db).is_marked
@@ -286,7 +288,13 @@ def test_the_fan_out_falls_asleep_where_the_bell_works(
     assert step() == SLEEPING_SECONDS
     assert fanout.look(db).is_marked
     publish(db)
+    assert step() == SLEEPING_SECONDS  # few events: producers go on notifying
+    assert fanout.look(db).is_marked
+    for _ in range(BURST):
+        publish(db)
     assert step() == BREATH_SECONDS
+    assert step() == BREATH_SECONDS
+    now[0] += 1
     assert not fanout.look(db).is_marked
     assert not fanout.look(db).is_waiting
     assert step() == 0
@@ -325,34 +333,65 @@ def test_the_bell_is_trusted_while_its_own_ring_is_heard(
         links("bell"), links("ringer"), on_notify=lambda: rung.append(1), clock=lambda: now[0]
     )
     assert not bell.works
-    bell()
-    assert bell.works
-    assert rung == [1]  # from now on it listens: one look for what came before
+    assert bell.wait(3600) == 0  # from now on it listens: one look for what came before
+    eventually(lambda: bell.wait(0) == 0 and bell.works)
+    assert rung == []
     now[0] = 3 * PROOF_SECONDS
     assert not bell.works
     fanout.fall_asleep(db, seconds=MARK_SECONDS)
     publish(db)
-    eventually(lambda: bell() == 0 and len(rung) > 1 and bell.works)
+    eventually(lambda: bell.wait(0) == 0 and rung == [1] and bell.works)
+
+
+def test_a_ring_that_arrives_with_a_result_ends_the_next_wait(db, links):
+    link, rung = links("fanout"), []
+    bell = NotifyListener(link, links("ringer"), on_notify=lambda: rung.append(1), clock=lambda: 0)
+    eventually(lambda: bell.wait(0) == 0 and bell.works)
+    fanout.fall_asleep(db, seconds=600)
+    publish(db)
+    with link.use() as conn:
+        eventually(lambda: fanout.look(conn) and rung)
+        assert bell.wait(3600) == 0
+        assert bell.wait(7, is_wanted=False) == 7
+        assert conn.execute("SELECT pg_listening_channels()").fetchall() == []
+    assert bell.wait(3600) == 0  # it may have missed one
+
+
+def test_a_worker_that_lost_the_lock_stands_by_for_a_while_or_until_it_wins(db):
+    now = [0.0]
+    idle_wait = IdleWait(is_listening=lambda: True, clock=lambda: now[0])
+    idle_wait.stand_by()
+    wanted = [idle_wait.wants_rings]
+    now[0] += STANDBY_SECONDS
+    wanted.append(idle_wait.wants_rings)
+    idle_wait.stand_by()
+    idle_wait.after_batch(db, fanout.look(db), events=1, newest=1)
+    assert [*wanted, idle_wait.wants_rings] == [False, True, True]
+
+
+@pytest.mark.parametrize(("published", "is_notified"), [(1, True), (10, False)])
+def test_the_rate_includes_what_other_workers_fan_out(db, published, is_notified):
+    now, seen = [0.0], fanout.look(db)
+    idle_wait = IdleWait(is_listening=lambda: True, clock=lambda: now[0])
+    for n in range(1, 100):
+        now[0] += 0.01
+        idle_wait.after_batch(db, seen, events=1, newest=n * published)
+    assert idle_wait.wants_rings == is_notified
 
 
 def test_a_bell_that_breaks_is_not_trusted_and_nobody_sleeps_on(
     db: Connection[Any], links: Callable[[str], StepConnection]
 ) -> None:
-    link, rung = links("bell"), []
-    bell = NotifyListener(
-        link, links("ringer"), on_notify=lambda: rung.append(1), clock=lambda: 0.0
-    )
-    bell()
+    link = links("bell")
+    bell = NotifyListener(link, links("ringer"), on_notify=lambda: None, clock=lambda: 0.0)
+    eventually(lambda: bell.wait(0) == 0 and bell.works)
     with link.use() as listening:
         db.execute("SELECT pg_terminate_backend(%s, 30000)", (listening.info.backend_pid,))
-    rung.clear()
     with pytest.raises(DatabaseUnavailableError):
-        bell()
-    assert rung == [1]
+        eventually(lambda: bell.wait(3600))
     assert not bell.works
-    bell()
-    assert bell.works
-    assert rung == [1, 1]
+    assert bell.wait(3600) == 0
+    eventually(lambda: bell.wait(0) == 0 and bell.works)
 
 
 def test_a_bell_that_is_not_heard_is_not_trusted(
@@ -360,7 +399,8 @@ def test_a_bell_that_is_not_heard_is_not_trusted(
 ) -> None:
     elsewhere = StepConnection(conn.info.dsn, name="ringer")  # in another database nobody hears it
     bell = NotifyListener(links("bell"), elsewhere, on_notify=lambda: None, clock=lambda: 0.0)
-    bell()
+    bell.wait(0)
+    bell.wait(0.3)
     assert not bell.works
     elsewhere.close()
 
@@ -381,5 +421,5 @@ def test_without_a_doorbell_nobody_listens_and_nobody_is_asked_to_ring(
         assert not fanout.look(db).is_marked
         assert db.execute(
             "SELECT count(*) FROM pg_stat_activity"
-            " WHERE datname = current_database() AND application_name = 'fencepost worker bell'"
+            " WHERE datname = current_database() AND application_name = 'fencepost worker ringer'"
         ).fetchone() == (0,)

@@ -306,8 +306,8 @@ def test_the_bell_does_not_listen_through_a_pooler(pooler: Pooler, login: MakeLo
     name = login("worker")
     link, notifier = (StepConnection(pooler.url(name), name=part) for part in ("bell", "ringer"))
     bell = NotifyListener(link, notifier, on_notify=lambda: None, clock=lambda: 0.0)
-    assert bell() > 0
-    assert bell() > 0
+    assert bell.wait(1) == 1
+    assert bell.wait(1) == 1
     assert not bell.works
     assert left_behind(pooler, name) == []
     link.close()
