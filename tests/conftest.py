@@ -2,6 +2,7 @@
 
 ``TEST_PG_BIN`` chooses another PostgreSQL than the embedded one: the folder of its programs;
 ``TEST_TRANSPORT`` what workers send with; ``TEST_FSYNC=on`` lets it wait for the disk.
+``TEST_CLUSTER`` is a stopped data folder with the template in it, to copy instead of making one.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import shutil
+import subprocess
 import sys
 import tempfile
 import uuid
@@ -28,6 +30,7 @@ from psycopg import Connection, sql
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import Embedded
 from fencepost.settings import Settings
+from fencepost.settings.secrets import DATA_FOLDER
 from fencepost.store.schema import migrate
 from support import cheap_hashes  # noqa: F401 - before anything hashes
 from support.browser import browser, playwright
@@ -152,6 +155,9 @@ def server() -> Iterator[Embedded]:
     No fsync: tests kill processes, not the machine.
     """
     home = Path(tempfile.mkdtemp(prefix="fencepost-test-", dir=_memory_folder()))
+    if cluster := os.environ.get("TEST_CLUSTER"):
+        (home / "home").mkdir(mode=0o711)
+        subprocess.run(["cp", "-a", cluster, home / "home" / DATA_FOLDER], check=True)  # and owners
     bin_dir = os.environ.get("TEST_PG_BIN")
     chosen = Embedded(
         home / "home",
@@ -171,7 +177,8 @@ def server() -> Iterator[Embedded]:
 @pytest.fixture(scope="session")
 def template(server: Embedded) -> str:
     """A database with the schema of today, to be cloned."""
-    _create(server, TEMPLATE, "template0")
+    if "TEST_CLUSTER" not in os.environ:
+        _create(server, TEMPLATE, "template0")
     migrate(_url(server, TEMPLATE))
     return TEMPLATE
 

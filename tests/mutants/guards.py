@@ -80,7 +80,7 @@ def of_database(conn: Connection[Any], head: str) -> Iterator[Mutant]:
         for clause, rest in without_each(condition):
             statement = drop + (f", ADD CONSTRAINT {name} CHECK ({rest}) NOT VALID" if rest else "")
             what = f"{table}, {name}: without {clause}"
-            yield _migration(what, statement, head, _CHECKS, _USES.get(table, PATHS))
+            yield _migration(conn, what, statement, head, _CHECKS, _USES.get(table, PATHS))
     triggers = conn.execute(
         "SELECT tgrelid::regclass::text, tgname, pg_get_triggerdef(oid) FROM pg_trigger"
         " WHERE NOT tgisinternal AND tgparentid = 0"
@@ -97,7 +97,7 @@ def of_database(conn: Connection[Any], head: str) -> Iterator[Mutant]:
                     f" ALTER TABLE {table} ENABLE ALWAYS TRIGGER {name}"
                 )
             what = f"{table}, {name}: without {clause or 'it'}"
-            yield _migration(what, statement, head, *_WATCHES.get(name, _GUARDS))
+            yield _migration(conn, what, statement, head, *_WATCHES.get(name, _GUARDS))
 
 
 _CHECKS: Final = "tests/postgres/test_constraints.py"
@@ -177,7 +177,9 @@ def _split(text: str, word: str) -> list[str]:
     return [*parts, text[start:]]
 
 
-def _migration(name: str, statement: str, head: str, *tests: str) -> Mutant:
+def _migration(conn: Connection[Any], name: str, statement: str, head: str, *tests: str) -> Mutant:
+    with conn.transaction(force_rollback=True):
+        conn.execute(statement.encode())  # one that cannot be applied would count as killed
     text = (
         f"from alembic import op\n\nrevision = '9999'\ndown_revision = {head!r}\n\n\n"
         "def upgrade() -> None:\n"

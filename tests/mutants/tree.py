@@ -19,6 +19,15 @@ from mutants.mutant import Mutant
 _LONGEST: Final = 600.0
 """Seconds for the tests of a mutant: one that hangs is as good as noticed."""
 
+_SCHEMA_SOURCES: Final = (
+    "migrations/",
+    "fencepost/deliveries/states.py",
+    "fencepost/store/schema.py",
+)
+"""A change to one of these makes the prepared cluster stale. A new revision just runs on it."""
+
+_PLUGINS: Final = ("-pno:cacheprovider", "-pxdist", "-phypothesispytest", "-pmutants.order")
+
 FAILED: Final = re.compile(r"^(?:FAILED|ERROR) (\S+?(?:\[.*?\])?)(?= - |$)", re.MULTILINE)
 """What stands in brackets may have spaces in it."""
 
@@ -42,9 +51,10 @@ class Tree:
     Args:
         root: what to copy.
         folder: where to; what is there goes.
+        cluster: a data folder with the unmutated schema, which each run copies.
     """
 
-    def __init__(self, root: Path, folder: Path) -> None:
+    def __init__(self, root: Path, folder: Path, cluster: Path) -> None:
         shutil.rmtree(folder, ignore_errors=True)
         self.folder = folder
         listed = subprocess.run(
@@ -61,40 +71,35 @@ class Tree:
         # The copy comes first; what else is installed is that of the environment we run in.
         others = f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})"
         (packages / "copy.pth").write_text(f"{folder}\n{others}\n", encoding="utf-8")
-        self._sound: set[str] = set()
         self._python = place / "bin/python"
+        self._cluster = cluster
 
-    def try_out(self, mutant: Mutant) -> Told:
-        """Let the mutant's tests look at it, one file after the other, until one fails.
-
-        Raises:
-            RuntimeError: that test fails without the mutant, too.
-        """
+    def try_out(self, mutant: Mutant, hint: str) -> Told:
+        """Run the mutant's test files until one fails, first the tests that resemble ``hint``."""
         began = time.monotonic()
         path = self.folder / mutant.file
         was = path.read_bytes() if path.exists() else None
         self._write(path, mutant.text.encode())
         killer = None
         try:
-            for tests in mutant.tests:
-                if (killer := self._run(tests)) is not None:
+            for tests in sorted(mutant.tests, key=lambda file: not hint.startswith(file)):
+                is_fresh = was is not None and mutant.file.startswith(_SCHEMA_SOURCES)
+                if killer := self.run(tests, f"--like={hint}", is_fresh=is_fresh):
                     break
         finally:
             self._write(path, was)
-        told = Told(killer, time.monotonic() - began)
-        if killer is not None and killer not in self._sound:
-            if "::" in killer and self._run(killer) is not None:
-                raise RuntimeError(f"{killer} fails without any mutant: mend that first")
-            self._sound.add(killer)
-        return told
+        return Told(killer, time.monotonic() - began)
 
-    def _run(self, tests: str) -> str | None:
-        """Run tests up to the first that fails, and give its name."""
-        command = [self._python, "-m", "pytest", "-xq", "--tb=no", "-p", "no:cacheprovider", tests]
+    def run(self, tests: str, *more: str, is_fresh: bool = False) -> str | None:
+        """Return the first test that fails. ``is_fresh`` builds the database from nothing."""
+        environ = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": "tests"}
+        environ.pop("PYTHONDONTWRITEBYTECODE", None)
+        if not is_fresh:
+            environ["TEST_CLUSTER"] = str(self._cluster)
         process = subprocess.Popen(
-            ["nice", *map(str, command)],
+            ["nice", self._python, "-m", "pytest", "-xq", "--tb=no", *_PLUGINS, tests, *more],
             cwd=self.folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-            start_new_session=True,
+            env=environ, start_new_session=True,
         )  # fmt: skip
         try:
             output, _ = process.communicate(timeout=_LONGEST)
