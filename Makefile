@@ -70,7 +70,7 @@ test-pg15: setup ## the tests on PostgreSQL again, on the oldest version that is
 	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) tests/postgres $(ENCRYPTED)
 
 test-lowest: $(VENV)/lowest/bin/pytest ## a part of the tests with the lowest versions that pyproject.toml allows
-	$(VENV)/lowest/bin/python -m pytest -n auto --maxprocesses 4 $(ELSEWHERE) tests/cli/test_up.py tests/dashboard/test_pages.py
+	$(VENV)/lowest/bin/python -m pytest -n auto --maxprocesses 4 $(ELSEWHERE) tests/cli/test_up.py tests/dashboard/test_pages.py tests/api/test_short_path.py
 
 $(VENV)/lowest/bin/pytest: pyproject.toml scripts/lowest.py | $(SETUP)
 	@$(BIN)/python scripts/lowest.py >$(VENV)/lowest.txt
