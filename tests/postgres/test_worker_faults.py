@@ -135,12 +135,12 @@ def test_outcomes_that_cannot_be_written_are_kept_and_nothing_more_leaves(
 ) -> None:
     with Receiver() as receiver, run(concurrency=4) as running:
         subscribe(db, endpoint_keyring, receiver.url)
-        db.execute("REVOKE INSERT ON webhook_responses FROM fencepost_worker")
+        db.execute("REVOKE UPDATE (last_status) ON webhook_deliveries FROM fencepost_worker")
         events = [publish(db) for _ in range(40)]
         eventually(lambda: not running.worker.is_well)
         sent = len(receiver.requests)
         assert sent < 40
-        db.execute("GRANT INSERT ON webhook_responses TO fencepost_worker")
+        db.execute("GRANT UPDATE (last_status) ON webhook_deliveries TO fencepost_worker")
         for event_id in events:
             wait_for(db, event_id, "DELIVERED")
         check(db, receiver.requests)
