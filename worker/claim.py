@@ -200,7 +200,7 @@ class Claim:
         self._endpoints = Endpoints()
         self._turn, self._next_turn = threading.RLock(), threading.Lock()
         self._is_satisfied = self._pass_is_tight = False
-        self._retry_at = -math.inf
+        self._eager_until = -math.inf
         self.is_finished = threading.Event()
 
     def __call__(self) -> float:
@@ -238,11 +238,11 @@ class Claim:
     @property
     def wants_room(self) -> bool:
         """Whether a free slot or a written outcome could give the next claim something to do."""
-        return not self._is_satisfied or self._clock() < self._retry_at + LONGEST_IDLE_SECONDS
+        return not self._is_satisfied or self._clock() < self._eager_until
 
     def expect_retry(self) -> None:
         """Record that an outcome with a new due time is about to be written."""
-        self._retry_at = self._clock()
+        self._eager_until = self._clock() + LOOK_SECONDS
 
     def _claim(self) -> float:
         self._is_satisfied = False
@@ -273,6 +273,9 @@ class Claim:
             self._backlogs.note_claim(claims)
             self._cursor, self._has_tenants = claims.cursor, claims.has_tenants
             self._looks += 1
+            if claims.claimed or claims.kept_back:
+                # The next claim overlooks a limit if another worker has locked its flow row.
+                self._eager_until = self._clock() + LOOK_SECONDS
             self._visits = visits_after(claims)
             if claims.due_in is not None:
                 self._due_at = min(self._due_at, self._clock() + claims.due_in)
