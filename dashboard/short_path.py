@@ -16,6 +16,7 @@ import selectors
 import socket
 import threading
 import time
+from collections.abc import Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import lru_cache
@@ -113,7 +114,8 @@ def read_head(data: bytes) -> Head | None:
 
 def read_call(app: Flask, head: Head, body: bytes, actor: Actor) -> Call | None:
     """Apply the view's checks of the path and the query. Return None if one fails."""
-    tenant, refs = actor.tenant, None
+    tenant = actor.tenant
+    refs: Mapping[str, str] | None = None
     try:
         _check_route(app, head.event_type)
         if head.query:

@@ -42,6 +42,7 @@ TEST_PREFIX: Final = f"{TEST_EVENT_TYPE}."
 _EVENT_TYPE: Final = re.compile(EVENT_TYPE)
 _KEY: Final = re.compile(KEY)
 _GLOB: Final = re.compile(GLOB)
+_REF_NAME: Final = re.compile(REF_NAME)
 _RESERVED_PREFIX: Final = "fencepost."
 
 _TOKEN: Final = r"[A-Za-z0-9!#$&^_.+-]+"  # noqa: S105  # as in RFC 9110, not a secret
@@ -136,7 +137,7 @@ def check_refs(refs: object) -> dict[str, str]:
     if not isinstance(refs, Mapping) or len(refs) > MAX_REFS:
         raise InvalidInputError("refs", f"refs must map at most {MAX_REFS} names to values")
     for name, value in refs.items():
-        if not isinstance(name, str) or not re.fullmatch(REF_NAME, name):
+        if not isinstance(name, str) or not _REF_NAME.fullmatch(name):
             raise InvalidInputError(
                 "refs", "refs must have names of 1 to 64 letters, digits, _, - and dots"
             )

@@ -196,8 +196,8 @@ def address_in(query: bytes, args: MultiDict[str, str], actor: Actor) -> Address
             name = pair.partition(b"=")[0].decode(errors="replace")
             raise InvalidInputError(name, f"{name} must be percent-encoded UTF-8") from None
     refs = payloads.parse_refs(args.getlist("ref"))
-    address = _read_address(args.get("tenant"), refs, args.get("subscription"))
-    return address._replace(tenant=own_tenant(address.tenant, actor))
+    tenant, _, subscription = _read_address(args.get("tenant"), None, args.get("subscription"))
+    return Address(own_tenant(tenant, actor), refs, subscription)
 
 
 def _event_of(entry: Entry, batch: Address) -> NewEvent:
