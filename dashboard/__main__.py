@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+import gunicorn
 from gunicorn.app.base import BaseApplication
 from gunicorn.glogging import Logger
 from gunicorn.workers.gthread import TConn, ThreadWorker
@@ -48,6 +49,10 @@ _OPTIONS: Final[Mapping[str, object]] = {
     "proc_name": "fencepost dashboard",
     "control_socket_disable": True,
 }
+_NEWEST_GUNICORN: Final = (
+    27,
+    0,
+)  # raise it when tests/api/test_short_path.py passes on a newer one
 _ENDING: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 _SINGLE: Final = frozenset({"AUTHORIZATION", "IDEMPOTENCY-KEY"})
 
@@ -122,6 +127,17 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
         super().murder_keepalived(*args, **options)
 
 
+def choose_worker(version: tuple[int, ...]) -> object:
+    """Return the worker class for a version of gunicorn, whose internals the short path uses."""
+    if version[:2] <= _NEWEST_GUNICORN:
+        return Worker
+    logging.getLogger("fencepost.dashboard").warning(
+        "Single events are published more slowly with this gunicorn: install gunicorn==%d.%d.*",
+        *_NEWEST_GUNICORN,
+    )
+    return ThreadWorker
+
+
 class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
     """Runs gunicorn in this process, so that no folder on its path can shadow the package."""
 
@@ -132,7 +148,7 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
     def load_config(self) -> None:
         """Set what gunicorn would read from its command line."""
         hooks = {
-            "worker_class": Worker,
+            "worker_class": choose_worker(gunicorn.version_info),
             "logger_class": ServerLog,
             "post_worker_init": end_streams_on_signals,
             "pre_request": join_repeated,

@@ -14,7 +14,6 @@ from psycopg import Connection
 from fencepost import connections
 from fencepost.dashboard import database
 from fencepost.dashboard.runtime import Runtime
-from fencepost.errors import FencepostError
 from fencepost.publish import seal_each
 from fencepost.store.connections import is_outage
 from fencepost.store.publishing import Call, publish_calls
@@ -41,7 +40,7 @@ class Committer:
             conn = self._open()
             run = connections.join(conn, in_transaction=False)
             sealed = seal_each(run, [call.event for call in calls], producer=self._producer)
-        except (FencepostError, psycopg.Error):
+        except Exception:  # noqa: BLE001  # the view reports it, to the calls that it concerns
             return ids
         valid = [(index, each) for index, each in enumerate(sealed) if each]
         batch = [(calls[index], each) for index, each in valid]

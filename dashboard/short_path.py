@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import math
 import re
 import selectors
 import socket
@@ -70,6 +71,7 @@ _LONGEST_REQUEST: Final = 65_536
 _LARGEST_BATCH: Final = 200
 _PRECEDENTS: Final = 10_000
 _PRECEDENT_SECONDS: Final = 60  # the view then records the token's last use again
+_STALL_SECONDS: Final = 1  # no calls queue behind a slower commit
 _PATIENCE_SECONDS: Final = 0.5  # a slower client gets a thread, and the view's timeouts
 
 
@@ -169,6 +171,7 @@ class ShortPath:
         self._candidates: Final[dict[socket.socket | None, Head]] = {}  # the view has them now
         self._incomplete: Final[dict[TConn, tuple[bytes, float]]] = {}  # with a deadline
         self._waiting: Final[SimpleQueue[_Request]] = SimpleQueue()
+        self._stalled_at = math.inf
         self._kept_alive: Final[Future[bool]] = Future()
         self._kept_alive.set_result(True)
         request_finished.connect(self._note_precedent, self._app)
@@ -218,7 +221,7 @@ class ShortPath:
 
     def _take(self, conn: TConn, data: bytes, until: float) -> bool:
         head, now = read_head(data), time.monotonic()
-        if head is None or len(data) > head.body_end or now > until:
+        if head is None or len(data) > head.body_end or now > min(until, self._stalled_at):
             return False
         precedent = self._precedents.get(head.precedent_key)
         if precedent is None or now > precedent.until:
@@ -266,11 +269,13 @@ class ShortPath:
         committer = Committer(self._app.extensions["fencepost"])
         while True:
             self._commit_waiting(committer)
+            self._stalled_at = math.inf
 
     def _commit_waiting(self, committer: Committer) -> None:
         batch, in_loop = [self._waiting.get()], self._worker.method_queue.defer
         while len(batch) < _LARGEST_BATCH and not self._waiting.empty():
             batch.append(self._waiting.get())
+        self._stalled_at = time.monotonic() + _STALL_SECONDS
         try:
             ids = committer.publish([each.call for each in batch])
         except Exception as error:  # noqa: BLE001  # it becomes the response
@@ -286,8 +291,12 @@ class ShortPath:
         in_loop(self._release, answered)
 
     def _send_error(self, to: _Request, error: Exception) -> bool:
-        with self._app.app_context():
-            response = errors.answer(error)
+        try:
+            with self._app.app_context():
+                response = errors.answer(error)
+        except Exception:  # this thread must go on
+            log.exception("api.defect")
+            return False
         headers = _format_headers(response, without={"Content-Length", "Cache-Control"})
         return self._send(to, response.status, headers, response.get_data(as_text=True))
 
