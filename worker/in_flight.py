@@ -432,7 +432,8 @@ class Boosts:
 
     def claimed(self, subscription_id: UUID, held: int, now: float, *, is_behind: bool) -> None:
         """Record how many requests a subscription has open after a claim."""
-        boost = self._known[subscription_id] = self._known.pop(subscription_id, None) or _Boost()
+        known = self._known.pop(subscription_id, None)
+        boost = self._known[subscription_id] = known or _Boost()
         boost.used, boost.claimed_at, boost.is_behind = held, now, is_behind
         if held >= USUAL_SHARE:
             self._busy[subscription_id] = boost
