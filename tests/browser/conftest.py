@@ -56,7 +56,7 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
 def make_site(
     server: Embedded, template: str, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Callable[..., Site]]:
-    """Dashboards as they are shipped: gunicorn with its threads, two processes, a pool each.
+    """Dashboards as they are shipped: gunicorn with its threads and pool.
 
     ``make_site("empty")`` has a database of that name, migrated and empty; settings are named
     as in the environment.
