@@ -25,6 +25,7 @@ DECLARE
     received timestamptz[];
     are_plain boolean;
     leased uuid[];
+    leased_at timestamptz;
     moved bigint;
 BEGIN
     events := 0;
@@ -121,6 +122,7 @@ BEGIN
          ORDER BY CASE WHEN f.tenant IS NULL THEN f.n ELSE f.of_tenant END
          LIMIT slots
     ),
+    t AS MATERIALIZED (SELECT fencepost_now() AS now),
     made AS (
         INSERT INTO webhook_deliveries
                (id, event_id, subscription_id, event_type, current_state, seq, max_attempts, next_attempt_at, position,
@@ -137,10 +139,10 @@ BEGIN
           FROM fitting m
         UNION ALL
         SELECT p.id, 3, 'LEASED', worker, 1,
-               jsonb_build_object('lease_seconds', extract(epoch FROM lease), 'waited_for', 'worker'), (SELECT fencepost_now())
+               jsonb_build_object('lease_seconds', extract(epoch FROM lease), 'waited_for', 'worker'), (SELECT now FROM t)
           FROM picked p
     )
-    SELECT (SELECT count(*) FROM matched), ARRAY(SELECT p.id FROM picked p) INTO deliveries, leased;
+    SELECT (SELECT count(*) FROM matched), ARRAY(SELECT p.id FROM picked p), (SELECT now FROM t) INTO deliveries, leased, leased_at;
 
     IF deliveries > most_deliveries THEN
         outcome := 'declined';
@@ -162,7 +164,8 @@ BEGIN
     RETURN QUERY
     WITH held AS (
         UPDATE webhook_deliveries d
-           SET current_state = 'LEASED', worker_id = worker, fencing_token = 1, lease_expires_at = made_at + lease, seq = 3
+           SET current_state = 'LEASED', worker_id = worker, fencing_token = 1, lease_expires_at = leased_at + lease, seq = 3,
+               updated_at = leased_at
          WHERE d.id = ANY (leased)
         RETURNING d.id, d.fencing_token, d.event_id, d.event_type, d.subscription_id, d.max_attempts, d.tenant, d.position
     )

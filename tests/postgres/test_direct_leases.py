@@ -85,6 +85,16 @@ def test_a_tenant_with_a_pause_or_limit_is_left_to_the_claim(conn, send, change)
     assert (made.deliveries, made.claimed) == (1, [])
 
 
+def test_a_lease_counts_from_its_row_in_the_trail(conn, send):
+    make_subscription(conn)
+    send(conn)
+    direct(conn)
+    assert conn.execute(
+        "SELECT d.lease_expires_at - a.created_at FROM webhook_deliveries d"
+        " JOIN webhook_delivery_attempts a ON a.delivery_id = d.id AND a.state = 'LEASED'"
+    ).fetchall() == [(LEASE,)]
+
+
 def test_due_deliveries_are_not_overtaken_but_sleeping_ones_are(conn, send):
     behind, sleeping = make_subscription(conn), make_subscription(conn)
     make_deliveries(conn, behind)
