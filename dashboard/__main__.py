@@ -9,15 +9,18 @@ import logging
 import os
 import pickle
 import signal
+import socket
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Mapping
+from contextlib import suppress
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import gunicorn
+from gunicorn import util
 from gunicorn.app.base import BaseApplication
 from gunicorn.glogging import Logger
 from gunicorn.workers.gthread import TConn, ThreadWorker
@@ -115,6 +118,15 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
     def enqueue_req(self, conn: TConn) -> None:
         """Let the short path decide whether a request needs a thread."""
         self._short_path.begin(conn)
+
+    def handle(self, conn: TConn) -> object:
+        """Wait for a client to hang up in this thread. gunicorn would block its loop for 2 s."""
+        result = super().handle(conn)
+        if not result and hasattr(util, "close_graceful"):
+            with suppress(OSError):
+                util.close_graceful(conn.sock.dup())
+                conn.sock.shutdown(socket.SHUT_RD)
+        return result
 
     def finish_request(self, conn: TConn, fs: object) -> None:
         """Take a connection back after its response."""

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -113,3 +114,15 @@ def test_a_bad_setting_is_one_line(
     assert ended.returncode == 2
     assert told in ended.stderr
     assert "Traceback" not in ended.stderr
+
+
+@pytest.mark.usefixtures("process")
+def test_clients_that_do_not_hang_up_hold_nobody_up(port):
+    with ExitStack() as stack:
+        clients = [
+            stack.enter_context(socket.create_connection(("127.0.0.1", port), 5)) for _ in range(10)
+        ]
+        for client in clients:
+            client.sendall(b"GET /healthz HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n")
+        assert all(b" 200 " in client.recv(1024) for client in clients)
+        assert ask(port, "/healthz") == 200
