@@ -37,7 +37,7 @@ def run(tests: Iterable[Test], seed: int) -> Mapping[Test, Run]:
         seed: of every test that chooses by chance.
     """
     runs: dict[Test, Run] = {}
-    environ = os.environ | {"TEST_SEED": str(seed), "TEST_FSYNC": "on"}
+    environ = os.environ | {"TEST_SEED": str(seed), "TEST_FSYNC": "on", "TEST_SEALED": "1"}
     for folder, some in groupby(sorted(tests, key=_folder), _folder):
         names = [f"{TESTS / test.path}::{test.function}" for test in some]
         command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *names]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,6 +16,7 @@ from psycopg_pool import ConnectionPool
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import Embedded
+from fencepost.publish import Producer
 from fencepost.store.schema import migrate
 from support.invariants import Books, Payments
 from support.postgres import Standby, following
@@ -57,9 +59,13 @@ def payments(receivers_url: str) -> Iterator[Payments]:
 
 
 @pytest.fixture
-def books(db: Connection[Any], payments: Payments, endpoint_keyring: Keyring) -> Books:
+def books(
+    db: Connection[Any], payments: Payments, endpoint_keyring: Keyring, keyring: Keyring
+) -> Books:
     """Orders, receivers that pay for them, and the comparison of both."""
-    return Books(db, payments, endpoint_keyring)
+    # Only sealed events are leased directly. `make chaos` takes that path, `make test` the other.
+    producer = Producer(keyring=keyring) if "TEST_SEALED" in os.environ else None
+    return Books(db, payments, endpoint_keyring, producer)
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ from psycopg import Connection
 from psycopg_pool import ConnectionPool
 
 from fencepost.encryption.keyring import Keyring
+from fencepost.publish import Producer, publish
 from fencepost.receiver import Inbox
 from fencepost.store.verify import RULES, verify
 from support.factories import subscribe
@@ -144,7 +145,14 @@ class Books:
     ``db`` is an autocommit superuser connection to the database that producers and Fencepost share.
     """
 
-    def __init__(self, db: Connection[Any], payments: Payments, endpoint_keyring: Keyring) -> None:
+    def __init__(
+        self,
+        db: Connection[Any],
+        payments: Payments,
+        endpoint_keyring: Keyring,
+        producer: Producer | None = None,
+    ) -> None:
+        self._producer = producer
         self._db, self._payments, self._keyring = db, payments, endpoint_keyring
         self._receivers: list[Receiver] = []
         db.execute("CREATE TABLE orders (event_id uuid)")
@@ -166,13 +174,14 @@ class Books:
         ids = []
         for is_rolled_back in (True, False):
             with self._db.transaction(force_rollback=is_rolled_back):
-                row = self._db.execute(
-                    "INSERT INTO orders SELECT webhook_publish(%s, '{}') RETURNING event_id",
-                    (event_type,),
-                ).fetchone()
-                assert row is not None
-                ids.append(row[0])
-        return UUID(str(ids[1]))
+                ids.append(self._publish(event_type))
+                self._db.execute("INSERT INTO orders VALUES (%s)", ids[-1:])
+        return ids[1]
+
+    def _publish(self, event_type: str) -> UUID:
+        if self._producer:
+            return publish(self._db, event_type, {}, producer=self._producer)
+        return self._db.execute("SELECT webhook_publish(%s, '{}')", (event_type,)).fetchone()[0]
 
     def are_settled(self) -> bool:
         """Return whether every event is fanned out and every delivery is finished."""
