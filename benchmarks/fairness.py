@@ -14,7 +14,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.bench.database import Database, Processes, own_database, workers
-from fencepost.bench.figures import HANGING, WELL, Plan, waits
+from fencepost.bench.figures import HANGING, WELL, Plan
 from fencepost.bench.receivers import receivers
 from fencepost.publish import Producer, publish
 from fencepost.store import fanout
@@ -23,6 +23,13 @@ from fencepost.subscriptions.spec import read_spec
 
 PAYLOAD = {"text": "x" * 500}
 WARM_UP_SECONDS = 3.0
+WAITS = """
+SELECT percentile_cont(ARRAY[0.5, 0.99])
+       WITHIN GROUP (ORDER BY date_part('epoch', a.created_at - e.created_at) * 1000)
+  FROM webhook_deliveries d
+  JOIN webhook_events e ON e.id = d.event_id
+  JOIN webhook_delivery_attempts a ON a.delivery_id = d.id AND a.seq = 3
+ WHERE d.subscription_id = %s AND d.created_at >= %s"""
 
 
 def subscribe(db: Database, conn: Connection[Any], tenant: str, url: str) -> UUID:
@@ -76,10 +83,9 @@ def main() -> None:
                 trickle(db, pool, rate=args.rate, seconds=WARM_UP_SECONDS)
                 ((since,),) = conn.execute("SELECT fencepost_now()")
                 trickle(db, pool, rate=args.rate, seconds=args.seconds)
-            if (found := waits(conn, since, [small])) is None:
-                raise SystemExit("nothing was delivered")
-            print(f"{label}: wait p50 {found[0].p50:.1f} ms, p99 {found[0].p99:.1f} ms")
-            return found[0].p99
+            (((p50, p99),),) = conn.execute(WAITS, (small, since))
+            print(f"{label}: publishing to lease p50 {p50:.1f} ms, p99 {p99:.1f} ms")
+            return float(p99)
 
         with conn.transaction():
             small = subscribe(db, conn, "small", to.url(WELL))
