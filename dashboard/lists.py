@@ -139,13 +139,13 @@ def read_listing(
 
     names = names_of({*scope.sub, *(row.subscription_id for row in page.rows)})
     stop = page.next if len(page.rows) < limit else None
-    is_counted = len(page.rows) < limit and not (after or before)
+    is_counted = stop and not (after or before)  # a count would scan the same rows again
     return Listing(
         scope=scope,
         params=params,
         chips=[] if is_usual else chips(endpoint, params, names, kept),
         rows=page.rows,
-        matched=ListCount(len(page.rows), stop is None) if is_counted else count_list(conn, scope),
+        matched=ListCount(len(page.rows), False) if is_counted else count_list(conn, scope),
         looked_to=(stop.at or time_of(cast("UUID", stop.id))) if stop else None,
         url=address(after=after or None, before=before or None),
         clear_url=url_for(endpoint, **kept),
