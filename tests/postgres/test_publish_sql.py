@@ -279,10 +279,10 @@ def test_every_door_runs_as_the_owner_with_a_fixed_path(conn: Connection[Any]) -
         "SELECT proname, prosecdef, proconfig, proowner::regrole::text FROM pg_proc"
         " WHERE proname ~ '^webhook_publish|^fencepost_take_in'"
     ).fetchall()
-    assert len(rows) == 12
+    assert len(rows) == 13
     for name, is_definer, config, owner in rows:
         assert is_definer == name.startswith("webhook_publish")
-        assert config == ["search_path=public, pg_temp"]
+        assert [each for each in config if "search_path" in each] == ["search_path=public, pg_temp"]
         assert owner == "fencepost_owner"
 
 
