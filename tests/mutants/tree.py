@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import sysconfig
+import tempfile
 import time
 import venv
 from dataclasses import dataclass
@@ -94,6 +95,8 @@ class Tree:
         """Return the first test that fails. ``is_fresh`` builds the database from nothing."""
         environ = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": "tests"}
         environ.pop("PYTHONDONTWRITEBYTECODE", None)
+        # A pytest that starts closes the usual root to the PostgreSQL of any other.
+        environ["PYTEST_DEBUG_TEMPROOT"] = tempfile.mkdtemp(dir=self._cluster.parent)
         if not is_fresh:
             environ["TEST_CLUSTER"] = str(self._cluster)
         process = subprocess.Popen(
