@@ -27,6 +27,28 @@ class Fault(NamedTuple):
 
 FAULTS: Final = [
     Fault(
+        "a shared commit accepts a revoked token",
+        "migrations/sql/0046_publish_calls.sql",
+        "WHEN is_allowed IS NOT TRUE",
+        "WHEN false",
+        ("tests/api/test_short_path.py",),
+    ),
+    *(
+        Fault(
+            f"a direct lease ignores {what}",
+            "migrations/sql/0047_direct_leases.sql",
+            condition,
+            "true",
+            ("tests/postgres/test_direct_leases.py",),
+        )
+        for what, condition in (
+            ("a pause", "s.state = 'active'"),
+            ("order", "NOT s.ordered"),
+            ("a rate limit", "s.rate_limit_per_second IS NULL"),
+            ("a backlog", "d.next_attempt_at > made_at"),
+        )
+    ),
+    Fault(
         "requests leave before their ATTEMPTED rows are committed",
         "worker/claim.py",
         " as conn:\n            claims = claim_due(",
@@ -73,14 +95,14 @@ FAULTS: Final = [
         "worker/heartbeat.py",
         "if not self._may_reap():",
         "if False:",
-        ("tests/chaos/test_interleavings.py",),
+        ("tests/postgres/test_leases.py",),
     ),
     Fault(
         "a reaper does not wait for those who could not reach the database either",
         "worker/heartbeat.py",
         "+ self._lease",
         "",
-        (_WORKER_FAULTS,),
+        ("tests/postgres/test_leases.py",),
     ),
     Fault(
         "a claim leaves the fencing token as it was",

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from datetime import timedelta
 from typing import Any
 from uuid import uuid4
 
+import psycopg
 import pytest
 from psycopg import Connection
 
@@ -13,6 +15,8 @@ from fencepost.deliveries.models import Lease
 from fencepost.deliveries.states import Cause, State
 from fencepost.store.leases import attempt_many, reap_expired, renew_many
 from fencepost.store.settlements import Settlement, settle_many
+from fencepost.worker.heartbeat import Reaper
+from fencepost.worker.loop import StepConnection
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.moves import LEASE, attempt_claimed, claim, fenced, row_of, settle
 
@@ -249,3 +253,20 @@ def test_one_fenced_write_is_noted_once(db: Connection[Any]) -> None:
     for _ in range(3):
         settle(db, lease, Cause.SUCCEED)
     assert len(fenced(db)) == 1
+
+
+def test_a_reaper_waits_one_lease_after_its_own_heartbeats_were_late(superuser_url):
+    with (
+        psycopg.connect(superuser_url, autocommit=True) as db,
+        closing(StepConnection(superuser_url, name="test reaper")) as link,
+    ):
+        (id_,) = make_deliveries(db, make_subscription(db))
+        claim(db)
+        fresh = iter([False, True, True])
+        reap = Reaper(
+            link, worker_id="b", lease=LEASE, may_reap=fresh.__next__, kept=list, on_new=list
+        )
+        for leases, state in ((2, "LEASED"), (4, "LEASED"), (6, "RETRIED")):
+            pass_time(db, leases * LEASE.total_seconds())
+            reap()
+            assert row_of(db, id_)["current_state"] == state
