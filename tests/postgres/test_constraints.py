@@ -100,6 +100,17 @@ REFUSED: Final = [
         "INSERT INTO webhook_api_tokens (id, name, secret_hash, role, scopes)"
         " VALUES (gen_random_uuid(), 'a', '', 'viewer', '{}')",
     ),
+    *(
+        Refused(
+            constraint,
+            "INSERT INTO webhook_tenant_tokens (id, name, secret_hash, tenant, role, scopes)"
+            f" VALUES (gen_random_uuid(), 'a', '', 'a', {values})",
+        )
+        for constraint, values in (
+            ("webhook_api_tokens_role_check", "'x', NULL"),
+            ("scopes_name_something", "'viewer', '{}'"),
+        )
+    ),
     Refused(
         "webhook_operator_actions_outcome_check",
         "INSERT INTO webhook_operator_actions (actor, action, target, outcome)"
@@ -172,6 +183,19 @@ def test_what_cannot_be_is_refused(
     with pytest.raises(psycopg.errors.CheckViolation) as caught:
         superuser.execute(statement.encode())
     assert caught.value.diag.constraint_name == constraint
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "INSERT INTO webhook_event_types (name) VALUES ('a')",
+        "INSERT INTO webhook_event_types (name, schema, validation) VALUES ('a', '{}', 'note')",
+        SUBSCRIPTION.format("tenant = 'a', max_in_flight = 0"),
+    ],
+)
+def test_either_side_of_a_check_suffices(superuser, statement):
+    make_subscription(superuser)
+    assert superuser.execute(statement).rowcount == 1
 
 
 def test_no_check_is_without_its_trial(superuser: Connection[Any]) -> None:
