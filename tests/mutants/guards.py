@@ -108,6 +108,7 @@ _USES: Final = {
 """Who notices when what is legal is refused: a CHECK that lacks one of its alternatives."""
 _GUARDS: Final = ("tests/postgres/test_guards.py",)
 _TENANTS: Final = (
+    "tests/dashboard/test_bound_access.py",
     "tests/postgres/test_tenant_removal.py",
     "tests/api/test_tenant_routes.py",
     "tests/postgres/test_publish_tenants.py",
