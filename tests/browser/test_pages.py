@@ -147,7 +147,7 @@ def test_typing_asks_once_and_keeps_the_caret(site: Site, page: Page) -> None:
     page.get_by_text("More filters").click()
     asked: list[Any] = []
     page.on("request", lambda one: asked.append(one.url) if "/deliveries?" in one.url else None)
-    box = page.get_by_role("textbox", name="Event type")
+    box = page.get_by_role("combobox", name="Event type")
     box.press_sequentially("order", delay=20)
     expect(page.get_by_test_id("list-count")).to_contain_text("0 match.")
     box.press_sequentially(".x", delay=20)
@@ -162,7 +162,7 @@ def test_a_filter_that_cannot_be_read_is_named_and_the_list_stays(site: Site, pa
     site.stage.deliveries(site.stage.subscription().id)
     page.goto("/deliveries")
     page.get_by_text("More filters").click()
-    box = page.get_by_role("textbox", name="Event type")
+    box = page.get_by_role("combobox", name="Event type")
     box.fill("order.")
     expect(page.locator("#alerts")).to_contain_text("type: each must be an event type")
     expect(page.get_by_test_id("list-count")).to_contain_text("shown")
