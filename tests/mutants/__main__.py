@@ -55,6 +55,8 @@ EQUIVALENT: Final[dict[str, str]] = {
     " old.current_state) OR (new.replay_id IS DISTINCT FROM old.replay_id))": (
         "the function notes nothing of what stays as it is: the condition spares its calls"
     ),
+    "webhook_subscriptions, webhook_subscriptions_redirect: without (old.tenant_since IS NOT"
+    " NULL)": "otherwise it has no deliveries without a tenant: the condition spares calls",
     "webhook_delivery_attempts, webhook_trail_no_truncate: without it": (
         "who truncates the table truncates its partitions, which have the trigger, too"
     ),

@@ -117,7 +117,7 @@ _TENANTS: Final = (
 _WATCHES: Final = {
     "webhook_subscriptions_tenant": _TENANTS,
     "webhook_subscriptions_removed_tenant": _TENANTS,
-    "webhook_subscriptions_redirect": _TENANTS,
+    "webhook_subscriptions_redirect": ("tests/api/test_tenant_routes.py",),
     "webhook_tenants_removal": _TENANTS,
     "webhook_tenant_outbox_erasures": _TENANTS,
     "webhook_tenant_tokens_admit": _TENANTS,
