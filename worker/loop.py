@@ -157,12 +157,13 @@ class StepConnection:
         schema: str = "public",
         name: str,
         statement_limit: timedelta = STATEMENT_LIMIT,
+        prefers_indexes: bool = False,
     ) -> None:
         self._open: Callable[[], Connection[Any]] = lambda: connect(
             url, role=role, schema=schema, name=name, statement_limit=statement_limit
         )
         self._conn: Connection[Any] | None = None
-        self.prefers_indexes = False
+        self._prefers_indexes = prefers_indexes
         """Set for steps that write deliveries by id; see ``prefer_indexes``."""
         self.opened = 0
         """Number of connections made so far, from which steps detect an outage."""
@@ -181,7 +182,7 @@ class StepConnection:
             conn = self._conn = self._open()
             self.opened += 1
         try:
-            if is_new and self.prefers_indexes:
+            if is_new and self._prefers_indexes:
                 prefer_indexes(conn)
             yield conn
         except psycopg.Error as error:

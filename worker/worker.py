@@ -79,7 +79,7 @@ class Worker:
         self._throughput = Throughput(elapsed)
         self._attempt_log = AttemptLog()
         self._settle = Settle(
-            self._connect("settle"),
+            self._connect("settle", prefers_indexes=True),
             worker_id=self.worker_id,
             in_flight=self.in_flight,
             throughput=self._throughput,
@@ -108,7 +108,7 @@ class Worker:
         )
         throttle = ReplayThrottle(elapsed)
         self._claim = Claim(
-            self._connect("claim"),
+            self._connect("claim", prefers_indexes=True),
             worker_id=self.worker_id,
             lease=lease,
             in_flight=self.in_flight,
@@ -163,7 +163,7 @@ class Worker:
         ]
 
     def _fan_out_loop(self, keyring: Keyring) -> Loop:
-        db = self._connect("fanout")
+        db = self._connect("fanout", prefers_indexes=True)
         listener: NotifyListener
         idle_wait = IdleWait(is_listening=lambda: listener.works, clock=elapsed)
         listener = NotifyListener(
@@ -278,7 +278,11 @@ class Worker:
         return Loop(name, step, rng=self._rng, longest_pause=longest)
 
     def _connect(
-        self, name: str, *, statement_limit: timedelta = STATEMENT_LIMIT
+        self,
+        name: str,
+        *,
+        statement_limit: timedelta = STATEMENT_LIMIT,
+        prefers_indexes: bool = False,
     ) -> StepConnection:
         if self._settings.database_url is None:
             raise ValueError("a worker needs a database URL")
@@ -287,8 +291,8 @@ class Worker:
             schema=self._settings.schema,
             name=f"fencepost worker {name}",
             statement_limit=statement_limit,
+            prefers_indexes=prefers_indexes,
         )
-        db.prefers_indexes = name in {"fanout", "claim", "settle"}
         self._connections.append(db)
         return db
 

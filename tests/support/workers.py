@@ -134,6 +134,8 @@ class SteppedWorker(Worker):
         self.steps[name] = step
         return super()._loop(name, step)
 
-    def _connect(self, name: str, *, statement_limit: timedelta = timedelta()) -> StepConnection:
+    def _connect(
+        self, name: str, *, statement_limit: timedelta = timedelta(), **_options: object
+    ) -> StepConnection:
         del name, statement_limit
         return self.link
