@@ -17,6 +17,7 @@ from fencepost.events import TEST_EVENT_TYPE, check_event_type, require_text
 from fencepost.publish import NewEvent, Producer, Sealed
 from fencepost.publish import publish_test as publish_to_one
 from fencepost.store.audit import log_change
+from fencepost.store.event_types import get_event_types
 from fencepost.store.lists import fetch_all
 from fencepost.store.queries import bigints, byteas, load, positional, texts, uuids
 from fencepost.store.subscriptions import lock_subscription
@@ -131,7 +132,7 @@ def publish_test(
 def _read_example(conn: Connection[Any], event_type: str) -> object:
     require_text("event_type", event_type)
     check_event_type(event_type)
-    row = conn.execute(_SQL.read_example, {"name": event_type}).fetchone()
-    if row is None:
+    found = get_event_types(conn, [event_type])
+    if not found:
         raise InvalidInputError("event_type", f"the catalogue has no event type {event_type}")
-    return row[0]
+    return found[0].example

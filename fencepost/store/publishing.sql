@@ -83,9 +83,6 @@ SELECT r.place, r.refusal
   FROM {schema}.webhook_publish_refusal(
            array_replace(%(tenants)s::text[], '', NULL), array_replace(%(subscriptions)s::text[], '', NULL)::uuid[]) r;
 
--- name: read_example
-SELECT example FROM webhook_event_types WHERE name = %(name)s;
-
 -- name: publish_test
 SELECT {schema}.webhook_publish_test(
            %(event_id)s::uuid, %(event_type)s::text, %(content_type)s::text, %(payload_bytes)s::integer,
