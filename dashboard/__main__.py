@@ -116,7 +116,7 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
             super().notify()
 
     def enqueue_req(self, conn: TConn) -> None:
-        """Let the short path decide whether a request needs a thread."""
+        """Pass a request to the short path, which decides whether it needs a thread."""
         self._short_path.begin(conn)
 
     def handle(self, conn: TConn) -> object:

@@ -191,7 +191,7 @@ class ShortPath:
         self._candidates.pop(conn.sock, None)
 
     def pass_on_slow_clients(self) -> None:
-        """Give threads to the connections whose requests are overdue."""
+        """Move connections whose requests are overdue to the thread pool."""
         while self._incomplete:
             conn, (data, until) = next(iter(self._incomplete.items()))
             if time.monotonic() < until:

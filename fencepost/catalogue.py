@@ -100,7 +100,7 @@ def check_fields(given: Mapping[str, object]) -> dict[str, Any]:
 
 
 def example_problem(example: object, schema: object) -> str | None:
-    """Say how an example breaks its schema. It is no error: documents often abridge examples."""
+    """Return a warning if an example breaks its schema, as abridged ones often do."""
     if example is None or schema is None:
         return None
     mismatch = find_mismatch(compile_schema(schema), encode(example, JSON), may_quote_keys=True)

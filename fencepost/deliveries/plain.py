@@ -97,7 +97,7 @@ _US: Final = "an operator"  # what the tenants' views put in place of a name
 
 
 def outcome(status: int | None, error: str | None) -> str:
-    """Say how an attempt ended, without a full stop. Empty if there is neither status nor error."""
+    """Describe an attempt's outcome without a full stop, or return "" if it has none."""
     if status:
         return f"Your server answered {status}"
     return _ERRORS.get(error, _OURS)[0] if error else ""

@@ -1,4 +1,4 @@
-"""Give each portal link the lifetime of its session.
+"""Store a session lifetime with each portal link.
 
 Locks: ACCESS EXCLUSIVE on ``webhook_tenant_sessions``, briefly.
 """

@@ -167,7 +167,7 @@ def try_all(found: list[Mutant], trees: list[Tree]) -> Iterator[tuple[Mutant, To
                 killers.setdefault(test.partition("::")[0], set()).add(test)
         for failed in pool.map(lambda tests: trees[0].run(*sorted(tests)), killers.values()):
             if failed is not None:
-                sys.exit(f"{failed} fails without any mutant: mend that first")
+                sys.exit(f"{failed} fails without any mutant: fix that first")
 
 
 def report(results: Iterable[tuple[Mutant, Told]]) -> int:
