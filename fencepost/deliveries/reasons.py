@@ -1,0 +1,175 @@
+"""Every reason for which a delivery fails or waits: whose it is, how it ends, and who is alerted.
+
+Health, metrics, alerts and ``fencepost doctor`` all read this list. A worker that releases or
+refuses deliveries for a new reason needs a line here, and nothing else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from types import MappingProxyType
+from typing import Final
+
+from fencepost.deliveries.models import ErrorClass
+
+
+class Whose(StrEnum):
+    """Who can fix it."""
+
+    RECEIVER = "receiver"  # the endpoint's owner
+    SENDER = "sender"  # the operator; customers learn only that it is not theirs
+    NOBODY = "nobody"  # somebody chose it
+
+
+class End(StrEnum):
+    """What becomes of the delivery."""
+
+    SCHEDULE = "It is retried until its schedule ends."
+    DLQ = "It goes to the DLQ."
+    FIX = "It waits until that changes, and uses no attempts."
+    ITSELF = "It usually passes within a minute, and counts only if it does not."
+
+
+class Source(StrEnum):
+    """How it is found."""
+
+    FAILURE = "failure"  # the error class of a failed attempt or a refusal
+    RELEASE = "release"  # a worker gives the delivery back, and notes why
+    QUEUE = "queue"  # nobody takes the delivery; see store/diagnoses.sql
+    PAUSE = "pause"
+
+
+@dataclass(frozen=True, slots=True)
+class Reason:
+    """A reason to fail, refuse, release or hold a delivery.
+
+    Attributes:
+        alert: the kind of alert that opens when it lasts.
+        stops: nothing can be sent while it applies, as opposed to being sent late.
+    """
+
+    code: str
+    whose: Whose
+    source: Source
+    end: End
+    alert: str
+    detail: str
+    advice: str
+    stops: bool = True
+
+
+_FAILING: Final = "subscription.failing"
+_BLOCKED: Final = "deliveries.blocked"
+_LOGS: Final = "read the workers' logs"
+
+
+def _theirs(code: str, detail: str, advice: str, end: End = End.SCHEDULE) -> Reason:
+    return Reason(str(code), Whose.RECEIVER, Source.FAILURE, end, _FAILING, detail, advice)
+
+
+def _ours(code: str, source: Source, detail: str, advice: str, end: End = End.FIX) -> Reason:
+    return Reason(str(code), Whose.SENDER, source, end, _BLOCKED, detail, advice)
+
+
+def _late(code: str, whose: Whose, detail: str, advice: str) -> Reason:
+    return Reason(code, whose, Source.QUEUE, End.FIX, "queue.old", detail, advice, stops=False)
+
+
+# fmt: off
+_ALL: Final = (
+    _theirs(ErrorClass.HTTP_5XX, "the endpoint answers with an error", "read its log"),
+    _theirs(ErrorClass.HTTP_4XX, "the endpoint rejects requests", "read its log", End.DLQ),
+    _theirs(ErrorClass.REDIRECT, "the endpoint redirects elsewhere", "use the final URL", End.DLQ),
+    _theirs(ErrorClass.BAD_RESPONSE, "the answer is not acceptable",
+            "compare it with what counts as success"),
+    _theirs(ErrorClass.TIMEOUT, "no answer comes in time", "answer first, and do slow work later"),
+    _theirs(ErrorClass.RESET, "the connection closes early", "read the endpoint's log"),
+    _theirs(ErrorClass.CONNECT, "no connection can be made", "check the server and its firewall"),
+    _theirs(ErrorClass.DNS, "the host name is not found", "check the URL and its DNS record"),
+    _theirs(ErrorClass.TLS, "the secure connection fails", "check the certificates"),
+    _theirs(ErrorClass.ADDRESS_FORBIDDEN, "the address is blocked", "use a public address"),
+    _theirs("token_unavailable", "the token server gives no OAuth2 token",
+            "check the token URL, client id and secret"),
+    _theirs(ErrorClass.INVALID_URL, "the URL cannot be used", "correct it, then replay", End.DLQ),
+    _theirs(ErrorClass.INVALID_HEADER, "a custom header cannot be sent",
+            "correct it, then replay", End.DLQ),
+    _theirs(ErrorClass.FILTER_FAILED, "the filter cannot be evaluated",
+            "correct it, then replay", End.DLQ),
+    _theirs(ErrorClass.TRANSFORM_FAILED, "the transformation cannot be evaluated",
+            "correct it, then replay", End.DLQ),
+    _theirs("failed", "attempts have failed lately", "see the timelines of its deliveries"),
+    Reason("expression_postponed", Whose.RECEIVER, Source.RELEASE, End.ITSELF, _BLOCKED,
+           "the filter or transformation has to wait for its turn", "make it simpler"),
+
+    _ours(ErrorClass.KEY_UNAVAILABLE, Source.RELEASE, "workers lack an encryption key",
+          "add it to every worker's keys, or check AWS KMS"),
+    _ours(ErrorClass.LOCAL_ERROR, Source.RELEASE, "requests cannot leave the worker",
+          "check the proxy, and the workers' open files, ports and memory"),
+    _ours("unsupported", Source.RELEASE, "a worker cannot prepare the request",
+          f"upgrade every worker, or {_LOGS}"),
+    _ours("unstored", Source.RELEASE, "the transformed body cannot be stored", _LOGS),
+    _ours("refused", Source.RELEASE, "the database refuses to record the attempt",
+          "fix the cause in the database"),
+    _ours("locked", Source.RELEASE, "another session keeps locking deliveries",
+          "find it in pg_stat_activity", End.ITSELF),
+    _ours("draining", Source.RELEASE, "workers keep stopping", _LOGS, End.ITSELF),
+    _ours(ErrorClass.PAYLOAD_UNDECRYPTABLE, Source.FAILURE, "stored data cannot be decrypted",
+          "restore it from a backup, then replay", End.DLQ),
+    _ours(ErrorClass.LEASE_EXPIRED, Source.FAILURE, "workers died or stalled on a last attempt",
+          f"{_LOGS}, then replay", End.DLQ),
+    _ours(ErrorClass.CRASH_LOOP, Source.FAILURE, "a delivery kept crashing workers",
+          f"{_LOGS}, then replay", End.DLQ),
+    Reason("crash_suspect", Whose.SENDER, Source.QUEUE, End.SCHEDULE, _BLOCKED,
+           "a delivery is suspected of crashing workers", _LOGS, stops=False),
+    _ours("set_aside", Source.QUEUE, "the database refuses to write a delivery or its event",
+          "fix the cause in the database"),
+    _ours("moving", Source.QUEUE, "the tenant is between two nodes",
+          "run `fencepost tenant show`, which says how to finish the move"),
+    # Alerts are events, so these two can open one only afterwards. Prometheus pages meanwhile.
+    Reason("no_worker", Whose.SENDER, Source.QUEUE, End.FIX, "workers.gone",
+           "no worker is running", "start one: fencepost worker"),
+    Reason("kms_away", Whose.SENDER, Source.QUEUE, End.FIX, "queue.old",
+           "no worker can get its keys", "check AWS KMS, and the workers' rights to it"),
+    _late("fan_out", Whose.SENDER, "events wait for their fan-out", _LOGS),
+    _late("busy", Whose.SENDER, "workers are behind", "add workers"),
+
+    _late("slowed", Whose.RECEIVER, "fewer requests are sent at a time after failures",
+          "each success speeds it up again"),
+    _late("order", Whose.NOBODY, "deliveries wait for an earlier one, to keep their order",
+          "see why the first one waits, or discard it"),
+    _late("limited", Whose.NOBODY, "deliveries wait for a sending limit",
+          "raise the limits of the endpoint or its tenant"),
+    Reason(ErrorClass.PAYLOAD_ERASED.value, Whose.NOBODY, Source.FAILURE, End.DLQ, "dlq.growing",
+           "the payload was erased", "discard the dead letters"),
+    Reason(ErrorClass.SUBSCRIPTION_REMOVED.value, Whose.NOBODY, Source.FAILURE, End.DLQ,
+           "dlq.growing", "the subscription was removed", "discard the dead letters"),
+    Reason("paused", Whose.NOBODY, Source.PAUSE, End.FIX, "subscription.paused",
+           "the endpoint is paused", "resume it"),
+    Reason("tenant_paused", Whose.NOBODY, Source.PAUSE, End.FIX, "tenant.paused",
+           "all deliveries of the tenant are paused", "an operator has to resume it"),
+)
+# fmt: on
+
+REASONS: Final[Mapping[str, Reason]] = MappingProxyType({each.code: each for each in _ALL})
+
+OUR_SIDE: Final = _ours(
+    "sender", Source.QUEUE, "there is a problem on our side", "you need not change anything"
+)
+"""What a tenant sees in place of every reason that is the sender's."""
+
+
+def reason_of(code: str) -> Reason:
+    """Look up a reason. One that only a newer worker knows is taken for the sender's."""
+    return REASONS.get(code) or _ours(code, Source.RELEASE, f"workers report {code}", _LOGS)
+
+
+def reasons_as_markdown() -> str:
+    """Render the list for the documentation."""
+    lines = ["| Reason | Meaning | Whose | The delivery | Alert |", "|---|---|---|---|---|"]
+    lines += [
+        f"| `{each.code}` | {each.detail} | {each.whose} | {each.end} | `{each.alert}` |"
+        for each in _ALL
+    ]
+    return "\n".join(lines)
