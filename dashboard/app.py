@@ -114,7 +114,6 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     errors.init_app(app)
     auth.init_app(app)
     security.protect_forms(app)
-    security.csrf.exempt(api)  # it takes tokens and ignores cookies
     window.init_app(app)
     layout.init_app(app)
     views.register(app)

@@ -9,16 +9,17 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from typing import Any, Final, Literal, TypeVar, cast
+from urllib.parse import quote
 from uuid import UUID
 
-from flask import Flask, current_app, g, request, session
+from flask import Flask, current_app, g, redirect, request, session
 from itsdangerous import BadData, URLSafeSerializer, URLSafeTimedSerializer
 from werkzeug.exceptions import Forbidden, NotFound, Unauthorized
 from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
 from fencepost.accounts import SESSION_SECONDS
-from fencepost.dashboard import fleet
+from fencepost.dashboard import fleet, tabs
 from fencepost.dashboard.database import bind, connection, transaction
 from fencepost.dashboard.runtime import (
     cookie_name,
@@ -167,11 +168,30 @@ def init_app(app: Flask) -> None:
     app.before_request(_note_origin)
     app.before_request(_keep_to_portal)
     app.before_request(authorize)
+    app.before_request(_lead_to_own_address)
 
 
 def _keep_to_portal() -> None:
     if is_portal() and not is_in_portal(current_app.view_functions.get(request.endpoint or "")):
         raise NotFound("There is no such page.")
+
+
+def _lead_to_own_address() -> Response | None:
+    """Put the login into a browser's address bar, so that reloading the page keeps it."""
+    is_visit = request.method == "GET" and "text/html" in request.headers.get("Accept", "")
+    if not (
+        tabs.is_keyless() and is_visit and "actor" in g and "HX-Request" not in request.headers
+    ):
+        return None
+    response = redirect(page_url(), 303)
+    _set_own_cookie(response, session_cookie() or "")  # a login at version 0.3 has none
+    return response
+
+
+def page_url() -> str:
+    """Return the path and query of this request."""
+    query = request.full_path.removeprefix(request.path).removesuffix("?")
+    return request.script_root + quote(request.path, safe="/*") + query
 
 
 def authorize() -> None:
@@ -230,9 +250,14 @@ def authenticate() -> Actor | None:
     return None if _is_api() else by_session()
 
 
+def session_cookie() -> str | None:
+    """Return the cookie of this request's login. In the portal, its address says which."""
+    return tabs.cookie() if is_portal() else request.cookies.get(cookie_name(_COOKIE))
+
+
 def by_session() -> Actor | None:
     """Look up the session cookie in the database, so that ending a session takes effect."""
-    cookie = request.cookies.get(cookie_name(_COOKIE))
+    cookie = session_cookie()
     if not cookie:
         return None
     with transaction() as conn:  # also updates the session's last use
@@ -246,7 +271,7 @@ def by_session() -> Actor | None:
 
 def session_key() -> bytes | None:
     """Return the database key of this request's session, if it has one."""
-    cookie = request.cookies.get(cookie_name(_COOKIE))
+    cookie = session_cookie()
     return logins.session_key(cookie) if cookie and g.actor.kind != "token" else None
 
 
@@ -257,37 +282,50 @@ def access_key() -> bytes | None:
     return session_key()
 
 
-def begin_session(response: Response, token: str, tenant: str | None = None) -> None:
-    """End any previous session, reset the CSRF token and set the new session cookie.
+def begin_session(
+    response: Response, token: str, tenant: str | None = None, role: str | None = None
+) -> None:
+    """Set the new session cookie, and reset the CSRF token that pages of other logins have.
 
-    A product makes a new link for each tab, so a tenant's next login leaves its open forms valid.
+    A user's previous session ends. A guest's go on at their own addresses.
     """
-    kept = dict(session) if session.get("tenant") == tenant else {}
-    end_session()
+    if tenant is None:
+        end_session()
     fleet.wait_for_copies()
-    session.clear()
+    rights = {"tenant": tenant, "role": role}
+    if tenant is None or not rights.items() <= session.items():
+        session.clear()
     if tenant is not None:
-        session.update(kept, tenant=tenant)
+        session.update(rights)
+        _set_own_cookie(response, token)
     _set_cookie(response, _COOKIE, token, SESSION_SECONDS)
 
 
 def end_session() -> None:
     """End this browser's session in the database."""
-    if cookie := request.cookies.get(cookie_name(_COOKIE)):
+    if cookie := session_cookie():
         with transaction() as conn:
             logins.log_out(conn, cookie)
 
 
 def forget_session(response: Response) -> None:
-    """Delete the session's cookies."""
+    """Delete the session's cookies, and leave those of the portal's other logins."""
+    name, options = cookie_name(_COOKIE), cookie_options()
+    if is_portal():
+        response.delete_cookie(name, httponly=True, **options | {"path": request.script_root})
+        if set(request.cookies.getlist(name)) != {session_cookie()}:
+            return  # the latest login is another
     session.clear()
-    response.delete_cookie(cookie_name(_COOKIE), httponly=True, **cookie_options())
+    response.delete_cookie(name, httponly=True, **options)
 
 
-def _set_cookie(response: Response, name: str, value: str, max_age: int) -> None:
-    response.set_cookie(
-        cookie_name(name), value, max_age=max_age, httponly=True, **cookie_options()
-    )
+def _set_own_cookie(response: Response, token: str) -> None:
+    _set_cookie(response, _COOKIE, token, SESSION_SECONDS, path=tabs.root_of(token))
+
+
+def _set_cookie(response: Response, name: str, value: str, max_age: int, **more: str) -> None:
+    options = cookie_options() | more
+    response.set_cookie(cookie_name(name), value, max_age=max_age, httponly=True, **options)
 
 
 def _by_token(header: str) -> Actor | None:

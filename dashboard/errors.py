@@ -8,7 +8,7 @@ import re
 import secrets
 from contextlib import suppress
 from typing import Final
-from urllib.parse import quote, unquote, urlsplit
+from urllib.parse import unquote, urlsplit
 
 import psycopg
 from flask import Flask, Response, g, make_response, render_template, request, url_for
@@ -25,7 +25,7 @@ from fencepost.dashboard.database import (
 )
 from fencepost.dashboard.htmx import VARY, is_htmx
 from fencepost.dashboard.models import db
-from fencepost.dashboard.runtime import cookie_name, is_below, is_portal, reword
+from fencepost.dashboard.runtime import is_below, is_portal, reword
 from fencepost.errors import (
     ConflictError,
     DatabaseUnavailableError,
@@ -108,7 +108,7 @@ def answer(
             field=field,
             nav=_navigation(status),
             # Without the database, a session cookie is the only sign of a login.
-            is_known=status == 503 and cookie_name("session") in request.cookies,  # noqa: PLR2004
+            is_known=status == 503 and bool(auth.session_cookie()),  # noqa: PLR2004
             kept=_beside_window(field),
             retries=status == 503 and request.method == "GET",  # noqa: PLR2004
         )
@@ -239,8 +239,7 @@ def login_url() -> str:
         parts = urlsplit(shown)
         wanted = f"{parts.path}?{parts.query}" if parts.query else parts.path
     elif request.method == "GET":
-        query = request.full_path.removeprefix(request.path).removesuffix("?")
-        wanted = root + quote(request.path, safe="/*") + query
+        wanted = auth.page_url()
     else:
         wanted = root + home_path()
     target = safe_next(wanted, root)

@@ -38,7 +38,14 @@ from fencepost.dashboard import (
     zones,
 )
 from fencepost.dashboard.auth import Actor, Role, in_portal, public
-from fencepost.dashboard.runtime import cookie_options, cookie_prefix, is_portal, runtime, word
+from fencepost.dashboard.runtime import (
+    cookie_options,
+    cookie_prefix,
+    is_portal,
+    runtime,
+    site_root,
+    word,
+)
 from fencepost.deliveries.filters import DeliveryFilter, moment
 from fencepost.deliveries.models import Replay
 from fencepost.errors import InvalidInputError
@@ -81,7 +88,7 @@ def init_app(app: Flask) -> None:
     app.jinja_env.finalize = _safe_to_show
     app.jinja_env.globals["present"] = presentation
     app.jinja_env.globals["version"] = __version__
-    app.jinja_env.globals.update(portal=is_portal, word=word, logo=_logo)
+    app.jinja_env.globals.update(portal=is_portal, site_root=site_root, word=word, logo=_logo)
     app.jinja_env.globals.update(all_nodes=fleet.fleet, nodes_unreachable=fleet.unreachable)
     # As globals, so that a block rendered on its own can use the macros too.
     app.jinja_env.globals["ui"] = app.jinja_env.get_template("_ui.html").module
@@ -225,8 +232,9 @@ class Assets:
         self.build = hashlib.sha256(" ".join(self._files).encode()).hexdigest()[:12]
 
     def url(self, name: str) -> str:
-        """Return a file's URL. Raises KeyError if there is no such file."""
-        return url_for("assets.file", name=self.names[name])
+        """Return a file's URL, which all logins share. Raises KeyError if there is no such file."""
+        url = url_for("assets.file", name=self.names[name])
+        return site_root() + url.removeprefix(request.script_root)
 
     def find(self, hashed: str) -> bytes | None:
         """Return the file with a hashed name. Only files indexed at startup are served."""

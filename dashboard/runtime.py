@@ -20,7 +20,7 @@ from fencepost.publish import Producer
 from fencepost.settings import Settings
 
 PORTAL: Final = "/portal"
-IN_PORTAL: Final = "fencepost.portal"  # set in the WSGI environment
+IN_PORTAL: Final = "fencepost.portal"  # in the WSGI environment, with the portal's path
 _LOOPBACK: Final = re.compile(r"((.+\.)?localhost|127(\.\d+){3}|\[::1\])(:\d+)?")
 _WORDS: Final = {
     "subscription": "endpoint",
@@ -86,6 +86,16 @@ def is_portal() -> bool:
     return has_request_context() and IN_PORTAL in request.environ
 
 
+def portal_root() -> str:
+    """Return the path of the portal, without the part that names a login."""
+    return str(request.environ.get(IN_PORTAL, request.script_root + PORTAL))
+
+
+def site_root() -> str:
+    """Return the path of the portal or the dashboard, which all logins of a browser share."""
+    return portal_root() if is_portal() else request.script_root
+
+
 def is_public_docs() -> bool:
     """Return whether this request is for documentation that anyone may read."""
     return request.blueprint == "docs" and runtime().settings.public_docs
@@ -126,7 +136,7 @@ def cookie_options() -> dict[str, Any]:
     """
     is_partitioned = is_portal() and (request.is_secure or _is_framed_locally())
     return {
-        "path": request.script_root or "/",
+        "path": site_root() or "/",
         "secure": request.is_secure or is_partitioned,
         "samesite": "None" if is_partitioned else "Lax",
         "partitioned": is_partitioned,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import hmac
 import re
 import socket
 from collections.abc import Iterable
@@ -11,17 +13,17 @@ from wsgiref.types import StartResponse, WSGIEnvironment
 
 from flask import Flask, Response, request, session
 from flask.sessions import SecureCookieSessionInterface
-from flask_wtf.csrf import CSRFError, CSRFProtect, validate_csrf
+from flask_wtf.csrf import CSRFError, CSRFProtect, generate_csrf, validate_csrf
 from werkzeug.exceptions import Forbidden, SecurityError
 from werkzeug.middleware.proxy_fix import ProxyFix
 from werkzeug.sansio.utils import host_is_trusted
 
 from fencepost.accounts import SESSION_SECONDS
+from fencepost.dashboard import auth, tabs
 from fencepost.dashboard.branding import logo_origin
 from fencepost.dashboard.errors import answer, entrance
 from fencepost.dashboard.htmx import is_htmx
 from fencepost.dashboard.runtime import (
-    IN_PORTAL,
     PORTAL,
     cookie_name,
     cookie_options,
@@ -73,12 +75,15 @@ def protect_forms(app: Flask) -> None:
     app.session_interface = FormCookie()
     app.config.update(
         SESSION_COOKIE_HTTPONLY=True,
+        WTF_CSRF_CHECK_DEFAULT=False,  # see _check_token
         WTF_CSRF_TIME_LIMIT=SESSION_SECONDS,  # a login lasts no longer
         WTF_CSRF_SSL_STRICT=False,  # the origin check below is stricter and needs no Referer
     )
     app.before_request(refuse_foreign_origins)
     csrf.init_app(app)
-    app.before_request(_refuse_old_tabs)
+    app.jinja_env.globals["csrf_token"] = _form_token
+    app.context_processor(lambda: {"csrf_token": _form_token})
+    app.before_request(_check_token)
     app.register_error_handler(CSRFError, _refuse_token)
 
 
@@ -102,19 +107,44 @@ def _is_ours(origin: str) -> bool:
     return (theirs.scheme, theirs.netloc) == (ours.scheme, ours.netloc)
 
 
-def _refuse_old_tabs() -> None:
-    """Keep a page from loading another tenant's rows and forms after the browser changed login."""
-    if is_portal() and is_htmx() and (token := request.headers.get("X-CSRF-Token")):
+def _form_token() -> str:
+    if is_portal():
+        return tabs.form_token() or str(generate_csrf())
+    if cookie := auth.session_cookie():  # tabs that a browser restores at once must agree on it
+        session.setdefault("csrf_token", hashlib.sha256(f"form {cookie}".encode()).hexdigest())
+    return str(generate_csrf())
+
+
+def _check_token() -> None:
+    """Refuse writes without the login's token, and reads by htmx for a page of another login."""
+    if request.endpoint is None or request.blueprint == "api":
+        return
+    if _uses_portal_link():
+        # The link is the secret. Frames that load at once overwrite each other's tokens.
+        if not session:
+            raise CSRFError
+        return
+    token = request.headers.get("X-CSRF-Token", "")
+    if request.method not in _SAFE_METHODS:
+        token = request.form.get("csrf_token") or token or request.headers.get("X-CSRFToken", "")
+    elif not (token and is_htmx()):
+        return
+    own = tabs.form_token() if is_portal() else None
+    if own is None or not hmac.compare_digest(own.encode(), token.encode(errors="replace")):
         try:
             validate_csrf(token)
         except ValueError as error:
             raise CSRFError from error
 
 
+def _uses_portal_link() -> bool:
+    return is_portal() and request.endpoint == "session.use_link" and request.method == "POST"
+
+
 def _refuse_token(_error: CSRFError) -> Response:
-    if is_portal() and request.endpoint == "session.use_link" and not session:
+    if _uses_portal_link():
         return entrance("blocked", 403)
-    if is_portal():
+    if is_portal() or request.method in _SAFE_METHODS:
         return answer(403, "This page is from an earlier login, so nothing changed. Reload it.")
     return answer(403, "This form is out of date. Reload the page and try again.")
 
@@ -170,13 +200,8 @@ def mount_portal(app: Flask) -> None:
     inner = app.wsgi_app
 
     def mounted(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        path = environ.get("PATH_INFO", "")
-        if is_below(path, PORTAL):
-            environ = environ | {
-                IN_PORTAL: True,
-                "SCRIPT_NAME": environ.get("SCRIPT_NAME", "") + PORTAL,
-                "PATH_INFO": path.removeprefix(PORTAL) or "/",
-            }
+        if is_below(environ.get("PATH_INFO", ""), PORTAL):
+            environ = tabs.mount(environ)
         return inner(environ, start_response)
 
     app.wsgi_app = mounted  # type: ignore[method-assign]

@@ -12,7 +12,7 @@
     store(name, value);
   };
   const store = (name, value) => {
-    const [owner, path] = "portal" in root.dataset ? ["portal_", root.dataset.prefix] : ["", "/"];
+    const [owner, path] = "portal" in root.dataset ? ["portal_", root.dataset.site] : ["", "/"];
     const site = root.dataset.portal ? "none; secure; partitioned" : "lax";
     document.cookie = `fencepost_${owner}${name}=${value}; path=${path}; max-age=31536000; samesite=${site}`;
   };

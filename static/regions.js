@@ -21,7 +21,8 @@
   // Drop responses to requests made before the filter changed.
   on("before:swap", (region) => region.asked === region.getAttribute("hx-get"));
   on("response:error", (region, { status }) => {
-    if (status !== 401) stale(region, status);
+    if (status === 403) alerts.textContent = "This page is from an earlier login. Reload it.";
+    else if (status !== 401) stale(region, status);
   });
   on("error", (region) => stale(region, "no answer"));
 

@@ -23,7 +23,7 @@ from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.htmx import render
 from fencepost.dashboard.picker import described_types, event_groups, picker_form
-from fencepost.dashboard.runtime import PORTAL, is_portal, runtime
+from fencepost.dashboard.runtime import PORTAL, is_portal, portal_root, runtime
 from fencepost.deliveries import retry
 from fencepost.resources import resource
 from fencepost.stats.alerts import MOST_TOLD, Notice
@@ -108,7 +108,7 @@ def _snippets(scheme: str) -> Mapping[str, str]:
 
 
 def _public_keys_url(subscription_id: object) -> str:
-    root = request.url_root.removesuffix(f"{PORTAL}/") if is_portal() else request.url_root
+    root = request.host_url.rstrip("/") + portal_root().removesuffix(PORTAL)
     base = runtime().settings.public_url or root
     return f"{base.rstrip('/')}/api/v1/subscriptions/{subscription_id}/public-keys"
 

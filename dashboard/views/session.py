@@ -9,12 +9,12 @@ from flask import Blueprint, Response, make_response, redirect, render_template,
 from werkzeug.exceptions import NotFound
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.dashboard import auth, fleet, layout
+from fencepost.dashboard import auth, fleet, layout, tabs
 from fencepost.dashboard.auth import in_portal, public
 from fencepost.dashboard.database import NodeAwayError, connection, transaction
 from fencepost.dashboard.errors import answer, entrance, safe_next
 from fencepost.dashboard.pools import current_node
-from fencepost.dashboard.runtime import cookie_options, is_portal, runtime
+from fencepost.dashboard.runtime import cookie_options, is_portal, portal_root, runtime
 from fencepost.deliveries.models import User
 from fencepost.deliveries.retry import clean_text
 from fencepost.settings import Settings
@@ -43,7 +43,7 @@ _VALUES_LOGGED: Final = 20
 def login() -> BaseResponse:
     """Show the login form, or redirect a user who is logged in. The portal has no form."""
     if auth.by_session() is not None:
-        return redirect(_next_page(), 303)
+        return redirect(_next_page(auth.session_cookie()), 303)
     return entrance("out") if is_portal() else _form()
 
 
@@ -148,7 +148,9 @@ def logout() -> BaseResponse:
     return response
 
 
-def _next_page() -> str:
+def _next_page(session: str | None = None) -> str:
+    if is_portal() and session:
+        return tabs.move(safe_next(request.args.get("next"), portal_root()), session)
     return safe_next(request.args.get("next"), request.script_root)
 
 
@@ -251,8 +253,8 @@ def _enter_portal(token: str) -> Response:
         result = logins.use_portal_link(conn, token)
     if result.session is None:
         return _gone()
-    response = make_response(redirect(_next_page(), 303))
-    auth.begin_session(response, result.session, result.tenant)
+    response = make_response(redirect(_next_page(result.session), 303))
+    auth.begin_session(response, result.session, result.tenant, result.role)
     if "theme" in request.args:
         response.set_cookie(layout.cookie("theme"), layout.chosen()["theme"], **cookie_options())
     return response

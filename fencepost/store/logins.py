@@ -187,12 +187,13 @@ class Checked:
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """The result of a login. On success it has the session token, and the user or tenant."""
+    """The result of a login. On success it has the session token, and the user or guest."""
 
     user: User | None = None
     session: str | None = field(default=None, repr=False)
     wait_seconds: int = 0
     tenant: str | None = None
+    role: str | None = None  # a guest's
 
 
 def log_in(
@@ -283,7 +284,7 @@ def use_portal_link(conn: Connection[Any], token: str) -> Login:
     if guest is None:
         return Login()
     _audit_guest(conn, guest, "guest.login")
-    return Login(session=session, tenant=guest.tenant)
+    return Login(session=session, tenant=guest.tenant, role=guest.role)
 
 
 def _audit_guest(conn: Connection[Any], guest: Guest, action: str) -> None:

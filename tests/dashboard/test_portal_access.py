@@ -21,6 +21,7 @@ from support.tour import INSIDE, pages, portal_tour
 
 PRODUCT = "https://app.example.test"
 HOME = "/portal/subscriptions"
+OWN_HOME = r"/portal/s/\w+/subscriptions"
 
 
 @pytest.fixture
@@ -46,7 +47,7 @@ def test_a_link_is_used_up_by_its_button_alone(app, api):
     assert outside(client.get(HOME)) == (401, "out")
     assert outside(client.get(link["url"])) == (200, "ready")
     assert outside(app.test_client().post(link["url"])) == (403, "blocked")
-    assert use(client, link["url"]).location == HOME
+    assert re.fullmatch(OWN_HOME, use(client, link["url"]).location)
     session = client.get_cookie("fencepost_portal_session", path="/portal").value
     for used in (link["url"], f"/portal/login/{session}"):
         assert outside(app.test_client().get(used)) == outside(use(client, used)) == (410, "gone")
@@ -158,9 +159,9 @@ def test_cookies_are_partitioned_where_browsers_accept_that(make_app, stage):
     for base in ("https://hooks.test", "http://127.0.0.1:8080", "http://hooks.test"):
         answer = use(app.test_client(), portal_link(stage) + "?theme=dark", base_url=base)
         cookies = answer.headers.getlist("Set-Cookie")
-        assert len(cookies) == 3
+        assert len(cookies) == 4
         for cookie in cookies:
-            assert re.match(r"(__Secure-)?fencepost_portal_.*; Path=/portal;", cookie)
+            assert re.match(r"(__Secure-)?fencepost_portal_.*; Path=/portal(/s/\w+)?;", cookie)
             found = {each in cookie for each in ("; Partitioned", "; Secure", "; SameSite=None")}
             assert found == {base != "http://hooks.test"}
 
@@ -169,7 +170,7 @@ def test_the_portal_works_below_a_prefix_which_cannot_lead_out(make_app, stage):
     client = make_app(proxy_hops=1).test_client()
     client.environ_base["HTTP_X_FORWARDED_PREFIX"] = "/hooks"
     link = Api(client, {"admin": stage.token("admin")}).post("/tenants/acme/portal-link")["url"]
-    assert use(client, link).location == f"/hooks{HOME}"
+    assert re.fullmatch(f"/hooks{OWN_HOME}", use(client, link).location)
     paths = re.findall(r'(?:href|src|action)="(/[^"]*)', client.get(f"/hooks{HOME}").text)
     assert {path[:14] for path in paths} == {"/hooks/portal/"}
     client.environ_base["HTTP_X_FORWARDED_PREFIX"] = "/portal"

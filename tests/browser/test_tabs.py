@@ -1,0 +1,123 @@
+"""Several logins in one browser: each page acts for the one that it was opened with."""
+
+from __future__ import annotations
+
+import pytest
+from playwright.sync_api import expect
+
+from support.browser import ELSEWHERE
+from support.dashboard import portal_link
+from support.receiver import Answer, Receiver, in_turn
+
+pytestmark = pytest.mark.check(13)
+
+
+@pytest.fixture(scope="module")
+def product():
+    """The server of the settings page. As ``localhost`` it is another site than the portal."""
+    with Receiver() as server:
+        yield server, server.url.replace("127.0.0.1", "localhost")
+
+
+@pytest.fixture(scope="module")
+def sender(make_site, product):
+    return make_site("tabs", FENCEPOST_PORTAL_ORIGINS=product[1])
+
+
+def press(frame, name, role="button"):
+    with frame.expect_navigation():
+        frame.get_by_role(role, name=name, exact=True).click()
+
+
+def add_endpoint(frame, stage, name):
+    """Submit the open form, and return the tenant that got the endpoint."""
+    frame.get_by_label("Endpoint URL").fill(f"https://{name}.example.test/in")
+    press(frame, "Add endpoint")
+    query = "SELECT tenant FROM webhook_subscriptions WHERE name = %s"
+    return stage.value(query, f"{name}.example.test")
+
+
+def test_frames_on_another_site_stay_their_tenants(browser, sender, product):
+    (server, origin), stage = product, sender.stage
+    terms = [("acme", False), ("globex", False), ("acme", True)]
+    links = [sender.url + portal_link(stage, name, read_only=only) for name, only in terms]
+    html = "".join(f'<iframe src="{link}" width="100%" height="700"></iframe>' for link in links)
+    server.script = in_turn(Answer(headers={"Content-Type": "text/html"}, body=html.encode()))
+    with browser.new_context() as context:
+        page = context.new_page()
+        page.goto(origin)
+        acme, globex, reader = (page.frame(url=link) for link in links)
+        for frame in (acme, globex, reader):
+            press(frame, "Continue")
+
+        assert add_endpoint(acme, stage, "first") == "acme"
+        assert add_endpoint(globex, stage, "second") == "globex"
+        press(acme, "Endpoints", "link")
+        reader.goto(reader.url)
+        for frame in (acme, reader):
+            expect(frame.locator("main")).to_contain_text("first.example.test")
+            expect(frame.locator("main")).not_to_contain_text("second")
+        expect(reader.get_by_test_id("read-only")).to_be_visible()
+        expect(acme.get_by_test_id("read-only")).to_have_count(0)
+
+        press(reader, "Log out")
+        expect(reader.get_by_test_id("entrance")).to_have_attribute("data-state", "out")
+
+        sub = stage.value("SELECT id FROM webhook_subscriptions WHERE tenant = 'acme'")
+        press(acme, "first.example.test", "link")
+        expect(acme.get_by_test_id("live-pill")).to_have_text("live")
+        (sent,) = stage.deliveries(sub, event_type="by.stream")
+        stage.send(sent, 200)
+        expect(acme.locator("main")).to_contain_text("by.stream")
+
+        acme.get_by_role("link", name="Pause").click()
+        press(acme, "Pause")
+        assert stage.value("SELECT state FROM webhook_subscriptions WHERE id = %s", sub) == "paused"
+
+        stage.give_payload(sent, payload := b'"%s"' % (b"x" * 70_000))
+        press(acme, "Deliveries", "link")
+        with acme.expect_navigation():
+            acme.locator("[data-main]").click()
+        with page.expect_download() as download:
+            acme.locator('a[href$="/payload"]').first.click()
+        assert download.value.path().read_bytes() == payload
+
+
+def test_tabs_without_javascript_or_tls_stay_their_tenants(new_page, sender):
+    base_url, stage = sender.url.replace("127.0.0.1", ELSEWHERE), sender.stage
+    first = new_page(None, at=sender, base_url=base_url, java_script_enabled=False)
+    second, bookmark = first.context.new_page(), first.context.new_page()
+    first.goto(portal_link(stage, "initech"))
+    press(first, "Continue")
+    bookmark.goto("/portal/subscriptions/new")
+    second.goto(portal_link(stage, "umbrella"))
+    press(second, "Continue")
+    bookmark.reload()
+    assert add_endpoint(first, stage, "third") == "initech"
+    assert add_endpoint(bookmark, stage, "fourth") == "initech"
+
+    press(first, "Log out")
+    assert add_endpoint(second, stage, "fifth") == "umbrella"
+    bookmark.goto("/portal/subscriptions")
+    expect(bookmark.locator(".who")).to_have_text("umbrella")
+
+
+def test_a_dashboard_page_does_not_act_for_the_next_user(new_page, sender):
+    sub, first = sender.stage.subscription("shared").id, new_page("operator", at=sender)
+    first.allow("403")
+    first.goto(f"/subscriptions/{sub}/confirm/pause")
+    second = first.context.new_page()
+    second.goto(f"/subscriptions/{sub}")
+    third = first.context.new_page()
+    third.goto(f"/login/{sender.stage.link()}")
+    press(third, "Log in")
+
+    second.get_by_role("link", name="Pause").click()
+    expect(second.locator("#alerts")).to_contain_text("earlier login")
+    expect(second.locator("#modal")).to_be_hidden()
+    with first.expect_response(lambda answer: answer.request.method == "POST") as refused:
+        first.get_by_role("button", name="Pause", exact=True).click()
+    assert refused.value.status == 403
+    assert (
+        sender.stage.value("SELECT state FROM webhook_subscriptions WHERE id = %s", sub) == "active"
+    )
