@@ -44,7 +44,9 @@ def _forms(text: bytes) -> Iterator[tuple[str, bytes]]:
     for before in range(3):
         # Try each base64 alignment, without the characters that depend on adjacent bytes.
         encoded = base64.b64encode(b"\0" * before + text)
-        yield "base64", encoded[-(-before * 4 // 3) : (before + len(text)) * 4 // 3]
+        middle = encoded[-(-before * 4 // 3) : (before + len(text)) * 4 // 3]
+        yield "base64", middle
+        yield "base64", middle.replace(b"+", b"-").replace(b"/", b"_")  # as in cursors
 
 
 # What an installation leaves in its database, files and logs

@@ -1,0 +1,88 @@
+"""What a tenant may not see is left out of its views, and not shown with a blank that misleads."""
+
+from __future__ import annotations
+
+from psycopg import sql
+
+from fencepost.publish import publish
+from fencepost.store import events, fanout
+from fencepost.store.connections import confine, views_of
+from support.caller import Caller, furnish
+from support.dashboard import Api
+from support.leaks import STEM, find, mark
+
+BLANKED = {
+    "webhook_alerts": {"note"},
+    "webhook_delivery_attempts": {
+        "worker_id",
+        "fencing_token",
+        "address",
+        "error_message",
+        "detail",
+    },
+    "webhook_events": {"node"},
+    "webhook_failing_subscriptions": {"since"},
+    "webhook_reported_slowdowns": {"since"},
+    "webhook_tenants": {"paused_reason", "node"},
+    "webhook_workers": {"worker_id", "node", "trouble"},
+}
+"""Before adding a column, check that no statement grants more because of the value put there."""
+
+
+def list_views(stage):
+    query = "SELECT viewname, definition FROM pg_views WHERE schemaname = %s"
+    return stage.conn.execute(query, (views_of("public"),)).fetchall()
+
+
+def test_every_column_that_a_view_replaces_was_reviewed(stage):
+    found = {}
+    for name, definition in list_views(stage):
+        result = stage.conn.execute(definition).pgresult
+        columns = {result.fname(n).decode() for n in range(result.nfields) if not result.ftable(n)}
+        if columns:
+            found[name] = columns
+    assert found == BLANKED
+
+
+def test_an_event_for_an_operators_subscription_is_in_no_view_and_no_answer(app, stage, token):
+    own, state = furnish(app, stage, "ours", "acme"), app.extensions["fencepost"]
+    archive = stage.subscription("archive", tenant="*").id
+    api = Api(app.test_client(), {"admin": stage.token("admin", tenant="acme")})
+    cursor = api.post("/listen/poll", json={})["cursor"]
+
+    def publish_to(subscription, word):
+        with stage.conn.transaction():
+            return publish(
+                stage.conn, "ours", {"a": word}, idempotency_key=word, refs={"order": word},
+                tenant="acme", subscription=subscription, producer=state.producer(),
+            )  # fmt: skip
+
+    hidden = [publish_to(archive, mark("sent"))]
+    publish_to(None, "for-everyone")
+    with stage.conn.transaction():
+        rows = fanout.lock_outbox(stage.conn, 2)
+        fanout.fan_out(stage.conn, [(row, None) for row in rows], worker_id="w")
+        events.index_refs(stage.conn, state.keyring, hidden)
+    hidden.append(publish_to(archive, mark("waiting")))
+
+    views = list_views(stage)
+    with stage.conn.transaction():
+        confine(stage.conn, "acme")
+        for name, _ in views:
+            query = sql.SQL("SELECT r::text FROM {} r").format(sql.Identifier(name))
+            rows = str(stage.conn.execute(query).fetchall()).encode()
+            assert not find(rows, STEM, *map(str, hidden)), name
+
+    for answer in (
+        api.call("POST", "/listen/poll", json={"cursor": cursor}),
+        api.call("POST", "/subscriptions/try", json={"transform": "payload"}),
+    ):
+        assert find(answer.data, "for-everyone")
+        assert not find(answer.data, STEM)
+    caller, ids = Caller(app, stage, "token", token), own | {"prefix": STEM[:8]}
+    for route in caller.routes:
+        if "<event_id>" in route.path:
+            for event in hidden:
+                assert caller.ask(route, ids | {"event_id": str(event)})[:3] == "404", route
+        elif route.method == "GET":
+            assert not find(caller.ask(route, ids).encode(), STEM, *map(str, hidden)), route
