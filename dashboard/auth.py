@@ -18,8 +18,8 @@ from werkzeug.exceptions import Forbidden, NotFound, Unauthorized
 from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
-from fencepost.accounts import SESSION_SECONDS
-from fencepost.dashboard import fleet, tabs
+from fencepost.accounts import CUSTOMER, SESSION_SECONDS
+from fencepost.dashboard import customers, fleet, tabs
 from fencepost.dashboard.database import bind, connection, transaction
 from fencepost.dashboard.runtime import (
     cookie_name,
@@ -28,6 +28,7 @@ from fencepost.dashboard.runtime import (
     is_public_docs,
     request_id,
 )
+from fencepost.deliveries.models import ApiToken
 from fencepost.deliveries.retry import clean_text
 from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.store import logins, people
@@ -62,6 +63,9 @@ _IN_HEX: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
 _INSTALLATION: Final = re.compile(
     r"(/api/v1|/_f|/settings)?/(users|keys|workers|nodes|metrics|password|end-sessions)\b"
 )
+_GRANTS_A_USER: Final = frozenset(
+    {"user.add", "user.enable", "user.reset_password", "user.set_role"}
+)
 _NOT_YOURS: Final = "Your access is limited to one tenant, and does not include this."
 
 
@@ -95,6 +99,12 @@ class Actor:
     scopes: tuple[str, ...] | None = None
     tenant: str | None = None
     by_sso: bool = False
+    token: ApiToken | None = None
+
+    @property
+    def is_customer(self) -> bool:
+        """Whether ``role`` applies only to what the portal offers."""
+        return self.kind == "guest" or (self.token is not None and self.token.role == CUSTOMER)
 
     def __str__(self) -> str:
         """Return the name used in the audit log."""
@@ -227,6 +237,8 @@ def authorize() -> None:
 
 def _deny(actor: Actor, needed: str | None, named: str | None) -> str | None:
     """Return why the actor may not use this route, whose path may name a tenant."""
+    if actor.is_customer and not is_portal() and request.endpoint not in customers.ROUTES:
+        return customers.NOT_YOURS
     if not isinstance(needed, Role) or not actor.role.may(needed):
         if is_portal():
             return "Your access is read-only."
@@ -235,6 +247,21 @@ def _deny(actor: Actor, needed: str | None, named: str | None) -> str | None:
         return f"This token is limited to {', '.join(actor.scopes)}."
     if actor.tenant is not None and (named not in {None, actor.tenant} or _is_for_operators()):
         return _NOT_YOURS
+    return _deny_stronger(actor.token) if actor.token and needed is Role.ADMIN else None
+
+
+def _deny_stronger(token: ApiToken) -> str | None:
+    """Return why this request would make a credential that cannot be held to the token's limits."""
+    if request.method != "POST":
+        return None
+    action = action_name(request.method, str(request.url_rule), request.view_args or {})
+    if action in _GRANTS_A_USER and (token.scopes or token.expires_at):
+        return "A user has neither scopes nor an expiry, so this needs a token without them."
+    # Products whose token is from version 0.3 must not lose their portal in an upgrade.
+    if action == "tenant.portal_link" and token.scopes and token.created_by:
+        missing = ", ".join(each for each in customers.SCOPES if each not in token.scopes)
+        if missing:
+            return f"A portal link passes on scopes that this token lacks: {missing}."
     return None
 
 
@@ -277,8 +304,8 @@ def session_key() -> bytes | None:
 
 def access_key() -> bytes | None:
     """Return the database key of this request's session or bound token."""
-    if g.actor.kind == "token" and g.actor.tenant is not None:
-        return logins.session_key(request.headers["Authorization"].strip().split("_", 2)[2])
+    if g.actor.token and g.actor.tenant is not None:
+        return people.token_key(request.headers["Authorization"].strip(), g.actor.token.role)
     return session_key()
 
 
@@ -336,7 +363,8 @@ def _by_token(header: str) -> Actor | None:
     if token is None:
         return None
     scopes = None if token.scopes is None else tuple(token.scopes)
-    return Actor(token.id, token.name, Role(token.role), "token", scopes, token.tenant)
+    role = Role.ADMIN if token.role == CUSTOMER else Role(token.role)
+    return Actor(token.id, token.name, role, "token", scopes, token.tenant, token=token)
 
 
 def _required_scope() -> str:

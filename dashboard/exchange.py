@@ -22,6 +22,7 @@ from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.store.bodies import read_body
 from fencepost.store.timelines import Response
 from fencepost.subscriptions import signing
+from fencepost.subscriptions.request import event_headers
 from fencepost.subscriptions.spec import MASK
 from fencepost.text import keep_lines, one_line
 
@@ -174,7 +175,7 @@ def _headers(
     yield "Fencepost-Delivery", str(delivery.id)
     yield "Fencepost-Attempt", str(number)
     yield "Fencepost-Token", MASK if sent.fencing_token is None else str(sent.fencing_token)
-    yield from _type_headers(delivery.event_type)
+    yield from _event_headers(delivery, event.tenant)
     if event.traceparent and events.HEADER not in map(str.lower, subscription.header_names):
         yield events.HEADER, events.child_traceparent(event.traceparent, delivery.id, number)
     for name in subscription.header_names:
@@ -183,23 +184,24 @@ def _headers(
         yield "Authorization", f"Bearer {MASK}"
 
 
-def _type_headers(event_type: str) -> Iterator[tuple[str, str]]:
-    tested = events.tested_type(event_type)
-    yield "Fencepost-Event-Type", tested or event_type
-    if tested:
-        yield "Fencepost-Test", "true"
+def _event_headers(delivery: Delivery, tenant: str | None) -> tuple[tuple[str, str], ...]:
+    """A delivery of a tenant's event has no tenant if it is to a subscription for ``*``."""
+    return event_headers(delivery.event_type, None if delivery.tenant else tenant)
 
 
 def headers_to_copy(
-    delivery: Delivery, subscription: Subscription, content_type: str
+    delivery: Delivery, subscription: Subscription, content_type: str, tenant: str | None = None
 ) -> list[tuple[str, str]]:
-    """Return the unsigned headers for sending the next attempt manually, with secrets masked."""
+    """Return the unsigned headers for sending the next attempt manually, with secrets masked.
+
+    ``tenant`` is the event's.
+    """
     return [
         ("Content-Type", content_type),
         _user_agent(subscription),
         ("Fencepost-Delivery", str(delivery.id)),
         ("Fencepost-Attempt", str(delivery.attempt_count + 1)),
-        *_type_headers(delivery.event_type),
+        *_event_headers(delivery, tenant),
         *((name, "***") for name in subscription.header_names),
         *([("Authorization", "Bearer ***")] if subscription.oauth2 else []),
     ]

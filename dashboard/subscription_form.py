@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from flask import request
 
-from fencepost.dashboard import picker
+from fencepost.dashboard import customers, picker
 from fencepost.dashboard.auth import own_tenant
 from fencepost.dashboard.revealing import whole_url
 from fencepost.dashboard.runtime import is_portal
@@ -83,6 +83,7 @@ def read_fields(current: Subscription | None = None) -> dict[str, Any]:
             fields[name] = form_value(name, given[name])
     if tenant := own_tenant(request.form.get("tenant") or None):  # ids are never trimmed
         fields["tenant"] = tenant
+    customers.check_subscription(fields)
     return fields | _read_credentials(given, shown)
 
 

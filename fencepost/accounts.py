@@ -19,6 +19,10 @@ from fencepost.text import check_line
 ROLES: Final = ("viewer", "operator", "admin")
 """Each role includes the permissions of those before it."""
 
+CUSTOMER: Final = "customer"
+"""The role of a token that has the portal's powers for its tenant, and no others."""
+TOKEN_ROLES: Final = (*ROLES, CUSTOMER)
+
 SCOPES: Final = (
     "events", "deliveries", "replays", "discards", "subscriptions", "stats", "workers", "audit",
     "users", "tokens", "metrics", "tenants", "event-types", "listen", "nodes",

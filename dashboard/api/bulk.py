@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any
 
 from fencepost import shapes
-from fencepost.dashboard import bulk_actions
+from fencepost.dashboard import bulk_actions, customers
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import Created, Listed, as_page, location, read_positions
@@ -39,6 +39,7 @@ def list_replays() -> Listed[shapes.Replay]:
 def draft_replay(body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
     """Draft a replay and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
+    customers.check_replay(scope)
     make = partial(
         bulk.draft_replay,
         reason=body.get("reason"),

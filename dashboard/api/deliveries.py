@@ -23,7 +23,7 @@ from fencepost.dashboard.names import read_attempt_number
 from fencepost.dashboard.revealing import read_answer, reveal, reveal_body
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import LONGEST_TEXT, DeliveryFilter
-from fencepost.errors import InvalidInputError
+from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.events import check_tenant
 from fencepost.shapes import convert
 from fencepost.store import deliveries, timelines
@@ -84,6 +84,8 @@ def replay_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
     """Send a waiting delivery now, or resend a finished one with a new set of attempts."""
     id_ = locate_delivery(delivery_id)
     with acting("delivery.replay", id_, asked=body) as (conn, actor):
+        if g.actor.is_customer and deliveries.get_delivery(conn, id_).discarded_at:
+            raise ConflictError(f"Delivery {id_} was discarded, so it cannot be sent again.")
         delivery = deliveries.replay_delivery(conn, id_, actor=actor, reason=body.get("reason"))
     return convert.delivery_json(delivery)
 

@@ -43,6 +43,7 @@ from fencepost.store.audit import log_action
 from fencepost.store.bodies import Trial, try_event
 from fencepost.store.events import read_payload
 from fencepost.store.subscriptions import find_subscription
+from fencepost.subscriptions.request import event_headers
 from fencepost.subscriptions.spec import read_tenant
 
 AUDIT_SECONDS: Final = 3600
@@ -110,7 +111,7 @@ def poll_events(body: dict[str, Any]) -> shapes.Heard:
         audited_at, params = now, {"event_types": types} if types else None
         with transaction() as conn:
             log_action(conn, actor=str(g.actor), action="listen.poll", target=target, params=params)
-    heard = _prepare(found, sub)
+    heard = _prepare(found, sub, tenant)
     counts = Counter(one.source for one in found[: len(heard)])
     positions |= {source: poll.after(counts[source]) for source, poll, _ in polls}
     cursor = Cursor(positions.pop(_FIRST, None), audited, audited_at, positions)
@@ -156,7 +157,9 @@ def _read_payloads(conn: Connection[Any], poll: listen.Poll) -> list[bytes | str
     return payloads
 
 
-def _prepare(found: Sequence[Found], sub: Subscription | None) -> list[shapes.HeardEvent]:
+def _prepare(
+    found: Sequence[Found], sub: Subscription | None, tenant: str | None
+) -> list[shapes.HeardEvent]:
     """Filter and transform the first events. The others are left to the next poll."""
     heard: list[shapes.HeardEvent] = []
     deadline = time.monotonic() + _MOST_SECONDS
@@ -178,7 +181,7 @@ def _prepare(found: Sequence[Found], sub: Subscription | None) -> list[shapes.He
                 trial,
                 published_at=event.created_at,
                 body=body and convert.body_json(body),
-                headers=_headers(event, body, sub) if body else {},
+                headers=_headers(event, body, sub, tenant) if body else {},
             )
         )
         if time.monotonic() > deadline:
@@ -195,10 +198,12 @@ def _try(event: listen.NewEvent, payload: bytes, sub: Subscription) -> Trial:
     )
 
 
-def _headers(event: listen.NewEvent, body: Body, sub: Subscription | None) -> dict[str, str]:
+def _headers(
+    event: listen.NewEvent, body: Body, sub: Subscription | None, tenant: str | None
+) -> dict[str, str]:
     """Return the headers of a first attempt, for a delivery that does not exist."""
     delivery_id = uuid4()
-    tested = events.tested_type(event.event_type)
+    named = event.tenant if tenant == events.EVERY_TENANT else None
     headers = {
         "Content-Type": body.content_type,
         "User-Agent": (sub and sub.user_agent) or f"Fencepost/{__version__}",
@@ -206,10 +211,8 @@ def _headers(event: listen.NewEvent, body: Body, sub: Subscription | None) -> di
         "Fencepost-Delivery": str(delivery_id),
         "Fencepost-Attempt": "1",
         "Fencepost-Token": "1",
-        "Fencepost-Event-Type": tested or event.event_type,
+        **dict(event_headers(event.event_type, named)),
     }
-    if tested:
-        headers["Fencepost-Test"] = "true"
     if event.traceparent:
         headers[events.HEADER] = events.child_traceparent(event.traceparent, delivery_id, 1)
     return headers

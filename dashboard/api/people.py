@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from flask import request, url_for
+from flask import g, request, url_for
 from psycopg import Connection
 
 from fencepost import shapes
@@ -140,7 +140,10 @@ def list_tokens() -> shapes.Listing[shapes.Token]:
 @requires("admin")
 @accepts(shapes.TokenWish)
 def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
-    """Create a token. Its secret text is returned only once."""
+    """Create a token. Its secret text is returned only once.
+
+    It has at most the scopes of the token that creates it, and expires with that at the latest.
+    """
     days = body.get("days")
     with acting("token.create", asked=body) as (conn, actor):
         token, text = people.create_token(
@@ -151,6 +154,7 @@ def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
             life=None if days is None else timedelta(days=days),
             tenant=own_tenant(body.get("tenant")),
             actor=actor,
+            parent=g.actor.token,
         )
     return new_token_json(token, text), 201, location("/api/v1/tokens")
 
@@ -158,9 +162,10 @@ def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
 @blueprint.post("/tokens/<token_id>/revoke")
 @requires("admin")
 @accepts()
-def revoke_token(token_id: str, body: dict[str, Any]) -> shapes.Token:
-    """Revoke a token immediately."""
+def revoke_token(token_id: str, body: dict[str, Any]) -> shapes.RevokedToken:
+    """Revoke a token immediately. The tokens that it has made stay valid, and are listed."""
     id_ = read_id(token_id, "token")
     with acting("token.revoke", id_, asked=body) as (conn, actor):
         token = people.revoke_token(conn, id_, actor=actor)
-    return token_json(token)
+        children = people.list_children(conn, id_)
+    return {**token_json(token), "children": [token_json(child) for child in children]}

@@ -6,6 +6,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from flask import g
+
 from fencepost import shapes
 from fencepost.dashboard import editing, fleet, fleet_figures
 from fencepost.dashboard.acting import acting
@@ -131,10 +133,12 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
     """Create a link that logs in to the tenant's portal once.
 
     Redirect your customer to it, or show it in a frame. Opening it does not use it up; the button
-    on its page does.
+    on its page does. A token with scopes also needs `subscriptions`, `deliveries` and `replays`.
     """
     with acting("tenant.portal_link", tenant, asked=body) as (conn, actor):
-        link = people.make_portal_link(conn, tenant, base_url=base_url(), actor=actor, **body)
+        link = people.make_portal_link(
+            conn, tenant, base_url=base_url(), actor=actor, parent=g.actor.token, **body
+        )
     return to_shape(shapes.PortalLink, link)
 
 

@@ -432,11 +432,13 @@ def reveal(delivery_id: str) -> Response:
         context |= _show_body(body)
         sent, content_type = context["body"], body.content_type
         file_name = _file_name(f"body-{id_}", content_type)
-    command = _command(context["story"], sent, content_type, file_name)
+    command = _command(context["story"], sent, content_type, file_name, revealed.event.tenant)
     return render("deliveries/payload.html", command=command, **context)
 
 
-def _command(story: Story, content: Content, content_type: str, file_name: str) -> str:
+def _command(
+    story: Story, content: Content, content_type: str, file_name: str, tenant: str | None
+) -> str:
     subscription = story.about.subscription
     return send_by_hand(
         url=subscription.endpoint_masked,
@@ -445,7 +447,7 @@ def _command(story: Story, content: Content, content_type: str, file_name: str) 
             subscription.signature_scheme, subscription.signature_header
         ),
         message_id=str(story.delivery.event_id),
-        headers=headers_to_copy(story.delivery, subscription, content_type),
+        headers=headers_to_copy(story.delivery, subscription, content_type, tenant),
         body=content.text if content.fits_a_command else None,
         file_name=file_name,
         has_certificate=subscription.certificate_expires_at is not None,

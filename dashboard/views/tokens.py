@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import Final
 
 from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.accounts import ROLES, SCOPES
+from fencepost.accounts import SCOPES, TOKEN_ROLES
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.auth import own_tenant, requires
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.htmx import go, render
 from fencepost.dashboard.names import read_id
+from fencepost.deliveries.models import ApiToken
 from fencepost.errors import InvalidInputError
 from fencepost.store import people
 
@@ -45,6 +46,7 @@ def create() -> Response:
                 life=_life(form.get("days", "")),
                 tenant=own_tenant(form.get("tenant") or None),
                 actor=actor,
+                parent=g.actor.token,
             )
     except InvalidInputError as error:
         return _list(faults={error.field: str(error)}, status=422)
@@ -54,11 +56,12 @@ def create() -> Response:
 @blueprint.post("/<token_id>/revoke")
 @requires("admin")
 def revoke(token_id: str) -> BaseResponse:
-    """Revoke a token immediately."""
+    """Revoke a token immediately, and name the tokens that it has made."""
     wanted = read_id(token_id, "token")
     with acting("token.revoke", wanted) as (conn, actor):
         people.revoke_token(conn, wanted, actor=actor)
-    return go(url_for(".index"))
+        children = people.list_children(conn, wanted)
+    return _list(children=children) if children else go(url_for(".index"))
 
 
 def _life(days: str) -> timedelta | None:
@@ -69,7 +72,9 @@ def _life(days: str) -> timedelta | None:
     return timedelta(days=int(days))
 
 
-def _list(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Response:
+def _list(
+    *, faults: Mapping[str, str] | None = None, status: int = 200, children: Sequence[ApiToken] = ()
+) -> Response:
     tenant = g.actor.tenant or request.args.get("tenant") or None
     most = None if tenant else _MOST_BOUND
     return render(
@@ -77,7 +82,8 @@ def _list(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Resp
         status=status,
         tokens=people.list_tokens(connection(), tenant=tenant, most_bound=most),
         most_bound=most,
-        roles=ROLES,
+        children=children,
+        roles=TOKEN_ROLES,
         scopes=SCOPES,
         given=request.form,
         faults=faults or {},

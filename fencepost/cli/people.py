@@ -8,7 +8,7 @@ from operator import attrgetter
 
 import click
 
-from fencepost.accounts import ROLES, SCOPES, SHORTEST, hash_password
+from fencepost.accounts import ROLES, SCOPES, SHORTEST, TOKEN_ROLES, hash_password
 from fencepost.cli.root import Group
 from fencepost.cli.session import actor, session
 from fencepost.cli.terminal import (
@@ -29,13 +29,11 @@ from fencepost.store.logins import end_sessions, list_sessions
 from fencepost.store.people import create_token, list_tokens, revoke_token
 
 _NAME = click.argument("name")
-_ROLE = click.option(
-    "--role",
-    type=click.Choice(ROLES),
-    required=True,
-    help="A viewer can read, an operator can also publish, replay and discard, and an admin can"
-    " also change the configuration.",
+_ROLES_HELP = (
+    "A viewer can read, an operator can also publish, replay and discard, and an admin can also"
+    " change the configuration."
 )
+_ROLE = click.option("--role", type=click.Choice(ROLES), required=True, help=_ROLES_HELP)
 _OF_TENANT = tenant_option("Only this tenant's tokens.")
 _PASSWORD = click.option(
     "--password-stdin", is_flag=True, help="Read the password from standard input."
@@ -195,11 +193,16 @@ def token_command() -> None:
     examples=(
         "fencepost token create ci --role viewer --days 30",
         "TOKEN=$(fencepost token create shop --role operator --scope events)",
-        "fencepost token create portal --role operator --tenant acme",
+        "fencepost token create acme-api --role customer --tenant acme",
     ),
 )
 @_NAME
-@_ROLE
+@click.option(
+    "--role",
+    type=click.Choice(TOKEN_ROLES),
+    required=True,
+    help=f"{_ROLES_HELP} A customer has the portal's powers, and needs --tenant.",
+)
 @click.option(
     "--scope",
     "scopes",
@@ -243,7 +246,11 @@ def token_list(*, tenant: str | None, as_json: bool) -> None:
         tokens = list_tokens(db.conn, tenant=tenant)
     if as_json:
         print_json({"data": [token_json(token) for token in tokens], "next": None, "prev": None})
-        return
+    else:
+        _print_tokens(tokens)
+
+
+def _print_tokens(tokens: list[ApiToken]) -> None:
     fields = attrgetter("name", "role", "scopes", "last_used_at", "expires_at", "revoked_at", "id")
     columns = ("name", "role", "scopes", "last used", "expires", "revoked", "id")
     rows = [fields(token) for token in tokens]
@@ -257,6 +264,7 @@ def revoke(which: str, tenant: str | None) -> None:
     """Revoke one token by id, or all tokens with a name.
 
     If several tenants use the name, give --tenant. Without it, unbound tokens come first.
+    Tokens that a revoked one has made stay valid, and are listed.
     """
     with session() as db:
         tokens = [token for token in list_tokens(db.conn, tenant=tenant) if _matches(token, which)]
@@ -267,7 +275,13 @@ def revoke(which: str, tenant: str | None) -> None:
             raise NotFoundError(f"There is no token {which!r} to revoke.")
         for token in tokens:
             revoke_token(db.conn, token.id, actor=actor())
+        children = {
+            one.id: one for each in tokens for one in people.list_children(db.conn, each.id)
+        }
     click.echo(f"Revoked {len(tokens)} token{'' if len(tokens) == 1 else 's'} of {tokens[0].name}.")
+    if children:
+        click.echo("These tokens were made with it, and are still valid:")
+        _print_tokens(list(children.values()))
 
 
 def _matches(token: ApiToken, which: str) -> bool:

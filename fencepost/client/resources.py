@@ -434,6 +434,6 @@ class Tokens(_Resource):
         """List tokens, newest first, including revoked and expired ones."""
         return self._api.get(shapes.Listing[shapes.Token], "tokens", tenant=tenant)["data"]
 
-    def revoke(self, token_id: Id) -> shapes.Token:
-        """Revoke a token immediately."""
-        return self._api.post(shapes.Token, "tokens", token_id, "revoke")
+    def revoke(self, token_id: Id) -> shapes.RevokedToken:
+        """Revoke a token immediately. Its ``children`` stay valid."""
+        return self._api.post(shapes.RevokedToken, "tokens", token_id, "revoke")

@@ -137,7 +137,7 @@ SELECT id FROM webhook_tenant_sessions WHERE token_hash = %(link_hash)s AND open
 
 -- name: use_portal_link
 UPDATE webhook_tenant_sessions
-   SET token_hash = %(token_hash)s, opened_at = fencepost_now(), expires_at = fencepost_now() + session_life
+   SET token_hash = %(token_hash)s, opened_at = fencepost_now(), expires_at = least(fencepost_now() + session_life, ends_by)
  WHERE token_hash = %(link_hash)s AND opened_at IS NULL AND expires_at > fencepost_now()
 RETURNING id, tenant, role
 

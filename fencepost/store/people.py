@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import secrets
 import unicodedata
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from itertools import count
@@ -19,12 +19,14 @@ from uuid import UUID
 from psycopg import Connection, sql
 
 from fencepost.accounts import (
+    CUSTOMER,
     LONGEST_NAME,
     LONGEST_TOKEN_DAYS,
     PORTAL_LINK_SECONDS,
     ROLES,
     SCOPES,
     SESSION_SECONDS,
+    TOKEN_ROLES,
     check_name,
     fold_name,
 )
@@ -50,10 +52,10 @@ _TOKEN: Final = re.compile(r"fp_([0-9a-f]{32})_([A-Za-z0-9_-]{43})")
 _LONGEST_TOKEN_LIFE: Final = timedelta(days=LONGEST_TOKEN_DAYS)
 
 
-def check_role(role: object) -> str:
+def check_role(role: object, among: Collection[str] = ROLES) -> str:
     """Validate a role name."""
-    if not isinstance(role, str) or role not in ROLES:
-        raise InvalidInputError("role", f"role must be one of {', '.join(ROLES)}")
+    if not isinstance(role, str) or role not in among:
+        raise InvalidInputError("role", f"role must be one of {', '.join(among)}")
     return role
 
 
@@ -232,31 +234,40 @@ def create_token(
     life: timedelta | None = None,
     tenant: str | None = None,
     actor: str,
+    parent: ApiToken | None = None,
 ) -> tuple[ApiToken, str]:
     """Create a token and return its record and its text, which cannot be retrieved later.
 
     By default it has every scope that its role allows and never expires. With ``tenant`` it reaches
     only what is that tenant's; ConflictError is raised if the tenant was removed.
+    A token that ``parent`` makes has at most its scopes, and expires with it at the latest.
     """
     need_transaction(conn)
     if life is not None and not timedelta(0) < life <= _LONGEST_TOKEN_LIFE:
         raise InvalidInputError(
             "life", f"life must be above 0 and at most {LONGEST_TOKEN_DAYS} days"
         )
+    if role == CUSTOMER and tenant is None:
+        raise InvalidInputError("tenant", f"the role {CUSTOMER} needs a tenant")
     secret = secrets.token_urlsafe(32)
     params = {
         "name": check_line(name, field="name", longest=LONGEST_NAME),
-        "role": check_role(role),
-        "scopes": _check_scopes(scopes),
-        "secret_hash": session_key(secret),
+        "role": check_role(role, TOKEN_ROLES),
+        "scopes": _check_scopes(scopes, parent),
+        "secret_hash": _hash_secret(secret, role),
         "life": life,
         "tenant": None if tenant is None else check_tenant(tenant),
+        "actor": actor,
+        "parent_id": parent and parent.id,
+        "ends_by": parent and parent.expires_at,
     }
+    if parent and not _find_token(conn, _SQL.lock_token, {"id": parent.id}):
+        raise ConflictError("Your token has just been revoked.")
     query = _on(_UNBOUND if tenant is None else _BOUND, _SQL.add_token)
     token = fetch_one(conn, ApiToken, query, params)
     if token is None:
         raise _removed(tenant)
-    _audit_token(conn, token, actor, "token.create")
+    _audit_token(conn, token, actor, "token.create", {})
     return token, f"fp_{token.id.hex}_{secret}"
 
 
@@ -269,8 +280,18 @@ def read_token(conn: Connection[Any], text: str) -> ApiToken | None:
     match = _TOKEN.fullmatch(text)
     if match is None:
         return None
-    params = {"id": UUID(match[1]), "secret_hash": session_key(match[2])}
-    return _find_token(conn, _SQL.read_token, params)
+    hashes = {"secret_hash": session_key(match[2]), "customer_hash": token_key(text, CUSTOMER)}
+    return _find_token(conn, _SQL.read_token, {"id": UUID(match[1]), **hashes})
+
+
+def token_key(text: str, role: str) -> bytes:
+    """Return the hash under which a valid token is stored."""
+    return _hash_secret(text.split("_", 2)[2], role)
+
+
+def _hash_secret(secret: str, role: str) -> bytes:
+    """Version 0.3 does not know a customer's limits, so it must not find such a token."""
+    return session_key(f"{CUSTOMER} {secret}" if role == CUSTOMER else secret)
 
 
 def list_tokens(
@@ -289,8 +310,15 @@ def revoke_token(conn: Connection[Any], token_id: UUID, *, actor: str) -> ApiTok
     token = _find_token(conn, _SQL.revoke_token, {"id": token_id})
     if token is None:
         raise NotFoundError(f"There is no token {token_id} to revoke.")
-    _audit_token(conn, token, actor, "token.revoke")
+    children = [str(child.id) for child in list_children(conn, token_id)]
+    _audit_token(conn, token, actor, "token.revoke", {"children": children} if children else {})
     return token
+
+
+def list_children(conn: Connection[Any], token_id: UUID) -> list[ApiToken]:
+    """List the valid tokens that a token has made, directly or through others, oldest first."""
+    query = sql.SQL(_SQL.list_children).format(columns=sql.SQL(_SQL.token_columns))
+    return fetch_all(conn, ApiToken, query, {"id": token_id})
 
 
 def _on(table: str, query: str) -> sql.Composed:
@@ -302,16 +330,21 @@ def _find_token(conn: Connection[Any], query: str, params: dict[str, Any]) -> Ap
     return unbound or fetch_one(conn, ApiToken, _on(_BOUND, query), params)
 
 
-def _check_scopes(scopes: Collection[str] | None) -> list[str] | None:
+def _check_scopes(scopes: Collection[str] | None, parent: ApiToken | None) -> list[str] | None:
+    most = parent.scopes if parent else None
     if scopes is None:
-        return None
+        return None if most is None else list(most)
+    if most is not None and not set(scopes) <= set(most):
+        raise InvalidInputError("scopes", f"your token can pass on only {', '.join(most)}")
     if not scopes or not set(scopes) <= set(SCOPES):
         raise InvalidInputError("scopes", f"scopes must be one or more of {', '.join(SCOPES)}")
     return [each for each in SCOPES if each in scopes]
 
 
-def _audit_token(conn: Connection[Any], token: ApiToken, actor: str, action: str) -> None:
-    params: dict[str, object] = {"name": token.name, "role": token.role}
+def _audit_token(
+    conn: Connection[Any], token: ApiToken, actor: str, action: str, more: Mapping[str, object]
+) -> None:
+    params: dict[str, object] = {"name": token.name, "role": token.role, **more}
     if token.scopes is not None:
         params["scopes"] = list(token.scopes)
     if token.tenant is not None:
@@ -339,8 +372,12 @@ def make_portal_link(
     expires_in: int = PORTAL_LINK_SECONDS,
     session_expires_in: int = SESSION_SECONDS,
     actor: str,
+    parent: ApiToken | None = None,
 ) -> PortalLink:
-    """Create a link, with lifetimes in seconds. Raise ConflictError if the tenant was removed."""
+    """Create a link, with lifetimes in seconds. Raise ConflictError if the tenant was removed.
+
+    Neither the link nor its session outlasts the expiry of ``parent``, the token that makes it.
+    """
     need_transaction(conn)
     token = secrets.token_urlsafe(32)
     params = {
@@ -349,6 +386,7 @@ def make_portal_link(
         "role": "viewer" if read_only else "admin",
         "life": timedelta(seconds=expires_in),
         "session_life": timedelta(seconds=session_expires_in),
+        "ends_by": parent and parent.expires_at,
     }
     row = conn.execute(_SQL.add_portal_link, params).fetchone()
     if row is None:

@@ -45,12 +45,32 @@ UPDATE webhook_users u
 RETURNING {columns}
 
 -- name: token_columns
-id, name, role, scopes, created_at, expires_at, revoked_at, last_used_at, tenant
+id, name, role, scopes, created_at, expires_at, revoked_at, last_used_at, tenant, created_by
 
 -- name: add_token
-INSERT INTO {tokens} (id, name, secret_hash, role, scopes, expires_at, tenant)
-VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, %(role)s, %(scopes)s, fencepost_now() + %(life)s, %(tenant)s)
+INSERT INTO {tokens} (id, name, secret_hash, role, scopes, expires_at, tenant, created_by, parent_id)
+VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, %(role)s, %(scopes)s,
+        least(fencepost_now() + %(life)s, %(ends_by)s), %(tenant)s, %(actor)s, %(parent_id)s)
 RETURNING {columns}
+
+-- name: lock_token
+-- A revocation waits for the child that this token is making, and then names it.
+SELECT {columns} FROM {tokens} WHERE id = %(id)s AND revoked_at IS NULL FOR SHARE
+
+-- name: list_children
+-- Revoked ones are followed too, since their children may still be valid.
+WITH RECURSIVE
+made AS MATERIALIZED (
+    SELECT {columns}, parent_id FROM webhook_api_tokens WHERE parent_id IS NOT NULL
+    UNION ALL
+    SELECT {columns}, parent_id FROM webhook_tenant_tokens WHERE parent_id IS NOT NULL
+),
+children AS (
+    SELECT * FROM made WHERE parent_id = %(id)s
+    UNION
+    SELECT m.* FROM made m JOIN children c ON m.parent_id = c.id
+)
+SELECT {columns} FROM children WHERE revoked_at IS NULL AND (expires_at IS NULL OR expires_at > fencepost_now()) ORDER BY id
 
 -- name: read_token
 WITH
@@ -58,7 +78,7 @@ t AS MATERIALIZED (SELECT fencepost_now() AS now),
 found AS MATERIALIZED (
     SELECT {columns}
       FROM {tokens} k CROSS JOIN t
-     WHERE k.secret_hash = %(secret_hash)s AND k.id = %(id)s
+     WHERE k.secret_hash IN (%(secret_hash)s, %(customer_hash)s) AND k.id = %(id)s
        AND k.revoked_at IS NULL AND (k.expires_at IS NULL OR k.expires_at > t.now)
 ),
 used AS (
@@ -81,8 +101,8 @@ WITH expired AS (
     DELETE FROM webhook_tenant_sessions
      WHERE token_hash IN (SELECT token_hash FROM webhook_tenant_sessions WHERE expires_at <= fencepost_now() FOR UPDATE SKIP LOCKED)
 )
-INSERT INTO webhook_tenant_sessions (token_hash, tenant, role, expires_at, session_life)
-VALUES (%(token_hash)s, %(tenant)s, %(role)s, fencepost_now() + %(life)s, %(session_life)s)
+INSERT INTO webhook_tenant_sessions (token_hash, tenant, role, expires_at, session_life, ends_by)
+VALUES (%(token_hash)s, %(tenant)s, %(role)s, least(fencepost_now() + %(life)s, %(ends_by)s), %(session_life)s, %(ends_by)s)
 RETURNING id, expires_at
 
 -- name: end_portal_sessions

@@ -11,7 +11,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from fencepost.store.people import read_token
+from fencepost.store.people import create_token, read_token
 from support.commands import Commands
 from support.factories import HERE, log_in
 
@@ -130,3 +130,17 @@ def test_a_name_revokes_the_tokens_of_one_tenant_at_most(fencepost: Commands) ->
     listed = fencepost.run("token", "list", "--tenant", "globex").stdout
     assert "globex" in listed
     assert "acme" not in listed
+
+
+def test_revoking_lists_what_the_token_made(fencepost: Commands, db_url: str) -> None:
+    text = fencepost.json("token", "create", "ci", "--role", "admin")["token"]
+    with psycopg.connect(db_url) as conn:
+        conn.execute("SET ROLE fencepost_dashboard")
+        create_token(conn, "its child", role="viewer", actor="ci", parent=read_token(conn, text))
+    assert "its child" in fencepost.run("token", "revoke", "ci").stdout
+
+
+def test_a_customers_token_needs_a_tenant(fencepost: Commands) -> None:
+    create = ("token", "create", "api", "--role", "customer")
+    assert fencepost.json(*create, "--tenant", "acme")["role"] == "customer"
+    assert "needs a tenant" in fencepost.run(*create, status=2).stderr

@@ -1,0 +1,93 @@
+"""A token with the role customer has the portal's powers, and no others, on every route."""
+
+from __future__ import annotations
+
+import pytest
+import requests
+
+from fencepost import shapes
+from fencepost.dashboard import customers
+from fencepost.dashboard.auth import PUBLIC, declared_role, is_in_portal
+from fencepost.dashboard.runtime import IN_PORTAL
+from fencepost.dashboard.subscription_form import list_inputs
+from support import factories
+from support.caller import Caller, address, furnish
+from support.dashboard import Api, free_port, portal_client, start, stop
+from support.programs import of_release
+
+URL = "https://hooks.example.test/in"
+
+
+@pytest.fixture
+def customer(app, stage):
+    return Api(app.test_client(), {"admin": stage.token("customer", tenant="acme")})
+
+
+def test_the_api_has_the_portals_actions(app):
+    portal = {name for name, view in app.view_functions.items() if is_in_portal(view)}
+    assert set(customers.ROUTES.values()) <= portal
+    assert customers.ROUTES.keys() <= app.view_functions.keys()
+    for rule in app.url_map.iter_rules():
+        is_public = declared_role(app.view_functions[rule.endpoint]) == PUBLIC
+        if rule.endpoint in portal and "POST" in rule.methods and not is_public:
+            assert rule.endpoint in customers.ROUTES.values()
+
+
+def test_every_other_route_is_closed(app, stage, token):
+    factories.describe(stage.conn, "a.b")
+    ids = furnish(app, stage, "ours", "acme") | {"prefix": "ours"}
+    caller, urls = Caller(app, stage, "token", token, role="customer"), app.url_map.bind("")
+    for route in sorted(caller.routes, key=lambda route: route.method == "DELETE"):
+        endpoint, _ = urls.match(address(route, ids), route.method)
+        assert (caller.ask(route, ids)[:3] != "403") == (endpoint in customers.ROUTES), route
+    assert stage.value("SELECT count(*) FROM webhook_events WHERE event_type = 'a.b'") == 0
+
+
+def test_the_fields_are_those_of_the_portals_form(app, stage, customer):
+    with app.test_request_context(environ_base={IN_PORTAL: "/portal"}):
+        offered = {*list_inputs(), "oauth2", "client_certificate", "tenant"}
+    fields = shapes.NewSubscription.__annotations__.keys()
+    assert fields & offered == customers.SUBSCRIPTION_FIELDS
+    new = {"name": "n", "url": URL}
+    path = "/subscriptions/" + customer.subscribe(**new, max_attempts=None)["id"]
+    for given in (*({name: 1} for name in fields - offered), {"signature_scheme": "stripe"}):
+        customer.post("/subscriptions", json=new | given, status=403)
+        customer.call("PATCH", path, json=given, status=403)
+    customer.call("PATCH", path, json={"max_in_flight": None}, status=403)
+    customer.call("PATCH", path, json={"signature_scheme": "ed25519"}, status=200)
+    customer.post(f"{path}/rotate-secret", json={"overlap_seconds": 86401}, status=403)
+    form = {"url": URL, "event_types": "*", "signature_scheme": "stripe"}
+    assert portal_client(app, stage).post("/portal/subscriptions", data=form).status_code == 403
+
+
+def test_what_was_discarded_or_delivered_is_not_replayed_in_bulk(stage, customer):
+    discarded, dead = stage.dead(stage.subscription(tenant="acme").id, 2)
+    stage.discard(discarded)
+    customer.post(f"/deliveries/{discarded}/replay", status=409)
+    for scope in ({"discarded": "1"}, {"state": ["dlq", "delivered"]}):
+        customer.post("/replays", json={"filter": scope}, status=403)
+    for scope in ({}, {"id": [str(discarded), str(dead)]}):
+        assert customer.post("/replays", json={"filter": scope}, status=201)["eligible"] == 1
+
+
+def test_the_role_is_for_tokens_with_a_tenant(app, stage, admin, post):
+    api = Api(app.test_client(), {"admin": stage.token("admin")})
+    wish = {"name": "n", "role": "customer"}
+    assert api.post("/tokens", json=wish, status=422)["field"] == "tenant"
+    assert api.post("/users", json=wish, status=422)["field"] == "role"
+    assert api.post("/tokens", json=wish | {"tenant": "acme"}, status=201)["role"] == "customer"
+    assert post(admin, "/settings/tokens", **wish).status_code == 422
+    assert post(admin, "/settings/tokens", **wish, tenant="acme").status_code == 201
+
+
+def test_a_dashboard_of_0_3_does_not_know_the_token(stage, environ, db_url, tmp_path):
+    bind = f"127.0.0.1:{free_port()}"
+    old = of_release("0.3.0", environ(db_url, bind=bind, dashboard_processes=1), tmp_path)
+    process = start(old, tmp_path / "log", f"http://{bind}")
+    try:
+        for role, status in (("customer", 401), ("operator", 200)):
+            headers = {"Authorization": f"Bearer {stage.token(role, tenant='acme')}"}
+            answer = requests.get(f"http://{bind}/api/v1/deliveries", headers=headers, timeout=30)
+            assert answer.status_code == status
+    finally:
+        stop(process)
