@@ -87,6 +87,7 @@ class Prepared:
     content_type: str
     body: bytes = field(repr=False)
     traceparent: str | None = None
+    named_tenant: str | None = None  # the event's, if the subscription is for every tenant
 
 
 def refusal(claimed: Claimed, error: ErrorClass, message: str) -> Settlement:
@@ -117,6 +118,12 @@ def _filtered(claimed: Claimed, condition: str) -> Settlement:
 
 def _needs_filter(one: Prepared) -> bool:
     return one.endpoint.sealed.filter is not None and one.claimed.attempt_count == 0
+
+
+def _name_tenants(conn: Connection[Any], ready: Sequence[Prepared]) -> None:
+    contexts = bodies.read_contexts(conn, [one.claimed.lease.delivery_id for one in ready])
+    for one in ready:
+        one.named_tenant = contexts[one.claimed.lease.delivery_id].tenant
 
 
 class Preparer:
@@ -173,6 +180,8 @@ class Preparer:
                 ready.append(one)
             else:
                 set_aside.append(one)
+        if any(sealed.is_for_every_tenant for sealed in endpoints.values()):
+            _name_tenants(conn, [one for one in ready if one.endpoint.sealed.is_for_every_tenant])
         if any(sealed.filter or sealed.keeps_bodies for sealed in endpoints.values()):
             ended = self._apply_expressions(conn, ready)
             ready = [one for one in ready if one.claimed.lease not in ended]

@@ -32,6 +32,7 @@ from fencepost.store.leases import Attempted, SealedEndpoint
 from fencepost.store.settlements import Settlement
 from fencepost.store.workers import Failure
 from fencepost.subscriptions import chat
+from fencepost.subscriptions.request import event_headers
 from fencepost.subscriptions.signing import sign
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import InFlight
@@ -92,7 +93,7 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
             ("Fencepost-Delivery", str(claimed.lease.delivery_id)),
             ("Fencepost-Attempt", str(attempted.attempt_count)),
             ("Fencepost-Token", str(claimed.lease.fencing_token)),
-            *_type(claimed.event_type),
+            *event_headers(claimed.event_type, prepared.named_tenant),
             *_trace(prepared, attempted),
             *endpoint.headers,
         ),
@@ -107,12 +108,6 @@ def certificate_of(endpoint: Endpoint) -> tuple[str, str] | None:
     """Return the client certificate and its key as the transport takes them."""
     own = endpoint.certificate
     return None if own is None else (own.certificate, own.key)
-
-
-def _type(event_type: str) -> tuple[tuple[str, str], ...]:
-    if tested := tested_type(event_type):
-        return ("Fencepost-Event-Type", tested), ("Fencepost-Test", "true")
-    return (("Fencepost-Event-Type", event_type),)
 
 
 def _trace(prepared: Prepared, attempted: Attempted) -> tuple[tuple[str, str], ...]:

@@ -14,6 +14,7 @@ from flask import Blueprint, Flask, Response, current_app, jsonify, request
 from werkzeug.routing import Rule
 
 from fencepost import __version__
+from fencepost.dashboard import customers
 from fencepost.dashboard.api.errors import CODES, MEDIA_TYPE, title_of
 from fencepost.dashboard.api.requests import parameters_of
 from fencepost.dashboard.api.responses import answers_of
@@ -119,7 +120,8 @@ class _Schemas:
 def _operation(rule: Rule, view: View, schemas: _Schemas) -> Document:
     role = declared_role(view)
     summary, _, more = (inspect.getdoc(view) or "").replace("``", "`").partition("\n")
-    needs = "" if role == PUBLIC else f"\n\nNeeds the role {role}."
+    also = " Customers may use it." if rule.endpoint in customers.ROUTES else ""
+    needs = "" if role == PUBLIC else f"\n\nNeeds the role {role}.{also}"
     operation: Document = {
         "operationId": view.__name__,
         "tags": [_tag(rule, view)],

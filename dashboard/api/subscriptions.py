@@ -8,7 +8,7 @@ from typing import Any
 from flask import request
 
 from fencepost import shapes
-from fencepost.dashboard import actions, editing, publishing
+from fencepost.dashboard import actions, customers, editing, publishing
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import (
@@ -61,6 +61,7 @@ def list_subscriptions() -> Listed[shapes.Subscription]:
 @accepts(shapes.NewSubscription, validate=False)
 def create_subscription(body: dict[str, Any]) -> Created[shapes.SubscriptionWithSecret]:
     """Create a subscription, and return it with its signing secret."""
+    customers.check_subscription(body)
     body["tenant"] = own_tenant(body.get("tenant"))
     spec = read_spec(body, actions.endpoint_rules())
     with acting("subscription.add") as (conn, actor):
@@ -125,6 +126,7 @@ def read_subscription(subscription_id: str) -> shapes.Subscription:
 def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
     """Update the given fields. Null resets a field to its default."""
     id_ = read_id(subscription_id, "subscription")
+    customers.check_subscription(body)
     with acting("subscription.update", id_) as (conn, actor):
         current = subscriptions.lock_subscription(conn, id_)
         change = read_change(body, current, actions.endpoint_rules())
@@ -190,6 +192,7 @@ def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.Subscrip
     overlap = signing.OVERLAP
     if "overlap_seconds" in body:
         overlap = timedelta(seconds=body["overlap_seconds"])
+    customers.check_overlap(overlap.total_seconds())
     with acting("subscription.rotate_secret", id_, asked=body) as (conn, actor):
         sub, secret = subscriptions.rotate_secret(
             conn, runtime().endpoint_keyring, id_, overlap=overlap, actor=actor

@@ -205,7 +205,12 @@ def create_link(tenant: str) -> Response:
     """Create a portal link and show it once."""
     with acting("tenant.portal_link", tenant) as (conn, actor):
         link = people.make_portal_link(
-            conn, tenant, base_url=base_url(), read_only="read_only" in request.form, actor=actor
+            conn,
+            tenant,
+            base_url=base_url(),
+            read_only="read_only" in request.form,
+            actor=actor,
+            parent=g.actor.token,
         )
     return render("tenants/portal.html", tenant=tenant, link=link)
 

@@ -422,6 +422,7 @@ class ApiToken:
     revoked_at: datetime | None
     last_used_at: datetime | None
     tenant: str | None = None  # the only tenant that it can see
+    created_by: str | None = None  # None if version 0.3 or older made it
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,6 +28,7 @@ from fencepost.accounts import (
     ROLES,
     SCOPES,
     SESSION_SECONDS,
+    TOKEN_ROLES,
 )
 from fencepost.deliveries import filters, retry
 from fencepost.deliveries.filters import OUTCOMES
@@ -1207,6 +1208,13 @@ class PortalLink(TypedDict):
 Role: TypeAlias = Annotated[
     str, Meta(description="each includes the previous one", extra_json_schema={"enum": [*ROLES]})
 ]
+TokenRole: TypeAlias = Annotated[
+    str,
+    Meta(
+        description="a user's role, or `customer` for the portal's powers, which needs a tenant",
+        extra_json_schema={"enum": [*TOKEN_ROLES]},
+    ),
+]
 Scopes: TypeAlias = Annotated[
     list[Annotated[str, Meta(extra_json_schema={"enum": [*SCOPES]})]],
     Meta(description="allowed resources, by first path segment; null means all", min_length=1),
@@ -1267,9 +1275,10 @@ class SessionChoice(TypedDict, total=False):
     session_id: Annotated[Id, Meta(description="omit to end all sessions")]
 
 
-class NewToken(RoleChange):
+class NewToken(TypedDict):
     """The name and role of a new token."""
 
+    role: TokenRole
     name: Name
 
 
@@ -1297,13 +1306,19 @@ class Token(TypedDict):
 
     id: Id
     name: str
-    role: Role
+    role: TokenRole
     tenant: str | None
     scopes: list[str] | None
     created_at: Moment
     expires_at: Moment | None
     revoked_at: Moment | None
     last_used_at: Annotated[Moment | None, Meta(description="to the minute")]
+
+
+class RevokedToken(Token):
+    """A token that was revoked, with those that it made."""
+
+    children: Annotated[list[Token], Meta(description="still valid; also what these made")]
 
 
 class TokenWithText(Token):

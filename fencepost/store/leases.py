@@ -490,6 +490,7 @@ class SealedEndpoint:
     failure_text: str | None = None
     oauth2_sealed: bytes | None = field(default=None, repr=False)
     certificate_sealed: bytes | None = field(default=None, repr=False)
+    is_for_every_tenant: bool = False
 
 
 def read_payloads(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UUID, SealedPayload]:

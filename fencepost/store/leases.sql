@@ -672,7 +672,7 @@ SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.signature_scheme, s.signatu
        s.config_version, (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL AS is_tenant_paused,
        coalesce(s.tenant, '*') <> '*' AS has_tenant,
        s.filter, s.transform, s.keeps_bodies, s.deadline_seconds, s.user_agent, s.success_statuses, s.success_text,
-       s.failure_text, s.oauth2_sealed, s.certificate_sealed,
+       s.failure_text, s.oauth2_sealed, s.certificate_sealed, s.tenant IS NOT DISTINCT FROM '*' AS is_for_every_tenant,
        coalesce((SELECT array_agg(k.id ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k
                   WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())), '{}') AS secret_ids,
        coalesce((SELECT array_agg(k.sealed ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k
