@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import random
 from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
 from functools import partial
@@ -150,6 +151,7 @@ class Reaper:
         may_reap: Callable[[], bool],
         kept: Callable[[], Sequence[Lease]],
         on_new: Callable[[], None],
+        rng: random.Random | None = None,
     ) -> None:
         self._db = db
         self._worker_id = worker_id
@@ -157,6 +159,7 @@ class Reaper:
         self._may_reap = may_reap
         self._kept = kept
         self._on_new = on_new
+        self._rng = rng
         self._seen = 0
         self._holds_until: datetime | None = None
         self._interval = max(0.2, min(2.0, lease.total_seconds() / 10))
@@ -182,6 +185,7 @@ class Reaper:
                 kept=self._kept(),
                 silence=self._lease * 2 / 3,
                 batch=LARGEST_BATCH,
+                rng=self._rng,
             )
         for row in reaped:
             metrics.EXPIRED.inc()

@@ -11,6 +11,7 @@ from datetime import datetime, timedelta
 from typing import Final, TypeVar
 from uuid import UUID
 
+from fencepost.deliveries.crashes import ALONE_FROM
 from fencepost.deliveries.models import ErrorClass, Lease
 from fencepost.stats.histograms import Histogram
 from fencepost.store.leases import Claimed, Claims, Party, Room
@@ -27,6 +28,10 @@ MAX_DEFERRED = 10_000
 
 PRESSED_SECONDS = 60.0
 """How long to remember that a limit or ordering made deliveries wait for an outcome."""
+
+SUSPECT_SECONDS = 0.5
+"""How long a group of suspects keeps the next one waiting, unless their outcomes come sooner. One
+that has to be alone keeps it waiting until its outcome, since a crash may send it to the DLQ."""
 
 LONG_TURN, SHORT_TURN, SHORT_TURN_SECONDS = 400, 16, 2.0
 """How many deliveries a tenant starts in one claim. Long turns are cheaper, but others wait for
@@ -94,6 +99,7 @@ class InFlight:
         self._backlog = backlog
         self._clock = clock
         self._held: dict[Lease, HeldLease] = {}
+        self._suspects: dict[Lease, float] = {}  # with the time until which no other is taken
         self._running: Counter[UUID] = Counter()  # open requests by subscription
         self._tenants: Counter[str] = Counter()  # and by tenant
         self._last_tenant: str | None = None
@@ -115,8 +121,8 @@ class InFlight:
             is_behind = len(self._held) - running - self._deferred > self._backlog
             free = self._concurrency - running
             shares = self._shares.all(self._running) | self._boosts.shares(self._running)
+            now = self._clock()
             if self._held_back:
-                now = self._clock()
                 self._held_back = {id_: at for id_, at in self._held_back.items() if at > now}
                 shares |= dict.fromkeys(self._held_back, 0)
             return Room(
@@ -127,7 +133,7 @@ class InFlight:
                 waited=dict(self._waited),
                 slots_full_at=self._slots_full_at,
                 takes_replays=takes_replays,
-                may_take_suspect=not any(held.claimed.is_suspect for held in self._held.values()),
+                may_take_suspect=all(until <= now for until in self._suspects.values()),
                 free=free,
                 tenant_room=self._tenant_room(held=0),
                 tenant_rooms=self._tenant_rooms(),
@@ -184,6 +190,12 @@ class InFlight:
                 self._setbacks[subscription_id] = _Setback(share, now, failure, now)
             timed_out = failure.error == ErrorClass.TIMEOUT
             self._shares.failed(subscription_id, timed_out=timed_out, tenant=tenant)
+            self._boosts.failed(subscription_id)
+
+    def slow_down(self, subscription_id: UUID, *, tenant: str | None = None) -> None:
+        """Treat a subscription like one that timed out, although its receiver is not to blame."""
+        with self._lock:
+            self._shares.failed(subscription_id, timed_out=True, tenant=tenant)
             self._boosts.failed(subscription_id)
 
     def hold_back(self, subscription_id: UUID, seconds: float) -> None:
@@ -245,6 +257,8 @@ class InFlight:
         with self._lock:
             for lease in leases:
                 held = self._held.pop(lease, None)
+                if self._suspects:
+                    self._suspects.pop(lease, None)
                 owners.append(None if held is None else held.claimed.subscription_id)
                 if held is not None and not held.is_settling:
                     self._release(held.claimed)
@@ -307,6 +321,9 @@ class InFlight:
         now = self._clock()
         for one in taken:
             self._held[one.lease] = HeldLease(one, until)
+            if one.is_suspect:
+                is_alone = one.expiries >= ALONE_FROM
+                self._suspects[one.lease] = math.inf if is_alone else now + SUSPECT_SECONDS
             if one.tenant is not None:
                 self._tenants[one.tenant] += 1
             if one.tenant != self._last_tenant:

@@ -58,7 +58,7 @@ REASONS: Final[Mapping[str, str]] = {
 _DLQ_REASONS: Final[Mapping[str, str]] = {
     "budget_spent": "The last attempt failed and no attempts remain",
     "not_retryable": "Not retried: the error is permanent",
-    "crash_loop": "Every worker that claimed it crashed, so it was quarantined",
+    "crash_loop": "Every worker that claimed it crashed, until its retry schedule ended",
     "lease_expired": "Its lease expired and no attempts remain",
     "payload_undecryptable": "Its payload cannot be decrypted: it was modified in storage",
     "payload_erased": "Its payload was erased, so there is nothing to send",
@@ -72,6 +72,8 @@ _DLQ_REASONS: Final[Mapping[str, str]] = {
 _RETRIED_FOR: Final[Mapping[str, str]] = {
     "retry_after": "the endpoint asked to wait",
     "local_error": "local error, not counted as an attempt",
+    "stalled": "its worker was frozen meanwhile, so the attempt is not counted",
+    "lease_expired": "it may be what keeps stopping workers",
 }
 _RELEASED: Final[Mapping[str, str]] = {
     "key_unavailable": "its encryption key is unavailable",
@@ -241,7 +243,9 @@ def _why_waiting(timeline: Timeline) -> str:
             what = "No request was sent because of" if is_unsent else "Its last attempt ended with"
             return f"{what} {outcome}, which is retried."
         case Fact.LEASE_EXPIRED:
-            return f"The lease of {before.worker_id} expired without an outcome."
+            return (
+                f"The lease of {before.worker_id} expired without an outcome. That uses no attempt."
+            )
         case Fact.RELEASED if detail.get("reason") == ErrorClass.KEY_UNAVAILABLE:
             return _without_key(timeline, before)
         case Fact.RELEASED:

@@ -1,8 +1,7 @@
 """Leases: claiming deliveries, recording attempts, renewing and reaping.
 
 In autocommit, rows that the database refuses are set aside. In a transaction, one such row fails a
-claim or a reap. Records created for every delivery are not frozen, as that makes them slow to
-build.
+claim. Records created for every delivery are not frozen, as that makes them slow to build.
 """
 
 from __future__ import annotations
@@ -11,16 +10,29 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, LiteralString
+from random import Random
+from typing import Any, LiteralString, NamedTuple
 from uuid import UUID
 
 import psycopg
 from psycopg import Connection, RawCursor
 from psycopg.pq import TransactionStatus
-from psycopg.rows import TupleRow, args_row, class_row, dict_row, scalar_row, tuple_row
+from psycopg.rows import TupleRow, args_row, class_row, dict_row, tuple_row
 
+from fencepost.deliveries import crashes
 from fencepost.deliveries.models import Lease
-from fencepost.store.queries import bigints, jsonbs, load, moments, positional, run, texts, uuids
+from fencepost.deliveries.retry import RetryPolicy
+from fencepost.store.queries import (
+    bigints,
+    floats,
+    jsonbs,
+    load,
+    moments,
+    positional,
+    run,
+    texts,
+    uuids,
+)
 from fencepost.store.refused import is_about_no_row, note_refused, write_batch
 
 _SQL = load("leases.sql")
@@ -78,6 +90,8 @@ class Claimed:
     """The start of the current retry budget, or None before its first attempt."""
     is_suspect: bool
     tenant: str | None = None
+    expiries: int = 0
+    """How many of its leases have expired since its last outcome."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +185,8 @@ def claim_due(
         "slots": room.slots,
         "share": room.share,
         "takes_replays": room.takes_replays,
-        "suspects": int(room.may_take_suspect),
+        "suspects": crashes.LARGEST_GROUP if room.may_take_suspect else 0,
+        "suspect_from": crashes.SUSPECT_FROM,
         "slots_full_at": room.slots_full_at,
         "known_subscriptions": uuids(known),
         "known_held": bigints(room.held.get(id_, 0) for id_ in known),
@@ -273,7 +288,7 @@ def _claims(
     claimed, behind, last_turn = [], {}, 0
     for row in rows:
         id_, token, turn, is_late = row[:4]
-        one = Claimed(Lease(id_, worker_id, token), *row[4:13])
+        one = Claimed(Lease(id_, worker_id, token), *row[4:14])
         claimed.append(one)
         if is_late:
             behind[one.subscription_id.int] = one.subscription_id  # a UUID is slow to hash
@@ -398,6 +413,27 @@ class Reaped:
     reason: str | None
 
 
+class _Expired(NamedTuple):
+    id: UUID
+    token: int
+    expiries: int
+    crashes: int
+    max_attempts: int
+    base_seconds: float | None  # None if the subscription's row is gone
+    cap_seconds: float | None
+    preset: str | None
+
+    def delay(self, rng: Random) -> float | None:
+        policy = RetryPolicy()
+        if self.base_seconds is not None and self.cap_seconds is not None:
+            base, cap = timedelta(seconds=self.base_seconds), timedelta(seconds=self.cap_seconds)
+            policy = RetryPolicy(self.max_attempts, base, cap, self.preset)
+        wait = crashes.wait_after_expiry(
+            policy, expiries=self.expiries, crashes=self.crashes, random=rng
+        )
+        return None if wait is None else wait.total_seconds()
+
+
 def reap_expired(
     conn: Connection[Any],
     *,
@@ -405,34 +441,36 @@ def reap_expired(
     kept: Collection[Lease] = (),
     silence: timedelta = timedelta(),
     batch: int = 200,
+    rng: Random | None = None,
 ) -> list[Reaped]:
-    """Reclaim up to ``batch`` expired leases. Each delivery becomes due or goes to the DLQ.
+    """Reclaim up to ``batch`` expired leases. ``deliveries.crashes`` decides what follows.
 
     ``kept`` exempts the leases that this worker still renews, which can expire while their rows are
     locked. Another worker's leases are reclaimed only if its heartbeat is older than ``silence``.
     """
+    params = {
+        "worker_id": worker_id,
+        "kept_ids": uuids(lease.delivery_id for lease in kept),
+        "kept_tokens": bigints(lease.fencing_token for lease in kept),
+        "silence": silence,
+        "batch": batch,
+    }
+    if not (expired := run(conn, _SQL.find_expired, params, args_row(_Expired))):
+        return []
+    jitter = rng or Random()  # noqa: S311 - no secret
 
-    def reap(only: Sequence[UUID] | None) -> list[Reaped]:
-        params = {
+    def reap(some: Sequence[_Expired]) -> list[Reaped]:
+        verdicts = {
             "worker_id": worker_id,
-            "kept_ids": uuids(lease.delivery_id for lease in kept),
-            "kept_tokens": bigints(lease.fencing_token for lease in kept),
-            "silence": silence,
-            "only": only if only is None else uuids(only),
-            "batch": batch,
+            "suspect_from": crashes.SUSPECT_FROM,
+            "ids": uuids(one.id for one in some),
+            "tokens": bigints(one.token for one in some),
+            "delays": floats(one.delay(jitter) for one in some),
         }
-        with conn.cursor(row_factory=class_row(Reaped)) as cur:
-            return cur.execute(_SQL.reap_expired, params).fetchall()
+        return run(conn, _SQL.reap_expired, verdicts, args_row(Reaped))
 
-    try:
-        return reap(None)
-    except psycopg.Error:
-        if conn.info.transaction_status != TransactionStatus.IDLE:
-            raise
-    with conn.cursor(row_factory=scalar_row) as cur:
-        expired = cur.execute(_SQL.list_expired).fetchall()
     reaped, refused = write_batch(conn, expired, reap)
-    note_refused(conn, "reap", dict(refused))
+    note_refused(conn, "reap", {one.id: error for one, error in refused})
     return reaped
 
 

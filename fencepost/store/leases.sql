@@ -106,76 +106,84 @@ SELECT i.id, i.token
   LEFT JOIN webhook_deliveries d ON d.id = i.id
  WHERE (d.worker_id, d.fencing_token) IS DISTINCT FROM (%(worker_id)s::text, i.token);
 
--- name: reap_expired
--- The delivery goes to the DLQ if it has no attempts left, or has crashed its third worker as a suspect.
+-- name: find_expired
 -- If a live worker's lease expires, either its row was locked or the worker abandoned it. Only that worker knows which,
--- so others leave it alone.
+-- so others leave it alone. The lock only skips the rows that reap_expired could not take.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 expired AS MATERIALIZED (
-    SELECT d.id, d.subscription_id, d.worker_id, d.current_state, d.expiries, d.first_attempt_at,
-           d.expiries >= 2 AS was_suspect,
-           d.current_state = 'ATTEMPTED' AND d.attempt_count - d.budget_start >= d.max_attempts AS is_spent
+    SELECT d.id, d.fencing_token, d.worker_id, d.subscription_id, d.max_attempts, d.expiries
       FROM webhook_deliveries d
-     WHERE d.worker_id IS NOT NULL
-       AND d.lease_expires_at <= (SELECT now FROM t)   -- guard: not renewed since
+     WHERE d.worker_id IS NOT NULL AND d.lease_expires_at <= (SELECT now FROM t)
        AND (d.id, d.fencing_token) NOT IN (SELECT * FROM unnest(%(kept_ids)s::uuid[], %(kept_tokens)s::bigint[]))
        AND (d.worker_id = %(worker_id)s
             OR d.worker_id <> ALL (ARRAY(SELECT w.worker_id FROM webhook_workers w
                                           WHERE w.state <> 'stopped' AND w.beat_at > (SELECT now FROM t) - %(silence)s)))
        AND d.id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'reap' AND r.retry_at > (SELECT now FROM t))
-       AND (%(only)s::uuid[] IS NULL OR d.id = ANY (%(only)s))
      ORDER BY d.subscription_id, d.id                  -- the order of the index of held rows
      LIMIT %(batch)s
        FOR NO KEY UPDATE OF d SKIP LOCKED
-),
-judged AS MATERIALIZED (
-    SELECT e.*,
-           CASE WHEN is_spent OR is_late THEN CASE WHEN was_suspect THEN 'crash_loop' ELSE 'lease_expired' END
-                WHEN was_suspect AND expiries >= 4 THEN 'crash_loop' END AS reason
-      FROM expired e
-     CROSS JOIN t
-      LEFT JOIN webhook_subscriptions s ON s.id = e.subscription_id
+)
+SELECT e.id, e.fencing_token, e.expiries + 1, earlier.crashes + (e.worker_id <> %(worker_id)s)::int,
+       e.max_attempts, s.backoff_base_seconds, s.backoff_cap_seconds, s.retry_preset
+  FROM expired e
+  LEFT JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = e.subscription_id OFFSET 0) s ON true
+  -- The leases that expired since the last outcome. A later heartbeat or a refused write proves that one's holder did not crash.
+ CROSS JOIN LATERAL (
+       SELECT count(*) AS crashes
+         FROM (SELECT a.worker_id, a.fencing_token, a.created_at FROM webhook_delivery_attempts a
+                WHERE a.delivery_id = e.id AND a.state = 'LEASE_EXPIRED'
+                ORDER BY a.seq DESC LIMIT e.expiries) a
+        WHERE a.worker_id <> %(worker_id)s
+          AND (SELECT w.beat_at > a.created_at FROM webhook_workers w WHERE w.worker_id = a.worker_id) IS NOT TRUE
+          AND (SELECT true FROM webhook_fenced_writes f
+                WHERE f.delivery_id = e.id AND f.worker_id = a.worker_id AND f.fencing_token = a.fencing_token) IS NULL) earlier;
+
+-- name: reap_expired
+-- Gives back the attempt, and the time that it took from the schedule. A delivery without a delay goes to the DLQ.
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+expired AS MATERIALIZED (
+    SELECT l.*, make_interval(secs => i.delay) AS delay, (SELECT now FROM t),
+           CASE WHEN i.delay IS NULL THEN 'crash_loop' END AS reason
+      FROM unnest(%(ids)s::uuid[], %(tokens)s::bigint[], %(delays)s::float8[]) AS i(id, token, delay)
      CROSS JOIN LATERAL (
-           SELECT coalesce(s.retry_preset = 'three-days' AND e.first_attempt_at + interval '72 hours' < t.now, false)
-                  AS is_late) l
+           SELECT d.ctid AS place, d.worker_id AS holder, d.current_state AS from_state FROM webhook_deliveries d
+            WHERE d.id = i.id
+              AND d.fencing_token = i.token                     -- guard: the lease that was judged
+              AND d.lease_expires_at <= (SELECT now FROM t)     -- guard: not renewed since
+              FOR NO KEY UPDATE OF d SKIP LOCKED) l
+     LIMIT (SELECT NULL::int)
 ),
 moved AS (
     UPDATE webhook_deliveries d
-       SET current_state = CASE WHEN j.reason IS NULL THEN 'RETRIED' ELSE 'DLQ' END,
+       SET current_state = CASE WHEN e.reason IS NULL THEN 'RETRIED' ELSE 'DLQ' END,
            worker_id = NULL, lease_expires_at = NULL, seq = d.seq + 2, expiries = d.expiries + 1,
-           lane = CASE WHEN d.expiries + 1 >= 2 THEN 2 ELSE d.lane END,
-           next_attempt_at = CASE WHEN j.reason IS NULL THEN t.now END,
-           dead_at = CASE WHEN j.reason IS NOT NULL THEN t.now END, dead_reason = j.reason,
-           last_error = coalesce(j.reason, 'lease_expired'),
-           moved_in = pg_current_xact_id(), updated_at = t.now
-      FROM judged j CROSS JOIN t
-     WHERE d.id = j.id
-    RETURNING d.id, d.seq, d.fencing_token, d.current_state, d.expiries, j.worker_id AS holder,
-              j.current_state AS from_state, j.reason
+           budget_start = d.budget_start + (e.from_state = 'ATTEMPTED')::int,
+           first_attempt_at = d.first_attempt_at + (e.now - d.updated_at),
+           lane = CASE WHEN d.expiries + 1 >= %(suspect_from)s THEN 2 ELSE d.lane END,
+           next_attempt_at = e.now + e.delay,
+           dead_at = CASE WHEN e.reason IS NOT NULL THEN e.now END, dead_reason = e.reason,
+           last_error = coalesce(e.reason, 'lease_expired'),
+           moved_in = pg_current_xact_id(), updated_at = e.now
+      FROM expired e
+     WHERE d.ctid = e.place
+    RETURNING d.id, d.seq, d.fencing_token, d.current_state, d.next_attempt_at, d.expiries, e.*
 ),
 trail AS (
-    INSERT INTO webhook_delivery_attempts
-           (delivery_id, seq, state, worker_id, fencing_token, error_message, detail, created_at)
-    SELECT m.id, m.seq - 1, 'LEASE_EXPIRED', m.holder, m.fencing_token, NULL,
-           jsonb_build_object('from_state', m.from_state, 'expiries', m.expiries), t.now
-      FROM moved m CROSS JOIN t
+    INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, worker_id, fencing_token, detail, created_at)
+    SELECT m.id, m.seq - 1, 'LEASE_EXPIRED', m.holder, m.fencing_token,
+           jsonb_build_object('from_state', m.from_state, 'expiries', m.expiries), m.now
+      FROM moved m
     UNION ALL
-    SELECT m.id, m.seq, m.current_state, %(worker_id)s, m.fencing_token, NULL,
-           CASE WHEN m.reason IS NULL THEN jsonb_build_object('delay_ms', 0, 'due_at', t.now, 'reason', 'lease_expired')
-                ELSE jsonb_build_object('reason', m.reason) END, t.now
-      FROM moved m CROSS JOIN t
+    SELECT m.id, m.seq, m.current_state, %(worker_id)s, m.fencing_token,
+           CASE WHEN m.reason IS NULL
+                THEN jsonb_build_object('delay_ms', round(extract(epoch FROM m.delay) * 1000), 'due_at', m.next_attempt_at,
+                                        'reason', 'lease_expired')
+                ELSE jsonb_build_object('reason', m.reason) END, m.now
+      FROM moved m
 )
 SELECT m.id, m.current_state, m.from_state, m.holder, m.reason FROM moved m;
-
--- name: list_expired
--- A superset of what reap_expired may take.
-SELECT d.id
-  FROM webhook_deliveries d
- WHERE d.worker_id IS NOT NULL AND d.lease_expires_at <= fencepost_now()
-   AND d.id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'reap' AND r.retry_at > fencepost_now())
- ORDER BY d.subscription_id, d.id
- LIMIT 10000;
 
 -- name: server_start
 SELECT pg_postmaster_start_time() AS started_at, fencepost_now() AS now;
@@ -268,20 +276,24 @@ allowed AS (
       LEFT JOIN flows f ON f.subscription_id = o.subscription_id
 ),
 {able},
--- A suspect may crash its worker, so a worker holds only one at a time.
+-- A suspect may crash its worker, so a worker takes one group at a time. The group halves with each further expiry.
 suspects AS MATERIALIZED (
-    SELECT d.place, o.subscription_id, o.n, o.k, o.tenant, o.due_by, o.resumed_at, o.waited_at, o.waited_for
-      FROM able o
-     CROSS JOIN LATERAL (
-           SELECT d.ctid AS place
-             FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = o.subscription_id
-              AND d.lane = 2 AND d.next_attempt_at <= o.due_by AND (NOT o.is_ordered OR d.id = o.head_id)
-              AND o.top_lane = 2 AND d.id NOT IN (SELECT id FROM refused)
-            ORDER BY d.next_attempt_at
-            LIMIT least(%(suspects)s, o.allowance)
-              FOR NO KEY UPDATE OF d SKIP LOCKED) d
-     LIMIT least(%(suspects)s, %(slots)s)
+    SELECT place, subscription_id, n, k, tenant, due_by, resumed_at, waited_at, waited_for
+      FROM (SELECT *, row_number() OVER so_far AS place_in_group, max(expiries) OVER so_far AS most_expiries
+              FROM (SELECT d.*, o.subscription_id, o.n, o.k, o.tenant, o.due_by, o.resumed_at, o.waited_at, o.waited_for
+                      FROM able o
+                     CROSS JOIN LATERAL (
+                           SELECT d.ctid AS place, d.expiries
+                             FROM webhook_deliveries d
+                            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = o.subscription_id
+                              AND d.lane = 2 AND d.next_attempt_at <= o.due_by AND (NOT o.is_ordered OR d.id = o.head_id)
+                              AND o.top_lane = 2 AND d.id NOT IN (SELECT id FROM refused)
+                            ORDER BY d.next_attempt_at
+                            LIMIT least(%(suspects)s, o.allowance)
+                              FOR NO KEY UPDATE OF d SKIP LOCKED) d
+                     LIMIT least(%(suspects)s, %(slots)s)) x
+            WINDOW so_far AS (ROWS UNBOUNDED PRECEDING)) x
+     WHERE place_in_group <= ceil(%(suspects)s / 2 ^ least(30, greatest(0, most_expiries - %(suspect_from)s)))
 ),
 -- Live deliveries go first but leave a fifth of the room to old work, averaged over turns if the room is below five.
 -- Old work also gets any room that they do not use.
@@ -355,7 +367,7 @@ moved AS (
       FROM picked p
      WHERE d.ctid = p.place AND coalesce(d.id = ANY ((SELECT %(only)s::uuid[])::uuid[]), true)
     RETURNING d.id, d.event_id, d.event_type, d.subscription_id, d.fencing_token, d.seq, d.attempt_count, d.budget_start,
-              d.max_attempts, d.first_attempt_at, d.lane, p.n, p.k, p.tenant, p.due_by, p.now,
+              d.max_attempts, d.first_attempt_at, d.lane, d.expiries, p.n, p.k, p.tenant, p.due_by, p.now,
               d.lane = 0 AND d.next_attempt_at <= greatest(p.resumed_at, p.tenant_resumed_at, p.now - %(late)s) AS is_late,
               CASE WHEN p.tenant_resumed_at >= greatest(d.next_attempt_at, p.resumed_at) THEN 'paused'
                    WHEN p.resumed_at >= d.next_attempt_at THEN NULL
@@ -409,7 +421,7 @@ coming AS (
 )
 -- One row for each delivery, and one for the summary.
 SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscription_id, m.attempt_count, m.budget_start,
-       m.max_attempts, m.first_attempt_at, m.lane = 2 AS is_suspect, m.tenant, s.*
+       m.max_attempts, m.first_attempt_at, m.lane = 2 AS is_suspect, m.tenant, m.expiries, s.*
   FROM moved m
   FULL JOIN (
        SELECT v.*, t.now, k.subscriptions, k.reasons, k.ready_in, least(c.due_in, v.tenant_due_in) AS due_in,

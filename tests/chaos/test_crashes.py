@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -11,6 +12,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from fencepost.worker.stalls import STALL_SECONDS
 from support.factories import trail
 from support.invariants import Books
 from support.programs import STOP, Program, wait_for_workers
@@ -96,10 +98,10 @@ def test_a_stopped_worker_is_fenced_out_and_its_delivery_stays_the_others(
     books.check()
 
 
-def test_killed_after_attempted_the_attempt_counts_and_the_duplicate_is_told(
+def test_killed_after_attempted_the_attempt_is_given_back_and_the_duplicate_is_told(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
-    with books.receiver() as receiver:
+    with books.receiver(max_attempts=1) as receiver:
         a = start("a", lease_seconds=2, moment="answered")
         event_id = books.order()
         assert a.wait() == -signal.SIGKILL
@@ -181,7 +183,7 @@ def test_what_kills_its_worker_every_time_ends_as_a_crash_loop_and_its_neighbour
         workers = 0
         while not is_dead():
             workers += 1
-            assert workers <= 10
+            assert workers <= 14
             dying = start(f"w{workers}", lease_seconds=1, moment="claimed", action=kill_for_poison)
             eventually(partial(ended_or, dying, is_dead), within=60)
         for event_id in neighbours:
@@ -189,6 +191,22 @@ def test_what_kills_its_worker_every_time_ends_as_a_crash_loop_and_its_neighbour
         _, attempts, _, reason = wait_for(db, poison, "DLQ")
     assert (attempts, reason) == (0, "crash_loop")
     assert str(poison) not in {got.header("webhook-id") for got in receiver.requests}
+    books.check()
+
+
+def test_a_request_that_times_out_while_its_worker_is_frozen_uses_no_attempt(
+    db: Connection[Any], books: Books, start: Start
+) -> None:
+    with books.receiver(in_turn(Answer(hold=True), 200), max_attempts=1) as receiver:
+        a = start("a", deadline_seconds=3, connect_seconds=3)
+        event_id = books.order()
+        receiver.wait_for(1)
+        a.send(signal.SIGSTOP)
+        wakes_at = time.monotonic() + STALL_SECONDS + 0.5
+        eventually(lambda: time.monotonic() > wakes_at)
+        a.send(signal.SIGCONT)
+        id_, attempts, _, _ = wait_for(db, event_id, "DELIVERED")
+    assert (attempts, trail(db, id_).count("FAILED")) == (2, 1)
     books.check()
 
 

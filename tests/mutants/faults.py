@@ -10,6 +10,7 @@ from mutants.mutant import INTERLEAVINGS, LEASES, MODEL, PATHS, TENANT_CLAIMS, M
 
 _CASES: Final = "tests/postgres/test_cases.py"
 _CRASHES: Final = "tests/chaos/test_crashes.py"
+_CRASH_COSTS: Final = "tests/postgres/test_crash_costs.py"
 _REQUEUE: Final = "tests/postgres/test_requeue.py"
 _WORKER: Final = "tests/postgres/test_worker.py"
 _WORKER_FAULTS: Final = "tests/postgres/test_worker_faults.py"
@@ -114,7 +115,7 @@ FAULTS: Final = [
     Fault(
         "a worker takes any number of suspects",
         "worker/in_flight.py",
-        "may_take_suspect=not any(held.claimed.is_suspect for held in self._held.values())",
+        "may_take_suspect=all(until <= now for until in self._suspects.values())",
         "may_take_suspect=True",
         ("tests/unit/test_roster.py", _CRASHES),
     ),
@@ -253,9 +254,23 @@ FAULTS: Final = [
     Fault(
         "a lost worker's deliveries come back with their attempts used up",
         "fencepost/store/leases.sql",
-        "d.current_state = 'ATTEMPTED' AND d.attempt_count - d.budget_start >= d.max_attempts",
-        "d.attempt_count - d.budget_start + 1 >= d.max_attempts",
-        (LEASES, PATHS),
+        "d.budget_start + (e.from_state = 'ATTEMPTED')::int",
+        "d.budget_start",
+        (LEASES, _CRASH_COSTS),
+    ),
+    Fault(
+        "a frozen worker is taken for one that crashed",
+        "fencepost/deliveries/crashes.py",
+        "if _is_over(policy, crashes - FREE_CRASHES):",
+        "if _is_over(policy, expiries - FREE_CRASHES):",
+        (_CRASH_COSTS,),
+    ),
+    Fault(
+        "a request that timed out while its worker was frozen uses an attempt",
+        "worker/stalls.py",
+        "if failure.is_ours or not has_stalled:",
+        "if True:",
+        (_CRASH_COSTS,),
     ),
 ]
 

@@ -13,12 +13,14 @@ from datetime import timedelta
 from functools import partial
 from graphlib import TopologicalSorter
 from typing import Any, Final, NamedTuple
+from unittest.mock import patch
 from uuid import UUID
 
 import psycopg
 import pytest
 from psycopg import Connection
 
+from fencepost.deliveries import crashes
 from fencepost.deliveries.models import Lease
 from fencepost.deliveries.states import FINISHED, TRANSITIONS, Cause, State
 from fencepost.errors import ConflictError
@@ -84,7 +86,7 @@ class Paths:
             " AS $$SELECT current_setting('test.now')::timestamptz$$"
         )
         conn.execute("SELECT set_config('test.now', clock_timestamp()::text, true)")
-        make_subscription(conn, max_attempts=MOST)
+        make_subscription(conn, max_attempts=MOST, backoff_cap_seconds=15)
         publish(conn, "a.b")
         fan_out(conn)
         (found,) = conn.execute("SELECT id FROM webhook_deliveries").fetchall()
@@ -227,7 +229,11 @@ class Paths:
 
 @pytest.fixture(scope="module")
 def paths(server: Embedded, shared_database: str) -> Iterator[Paths]:
-    with psycopg.connect(server.superuser_url(shared_database)) as conn:
+    with (
+        psycopg.connect(server.superuser_url(shared_database)) as conn,
+        # The same paths with fewer crashes: two are free, two wait, and the fifth is the last.
+        patch.multiple(crashes, FREE_CRASHES=2, DEFAULT_MAX_ATTEMPTS=MOST),
+    ):
         found = Paths(conn)
         found.explore()
         conn.rollback()

@@ -14,6 +14,7 @@ from psycopg import Connection
 from fencepost.deliveries.models import Lease
 from fencepost.deliveries.states import Cause, State
 from fencepost.store.leases import attempt_many, reap_expired, renew_many
+from fencepost.store.refused import write_batch
 from fencepost.store.settlements import Settlement, settle_many
 from fencepost.worker.heartbeat import Reaper
 from fencepost.worker.loop import StepConnection
@@ -194,8 +195,8 @@ def test_an_expiry_names_the_old_holder_and_the_reaper(db: Connection[Any]) -> N
     assert (after["attempt_count"], after["fencing_token"]) == (1, 1)
 
 
-def expire(db: Connection[Any], seconds: float, *, attempted: bool) -> str:
-    (claimed,) = claim(db)
+def expire(db: Connection[Any], seconds: float, *, attempted: bool, worker: str = "a") -> str:
+    (claimed,) = claim(db, worker)
     if attempted:
         attempt_claimed(db, claimed)
     pass_time(db, seconds)
@@ -206,25 +207,41 @@ def expire(db: Connection[Any], seconds: float, *, attempted: bool) -> str:
 def test_a_crash_before_the_request_uses_no_attempt_and_ends_as_a_crash_loop(
     db: Connection[Any],
 ) -> None:
-    (id_,) = make_deliveries(db, make_subscription(db))
-    states = [expire(db, 31 * n, attempted=False) for n in range(1, 6)]
-    assert states == ["RETRIED"] * 4 + ["DLQ"]
+    (id_,) = make_deliveries(db, make_subscription(db, backoff_cap_seconds=15))
+    states = []
+    for n in range(11):
+        pass_time(db, 60 * n)
+        states.append(expire(db, 60 * n + 31, attempted=False, worker=f"w{n}"))
+    assert states == ["RETRIED"] * 10 + ["DLQ"]
     after = row_of(db, id_)
     assert (after["attempt_count"], after["dead_reason"]) == (0, "crash_loop")
 
 
-def test_a_spent_budget_ends_an_expiry_and_says_which_kind(db: Connection[Any]) -> None:
-    sub = make_subscription(db)
-    (id_,) = make_deliveries(db, sub, max_attempts=2)
-    assert [expire(db, 31 * n, attempted=True) for n in (1, 2)] == ["RETRIED", "DLQ"]
-    assert row_of(db, id_)["dead_reason"] == "lease_expired"
-    (id_,) = make_deliveries(db, sub, max_attempts=3)
-    assert [expire(db, 100 + 31 * n, attempted=True) for n in (1, 2, 3)] == [
-        "RETRIED",
-        "RETRIED",
-        "DLQ",
-    ]
-    assert row_of(db, id_)["dead_reason"] == "crash_loop"
+def test_an_expiry_gives_back_even_the_last_attempt(db: Connection[Any]) -> None:
+    (id_,) = make_deliveries(db, make_subscription(db), max_attempts=1)
+    assert [expire(db, 31 * n, attempted=True) for n in (1, 2, 3)] == ["RETRIED"] * 3
+    after = row_of(db, id_)
+    assert (after["attempt_count"], after["budget_start"]) == (3, 3)
+
+
+@pytest.mark.parametrize("meanwhile", ["renewed", "claimed again"])
+def test_a_lease_that_changed_after_the_reaper_found_it_stays(db, monkeypatch, meanwhile):
+    make_deliveries(db, make_subscription(db))
+    (claimed,) = claim(db)
+    pass_time(db, 31)
+
+    def write_later(*args):
+        monkeypatch.undo()
+        if meanwhile == "renewed":
+            renew_many(db, [claimed.lease], worker_id="a", lease=LEASE)
+        else:
+            settle(db, claimed.lease, Cause.RELEASE, delay=timedelta())
+            claim(db, "b")
+            pass_time(db, 62)
+        return write_batch(*args)
+
+    monkeypatch.setattr("fencepost.store.leases.write_batch", write_later)
+    assert reap_expired(db, worker_id="r") == []
 
 
 def test_an_outcome_clears_the_suspicion(db: Connection[Any]) -> None:

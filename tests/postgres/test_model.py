@@ -48,7 +48,7 @@ IN_MANY = {
     *(f"stall at {name}" for name in STATEMENTS),
     *(f"answer {reply.status or reply.error}" for reply in REPLIES),
     *(f"act {act.__name__}" for act in acts.ACTS),
-    *("dead: budget_spent", "dead: not_retryable", "dead: lease_expired", "dead: crash_loop"),
+    *("dead: budget_spent", "dead: not_retryable"),
     *(Fact.RELEASED, "refused: ATTEMPTED", "refused: RETRIED", "refused: DLQ"),
 }
 """What must have come of it: stories in which little happens prove little."""

@@ -55,7 +55,7 @@ def statistics(request: pytest.FixtureRequest, crowded: Connection[Any]) -> Conn
 
 def hold(conn: Connection[Any], name: str) -> list[UUID]:
     """Bring a batch to where the statement expects it: what nobody held when ANALYZE ran."""
-    if name in ("claim_due", "find_live", "reap_expired"):
+    if name in ("claim_due", "find_live", "find_expired"):
         return []
     room = Room(slots=BATCH, share=BATCH)
     claims = claim_due(conn, worker_id="w", lease=LEASE, room=room).claimed
@@ -86,7 +86,8 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "turn": 0,
             "slots": BATCH,
             "share": 32,
-            "suspects": 1,
+            "suspects": 64,
+            "suspect_from": 2,
             "slots_full_at": None,
             "takes_replays": True,
             "known_subscriptions": subs,
@@ -117,12 +118,12 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
         },
         "renew_many": guarded,
         "list_lost": guarded,
-        "reap_expired": {
+        "reap_expired": {**guarded, "delays": [0.0] * n, "suspect_from": 2},
+        "find_expired": {
             "worker_id": "w",
             "kept_ids": [],
             "kept_tokens": [],
             "silence": LEASE,
-            "only": None,
             "batch": BATCH,
         },
         "settle_many": {
@@ -162,6 +163,7 @@ def nodes(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
         ("leases.sql", "attempt_many"),
         ("leases.sql", "renew_many"),
         ("leases.sql", "list_lost"),
+        ("leases.sql", "find_expired"),
         ("leases.sql", "reap_expired"),
         ("leases.sql", "check_attempts"),
         ("settlements.sql", "deliver_many"),
@@ -192,7 +194,7 @@ def test_no_plan_reads_a_table_or_a_whole_index(
         if node["Node Type"] in ("ModifyTable", "Tid Scan") or not node["Actual Loops"]:
             continue
         assert node["Node Type"] in ("Index Scan", "Index Only Scan"), node
-        if name not in ("claim_due", "find_live", "reap_expired"):
+        if name not in ("claim_due", "find_live", "find_expired"):
             assert node["Index Name"].endswith("_pkey"), node
     # What is read: some pages for each row of the batch, and nothing that grows with the backlog.
     touched = explained["Plan"]["Shared Hit Blocks"] + explained["Plan"]["Shared Read Blocks"]

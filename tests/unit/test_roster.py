@@ -8,9 +8,10 @@ from uuid import UUID, uuid4
 
 import pytest
 
+from fencepost.deliveries.crashes import ALONE_FROM
 from fencepost.deliveries.models import Lease
 from fencepost.store.leases import FIRST, Claimed, Claims
-from fencepost.worker.in_flight import BUSY, PRESSED_SECONDS, InFlight
+from fencepost.worker.in_flight import BUSY, PRESSED_SECONDS, SUSPECT_SECONDS, InFlight
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)
 
@@ -86,6 +87,15 @@ def test_one_suspect_at_a_time_until_it_is_settled() -> None:
     assert not board.room(200).may_take_suspect
     board.drop([one.lease])
     assert board.room(200).may_take_suspect
+
+
+def test_only_a_suspect_that_has_to_be_alone_keeps_others_out_while_it_hangs():
+    now = [0.0]
+    board = InFlight(concurrency=4, share=2, backlog=3, clock=lambda: now[0])
+    for expiries in (ALONE_FROM - 1, ALONE_FROM):
+        board.take(claims(replace(make(is_suspect=True), expiries=expiries)), until=9)
+        now[0] += SUSPECT_SECONDS
+        assert board.room(200).may_take_suspect == (expiries < ALONE_FROM)
 
 
 def test_a_lost_lease_is_named_once_and_not_renewed() -> None:

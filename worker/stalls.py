@@ -1,0 +1,55 @@
+"""Notices that this process stood still, so that what failed meanwhile costs no attempt."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import timedelta
+from typing import Final
+
+from fencepost.deliveries.states import Cause
+from fencepost.store.settlements import Settlement
+
+TICK_SECONDS: Final = 0.5
+STALL_SECONDS: Final = 3.0
+"""A longer time between two ticks means that the process was frozen, not merely busy."""
+
+
+class Stalls:
+    """A step that only reads the clock.
+
+    A frozen worker keeps its leases if it wakes before another reaps them. By then its requests may
+    be past their deadlines, cut off by the receiver, or signed too long ago.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._ticked_at = math.inf
+        self._woke_at = -math.inf
+
+    def __call__(self) -> float:
+        """Tick, and return the seconds until the next."""
+        now = self._clock()
+        if now - self._ticked_at > STALL_SECONDS:
+            self._woke_at = now
+        self._ticked_at = now
+        return TICK_SECONDS
+
+    def excuse(self, failure: Settlement) -> Settlement:
+        """Return a failure that has just happened, as our own if a stall fell into its request."""
+        now = self._clock()
+        # A request may have been signed before the stall and started just after it.
+        began_at = now - (failure.latency_ms or 0) / 1000 - TICK_SECONDS
+        # After a stall, this thread may run before the one that ticks.
+        has_stalled = now - self._ticked_at > STALL_SECONDS or self._woke_at >= began_at
+        if failure.is_ours or not has_stalled:
+            return failure
+        return replace(
+            failure,
+            cause=Cause.RETRY,
+            delay=failure.delay if failure.reason == "retry_after" else timedelta(),
+            reason="stalled",
+            is_ours=True,
+            pauses=False,
+        )
