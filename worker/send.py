@@ -144,6 +144,7 @@ class Sender:
         report: receives each outcome before ``settle`` does.
         on_free: called when a slot becomes free, unless its subscription waits for a larger claim.
         drop_token: receives a delivery whose OAuth2 token was refused, and returns its least delay.
+        excuse: receives each failure, and returns it as our own if it was.
     """
 
     def __init__(
@@ -159,6 +160,7 @@ class Sender:
         on_free: Callable[[], None],
         drop_token: Callable[[Prepared], timedelta],
         clock: Callable[[], float],
+        excuse: Callable[[Settlement], Settlement] = lambda failure: failure,
     ) -> None:
         self._transport = transport
         self._in_flight = in_flight
@@ -169,6 +171,7 @@ class Sender:
         self._report = report
         self._on_free = on_free
         self._drop_token = drop_token
+        self._excuse = excuse
         self._proxy_waits = KeyWaits(clock)
 
     def send(self, prepared: Prepared, attempted: Attempted) -> None:
@@ -205,7 +208,7 @@ class Sender:
             log.exception("delivery.unjudged delivery=%s", sent.attempted.id)
             settlement = undecided(sent, reply)
         if settlement.error is not None:
-            settlement = self._postponed(sent.prepared, reply, settlement)
+            settlement = self._postponed(sent.prepared, reply, self._excuse(settlement))
         self._learn(sent, settlement)
         self._report(sent, settlement)
         self._settle(self._with_response(sent, reply, settlement))

@@ -34,6 +34,7 @@ from fencepost.worker.oauth import Tokens
 from fencepost.worker.prepare import Preparer
 from fencepost.worker.send import AttemptLog, Sender
 from fencepost.worker.settle import Settle
+from fencepost.worker.stalls import Stalls
 from fencepost.worker.transport import make_transport
 from fencepost.worker.transport.base import Transport
 from fencepost.worker.upkeep import large_steps, small_steps
@@ -94,6 +95,8 @@ class Worker:
         tokens = Tokens(
             self._transport, in_flight=self.in_flight, on_answer=self._wake_claim, clock=elapsed
         )
+        stalls = Stalls(elapsed)
+        self._stalls_loop = self._loop("stalls", stalls)
         sender = Sender(
             self._transport,
             in_flight=self.in_flight,
@@ -105,6 +108,7 @@ class Worker:
             on_free=self._on_room,
             drop_token=tokens.drop,
             clock=elapsed,
+            excuse=stalls.excuse,
         )
         self._heartbeat = Heartbeat(
             self._connect("heartbeat", statement_limit=lease / 3),
@@ -146,6 +150,7 @@ class Worker:
             may_reap=lambda: self._heartbeat.is_fresh,
             kept=self.in_flight.to_renew,
             on_new=self._wake_claim,
+            rng=rng,
         )
         background = large_steps(
             self._connect("background"),
@@ -214,6 +219,7 @@ class Worker:
             return self._drain()
         finally:
             self._transport.close(wait=0)
+            self._stalls_loop.stop()
             self._sandbox.close()
             for db in self._connections:
                 db.close()
@@ -223,7 +229,7 @@ class Worker:
         if self._settings.worker_bind is not None:
             bind = self._settings.worker_bind
             metrics.serve(bind.host, bind.port, is_healthy=lambda: self.is_well)
-        for loop in (self._heartbeat_loop, self._settle_loop, *self._intake):
+        for loop in (self._stalls_loop, self._heartbeat_loop, self._settle_loop, *self._intake):
             loop.start()
         if self._service.watchdog_seconds:
             self._watchdog_loop.start()

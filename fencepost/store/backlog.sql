@@ -431,7 +431,7 @@ SELECT d.subscription_id, d.last_error AS error, coalesce(d.last_status, 0) AS s
        min(CASE WHEN d.budget_start = 0 THEN coalesce(d.first_attempt_at, d.updated_at) ELSE d.updated_at END) AS first_at,
        max(d.updated_at) AS last_at, (SELECT count(*) FROM failed) < %(newest)s AS is_all
   FROM failed d
- WHERE {conditions} AND (d.attempt_count > d.budget_start OR d.last_error = 'local_error')
+ WHERE {conditions} AND (d.attempt_count > d.budget_start OR d.last_error IN ('local_error', 'lease_expired'))
  GROUP BY 1, 2, 3
 
 -- name: list_origins

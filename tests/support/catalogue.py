@@ -105,7 +105,7 @@ FAULTS: Final = read("""
 4 killed while the receiver thinks | SIGKILL with five requests open
   chaos/interleavings: c04 leases come back without their workers row
 5 killed between answer and outcome | SIGKILL at the moment `answered`
-  chaos/crashes: killed after attempted the attempt counts and the duplicate is told
+  chaos/crashes: killed after attempted the attempt is given back and the duplicate is told
 6 killed after the outcome | SIGKILL at the moment `settled`
   chaos/crashes: killed after the outcome nothing more is sent
 7 killed within a batch | SIGKILL while heartbeats or outcomes are written and not committed
@@ -123,6 +123,7 @@ FAULTS: Final = read("""
 12 all workers frozen | SIGSTOP for longer than a lease, with requests open
   chaos/stalls: when all workers slept nothing is lost and limits hold
   chaos/interleavings: a worker that slept alone keeps what it holds
+  chaos/crashes: a request that times out while its worker is frozen uses no attempt
 13 its heartbeat dies, hangs or is slow | the thread ends or waits for ever; a trigger that sleeps
   chaos/stalls: a worker without heartbeats claims nothing more and loses what it has
   chaos/interleavings: c19 a worker whose heartbeats are too slow writes nothing it has lost
