@@ -56,7 +56,7 @@ def install(connection: connections.AnyConnection) -> None:
     os.environ.pop("FENCEPOST_KEYS_FILE", None)
     os.environ["FENCEPOST_KEYS"] = KEYS
     _producer_of_this_process.cache_clear()
-    migrate(connections.address(connection), Settings.load().schema)
+    migrate(connections.address(connection), Settings.load(program="migrate").schema)
 
 
 def published(

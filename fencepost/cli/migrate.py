@@ -38,7 +38,7 @@ def migrate_command(*, all_nodes: bool) -> None:
 
     The database user must own the database, and may need CREATEROLE the first time.
     """
-    with database(Settings.load()) as settings:
+    with database(Settings.load(program="migrate")) as settings:
         fleet, revisions, away = _survey(settings, is_required=all_nodes)
         if all_nodes and fleet:
             _migrate_all(settings, fleet, away)

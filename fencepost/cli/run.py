@@ -254,7 +254,7 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
     environ = dict(os.environ)
     if transport is not None:
         environ["FENCEPOST_TRANSPORT"] = transport
-    settings = Settings.load(environ, require=("keys", "endpoint_keys"))
+    settings = Settings.load(environ, require=("keys", "endpoint_keys"), program="worker")
     argv = module_argv("fencepost.worker", *(() if name is None else ("--name", name)))
     if processes > 1:
         plan = {

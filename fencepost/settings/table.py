@@ -5,11 +5,13 @@ from __future__ import annotations
 import codecs
 import difflib
 import os
+import re
 import stat
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from fencepost.errors import SettingsError
 
@@ -20,6 +22,14 @@ UNREADABLE: Final = "\0"
 _FILE: Final = "_FILE"
 _OF_CLIENTS: Final = frozenset({"FENCEPOST_URL", "FENCEPOST_TOKEN"})  # read by `fencepost listen`
 _UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_LINE: Final = re.compile(
+    r"""(?:export\s+)?(?P<name>\w+)\s*=
+        (?: \s*(?P<quote>["'])(?P<quoted>.*?)(?P=quote) | (?P<bare>.*?) )
+        (?:\s+\#.*)?""",
+    re.VERBOSE,
+)
+_COLOUR: Final = re.compile(r"(?<=_ACCENT)\s*=\s+(?=#([0-9a-f]{3}){1,2}\b)", re.IGNORECASE)
+_LARGEST_FILE: Final = 1 << 20  # bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,59 +106,91 @@ class Gathered:
     warnings: list[str] = field(default_factory=list)
 
 
+class _Given(NamedTuple):
+    """A setting as one source has it: its text, or the path of a file with it."""
+
+    text: str
+    is_file: bool
+    where: str
+
+
 def gather(
-    environ: Mapping[str, str], *, names: Collection[str], secrets: Collection[str]
+    environ: Mapping[str, str],
+    *,
+    names: Collection[str],
+    secrets: Collection[str],
+    unused: Collection[str] = (),
+    optional: Collection[str] = (),
 ) -> Gathered:
     """Collect the text of all settings. The environment overrides the ``FENCEPOST_CONFIG`` file.
 
     Empty values count as unset. Unknown names are errors in the file but only warnings in the
     environment, where Kubernetes, for example, adds variables for a Service named ``fencepost``.
+
+    Programs share their settings but not their rights to files. So ``unused`` settings are left
+    out unread, and ``optional`` ones if their file cannot be read.
     """
     gathered = Gathered()
     known = {*names, *(name + _FILE for name in secrets)}
+    skipped = {*unused, *(name + _FILE for name in unused)}
     ours = {
         name: text.strip()
         for name, text in environ.items()
         if name.startswith(PREFIX) and text.strip() and name not in _OF_CLIENTS
     }
+    sources = [(ours, gathered.warnings, "")]
     if config := ours.pop(CONFIG, None):
         values = _read_config(config, gathered.errors)
         if any(name in values for name in secrets):
             _check_mode(
                 config, f"{CONFIG}: {config} holds secrets and others can read it", gathered
             )
-        _add_source(values, known, gathered, unknown=gathered.errors, where=f"{config}: ")
-    _add_source(ours, known, gathered, unknown=gathered.warnings)
+        sources.insert(0, (values, gathered.errors, f"{config}: "))
+    given: dict[str, _Given] = {}
+    for values, unknown, where in sources:
+        used = {name: text for name, text in values.items() if name not in skipped}
+        given |= _of_source(used, known, gathered.errors, unknown=unknown, where=where)
+    for name, (text, is_file, where) in given.items():
+        if not is_file:
+            gathered.texts[name] = text
+            continue
+        path = _handed_over(text, environ.get("CREDENTIALS_DIRECTORY"))
+        if name not in optional or os.access(path, os.R_OK, effective_ids=True):
+            gathered.texts[name] = _read_secret(path, f"{where}{name}{_FILE}", gathered, environ)
     return gathered
 
 
-def _add_source(
+def _of_source(
     values: Mapping[str, str],
     known: Collection[str],
-    gathered: Gathered,
+    errors: list[str],
     *,
     unknown: list[str],
-    where: str = "",
-) -> None:
-    """Add the settings of one source, and read the file that each ``NAME_FILE`` names."""
+    where: str,
+) -> dict[str, _Given]:
+    """Return the settings of one source, with ``NAME_FILE`` under ``NAME``."""
+    given = {}
     for name, text in sorted(values.items()):
         target = name.removesuffix(_FILE)
         if name not in known:
             close = difflib.get_close_matches(name, sorted(known), n=1)
             hint = f"; did you mean {close[0]}?" if close else ""
             unknown.append(f"{where}{name}: there is no such setting{hint}")
-        elif target == name:
-            gathered.texts[name] = text
-        elif target in values:
-            gathered.errors.append(f"{where}{name}: {target} is set as well; keep one of the two")
+        elif target != name and target in values:
+            errors.append(f"{where}{name}: {target} is set as well; keep one of the two")
         else:
-            gathered.texts[target] = _read_secret(text, f"{where}{name}", gathered)
+            given[target] = _Given(text, target != name, where)
+    return given
 
 
 def _read_config(path: str, errors: list[str]) -> dict[str, str]:
-    """Read ``KEY=VALUE`` lines, with ``#`` or ``;`` comments and optional quotes."""
+    """Read ``KEY=VALUE`` lines as a shell would, but without expanding anything.
+
+    ``export`` and quotes are optional. A comment begins with ``#`` after a space, or is a line that
+    begins with ``#`` or ``;``.
+    """
     try:
-        lines = read_text(path).split("\n")
+        lines = _read_small(path).split("\n")
     except (OSError, ValueError) as error:
         raise SettingsError(f"{CONFIG}: cannot read {path!r}: {_reason(error)}") from None
     values: dict[str, str] = {}
@@ -156,36 +198,53 @@ def _read_config(path: str, errors: list[str]) -> dict[str, str]:
         line = raw.strip()
         if not line or line[0] in "#;":
             continue
-        name, equals, value = line.partition("=")
-        name, value = name.rstrip(), _unquote(value.strip())
-        if not equals or not name.startswith(PREFIX) or line.endswith("\\"):
+        found = _LINE.fullmatch(_COLOUR.sub("=", line))  # ``= #635bff`` is no comment
+        if not found or not found["name"].startswith(PREFIX) or line.endswith("\\"):
             errors.append(f"{path}:{number}: expected FENCEPOST_NAME=value, all of it on one line")
-        elif name == CONFIG:
+        elif (name := found["name"]) == CONFIG:
             errors.append(f"{path}:{number}: one settings file cannot name another")
         elif name in values:
             errors.append(f"{path}:{number}: {name} is set twice; separate values with commas")
-        elif value:
+        elif value := (found["quoted"] or found["bare"] or "").strip():
             values[name] = value
     return values
 
 
-def _unquote(value: str) -> str:
-    if len(value) > 1 and value[0] == value[-1] and value[0] in "\"'":
-        return value[1:-1].strip()
-    return value
+def _handed_over(path: str, credentials: str | None) -> str:
+    """Return systemd's copy of a file that only root can read, or else the file itself.
+
+    The units set a blank credential for each optional file, so that they start without it.
+    """
+    if credentials and not os.access(path, os.R_OK, effective_ids=True):
+        copy = str(Path(credentials, Path(path).name))
+        with suppress(OSError, ValueError):
+            if _read_small(copy).strip():
+                return copy
+    return path
 
 
-def _read_secret(path: str, name: str, gathered: Gathered) -> str:
+def _read_secret(path: str, name: str, gathered: Gathered, environ: Mapping[str, str]) -> str:
     """Read a secret from a file. Messages never include its content."""
     try:
-        text = read_text(path).strip()
+        text = _read_small(path).strip()
         _check_mode(path, f"{name}: others can read {path}", gathered)
     except (OSError, ValueError) as error:
-        gathered.errors.append(f"{name}: cannot read {path!r}: {_reason(error)}")
+        reason = _reason(error)
+        if isinstance(error, PermissionError) and "CREDENTIALS_DIRECTORY" in environ:
+            reason += f", or the unit needs LoadCredential={Path(path).name}:{path}"
+        gathered.errors.append(f"{name}: cannot read {path!r}: {reason}")
         return UNREADABLE
     if not text:
         gathered.errors.append(f"{name}: {path} is empty")
     return text or UNREADABLE
+
+
+def _read_small(path: str) -> str:
+    with Path(path).open("rb") as file:
+        data = file.read(_LARGEST_FILE + 1)
+    if len(data) > _LARGEST_FILE:
+        raise ValueError("it is larger than 1 MiB, so it is not the file that was meant")
+    return decode(data)
 
 
 def _check_mode(path: str, message: str, gathered: Gathered) -> None:

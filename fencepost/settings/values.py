@@ -27,6 +27,8 @@ _WHOLE: Final = re.compile(r"[0-9]{1,18}")
 _DECIMAL: Final = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
 _AUTHORITY: Final = r"([a-z0-9-]+(\.[a-z0-9-]+)*|\[::1\])(:[0-9]{1,5})?"
 _LOOPBACK: Final = r"(localhost|127(\.[0-9]{1,3}){3}|\[::1\])(:[0-9]{1,5})?"
+_YES: Final = frozenset({"1", "true", "t", "yes", "y", "on"})
+_NO: Final = frozenset({"0", "false", "f", "no", "n", "off"})
 _ROLES: Final = ("viewer", "operator", "admin")  # as in fencepost.accounts, which producers lack
 
 IMAGE_TYPES: Final = {
@@ -52,10 +54,10 @@ class Address:
 
 
 def flag(text: str) -> bool:
-    """Parse ``0`` or ``1``, rejecting other spellings."""
-    if text not in {"0", "1"}:
-        raise ValueError(f"must be 0 or 1, not {text!r}")
-    return text == "1"
+    """Parse ``1``, ``true``, ``yes`` or ``on``, or their opposites, in any case."""
+    if text.lower() not in _YES | _NO:
+        raise ValueError(f"must be 0 or 1 (or true, false, yes, no, on, off), not {text!r}")
+    return text.lower() in _YES
 
 
 def whole(low: int, high: int) -> Callable[[str], int]:
@@ -81,12 +83,13 @@ def seconds(low: float, high: float) -> Callable[[str], float]:
 
 
 def choice(*allowed: str) -> Callable[[str], str]:
-    """Return a parser that accepts only the given words."""
+    """Return a parser that accepts only the given words, in any case."""
+    words = {word.lower(): word for word in allowed}
 
     def parse(text: str) -> str:
-        if text not in allowed:
+        if text.lower() not in words:
             raise ValueError(f"must be one of {', '.join(allowed)}, not {text!r}")
-        return text
+        return words[text.lower()]
 
     return parse
 
@@ -171,7 +174,7 @@ def address(text: str) -> Address:
 
 def optional_address(text: str) -> Address | None:
     """Parse ``host:port``, or ``off``."""
-    return None if text == "off" else address(text)
+    return None if text.lower() in _NO else address(text)
 
 
 def hosts(text: str) -> tuple[str, ...]:
@@ -250,13 +253,13 @@ def role_mapping(text: str) -> tuple[tuple[str, str], ...]:
         parts = (part.rpartition("=") for part in text.split(",") if part.strip())
         pairs = [(value.strip(), name.strip()) for value, _, name in parts]
     for value, name in pairs:
-        if not value or name not in _ROLES:
+        if not value or str(name).lower() not in _ROLES:
             given = f"{value}={name}".removeprefix("=")
             raise ValueError(
                 f"{given!r} is not value=role with one of {', '.join(_ROLES)}; write"
                 ' sre=admin,support=viewer or, for values with commas, {"cn=sre,ou=it": "admin"}'
             )
-    return tuple(pairs)
+    return tuple((value, name.lower()) for value, name in pairs)
 
 
 def origins(text: str) -> tuple[str, ...]:

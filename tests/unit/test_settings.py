@@ -59,7 +59,7 @@ def test_every_fault_is_told_at_once_one_a_line() -> None:
         {
             "FENCEPOST_BIND": "8080",
             "FENCEPOST_LEASE_SECONDS": "1e3",
-            "FENCEPOST_ALLOW_HTTP": "yes",
+            "FENCEPOST_ALLOW_HTTP": "maybe",
             "FENCEPOST_KEEP_RESPONSES": "some",
         }
     )
@@ -310,7 +310,7 @@ def test_the_settings_file_reads_like_an_environment_file_and_the_environment_wi
 def test_the_settings_file_is_strict(tmp_path: Path) -> None:
     path = private_file(
         tmp_path / "c",
-        "FENCEPOST_CONCURRENCY=1\nFENCEPOST_CONCURRENCY=2\nOTHER=1\nexport FENCEPOST_X=1\n"
+        "FENCEPOST_CONCURRENCY=1\nFENCEPOST_CONCURRENCY=2\nOTHER=1\nset FENCEPOST_X=1\n"
         "FENCEPOST_CONFIG=/c\nFENCEPOST_BINDD=1\nFENCEPOST_KEYS=a \\\n",
     )
     told = faults({"FENCEPOST_CONFIG": str(path)})
@@ -445,7 +445,7 @@ def test_a_kept_secret_that_others_can_read_is_refused(tmp_path: Path, mode: int
 
 
 def test_every_setting_is_described_and_its_default_is_legal() -> None:
-    assert len({setting.name for setting in SETTINGS}) == len(SETTINGS) == 49
+    assert len({setting.name for setting in SETTINGS}) == len(SETTINGS) == 51
     for setting in SETTINGS:
         assert setting.help
         if setting.default:

@@ -1,0 +1,97 @@
+"""Checks the files that a database URL names, which libpq opens only when it connects.
+
+Without this check, a program would take an unreadable certificate for an outage and wait for ever.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from psycopg.conninfo import conninfo_to_dict
+
+_VARIABLES: Final = {
+    "host": "PGHOST",
+    "hostaddr": "PGHOSTADDR",
+    "password": "PGPASSWORD",
+    "sslmode": "PGSSLMODE",
+    "sslrootcert": "PGSSLROOTCERT",
+    "sslcert": "PGSSLCERT",
+    "sslkey": "PGSSLKEY",
+    "sslcrl": "PGSSLCRL",
+    "passfile": "PGPASSFILE",
+}
+"""Where libpq looks for a parameter that the URL lacks."""
+_FILES: Final = ("sslrootcert", "sslcert", "sslkey", "sslcrl", "passfile")
+_NO_FILE: Final = re.compile(r"sslrootcert=system|sslkey=\w+:.*")  # the latter is in an engine
+_OPEN_TO_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
+
+
+class Fault(NamedTuple):
+    """A file that libpq cannot use. If it is not fatal, libpq goes on without it."""
+
+    message: str
+    is_fatal: bool
+
+
+def faults(url: str, environ: Mapping[str, str] = os.environ) -> Iterator[Fault]:
+    """Yield what is wrong with the files of a valid URL, for this process's user."""
+    options = {name: environ[key] for name, key in _VARIABLES.items() if environ.get(key)}
+    options |= {name: str(value) for name, value in conninfo_to_dict(url).items() if value}
+    for name in _FILES:
+        path = options.get(name)
+        if path is None or _NO_FILE.fullmatch(f"{name}={path}") or not _is_opened(name, options):
+            continue
+        if problem := _problem(name, Path(path)):
+            yield Fault(f"{name}={path} {problem}", _is_needed(name, options))
+
+
+def _is_opened(name: str, options: Mapping[str, str]) -> bool:
+    if name == "passfile":
+        return "password" not in options
+    hosts = (options.get("hostaddr") or options.get("host", "")).split(",")
+    is_tcp = any(host and host[0] not in "/@" for host in hosts)
+    return is_tcp and options.get("sslmode") != "disable"
+
+
+def _is_needed(name: str, options: Mapping[str, str]) -> bool:
+    if name == "passfile":
+        return not _is_missing(options[name])  # it may be written later
+    mode = "verify-full" if options.get("sslrootcert") == "system" else options.get("sslmode")
+    if mode not in {"require", "verify-ca", "verify-full"} or name == "sslcrl":
+        return False
+    if name == "sslkey":
+        return "sslcert" in options and not _is_missing(options["sslcert"])
+    return not _is_missing(options[name]) or (name == "sslrootcert" and mode != "require")
+
+
+def _is_missing(path: str) -> bool:
+    try:
+        Path(path).stat()
+    except OSError as error:
+        return not isinstance(error, PermissionError)
+    return False
+
+
+def _problem(name: str, path: Path) -> str | None:
+    try:
+        status = path.stat()
+        if not stat.S_ISREG(status.st_mode):
+            return "is not a file"
+        path.open("rb").close()
+    except PermissionError:
+        fix = {
+            "sslkey": "give it to root and this user's group, with mode 640",
+            "passfile": "give it to this user, with mode 600",
+        }.get(name, "chmod 644 it")
+        return f"cannot be read by this process's user: {fix}, and let the user into its folder"
+    except OSError as error:
+        return f"cannot be read: {error.strerror}"
+    allowed = stat.S_IRGRP if name == "sslkey" and status.st_uid == 0 else 0
+    if name in {"sslkey", "passfile"} and status.st_mode & _OPEN_TO_OTHERS & ~allowed:
+        return f"is open to others, so libpq refuses it: chmod {'640' if allowed else '600'} it"
+    return None

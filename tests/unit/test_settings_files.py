@@ -1,0 +1,190 @@
+"""Settings files that several programs share, and the files that they name."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import SettingsError
+from fencepost.settings import SETTINGS, Settings, values
+
+URL = "postgresql://app@db.example/app"
+
+
+@pytest.fixture
+def folder():
+    """A folder that any user can enter."""
+    path = Path(tempfile.mkdtemp())
+    path.chmod(0o755)
+    yield path
+    shutil.rmtree(path)
+
+
+def write(path, text="text", mode=0o644):
+    path.write_text(text)
+    path.chmod(mode)
+    return str(path)
+
+
+@contextmanager
+def unprivileged():
+    user = os.geteuid()
+    os.seteuid(user or 65533)
+    try:
+        yield
+    finally:
+        os.seteuid(user)
+
+
+def load(folder, text, environ=(), **options):
+    return Settings.load(
+        {"FENCEPOST_CONFIG": write(folder / "c", text), **dict(environ)}, **options
+    )
+
+
+@pytest.mark.parametrize(
+    ("line", "value"),
+    [
+        ("export FENCEPOST_ENVIRONMENT=blue", "blue"),
+        ("  export\tFENCEPOST_ENVIRONMENT='blue'", "blue"),
+        ("FENCEPOST_ENVIRONMENT=blue  # for now", "blue"),
+        ('FENCEPOST_ENVIRONMENT="blue # green"\t# or "red"', "blue # green"),
+        ("FENCEPOST_ENVIRONMENT=blue#2", "blue#2"),
+        ("FENCEPOST_ENVIRONMENT=#2", "#2"),
+        ("FENCEPOST_ENVIRONMENT=   # not yet", ""),
+        ('FENCEPOST_ENVIRONMENT=""  # not yet', ""),
+        ("FENCEPOST_ENVIRONMENT=Dana's a=b $c", "Dana's a=b $c"),
+        ("   # FENCEPOST_ENVIRONMENT=blue", ""),
+    ],
+)
+def test_a_line_means_what_it_does_in_an_env_file(folder, line, value):
+    assert load(folder, line).environment == value
+
+
+@pytest.mark.parametrize("rest", ["=#635bff", " = #635bff", "=#635bff # purple", '="#635BFF"'])
+def test_a_colour_is_no_comment(folder, rest):
+    assert load(folder, f"FENCEPOST_PORTAL_ACCENT{rest}").portal_accent == "#635bff"
+
+
+def test_every_flag_takes_the_usual_words():
+    flags = [each for each in SETTINGS if each.parse is values.flag]
+    assert flags
+    for value, words in ((True, "1 true True YES on"), (False, "0 false FALSE no Off")):
+        for word in words.split():
+            settings = Settings.load({each.name: word for each in flags})
+            assert {getattr(settings, each.field) for each in flags} == {value}
+
+
+def test_words_may_have_any_case():
+    given = {"LOG_FORMAT": "JSON", "WORKER_BIND": "False", "OIDC_ROLES": "SRE=Admin"}
+    settings = Settings.load({f"FENCEPOST_{name}": text for name, text in given.items()})
+    assert (settings.log_format, settings.worker_bind) == ("json", None)
+    assert settings.oidc_roles == (("SRE", "admin"),)
+
+
+@pytest.mark.parametrize(
+    ("program", "needs"),
+    [
+        ("migrate", "DATABASE_URL"),
+        ("command", "DATABASE_URL KEYS ENDPOINT_KEYS"),
+        ("worker", "DATABASE_URL KEYS ENDPOINT_KEYS OUTGOING_PROXY"),
+        ("dashboard", "DATABASE_URL REPLICA_URL KEYS ENDPOINT_KEYS SECRET_KEY OIDC_CLIENT_SECRET"),
+    ],
+)
+def test_a_program_needs_only_the_files_that_it_uses(program, needs):
+    environ = {f"{each.name}_FILE": "/nowhere" for each in SETTINGS if each.is_secret}
+    with pytest.raises(SettingsError) as caught:
+        Settings.load(environ, program=program)
+    named = {line.partition(":")[0] for line in str(caught.value).splitlines()}
+    assert named == {f"FENCEPOST_{name}_FILE" for name in needs.split()}
+
+
+def test_a_worker_that_can_read_the_standbys_url_keeps_endpoints_from_it(folder):
+    path = write(folder / "url", "postgresql://standby.example/app", 0o600)
+    worker = Settings.load({"FENCEPOST_REPLICA_URL_FILE": path}, program="worker")
+    assert (
+        worker.endpoint_rules == Settings.load({"FENCEPOST_REPLICA_URL_FILE": path}).endpoint_rules
+    )
+
+
+def test_a_file_that_the_environment_overrides_is_not_read(folder):
+    key = Keyring.generate()
+    assert load(folder, "FENCEPOST_KEYS_FILE=/nowhere", {"FENCEPOST_KEYS": key}).keys == key
+
+
+def test_systemds_copy_stands_in_for_a_file_that_only_root_can_read(folder):
+    (folder / "copies").mkdir()
+    environ = {
+        "CREDENTIALS_DIRECTORY": str(folder / "copies"),
+        "FENCEPOST_OIDC_CLIENT_SECRET_FILE": write(folder / "okta", "s3cret", 0),
+    }
+    copy = folder / "copies/okta"
+    write(copy, "\n")  # what a unit sets in place of a missing file
+    with unprivileged(), pytest.raises(SettingsError, match=f"LoadCredential=okta:{folder}/okta"):
+        Settings.load(environ)
+    write(copy, "s3cret", 0o600)
+    os.chown(copy, os.geteuid() or 65533, -1)
+    with unprivileged():
+        assert Settings.load(environ).oidc_client_secret == "s3cret"
+
+
+@pytest.mark.parametrize("name", ["CONFIG", "KEYS_FILE"])
+def test_an_endless_file_is_refused(name):
+    with pytest.raises(SettingsError, match="larger than 1 MiB"):
+        Settings.load({f"FENCEPOST_{name}": "/dev/zero"})
+
+
+@pytest.mark.parametrize(
+    ("query", "outcome", "says"),
+    [
+        ("sslmode=verify-full&sslrootcert=closed", "refused", "chmod 644"),
+        ("sslmode=verify-ca&sslrootcert=missing", "refused", "No such file"),
+        ("sslmode=verify-full&sslrootcert=.", "refused", "is not a file"),
+        ("sslmode=require&sslrootcert=closed", "refused", "chmod 644"),
+        ("sslmode=require&sslcert=closed", "refused", "sslcert=closed"),
+        ("sslmode=require&sslcert=open&sslkey=closed", "refused", "mode 640"),
+        ("sslmode=require&sslcert=open&sslkey=missing", "refused", "sslkey=missing"),
+        ("sslmode=require&sslcert=open&sslkey=open", "refused", "open to others"),
+        ("passfile=closed", "refused", "mode 600"),
+        ("passfile=open", "refused", "open to others"),
+        # libpq connects without these.
+        ("sslmode=require&sslrootcert=missing", "warned", "No such file"),
+        ("sslmode=require&sslcert=missing", "warned", "No such file"),
+        ("sslmode=verify-full&sslrootcert=open&sslcrl=closed", "warned", "sslcrl=closed"),
+        ("sslrootcert=closed", "warned", "chmod 644"),
+        ("passfile=missing", "warned", "No such file"),
+        ("sslmode=verify-full&sslrootcert=open", "fine", ""),
+        ("sslrootcert=system", "fine", ""),
+        ("sslmode=disable&sslrootcert=closed", "fine", ""),
+        ("sslmode=verify-full&sslrootcert=closed&host=/run/postgresql", "fine", ""),
+        ("password=s3cret&passfile=closed", "fine", ""),
+    ],
+)
+def test_the_files_of_a_database_url_are_checked(folder, monkeypatch, query, outcome, says):
+    monkeypatch.chdir(folder)
+    write(folder / "open")
+    write(folder / "closed", mode=0)
+    environ = {"FENCEPOST_DATABASE_URL": f"{URL}?{query}", "FENCEPOST_TRANSPORT": "curl"}
+    try:
+        with unprivileged():
+            told = "".join(Settings.load(environ).warnings)
+        found = "warned" if told else "fine"
+    except SettingsError as error:
+        found, told = "refused", str(error)
+    assert found == outcome
+    assert says in told
+
+
+def test_libpqs_own_variables_count_too(monkeypatch):
+    monkeypatch.setenv("PGSSLMODE", "verify-full")
+    monkeypatch.setenv("PGSSLROOTCERT", "/nowhere")
+    with pytest.raises(SettingsError, match="sslrootcert=/nowhere"):
+        Settings.load({"FENCEPOST_DATABASE_URL": URL})
+    (warning,) = Settings.load({"FENCEPOST_REPLICA_URL": URL}).warnings  # the primary covers for it
+    assert warning.startswith("FENCEPOST_REPLICA_URL: sslrootcert=/nowhere")
