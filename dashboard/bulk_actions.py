@@ -38,6 +38,10 @@ COUNT_TIMEOUT: Final = "12 s"  # for everything since a time; a dialog waits 15 
 _DONE: Final = {"start": "started", "pause": "paused", "resume": "resumed", "cancel": "cancelled"}
 
 
+class PartlyChangedError(DatabaseUnavailableError):
+    """A node did not answer, so its share of a bulk action is as it was."""
+
+
 # Reading
 
 
@@ -326,4 +330,4 @@ def _spread(
                 affected=0,
                 outcome="refused",
             )
-    raise DatabaseUnavailableError(message)
+    raise PartlyChangedError(message)

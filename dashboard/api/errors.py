@@ -20,6 +20,7 @@ from sqlalchemy.exc import TimeoutError as PoolExhaustedError
 from werkzeug.exceptions import HTTPException, MethodNotAllowed, default_exceptions
 
 from fencepost import errors
+from fencepost.dashboard import disclosure
 from fencepost.dashboard.database import NodeAwayError, TooSlowError, as_ours, explained
 from fencepost.dashboard.models import db
 from fencepost.dashboard.publishing import TenantMovingError
@@ -207,7 +208,7 @@ def _from_ours(error: Exception) -> Problem:
             return Problem(
                 status,
                 code,
-                str(error),
+                disclosure.reason(error),
                 field=error.field if isinstance(error, errors.InvalidInputError) else None,
                 line=error.line if isinstance(error, LineError) else None,
                 headers=retry if status == HTTPStatus.SERVICE_UNAVAILABLE else {},

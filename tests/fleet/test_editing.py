@@ -101,11 +101,12 @@ def test_without_the_owner_all_goes_on_but_edits_and_logins(fleet, app, api):
         api.call("DELETE", "/tenants/acme"),
         operator.post(f"/subscriptions/{sub}/pause", data=form),
         operator.post("/settings/end-sessions", data=form),
-        log_in(stranger),
-        logout := operator.post("/logout", data=form),
     ):
         assert refused.status_code == 503
         assert "node a, the owner" in refused.text
+    for refused in (log_in(stranger), logout := operator.post("/logout", data=form)):
+        assert refused.status_code == 503
+        assert "Changes and new logins are not possible" in refused.text
     assert "could not be ended" in logout.text
     assert operator.get("/overview").status_code == 302
 
