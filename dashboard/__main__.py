@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import gunicorn
 from gunicorn import util
 from gunicorn.app.base import BaseApplication
+from gunicorn.arbiter import Arbiter
 from gunicorn.glogging import Logger
 from gunicorn.workers.gthread import TConn, ThreadWorker
 
@@ -29,6 +30,7 @@ from fencepost import logs
 from fencepost.dashboard import create_app
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.local import processes
+from fencepost.service import Service
 
 if TYPE_CHECKING:
     from flask import Flask
@@ -44,7 +46,6 @@ _OPTIONS: Final[Mapping[str, object]] = {
     "worker_connections": 1000,
     "timeout": 30,
     "graceful_timeout": 10,
-    "keepalive": 5,
     # Nothing is opened before the fork, and nothing shared after it.
     "preload_app": False,
     "limit_request_line": 4094,
@@ -68,12 +69,21 @@ class Plan(NamedTuple):
     log_format: str
     is_embedded: bool
     pickled: bytes
+    keepalive_seconds: int = 75
+    warnings: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, settings: Settings) -> Plan:
         """Pack the settings."""
-        bind, workers = str(settings.bind), settings.dashboard_processes
-        return cls(bind, workers, settings.log_format, settings.is_embedded, pickle.dumps(settings))
+        return cls(
+            str(settings.bind),
+            settings.dashboard_processes,
+            settings.log_format,
+            settings.is_embedded,
+            pickle.dumps(settings),
+            settings.keepalive_seconds,
+            settings.warnings,
+        )
 
     def settings(self) -> Settings:
         """Unpack the settings, which imports their modules."""
@@ -136,6 +146,9 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
     def murder_keepalived(self, *args: object, **options: object) -> None:
         """Enforce timeouts. gunicorn calls this at least once a second."""
         self._short_path.pass_on_slow_clients()
+        if not self.alive:  # clients that have not sent a byte would delay the shutdown
+            for conn in self.pending_conns:
+                conn.timeout = 0
         super().murder_keepalived(*args, **options)
 
 
@@ -150,6 +163,44 @@ def choose_worker(version: tuple[int, ...]) -> object:
     return ThreadWorker
 
 
+class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
+    """Tells systemd that the dashboard is ready once its processes have loaded the application.
+
+    gunicorn would say so before it starts them, and systemd listens only to the main process.
+    """
+
+    def __init__(self, server: Server, plan: Plan) -> None:
+        self._service = Service()
+        os.environ.pop("NOTIFY_SOCKET", None)
+        self._bind, self._loading = plan.bind, plan.workers
+        self._reports, self._reporter = socket.socketpair()
+        self._reports.setblocking(False)
+        self._reporter.setblocking(False)
+        server.cfg.set("post_worker_init", self._on_loaded)
+        super().__init__(server)
+        self._service.show("Loading the application")
+
+    def _on_loaded(self, worker: ThreadWorker) -> None:
+        """Report to the master, from a new process."""
+        end_streams_on_signals(worker)
+        with suppress(OSError):
+            self._reporter.send(b".")
+
+    def manage_workers(self) -> None:
+        """Count the processes that have loaded. gunicorn calls this at least once a second."""
+        super().manage_workers()
+        with suppress(BlockingIOError):
+            loaded = len(self._reports.recv(4096))
+            if 0 < self._loading <= loaded:
+                self._service.show(f"Serving on {self._bind}", "READY=1")
+            self._loading -= loaded
+
+    def halt(self, reason: str | None = None, exit_status: int = 0) -> None:
+        """Stop the processes and exit."""
+        self._service.show(reason or "Finishing open requests", "STOPPING=1")
+        super().halt(reason, exit_status)
+
+
 class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
     """Runs gunicorn in this process, so that no folder on its path can shadow the package."""
 
@@ -162,13 +213,17 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
         hooks = {
             "worker_class": choose_worker(gunicorn.version_info),
             "logger_class": ServerLog,
-            "post_worker_init": end_streams_on_signals,
             "pre_request": join_repeated,
             "worker_exit": close_pool,
         }
-        chosen = {"bind": self._plan.bind, "workers": self._plan.workers}
+        plan = self._plan
+        chosen = {"bind": plan.bind, "workers": plan.workers, "keepalive": plan.keepalive_seconds}
         for name, value in {**_OPTIONS, **hooks, **chosen}.items():
             self.cfg.set(name, value)
+
+    def run(self) -> None:
+        """Serve until signalled."""
+        Master(self, self._plan).run()
 
     def load(self) -> Flask:
         """Create the application in each worker process, after the fork."""
@@ -260,7 +315,8 @@ def _plan_or_error() -> Plan | SettingsError:
     from fencepost.settings import Settings
 
     try:
-        return Plan.of(Settings.load(require=("keys", "endpoint_keys", "secret_key")))
+        required = ("keys", "endpoint_keys", "secret_key")
+        return Plan.of(Settings.load(require=required, program="dashboard"))
     except SettingsError as error:
         return error
 
@@ -271,6 +327,7 @@ def main() -> int:
     try:
         plan = read_plan()
         logs.set_format(plan.log_format)
+        logs.warn_of_settings(plan.warnings)
         if plan.is_embedded:
             from fencepost.local.postgres import database
 
@@ -279,7 +336,7 @@ def main() -> int:
         else:
             Server(plan).run()
     except FencepostError as error:
-        sys.stderr.write(f"fencepost dashboard: {error}\n")
+        Service().fail(f"fencepost dashboard: {error}")
         return 2 if isinstance(error, SettingsError) else 1
     finally:
         processes.leave()

@@ -9,14 +9,19 @@ from __future__ import annotations
 import json
 import logging
 import math
+import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import cache
 from typing import Final
 
 _STRUCTURED: Final = re.compile(r"[\w.%]+( \w+=\S+)+")
 _BARE: Final = re.compile(r'[^ ="\\]+')
+_PRIORITIES: Final = (
+    (logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6)
+)  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,9 +71,32 @@ class LineFormatter(logging.Formatter):
 _FORMATTER: Final = LineFormatter()
 
 
+class _Handler(logging.StreamHandler):  # type: ignore[type-arg]
+    def format(self, record: logging.LogRecord) -> str:
+        return prioritized(super().format(record), record.levelno)
+
+
+def prioritized(text: str, level: int) -> str:
+    """If stderr is systemd's journal, begin each line with the priority that it filters by."""
+    if not _is_journal():
+        return text
+    prefix = f"<{next((number for least, number in _PRIORITIES if level >= least), 7)}>"
+    return prefix + text.replace("\n", f"\n{prefix}")
+
+
+@cache
+def _is_journal() -> bool:
+    """Compare the stream itself: a child whose stderr was redirected inherits the variable."""
+    try:
+        status = os.fstat(2)
+    except OSError:
+        return False
+    return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
+
+
 def install(level: int) -> None:
     """Send this process's log and warnings to stderr. For programs, never for ``publish``."""
-    handler = logging.StreamHandler()
+    handler = _Handler()
     handler.setFormatter(_FORMATTER)
     logging.basicConfig(level=level, handlers=[handler])
     logging.captureWarnings(capture=True)
@@ -77,6 +105,12 @@ def install(level: int) -> None:
 def set_format(log_format: str) -> None:
     """Switch the installed log to ``logfmt`` or ``json``, once the settings are known."""
     _FORMATTER.log_format = log_format
+
+
+def warn_of_settings(warnings: Sequence[str]) -> None:
+    """Log what this process found odd. ``fencepost doctor`` may run with other rights."""
+    for warning in warnings:
+        logging.getLogger("fencepost.settings").warning("settings.doubtful warning=%s", warning)
 
 
 def _fields(template: str, args: tuple[object, ...]) -> dict[str, object]:

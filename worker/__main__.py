@@ -14,6 +14,7 @@ from fencepost import logs
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.local import memory, processes
 from fencepost.local.postgres import database
+from fencepost.service import Service
 from fencepost.settings import Settings
 from fencepost.worker.worker import Worker
 
@@ -28,12 +29,13 @@ def main(arguments: list[str] | None = None) -> int:
     stop = threading.Event()
     stop_on_signal(stop)
     try:
-        settings = Settings.load(require=("keys", "endpoint_keys"))
+        settings = Settings.load(require=("keys", "endpoint_keys"), program="worker")
         logs.set_format(settings.log_format)
+        logs.warn_of_settings(settings.warnings)
         with database(settings) as connected:
             return Worker(connected, name=options.name).run(stop)
     except FencepostError as error:
-        sys.stderr.write(f"{error}\n")
+        Service().fail(str(error))
         return 2 if isinstance(error, SettingsError) else 1
     finally:
         processes.leave()

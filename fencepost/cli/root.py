@@ -12,6 +12,7 @@ import psycopg
 
 from fencepost import __version__
 from fencepost.errors import FencepostError, InvalidInputError, SettingsError
+from fencepost.service import Service
 
 COMMANDS: Final = {
     "demo": ("demo", "Run a demo with sample receivers and traffic."),
@@ -123,8 +124,7 @@ class Root(Group):
 
 
 def _fail(message: str, status: int) -> NoReturn:
-    for line in message.splitlines():
-        click.echo(f"fencepost: {line}", err=True)
+    Service().fail("\n".join(f"fencepost: {line}" for line in message.splitlines()))
     sys.exit(status)
 
 

@@ -1,0 +1,53 @@
+"""What a program tells systemd: that it is ready, what it is doing, and why it gave up."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import sys
+from collections.abc import Mapping
+
+from fencepost import logs
+
+log = logging.getLogger(__name__)
+
+
+class Service:
+    """Notifies systemd, if it is listening. See sd_notify(3) and sd_watchdog_enabled(3)."""
+
+    def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
+        self._address = environ.get("NOTIFY_SOCKET", "")
+        if self._address.startswith("@"):  # the abstract namespace
+            self._address = "\0" + self._address[1:]
+        is_ours = environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
+        microseconds = environ.get("WATCHDOG_USEC", "") if is_ours else ""
+        self.watchdog_seconds = int(microseconds) / 1e6 if microseconds.isdecimal() else 0.0
+        """The watchdog timeout, or 0 if the watchdog is off."""
+        self._status = ""
+
+    @property
+    def is_managed(self) -> bool:
+        """Whether a service manager is listening."""
+        return bool(self._address)
+
+    def notify(self, *lines: str) -> None:
+        """Send lines such as ``READY=1``. Failures are only logged."""
+        if not self._address:
+            return
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            try:
+                sock.sendto("\n".join(lines).encode(errors="replace"), self._address)
+            except OSError as error:
+                log.warning("service.unheard error=%s", error)
+
+    def show(self, status: str, *before: str) -> None:
+        """Set the line that ``systemctl status`` shows, if it changed. ``before`` goes with it."""
+        if before or status != self._status:
+            self._status = status
+            self.notify(*before, f"STATUS={' '.join(status.split())[:500]}")
+
+    def fail(self, message: str) -> None:
+        """Say why the program ends, on stderr and in its status."""
+        sys.stderr.write(logs.prioritized(message, logging.ERROR) + "\n")
+        self.show(message)
