@@ -47,9 +47,17 @@ def test_a_unit_hands_over_what_it_names(unit: Path) -> None:
     text = unit.read_text()
     handed = set(re.findall(r"^LoadCredential=([a-z-]+):/etc/fencepost/\1$", text, re.MULTILINE))
     named = dict(re.findall(r"^Environment=(FENCEPOST_\w+)_FILE=%d/([a-z-]+)$", text, re.MULTILINE))
-    assert set(named.values()) == handed != set()
+    optional = set(re.findall(r"^SetCredential=([a-z-]+):\\n$", text, re.MULTILINE))
+    assert optional <= handed
+    assert set(named.values()) == handed - optional != set()
     settings = {f"FENCEPOST_{name.upper()}" for name in Settings.__dataclass_fields__}
     assert named.keys() <= settings
+
+
+@pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
+def test_a_unit_blocks_no_address(unit: Path) -> None:
+    """The list knows no ports, and some clouds' name servers have their metadata's address."""
+    assert "IPAddressDeny=" not in unit.read_text()
 
 
 def test_c18_a_worker_has_the_time_to_finish_what_it_has_sent() -> None:
