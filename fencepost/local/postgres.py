@@ -233,7 +233,7 @@ def _make_database(url: str) -> None:
         known = conn.execute("SELECT 1 FROM pg_roles WHERE rolname = %s", [LOGIN]).fetchone()
         if known is None:
             conn.execute(f"CREATE ROLE {LOGIN} LOGIN CREATEROLE NOSUPERUSER")
-        # A migration grants this to other roles: see fencepost/store/schema.py.
+        # A migration grants this to other roles: see fencepost/store/rights.py.
         conn.execute(f"GRANT pg_read_all_stats TO {LOGIN} WITH ADMIN OPTION")
         known = conn.execute("SELECT 1 FROM pg_database WHERE datname = %s", [DATABASE]).fetchone()
         if known is None:

@@ -5,10 +5,10 @@ Alembic and SQLAlchemy take 30 MB, so only the functions that migrate import the
 
 from __future__ import annotations
 
-import random
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from typing import Any, cast
@@ -19,12 +19,11 @@ from psycopg import Connection, sql
 from fencepost.deliveries.states import FINISHED, HELD, INITIAL, WAITING, Fact, State, legal_moves
 from fencepost.errors import SchemaError
 from fencepost.resources import resource
-from fencepost.store import connections
+from fencepost.store import connections, rights
 from fencepost.store.connections import connect_as_login, errors_as_ours, prepare_for_migration
 from fencepost.store.lists import fetch_value
 
-ROLES = ("fencepost_owner", "fencepost_worker", "fencepost_dashboard", "fencepost_producer")
-_TENANT = "fencepost_tenant"
+ROLES = rights.ROLES
 _LOCK = 0x66656E6365  # "fence": one migration at a time in one database
 
 
@@ -35,7 +34,7 @@ def migrate(url: str, schema: str = "public", *, patience: timedelta = timedelta
     is safe to rerun, after a failure or from an older version that the schema still supports.
 
     Args:
-        url: a direct connection, not a pooler. Needs CREATEROLE unless the roles exist.
+        url: a direct connection, not a pooler. If it lacks rights, the error names them.
         schema: created if missing.
         patience: how long to wait for another migration, or to retry a table lock.
 
@@ -53,17 +52,15 @@ def migrate(url: str, schema: str = "public", *, patience: timedelta = timedelta
             )
         prepare_for_migration(conn)
         _lock(conn, patience)
+        rights.prepare(conn, schema)
         try:
-            _prepare(conn, schema)
+            return _upgrade(url, schema, patience)
         except psycopg.errors.InsufficientPrivilege as error:
             raise SchemaError(
-                f"The login {conn.info.user!r} may not prepare this database"
-                f" ({error.diag.message_primary}); use one with CREATEROLE that owns the database."
-                " If an administrator prepares it, that includes the role fencepost_tenant, granted"
-                f" to fencepost_dashboard, and the schema {connections.views_of(schema)}, owned by"
-                " this login."
+                f"The role fencepost_owner lacks a right ({error.diag.message_primary}). It must"
+                f" own all of Fencepost's objects in the schemas {schema} and"
+                f" {connections.views_of(schema)}; a restore with --no-owner gives them away."
             ) from error
-        return _upgrade(url, schema, patience)
 
 
 def head() -> str:
@@ -115,74 +112,6 @@ def _lock(conn: Connection[Any], patience: timedelta) -> None:
         threading.Event().wait(0.1)
 
 
-def _prepare(conn: Connection[Any], schema: str) -> None:
-    """Create the roles and the schemas, as the login itself."""
-    for role in ROLES:
-        _retry_race(partial(_ensure_role, conn, role))
-    _retry_race(partial(_ensure_tenant_role, conn))
-    _ensure_schema(conn, schema, (*ROLES[1:], _TENANT))
-    _ensure_schema(conn, connections.views_of(schema), (_TENANT,))
-    _retry_race(partial(_show_transactions, conn))
-
-
-def _ensure_tenant_role(conn: Connection[Any]) -> None:
-    """Create the role of bound requests, which every login of the dashboard may take."""
-    if fetch_value(conn, "SELECT to_regrole('fencepost_tenant')") is None:
-        conn.execute("CREATE ROLE fencepost_tenant NOLOGIN")
-    if not fetch_value(
-        conn, "SELECT pg_has_role('fencepost_dashboard', 'fencepost_tenant', 'MEMBER')"
-    ):
-        conn.execute("GRANT fencepost_tenant TO fencepost_dashboard")
-
-
-def _ensure_schema(conn: Connection[Any], schema: str, users: Iterable[str]) -> None:
-    owner, others = sql.Identifier(ROLES[0]), sql.SQL(", ").join(map(sql.Identifier, users))
-    name = sql.Identifier(schema)
-    if not conn.execute("SELECT 1 FROM pg_namespace WHERE nspname = %s", (schema,)).fetchone():
-        conn.execute(sql.SQL("CREATE SCHEMA {}").format(name))
-    allowed = conn.execute("SELECT has_schema_privilege(%s, %s, 'CREATE')", (ROLES[0], schema))
-    if allowed.fetchone() == (False,):
-        conn.execute(sql.SQL("GRANT USAGE, CREATE ON SCHEMA {} TO {}").format(name, owner))
-    conn.execute(sql.SQL("GRANT USAGE ON SCHEMA {} TO {}").format(name, others))
-
-
-def _show_transactions(conn: Connection[Any]) -> None:
-    """Allow our roles to see transaction ages, if this login can grant that."""
-    allowed = conn.execute("SELECT pg_has_role('pg_read_all_stats', 'MEMBER WITH ADMIN OPTION')")
-    if allowed.fetchone() == (True,):
-        conn.execute("GRANT pg_read_all_stats TO fencepost_worker, fencepost_dashboard")
-
-
-def _ensure_role(conn: Connection[Any], role: str) -> None:
-    name = sql.Identifier(role)
-    if not conn.execute("SELECT 1 FROM pg_roles WHERE rolname = %s", (role,)).fetchone():
-        conn.execute(sql.SQL("CREATE ROLE {} NOLOGIN").format(name))
-    # Since PostgreSQL 16, a role's creator can grant it but cannot SET ROLE to it.
-    belongs = conn.execute(
-        "SELECT rolsuper OR EXISTS (SELECT FROM pg_auth_members m"
-        " JOIN pg_roles g ON g.oid = m.roleid WHERE g.rolname = %s AND m.member = r.oid"
-        " AND coalesce((to_jsonb(m) ->> 'set_option')::boolean, true))"
-        " FROM pg_roles r WHERE rolname = current_user",
-        (role,),
-    ).fetchone()
-    if belongs is not None and not belongs[0]:
-        conn.execute(sql.SQL("GRANT {} TO CURRENT_USER").format(name))
-
-
-def _retry_race(step: Callable[[], None]) -> None:
-    """Retry a change to roles, which can race with a migration of another database."""
-    for attempt in range(20):
-        try:
-            return step()
-        except (
-            psycopg.errors.DuplicateObject,
-            psycopg.errors.UniqueViolation,
-            psycopg.errors.InternalError_,  # "tuple concurrently updated"
-        ):
-            threading.Event().wait(random.uniform(0, 0.02 * (attempt + 1)))  # noqa: S311
-    return step()
-
-
 def _upgrade(url: str, schema: str, patience: timedelta) -> str:
     """Run the revisions as the owner role, so that it owns every object."""
     from alembic import command
@@ -199,7 +128,7 @@ def _upgrade(url: str, schema: str, patience: timedelta) -> str:
         make_url("postgresql+psycopg://"), creator=open_connection, poolclass=pool.NullPool
     )
     quoted = '"' + schema.replace('"', '""') + '"'
-    with engine.connect() as connection:
+    with _driver_errors(), engine.connect() as connection:
         connection.execute(text("SET ROLE fencepost_owner"))
         connection.execute(text(f"SET search_path = {quoted}, pg_temp"))
         connection.commit()
@@ -217,12 +146,24 @@ def _upgrade(url: str, schema: str, patience: timedelta) -> str:
     return head()
 
 
+@contextmanager
+def _driver_errors() -> Iterator[None]:
+    """Raise the driver's own error where Alembic's statements raise SQLAlchemy's."""
+    from sqlalchemy.exc import DBAPIError
+
+    try:
+        yield
+    except DBAPIError as error:
+        raise (error.orig or error) from None
+
+
 def _retry_locks(step: Callable[[], None], undo: Callable[[], None], patience: timedelta) -> None:
     """Retry a step that failed to get a lock, pausing so that blocked queries can run."""
     until = time.monotonic() + patience.total_seconds()
     while True:
         try:
-            return step()
+            with _driver_errors():
+                return step()
         except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected) as error:
             undo()
             if time.monotonic() > until:

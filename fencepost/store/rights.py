@@ -1,0 +1,132 @@
+"""The roles, schemas and rights that a migration needs before it can create anything.
+
+Roles belong to the whole server, so another installation may have created them. Managed servers
+have no superuser. What the login may not do itself is therefore listed for an administrator.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final, LiteralString, NamedTuple
+
+from psycopg import Connection, errors, sql
+
+from fencepost.errors import SchemaError
+from fencepost.store.connections import views_of
+
+ROLES: Final = ("fencepost_owner", "fencepost_worker", "fencepost_dashboard", "fencepost_producer")
+_OWNER: Final = ROLES[0]
+_TENANT: Final = "fencepost_tenant"
+
+_HAS_ROLE: Final = "SELECT FROM pg_roles WHERE rolname = %s"
+_HAS_SCHEMA: Final = "SELECT FROM pg_namespace WHERE nspname = %s"
+_IS_MEMBER: Final = (
+    "SELECT FROM pg_roles m, pg_roles r"
+    " WHERE m.rolname = %s AND r.rolname = %s AND pg_has_role(m.oid, r.oid, %s)"
+)
+_MAY_USE: Final = (
+    "SELECT FROM pg_roles r, pg_namespace n"
+    " WHERE r.rolname = %s AND n.nspname = %s AND has_schema_privilege(r.oid, n.oid, %s)"
+)
+_REFUSALS: Final = (
+    errors.InsufficientPrivilege,
+    errors.UndefinedObject,  # these two follow from an earlier refusal
+    errors.InvalidSchemaName,
+)
+
+
+class _Need(NamedTuple):
+    """A statement, the right that it takes, and a query that has a row once it is not needed."""
+
+    statement: sql.Composed
+    right: str
+    query: LiteralString
+    params: tuple[str, ...]
+    is_required: bool = True
+    is_repeated: bool = False
+    """Run it even if the query has a row, because ``PUBLIC`` may lose its rights later."""
+
+
+def prepare(conn: Connection[Any], schema: str) -> None:
+    """Create the roles and the schemas, as the login itself.
+
+    Raises:
+        SchemaError: the login lacks rights. It names them, and the statements that need them.
+    """
+    # Supabase's supautils before 3.2.3 crashes the server on a grant to the keyword for the login.
+    ((login,),) = conn.execute("SELECT current_user::text").fetchall()
+    unmet = [need for need in _needs(conn, login, schema) if not _meet(conn, need)]
+    if any(need.is_required for need in unmet):
+        rights = "; ".join(dict.fromkeys(need.right for need in unmet))
+        statements = " ".join(f"{need.statement.as_string(conn)};" for need in unmet)
+        raise SchemaError(
+            f"The login {login!r} may not prepare this database. It lacks: {rights}. Use a login"
+            f" with these rights, or have an administrator run this in the database"
+            f" {conn.info.dbname!r} first: {statements}"
+        )
+    # Without this, our roles only miss the ages of other logins' transactions.
+    if _has_row(conn, _IS_MEMBER, (login, "pg_read_all_stats", "MEMBER WITH ADMIN OPTION")):
+        _try(conn, _sql("GRANT pg_read_all_stats TO {}, {}", *ROLES[1:3]))
+
+
+def _needs(conn: Connection[Any], login: str, schema: str) -> Iterator[_Need]:
+    # Since PostgreSQL 16, CREATEROLE covers only the roles that the login created, and a role's
+    # creator can grant it but cannot SET ROLE to it.
+    is_16 = conn.info.server_version >= 160000  # noqa: PLR2004 - the form libpq gives it in
+    can_set = "SET" if is_16 else "MEMBER"
+    roles = (*ROLES, _TENANT)
+    existing = [role for role in roles if _has_row(conn, _HAS_ROLE, (role,))]
+    for role in roles:
+        yield _Need(_sql("CREATE ROLE {} NOLOGIN", role), "CREATEROLE", _HAS_ROLE, (role,))
+    for role, member in (*((role, login) for role in ROLES), (_TENANT, "fencepost_dashboard")):
+        yield _Need(
+            _sql("GRANT {} TO {}", role, member),
+            "ADMIN OPTION on the fencepost roles, which this server already has"
+            if is_16 and role in existing
+            else "CREATEROLE",
+            _IS_MEMBER,
+            (member, role, can_set),
+            # The other grants only let a small installation do with one login.
+            is_required=role in {_OWNER, _TENANT},
+        )
+    for name, users in ((schema, roles[1:]), (views_of(schema), (_TENANT,))):
+        right = f"CREATE on the database {conn.info.dbname}"
+        yield _Need(_sql("CREATE SCHEMA {}", name), right, _HAS_SCHEMA, (name,))
+        if _has_row(conn, _HAS_SCHEMA, (name,)):
+            right = f"ownership of the schema {name}"
+        grant = _sql("GRANT CREATE ON SCHEMA {} TO {}", name, _OWNER)
+        yield _Need(grant, right, _MAY_USE, (_OWNER, name, "CREATE"))
+        for role in (_OWNER, *users):
+            grant = _sql("GRANT USAGE ON SCHEMA {} TO {}", name, role)
+            yield _Need(grant, right, _MAY_USE, (role, name, "USAGE"), is_repeated=True)
+
+
+def _meet(conn: Connection[Any], need: _Need) -> bool:
+    """Run a statement if necessary, and check its effect: a refused GRANT may only warn."""
+    if need.is_repeated or not _has_row(conn, need.query, need.params):
+        _try(conn, need.statement)
+    return _has_row(conn, need.query, need.params)
+
+
+def _try(conn: Connection[Any], statement: sql.Composed) -> None:
+    """Run a statement unless it is refused. It can race with a migration of another database."""
+    for attempt in range(1, 21):
+        try:
+            with suppress(*_REFUSALS, errors.DuplicateObject):
+                conn.execute(statement)
+        except (errors.UniqueViolation, errors.InternalError_):  # "tuple concurrently updated"
+            threading.Event().wait(random.uniform(0, 0.02 * attempt))  # noqa: S311
+        else:
+            return
+    conn.execute(statement)
+
+
+def _has_row(conn: Connection[Any], query: LiteralString, params: tuple[str, ...]) -> bool:
+    return conn.execute(query, params).rowcount > 0
+
+
+def _sql(template: LiteralString, *names: str) -> sql.Composed:
+    return sql.SQL(template).format(*map(sql.Identifier, names))
