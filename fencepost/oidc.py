@@ -37,6 +37,7 @@ _ALGORITHMS: Final = (
 _ENDPOINTS: Final = ("authorization_endpoint", "token_endpoint", "jwks_uri")
 _NAME_CLAIMS: Final = ("preferred_username", "email", "name")
 _LONGEST_SUBJECT: Final = 255  # OpenID Connect Core, section 2
+_CHECK_CLIENT: Final = "; check the client id and secret, and FENCEPOST_OIDC_AUTH_METHOD"
 _CALLS: Final = threading.BoundedSemaphore(16)
 """Anyone can start a login, so a slow provider must not hold all of the server's threads."""
 
@@ -84,10 +85,13 @@ def finish(settings: Settings, redirect_uri: str, attempt: Attempt, code: str) -
     """Redeem an authorization code and validate the ID token, or raise ProviderError."""
     with _connect(settings) as client:
         token = client.fetch_access_token(redirect_uri, code=code, code_verifier=attempt.verifier)
-        claims = token["userinfo"] = _validate(client, token, attempt.nonce)
+        claims = _validate(client, token, attempt.nonce)
         lacks_role = settings.oidc_roles and not claim_values(claims, settings.oidc_role_claim)
         if (lacks_role or not _name(claims)) and client.server_metadata.get("userinfo_endpoint"):
-            claims = {**client.userinfo(token=token), **claims}  # Authlib compares the subjects
+            # Told of its lifetime, Authlib would renew a token that has a minute or less.
+            bearer = {"access_token": token["access_token"], "token_type": "bearer"}
+            more = client.userinfo(token=bearer | {"userinfo": claims})  # compares the subjects
+            claims = {**more, **claims}
     values = claim_values(claims, settings.oidc_role_claim)
     roles = [role for value, role in settings.oidc_roles if value in values]
     role = max(roles, key=ROLES.index, default=settings.oidc_default_role)
@@ -146,10 +150,10 @@ def _connect(settings: Settings) -> Iterator[_Client]:
     try:
         yield _discover(settings)
     except (AuthlibBaseError, JoseError) as error:
-        hint = "; check the client id and secret" if "_client" in str(error.error) else ""
+        hint = _CHECK_CLIENT if "_client" in str(error.error) else ""
         message = f"it answered with an error ({_describe(error, settings)}){hint}"
         raise ProviderError(message) from None
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except (ValueError, LookupError, TypeError, AttributeError, OverflowError):
         raise ProviderError("its answer is not OpenID Connect; check the issuer URL") from None
     except OSError as error:  # includes the errors of requests
         raise ProviderError(_describe_failure(error)) from None
@@ -192,6 +196,8 @@ def _discover(settings: Settings) -> _Client:
 def _auth_method(settings: Settings, metadata: Mapping[str, Any]) -> str:
     if settings.oidc_client_secret is None:
         return "none"
+    if settings.oidc_auth_method:
+        return settings.oidc_auth_method
     offered = metadata.get("token_endpoint_auth_methods_supported") or ["client_secret_basic"]
     return "client_secret_basic" if "client_secret_basic" in offered else "client_secret_post"
 

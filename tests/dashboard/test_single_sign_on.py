@@ -136,6 +136,16 @@ def test_claims_that_the_id_token_lacks_come_from_userinfo(log_in, provider, sta
     assert users(stage) == [("dana", "operator")]
 
 
+def test_an_access_token_is_used_however_soon_it_expires(log_in, provider):
+    for tokens in (
+        {"expires_in": 60, "refresh_token": "r", "refresh_expires_in": 1800},  # as Keycloak's
+        {"expires_in": 1},
+        {"expires_at": 1},
+    ):
+        provider.behave(id_token={"groups": None}, tokens=tokens)
+        assert is_in(log_in()[0]), tokens
+
+
 def test_people_of_one_name_stay_apart(log_in, provider, stage):
     stage.user("Dana", "admin")
     provider.person("u2", preferred_username="dana", groups=["support"])
@@ -255,6 +265,14 @@ def test_the_client_authenticates_as_the_provider_wants(log_in, provider, make_a
     provider.behave(metadata={"token_endpoint_auth_methods_supported": ["client_secret_post"]})
     app = make_app(**provider.register("http://localhost", method))
     assert is_in(log_in(at=app)[0])
+
+
+def test_a_setting_chooses_among_the_methods_that_the_provider_offers(log_in, provider, make_app):
+    offered = ["client_secret_basic", "client_secret_post"]
+    provider.behave(metadata={"token_endpoint_auth_methods_supported": offered})
+    registered = provider.register("http://localhost", "client_secret_post")
+    assert "FENCEPOST_OIDC_AUTH_METHOD" in log_in(at=make_app(**registered))[1].text
+    assert is_in(log_in(at=make_app(**registered, oidc_auth_method="client_secret_post"))[0])
 
 
 def test_metadata_that_cannot_be_used_gets_a_page_that_says_why(app, provider):

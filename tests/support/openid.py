@@ -51,10 +51,10 @@ class Provider:
     def person(self, subject, **claims):
         self.people[subject] = {"sub": subject, **claims}
 
-    def behave(self, *, metadata=(), id_token=(), userinfo=(), signature=None):
+    def behave(self, *, metadata=(), id_token=(), userinfo=(), tokens=(), signature=None):
         """Override fields of the answers from now on. None removes a field."""
         self.metadata, self.id_token, self.userinfo = metadata, id_token, userinfo
-        self.signature = signature
+        self.tokens_answer, self.signature = tokens, signature
 
     def rotate_key(self):
         self.key = RSAKey.generate_key(2048, auto_kid=True)
@@ -66,9 +66,9 @@ class Provider:
 
 
 @contextmanager
-def run_provider():
+def run_provider(port=0):
     provider = Provider()
-    server = make_server("127.0.0.1", 0, _make_app(provider), threaded=True)
+    server = make_server("127.0.0.1", port, _make_app(provider), threaded=True)
     provider.url = f"http://localhost:{server.server_port}"
     thread = threading.Thread(target=server.serve_forever)
     thread.start()
@@ -200,7 +200,8 @@ def _make_app(provider):
 
     @app.post("/token_endpoint")
     def token():
-        return server.create_token_response()
+        answer = server.create_token_response()
+        return _override(answer.json, provider.tokens_answer), answer.status_code
 
     @app.get("/userinfo_endpoint")
     def userinfo():
