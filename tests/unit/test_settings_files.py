@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import os
 import shutil
+import socket
 import tempfile
+import threading
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.errors import SettingsError
+from fencepost.errors import DatabaseUnavailableError, SettingsError
 from fencepost.settings import SETTINGS, Settings, values
+from fencepost.store.connections import connect
 
 URL = "postgresql://app@db.example/app"
 
@@ -188,3 +191,22 @@ def test_libpqs_own_variables_count_too(monkeypatch):
         Settings.load({"FENCEPOST_DATABASE_URL": URL})
     (warning,) = Settings.load({"FENCEPOST_REPLICA_URL": URL}).warnings  # the primary covers for it
     assert warning.startswith("FENCEPOST_REPLICA_URL: sslrootcert=/nowhere")
+
+
+def test_a_file_that_becomes_unreadable_is_reported_without_stray_memory(folder):
+    path = write(folder / "ca.pem", mode=0)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+
+        def agree_to_tls():
+            with server.accept()[0] as client:
+                client.recv(8)
+                client.sendall(b"S")
+                client.recv(1)
+
+        threading.Thread(target=agree_to_tls, daemon=True).start()
+        address = f"postgresql://app@127.0.0.1:{server.getsockname()[1]}/app?gssencmode=disable"
+        with unprivileged(), pytest.raises(DatabaseUnavailableError) as caught:
+            connect(f"{address}&sslmode=verify-full&sslrootcert={path}", role="worker")
+    assert str(caught.value).endswith(
+        f'"{path}"; check that this process\'s user can read it, and that it is valid PEM'
+    )
