@@ -85,7 +85,7 @@ def sees_nodes() -> bool:
     """Return whether this request is an operator's, who may be told the names of nodes."""
     if not has_request_context() or _TENANT in request.environ:
         return False
-    return g.actor.tenant is None if "actor" in g else request.blueprint == "session"
+    return "actor" in g and g.actor.tenant is None
 
 
 def init_app(app: Flask, settings: Settings) -> None:

@@ -15,7 +15,7 @@ from flask import Flask, Response, g, make_response, render_template, request, u
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from werkzeug.exceptions import HTTPException, SecurityError
 
-from fencepost.dashboard import auth, layout, window
+from fencepost.dashboard import auth, disclosure, layout, window
 from fencepost.dashboard.database import (
     NodeAwayError,
     OwnerAwayError,
@@ -178,14 +178,15 @@ def _ours(error: FencepostError) -> Response:
     status = status_of(error)
     if status == 500:  # noqa: PLR2004
         return _defect(error)
+    message = disclosure.reason(error)
     if isinstance(error, NodeAwayError):
         plain = OwnerAwayError.FOR_CUSTOMERS if isinstance(error, OwnerAwayError) else _MISSING
-        return answer(status, str(error), for_customers=plain)
+        return answer(status, message, for_customers=plain)
     if isinstance(error, DatabaseUnavailableError) and not isinstance(error, TooSlowError):
         db.session().invalidate()  # SQLAlchemy may not know that the connection is dead
         g.pop("actor", None)
     field = error.field if isinstance(error, InvalidInputError) else None
-    return answer(status, str(error), field=field)
+    return answer(status, message, field=field)
 
 
 def _driver(error: Exception) -> Response:

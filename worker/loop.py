@@ -58,6 +58,8 @@ class Loop:
         self.listen: Callable[[float], float] = lambda pause: pause
         """May spend a pause waiting for something else, and returns what is left of it."""
         self.turns = 0  # read by the watchdog
+        self.outage: str | None = None
+        """Why the database cannot be reached, until the step succeeds again."""
         self._step = step
         self._rng = rng
         self._longest_pause = longest_pause
@@ -103,15 +105,16 @@ class Loop:
             else:
                 if failures:
                     log.info("loop.recovered loop=%s failures=%d", self.name, failures)
-                failures = 0
+                failures, self.outage = 0, None
             if pause > 0:
                 # Ignore wake-ups during backoff, or a failing step would spin.
                 (self._stopping if failures else self._woken).wait(pause)
 
     def _report(self, error: Exception, failures: int, pause: float) -> None:
         if isinstance(error, DatabaseUnavailableError):
-            if failures == 1:
+            if str(error) != self.outage:
                 log.warning("database.away loop=%s error=%s", self.name, error)
+            self.outage = str(error)
             return
         log.error(
             "loop.failed loop=%s failures=%d next_try_in=%.1fs",

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import logging
-import os
 import random
 import secrets
-import socket
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Final
 
@@ -17,6 +15,7 @@ from fencepost import __version__
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.expressions.sandbox import Sandbox
+from fencepost.service import Service
 from fencepost.settings import Settings
 from fencepost.store.connections import STATEMENT_LIMIT
 from fencepost.store.keys import DatabaseKeyStore
@@ -35,6 +34,7 @@ from fencepost.worker.prepare import Preparer
 from fencepost.worker.send import AttemptLog, Sender
 from fencepost.worker.settle import Settle
 from fencepost.worker.stalls import Stalls
+from fencepost.worker.status import Status
 from fencepost.worker.transport import make_transport
 from fencepost.worker.transport.base import Transport
 from fencepost.worker.upkeep import large_steps, small_steps
@@ -174,7 +174,9 @@ class Worker:
         self._watchdog_loop = self._loop(
             "watchdog", Watchdog(self._service, watched, clock=elapsed)
         )
+        self._status = Status(self._service, self.worker_id, watched, self._keyrings)
         self._intake = [
+            *([self._loop("status", self._status)] if self._service.is_managed else []),
             self._claim_loop,
             self._fan_out_loop(keyring),
             self._loop("reaper", reaper),
@@ -229,12 +231,12 @@ class Worker:
         if self._settings.worker_bind is not None:
             bind = self._settings.worker_bind
             metrics.serve(bind.host, bind.port, is_healthy=lambda: self.is_well)
+        self._service.show(self._status.line(), "READY=1")
         for loop in (self._stalls_loop, self._heartbeat_loop, self._settle_loop, *self._intake):
             loop.start()
         if self._service.watchdog_seconds:
             self._watchdog_loop.start()
         log.info("worker.started worker=%s version=%s", self.worker_id, __version__)
-        self._service.notify("READY=1", f"STATUS=Delivering as {self.worker_id}")
 
     @property
     def is_well(self) -> bool:
@@ -243,14 +245,15 @@ class Worker:
 
     def _check_schema(self, stop: threading.Event) -> bool:
         """Wait for the database and check its schema. Return False if stopped while waiting."""
-        db, failures = self._connect("start"), 0
+        db, failures, reason = self._connect("start"), 0, None
         while not stop.is_set():
             try:
                 with db.use() as conn:
                     check_revision(conn)
             except DatabaseUnavailableError as error:
-                if not failures:
-                    log.warning("database.away loop=start error=%s", error)
+                if reason != (reason := str(error)):
+                    log.warning("database.away loop=start error=%s", reason)
+                    self._service.show(f"Waiting: {reason}")
                 stop.wait(pause_after(failures := failures + 1, self._rng))
             else:
                 db.close()
@@ -352,29 +355,6 @@ class Worker:
 def elapsed() -> float:
     """Return monotonic seconds, for durations. The time of day comes from the database."""
     return time.clock_gettime(_CLOCK)
-
-
-class Service:
-    """Notifies systemd, if it is listening. See sd_notify(3) and sd_watchdog_enabled(3)."""
-
-    def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
-        self._address = environ.get("NOTIFY_SOCKET", "")
-        if self._address.startswith("@"):  # the abstract namespace
-            self._address = "\0" + self._address[1:]
-        is_ours = environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
-        microseconds = environ.get("WATCHDOG_USEC", "") if is_ours else ""
-        self.watchdog_seconds = int(microseconds) / 1e6 if microseconds.isdecimal() else 0.0
-        """The watchdog timeout, or 0 if the watchdog is off."""
-
-    def notify(self, *lines: str) -> None:
-        """Send lines such as ``READY=1``. Failures are only logged."""
-        if not self._address:
-            return
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-            try:
-                sock.sendto("\n".join(lines).encode(), self._address)
-            except OSError as error:
-                log.warning("service.unheard error=%s", error)
 
 
 class Watchdog:

@@ -13,7 +13,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 from sqlalchemy import func, select
 
-from fencepost.dashboard import fleet
+from fencepost.dashboard import disclosure, fleet
 from fencepost.dashboard.auth import public, requires
 from fencepost.dashboard.database import connection, errors_as_ours
 from fencepost.dashboard.models import Delivery, db, is_in
@@ -86,7 +86,7 @@ def readyz() -> Health | tuple[Unready, Literal[503]]:
         with errors_as_ours():
             fleet.failing_over(lambda: check_revision(connection()))
     except FencepostError as error:
-        return {"status": "unavailable", "reason": str(error)}, 503
+        return {"status": "unavailable", "reason": disclosure.reason(error)}, 503
     return {"status": "ok"}
 
 

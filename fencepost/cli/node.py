@@ -154,7 +154,7 @@ def leave(name: str, url: str | None, *, is_lost: bool, yes: bool) -> None:
 
 
 def _owner() -> tuple[str, str]:
-    settings = Settings.load()
+    settings = Settings.load(program="migrate")
     if settings.database_url is None:
         raise SettingsError("FENCEPOST_DATABASE_URL: is not set; a fleet needs your own servers")
     return settings.database_url, settings.schema

@@ -118,7 +118,7 @@ def connected(
 
     An embedded database that is not running is started for the duration of the block.
     """
-    settings = Settings.load(require=require)
+    settings = Settings.load(require=require, program="command")
     if settings.is_embedded and not has_database(settings.home):
         raise NotFoundError(
             f"there is no database in {settings.home} yet; start one with: fencepost up"

@@ -322,7 +322,7 @@ def move(tenants: Sequence[str], to: str, file: BinaryIO | None, all_from: str |
     if all_from == to:
         raise click.UsageError("--all-from and --to name the same node")
     ids = [*tenants, *(_read_ids(file) if file else ())]
-    settings = Settings.load()
+    settings = Settings.load(program="migrate")
     if settings.database_url is None:
         raise SettingsError("FENCEPOST_DATABASE_URL: is not set; only a fleet has nodes")
     mover = moves.Mover(settings.database_url, in_schema=settings.schema, actor=actor())

@@ -13,12 +13,13 @@ from dataclasses import dataclass, field, replace
 from importlib import import_module
 from pathlib import Path
 from secrets import token_urlsafe
-from typing import Any, Final
+from typing import Any, Final, Literal
 from urllib.parse import urlsplit
 
 from fencepost.encryption.keyring import Entries, Keyring
 from fencepost.encryption.kms import KeyStore
 from fencepost.errors import SettingsError
+from fencepost.settings import database_files
 from fencepost.settings import values as read
 from fencepost.settings.secrets import has_database, read_or_create
 from fencepost.settings.table import PREFIX, gather, setting, settings_of
@@ -34,6 +35,17 @@ _ORDERED: Final = (
 
 _CONCURRENCY: Final = {"requests": 64, "curl": 1000}
 """requests needs a thread per request, while curl runs them all in one."""
+
+Program = Literal["dashboard", "worker", "migrate", "command"]
+_SECRETS_OF: Final[Mapping[Program, Collection[str]]] = {
+    "dashboard": (
+        "database_url", "replica_url", "keys", "endpoint_keys", "secret_key", "oidc_client_secret",
+    ),
+    "worker": ("database_url", "replica_url", "keys", "endpoint_keys", "outgoing_proxy"),
+    "command": ("database_url", "replica_url", "keys", "endpoint_keys"),
+    "migrate": ("database_url",),
+}  # fmt: skip
+"""The secrets that each program reads. Its user may have no access to the others."""
 
 _THIS_MACHINE: Final = frozenset({"127.0.0.1", "::1", "localhost", "0.0.0.0", "::"})  # noqa: S104  # compared, not bound
 
@@ -79,6 +91,12 @@ class Settings:
     bind: read.Address = setting(read.address, "dashboard address", default="127.0.0.1:8080")
     dashboard_processes: int = setting(
         read.whole(1, 64), "dashboard processes; each uses about one core at most", default="1"
+    )
+    keepalive_seconds: int = setting(
+        read.whole(1, 7200),
+        "how long the dashboard keeps an idle connection; must exceed your load balancer's timeout",
+        default="75",
+        unit="seconds",
     )
     worker_bind: read.Address | None = setting(
         read.optional_address, "where a worker serves `/metrics` and `/healthz`", default="off"
@@ -197,6 +215,11 @@ class Settings:
     oidc_client_secret: str | None = setting(
         read.printable, "its secret", shown="none, for a public client", secret=True
     )
+    oidc_auth_method: str | None = setting(
+        read.choice("client_secret_basic", "client_secret_post"),
+        "how the secret is sent: `client_secret_basic` or `client_secret_post`",
+        shown="the first of these that the provider offers",
+    )
     oidc_scopes: tuple[str, ...] = setting(
         read.scopes, "scopes to request", default="openid profile email"
     )
@@ -223,17 +246,28 @@ class Settings:
 
     @classmethod
     def load(
-        cls, environ: Mapping[str, str] | None = None, *, require: Collection[str] = ()
+        cls,
+        environ: Mapping[str, str] | None = None,
+        *,
+        require: Collection[str] = (),
+        program: Program | None = None,
     ) -> Settings:
         """Read settings from the environment and ``FENCEPOST_CONFIG``, without writing anything.
 
         ``require`` lists which of ``keys``, ``endpoint_keys`` and ``secret_key`` must be set,
         unless the embedded database generates them. SettingsError reports all problems together.
+        With ``program``, the secrets that it does not use are left unset.
         """
+        secrets = [entry for entry in SETTINGS if entry.is_secret]
+        used = {*_SECRETS_OF[program], *require} if program else {each.field for each in secrets}
+        # The others only keep endpoints away from the standby's address.
+        uses_replica = program in {None, "dashboard"}
         gathered = gather(
             os.environ if environ is None else environ,
             names=[entry.name for entry in SETTINGS],
-            secrets=[entry.name for entry in SETTINGS if entry.is_secret],
+            secrets=[entry.name for entry in secrets],
+            unused=[entry.name for entry in secrets if entry.field not in used],
+            optional=() if uses_replica else (PREFIX + "REPLICA_URL",),
         )
         texts, errors = gathered.texts, gathered.errors
         values: dict[str, Any] = {"warnings": tuple(gathered.warnings)}
@@ -244,6 +278,13 @@ class Settings:
             unset = (name for name in sorted(require) if PREFIX + name.upper() not in texts)
             errors += [_not_set(name) for name in unset]
         errors += _conflicts(values)
+        for name in ("database_url", "replica_url") if uses_replica else ("database_url",):
+            for fault in database_files.faults(values[name]) if values[name] else ():
+                message = f"{PREFIX}{name.upper()}: {fault.message}"
+                if fault.is_fatal and name == "database_url":  # the primary covers for a standby
+                    errors.append(message)
+                else:
+                    values["warnings"] += (message,)
         if "secret_key" in require:  # by the dashboard, which alone needs these
             errors += _missing_logo(values["portal_logo"]) + _missing_for_oidc(texts)
         if errors:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -50,6 +51,10 @@ _DEFAULTS: Final[Mapping[str, str]] = {
     "idle_session_timeout": "0",
 }
 """PostgreSQL's defaults, restored on direct connections. Logins behind a pooler may differ."""
+
+# If the system refuses a TLS file, libpq gives uninitialized memory as the reason.
+_BAD_FILE: Final = re.compile(r'(could not (?:read|load) [a-z ]+ file "[^"]*"):.*', re.DOTALL)
+_CHECK_FILE: Final = r"\1; check that this process's user can read it, and that it is valid PEM"
 
 # Keepalives detect a dead network within seconds.
 _CONNECTION: dict[str, Any] = {
@@ -274,7 +279,7 @@ def errors_as_ours() -> Iterator[None]:
         if elsewhere := wrong_node(error):
             raise elsewhere from error
         if is_outage(error):
-            message = " ".join(str(error).split())[:300]
+            message = " ".join(_BAD_FILE.sub(_CHECK_FILE, str(error)).split())[:300]
             raise DatabaseUnavailableError(f"The database cannot be reached: {message}") from error
         raise
 
