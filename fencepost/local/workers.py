@@ -9,6 +9,7 @@ import sys
 
 from fencepost import logs
 from fencepost.local.processes import Program, StopSignal, Supervisor
+from fencepost.service import Service
 
 
 def main(
@@ -17,6 +18,8 @@ def main(
     """Keep one worker running for each set of variables in ``overrides``, until signalled."""
     logs.install(logging.WARNING)
     logs.set_format(log_format)
+    service = Service()
+    os.environ.pop("NOTIFY_SOCKET", None)  # systemd listens only to this process
     programs = [
         Program(f"worker {number}", argv, os.environ | own)
         for number, own in enumerate(overrides, 1)
@@ -25,9 +28,13 @@ def main(
     with StopSignal() as stop:
         try:
             supervisor.start()
+            service.show(f"Supervising {len(programs)} workers", "READY=1")
             while not stop.wait(0.2):
                 supervisor.restart_exited()
+                if service.watchdog_seconds:
+                    service.notify("WATCHDOG=1")
         finally:
+            service.show("Finishing requests in flight", "STOPPING=1")
             supervisor.stop(patience, is_urgent=lambda: stop.is_urgent)
 
 

@@ -93,6 +93,16 @@ def test_a_worker_says_each_reason_for_which_it_waits(db_url, server, environ, m
     }
 
 
+def test_the_supervisor_of_several_workers_speaks_for_them(db_url, environ, manager, tmp_path):
+    log = tmp_path / "log"
+    told = environ(db_url) | managed(manager, log) | {"WATCHDOG_USEC": "60000000"}
+    with Running([*COMMAND, "--processes", "2"], told, log) as supervisor:
+        assert hear(manager, "WATCHDOG") == ["READY=1\nSTATUS=Supervising 2 workers", "WATCHDOG=1"]
+        supervisor.send(signal.SIGTERM)
+        hear(manager, "STOPPING=1")
+        assert supervisor.wait() == 0
+
+
 @pytest.mark.parametrize("program", ["worker", "dashboard", "migrate"])
 def test_a_start_that_fails_is_an_error_in_the_journal(program, environ, manager, tmp_path):
     log, url = tmp_path / "log", "postgresql://127.0.0.1:1/x?sslmode=verify-full&sslrootcert=/none"
