@@ -2,6 +2,7 @@
 
 ``TEST_PG_BIN`` chooses another PostgreSQL than the embedded one: the folder of its programs;
 ``TEST_TRANSPORT`` what workers send with; ``TEST_FSYNC=on`` lets it wait for the disk.
+``TEST_RANDOM=1`` gives property-based tests new examples in each run.
 ``TEST_CLUSTER`` is a stopped data folder with the template in it, to copy instead of making one.
 """
 
@@ -16,8 +17,10 @@ import tempfile
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Protocol
+from unittest.mock import patch
 
 import psycopg
 import pytest
@@ -26,6 +29,7 @@ from hypothesis import HealthCheck
 from hypothesis import settings as examples
 from jinja2 import FileSystemBytecodeCache
 from psycopg import Connection, sql
+from werkzeug.routing import Rule
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import Embedded
@@ -43,13 +47,20 @@ KEYS = Keyring.generate()
 ENDPOINT_KEYS = Keyring.generate()
 SECRET_KEY = "signs the cookies and cursors of tests"
 TEMPLATE = "fencepost_template"
+SLOW_FOLDERS = {"acceptance", "browser", "chaos", "fleet", "kms"}
+_OWN_FOLDER = pytest.StashKey[str]()
 
 # What a developer has set for a Fencepost of their own is no business of the tests.
 for _name in [name for name in os.environ if name.startswith("FENCEPOST_")]:
     del os.environ[_name]
 
 # How long an example takes says more of the machine than of the code.
-examples.register_profile("calm", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+examples.register_profile(
+    "calm",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    derandomize="TEST_RANDOM" not in os.environ,
+)
 examples.load_profile("calm")
 
 
@@ -63,6 +74,31 @@ def _refuse_the_world(event: str, args: tuple[Any, ...]) -> None:
 
 
 sys.addaudithook(_refuse_the_world)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config):
+    """Give each run its own folder, which is kept if the run fails.
+
+    Every start of pytest makes its shared folder private, which would lock the PostgreSQL
+    servers of other runs out of their data.
+    """
+    if config.option.basetemp is None:
+        config.option.basetemp = config.stash[_OWN_FOLDER] = tempfile.mkdtemp(prefix="pytest-")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_sessionfinish(session, exitstatus):
+    folder = session.config.stash.get(_OWN_FOLDER, None)
+    if folder is not None and exitstatus != pytest.ExitCode.TESTS_FAILED:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    for item in items:
+        if item.path.parent.name in SLOW_FOLDERS:
+            item.add_marker(pytest.mark.slow)
 
 
 class Environ(Protocol):
@@ -84,6 +120,23 @@ def _compile_templates_once(tmp_path_factory):
     """Share compiled templates between the applications that tests create."""
     cache = FileSystemBytecodeCache(str(tmp_path_factory.mktemp("templates")))
     Flask.jinja_options = {"bytecode_cache": cache}
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _compile_url_builders_on_use():
+    """Werkzeug compiles two functions for each route: three quarters of creating an application."""
+    compile_now = Rule._compile_builder  # noqa: SLF001
+
+    def compile_later(rule, *args):
+        compiled = cache(partial(compile_now, rule, *args))
+
+        def build(*values, **named):
+            return compiled()(*values, **named)
+
+        return build
+
+    with patch.object(Rule, "_compile_builder", compile_later):
+        yield
 
 
 # keys and settings

@@ -152,7 +152,7 @@ def mixed(chance: random.Random) -> Callable[[Received], Answer]:
 def test_a_storm_breaks_no_rule(
     db: Connection[Any], superuser_url: str, books: Books, start: Start
 ) -> None:
-    seed = int(os.environ.get("TEST_SEED") or time.time_ns() % 1_000_000)
+    seed = int(os.environ.get("TEST_SEED", "11"))
     print(f"TEST_SEED={seed}")
     chance = random.Random(seed)
     until = time.monotonic() + float(os.environ.get("TEST_STORM_SECONDS", "15"))

@@ -141,7 +141,7 @@ def test_every_rule_holds_whatever_follows_what(
     run_state_machine_as_test(
         Story,
         settings=hypothesis.settings(
-            **({"max_examples": STORIES} if STORIES else how),
+            **({"max_examples": STORIES, "derandomize": False} if STORIES else how),
             database=None,
             deadline=None,
             stateful_step_count=40,
