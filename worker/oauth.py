@@ -1,4 +1,8 @@
-"""OAuth2 client credentials: fetches and renews tokens, and holds the deliveries that need one."""
+"""OAuth2 client credentials: fetches and renews tokens, and holds the deliveries that need one.
+
+Getting a token is part of an attempt. If the token server gives none, the attempt fails as it would
+with a 503, although nothing is sent to the endpoint.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +12,17 @@ import logging
 import math
 import re
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
-from http import HTTPStatus
 from typing import Any, Final, cast
 from urllib.parse import quote, urlencode
 
-from fencepost.deliveries.models import Lease, Outgoing, Reply
-from fencepost.deliveries.retry import SUCCESSES
+from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.deliveries.retry import SUCCESSES, clean_text, header, parse_retry_after
+from fencepost.events import tested_type
 from fencepost.store.settlements import Settlement
 from fencepost.subscriptions.credentials import OAuth2Client
 from fencepost.worker.in_flight import InFlight
@@ -28,19 +32,21 @@ from fencepost.worker.transport.base import MAX_BODY_READ, Inspected, Transport
 
 log = logging.getLogger(__name__)
 
-WAIT_SECONDS: Final = 5.0
-"""How long leased deliveries wait for a token request. Leases are renewed for twice as long."""
+SOONEST, LATEST = 1.0, 60.0
+"""After a failure, the next token request waits for a quarter of the outage so far, within these
+seconds. Until then, attempts fail with the same answer."""
 
-SOONEST, LATEST_REQUEST, LATEST_DELIVERY = 1.0, 60.0, 300.0
-"""After a failure, the next token request and the released deliveries wait for a quarter of the
-outage so far, within these seconds."""
+URGENT_SECONDS: Final = 10.0
+"""The longest wait between token requests for a test, a replay or a last attempt."""
 
-MOST_RELEASED: Final = 50
-"""Deliveries released per failed token request. Each adds three trail rows that show the reason.
-The rest of a backlog is not claimed until the next request."""
+LONGEST_RETRY_AFTER: Final = 3600.0
 
-REPLACE_SECONDS: Final = 10.0
-"""Least time between two tokens that are dropped because an endpoint answered 401."""
+REPLACE_SECONDS, LONGEST_KEPT = 10.0, 6 * 3600.0
+"""A refused token is replaced at once. If the next is refused too, it is kept for the first time,
+which doubles with each further one up to the second: providers count and charge for tokens."""
+
+FRESH_SECONDS: Final = 300.0
+"""A token that is first refused at a greater age has probably died, so the doubling starts over."""
 
 USUAL_LIFE, LONGEST_LIFE = 600.0, 86_400.0
 """Seconds for which a token is kept if its answer has no usable ``expires_in``, and at most."""
@@ -49,7 +55,22 @@ RENEWED_AT, USED_UNTIL = 0.75, 0.9
 """Fractions of a token's life. The rest is for the request to arrive."""
 
 _TOKEN: Final = re.compile(r"[!-~]{1,32768}")
-_ERROR_CODE: Final = re.compile(r"[a-z_]{1,40}")
+_ERROR_CODE: Final = re.compile(r"[A-Za-z_.-]{1,60}")
+_LONGEST_DESCRIPTION: Final = 300
+_PIECE: Final = 8  # this many characters of a secret give it away
+
+_NOT_BEARER: Final = frozenset({"dpop", "pop", "mac", "n_a"})
+"""Token types that need a proof with each request, or are no access tokens. Servers give their
+bearer tokens many other names, such as ``jwt-bearer`` and ``access_token``."""
+
+_UNANSWERED: Final[Mapping[ErrorClass | None, str]] = {
+    ErrorClass.DNS: "has a name that was not found",
+    ErrorClass.CONNECT: "could not be reached",
+    ErrorClass.TLS: "has no working TLS",
+    ErrorClass.TIMEOUT: "did not answer in time",
+    ErrorClass.ADDRESS_FORBIDDEN: "has an address that is not allowed",
+    ErrorClass.INVALID_URL: "has a URL that is not allowed",
+}
 
 
 class NoTokenError(Exception):
@@ -63,12 +84,16 @@ class _Grant:
     header: tuple[str, str] = field(default=("", ""), repr=False)
     usable_until: float = -math.inf
     asks_at: float = -math.inf  # for a renewal, or again after a failure
-    asked_at: float | None = None  # set while a request is open
-    is_refused: bool = False
-    replaces_at: float = -math.inf  # the earliest end of a refused token
-    failure: str | None = None
+    is_asking: bool = False
+    answered_at: float = -math.inf
+    urgent_at: float = math.inf  # takes the place of asks_at for an urgent delivery
+
+    issued_at: float = -math.inf
+    is_refused: bool = False  # by an endpoint
+    kept_for: float = 0.0  # the least age at which a refused token is replaced
+
+    failure: Reply | None = None  # of the latest token request
     failing_since: float | None = None
-    released: int = 0
 
 
 class Tokens:
@@ -91,47 +116,64 @@ class Tokens:
         self._clock = clock
         self._grants: dict[object, _Grant] = {}  # least recently used first
         self._lock = threading.RLock()  # a closed transport may answer in the calling thread
-        self.waiting: list[Prepared] = []
+        self.waiting: list[tuple[Prepared, float]] = []  # each since when
 
     def admit(self, batch: Sequence[Prepared] = ()) -> tuple[list[Prepared], list[Settlement]]:
-        """Return the deliveries that can be sent now, and settlements for those without a token.
+        """Return the deliveries whose attempt can begin, and settlements for those that end here.
 
-        The others are kept, and come out of a later call.
+        One that needs a token has it in its headers, or has a ``failure``. Those that wait for the
+        token server's answer are kept, and come out of a later call.
         """
-        ready, released = [], []
-        candidates, self.waiting = [*self.waiting, *batch], []
-        for one in candidates:
+        ready = []
+        candidates, self.waiting = [*self.waiting, *((one, math.inf) for one in batch)], []
+        for one, since in candidates:
             if one.endpoint.oauth2 is None:
                 ready.append(one)
                 continue
             with self._lock:
                 now, grant = self._clock(), self._grant(one)
-                if grant.asked_at is None and now >= grant.asks_at:
-                    self._ask(one, grant, now)
+                has_failed = grant.failure is not None and grant.answered_at >= since
+                if not has_failed:
+                    self._ask_if_due(one, grant, now)
                 if now < grant.usable_until:
                     headers = (*one.endpoint.headers, grant.header)
                     ready.append(replace(one, endpoint=replace(one.endpoint, headers=headers)))
-                elif grant.asked_at is not None and now < grant.asked_at + WAIT_SECONDS:
-                    self.waiting.append(one)
+                elif grant.failure and (has_failed or not grant.is_asking):
+                    ready.append(replace(one, failure=grant.failure))
                 else:
-                    released.append(self._release(one, grant, now))
-        return ready, released
+                    self._hold(one, since, now)
+        return ready, []
 
     def give_up(self) -> list[Settlement]:
         """Release the waiting deliveries, because the worker is stopping."""
         waiting, self.waiting = self.waiting, []
-        return [release(one.claimed, "draining") for one in waiting]
+        return [release(one.claimed, "draining") for one, _ in waiting]
 
-    def drop(self, refused: Prepared) -> timedelta:
-        """Drop the token that an endpoint refused. Return how long it may still be in use."""
+    def drop(self, failed: Prepared) -> timedelta:
+        """Note that an attempt had no token or a refused one. Return the wait for another.
+
+        A retry does not wait for a replacement that is far off: the endpoint may be at fault.
+        """
         with self._lock:
-            now, grant = self._clock(), self._grant(refused)
-            if grant.header not in refused.endpoint.headers:
+            now, grant = self._clock(), self._grant(failed)
+            if failed.failure:
+                return timedelta(seconds=max(0, grant.asks_at - now) if grant.failure else 0)
+            if grant.header not in failed.endpoint.headers:
                 return timedelta()  # already replaced
-            if grant.usable_until > (at := max(now, grant.replaces_at)):
-                grant.usable_until, grant.asks_at = at, min(at, grant.asks_at)
-                grant.is_refused = True
-            return timedelta(seconds=max(0, grant.usable_until - now))
+            if not grant.is_refused:
+                self._refuse(grant, now)
+            wait = grant.usable_until - now
+            return timedelta(seconds=wait if 0 < wait <= LATEST else 0)
+
+    def _refuse(self, grant: _Grant, now: float) -> None:
+        if now - grant.issued_at > FRESH_SECONDS:
+            grant.kept_for = 0
+        grant.usable_until = min(grant.usable_until, max(now, grant.issued_at + grant.kept_for))
+        if grant.failure is None:
+            grant.asks_at = min(grant.asks_at, grant.usable_until)
+            grant.urgent_at = grant.issued_at + URGENT_SECONDS
+        grant.is_refused = True
+        grant.kept_for = min(LONGEST_KEPT, max(REPLACE_SECONDS, 2 * grant.kept_for))
 
     def _grant(self, one: Prepared) -> _Grant:
         to = one.endpoint
@@ -141,47 +183,73 @@ class Tokens:
             del self._grants[next(iter(self._grants))]
         return grant
 
-    def _ask(self, one: Prepared, grant: _Grant, now: float) -> None:
-        grant.asked_at, grant.released = now, 0
-        if grant.is_refused:
-            grant.is_refused, grant.replaces_at = False, now + REPLACE_SECONDS
-        self._transport.send(token_request(one), partial(self._answered, one, grant, now))
+    def _hold(self, one: Prepared, since: float, now: float) -> None:
+        """Keep a delivery and its lease while the token request waits for its turn and runs."""
+        if since > now:
+            longest = self._transport.deadline + (one.endpoint.sealed.deadline_seconds or 0)
+            self._in_flight.extend(one.claimed.lease, until=now + longest + LATEST)
+        self.waiting.append((one, min(since, now)))
+
+    def _ask_if_due(self, one: Prepared, grant: _Grant, now: float) -> None:
+        if grant.is_asking:
+            return
+        is_urgent = now >= grant.urgent_at and _is_urgent(one, has_no_token=bool(grant.failure))
+        if is_urgent and grant.is_refused:
+            grant.usable_until = -math.inf
+        if is_urgent or now >= grant.asks_at:
+            grant.is_asking = True
+            self._transport.send(token_request(one), partial(self._answered, one, grant, now))
 
     def _answered(
         self, one: Prepared, grant: _Grant, asked_at: float, _request: Outgoing, reply: Reply
     ) -> None:
         with self._lock:
-            now, grant.asked_at = self._clock(), None
+            now = grant.answered_at = self._clock()
+            grant.is_asking = False
             try:
                 token, life = read_token(reply, cast("OAuth2Client", one.endpoint.oauth2))
             except NoTokenError as error:
-                if str(error) != grant.failure:
+                failure = _failure(reply, str(error))
+                if grant.failure is None or grant.failure.detail != failure.detail:
                     id_ = one.claimed.subscription_id
                     log.warning("token.unavailable subscription=%s reason=%r", id_, str(error))
-                grant.failure = str(error)
-                grant.asks_at = now + min(LATEST_REQUEST, _backoff(grant, asked_at, now))
+                if grant.failing_since is None:
+                    grant.failing_since = asked_at
+                backoff, asked = max(SOONEST, (now - grant.failing_since) / 4), _asked_wait(reply)
+                grant.failure = failure
+                grant.asks_at = now + max(asked, min(LATEST, backoff))
+                grant.urgent_at = now + max(asked, min(URGENT_SECONDS, backoff))
             else:
+                if not grant.is_refused:
+                    grant.kept_for = 0
                 grant.header = "Authorization", f"Bearer {token}"
                 grant.usable_until = max(asked_at + life * USED_UNTIL, now + SOONEST)
                 grant.asks_at = max(asked_at + life * RENEWED_AT, now + SOONEST)
+                grant.issued_at, grant.urgent_at, grant.is_refused = now, math.inf, False
                 grant.failure = grant.failing_since = None
         self._on_answer()
 
-    def _release(self, one: Prepared, grant: _Grant, now: float) -> Settlement:
-        grant.released += 1
-        if grant.released >= MOST_RELEASED:
-            self._in_flight.hold_back(
-                one.claimed.subscription_id, max(SOONEST, grant.asks_at - now)
-            )
-        wait = min(LATEST_DELIVERY, _backoff(grant, grant.asked_at or now, now))
-        why = grant.failure or f"the token server has not answered within {WAIT_SECONDS:g} s"
-        return release(one.claimed, "token_unavailable", why, timedelta(seconds=wait))
+
+def _is_urgent(one: Prepared, *, has_no_token: bool) -> bool:
+    """Return whether somebody is trying out a repair, or an old failure would end the delivery."""
+    claimed = one.claimed
+    is_replay = claimed.first_attempt_at is None and claimed.attempt_count > 0
+    is_last = claimed.attempt_count - claimed.budget_start + 1 >= claimed.max_attempts
+    return is_replay or bool(tested_type(claimed.event_type)) or (is_last and has_no_token)
 
 
-def _backoff(grant: _Grant, since: float, now: float) -> float:
-    if grant.failing_since is None:
-        grant.failing_since = since
-    return max(SOONEST, (now - grant.failing_since) / 4)
+def _failure(reply: Reply, why: str) -> Reply:
+    """Return the outcome of attempts that have no token. Our own faults stay ours."""
+    if reply.error is ErrorClass.LOCAL_ERROR:
+        detail: dict[str, object] = {"proxy": True} if "proxy" in reply.detail else {}
+        return Reply(None, reply.error, reply.message, detail=detail)
+    detail = {"cause": reply.status or reply.error}
+    return Reply(None, ErrorClass.TOKEN_UNAVAILABLE, clean_text(why), detail=detail)
+
+
+def _asked_wait(reply: Reply) -> float:
+    wait = parse_retry_after(header(reply, "retry-after"), datetime.now(UTC))
+    return min(LONGEST_RETRY_AFTER, wait.total_seconds()) if wait else 0
 
 
 def token_request(one: Prepared) -> Outgoing:
@@ -196,8 +264,7 @@ def token_request(one: Prepared) -> Outgoing:
     if client.client_auth == "body":
         form |= {"client_id": client.client_id, "client_secret": client.client_secret}
     else:
-        pair = f"{quote(client.client_id, safe='')}:{quote(client.client_secret, safe='')}"
-        headers["Authorization"] = f"Basic {base64.b64encode(pair.encode()).decode()}"
+        headers["Authorization"] = f"Basic {_basic(client)}"
     return Inspected(
         Lease(sealed.id, "", 0),  # no delivery's, so a lost lease does not abort it
         client.token_url,
@@ -209,21 +276,27 @@ def token_request(one: Prepared) -> Outgoing:
     )
 
 
+def _basic(client: OAuth2Client) -> str:
+    pair = f"{quote(client.client_id, safe='')}:{quote(client.client_secret, safe='')}"
+    return base64.b64encode(pair.encode()).decode()
+
+
 def read_token(reply: Reply, client: OAuth2Client) -> tuple[str, float]:
-    """Return the access token and its life in seconds, or raise NoTokenError."""
+    """Return the access token and its life in seconds, or raise NoTokenError.
+
+    Without an answer, the message has the details after a colon, where tenants' views cut it off.
+    """
     if reply.status is None:
-        raise NoTokenError(f"the token request failed: {reply.message}")
+        what = _UNANSWERED.get(reply.error, "gave no HTTP answer")
+        raise NoTokenError(f"the token server {what}: {reply.message}")
     fields: Any = None
     with suppress(ValueError, RecursionError):
         fields = json.loads(reply.body)
     answered = f"the token server answered {reply.status}"
     if isinstance(fields, dict) and "access_token" not in fields and "error" in fields:
-        code = str(fields["error"])
-        is_code = _ERROR_CODE.fullmatch(code) and client.client_secret not in code
-        raise NoTokenError(f"{answered} ({code if is_code else 'an error'}); check oauth2")
+        raise NoTokenError(f"{answered} {_stated_error(fields, client)}")
     if reply.status not in SUCCESSES:
-        is_theirs = reply.status >= HTTPStatus.INTERNAL_SERVER_ERROR
-        raise NoTokenError(answered if is_theirs else f"{answered}; check oauth2")
+        raise NoTokenError(answered)
     if not isinstance(fields, dict):
         too_long = f"more than {MAX_BODY_READ // 1024} KiB"
         what = too_long if len(reply.body) >= MAX_BODY_READ else "no JSON object"
@@ -231,9 +304,33 @@ def read_token(reply: Reply, client: OAuth2Client) -> tuple[str, float]:
     token = fields.get("access_token")
     if not isinstance(token, str) or not _TOKEN.fullmatch(token):
         raise NoTokenError(f"{answered} without an access_token that fits in a header")
-    if not str(fields.get("token_type") or "bearer").lower().startswith("bearer"):
-        raise NoTokenError(f"{answered} with a token_type other than Bearer")
+    if (kind := str(fields.get("token_type")).lower()) in _NOT_BEARER:
+        raise NoTokenError(f"{answered} with the token_type {kind}, but only Bearer is supported")
     with suppress(TypeError, ValueError, OverflowError):
         if (life := float(fields.get("expires_in", 0))) > 0:  # some servers send a string
             return token, min(life, LONGEST_LIFE)
     return token, USUAL_LIFE
+
+
+def _stated_error(fields: Mapping[str, Any], client: OAuth2Client) -> str:
+    """Return ``(error): error_description``, without a part that repeats the secret."""
+    code, description = str(fields["error"]), fields.get("error_description")
+    if not _ERROR_CODE.fullmatch(code) or _reveals(code, client):
+        code = "an error"
+    if not isinstance(description, str):
+        return f"({code})"
+    description = " ".join(description.split())
+    if not description or _reveals(description, client):
+        return f"({code})"
+    return f"({code}): {clean_text(description, limit=_LONGEST_DESCRIPTION)}"
+
+
+def _reveals(text: str, client: OAuth2Client) -> bool:
+    """Return whether a text has a piece of the secret, in any form in which it was sent."""
+    secret, shown = client.client_secret, text[: _LONGEST_DESCRIPTION + _PIECE]
+    forms = secret, quote(secret, safe=""), urlencode({"": secret})[1:], _basic(client)
+    return any(
+        form[at : at + _PIECE] in shown
+        for form in forms
+        for at in range(max(1, len(form) - _PIECE + 1))
+    )

@@ -52,6 +52,9 @@ PROXY_PAUSE_SECONDS: Final = 5.0
 
 USER_AGENT = f"Fencepost/{__version__}"
 
+TOKEN_REFUSED: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+"""What endpoints answer to a dead OAuth2 token. AWS API Gateway, for one, can use either."""
+
 _LOG_LINE: Final = (
     "delivery.attempted delivery=%s event=%s type=%s subscription=%s attempt=%s token=%s"
     " cause=%s status=%s error=%s latency_ms=%s lost=%s trace_id=%s"
@@ -143,7 +146,7 @@ class Sender:
         keep_responses: ``none``, ``failures`` or ``all``. ``failures`` includes all test events.
         report: receives each outcome before ``settle`` does.
         on_free: called when a slot becomes free, unless its subscription waits for a larger claim.
-        drop_token: receives a delivery whose OAuth2 token was refused, and returns its least delay.
+        drop_token: receives a delivery with no OAuth2 token or a refused one; returns a delay.
         excuse: receives each failure, and returns it as our own if it was.
     """
 
@@ -180,6 +183,9 @@ class Sender:
             self._release(prepared, attempted)
             return
         sent = SentRequest(prepared, attempted)
+        if prepared.failure:
+            self._answered(sent, prepared.failure)
+            return
         try:
             request = outgoing(prepared, attempted)
             self._transport.send(request, lambda _, reply: self._answered(sent, reply))
@@ -217,7 +223,8 @@ class Sender:
 
     def _postponed(self, prepared: Prepared, reply: Reply, failure: Settlement) -> Settlement:
         """Delay a retry until there can be a new token, or the proxy may be back."""
-        if reply.status == HTTPStatus.UNAUTHORIZED and prepared.endpoint.oauth2:
+        needs_token = reply.status in TOKEN_REFUSED or reply.error is ErrorClass.TOKEN_UNAVAILABLE
+        if needs_token and prepared.endpoint.oauth2:
             least = self._drop_token(prepared)
         elif failure.is_ours and "proxy" in reply.detail:
             self._in_flight.hold_back(prepared.claimed.subscription_id, PROXY_PAUSE_SECONDS)
@@ -234,13 +241,14 @@ class Sender:
         if settlement.error is None:
             self._in_flight.learn(claimed.subscription_id, None, latency_ms=settlement.latency_ms)
             return
-        if settlement.is_ours or settlement.was_aborted:
+        if settlement.is_ours or settlement.was_aborted or tested_type(claimed.event_type):
             return
-        timed_out = settlement.error is ErrorClass.TIMEOUT
+        # A token server that hangs holds slots as an endpoint does.
+        timed_out = ErrorClass.TIMEOUT in (settlement.error, settlement.detail.get("cause"))
         failure = None
         if timed_out or settlement.cause in (Cause.RETRY, Cause.EXHAUST):
-            asked_to_wait = settlement.reason == "retry_after"
-            failure = Failure(settlement.error, settlement.status, asked_to_wait)
+            error = ErrorClass.TIMEOUT if timed_out else settlement.error
+            failure = Failure(error, settlement.status, settlement.reason == "retry_after")
         self._in_flight.learn(claimed.subscription_id, failure, tenant=claimed.tenant)
 
     def _with_response(self, sent: SentRequest, reply: Reply, settlement: Settlement) -> Settlement:
@@ -272,7 +280,7 @@ def decide(
     success = _success(sealed)
     if success is None and reply.status in SUCCESSES:
         return _delivered(claimed.lease, reply)
-    new_token = [HTTPStatus.UNAUTHORIZED] if sent.prepared.endpoint.oauth2 else []
+    new_token = TOKEN_REFUSED if sent.prepared.endpoint.oauth2 else ()
     outcome = classify(
         reply,
         retry_statuses=[*sealed.retry_statuses, *new_token],
@@ -289,13 +297,13 @@ def decide(
         cause=cause,
         delay=delay,
         status=outcome.status,
-        latency_ms=reply.latency_ms,
+        latency_ms=None if sent.prepared.failure else reply.latency_ms,
         error=outcome.error,
         message=outcome.message,
         detail=reply.detail,
         reason=reason,
         is_ours=outcome.error is ErrorClass.LOCAL_ERROR,
-        pauses=outcome.pauses,
+        pauses=outcome.pauses and not tested_type(claimed.event_type),
         was_aborted=was_lost and reply.status is None,
     )
 

@@ -49,6 +49,7 @@ class ErrorClass(StrEnum):
     LOCAL_ERROR = "local_error"
     FILTER_FAILED = "filter_failed"
     TRANSFORM_FAILED = "transform_failed"
+    TOKEN_UNAVAILABLE = "token_unavailable"  # noqa: S105
 
 
 class Lease(NamedTuple):

@@ -14,9 +14,12 @@ from authlib.oauth2.rfc6749 import ClientMixin, grants
 from flask import Flask, request
 from werkzeug.serving import make_server
 
+from fencepost.deliveries import explanation, plain
+from fencepost.store.connections import confine
+from fencepost.store.timelines import read_story
 from fencepost.worker import oauth
 from support.factories import publish
-from support.proxy import tinyproxy
+from support.proxy import free_port, tinyproxy
 from support.receiver import Answer, Receiver
 from support.sending import Sending, demanding, pem
 from support.waiting import eventually
@@ -77,7 +80,6 @@ def token_server(life=3600, tls=None):
 @pytest.fixture
 def sending(stage, settings, db_url, endpoint_keyring, monkeypatch):
     monkeypatch.setenv("AUTHLIB_INSECURE_TRANSPORT", "1")
-    monkeypatch.setattr(oauth, "WAIT_SECONDS", 9.0)  # for a loaded machine
     return Sending(stage, partial(settings, db_url), endpoint_keyring)
 
 
@@ -141,11 +143,12 @@ def test_an_expired_token_is_not_sent(sending):
     assert bearers(receiver) == server.issued
 
 
-def test_a_refused_token_is_replaced_without_a_storm(sending, monkeypatch):
+@pytest.mark.parametrize("status", [401, 403])
+def test_a_refused_token_is_replaced_without_a_storm(sending, monkeypatch, status):
     monkeypatch.setattr(oauth, "REPLACE_SECONDS", 2.0)
 
     def third_token_only(got):
-        return Answer(401 if got.header("Authorization")[7] in "01" else 200)
+        return Answer(status if got.header("Authorization")[7] in "01" else 200)
 
     with token_server() as server, Receiver(third_token_only) as receiver, sending.worker():
         sending.subscribe(receiver.url, oauth2=server.client, max_attempts=3)
@@ -154,42 +157,75 @@ def test_a_refused_token_is_replaced_without_a_storm(sending, monkeypatch):
     assert len(server.issued) == 3
 
 
-def test_a_backlog_waits_for_the_right_secret_and_uses_no_attempt(sending, monkeypatch, caplog):
-    monkeypatch.setattr(oauth, "MOST_RELEASED", 4)
+def test_a_wrong_secret_fails_like_a_503(sending, caplog):
     with token_server() as server, Receiver() as receiver:
         wrong = server.client | {"client_secret": "wr0ng"}
-        subscription, _ = sending.subscribe(receiver.url, oauth2=wrong, max_attempts=1)
-        publish(sending.db, "invoice.paid", 100)
+        subscription, _ = sending.subscribe(receiver.url, oauth2=wrong, max_attempts=2)
+        publish(sending.db, "invoice.paid", 20)
         with sending.worker():
-            eventually(lambda: len(server.forms) >= 2)
+            sending.rows("DLQ", 20)
+            query = "SELECT subscription_id FROM webhook_failing_subscriptions"
+            eventually(lambda: sending.db.execute(query).fetchall() == [(subscription.id,)])
+            assert (sending.attempts_used(), receiver.requests) == (40, [])
+            query = "SELECT DISTINCT last_error, dead_reason FROM webhook_deliveries"
+            assert sending.db.execute(query).fetchall() == [("token_unavailable", "budget_spent")]
+            assert len(server.forms) < 20
             sending.change(subscription, oauth2=server.client)
-            sending.rows("DELIVERED", 100)
-    released = sending.rows("RELEASED")
-    assert set(released) == {(None, "the token server answered 401 (invalid_client); check oauth2")}
-    assert len(released) <= 6 * len(server.forms)
-    assert sending.attempts_used() == 100
+            publish(sending.db, "invoice.paid")
+            sending.rows("DELIVERED")
+    ((status, message),) = set(sending.rows("FAILED"))
+    assert status is None
+    assert message.startswith("the token server answered 401 (invalid_client)")
     assert caplog.text.count("token.unavailable") == 1
     assert "wr0ng" not in caplog.text
 
 
-def test_a_token_server_that_is_down_or_silent_releases_deliveries(sending, monkeypatch):
-    monkeypatch.setattr(oauth, "WAIT_SECONDS", 0.5)
+def test_operator_and_tenant_are_told_why_and_that_nothing_was_sent(sending):
+    expired = b'{"error": "invalid_client", "error_description": "AADSTS7000222: It expired."}'
     with (
-        token_server() as server,
         Receiver() as receiver,
-        Receiver(Answer(end="before_head")) as down,
+        Receiver(Answer(401, body=expired)) as refusing,
+        token_server() as silent,
     ):
-        server.is_open.clear()
-        sending.subscribe(receiver.url, name="silent", oauth2=server.client)
-        sending.subscribe(receiver.url, name="down", oauth2=server.client | {"token_url": down.url})
-        publish(sending.db, "invoice.paid")
-        reasons = {
-            (None, "the token server has not answered within 0.5 s"),
-            (None, "the token request failed: the connection was closed without an answer"),
+        silent.is_open.clear()
+        causes = {
+            refusing.url: "answered 401 (invalid_client): AADSTS7000222: It expired.",
+            silent.client["token_url"]: "did not answer in time",
+            f"http://127.0.0.1:{free_port()}/": "could not be reached",
         }
-        with sending.worker():
-            eventually(lambda: reasons <= set(sending.rows("RELEASED")))
-    assert sending.attempts_used() == 0
+        ids = {}
+        for url, cause in causes.items():
+            client = silent.client | {"token_url": url}
+            deadline = {"deadline_seconds": 0.3} if "in time" in cause else {}
+            added, _ = sending.subscribe(
+                receiver.url, name=url, oauth2=client, tenant="acme", max_attempts=1, **deadline
+            )
+            ids[added.id] = f"the token server {cause}"
+        sending.db.execute("SELECT webhook_publish('a', '{}', tenant => 'acme')")
+        with sending.worker(tenant_allow_networks="127.0.0.1/32"):
+            sending.rows("DLQ", 3)
+    assert receiver.requests == []
+    query = "SELECT id, subscription_id FROM webhook_deliveries"
+    for id_, subscription_id in sending.db.execute(query).fetchall():
+        story = read_story(sending.db, id_)
+        told = explanation.explain(story.delivery, story.timeline, story.about)
+        assert "no request was sent to the endpoint" in told.state
+        assert ids[subscription_id] in told.causes[0]
+        with sending.db.transaction(force_rollback=True):
+            confine(sending.db, "acme")
+            story = read_story(sending.db, id_)
+        told = plain.explain(story.delivery, story.timeline, story.about)
+        assert told.state.startswith("Nothing was sent")
+        assert told.state.rstrip(".").endswith(ids[subscription_id].rstrip("."))
+
+
+def test_a_proxy_that_refuses_our_login_costs_no_attempt(sending, tmp_path):
+    with token_server() as server, tinyproxy(tmp_path, server.port) as proxy:
+        sending.subscribe(server.client["token_url"], oauth2=server.client, max_attempts=1)
+        publish(sending.db, "invoice.paid")
+        with sending.worker(outgoing_proxy=proxy.url.replace("s3cret", "wrong")):
+            assert "FENCEPOST_OUTGOING_PROXY" in sending.rows("FAILED")[0][1]
+    assert (sending.attempts_used(), sending.rows("DLQ", 0)) == (0, [])
 
 
 def test_waiting_deliveries_block_neither_others_nor_the_drain(sending):
@@ -210,5 +246,5 @@ def test_a_tenants_token_server_is_guarded_as_its_endpoint_is(sending):
         sending.subscribe(receiver.url, oauth2=server.client, tenant="acme")
         sending.db.execute("SELECT webhook_publish('a', '{}', tenant => 'acme')")
         with sending.worker(tenant_allow_networks="127.0.0.2/32"):
-            assert "is not allowed" in sending.rows("RELEASED")[0][1]
+            assert "is not allowed" in sending.rows("FAILED")[0][1]
     assert server.forms == []

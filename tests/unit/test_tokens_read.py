@@ -31,7 +31,13 @@ def test_an_odd_life_does_not_spoil_the_token(expires_in, life):
         (200, b'{"access_token": "hush\\r\\nHost: b"}', "access_token"),
         (200, b'{"access_token": "hush\\n"}', "access_token"),
         (200, b'{"access_token": 7}', "access_token"),
-        (200, b'{"access_token": "hush", "token_type": "DPoP"}', "Bearer"),
+        (200, b'{"access_token": "hush", "token_type": "DPoP"}', "dpop"),
+        (
+            400,
+            b'{"error": "invalid_scope", "error_description": "No\\r\\n a\\u0000"}',
+            r": No a.x00$",
+        ),
+        (400, b'{"error": "invalid_client", "error_description": "Basic YTpodXNo"}', r"client.$"),
         (200, b'{"error": "invalid_scope", "error_description": "hush"}', "200 .invalid_scope"),
         (400, b'{"error": "bad_hush"}', "400 .an error"),
         (302, b"", "302"),
@@ -43,3 +49,9 @@ def test_a_bad_answer_gets_a_reason(status, body, why):
     with pytest.raises(NoTokenError, match=why) as raised:
         read_token(Reply(status, body=body), CLIENT)
     assert "hush" not in str(raised.value)
+
+
+@pytest.mark.parametrize("kind", ["bearer", "BearerToken", "jwt-bearer", "JWT", "access_token", ""])
+def test_a_bearer_token_may_have_another_name(kind):
+    body = f'{{"access_token": "t", "token_type": "{kind}"}}'.encode()
+    assert read_token(Reply(200, body=body), CLIENT)[0] == "t"

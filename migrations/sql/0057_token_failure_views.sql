@@ -1,0 +1,35 @@
+-- Messages and details pass only if they are listed here, so what a later worker adds stays hidden.
+DROP VIEW webhook_delivery_attempts;
+CREATE VIEW webhook_delivery_attempts AS
+SELECT delivery_id, seq, state, NULL::text AS worker_id, NULL::bigint AS fencing_token, http_status_code, latency_ms, created_at, written_in,
+       detail ->> 'ip' AS address,      -- never shown: it decides whether the tenant may read the answer
+       CASE WHEN state = 'RELEASED' AND error_message ^@ 'the token server ' THEN error_message
+            WHEN state <> 'FAILED' THEN NULL
+            WHEN detail ->> 'class' IN ('filter_failed', 'transform_failed') THEN error_message
+            WHEN detail ->> 'class' = 'token_unavailable' THEN      -- without an answer, addresses follow the colon
+                 CASE WHEN error_message ^@ 'the token server answered ' THEN error_message ELSE split_part(error_message, ':', 1) END
+            WHEN error_message ~ '^the server (rejected the|requires a) client certificate' THEN error_message
+            WHEN http_status_code IS NOT NULL THEN split_part(split_part(error_message, ';', 1), ' to ', 1)
+            WHEN detail ->> 'class' = 'connect' THEN substring(error_message FROM '^\S+ port \d+: (.*)')
+            WHEN error_message ~ '^(the certificate is not valid|not an HTTP answer|the (total deadline|time to connect) passed)'
+                 THEN error_message END AS error_message,
+       CASE WHEN state = 'DISCARDED' AND detail ? 'condition' THEN jsonb_build_object('condition', detail -> 'condition')
+            WHEN state = 'DLQ' THEN jsonb_build_object('reason', split_part(detail ->> 'reason', ':', 1))
+            WHEN error_message ~ '^(lease lost|the worker stopped)' THEN '{"class": "local_error"}'
+            WHEN state NOT IN ('REPLAYED', 'DISCARDED') THEN (
+                 SELECT jsonb_object_agg(key, value) FROM jsonb_each(detail)
+                  WHERE key = ANY ('{attempt, url, class, reason, delay_ms, due_at, waited_for, tenant_wait, published_at,
+                                     reused, dns_ms, connect_ms, tls_ms, first_byte_ms}'))
+            -- Names and reasons are the tenant's own if its audit log has the action.
+            WHEN detail ->> 'operator' IN (SELECT o.actor FROM webhook_operator_actions o
+                                            WHERE o.target = detail ->> 'replay_id' AND o.outcome = 'done') THEN detail
+            WHEN (detail ->> 'operator', coalesce(detail ->> 'reason', '')) IN (
+                 SELECT o.actor, coalesce(o.params ->> 'reason', '') FROM webhook_operator_actions o WHERE o.target = delivery_id::text
+                 UNION ALL
+                 SELECT o.actor, r.reason FROM webhook_discards r JOIN webhook_operator_actions o ON o.target = r.id::text)
+                 THEN detail - 'replay_id'
+            ELSE '{"operator": "an operator"}' END AS detail
+  FROM webhook_delivery_attempts a WHERE (SELECT true FROM webhook_deliveries d WHERE d.id = a.delivery_id);
+CREATE TRIGGER webhook_trail_own INSTEAD OF INSERT ON webhook_delivery_attempts
+    FOR EACH ROW EXECUTE FUNCTION webhook_add_to_own_trail();
+GRANT SELECT, INSERT ON webhook_delivery_attempts TO fencepost_tenant;

@@ -1,0 +1,87 @@
+"""How often a worker asks for a token, over days on a clock that the test moves."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from unittest.mock import Mock
+from uuid import uuid4
+
+from fencepost.deliveries.models import ErrorClass, Lease, Reply
+from fencepost.store.leases import Claimed
+from fencepost.subscriptions.credentials import OAuth2Client
+from fencepost.worker.oauth import Tokens
+from fencepost.worker.prepare import Endpoint, Prepared
+
+HOUR, DAY = 3600, 86_400
+CLIENT = OAuth2Client(token_url="https://a.test/", client_id="a", client_secret="hush")
+SEALED = SimpleNamespace(id=uuid4(), deadline_seconds=None, user_agent=None, has_tenant=False)
+ENDPOINT = Endpoint(SEALED, "https://b.test/", (), (), CLIENT)
+
+
+class Worker:
+    """Its token server answers at once: with ``refusal``, or with a token that is the time."""
+
+    deadline = 15
+
+    def __init__(self):
+        self.now, self.asked, self.refusal = 0, [], None
+        self.tokens = Tokens(self, in_flight=Mock(), on_answer=Mock(), clock=lambda: self.now)
+
+    def send(self, request, done):
+        self.asked.append(self.now)
+        body = json.dumps({"access_token": str(self.now), "expires_in": DAY}).encode()
+        done(request, self.refusal or Reply(200, body=body))
+
+    def attempt(self, now, *, attempts=1, is_replay=False):
+        self.now = now
+        began = None if is_replay else datetime(2026, 1, 1, tzinfo=UTC)
+        claimed = Claimed(
+            Lease(SEALED.id, "w", 1), SEALED.id, "a", SEALED.id, attempts, 0, 24, began, False
+        )
+        (one,), _ = self.tokens.admit([Prepared(claimed, ENDPOINT, "text/plain", b"")])
+        return one
+
+
+def issued_at(one):
+    return int(dict(one.endpoint.headers)["Authorization"].removeprefix("Bearer "))
+
+
+def test_an_endpoint_that_refuses_every_token_costs_a_few_a_day():
+    worker = Worker()
+    for now in range(0, 2 * DAY, 20):
+        assert worker.tokens.drop(worker.attempt(now)).total_seconds() <= 60
+    assert worker.asked[:3] == [0, 20, 40]
+    assert len(worker.asked) <= 21
+    assert issued_at(worker.attempt(2 * DAY, is_replay=True)) == 2 * DAY
+
+
+def test_tokens_that_die_early_are_always_replaced_at_once():
+    worker, refused = Worker(), 0
+    for now in range(0, DAY, 60):
+        one = worker.attempt(now)
+        if now - issued_at(one) >= 600:
+            refused += 1
+            worker.tokens.drop(one)
+    assert refused == len(worker.asked) - 1 > 100
+
+
+def test_a_failing_server_is_asked_once_a_minute_but_sooner_for_a_last_attempt():
+    worker = Worker()
+    worker.refusal = Reply(503)
+    for now in range(HOUR):
+        assert worker.attempt(now).failure.error is ErrorClass.TOKEN_UNAVAILABLE
+    assert len(worker.asked) < 85
+    worker.refusal, later = None, worker.asked[-1] + 10
+    assert worker.tokens.drop(worker.attempt(later)).total_seconds() == 50
+    assert issued_at(worker.attempt(later, attempts=23)) == later
+
+
+def test_retry_after_of_the_token_server_is_obeyed():
+    worker = Worker()
+    worker.refusal = Reply(429, headers=(("Retry-After", "600"),))
+    assert worker.tokens.drop(worker.attempt(0)).total_seconds() == 600
+    worker.attempt(599, is_replay=True)
+    worker.attempt(600)
+    assert worker.asked == [0, 600]
