@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import ClassVar, Final, Literal, LiteralString, NamedTuple
+from typing import Any, ClassVar, Final, Literal, LiteralString, NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
@@ -83,6 +83,7 @@ class Outgoing:
     is_to_tenant: bool = False
     deadline: float | None = None  # seconds; None uses the transport's
     certificate: tuple[str, str] | None = field(default=None, repr=False)  # and its key, as PEM
+    tenant: str | None = None  # whose share of name lookups it uses
 
 
 @dataclass(slots=True)
@@ -136,7 +137,7 @@ class Subscription:
     success_statuses: tuple[int, ...] = ()  # empty means every 2xx
     success_text: str | None = None  # an answer's body must contain it
     failure_text: str | None = None  # an answer's body must not contain it
-    oauth2: Mapping[str, str | None] | None = field(default=None, hash=False)  # masked
+    oauth2: Mapping[str, Any] | None = field(default=None, hash=False)  # masked
     certificate_subject: str | None = None
     certificate_expires_at: datetime | None = None
 

@@ -115,3 +115,62 @@ def test_a_target_that_the_proxy_refuses_or_misses_is_the_endpoints_failure(
             assert client.post(f"http://both.test:{server.port}").detail["ip"] == "127.0.0.1"
     silent = Proxy.parse(serve(scripted([], then=lambda peer: peer.pause())).url)
     assert make_client(proxy=silent, connect=0.4).post(server.url).error is ErrorClass.TIMEOUT
+
+
+def answer(status, *headers):
+    return "\r\n".join([f"HTTP/1.1 {status}", *headers, "", ""]).encode()
+
+
+SMOKESCREEN = "X-Smokescreen-Error: "
+DENIED = f"{SMOKESCREEN}Egress proxying is denied to host 'a.test:80': "
+CHALLENGE = answer(
+    407, 'Proxy-Authenticate: Basic realm="a"', "X-Squid-Error: ERR_CACHE_ACCESS_DENIED 0"
+)
+ANSWERS = [
+    (answer(407, f"{DENIED}Deny: Private Range (10.1.2.3)"), "connect", "refuses it (407)"),
+    (answer(407, f"{DENIED}Client role cannot be determined."), "local_error", "this worker"),
+    (answer(502, f"{SMOKESCREEN}Failed to resolve remote hostname"), "dns", "not resolve it (502)"),
+    (answer(504, f"{SMOKESCREEN}Timed out connecting"), "connect", "not reach it (504)"),
+    (answer(429, f"{SMOKESCREEN}too many tunnels"), "local_error", "overloaded"),
+    (answer(403, "X-Squid-Error: ERR_ACCESS_DENIED 0"), "connect", "refuses it (403)"),
+    (answer(503, "X-Squid-Error: ERR_DNS_FAIL 0"), "dns", "not resolve it (503)"),
+    (answer(503, "X-Squid-Error: ERR_CONNECT_FAIL 111"), "connect", "not reach it (503)"),
+    (CHALLENGE, "local_error", "password"),
+    (answer(407), "connect", "refuses it (407)"),
+    (answer("403 Filtered", "Server: tinyproxy/1.11"), "connect", "refuses it (403)"),
+    (answer("403 Access denied", "Server: tinyproxy/1.11"), "local_error", "this worker"),
+    (answer(404, "server: envoy"), "connect", "refuses it (404)"),
+    (answer(503, "server: envoy"), "connect", "not reach it (503)"),
+    (answer(503, "x-envoy-overloaded: true"), "local_error", "overloaded"),
+    (answer(502, "Proxy-Status: a; error=dns_error"), "dns", "not resolve it (502)"),
+]
+
+
+def test_each_proxys_answer_is_taken_as_it_is_meant(make_client, serve):
+    server = serve(lambda peer: scripted([], ANSWERS[peer.number - 1][0])(peer))
+    client = make_client(proxy=Proxy.parse(server.url, resolves=True))
+    for raw, error, why in ANSWERS:
+        reply = client.post("http://a.test/")
+        assert (reply.error, why in reply.message) == (error, True), (raw, reply)
+
+
+def test_only_the_operators_endpoints_get_the_proxys_own_words(make_client, serve):
+    url = serve(scripted([], ANSWERS[0][0])).url.replace("//", "//dana:s3cret@")
+    client = make_client(proxy=Proxy.parse(url, resolves=True))
+    own, tenants = (client.start("http://a.test/", is_to_tenant=x).reply() for x in (False, True))
+    assert own.error is tenants.error is ErrorClass.CONNECT
+    assert ("10.1.2.3" in own.message, "10.1.2.3" in tenants.message) == (True, False)
+
+
+@pytest.mark.parametrize("denial", [CHALLENGE, b""])
+def test_what_only_one_target_gets_is_about_that_target(make_client, serve, denial):
+    def play(peer):
+        is_allowed = b"allowed.test" in peer.read_some(4096)
+        peer.send(OPEN if is_allowed else denial)
+        if is_allowed:
+            answering(OK)(peer)
+
+    client = make_client(proxy=Proxy.parse(serve(play).url, resolves=True))
+    hosts = ["denied", "denied", "allowed", "denied"]
+    errors = [client.post(f"http://{host}.test/").error for host in hosts]
+    assert errors == ["local_error", "local_error", None, "connect"]

@@ -149,8 +149,19 @@ def test_questions_are_bounded_and_a_place_that_comes_free_is_taken(names: Names
             future.result()
 
 
+def test_one_tenants_names_leave_threads_to_other_tenants(names: Names) -> None:
+    resolver = Resolver(RULES, look_up=names, max_lookups=8)
+    lookups = [resolver.begin(f"hang{number}.test", tenant="acme") for number in range(8)]
+    assert len(resolver.running) == 2
+    assert resolver.begin("a.test", tenant="globex").is_answered.wait(10)
+    with pytest.raises(LookupFailedError, match="too many"):
+        resolver.finish(lookups.pop(), 443)
+    names.go_on.set()
+    assert all(lookup.is_answered.wait(10) for lookup in lookups)
+
+
 def test_names_that_hung_leave_half_of_the_threads_to_others(names: Names) -> None:
-    resolver = Resolver(RULES, look_up=names, max_lookups=4, budget=0.05)
+    resolver = Resolver(RULES, look_up=names, max_lookups=4, budget=0.05, keep=0)
     hosts = [f"hang{number}.test" for number in range(4)]
     for host in hosts:
         with pytest.raises(LookupFailedError):

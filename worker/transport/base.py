@@ -37,7 +37,7 @@ from fencepost.subscriptions.spec import is_name, is_value
 from fencepost.subscriptions.urls import Endpoint, check_url, known_addresses
 from fencepost.worker.transport import errors, proxy
 from fencepost.worker.transport.errors import TransportError
-from fencepost.worker.transport.proxy import Proxy
+from fencepost.worker.transport.proxy import Proxy, Refusal
 from fencepost.worker.transport.resolver import Lookup, Resolver
 
 log = logging.getLogger(__name__)
@@ -94,7 +94,9 @@ class Zone:
 
     def __init__(self, rules: EndpointRules, resolver: Resolver) -> None:
         self.rules, self.resolver = rules, resolver
-        self.parse_url = lru_cache(maxsize=4096)(partial(_parse_url, rules))
+        self.parse_url: Callable[[str], tuple[Endpoint, str]] = lru_cache(maxsize=4096)(
+            lambda url: split_target(check_url(url, rules))
+        )
 
 
 _Key = tuple[Zone, str, str, tuple[str, str] | None]
@@ -280,8 +282,8 @@ def _to_try(ips: tuple[str, ...]) -> list[str]:
     return [ip for ip in chain(*pairs) if ip][:MAX_ADDRESSES]
 
 
-def _parse_url(rules: EndpointRules, url: str) -> tuple[Endpoint, str]:
-    endpoint = check_url(url, rules)
+def split_target(endpoint: Endpoint) -> tuple[Endpoint, str]:
+    """Return an endpoint with the path and query of its request line."""
     parts = urlsplit(endpoint.url)
     return endpoint, (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
 
@@ -346,6 +348,7 @@ class Transport(ABC):
         strict = self.rules.for_customers()
         self._own_zone = Zone(self.rules, self.resolver)
         self._tenant_zone = Zone(strict, replace(self.resolver, rules=strict))
+        self._proxy_answers = proxy.Answers(self.proxy)
         self._queued: deque[Call] = deque()
         self._running: set[Call] = set()
         self._lost: deque[Lease] = deque()
@@ -470,14 +473,14 @@ class Transport(ABC):
         """Handle every timeout that is due, and schedule the next scan."""
         now = monotonic()
         for call in list(self._running):
-            if now >= call.ends_at and call.phase is Phase.PROXY:
+            if call.lookup and now >= min(call.ends_at, call.phase_ends_at):
+                self._step(self._resolved, call)
+            elif now >= call.ends_at and call.phase is Phase.PROXY:
                 self.finish(call, proxy.fault("could not be reached: no answer"))
             elif now >= call.ends_at:
                 self.finish(call, errors.timeout(f"the total deadline passed while {call.phase}"))
             elif now < call.phase_ends_at:
                 continue
-            elif call.lookup:
-                self._step(self._resolved, call)
             elif call.phase in {Phase.CONNECT, Phase.PROXY, Phase.TUNNEL}:
                 self._step(self._connect_failed, call, errno.ETIMEDOUT)
             else:
@@ -530,7 +533,8 @@ class Transport(ABC):
 
     def _look_up(self, call: Call, host: str) -> None:
         resolved = partial(self._step, self._resolved_if_answered, call)
-        call.lookup = call.zone.resolver.begin(host, partial(self.post, resolved))
+        tenant = call.outgoing.tenant if call.phase is Phase.LOOK_UP else None  # not the proxy's
+        call.lookup = call.zone.resolver.begin(host, partial(self.post, resolved), tenant=tenant)
         self._limit_phase(call, (call.lookup.started_at or monotonic()) + self.resolver.budget)
         resolved()
 
@@ -544,27 +548,34 @@ class Transport(ABC):
             return
         resolver = call.zone.resolver
         if call.phase is not Phase.PROXY:
+            if lookup.has_hung:
+                call.detail["cause"] = ErrorClass.TIMEOUT
             self._begin_to_connect(call, _to_try(resolver.finish(lookup, call.endpoint.port)))
             return
         try:
             call.proxy_addresses = _to_try(resolver.finish_unchecked(lookup))
         except TransportError as error:
             raise proxy.fault(f"could not be reached: {error}") from None
+        self._allow_connecting(call)
         self._connect(call)
 
     def _begin_to_connect(self, call: Call, addresses: list[str]) -> None:
         call.addresses = addresses
         call.enter(Phase.PROXY if call.proxy else Phase.CONNECT, "dns_ms")
-        call.connects_by = call.phase_at + min(self.connect, call.outgoing.deadline or inf)
         if call.proxy:
             self._look_up(call, call.proxy.host)
         else:
+            self._allow_connecting(call)
             self._connect(call)
+
+    def _allow_connecting(self, call: Call) -> None:
+        """Start the time for TCP and TLS. Lookups use none of it."""
+        call.connects_by = monotonic() + min(self.connect, call.outgoing.deadline or inf)
 
     def _connect(self, call: Call) -> None:
         """Connect to the first of the remaining addresses, or to the proxy on the way there."""
         ip, port = call.addresses[0], call.endpoint.port
-        if not (call.proxy and call.proxy.resolves) or read_address(ip):
+        if not _proxy_looks_up(call):
             call.detail["ip"] = ip
             if reason := call.zone.rules.refusal(ip, port):
                 raise errors.forbidden(call.zone.rules, call.endpoint.host, f"{ip} is {reason}")
@@ -586,14 +597,18 @@ class Transport(ABC):
         now = monotonic()
         self._limit_phase(call, now + (call.connects_by - now) / len(addresses))
 
-    def _connect_failed(self, call: Call, code: int, reason: str | None = None) -> None:
+    def _connect_failed(self, call: Call, code: int, refusal: Refusal | None = None) -> None:
         if call.connection:
             self._discard(call.connection)
         addresses = call.proxy_addresses if call.phase is Phase.PROXY else call.addresses
         failed = addresses.pop(0)
         if not addresses:
             kind = ErrorClass.TIMEOUT if code == errno.ETIMEDOUT else ErrorClass.CONNECT
-            reason = reason or ("no answer" if code == errno.ETIMEDOUT else os.strerror(code))
+            reason = "no answer" if code == errno.ETIMEDOUT else os.strerror(code)
+            if refusal:
+                is_told = refusal.says and not call.zone.rules.is_discreet
+                kind, reason = refusal.error_class, refusal.reason
+                reason += f": {refusal.says}" if is_told else ""
             if call.phase is Phase.PROXY:
                 raise proxy.fault(f"could not be reached: {reason}")
             raise TransportError(f"{failed} port {call.endpoint.port}: {reason}", kind)
@@ -604,7 +619,10 @@ class Transport(ABC):
             self._connect_failed(call, code)
         elif call.proxy:
             call.phase, call.proxy_answer = Phase.TUNNEL, b""
-            self._limit_to_share(call, call.addresses)
+            if _proxy_looks_up(call):
+                call.phase_ends_at = inf  # as for a lookup of our own, only the deadline counts
+            else:
+                self._limit_to_share(call, call.addresses)
             with suppress(OSError):  # reading reports it
                 connection.socket.sendall(call.proxy.request(call.addresses[0], call.endpoint.port))
             self.watch(connection, EVENT_READ)
@@ -620,12 +638,13 @@ class Transport(ABC):
             head.add([line + b"\n" for line in call.proxy_answer.split(b"\n")[:-1]])
             if data and not head.is_complete and len(call.proxy_answer) < MAX_LINE_BYTES:
                 return
-        if not (head.is_complete and head.status):
-            raise proxy.fault("gave no HTTP answer to CONNECT")
-        if reason := proxy.refusal(head.status):
-            self._connect_failed(call, errno.ECONNREFUSED, reason)
-        else:
-            self._start(call, connection)
+        status, target = head.status if head.is_complete else None, call.endpoint.origin
+        if refusal := self._proxy_answers.judge(target, status, head.header, call.proxy_answer):
+            self._connect_failed(call, errno.ECONNREFUSED, refusal)
+            return
+        if _proxy_looks_up(call):
+            self._allow_connecting(call)
+        self._start(call, connection)
 
     def _start(self, call: Call, connection: Connection) -> None:
         self.watch(connection, 0)
@@ -692,6 +711,11 @@ class Transport(ABC):
         if connection.call:
             connection.call.connection = None
         connection.call = connection.client = None
+
+
+def _proxy_looks_up(call: Call) -> bool:
+    """Return whether the proxy is given a name, and not an address."""
+    return bool(call.proxy and call.proxy.resolves) and not read_address(call.addresses[0])
 
 
 def start_thread(name: str, target: Callable[[], None]) -> threading.Thread | None:

@@ -1,19 +1,24 @@
-"""The outgoing proxy: which hosts go through it, and the two messages of CONNECT."""
+"""The outgoing proxy: which hosts go through it, and what its answers to CONNECT mean."""
 
 from __future__ import annotations
 
 import base64
+import re
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Final, Self
 from urllib.parse import unquote_to_bytes, urlsplit
 
+from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.retry import SUCCESSES
 from fencepost.worker.transport.errors import LocalFaultError
 
-_WANTS_LOGIN: Final = {
-    HTTPStatus.PROXY_AUTHENTICATION_REQUIRED,
-    HTTPStatus.UNAUTHORIZED,  # tinyproxy's answer to a wrong password
-}
+_MAX_REMEMBERED: Final = 4096
+_ERROR_HEADERS: Final = ("x-smokescreen-error", "x-squid-error", "proxy-status")  # RFC 9209
+_NO_NAME: Final = re.compile(r"failed to resolve|no such host|err_dns_fail|error=dns_")
+_UNKNOWN_ROLE: Final = "client role cannot be determined"  # Smokescreen
+_UNKNOWN_HOST: Final = re.compile(rb"\S+ 403 Access denied")  # tinyproxy, about its client
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,20 +56,73 @@ class Proxy:
         return f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{login}\r\n".encode()
 
 
-def refusal(status: int) -> str | None:
-    """Return why the proxy opened no tunnel to this target, or None if it did.
-
-    Raises:
-        LocalFaultError: it would open none to any target.
-    """
-    if status in _WANTS_LOGIN:
-        raise fault(f"wants a valid user and password ({status})")
-    if HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
-        return None
-    has_tried = status >= HTTPStatus.INTERNAL_SERVER_ERROR
-    return f"the proxy {'could not reach' if has_tried else 'refuses'} it ({status})"
-
-
 def fault(what: str) -> LocalFaultError:
     """Create the error for a proxy that does not work. The endpoint is not to blame."""
     return LocalFaultError(f"the proxy {what}; check FENCEPOST_OUTGOING_PROXY")
+
+
+@dataclass(frozen=True, slots=True)
+class Refusal:
+    """Why the proxy opened no tunnel to one target."""
+
+    reason: str
+    error_class: ErrorClass = ErrorClass.CONNECT
+    says: str = ""  # the proxy's own words, which may name internal addresses
+
+
+class Answers:
+    """Tells a proxy's answers about one target from those that every target would get.
+
+    The first kind is the endpoint's failure and uses an attempt. The second is ours, and waits.
+    """
+
+    def __init__(self, proxy: Proxy | None) -> None:
+        self._has_login = bool(proxy and proxy.login)
+        self._tunnels = 0  # opened so far
+        self._doubted: dict[str, int] = {}  # that number at a target's last doubtful answer
+
+    def judge(
+        self, target: str, status: int | None, header: Callable[[str], str], raw: bytes
+    ) -> Refusal | None:
+        """Return None for an open tunnel. ``status`` is None if the answer was not HTTP.
+
+        Raises:
+            LocalFaultError: the proxy would open none to any target.
+        """
+        if status is None:
+            return self._doubt(target, "gave no HTTP answer to CONNECT", "it closed the connection")
+        if status in SUCCESSES:
+            self._tunnels += 1
+            self._doubted.pop(target, None)
+            return None
+        says = next(filter(None, map(header, _ERROR_HEADERS)), "")
+        if status == HTTPStatus.TOO_MANY_REQUESTS or header("x-envoy-overloaded"):
+            raise fault(f"is overloaded ({status})")
+        if _UNKNOWN_ROLE in says or (_UNKNOWN_HOST.match(raw) and "tinyproxy" in header("server")):
+            raise fault(f"does not serve this worker ({status})")
+        if self._wants_login(status, header):
+            return self._doubt(target, f"wants a valid user and password ({status})", status)
+        if _NO_NAME.search(says):
+            return Refusal(f"the proxy could not resolve it ({status})", ErrorClass.DNS, says)
+        verb = "could not reach" if status >= HTTPStatus.INTERNAL_SERVER_ERROR else "refuses"
+        return Refusal(f"the proxy {verb} it ({status})", says=says)
+
+    def _wants_login(self, status: int, header: Callable[[str], str]) -> bool:
+        if status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
+            return status == HTTPStatus.UNAUTHORIZED  # tinyproxy's answer to a wrong password
+        if header("x-smokescreen-error"):  # Smokescreen denies targets with 407
+            return False
+        return self._has_login or bool(header("proxy-authenticate"))
+
+    def _doubt(self, target: str, what: str, sign: object) -> Refusal:
+        """Blame the proxy, unless it has opened a tunnel since it last answered this target so.
+
+        Squid can be set to deny a target by asking for a password again, or by hanging up.
+        """
+        before = self._doubted.pop(target, self._tunnels)
+        self._doubted[target] = self._tunnels
+        if len(self._doubted) > _MAX_REMEMBERED:
+            del self._doubted[next(iter(self._doubted))]
+        if before == self._tunnels:
+            raise fault(what)
+        return Refusal(f"the proxy refuses it ({sign})")

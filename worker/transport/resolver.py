@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -14,6 +15,9 @@ from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import known_addresses
 from fencepost.worker.transport import errors
 from fencepost.worker.transport.errors import LocalFaultError, LookupFailedError, TransportError
+
+SLOW_ANSWER_SECONDS = 2.0
+"""A lookup that takes longer has probably waited for a name server that is silent."""
 
 _SLOW_SECONDS: Final = 300.0  # how long a host counts as slow after a timeout
 _MAX_REMEMBERED: Final = 4096
@@ -30,6 +34,13 @@ class Lookup:
     started_at: float | None = None  # None while it waits for a thread
     callbacks: list[Callable[[], None]] = field(default_factory=list)
     waiting: int = 0
+    tenant: str | None = None  # whose request began it
+    is_slow: bool = False  # set with its answer
+
+    @property
+    def has_hung(self) -> bool:
+        """Whether it has kept requests waiting without giving them an address."""
+        return not self.is_answered.is_set() or (self.is_slow and self.failure is not None)
 
 
 def _getaddrinfo(host: str) -> Sequence[str]:
@@ -38,31 +49,42 @@ def _getaddrinfo(host: str) -> Sequence[str]:
 
 @dataclass(eq=False)
 class Resolver:
-    """Runs one query per host, each in a daemon thread: ``getaddrinfo`` cannot be cancelled."""
+    """Runs one query per host, each in a daemon thread: ``getaddrinfo`` cannot be cancelled.
+
+    The system decides when to give up: by default glibc waits 5 seconds for each of up to three
+    name servers, twice. A slow answer is kept, so that one which came after a request's deadline
+    serves its retry.
+    """
 
     rules: EndpointRules
-    budget: float = 3.0  # seconds until a query is abandoned
-    max_lookups: int = 512  # slow hosts get half of these threads, so they cannot starve the others
+    budget: float = 60.0  # seconds until a query is abandoned, if no deadline comes first
+    max_lookups: int = 512  # slow hosts get half of these threads, and one tenant a quarter
     remember: float = 2.0  # seconds for which a failure is cached
+    keep: float = 60.0  # seconds for which a slow answer is reused
     look_up: Callable[[str], Sequence[str]] = _getaddrinfo
 
     def __post_init__(self) -> None:
         self.running: dict[str, Lookup] = {}  # includes abandoned queries
         self._lock = threading.Lock()
+        self._running_for: Counter[str | None] = Counter()  # by tenant
         self._queued: dict[str, Lookup] = {}
-        self._failed: dict[str, tuple[float, Lookup]] = {}
+        self._known: dict[str, tuple[float, Lookup]] = {}
         self._slow: dict[str, tuple[float, Lookup]] = {}
 
-    def begin(self, host: str, callback: Callable[[], None] = lambda: None) -> Lookup:
+    def begin(
+        self, host: str, callback: Callable[[], None] = lambda: None, *, tenant: str | None = None
+    ) -> Lookup:
         """Start or join a lookup; ``finish`` or ``leave`` ends it. The callback must not block."""
         if known := known_addresses(host, self.rules):
             lookup = Lookup(host, known)
             lookup.is_answered.set()
             return lookup
         with self._lock:
-            if host in self._failed and time.monotonic() < self._failed[host][0]:
-                return self._failed[host][1]
-            lookup = self.running.get(host) or self._queued.setdefault(host, Lookup(host))
+            if host in self._known and time.monotonic() < self._known[host][0]:
+                return self._known[host][1]
+            lookup = self.running.get(host) or self._queued.setdefault(
+                host, Lookup(host, tenant=tenant)
+            )
             lookup.waiting += 1
             lookup.callbacks.append(callback)
             if lookup.started_at is None:
@@ -84,7 +106,8 @@ class Resolver:
         if not lookup.is_answered.is_set():
             self.leave(lookup)
             if lookup.started_at is None:
-                raise LocalFaultError(f"{host} was not looked up: too many other names hang")
+                kind = LookupFailedError if self._has_its_share(lookup.tenant) else LocalFaultError
+                raise kind(f"{host} was not looked up: too many other names hang")
             with self._lock:
                 _cache(self._slow, lookup, _SLOW_SECONDS)
             raise LookupFailedError(f"{host} could not be resolved in time")
@@ -101,12 +124,18 @@ class Resolver:
                 if lookup.started_at is None:
                     self._queued.pop(lookup.host, None)
 
+    def _has_its_share(self, tenant: str | None) -> bool:
+        return tenant is not None and self._running_for[tenant] >= self.max_lookups / 4
+
     def _try_start(self, lookup: Lookup) -> None:
+        if self._has_its_share(lookup.tenant):
+            return
         host, now = lookup.host, time.monotonic()
         is_slow = host in self._slow and now < self._slow[host][0]
         if len(self.running) >= (self.max_lookups // 2 if is_slow else self.max_lookups):
             return
         self.running[host] = self._queued.pop(host)
+        self._running_for[lookup.tenant] += 1
         lookup.started_at = now
         try:
             threading.Thread(target=self._run, args=(lookup,), name="lookup", daemon=True).start()
@@ -121,17 +150,24 @@ class Resolver:
                 lookup.failure = LookupFailedError(f"{lookup.host} has no address")
         except Exception as error:  # noqa: BLE001 - passed on to the waiters
             lookup.failure = _explain(lookup.host, error)
+        took = time.monotonic() - (lookup.started_at or 0)
+        lookup.is_slow = took >= min(SLOW_ANSWER_SECONDS, self.budget)
         with self._lock:
             if isinstance(lookup.failure, LookupFailedError):
-                _cache(self._failed, lookup, self.remember)
-            elif time.monotonic() < (lookup.started_at or 0) + self.budget:
+                _cache(self._known, lookup, self.remember)
+                if lookup.is_slow:
+                    _cache(self._slow, lookup, _SLOW_SECONDS)
+            elif not lookup.is_slow:
                 self._slow.pop(lookup.host, None)
+            elif lookup.failure is None:
+                _cache(self._known, lookup, self.keep)
             self._complete(lookup)
             for queued in list(self._queued.values()):
                 self._try_start(queued)
 
     def _complete(self, lookup: Lookup) -> None:
         del self.running[lookup.host]
+        self._running_for -= Counter([lookup.tenant])
         lookup.is_answered.set()
         while lookup.callbacks:
             lookup.callbacks.pop(0)()
