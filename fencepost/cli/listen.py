@@ -5,10 +5,10 @@ from __future__ import annotations
 import base64
 import hmac
 import json
+import re
 import signal
 import threading
 import time
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -23,20 +23,25 @@ from fencepost import shapes
 from fencepost.cli.root import Command
 from fencepost.cli.terminal import say, tenant_option
 from fencepost.client import ApiError, Fencepost, NoAnswerError
-from fencepost.client.forwarding import Forwarded, describe, forward
-from fencepost.deliveries.models import Reply
+from fencepost.deliveries.models import ErrorClass, Reply
 from fencepost.deliveries.retry import SUCCESSES, Success
 from fencepost.errors import InvalidInputError
 from fencepost.events import EVERY_TENANT
 from fencepost.shapes.convert import moment
 from fencepost.subscriptions import chat, signing
 from fencepost.subscriptions.spec import check_headers
+from fencepost.subscriptions.urls import read_own_url
 from fencepost.text import mask_url, one_line
+from fencepost.worker.transport.forwarding import forward
 
 POLL_SECONDS: Final = 0.5
 RETRY_SECONDS: Final = 2.0
 DEADLINE_SECONDS: Final = 15.0
+_REFUSED: Final = "connection refused; is the server running?"
 _SHOWN_LINES, _SHOWN_CHARACTERS = 10, 1000
+
+_OF_PROXIES: Final = re.compile(r"host|cookie|forwarded|x-forwarded-[\w-]+", re.IGNORECASE)
+"""Headers that no subscription may set, but a server that expects a proxy in front of it needs."""
 
 
 def _read_url(_ctx: click.Context, _option: click.Parameter, text: str | None) -> str | None:
@@ -49,7 +54,7 @@ def _read_url(_ctx: click.Context, _option: click.Parameter, text: str | None) -
         url = f"http://{url}"
     with suppress(ValueError):
         parts = urlsplit(url)
-        if parts.scheme in {"http", "https"} and parts.hostname and parts.port != 0:
+        if parts.scheme in {"http", "https"} and parts.port != 0 and read_own_url(url).host:
             return url
     raise click.BadParameter("expected a URL such as http://localhost:3000/hooks")
 
@@ -60,7 +65,8 @@ def _read_headers(
     if not all(":" in line for line in given):
         raise click.BadParameter("expected 'Name: value'")
     headers = {name.strip(): value.strip() for name, value in (one.split(":", 1) for one in given)}
-    check_headers(headers)
+    # Under another name, these get the checks of their value alone.
+    check_headers({f"-{k}" if _OF_PROXIES.fullmatch(k) else k: v for k, v in headers.items()})
     return headers
 
 
@@ -141,8 +147,6 @@ def listen_command(
         client = Fencepost(url, token, retries=0)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--token") from None
-    if skip_verify:
-        warnings.filterwarnings("ignore", message="Unverified HTTPS request")
     forwarder = Forwarder(
         forward_to or "", token.strip(), secret, headers, deadline, not skip_verify, as_json
     )
@@ -233,7 +237,13 @@ def _is_temporary(error: ApiError) -> bool:
 
 
 def _why(error: ApiError | NoAnswerError) -> str:
-    return one_line(str(error) if isinstance(error, ApiError) else describe(error))
+    if isinstance(error, ApiError):
+        return one_line(str(error))
+    inner: BaseException = error
+    while cause := inner.__cause__ or inner.__context__:
+        inner = cause
+    is_refused = isinstance(inner, ConnectionRefusedError)
+    return _REFUSED if is_refused else one_line(str(inner) or type(inner).__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,7 +300,7 @@ class Forwarder:
 
     def _send(
         self, event: shapes.HeardEvent, body: bytes, sub: shapes.Subscription | None
-    ) -> Forwarded:
+    ) -> Reply:
         scheme, timestamp = sub["signature_scheme"] if sub else "standard", int(time.time())
         name, signature = signing.sign(
             scheme,
@@ -303,13 +313,18 @@ class Forwarder:
         signed = {"webhook-timestamp": str(timestamp), name: signature}
         headers = {**event["headers"], **self.headers, **signed}
         deadline = self.deadline or (sub and sub["deadline_seconds"]) or DEADLINE_SECONDS
-        return forward(self.url, headers, body, deadline=deadline, verify=self.verify)
+        reply = forward(self.url, headers, body, deadline=deadline, verify=self.verify)
+        if reply.error is ErrorClass.TIMEOUT:
+            reply.message = f"no response within {deadline:g} s"
+        elif reply.error is ErrorClass.CONNECT and "refused" in str(reply.message):
+            reply.message = _REFUSED
+        return reply
 
 
-def _judge(reply: Forwarded, sub: shapes.Subscription | None) -> tuple[bool, str | None]:
+def _judge(reply: Reply, sub: shapes.Subscription | None) -> tuple[bool, str | None]:
     """Return whether a worker would count this as a success, and what the status does not say."""
     if reply.status is None:
-        return False, reply.error
+        return False, reply.message
     rules = Success()
     if sub:
         texts = sub["success_text"], sub["failure_text"]
@@ -317,7 +332,7 @@ def _judge(reply: Forwarded, sub: shapes.Subscription | None) -> tuple[bool, str
         rules = Success(sub["success_statuses"], *texts, chat.says_failed if is_chat else None)
     if reply.status not in {*SUCCESSES, *rules.statuses}:
         return False, None
-    objection = rules.objection(Reply(reply.status, body=reply.body))
+    objection = rules.objection(reply)
     return objection is None, objection
 
 

@@ -92,6 +92,17 @@ def check_url(text: object, rules: EndpointRules) -> Endpoint:
     _check_host(host, port, rules)
     if port in _FORBIDDEN_PORTS:
         raise _invalid(f"port {port} belongs to another service, not to a webhook receiver")
+    return _endpoint(parsed, scheme, host, port)
+
+
+def read_own_url(text: str) -> Endpoint:
+    """Parse an http or https URL that a developer gave for their own server. Any host will do."""
+    parsed = parse_url(text)
+    scheme, host = parsed.scheme or "http", (parsed.host or "").strip("[]")
+    return _endpoint(parsed, scheme, host, parsed.port or _DEFAULT_PORTS[scheme])
+
+
+def _endpoint(parsed: Url, scheme: str, host: str, port: int) -> Endpoint:
     # Certificates and virtual hosts are named without the dot that ends an absolute name.
     shown = f"[{host}]" if ":" in host else host.removesuffix(".")
     origin = f"{scheme}://{shown}" + ("" if port == _DEFAULT_PORTS[scheme] else f":{port}")

@@ -229,6 +229,7 @@ def test_requests_are_a_workers_but_for_their_secret(
             headers={"X-Key": "production"},
         )  # fmt: skip
         arguments = ["--subscription", "orders", "--forward-to", f"{local.port}/hooks"]
+        arguments += ["--header", "Host: shop.test"]
         with listening(site, token, log, *arguments, "--header", "X-Key: mine") as secret:
             trace = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}
             for body in (b'{"n": 1}', b'{"n": 2}'):
@@ -236,6 +237,7 @@ def test_requests_are_a_workers_but_for_their_secret(
             (theirs,), (ours,) = real.wait_for(1), local.wait_for(1)
             eventually(lambda: f"a.b  {event}  200  " in log.read_text())
     assert "payload.n > 1 is false" in log.read_text()
+    assert ours.header("Host") == "shop.test"
     assert (ours.target, ours.body) == ("/hooks", theirs.body)
     assert Webhook(secret).verify(ours.body, dict(ours.headers)) == {"m": 2}
     with pytest.raises(WebhookVerificationError):
@@ -293,7 +295,7 @@ def test_each_failure_of_the_local_server_has_its_line(subscribe, site, stage, t
                 (Answer(500, body="\x1b[2Jbro\x9bken\rover\x07".encode()), "over\\u0007"),
                 (Answer(200, body=b"nope"), "    nope"),
                 (Answer(307, {"Location": "/elsewhere"}), "307"),
-                (Answer(end="before_head"), "closed connection"),
+                (Answer(end="before_head"), "closed without an answer"),
                 (Answer(hold=True), "no response within 2 s"),
             ):
                 local.script = lambda _, answer=answer: answer

@@ -174,6 +174,18 @@ class Peer:
     def certificate(self):
         return self._socket.getpeercert()
 
+    def ask_for_certificate(self) -> None:
+        """Ask after the handshake, as TLS 1.3 allows, and wait for the client's."""
+        self._socket.verify_client_post_handshake()
+        self._socket.do_handshake()
+        self._socket.settimeout(0.02)
+        while not self._server.is_over.is_set():
+            with suppress(TimeoutError):
+                self._socket.recv(1)
+            with suppress(ValueError):  # the exchange is under way
+                if self.certificate():
+                    return
+
     def read_some(self, size: int) -> bytes:
         return self._socket.recv(size)
 

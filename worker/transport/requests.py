@@ -32,8 +32,8 @@ class RequestsTransport(base.Transport):
 
     def _set_up(self) -> partial[_Adapter]:
         logging.getLogger("urllib3").setLevel(logging.CRITICAL)  # logged paths can contain tokens
-        self.tls = _shared_context(self.trust)
-        self.tls_with = lru_cache(maxsize=256)(partial(_tls_context, self.trust))
+        self._tls = _shared_context(self.trust)
+        self._tls_with = lru_cache(maxsize=256)(partial(tls_context, self.trust))
         self._jobs: SimpleQueue[_Adapter | None] = SimpleQueue()
         self._threads: list[threading.Thread] = []
         self.busy: set[_Adapter] = set()
@@ -45,6 +45,10 @@ class RequestsTransport(base.Transport):
             thread.join()
         while self._tasks:
             self._tasks.popleft()()
+
+    def context_for(self, certificate: tuple[str, str] | None, /) -> ssl.SSLContext:
+        """Return the TLS context for requests with this client certificate."""
+        return self._tls_with(certificate) if certificate else self._tls
 
     def submit(self, adapter: _Adapter) -> None:
         """Run an adapter's exchange in a free thread."""
@@ -97,8 +101,7 @@ class _Adapter(HTTPAdapter):
         call, endpoint = self.call, self.call.endpoint
         if call.phase is Phase.TLS:
             name = endpoint.host.removesuffix(".")
-            certificate, transport = call.outgoing.certificate, self._transport
-            context = transport.tls_with(certificate) if certificate else transport.tls
+            context = self._transport.context_for(call.outgoing.certificate)
             self.socket = context.wrap_socket(self.socket, server_hostname=name)
             call.enter(Phase.SEND, "tls_ms")
         request = requests.PreparedRequest()
@@ -172,7 +175,8 @@ class _Response(http.client.HTTPResponse):
         self.fp = stream
 
 
-def _tls_context(trust: Path | None, certificate: tuple[str, str] | None = None) -> ssl.SSLContext:
+def tls_context(trust: Path | None, certificate: tuple[str, str] | None = None) -> ssl.SSLContext:
+    """Create a context that trusts and negotiates as libcurl does."""
     context = ssl.create_default_context(cafile=trust)
     if certificate:
         with _piped(certificate[0]) as chain, _piped(certificate[1]) as key:
@@ -180,6 +184,7 @@ def _tls_context(trust: Path | None, certificate: tuple[str, str] | None = None)
     if trust is None:
         context.load_verify_locations(certifi.where())
     context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.post_handshake_auth = True  # how TLS 1.3 servers ask for a certificate for one path
     context.set_alpn_protocols(["http/1.1"])
     # Verify as libcurl does. Python's defaults for both flags changed in 3.13.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
@@ -187,7 +192,7 @@ def _tls_context(trust: Path | None, certificate: tuple[str, str] | None = None)
     return context
 
 
-_shared_context = cache(_tls_context)
+_shared_context = cache(tls_context)
 
 
 @contextmanager

@@ -1,0 +1,66 @@
+"""Sends a request to a developer's own server for ``fencepost listen``, as a worker would."""
+
+from __future__ import annotations
+
+import base64
+import ssl
+from collections.abc import Mapping
+from dataclasses import dataclass
+from ipaddress import ip_network
+from queue import SimpleQueue
+from urllib.parse import unquote, urlsplit
+from uuid import uuid4
+
+from fencepost.deliveries.models import Lease, Reply
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.urls import read_own_url
+from fencepost.worker.transport.base import Inspected, split_target
+from fencepost.worker.transport.requests import RequestsTransport, tls_context
+from fencepost.worker.transport.resolver import Resolver
+
+
+class _NoGuard(EndpointRules):
+    """The developer chose the address, and only they read the answer."""
+
+    def refusal(self, address: str, port: int) -> None:  # noqa: ARG002
+        return None
+
+
+@dataclass(eq=False)
+class _Forwarding(RequestsTransport):
+    verifies: bool = True
+
+    def __post_init__(self, concurrency: int) -> None:
+        super().__post_init__(concurrency)
+        self._own_zone.parse_url = lambda url: split_target(read_own_url(url))
+
+    def context_for(self, _certificate: tuple[str, str] | None, /) -> ssl.SSLContext:
+        context = tls_context(self.trust)
+        if not self.verifies:
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        return context
+
+
+def forward(
+    url: str, headers: Mapping[str, str], body: bytes, *, deadline: float, verify: bool = True
+) -> Reply:
+    """POST once, on a new connection, without a proxy and without the address guard."""
+    loopback = ip_network("127.0.0.0/8"), ip_network("::1")
+    rules = _NoGuard(allow_http=True, allow_networks=loopback)
+    transport = _Forwarding(Resolver(rules), rules, deadline, deadline, 1, verifies=verify)
+    by_name = {name.lower(): (name, value) for name, value in (*_login(url), *headers.items())}
+    request = Inspected(Lease(uuid4(), "", 0), url, tuple(by_name.values()), body)
+    replies: SimpleQueue[Reply] = SimpleQueue()
+    try:
+        transport.send(request, lambda _, reply: replies.put(reply))
+        return replies.get()
+    finally:
+        transport.close(wait=0)
+
+
+def _login(url: str) -> list[tuple[str, str]]:
+    parts = urlsplit(url)
+    if parts.username is None:
+        return []
+    pair = unquote(f"{parts.username}:{parts.password or ''}")
+    return [("Authorization", f"Basic {base64.b64encode(pair.encode()).decode()}")]
