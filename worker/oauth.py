@@ -255,7 +255,13 @@ def _asked_wait(reply: Reply) -> float:
 def token_request(one: Prepared) -> Outgoing:
     """Build the request of RFC 6749, section 4.4.2. It takes the same route as the delivery."""
     client, sealed = cast("OAuth2Client", one.endpoint.oauth2), one.endpoint.sealed
-    form = {"grant_type": "client_credentials", "scope": client.scope, "audience": client.audience}
+    form = {
+        "grant_type": "client_credentials",
+        "scope": client.scope,
+        "audience": client.audience,
+        "resource": client.resource,
+        **dict(client.parameters),
+    }
     headers = {
         "Content-Type": "application/x-www-form-urlencoded",
         "Accept": "application/json",
@@ -273,6 +279,7 @@ def token_request(one: Prepared) -> Outgoing:
         sealed.has_tenant,
         sealed.deadline_seconds,
         certificate_of(one.endpoint),
+        one.claimed.tenant if sealed.has_tenant else None,
     )
 
 

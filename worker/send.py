@@ -83,10 +83,11 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
         header=endpoint.sealed.signature_header,
     )
     sealed = endpoint.sealed
-    kind = Inspected if sealed.success_text or sealed.failure_text else Outgoing
-    return kind(
+    is_read = sealed.success_text or sealed.failure_text or sealed.transform in chat.TEMPLATES
+    confirms = sealed.transform == "discord" and not sealed.success_statuses  # 200 instead of 204
+    return (Inspected if is_read else Outgoing)(
         lease=claimed.lease,
-        url=endpoint.url,
+        url=chat.confirming(endpoint.url) if confirms else endpoint.url,
         headers=(
             ("Content-Type", prepared.content_type),
             ("User-Agent", sealed.user_agent or USER_AGENT),
@@ -104,6 +105,7 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
         is_to_tenant=endpoint.sealed.has_tenant,
         deadline=sealed.deadline_seconds,
         certificate=certificate_of(endpoint),
+        tenant=claimed.tenant if sealed.has_tenant else None,
     )
 
 
@@ -243,7 +245,7 @@ class Sender:
             return
         if settlement.is_ours or settlement.was_aborted or tested_type(claimed.event_type):
             return
-        # A token server that hangs holds slots as an endpoint does.
+        # A token server or name server that hangs holds slots as an endpoint does.
         timed_out = ErrorClass.TIMEOUT in (settlement.error, settlement.detail.get("cause"))
         failure = None
         if timed_out or settlement.cause in (Cause.RETRY, Cause.EXHAUST):
@@ -353,7 +355,9 @@ def _decision(
         preset=sealed.retry_preset,
     )
     ended_at = attempted.now + timedelta(milliseconds=reply.latency_ms)
-    floor = parse_retry_after(outcome.retry_after_raw, now=ended_at)
+    floor = chat.asked_wait(sent.prepared.endpoint.url, sealed.transform, reply)
+    if floor is None:
+        floor = parse_retry_after(outcome.retry_after_raw, now=ended_at)
     used = attempted.attempt_count - claimed.budget_start
     if outcome.error is ErrorClass.LOCAL_ERROR:
         # Local errors do not use up an attempt.

@@ -1,10 +1,17 @@
-"""Ready-made transformations for the incoming webhooks of Slack, Microsoft Teams and Discord."""
+"""Incoming webhooks of Slack, Microsoft Teams and Discord: what to send, and what they answer."""
 
 from __future__ import annotations
 
+import json
 import re
+from contextlib import suppress
+from datetime import timedelta
 from types import MappingProxyType
 from typing import Final
+from urllib.parse import parse_qs, urlsplit
+
+from fencepost.deliveries.models import Reply
+from fencepost.deliveries.retry import MAX_RETRY_AFTER, header
 
 # A payload stays text: it cannot leave its code block, mention anybody or become a link.
 TEMPLATES: Final = MappingProxyType(
@@ -41,10 +48,11 @@ TEMPLATES: Final = MappingProxyType(
     }
 )
 
-# An answer that repeats the message has its quotes escaped, so it does not match.
-_JSON_FAILURE: Final = re.compile(
-    rb'"ok"\s*:\s*false|"error"\s*:\s*["{]|:\s*"failed"', re.IGNORECASE
-)
+_SUCCESS_WORDS: Final = frozenset({"", "1", "ok", "accepted", "success", "true"})
+_FAILURE_WORDS: Final = frozenset({"error", "fail", "failed", "failure"})
+_DISCORD: Final = re.compile(r"https://([a-z]+\.)?discord(app)?\.com/api/")
+_VERSION: Final = re.compile(r"/api/v([0-9]{1,3})/")
+_COUNTS_SECONDS_FROM: Final = 8  # Discord's URLs without a version get version 6
 
 
 def expression(transform: str) -> str:
@@ -56,8 +64,49 @@ def says_failed(body: bytes) -> bool:
     """Return whether a chat service's 2xx answer reports a failure.
 
     For a success Slack says ``ok``, Teams ``1`` or nothing, and Discord nothing or the message.
+    Slack's Web API has ``ok`` in an object. Services that take Slack's format have ``success``
+    (Rocket.Chat), ``result`` (Zulip) or the like.
     """
-    text = body.strip()
-    if text.startswith(b"{"):
-        return _JSON_FAILURE.search(text) is not None
-    return text.lower() not in {b"", b"1", b"ok", b"accepted"}
+    said = _parse(body)
+    if not isinstance(said, dict):
+        return str(said).strip().lower() not in _SUCCESS_WORDS
+    for name in ("ok", "success"):
+        if isinstance(said.get(name), bool):
+            return not said[name]
+    words = {str(said.get(name)).lower() for name in ("status", "state", "result")}
+    return any(map(said.get, ("error", "errors", "errcode"))) or bool(words & _FAILURE_WORDS)
+
+
+def confirming(url: str) -> str:
+    """Ask Discord to answer after saving the message. Otherwise it reports no failure to do so."""
+    query = urlsplit(url).query
+    if not _DISCORD.match(url) or "wait" in parse_qs(query):
+        return url
+    return f"{url}&wait=true" if query else f"{url.removesuffix('?')}?wait=true"
+
+
+def asked_wait(url: str, transform: str | None, reply: Reply) -> timedelta | None:
+    """Return how long Discord asks to wait, or None if ``Retry-After`` means what HTTP says.
+
+    Old versions count whole milliseconds, in the body and in the header. An answer with another
+    body comes from Cloudflare in front of it.
+    """
+    if transform != "discord" and not _DISCORD.match(url):
+        return None
+    version = _VERSION.search(url)
+    is_old = version is None or int(version[1]) < _COUNTS_SECONDS_FROM
+    said = _parse(reply.body)
+    wait = said.get("retry_after") if isinstance(said, dict) else None
+    if is_old and not reply.body:
+        wait = _parse((header(reply, "retry-after") or "").encode())
+    if not isinstance(wait, int | float) or not wait >= 0:
+        return None
+    per_second = 1000 if is_old and isinstance(wait, int) else 1
+    return timedelta(seconds=min(wait, MAX_RETRY_AFTER.total_seconds() * per_second) / per_second)
+
+
+def _parse(body: bytes) -> object:
+    """Return a body's JSON value, or else its text."""
+    with suppress(ValueError, RecursionError):
+        return json.loads(body)
+    return body.decode(errors="replace")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import re
 import ssl
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
@@ -25,7 +26,10 @@ MASK: Final = "••••"
 CLIENT_AUTHS: Final = ("basic", "body")
 LONGEST_VALUE: Final = 1000
 LONGEST_PEM: Final = 32_768
+MOST_PARAMETERS: Final = 20
 _FEWEST_RSA_BITS: Final = 2048
+_PARAMETER: Final = re.compile(r"[A-Za-z0-9_.:-]{1,100}")
+_SECRET_PARAMETERS: Final = ("assertion", "client_assertion", "password", "refresh_token")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +37,7 @@ class OAuth2Client:
     """The client credentials grant (RFC 6749, section 4.4).
 
     ``client_auth`` says where the id and secret go: in a ``basic`` header or in the ``body``.
+    ``parameters`` are further names and values for the token request, sorted by name.
     """
 
     token_url: str = field(repr=False)
@@ -41,11 +46,27 @@ class OAuth2Client:
     scope: str | None = None
     audience: str | None = None
     client_auth: str = "basic"
+    resource: str | None = None
+    parameters: tuple[tuple[str, str], ...] = ()
+
+    @classmethod
+    def from_json(cls, fields: Mapping[str, Any]) -> OAuth2Client:
+        """Invert ``as_json``."""
+        parameters = tuple(sorted(fields.get("parameters", {}).items()))
+        return cls(**{**fields, "parameters": parameters})
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the fields, with ``resource`` and ``parameters`` only if they are set.
+
+        A worker of 0.3.0 releases the deliveries of a client that has a field it does not know.
+        """
+        fields = asdict(self) | {"parameters": dict(self.parameters)}
+        return {k: v for k, v in fields.items() if v or k not in {"resource", "parameters"}}
 
     @property
     def shown(self) -> dict[str, Any]:
         """The fields with their secrets masked."""
-        return asdict(self) | {"token_url": mask_url(self.token_url), "client_secret": MASK}
+        return self.as_json() | {"token_url": mask_url(self.token_url), "client_secret": MASK}
 
     def is_masked(self, shown: Mapping[str, Any] | None) -> bool:
         """Return whether a value stands for the stored one, which is displayed as ``shown``."""
@@ -103,17 +124,38 @@ def read_oauth2(
         if name not in given or (given[name] == MASK and shown is None):
             raise _invalid("oauth2", f"{name} is missing")
     try:
-        for name in given.keys() - {"token_url"}:
+        given["parameters"] = _read_parameters(given.get("parameters", {}))
+        for name in given.keys() - {"token_url", "parameters"}:
             given[name] = check_line(given[name], field=name, longest=LONGEST_VALUE)
         if shown is None or given["token_url"] != shown["token_url"]:
             given["token_url"] = check_url(given["token_url"], rules).url
     except InvalidInputError as error:
         where = "token_url: " if error.field == "url" else ""
         raise _invalid("oauth2", f"{where}{error}") from None
-    client = OAuth2Client(**given)
+    client = OAuth2Client.from_json(given)
     if client.client_auth not in CLIENT_AUTHS:
         raise _invalid("oauth2", f"client_auth must be {' or '.join(CLIENT_AUTHS)}")
     return client
+
+
+def _read_parameters(value: object) -> dict[str, str]:
+    def refuse(why: str) -> InvalidInputError:
+        return InvalidInputError("parameters", f"parameters: {why}")
+
+    if not isinstance(value, Mapping) or len(value) > MOST_PARAMETERS:
+        raise refuse(f"expected an object of at most {MOST_PARAMETERS} names and values")
+    for name in value:
+        if not isinstance(name, str) or not _PARAMETER.fullmatch(name):
+            raise refuse("a name has 1 to 100 letters, digits and _.:-")
+        if name in {"client_id", "client_secret", "scope", "audience", "resource"}:
+            raise refuse(f"{name} has a field of its own")
+        if name in _SECRET_PARAMETERS:
+            raise refuse(f"{name} is a secret, but parameters are shown and stored as they are")
+    return {
+        str(name): check_line(text, field=f"parameters: {name}", longest=LONGEST_VALUE)
+        for name, text in value.items()
+        if text not in (None, "")
+    }
 
 
 def read_certificate(value: object) -> ClientCertificate | None:

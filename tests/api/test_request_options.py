@@ -49,11 +49,16 @@ def test_what_is_shown_has_no_secret_and_can_be_sent_back(api, receiver):
         "failure_text": "no",
     }  # fmt: skip
     oauth2 = {"token_url": url, "client_id": "id", "client_secret": "hunter2"}
+    oauth2 |= (more := {"resource": "urn:api", "parameters": {"organization": "org_7"}})
     pair = certificate()
     made = api.subscribe(url=url, oauth2=oauth2, client_certificate=pair, **options)
     path = f"/subscriptions/{made['id']}"
     shown = api.get(path)
     assert shown.items() >= options.items()
+    assert shown["oauth2"].items() >= more.items()
+    for bad in ({"password": "a"}, {"scope": "a"}, {"a b": "c"}, {"a": 1}, {"a": "\0"}, ["a"]):
+        refused = api.call("PATCH", path, json={"oauth2": oauth2 | {"parameters": bad}})
+        assert (refused.status_code, "oauth2" in refused.text) == (422, True), refused.text
     assert (shown["oauth2"]["client_id"], shown["client_certificate"]["subject"]) == (
         "id", "CN=client",
     )  # fmt: skip

@@ -37,7 +37,8 @@ def flags(tmp_path, monkeypatch):
         "--user-agent", "Shop/1", "--success-status", 409, "--success-text", "ok",
         "--failure-text", "no", "--oauth2-token-url", f"{URL}?k=hush", "--oauth2-client-id", "me",
         "--oauth2-client-secret-env", "CLIENT_SECRET", "--oauth2-scope", "a",
-        "--oauth2-audience", "b", "--oauth2-client-auth", "body",
+        "--oauth2-audience", "b", "--oauth2-client-auth", "body", "--oauth2-resource", "r",
+        "--oauth2-parameter", "a=1", "--oauth2-parameter", "b=2=2",
         "--client-certificate", tmp_path / "cert.pem", "--client-key-file", tmp_path / "key.pem",
     ]  # fmt: skip
 
@@ -71,7 +72,12 @@ def test_an_edit_keeps_other_secrets_and_a_removal_erases_them(
     sub = fencepost.json("subscription", "add", "shop", URL, "--tenant", "acme", *flags)
     edit = ("subscription", "edit", "shop")
     fencepost.run(*edit, "--oauth2-scope", "c", "--header", "X-C: 3", "--remove-header", "x-a")
+    fencepost.run(*edit, "--oauth2-parameter", "a=", "--oauth2-parameter", "c=3")
     secrets = read_secrets(db, endpoint_keyring, sub["id"])
+    assert (secrets.oauth2.resource, dict(secrets.oauth2.parameters)) == (
+        "r",
+        {"b": "2=2", "c": "3"},
+    )
     assert secrets.headers == {"X-B": "2", "X-C": "3"}
     assert (secrets.oauth2.scope, secrets.oauth2.client_secret) == ("c", "hush")
     assert secrets.oauth2.token_url == f"{URL}?k=hush"
@@ -89,6 +95,7 @@ def test_an_edit_keeps_other_secrets_and_a_removal_erases_them(
         ("--oauth2-token-url", f"{URL}/other"),
         ("--oauth2-client-secret-env", "NOWHERE"),
         ("--client-key-env", "CLIENT_SECRET"),
+        ("--oauth2-parameter", "a"),
     ):
         fencepost.run(*edit, *bad, status=2)
     fencepost.run("tenant", "remove", "acme", "--yes")

@@ -96,7 +96,7 @@ def test_a_new_form_is_short_and_sets_every_option(user, stage, sub, stored):
     del typed["client_certificate"]
     typed |= typed.pop("oauth2") | asdict(secrets.client_certificate)
     typed |= {"headers": "X-Api-Key: header-secret", "success_statuses": "200, 409"}
-    typed |= {"transform_kind": "expression"}
+    typed |= {"transform_kind": "expression", "parameters": "region = eu\r\n\r\norganization=org=7"}
     page = user.submit(status=201, name="typed", url=URL, **typed)
     added, added_secrets = stored(subscriptions.find_subscription(stage.conn, "typed"))
     assert replace(added, id=sub.id, name=sub.name, created_at=sub.created_at) == wanted

@@ -19,6 +19,7 @@ from fencepost.store.connections import confine
 from fencepost.store.timelines import read_story
 from fencepost.worker import oauth
 from support.factories import publish
+from support.programs import Program, of_release
 from support.proxy import free_port, tinyproxy
 from support.receiver import Answer, Receiver
 from support.sending import Sending, demanding, pem
@@ -100,6 +101,7 @@ def test_one_token_serves_many_deliveries_and_takes_their_route(
         tinyproxy(tmp_path, server.port, receiver.port) as proxy,
     ):
         client = server.client | {"scope": "a b", "audience": "api", "client_auth": client_auth}
+        client |= {"resource": "urn:api", "parameters": {"organization": "a&b=é"}}
         for name in ("one", "two"):
             sending.subscribe(receiver.url, name=name, oauth2=client, client_certificate=own)
         publish(sending.db, "invoice.paid", 30)
@@ -109,6 +111,7 @@ def test_one_token_serves_many_deliveries_and_takes_their_route(
     assert bearers(receiver) == server.issued * 60
     (form,) = server.forms
     assert (form["scope"], form["audience"]) == ("a b", "api")
+    assert (form["resource"], form["organization"]) == ("urn:api", "a&b=é")
     assert ("client_secret" in form) == (client_auth == "body")
     assert len(sending.rows("LEASED")) == 60
 
@@ -248,3 +251,14 @@ def test_a_tenants_token_server_is_guarded_as_its_endpoint_is(sending):
         with sending.worker(tenant_allow_networks="127.0.0.2/32"):
             assert "is not allowed" in sending.rows("FAILED")[0][1]
     assert server.forms == []
+
+
+def test_a_worker_of_0_3_0_leaves_new_parameters_to_newer_ones(sending, environ, db_url, tmp_path):
+    with token_server() as server, Receiver() as receiver:
+        sending.subscribe(f"{receiver.url}/old", name="old", oauth2=server.client)
+        sending.subscribe(f"{receiver.url}/new", oauth2=server.client | {"resource": "urn:api"})
+        publish(sending.db, "invoice.paid")
+        with Program(of_release("0.3.0", environ(db_url), tmp_path), tmp_path / "log", name="old"):
+            sending.rows("DELIVERED")
+            sending.rows("RELEASED")
+    assert [got.target for got in receiver.requests] == ["/old"]

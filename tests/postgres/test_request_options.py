@@ -51,6 +51,17 @@ def test_the_success_rules_decide(sending):
     assert {got.header("User-Agent") for got in receiver.requests} == {"Acme/2 (x)"}
 
 
+def test_discords_milliseconds_are_not_taken_for_seconds(sending):
+    limited = Answer(429, {"Retry-After": "1050"}, b'{"retry_after": 1050}')
+    saved = Answer(body=b'{"content": "%s"}' % (b"x" * 5000))
+    with Receiver(in_turn(limited, saved)) as receiver, sending.worker():
+        sending.subscribe(f"{receiver.url}/api/webhooks/1/a", transform="discord")
+        publish(sending.db, "invoice.paid")
+        sending.rows("DELIVERED")
+    query = "SELECT detail -> 'delay_ms' FROM webhook_delivery_attempts WHERE state = 'RETRIED'"
+    assert sending.db.execute(query).fetchall() == [(1050,)]
+
+
 def test_a_short_deadline_ends_the_request(sending):
     with Receiver(Answer(hold=True)) as receiver, sending.worker(deadline_seconds=300):
         sending.subscribe(receiver.url, deadline_seconds=0.3)

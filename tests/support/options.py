@@ -45,6 +45,8 @@ def every_option() -> dict[str, Any]:
             "client_secret": "client-secret",
             "scope": "hooks",
             "client_auth": "body",
+            "resource": "urn:ledger",
+            "parameters": {"organization": "org=7", "region": "eu"},
         },
         "client_certificate": certificate(),
     }
