@@ -26,7 +26,9 @@ _OF_EVERYONE: Final = (
     "url", "event_types", "signature_scheme", "filter", "transform", "deadline_seconds",
     "user_agent", "headers", "success_statuses", "success_text", "failure_text",
 )  # fmt: skip
-_OAUTH2: Final = ("token_url", "client_id", "client_secret", "scope", "audience")
+_OAUTH2: Final = (
+    "token_url", "client_id", "client_secret", "scope", "audience", "resource", "parameters",
+)  # fmt: skip
 _NUMBERS: Final = frozenset(
     {"max_attempts", "rate_limit_per_second", "max_in_flight", "deadline_seconds"}
 )
@@ -51,6 +53,7 @@ def show_values(found: Subscription) -> dict[str, str]:
         "headers": "\n".join(f"{name}: {MASK}" for name in found.header_names),
         "success_statuses": " ".join(map(str, found.success_statuses)),
         "client_secret": None,
+        "parameters": "\n".join(map("=".join, (values.get("parameters") or {}).items())),
     }
     if found.transform in TEMPLATES:
         values |= {"transform_kind": found.transform, "transform": None}
@@ -103,11 +106,20 @@ def _read_credentials(given: Mapping[str, str], shown: Mapping[str, str]) -> dic
         fields["oauth2"] = None
     elif any(given.get(name, "") != shown.get(name, "") for name in (*_OAUTH2, "client_auth")):
         fields["oauth2"] = {name: given.get(name) for name in (*_OAUTH2, "client_auth")}
+        fields["oauth2"]["parameters"] = _read_parameters(given.get("parameters", ""))
     if given.get("certificate") or given.get("key"):
         fields["client_certificate"] = {name: given.get(name) for name in ("certificate", "key")}
     elif given.get("remove_certificate"):
         fields["client_certificate"] = None
     return fields
+
+
+def _read_parameters(text: str) -> dict[str, str]:
+    lines = [line.partition("=") for line in text.split("\n") if line.strip()]
+    parameters = {name.strip(): value for name, equals, value in lines if equals}
+    if len(parameters) < len(lines):
+        raise InvalidInputError("parameters", "Write each line as name=value, and each name once.")
+    return parameters
 
 
 def _default_name(url: str) -> str:

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.models import ErrorClass, Lease
+from fencepost.deliveries.models import ErrorClass, Lease, Reply
 from fencepost.deliveries.retry import clean_text
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
@@ -88,6 +88,7 @@ class Prepared:
     body: bytes = field(repr=False)
     traceparent: str | None = None
     named_tenant: str | None = None  # the event's, if the subscription is for every tenant
+    failure: Reply | None = None  # the attempt's outcome, if it fails before its request
 
 
 def refusal(claimed: Claimed, error: ErrorClass, message: str) -> Settlement:

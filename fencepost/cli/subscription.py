@@ -175,7 +175,8 @@ def edit(
         if fields.get("headers", remove_header):
             fields["headers"] = _merge_headers(old, fields.get("headers", {}), remove_header)
         if fields.get("oauth2") and old.oauth2:
-            fields["oauth2"] = {**old.oauth2, **fields["oauth2"]}
+            parameters = old.oauth2.get("parameters", {}) | fields["oauth2"].get("parameters", {})
+            fields["oauth2"] = {**old.oauth2, **fields["oauth2"], "parameters": parameters}
         change = read_change(fields, old, db.settings.endpoint_rules)
         if fields.keys() & {"event_types", "filter", "transform"}:
             warn_about(db, [change.terms])

@@ -69,6 +69,13 @@ def _headers(ctx: click.Context, option: click.Parameter, given: Sequence[str]) 
     return headers or None
 
 
+def _parameters(_ctx: click.Context, _option: click.Parameter, given: Sequence[str]) -> object:
+    parameters = dict(text.split("=", 1) for text in given if "=" in text)
+    if len(parameters) < len(given):
+        raise click.BadParameter("each must be one NAME=VALUE, each name once")
+    return parameters or None
+
+
 def _secret(flag: str, what: str) -> Callable[[F], F]:
     return combine(
         click.option(f"{flag}-file", type=_FILE, callback=_from_file, help=f"File with {what}."),
@@ -153,6 +160,15 @@ field_options = combine(
     _secret("--oauth2-client-secret", "the OAuth2 client's secret"),
     click.option("--oauth2-scope", help="Scopes to ask for, separated by spaces."),
     click.option("--oauth2-audience", help="The audience to ask for."),
+    click.option("--oauth2-resource", help="The resource to ask for, as for AD FS."),
+    click.option(
+        "--oauth2-parameter",
+        "oauth2_parameters",
+        metavar="NAME=VALUE",
+        multiple=True,
+        callback=_parameters,
+        help="Another parameter of the token request. Repeatable; NAME= removes it.",
+    ),
     click.option(
         "--oauth2-client-auth",
         type=click.Choice(CLIENT_AUTHS),

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+import ssl
 import threading
 import warnings
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
+from functools import cached_property
 from http import HTTPStatus
 from random import SystemRandom
 from typing import Any, Final, TypeVar, cast
@@ -14,6 +16,8 @@ from urllib.parse import quote, urlsplit
 
 import requests
 from requests import Response
+from requests.adapters import HTTPAdapter
+from requests.utils import DEFAULT_CA_BUNDLE_PATH
 from urllib3.exceptions import NewConnectionError
 
 from fencepost import __version__
@@ -33,6 +37,22 @@ _RETRYABLE: Final = frozenset({429, 502, 503, 504})
 _NOT_PROCESSED: Final = frozenset({429, 503})
 
 
+class _SystemTrust(HTTPAdapter):
+    """Trusts the system's authorities and ``SSL_CERT_FILE`` besides certifi's, as workers do."""
+
+    @cached_property
+    def _context(self) -> ssl.SSLContext:
+        context = ssl.create_default_context()
+        context.load_verify_locations(DEFAULT_CA_BUNDLE_PATH)
+        return context
+
+    def build_connection_pool_key_attributes(self, *args: Any) -> Any:  # noqa: ANN401
+        host, options = super().build_connection_pool_key_attributes(*args)
+        if "ca_certs" not in options and "ca_cert_dir" not in options:  # REQUESTS_CA_BUNDLE
+            options["ssl_context"] = self._context
+        return host, options
+
+
 class Connection:
     """An authenticated session with one server. See ``Fencepost`` for the arguments."""
 
@@ -44,6 +64,7 @@ class Connection:
         self._policy = RetryPolicy(retries + 1, timedelta(seconds=0.25), timedelta(seconds=10))
         self._random = SystemRandom()
         self._session = requests.Session()
+        self._session.mount("https://", _SystemTrust())
         # Set as auth, not as a header, so that a .netrc entry cannot override the token.
         self._session.auth = self._authorize
         self._session.headers["User-Agent"] = f"fencepost-client/{__version__}"

@@ -34,6 +34,7 @@ _SETTINGS: Final[Mapping[str, str]] = {
     ErrorClass.INVALID_HEADER: "Correct the custom headers.",
     ErrorClass.FILTER_FAILED: "Correct the filter.",
     ErrorClass.TRANSFORM_FAILED: "Correct the transformation.",
+    ErrorClass.TOKEN_UNAVAILABLE: "The OAuth2 server gave no token. Check it and the credentials.",
 }
 _SHARED: Final[Mapping[str | int, str]] = {
     ErrorClass.DNS: "the workers' DNS resolver",

@@ -55,6 +55,7 @@ REASONS: Final[Mapping[str, str]] = {
     "discarded": "discarded",
 }
 """Why a bulk replay skips a matching delivery."""
+_NO_TOKEN: Final = "no request was sent to the endpoint, because there was no OAuth2 token"  # noqa: S105
 _DLQ_REASONS: Final[Mapping[str, str]] = {
     "budget_spent": "The last attempt failed and no attempts remain",
     "not_retryable": "Not retried: the error is permanent",
@@ -184,6 +185,8 @@ def _dead(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
         state = f"Not retried: the endpoint returned {delivery.last_status}."
     if delivery.last_status and delivery.last_error == ErrorClass.BAD_RESPONSE:
         state += " That answer does not count as a success."
+    if delivery.last_error == ErrorClass.TOKEN_UNAVAILABLE:
+        state += f" In that attempt {_NO_TOKEN}."
     if context.is_removed:
         return state, "Nothing more: its subscription is removed, so it cannot be replayed."
     if context.is_erased:
@@ -230,13 +233,15 @@ def _waiting(
     return state, f"Attempt {attempt} is due. {_what_for(context)}", None
 
 
-def _why_waiting(timeline: Timeline) -> str:
+def _why_waiting(timeline: Timeline) -> str:  # noqa: PLR0911 - one return per fact
     """Explain a wait from the fact that precedes the latest RETRIED row."""
     before = timeline.rows[-2] if len(timeline.rows) > 1 else None
     if before is None or before.state not in set(Fact):
         return "It is encrypted and waiting for its first attempt."
     detail = before.detail or {}
     match before.state:
+        case Fact.FAILED if detail.get("class") == ErrorClass.TOKEN_UNAVAILABLE:
+            return f"In its last attempt {_NO_TOKEN}. That is retried."
         case Fact.FAILED:
             outcome = before.http_status_code or detail.get("class") or "an error"
             is_unsent = any(row.state == State.LEASED for row in timeline.rows[-3:-2])
@@ -380,7 +385,8 @@ def _failures(timeline: Timeline) -> Iterator[str]:
         row = newest[name]
         is_plain = row.http_status_code and (row.detail or {}).get("class") != "bad_response"
         why = f": {row.error_message}" if row.error_message and not is_plain else ""
-        yield f"{_which(numbers)} ended with {name}{why}."
+        without = ", without a request to the endpoint" * (name == ErrorClass.TOKEN_UNAVAILABLE)
+        yield f"{_which(numbers)} ended with {name}{without}{why}."
     for name, row in unsent.items():
         why = f": {row.error_message}" if row.error_message else ""
         yield f"No request was sent because of {name}{why}."
@@ -591,6 +597,8 @@ def _failed(row: TrailRow, detail: Mapping[str, object]) -> str:
         answer = message if message.startswith(code) else code  # includes the reason or redirect
         return f"Endpoint returned HTTP {answer}{_latency(row)}"
     why = f": {row.error_message}" if row.error_message else ""
+    if detail.get("class") == ErrorClass.TOKEN_UNAVAILABLE:
+        return f"{ErrorClass.TOKEN_UNAVAILABLE}, so no request was sent{why}"
     return f"{detail.get('class') or 'failed'}{why}{_latency(row)}"
 
 

@@ -76,6 +76,10 @@ _ERRORS: Final[Mapping[str | None, tuple[str, str]]] = {
         "The endpoint's transformation failed on this event",
         "Correct the transformation, then replay.",
     ),
+    ErrorClass.TOKEN_UNAVAILABLE: (
+        "Nothing was sent, because your token server gave us no OAuth2 token",
+        "Check that it is running, and the endpoint's token URL, client id and secret.",
+    ),
     ErrorClass.PAYLOAD_ERASED: ("The payload was erased", ""),
     ErrorClass.SUBSCRIPTION_REMOVED: ("The endpoint was removed", ""),
 }
@@ -162,7 +166,7 @@ def describe(row: TrailRow) -> str:
             at = format_moment(datetime.fromisoformat(str(published)))
             text = f"Your endpoint had missed this event of {at}"
         case State.ATTEMPTED:
-            text = f"We sent it to {detail.get('url', 'your server')}"
+            text = f"We tried to send it to {detail.get('url', 'your server')}"
         case State.DELIVERED | Fact.FAILED:
             text = _describe_outcome(*result_of(row))
         case State.RETRIED if isinstance(delay := detail.get("delay_ms"), int | float) and delay:
@@ -199,7 +203,8 @@ def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) ->
         if last.state == Fact.RELEASED:
             _, advice = WAITS.get((last.detail or {}).get("reason"), ("", ""))
         # A tenant's view of the trail passes only the messages that are about its own endpoint.
-        is_explained = last.state == Fact.RELEASED or result_of(last)[1] in EXPRESSION_ERRORS
+        explained = {*EXPRESSION_ERRORS, ErrorClass.TOKEN_UNAVAILABLE}
+        is_explained = last.state == Fact.RELEASED or result_of(last)[1] in explained
         if last.error_message and is_explained:
             state = f"{state}: {one_line(last.error_message)}"
     hints = [advice] if advice else []

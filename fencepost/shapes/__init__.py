@@ -808,6 +808,10 @@ class NewOAuth2(TypedDict, total=False):
     scope: Credential | None
     audience: Credential | None
     client_auth: ClientAuth | None
+    resource: Credential | None
+    parameters: Annotated[
+        dict[str, Credential] | None, Meta(description="more for the token request; not secret")
+    ]
 
 
 class OAuth2(TypedDict):
@@ -819,6 +823,8 @@ class OAuth2(TypedDict):
     scope: str | None
     audience: str | None
     client_auth: ClientAuth
+    resource: NotRequired[str]
+    parameters: NotRequired[dict[str, str]]
 
 
 class Certificate(TypedDict):

@@ -79,6 +79,7 @@ REASONS: Final = MappingProxyType(
         ErrorClass.LOCAL_ERROR: 19,
         ErrorClass.FILTER_FAILED: 20,
         ErrorClass.TRANSFORM_FAILED: 21,
+        ErrorClass.TOKEN_UNAVAILABLE: 22,
     }
 )
 """Cell numbers of the errors that send a delivery to the DLQ."""

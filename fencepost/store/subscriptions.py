@@ -372,7 +372,7 @@ def _seal_oauth2(
 ) -> dict[str, Any]:
     if not isinstance(client, OAuth2Client):
         return {"keeps_oauth2": client is ..., "oauth2": None, "oauth2_sealed": None}
-    text = json.dumps(asdict(client)).encode()
+    text = json.dumps(client.as_json()).encode()
     return {
         "keeps_oauth2": False,
         "oauth2": Jsonb(client.shown),
@@ -403,7 +403,7 @@ def open_headers(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> dict
 def open_oauth2(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> OAuth2Client:
     """Decrypt an OAuth2 client."""
     text = keyring.open(sealed, context=("oauth2", str(subscription_id)))
-    return OAuth2Client(**json.loads(text))
+    return OAuth2Client.from_json(json.loads(text))
 
 
 def open_certificate(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> ClientCertificate:

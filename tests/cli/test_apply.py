@@ -57,6 +57,8 @@ subscriptions:
     oauth2:
       token_url: {URL}/token?key=hush
       client_id: 12345
+      resource: urn:api
+      parameters: {{account_id: 007, note: '$${{a}}'}}
       client_secret: hush-${{API_KEY}}
     client_certificate: {{certificate: {{file: secrets/client.pem}}}}
   - {{name: billing, tenant: '*', url: '{URL}', signature_scheme: ed25519, ordered: true}}
@@ -135,6 +137,8 @@ def test_every_field_is_applied_and_a_second_run_writes_nothing(
     secrets = read_secrets(db, endpoint_keyring, sub["id"])
     assert (secrets.secret, secrets.headers) == (SECRET, {"X-Key": "hush-key", "X-Region": "no"})
     assert secrets.oauth2.client_secret == "hush-hush-key"
+    assert secrets.oauth2.resource == "urn:api"
+    assert dict(secrets.oauth2.parameters) == {"account_id": "007", "note": "${a}"}
     assert fencepost.json("subscription", "show", "pager")["event_types"] == ["fencepost.*"]
     assert fencepost.json("tenant", "show", "1.10")["max_in_flight"] == 20
 

@@ -324,8 +324,10 @@ def _state(terms: Terms, url: str, secrets: Secrets | SubscriptionSpec) -> dict[
     if secrets.secret:
         state["secret"] = _Hidden(secrets.secret)
     if client := secrets.oauth2:
-        for name, value in asdict(client).items():
-            state[f"oauth2.{name}"] = value and _Hidden(value, client.shown[name])
+        for name, value in client.as_json().items():
+            if name != "parameters":
+                state[f"oauth2.{name}"] = value and _Hidden(value, client.shown[name])
+        state |= {f"oauth2.parameters.{name}": text for name, text in client.parameters}
     if pair := secrets.client_certificate:
         shown = f"{pair.subject}, expires {pair.expires_at:%Y-%m-%d}"
         state["client_certificate"] = _Hidden(pair, shown)

@@ -69,6 +69,7 @@ def _subscription(sub: Subscription) -> dict[str, Any]:
         fields["headers"] = dict.fromkeys(sub.header_names, MASK)
     if sub.oauth2:
         client = {name: sub.oauth2.get(name) for name in SECTIONS["subscriptions"]["oauth2"]}
+        client["parameters"] = _without(client["parameters"] or {}, {}) or None
         fields["oauth2"] = _without(client, {"client_auth": "basic"})
     if sub.certificate_expires_at:
         fields["client_certificate"] = MASK

@@ -30,7 +30,8 @@ _SUBSCRIPTION: Final[Mapping[str, Any]] = dict.fromkeys(FIELDS, "text") | {
     "ordered": "flag",
     "headers": "headers",
     "oauth2": dict.fromkeys(("token_url", "client_secret"), "secret")
-    | dict.fromkeys(("client_id", "scope", "audience", "client_auth"), "text"),
+    | dict.fromkeys(("client_id", "scope", "audience", "resource", "client_auth"), "text")
+    | {"parameters": "headers"},
     "client_certificate": {"certificate": "secret", "key": "secret"},
 }
 SECTIONS: Final[Mapping[str, Mapping[str, Any]]] = {
