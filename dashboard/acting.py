@@ -17,6 +17,7 @@ from fencepost.dashboard import fleet
 from fencepost.dashboard.database import transaction
 from fencepost.dashboard.runtime import runtime
 from fencepost.errors import ConflictError, WrongNodeError
+from fencepost.store import edits
 from fencepost.store.audit import log_action, read_replay_wait
 
 _CONFIGURATION: Final = ("subscription.", "tenant.", "event_type.", "user.", "token.")
@@ -38,11 +39,12 @@ def acting(
     The store logs successful actions itself. A ``ConflictError`` is logged here, in a separate
     transaction, and re-raised. ``asked`` is logged with it, so it must not contain secrets.
 
-    In a fleet, an edit of the configuration runs on the owner, and ends once the others have it.
+    In a fleet, an edit of the configuration runs on the owner, and is then put in force on the
+    other nodes.
     """
     actor = str(g.actor)
-    is_edit = action.startswith(_CONFIGURATION) and action not in _NO_EDITS
-    if is_edit:
+    is_copied = is_edit(action) and bool(fleet.fleet())
+    if is_copied:
         fleet.use_owner()
     try:
         with transaction(timeout=timeout) as conn:
@@ -52,6 +54,7 @@ def acting(
                 raise ConflictError(str(in_use.diag.message_primary)) from in_use
             if g.actor.tenant is not None and action in {"delivery.replay", "replay.start"}:
                 _limit_replays(conn, g.actor.tenant)
+            subjects = edits.list_own(conn) if is_copied else []
     except WrongNodeError:
         raise  # the caller follows it
     except ConflictError as error:
@@ -66,8 +69,13 @@ def acting(
                 outcome="refused",
             )
         raise
-    if is_edit:
-        fleet.wait_for_copies()
+    if is_copied:  # one that changed nothing may repeat an edit that a node still lacks
+        fleet.wait_for_copies(subjects or [str(target)])
+
+
+def is_edit(action: str) -> bool:
+    """Return whether an action changes the configuration, which the nodes of a fleet copy."""
+    return action.startswith(_CONFIGURATION) and action not in _NO_EDITS
 
 
 def _limit_replays(conn: Connection[Any], tenant: str) -> None:

@@ -11,17 +11,21 @@ import contextvars
 import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, wait
-from contextlib import contextmanager, suppress
-from typing import Final, TypeVar, cast
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
+from typing import Any, Final, TypeVar, cast
+from uuid import UUID
 
-from flask import Response, request
+from flask import Response, flash, g, request
+from psycopg import Connection
 from sqlalchemy.exc import SQLAlchemyError
 
 from fencepost.dashboard.database import (
     TENANT_NODES,
     NodeAwayError,
     OwnerAwayError,
+    connection,
     errors_as_ours,
     explained,
     read_tenant_nodes,
@@ -33,6 +37,7 @@ from fencepost.dashboard.pools import (
     MAIN,
     VISIT,
     OutageError,
+    Pools,
     Visit,
     current_fleet,
     current_node,
@@ -40,8 +45,9 @@ from fencepost.dashboard.pools import (
 )
 from fencepost.errors import DatabaseUnavailableError, NotFoundError, SchemaError
 from fencepost.events import EVERY_TENANT
-from fencepost.shapes import NODES_AWAY
-from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, mark_copies, wait_for_mark
+from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
+from fencepost.store import edits
+from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, mark_copies
 
 __all__ = ["NodeAwayError"]
 
@@ -51,6 +57,7 @@ T = TypeVar("T")
 
 _AWAY: Final = "fencepost.away"
 _CHOSEN: Final = "fencepost.node_is_chosen"
+_NOT_IN_FORCE: Final = "fencepost.not_in_force"
 _SEAT: Final = "fencepost.seat"
 _SEAT_SECONDS: Final = 5.0
 
@@ -190,7 +197,9 @@ def unreachable() -> list[str]:
 
 
 def disclose(response: Response) -> Response:
-    """Mark a response that lacks a node's data, and have the page refresh its banner."""
+    """Mark a response that lacks a node's data, or whose edit is not in force on one."""
+    if behind := request.environ.get(_NOT_IN_FORCE):
+        response.headers[NOT_IN_FORCE] = behind
     if missing := away():
         response.headers[NODES_AWAY] = ", ".join(missing) if sees_nodes() else "*"
         if "HX-Request" in request.headers:
@@ -209,29 +218,55 @@ def use_owner() -> None:
         use(known.owner)
 
 
-def wait_for_copies() -> None:
-    """Wait briefly until the nodes that answer have all committed edits. This never fails."""
+def wait_for_copies(subjects: Sequence[str] | None = None) -> None:
+    """Put all committed edits in force on the other nodes. This never fails.
+
+    With ``subjects``, the answer says where their edits are not in force. Empty means any edit.
+    """
     known = fleet()
-    others = [node for node in known.nodes[1:] if not pools().is_away(node)]
-    if not others:
+    if not known.nodes[1:]:
         return
+    lend = partial(_lend, pools())
     try:
-        with pools().borrow(known.owner) as owner:
+        with lend(known.owner) as owner:
             mark = mark_copies(owner) or 0
             owner.commit()
     except FAILURES as error:
         log.warning("copies.not_marked error=%r", " ".join(str(error).split()))
-        return
+        names = [node.name for node in known.nodes[1:]]
+        outcome = edits.Outcome(names, names)
+    else:
+        outcome = edits.put_in_force(
+            known, lend, mark=mark, subjects=subjects or (), seconds=COPY_SECONDS
+        )
+    for name in outcome.behind:
+        log.warning("copies.behind node=%s", name)
+    if subjects is not None and outcome.not_in_force:
+        _say_not_in_force(outcome.not_in_force)
 
-    def has_mark() -> bool:
-        with pools().borrow(current_node()) as conn:
-            return wait_for_mark(conn, mark, seconds=COPY_SECONDS)
 
-    waits = {node.name: _start(node, has_mark) for node in others}
-    wait(waits.values(), COPY_SECONDS)
-    for name, one in waits.items():
-        if not one.done() or one.exception() or not one.result():
-            log.warning("copies.behind node=%s", name)
+def _lend(known: Pools, node: Node) -> AbstractContextManager[Connection[Any]]:
+    if known.is_away(node):
+        raise OutageError
+    return known.borrow(node)
+
+
+def _say_not_in_force(names: Sequence[str]) -> None:
+    request.environ[_NOT_IN_FORCE] = ", ".join(names) if sees_nodes() else "*"
+    if request.blueprint != "api":
+        where = f" on node {' and '.join(names)}" if sees_nodes() else ""
+        flash(
+            f"Your change is saved, but not in force{where} yet. Until it is, webhooks may be"
+            " sent as before.",
+            category=f"for {g.actor.tenant or ''}",  # a browser's portal tabs share the cookie
+        )
+
+
+def require_current(id_: UUID, tenant: str | None) -> None:
+    """Raise OwnerAwayError if the actor was looked up in a copy that lacks an edit of it."""
+    node = current_node()
+    if node and not node.is_owner and edits.is_access_held(connection(), str(id_), tenant or ""):
+        raise OwnerAwayError(fleet().owner.name)
 
 
 def _start(node: Node, work: Callable[[], T]) -> Future[T]:

@@ -15,7 +15,8 @@ from fencepost.dashboard import actions, fleet
 from fencepost.dashboard.database import NodeAwayError, connection, sees_nodes
 from fencepost.dashboard.models import Tenant, db
 from fencepost.dashboard.pools import current_node, pools, refresh_fleet
-from fencepost.errors import DatabaseUnavailableError, WrongNodeError
+from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
+from fencepost.store import edits
 from fencepost.store.fleet import Node
 from fencepost.store.subscriptions import get_subscription
 
@@ -48,11 +49,27 @@ def at_homes(tenants: Collection[str | None], publish: Callable[[Homes], T]) -> 
             threading.Event().wait(_POLL_SECONDS)
             # The refusal is newer than any list, but does not say which tenant it is about.
             homes = dict.fromkeys(tenants, named) if len(tenants) == 1 else _find_homes(tenants)
+        except Exception as error:
+            if isinstance(error, NotFoundError) or getattr(error, "field", None) == "subscription":
+                _require_subscriptions(homes)
+            raise
         else:
             for tenant, node in homes.items():
                 if tenant and node:
                     pools().note_home(tenant, node)
             return result
+
+
+def _require_subscriptions(homes: Homes) -> None:
+    """Raise DatabaseUnavailableError if a node may just not have a new subscription yet."""
+    db.session.close()
+    for tenant, node in homes.items():
+        if node is not None and not node.is_owner:
+            with fleet.on(node), pools().borrow(node) as conn:
+                if edits.are_events_held(conn, tenant):
+                    raise DatabaseUnavailableError(
+                        "A recent change is still on its way. Try again shortly."
+                    )
 
 
 def send_test(subscription_id: UUID, event_type: str | None) -> UUID:

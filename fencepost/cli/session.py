@@ -5,11 +5,11 @@ from __future__ import annotations
 import getpass
 import os
 from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from psycopg import Connection, IsolationLevel, OperationalError
+from psycopg import Connection, IsolationLevel
 
 from fencepost import logs
 from fencepost.cli.terminal import say
@@ -18,6 +18,7 @@ from fencepost.errors import DatabaseUnavailableError, NotFoundError
 from fencepost.local.postgres import database
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_database
+from fencepost.store import edits
 from fencepost.store.connections import Role, connect, errors_as_ours
 from fencepost.store.each import Each, each_of
 from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, read_fleet
@@ -48,8 +49,11 @@ class Session:
 
     def nodes(self) -> AbstractContextManager[Reached]:
         """Connect to the fleet's nodes in this role. This node's connection is ``conn`` itself."""
+        return self._reach(read_fleet(self.conn))
+
+    def _reach(self, fleet: Fleet) -> AbstractContextManager[Reached]:
         return reach(
-            read_fleet(self.conn),
+            fleet,
             self.conn,
             lambda node: open_connection(settings_at(self.settings, node), self.role),
         )
@@ -82,16 +86,25 @@ class Session:
 
     @contextmanager
     def transaction(self, *, force_rollback: bool = False) -> Iterator[None]:
-        """Run a transaction. If it edits a fleet's configuration, wait for the other nodes."""
+        """Run a transaction. If it edits a fleet's configuration, put that in force."""
+        mark, subjects = None, []
         with self.conn.transaction(force_rollback=force_rollback):
             yield
-            mark = None if force_rollback or self.role == "producer" else mark_if_edited(self.conn)
+            if not force_rollback and self.role != "producer" and (fleet := read_fleet(self.conn)):
+                subjects, mark = edits.list_own(self.conn), mark_if_edited(self.conn)
         if mark is None:
             return
-        # The edit is committed, so the command must go on to print its result.
-        with suppress(OperationalError), self.nodes() as reached:
-            for name in reached.wait_for_mark(mark, seconds=COPY_SECONDS):
-                say(f"Node {name} does not have this change yet; see: fencepost node list")
+        with self._reach(fleet) as reached:
+            outcome = edits.put_in_force(
+                fleet, reached.lend, mark=mark, subjects=subjects, seconds=COPY_SECONDS
+            )
+        for name in outcome.behind:
+            effect = (
+                "so it is not in force there"
+                if name in outcome.not_in_force
+                else "and holds back whatever that concerns"
+            )
+            say(f"Node {name} does not have this change yet, {effect}; see: fencepost node list")
 
 
 @contextmanager

@@ -285,7 +285,7 @@ def remove(tenant: str, *, yes: bool) -> None:
             store.remove_tenant(db.conn, tenant, actor=actor())
         with _at_nodes(db) as nodes:
             with suppress(DatabaseUnavailableError):
-                for conn in nodes(tenant):
+                for conn in dict.fromkeys([db.conn, *nodes(tenant)]):  # the owner searches too
                     for _ in range(_BATCHES):
                         if not store.erase_batch(conn, tenant):
                             break

@@ -23,7 +23,7 @@ from urllib3.exceptions import NewConnectionError
 from fencepost import __version__
 from fencepost.deliveries.retry import RetryPolicy, parse_retry_after
 from fencepost.errors import FencepostError
-from fencepost.shapes import NODES_AWAY
+from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 
 Shape = TypeVar("Shape")
 
@@ -89,6 +89,9 @@ class Connection:
                 if response.ok and not response.is_redirect:
                     if method == "GET" and (away := response.headers.get(NODES_AWAY)):
                         message = f"{path} may be incomplete ({NODES_AWAY}: {away})"
+                        warnings.warn(message, IncompleteWarning, stacklevel=2)
+                    if behind := response.headers.get(NOT_IN_FORCE):
+                        message = f"{method} {path} is not in force yet ({NOT_IN_FORCE}: {behind})"
                         warnings.warn(message, IncompleteWarning, stacklevel=2)
                     return response
                 if is_last or response.status_code not in (
@@ -156,7 +159,7 @@ def _failed_to_connect(error: requests.RequestException) -> bool:
 
 
 class IncompleteWarning(UserWarning):
-    """A node of the fleet was away, so an answer lacks its data."""
+    """A node of the fleet was away, so an answer lacks its data or an edit is not in force."""
 
 
 class NoAnswerError(FencepostError):

@@ -104,10 +104,15 @@ def mark_copies(owner: Connection[Any]) -> int | None:
     return fetch_value(owner, _SQL.mark_copies)
 
 
+def read_mark(conn: Connection[Any]) -> int:
+    """Return the last mark that this node's copies have."""
+    return fetch_value(conn, _SQL.read_mark) or 0
+
+
 def wait_for_mark(conn: Connection[Any], mark: int, *, seconds: float) -> bool:
     """Return whether this node's copies reach a mark in time."""
     until = time.monotonic() + seconds
-    while (fetch_value(conn, _SQL.read_mark) or 0) < mark:
+    while read_mark(conn) < mark:
         if time.monotonic() > until:
             return False
         threading.Event().wait(_POLL_SECONDS)

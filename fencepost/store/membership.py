@@ -21,7 +21,7 @@ from fencepost.errors import (
     InvalidInputError,
     SettingsError,
 )
-from fencepost.store import connections, schema
+from fencepost.store import connections, missed, schema
 from fencepost.store.audit import log_action
 from fencepost.store.fleet import Fleet, Node, address_of, mark_copies, read_fleet, wait_for_mark
 from fencepost.store.health import keeps_all_wal
@@ -50,6 +50,14 @@ COPIED: Final[Mapping[str, tuple[str, ...]]] = {
     "webhook_tenant_sessions": (),
 }
 """The owner's tables, each with the columns that other nodes may change and then report."""
+
+NOTED: Final = tuple(
+    table
+    for table in COPIED
+    if table not in {"webhook_nodes", "webhook_wrapped_keys", "webhook_login_links"}
+)
+"""The tables whose edits the owner notes. Only the owner uses links, and whoever changes nodes or
+keys waits for the copies."""
 
 _MERGED: Final = frozenset({"webhook_tenants", "webhook_subscriptions"})
 """Their rows are never deleted, and a node's own tables depend on how they change."""
@@ -246,6 +254,8 @@ def _add(new: Joining, owner: Connection[Any]) -> None:
         owner.execute(_SQL.name_this_node, {"name": name, "fleet": known})
         _drop_triggers(owner)
     owner.execute(_SQL.on_every_node)
+    for table in NOTED:
+        _execute(owner, _SQL.note, table=_name(table))
     owner.execute(_SQL.settle_tenants, {"name": name, "owner": name})
     _enter(owner, new.name, new.address or new.url, is_owner=False)
     _execute(owner, statement, _name(_publication(read_fleet(owner))), _names(COPIED))
@@ -294,6 +304,8 @@ def _subscribe(
         for table in COPIED:
             _copy(source, node, in_schema, table)
         node.execute(_SQL.forget_unknown)
+        if not is_member:
+            node.execute(_SQL.forget_lateness)
         node.execute(_SQL.settle_tenants, {"name": new.name, "owner": fleet.owner.name})
         subscribe(name=_name(slot))
 
@@ -351,6 +363,8 @@ def _close(node: Connection[Any], fleet: Fleet, leaving: Node) -> None:
     _drop_triggers(node)
     name, address = sql.Literal(fleet.owner.name), sql.Literal(fleet.owner.address)
     _execute(node, _SQL.after_leaving, name=name, address=address)  # waits for open producers
+    while missed.make_up(node):
+        pass
     if unfinished := fetch_column(node, _SQL.find_unfinished):
         raise ConflictError(f"node {leaving.name} still has {' and '.join(unfinished)}")
     _unsubscribe(node, fleet)

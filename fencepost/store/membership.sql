@@ -37,6 +37,9 @@ ALTER TABLE webhook_tenants ENABLE ALWAYS TRIGGER webhook_fleet_place;
 CREATE OR REPLACE TRIGGER webhook_fleet_admit BEFORE INSERT ON webhook_tenant_outbox
     FOR EACH ROW WHEN (NEW.tenant IS NOT NULL) EXECUTE FUNCTION webhook_admit_event();
 
+-- name: note
+CREATE OR REPLACE TRIGGER webhook_fleet_note AFTER INSERT OR UPDATE OR DELETE ON {table} FOR EACH ROW EXECUTE FUNCTION webhook_note_edit()
+
 -- name: guard
 -- Migrations and Fencepost's own functions run as the owner of the tables.
 CREATE OR REPLACE TRIGGER webhook_fleet_guard BEFORE INSERT OR UPDATE OR DELETE ON {table}
@@ -93,6 +96,10 @@ WITH
 gone AS (DELETE FROM webhook_tenants t WHERE NOT EXISTS (SELECT FROM copied_webhook_tenants c WHERE c.id = t.id) RETURNING t.id),
 flows AS (DELETE FROM webhook_tenant_flows f USING gone WHERE f.tenant = gone.id)
 DELETE FROM webhook_residents r USING gone WHERE r.tenant = gone.id
+
+-- name: forget_lateness
+-- A new node has missed nothing.
+DELETE FROM webhook_late_subscriptions
 
 -- name: list_subscriptions
 SELECT subname, subconninfo FROM pg_subscription
@@ -170,4 +177,5 @@ DELETE FROM webhook_nodes WHERE name = %(name)s
 
 -- name: forget_fleet
 UPDATE webhook_tenants SET node = NULL, former_nodes = '{}' WHERE node IS NOT NULL OR former_nodes <> '{}';
-DELETE FROM webhook_residents; DELETE FROM webhook_moves; DELETE FROM webhook_nodes
+DELETE FROM webhook_residents; DELETE FROM webhook_moves; DELETE FROM webhook_nodes;
+DELETE FROM webhook_new_edits; DELETE FROM webhook_edits; DELETE FROM webhook_late_subscriptions; DELETE FROM webhook_placements

@@ -30,7 +30,7 @@ import psycopg
 from psycopg import Connection, sql
 
 from fencepost.errors import ConflictError, DatabaseUnavailableError, FencepostError, SchemaError
-from fencepost.store import bulk, connections, leases, rollups, schema
+from fencepost.store import bulk, connections, leases, missed, rollups, schema
 from fencepost.store.audit import log_action
 from fencepost.store.fleet import mark_copies, read_fleet, wait_for_mark
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
@@ -296,6 +296,8 @@ class Transfer:
             raise SchemaError("the two nodes have different schemas; run fencepost migrate on both")
         owner.execute(_SQL.register, self.params)
         self._wait_for_copies()
+        while missed.make_up(self._from, self.tenant):  # the target would not know of these
+            pass
         if obstacle := fetch_value(self._from, _SQL.find_obstacle, self.params):
             raise ConflictError(f"tenant {self.tenant!r} cannot move yet: {obstacle}")
         # The target's search for an earlier removal's events would find those that arrive.

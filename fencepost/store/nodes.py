@@ -21,7 +21,7 @@ from fencepost.errors import ConflictError, DatabaseUnavailableError, FencepostE
 from fencepost.store.fleet import Fleet, Node, read_fleet, wait_for_mark
 from fencepost.store.health import MOST_KEPT, list_fleet_triggers
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
-from fencepost.store.membership import COPIED, slot_of
+from fencepost.store.membership import COPIED, NOTED, slot_of
 from fencepost.store.queries import load
 
 _SQL: Final = load("nodes.sql")
@@ -29,6 +29,8 @@ _TRIGGER: Final = re.compile(r"TRIGGER (\w+) (?:BEFORE|AFTER) .*? ON (\w+)")
 
 STALE_SECONDS: Final = 60
 """Copies are stale when no mark has reached them for this long."""
+HELD_SECONDS: Final = 5
+"""They are also stale when something has waited for an edit for this long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +44,8 @@ class Status:
     """Seconds since the last mark that arrived was set. None on the owner."""
     reports: int
     moves: int
+    held_age: float | None = None
+    """Seconds for which it has held something for an edit that it lacks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,10 +97,13 @@ class Health:
         found = {} if status else {Problem.AWAY: "away"}
         # Workers set the marks, so without any an old mark is no sign of trouble.
         is_idle = status and not status.workers and slot and slot.state == "active"
+        held = (status and status.held_age) or 0
+        waits = f", and webhooks have waited {format_duration(held * 1000)} for an edit"
+        age, is_held = (status and status.mark_age) or 0, held >= HELD_SECONDS
         if slot and slot.state in {"lost", "missing"}:
-            found[Problem.SLOT_LOST] = f"replication slot is {slot.state}"
-        elif status and (age := status.mark_age or 0) >= STALE_SECONDS and not is_idle:
-            found[Problem.STALE] = f"copies are {format_duration(age * 1000)} old"
+            found[Problem.SLOT_LOST] = f"replication slot is {slot.state}{waits * is_held}"
+        elif is_held or (age >= STALE_SECONDS and not is_idle):
+            found[Problem.STALE] = f"copies are {format_duration(age * 1000)} old{waits * is_held}"
         if status and not status.workers:
             found[Problem.NO_WORKERS] = "no workers"
         if slot and slot.wal_bytes > min(MOST_KEPT, slot.spare_bytes or MOST_KEPT):
@@ -131,13 +138,16 @@ def missing_triggers(conn: Connection[Any], node: Node) -> list[str]:
     joining = load("membership.sql")
     script = joining.on_every_node + ("" if node.is_owner else joining.on_copies)
     wanted = {f"{table}.{name}" for name, table in _TRIGGER.findall(script)}
-    if not node.is_owner:
-        wanted |= {f"{table}.webhook_fleet_guard" for table in COPIED}
+    name, tables = ("note", NOTED) if node.is_owner else ("guard", COPIED)
+    wanted |= {f"{table}.webhook_fleet_{name}" for table in tables}
     return sorted(wanted.difference(list_fleet_triggers(conn)))
 
 
 def mark_if_edited(conn: Connection[Any]) -> int | None:
-    """Like ``mark_copies``, but only if this transaction has changed the configuration."""
+    """Like ``mark_copies``, but only if this transaction has set out to change the configuration.
+
+    An edit that finds nothing left to change counts too: it may repeat one that a node lacks.
+    """
     return fetch_value(conn, _SQL.mark_if_edited, {"tables": list(COPIED)})
 
 
@@ -165,6 +175,13 @@ class Reached:
             except psycopg.OperationalError:
                 continue
         return [Health(node, statuses.get(node.name), slots.get(node.name)) for node in self.fleet]
+
+    @contextmanager
+    def lend(self, node: Node) -> Iterator[Connection[Any]]:
+        """Yield a node's connection, or raise DatabaseUnavailableError if it is away."""
+        if node.name in self.away:
+            raise DatabaseUnavailableError(self.away[node.name])
+        yield self.conns[node.name]
 
     def wait_for_mark(self, mark: int, *, seconds: float) -> list[str]:
         """Return the nodes that are away, or whose copies do not reach a mark in time."""

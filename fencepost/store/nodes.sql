@@ -8,16 +8,18 @@ SELECT (SELECT version_num FROM fencepost_schema_version) AS revision,
        (SELECT greatest(0, extract(epoch FROM fencepost_now() - n.marked_at))::float8
           FROM webhook_nodes n JOIN webhook_this_node me ON me.name <> n.name WHERE n.is_owner) AS mark_age,
        (SELECT count(*) FROM webhook_reports) AS reports,
-       (SELECT count(*) FROM webhook_residents WHERE state IN ('arriving', 'leaving')) AS moves
+       (SELECT count(*) FROM webhook_residents WHERE state IN ('arriving', 'leaving')) AS moves,
+       (SELECT extract(epoch FROM fencepost_now() - min(told_at))::float8 FROM webhook_holds
+         WHERE kind IN ('events', 'subscription', 'tenant')) AS held_age
 
 -- name: read_residents
 SELECT tenant, state, peer FROM webhook_residents ORDER BY tenant
 
 -- name: mark_if_edited
+-- Sending a test locks its subscription too.
 SELECT webhook_mark_copies()
- WHERE EXISTS (SELECT FROM unnest(%(tables)s::regclass[]) AS t(id)
-                WHERE pg_stat_get_xact_tuples_inserted(t.id) + pg_stat_get_xact_tuples_updated(t.id)
-                      + pg_stat_get_xact_tuples_deleted(t.id) > 0)
+  FROM (SELECT array_agg(l.relation::regclass) AS locked FROM pg_locks l WHERE l.pid = pg_backend_pid() AND l.mode <> 'AccessShareLock') l
+ WHERE l.locked && %(tables)s::regclass[] AND NOT l.locked && '{webhook_payloads}'::regclass[]
 
 -- name: is_home_of
 SELECT coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = e.tenant), true)

@@ -218,6 +218,8 @@ def _place(conn: Connection[Any], tenant: str, node: str) -> Tenant:
     except NotFoundError as error:
         raise InvalidInputError("node", str(error)) from None
     except psycopg.errors.CheckViolation as error:
+        if error.diag.constraint_name == "tenant_has_no_open_producer":
+            raise ConflictError(str(error.diag.message_primary)) from None
         if error.diag.constraint_name != "tenant_begins_with_its_events":
             raise
         current = get_tenant(conn, tenant)

@@ -166,8 +166,11 @@ SELECT e.id AS event_id, e.subscription_id
          CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.tenant = e.tenant OFFSET 0) s
          WHERE e.tenant IS NOT NULL AND s.removed_at IS NULL AND e.event_type LIKE ANY (s.tenant_patterns)) e
  WHERE e.only_subscription_id IS NULL
-   AND (SELECT greatest(s.updated_at, s.tenant_since) FROM webhook_subscriptions s WHERE s.id = e.subscription_id)
-       <= e.created_at - %(grace)s::interval
+   AND ((SELECT greatest(s.updated_at, s.tenant_since) FROM webhook_subscriptions s WHERE s.id = e.subscription_id)
+        <= e.created_at - %(grace)s::interval
+        -- On a node that the subscription reached late, its event types count from when they were set on the owner.
+        OR (SELECT l.since <= e.created_at FROM webhook_late_subscriptions l WHERE l.subscription_id = e.subscription_id)
+           AND (SELECT true FROM webhook_backfill_events b WHERE b.id = e.id))
    AND NOT EXISTS (SELECT FROM met d WHERE d.event_id = e.id AND d.subscription_id = e.subscription_id)
    AND NOT EXISTS (SELECT FROM waiting o WHERE o.event_id = e.id)
    AND (SELECT true FROM webhook_filtered f WHERE f.event_id = e.id AND f.subscription_id = e.subscription_id) IS NULL

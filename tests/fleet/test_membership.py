@@ -61,8 +61,8 @@ def test_a_node_gets_what_exists_and_what_follows_with_its_limits(servers, admin
     assert flows == {before.id, after.id, later.id}
     assert b.rows("SELECT tenant FROM webhook_tenant_flows") == [("acme",)]
     assert b.value("SELECT version FROM webhook_catalogue_version") != version
-    for sub in (before, after, later):  # it counts from its arrival
-        assert b.value("SELECT created_at FROM webhook_subscriptions WHERE id = %s", sub.id) > (
+    for sub in (before, after, later):  # it counts from its creation
+        assert b.value("SELECT created_at FROM webhook_subscriptions WHERE id = %s", sub.id) == (
             sub.created_at
         )
 

@@ -127,7 +127,7 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
         "worker": {
             "webhook_ensure_partitions", "webhook_expire_events", "webhook_expire_trail",
             "webhook_publish_own", "webhook_erase_removed", "webhook_publish_notices",
-            "webhook_mark_copies", "webhook_take_report",
+            "webhook_mark_copies", "webhook_take_report", "webhook_take_edits",
         },
         "producer": {
             "webhook_payload_keys", "webhook_publish", "webhook_publish_sealed",
@@ -147,6 +147,7 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
         "webhook_publish_calls",
         "webhook_listen",
         "webhook_mark_copies",
+        "webhook_take_edits",
     }
     for role, expected in allowed.items():
         rows = superuser.execute(

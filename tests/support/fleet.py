@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
+from contextlib import contextmanager
 from pathlib import Path
 
 import psycopg
@@ -17,7 +18,7 @@ from fencepost.store import fleet, membership
 from fencepost.store.schema import migrate
 from support.postgres import halt
 from support.stage import Stage
-from support.waiting import LIMIT
+from support.waiting import LIMIT, eventually
 
 CONFIGURATION = {
     "wal_level": "logical",
@@ -70,6 +71,12 @@ class Node:
                 "SELECT webhook_publish(%s, %s::bytea, tenant => %s, idempotency_key => %s)",
                 (event_type, payload.encode(), tenant, key),
             ).fetchone()[0]
+
+    def stop_copying(self):
+        self.rows(f"ALTER SUBSCRIPTION {self.value('SELECT subname FROM pg_subscription')} DISABLE")
+
+    def resume_copying(self):
+        self.rows(f"ALTER SUBSCRIPTION {self.value('SELECT subname FROM pg_subscription')} ENABLE")
 
     def crash(self):
         self.close()
@@ -140,6 +147,19 @@ class Servers:
         mark = fleet.mark_copies(self.a.stage.conn)
         for name in names or self.joined:
             assert fleet.wait_for_mark(self.nodes[name].stage.conn, mark, seconds=LIMIT)
+
+    @contextmanager
+    def stalled(self, name="b"):
+        """Keep changes from reaching a node, and let it catch up afterwards."""
+        self.nodes[name].stop_copying()
+        slot = self.nodes[name].value("SELECT subslotname FROM pg_subscription")
+        is_active = "SELECT active FROM pg_replication_slots WHERE slot_name = %s"
+        eventually(lambda: not self.a.value(is_active, slot))
+        try:
+            yield
+        finally:
+            self.nodes[name].resume_copying()
+            self.catch_up(name)
 
     def tenant(self, tenant, node):
         """Create a tenant on a node."""

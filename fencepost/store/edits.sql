@@ -1,0 +1,30 @@
+-- Edits on their way from the owner to the other nodes. edits.py explains the steps.
+
+-- name: list_own
+SELECT DISTINCT subject FROM webhook_new_edits WHERE made_in = pg_current_xact_id_if_assigned()
+
+-- name: read_after
+SELECT json_agg(e)::text FROM webhook_edits e WHERE e.mark > %(after)s
+
+-- name: take
+SELECT webhook_take_edits(%(edits)s::json)
+
+-- name: list_kinds
+-- A tenant's edit concerns its node, and during a move the other one too.
+SELECT DISTINCT e.kind
+  FROM webhook_edits e
+ WHERE e.mark > %(after)s AND (%(subjects)s::text[] IS NULL OR e.subject = ANY (%(subjects)s))
+   AND (e.tenant IN ('', '*')
+        OR (SELECT t.node FROM webhook_tenants t WHERE t.id = e.tenant) = %(node)s
+        OR (SELECT %(node)s IN (m.source, m.target) FROM webhook_moves m WHERE m.tenant = e.tenant))
+
+-- name: has_older_workers
+-- Holds came with version 0.4.
+SELECT EXISTS (SELECT FROM webhook_workers w
+                WHERE w.state <> 'stopped' AND w.beat_at > fencepost_now() - %(silence)s AND w.version ~ '^0[.][0-3][.]')
+
+-- name: is_access_held
+SELECT EXISTS (SELECT FROM webhook_holds WHERE kind IN ('token', 'login') AND subject = ANY (%(subjects)s))
+
+-- name: are_events_held
+SELECT webhook_held_tenants() && ARRAY[%(tenant)s, '*']

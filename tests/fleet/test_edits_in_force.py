@@ -1,0 +1,339 @@
+"""What is published after an edit's answer obeys the edit, or the answer said that it does not yet.
+
+The edits are those of the dashboard's routes and the command line. A new one needs a line in EDITS.
+"""
+
+import io
+import itertools
+import json
+import re
+from collections import defaultdict
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from uuid import uuid4
+
+import pytest
+
+from fencepost.cli import session
+from fencepost.cli.root import cli
+from fencepost.dashboard import auth
+from fencepost.dashboard import fleet as dashboard_fleet
+from fencepost.dashboard.acting import is_edit
+from fencepost.shapes import NOT_IN_FORCE
+from fencepost.store import edits, event_types, people, subscriptions, tenants
+from fencepost.worker.worker import Worker
+from support.commands import Commands
+from support.dashboard import Api, form_token, portal_client, portal_link
+from support.receiver import Receiver
+from support.signatures import verify_standard
+from support.stage import PASSWORD
+from support.waiting import eventually
+from support.workers import WorkerThread
+
+
+@dataclass(frozen=True)
+class Edit:
+    """An edit of a tenant on node b, whose endpoint ``old`` takes the event that follows.
+
+    ``{tenant}`` and the like stand for what ``prepare`` has made.
+    """
+
+    action: str
+    command: str = ""
+    body: dict = field(default_factory=dict)
+    form: dict | None = None  # if it differs from the body
+    applied: dict | None = None  # the same edit as a file for `apply`
+    before: str = ""
+    reaches: tuple[str, ...] = ("old",)
+    waits: bool = True  # whether the event stays unsent until the node has the edit
+    ends_access_of: str = ""
+    is_announced: bool = False  # whether no hold can keep it in force
+
+
+def endpoint(**fields):
+    return {
+        "subscriptions": [{"name": "{tenant}", "tenant": "{tenant}", "url": "{url}/old"} | fields]
+    }
+
+
+def change(flag, name, value, **more):
+    """An edit of one field of the subscription."""
+    listed = {name: [value] if name == "event_types" else value}
+    command = f"subscription edit {{subscription_id}} {flag} {value}"
+    return Edit("subscription.update", command, listed, {name: value}, endpoint(**listed), **more)
+
+
+NEW = {"name": "new-{tenant}", "url": "{url}/new", "tenant": "{tenant}"}
+PLACED = {"tenant": "new-{tenant}", "node": "b"}
+VIEWER = {"name": "new-{tenant}", "role": "viewer"}
+TYPE = {"event_types": [{"name": "{event_type}", "schema": {"type": "object"}}]}
+access = partial(Edit, waits=False)
+announced = partial(Edit, waits=False, is_announced=True)
+
+EDITS = [
+    Edit(
+        "subscription.add",
+        "subscription add new-{tenant} {url}/new --tenant {tenant}",
+        NEW,
+        applied={"subscriptions": [NEW]},
+        reaches=("new", "old"),
+    ),
+    change("--url", "url", "{url}/new", reaches=("new",)),
+    change("--event-type", "event_types", "a.b", before="other types"),
+    change("--event-type", "event_types", "c.d", reaches=()),
+    change("--filter", "filter", "false", reaches=()),
+    Edit("subscription.remove", "subscription remove {subscription_id} --yes", reaches=()),
+    Edit("subscription.pause", "subscription pause {subscription_id}", reaches=()),
+    Edit("subscription.resume", "subscription resume {subscription_id}", before="paused"),
+    Edit(
+        "subscription.rotate_secret",
+        "subscription rotate-secret {tenant} --overlap-hours 0",
+        {"overlap_seconds": 0},
+    ),
+    Edit("subscription.revoke_secret", "subscription revoke-secret {tenant}", before="rotated"),
+    announced("tenant.create", "tenant create new-{tenant} --node b", PLACED),
+    Edit(
+        "tenant.update",
+        "tenant update {tenant} --max-in-flight 1",
+        {"max_in_flight": 1},
+        applied={"tenants": [{"id": "{tenant}", "max_in_flight": 1}]},
+    ),
+    Edit("tenant.pause", "tenant pause {tenant}", reaches=()),
+    Edit("tenant.resume", "tenant resume {tenant}", before="tenant paused"),
+    Edit("tenant.remove", "tenant remove {tenant} --yes", reaches=()),
+    access("tenant.portal_link", "tenant link {tenant}"),
+    access("tenant.end_sessions", "tenant end-sessions {tenant}", ends_access_of="tenant"),
+    announced("event_type.add", body={"name": "new.{event_type}"}),
+    announced("event_type.import", "event-type import -", TYPE, applied=TYPE),
+    announced(
+        "event_type.update",
+        "event-type update {event_type} --validation off",
+        {"validation": "off"},
+    ),
+    announced("event_type.remove", "event-type remove {event_type} --yes"),
+    access("token.create", "token create new-{tenant} --role viewer", VIEWER),
+    access("token.revoke", "token revoke {token_id}", ends_access_of="token_id"),
+    access("user.add", "user add new-{tenant} --role viewer --password-stdin", VIEWER),
+    access(
+        "user.set_role",
+        "user set-role {tenant} --role viewer",
+        {"role": "viewer"},
+        ends_access_of="user_id",
+    ),
+    access("user.disable", "user disable {tenant}", ends_access_of="user_id"),
+    access("user.enable", "user enable {tenant}"),
+    access(
+        "user.reset_password",
+        "user set-password {tenant} --password-stdin",
+        ends_access_of="user_id",
+    ),
+    access("user.end_sessions", "user logout {tenant}", ends_access_of="user_id"),
+]
+
+NO_EDITS = {"list", "show", "try", "test", "reveal-secret", "backfill", "move", "user link"}
+"""Commands that change nothing that a node goes by, or that wait for their nodes themselves."""
+
+
+def routes(app):
+    """Yield the door, action, method and path of every route that edits the configuration."""
+    for rule in app.url_map.iter_rules():
+        choice = re.search(r"<any\((.*)\):(\w+)>", rule.rule)
+        words = re.findall(r"[\w-]+", choice[1]) if choice else [""]
+        for method, word in itertools.product(rule.methods & {"POST", "PATCH", "DELETE"}, words):
+            path = rule.rule.replace(choice[0], word) if choice else rule.rule
+            action = auth.action_name(method, path, {})
+            if is_edit(action):
+                path = re.sub(r"<(?:\w+:)?(\w+)>", r"{\1}", path)
+                yield "api" if path.startswith("/api/") else "page", action, method, path
+                if auth.is_in_portal(app.view_functions[rule.endpoint]):
+                    yield "portal", action, method, f"/portal{path}"
+
+
+def ways_to_edit(app):
+    """Yield each edit with each of its doors, and the method and path there."""
+    for door, action, *route in routes(app):
+        yield from ((door, edit, *route) for edit in EDITS if edit.action == action)
+    yield from (("command", edit, "", "") for edit in EDITS if edit.command)
+    yield from (("apply", edit, "", "") for edit in EDITS if edit.applied)
+
+
+def test_every_edit_is_listed(shared, new_app):
+    assert {action for _, action, _, _ in routes(new_app(shared.a))} == {e.action for e in EDITS}
+    commands = {
+        f"{group} {name}"
+        for group in ("subscription", "tenant", "event-type", "token", "user")
+        for name in cli.get_command(None, group).commands
+        if not NO_EDITS & {name, f"{group} {name}"}
+    }
+    assert commands == {" ".join(edit.command.split()[:2]) for edit in EDITS if edit.command}
+
+
+def prepare(stage, keyring, edit, receiver):
+    """Create what one edit works on, and return the values of its placeholders."""
+    tenant, conn = f"t{uuid4().hex[:10]}", stage.conn
+    values = {"tenant": tenant, "url": f"{receiver.url}/{tenant}", "event_type": f"of.{tenant}"}
+    types = ["c.d"] if edit.before == "other types" else ["*"]
+    with conn.transaction():
+        tenants.create_tenant(conn, tenant, {}, node="b", actor="test")
+        id_ = stage.subscription(
+            tenant, tenant=tenant, url=f"{values['url']}/old", event_types=types
+        ).id
+        if edit.before == "paused":
+            subscriptions.pause_subscription(conn, id_, actor="test")
+        elif edit.before == "tenant paused":
+            tenants.pause_tenant(conn, tenant, actor="test")
+        elif edit.before == "rotated":
+            subscriptions.rotate_secret(conn, keyring, id_, actor="test")
+        if edit.action.startswith("event_type."):
+            fields = {"name": values["event_type"], "schema": {}, "validation": "note"}
+            event_types.add_event_type(conn, fields, actor="test")
+        elif edit.action.startswith("user."):
+            stage.user(tenant)
+            values["user_id"] = people.find_user(conn, tenant).id
+        elif edit.action.startswith("token."):
+            values["token_id"] = people.create_token(conn, tenant, role="viewer", actor="test")[
+                0
+            ].id
+        elif edit.ends_access_of == "tenant":
+            portal_link(stage, tenant)
+    return {name: str(value) for name, value in values.items()} | {"subscription_id": str(id_)}
+
+
+def filled(template, values):
+    text = re.sub(r"\{(\w+)\}", lambda name: values[name[1]], json.dumps(template))
+    return json.loads(text)
+
+
+class Doors:
+    """Makes an edit, and returns whether the answer said that it is not in force."""
+
+    def __init__(self, app, owner, environ):
+        self.app, self._stage = app, owner.stage
+        self.api = Api(app.test_client(), {"admin": owner.stage.token("admin")})
+        self._commands = Commands(environ, owner.url)
+        self._operator, name = app.test_client(), f"admin-{uuid4().hex[:8]}"
+        owner.stage.user(name, "admin")
+        login = {"csrf_token": form_token(self._operator.get("/login").text), "name": name}
+        self._operator.post("/login", data=login | {"password": PASSWORD})
+        token = form_token(self._operator.get("/settings").text)
+        self._operator.environ_base["HTTP_X_CSRF_TOKEN"] = token
+
+    def open(self, door, edit, method, path, values):
+        """Return a function that makes the edit. A customer logs in first."""
+        body, path = filled(edit.body, values), filled(path, values)
+        form = body if edit.form is None else filled(edit.form, values)
+        if edit.action == "event_type.import":
+            form = {"file": (io.BytesIO(json.dumps(body).encode()), "types.json")}
+        if door == "api":
+            return partial(self._call, method, path.removeprefix("/api/v1"), body)
+        if door == "page":
+            return partial(self._post, self._operator, path, form)
+        if door == "portal":
+            customer = portal_client(self.app, self._stage, values["tenant"])
+            return partial(self._post, customer, path, form)
+        if door == "apply":
+            return partial(self._run, "apply -f -", json.dumps(filled(edit.applied, values)))
+        typed = f"{PASSWORD}\n" if edit.action.startswith("user.") else json.dumps(body)
+        return partial(self._run, filled(edit.command, values), typed)
+
+    def _call(self, method, path, body):
+        answer = self.api.call(method, path, json=body)
+        assert answer.status_code < 300, answer.text
+        return NOT_IN_FORCE in answer.headers
+
+    def _post(self, client, path, form):
+        answer = client.post(path, data=form, follow_redirects=True)
+        assert answer.status_code < 300, (path, re.findall(r'class="fault".*', answer.text))
+        return 'data-testid="not-in-force"' in answer.text
+
+    def _run(self, command, typed):
+        return "not in force" in self._commands.run(*command.split(), stdin=typed).stderr
+
+
+@contextmanager
+def lags(fleet):
+    with fleet.stalled():
+        yield lambda: None
+
+
+@contextmanager
+def has_lost_its_slot(fleet):
+    with fleet.stalled():
+        fleet.a.rows("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
+        yield lambda: None
+        fleet.join("b")
+
+
+@contextmanager
+def restarts_after_its_owner(fleet):
+    def restart(node):
+        node.crash()
+        node.start()
+
+    with fleet.stalled():
+        restart(fleet.a)
+        yield partial(restart, fleet.b)
+
+
+def sent(receiver):
+    """Return the names of the endpoints that got a request, by tenant."""
+    paths = defaultdict(list)
+    for request in receiver.requests:
+        _, tenant, name = request.target.split("/")
+        paths[tenant].append(name)
+    return {tenant: tuple(sorted(names)) for tenant, names in paths.items()}
+
+
+@pytest.mark.parametrize("trouble", [lags, has_lost_its_slot, restarts_after_its_owner])
+def test_what_is_published_after_an_edit_obeys_it(
+    trouble, shared, new_app, environ, settings, endpoint_keyring, monkeypatch
+):
+    for module in (session, dashboard_fleet):
+        monkeypatch.setattr(module, "COPY_SECONDS", 0)
+    shared.a.rows("INSERT INTO webhook_event_types VALUES ('a.b'), ('c.d') ON CONFLICT DO NOTHING")
+    doors = Doors(new_app(shared.a), shared.a, environ)
+    ways = list(ways_to_edit(doors.app))
+    if trouble is not lags:  # the doors share what follows the edit
+        ways = [way for way in ways if way[0] == "api" and way[1].waits]
+
+    def are_all_up():
+        return "Nodes-Away" not in str(doors.api.call("GET", "/nodes").headers)
+
+    with Receiver() as receiver:
+        cases = [(way, prepare(shared.a.stage, endpoint_keyring, way[1], receiver)) for way in ways]
+        make = [doors.open(*way, values) for way, values in cases]
+        unedited = prepare(shared.a.stage, endpoint_keyring, Edit(""), receiver)["tenant"]
+        shared.catch_up()
+        with trouble(shared) as before_publishing:
+            eventually(are_all_up)
+            for ((door, edit, *_), _), edit_now in zip(cases, make, strict=True):
+                assert edit_now() == edit.is_announced, (door, edit)
+            before_publishing()
+            eventually(are_all_up)
+            for (door, edit, *_), values in cases:
+                status = 422 if edit.action == "tenant.remove" else 202
+                doors.api.publish(f"a.b?tenant={values['tenant']}", b"{}", status=status)
+                if edit.ends_access_of:
+                    subject = values[edit.ends_access_of]
+                    assert edits.is_access_held(shared.b.stage.conn, subject), (door, edit)
+            doors.api.publish(f"a.b?tenant={unedited}", b"{}")
+            free = {values["tenant"] for way, values in cases if not way[1].waits} | {unedited}
+            with WorkerThread(Worker(settings(shared.b.url))):
+                eventually(lambda: sent(receiver).keys() >= free)
+            assert sent(receiver).keys() == free
+
+        due = {values["tenant"]: way[1].reaches for way, values in cases if way[1].reaches}
+        with WorkerThread(Worker(settings(shared.b.url))):
+            eventually(lambda: sent(receiver).items() >= due.items())
+            eventually(lambda: not shared.b.rows("SELECT FROM webhook_outboxes"))
+        assert sent(receiver) == due | {unedited: ("old",)}
+
+    for (_, edit, *_), values in cases:
+        if edit.action.endswith("_secret"):
+            with (conn := shared.a.stage.conn).transaction():
+                id_ = values["subscription_id"]
+                _, secret = subscriptions.reveal_secret(conn, endpoint_keyring, id_, actor="test")
+            (request,) = [one for one in receiver.requests if values["tenant"] in one.target]
+            assert " " not in request.header("webhook-signature")
+            verify_standard(request, secret)

@@ -1,0 +1,251 @@
+"""A node that lacks an edit: what it holds, what it cannot hold, and how it makes up for that."""
+
+import sys
+from datetime import timedelta
+
+import psycopg
+import pytest
+import requests
+
+from fencepost.dashboard import fleet as dashboard_fleet
+from fencepost.publish import Producer, publish_own
+from fencepost.shapes import NOT_IN_FORCE
+from fencepost.store import fanout, missed, nodes, subscriptions
+from fencepost.store import fleet as store_fleet
+from fencepost.store.connections import connect
+from fencepost.store.leases import Room, claim_due
+from fencepost.store.schema import migrate
+from fencepost.worker.fleet import Report
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.worker import Worker
+from support import dashboard
+from support.commands import WORKER, Commands
+from support.dashboard import Api
+from support.programs import Running, migrate_as, of_release
+from support.receiver import Receiver
+from support.waiting import eventually
+from support.workers import WorkerThread
+
+LEASE = timedelta(seconds=30)
+
+
+@pytest.fixture
+def api(shared, new_app, monkeypatch):
+    monkeypatch.setattr(dashboard_fleet, "COPY_SECONDS", 0)
+    yield Api(new_app(shared.a).test_client(), {"admin": shared.a.stage.token("admin")})
+    shared.a.rows("UPDATE webhook_subscriptions SET removed_at = now() WHERE removed_at IS NULL")
+    shared.b.rows("DELETE FROM webhook_outbox; DELETE FROM webhook_tenant_outbox")
+    shared.catch_up()
+
+
+def free_to_fan_out(node):
+    """Return the tenants and types of the events that a worker may fan out."""
+    with connect(node.url, role="worker") as conn, conn.transaction():
+        rows = fanout.lock_outbox(conn, 100)
+        assert fanout.look(conn).is_waiting == bool(rows)
+    return [(row.tenant, row.event_type) for row in rows]
+
+
+def claimable(node):
+    with connect(node.url, role="worker") as conn, conn.transaction(force_rollback=True):
+        claims = claim_due(conn, worker_id="w", lease=LEASE, room=Room(slots=100, share=100))
+    return {str(one.subscription_id) for one in claims.claimed}
+
+
+def is_announced(api, method, path, **options):
+    answer = api.call(method, path, **options)
+    assert answer.status_code < 300, answer.text
+    return answer.headers.get(NOT_IN_FORCE)
+
+
+def test_subscriptions_without_a_tenant_or_for_all_concern_every_node(shared, api, tenant, keyring):
+    shared.tenant(tenant, "b")
+    with shared.stalled():
+        api.subscribe(name="of the owner's tenant", tenant=f"other-{tenant}")
+        api.subscribe(name="own")
+        shared.b.publish()
+        shared.b.publish(tenant=tenant)
+        assert free_to_fan_out(shared.b) == [(tenant, "a.b")]
+        api.subscribe(name="archive", tenant="*")
+        assert free_to_fan_out(shared.b) == []
+        with connect(shared.b.url, role="worker") as conn, conn.transaction():
+            publish_own(conn, [("fencepost.alert", {})], producer=Producer(keyring))
+        assert free_to_fan_out(shared.b) == [(None, "fencepost.alert")]
+    assert len(free_to_fan_out(shared.b)) == 3
+
+
+def test_no_tenant_overtakes_a_held_one_at_an_ordered_subscription_for_all(shared, api, tenant):
+    shared.tenant(tenant, "b")
+    api.subscribe(name="archive", tenant="*", ordered=True)
+    shared.catch_up()
+    with shared.stalled():
+        shared.b.publish()
+        api.subscribe(name="elsewhere", tenant=f"other-{tenant}")
+        assert free_to_fan_out(shared.b)
+        api.subscribe(tenant=tenant)
+        assert not free_to_fan_out(shared.b)
+
+
+def test_a_backlog_waits_too_and_the_hold_shows(shared, api, tenant, environ, monkeypatch):
+    monkeypatch.setattr(nodes, "HELD_SECONDS", 1e-6)
+    shared.tenant(tenant, "b")
+    subs = [
+        api.subscribe(name=f"{name}-{whose}", tenant=whose)["id"]
+        for name in ("removed", "kept")
+        for whose in (tenant, None, "*")
+    ]
+    shared.catch_up()
+    for id_ in subs:
+        shared.b.stage.deliveries(id_)
+    with shared.stalled():
+        for id_ in subs[:3]:
+            api.call("DELETE", f"/subscriptions/{id_}", status=204)
+        assert claimable(shared.b) & set(subs) == set(subs[3:])
+        api.post(f"/subscriptions/{subs[3]}/pause")
+        waiting = shared.b.rows("SELECT subscription_id::text FROM webhook_waiting_for_copies")
+        assert {id_ for (id_,) in waiting} == set(subs[:4])
+        listed = Commands(environ, shared.a.url).json("node", "list")[1]
+        assert "stale" in listed["problems"]
+        assert "webhooks have waited" in listed["verdict"]
+    assert not shared.b.rows("SELECT FROM webhook_waiting_for_copies")
+
+
+def test_a_new_endpoint_is_not_unknown_while_it_is_on_its_way(shared, api, tenant):
+    shared.tenant(tenant, "b")
+    with shared.stalled():
+        id_ = api.subscribe(tenant=tenant)["id"]
+        api.post(f"/subscriptions/{id_}/test", status=503)
+        api.publish(f"a.b?tenant={tenant}&subscription={id_}", b"{}", status=503)
+    api.post(f"/subscriptions/{id_}/test", status=202)
+
+
+def test_workers_of_0_3_know_no_holds_so_the_answer_says_so(shared, api, tenant):
+    shared.tenant(tenant, "b")
+    path = f"/subscriptions/{api.subscribe(tenant=tenant)['id']}"
+    shared.b.rows(WORKER, "old", "0.3.0", 0)
+    with shared.stalled():
+        assert is_announced(api, "POST", f"{path}/pause") == "b"
+        shared.b.rows("DELETE FROM webhook_workers")
+        assert not is_announced(api, "POST", f"{path}/resume")
+
+
+def test_a_worker_learns_of_edits_that_nobody_waited_for(shared, api, tenant, monkeypatch):
+    monkeypatch.setattr(store_fleet, "MARK_INTERVAL", timedelta())
+    shared.tenant(tenant, "b")
+    id_ = api.subscribe(tenant="*")["id"]
+    shared.catch_up()
+    shared.b.stage.deliveries(id_)
+    with shared.stalled():
+        with connect(shared.a.url, role="worker") as conn:  # as after a 410
+            conn.execute(
+                "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = '410'"
+                " WHERE id = %s",
+                (id_,),
+            )
+        assert id_ in claimable(shared.b)
+        db = StepConnection(shared.b.url, name="test")
+        Report(db, url=shared.b.url, schema="public")()
+        db.close()
+        assert id_ not in claimable(shared.b)
+
+
+def test_a_node_that_could_not_be_told_is_named_and_makes_up_for_it(
+    shared, api, tenant, environ, settings, monkeypatch
+):
+    monkeypatch.setattr(missed, "BATCH", 2)
+    shared.tenant(tenant, "b")
+    wish = {"name": tenant, "role": "admin", "tenant": tenant}
+    theirs = {"Authorization": f"Bearer {api.post('/tokens', json=wish, status=201)['token']}"}
+    verify = Commands(environ, shared.a.url).run_quietly
+    with Receiver() as receiver:
+        new = {"name": "late", "url": receiver.url, "ordered": True, "event_types": ["a.*"]}
+        with shared.stalled():
+            shared.b.crash()
+            id_ = api.call("POST", "/subscriptions", json=new | {"tenant": tenant})
+            assert id_.headers[NOT_IN_FORCE] == "b"
+            rotate = f"/subscriptions/{id_.json['id']}/rotate-secret"
+            assert is_announced(api, "POST", rotate, headers=theirs) == "*"
+            assert is_announced(api, "POST", f"/subscriptions/{id_.json['id']}/resume") == "b"
+            elsewhere = new | {"tenant": f"other-{tenant}"}
+            assert not is_announced(api, "POST", "/subscriptions", json=elsewhere)
+            shared.b.start()
+            events = [str(shared.b.publish(tenant=tenant)) for _ in range(5)]
+            shared.b.publish("other.type", tenant=tenant)
+            with monkeypatch.context() as patch:
+                patch.setattr(store_fleet, "is_report_due", lambda _: False)
+                with WorkerThread(Worker(settings(shared.b.url))):
+                    eventually(lambda: not shared.b.rows("SELECT FROM webhook_outboxes"))
+            age = "SELECT now() - created_at > '1 s' FROM webhook_subscriptions WHERE id = %s"
+            eventually(lambda: shared.a.value(age, id_.json["id"]))
+
+        found = verify("verify", "--node", "b", status=1).stdout
+        assert all(event in found for event in events)
+        events.append(str(shared.b.publish(tenant=tenant)))
+        with WorkerThread(Worker(settings(shared.b.url))):
+            eventually(lambda: len(receiver.requests) == len(events))
+    assert [request.header("webhook-id") for request in receiver.requests] == events
+    verify("verify", "--node", "b", "--since", "-1h")
+
+
+def test_a_revoked_token_works_neither_on_the_short_path_nor_without_the_owner(
+    fleet, environ, tmp_path
+):
+    fleet.tenant("acme", "b")
+    revoked, kept = fleet.a.stage.token("operator"), fleet.a.stage.token("admin")
+    fleet.catch_up()
+    address = f"127.0.0.1:{dashboard.free_port()}"
+    settings = environ(fleet.a.url, bind=address, dashboard_processes=1)
+    process = dashboard.start(settings, tmp_path / "log", f"http://{address}")
+
+    def post(token):
+        url, headers = f"http://{address}/api/v1/events/a.b", {"Authorization": f"Bearer {token}"}
+        answer = requests.post(url, json={}, params={"tenant": "acme"}, headers=headers, timeout=60)
+        return answer.status_code
+
+    try:
+        assert [post(revoked), post(revoked)] == [202, 202]
+        fleet.b.stop_copying()
+        eventually(lambda: not fleet.a.value("SELECT active FROM pg_replication_slots"))
+        Commands(environ, fleet.a.url).run("token", "revoke", "ci operator")
+        assert post(revoked) == 401
+        fleet.a.crash()
+        assert [post(revoked), post(kept)] == [503, 202]
+    finally:
+        dashboard.stop(process)
+
+
+def test_an_edit_that_has_arrived_survives_a_crash_of_the_node(servers, environ):
+    servers.start("b", wal_writer_delay="10s")
+    fleet = servers.join("b")
+    Commands(environ, fleet.a.url).run("subscription", "add", "shop", "http://127.0.0.1/")
+    fleet.a.crash()
+    fleet.b.crash()
+    fleet.b.start()
+    assert fleet.b.rows("SELECT FROM webhook_subscriptions UNION SELECT FROM webhook_holds")
+
+
+def test_a_fleet_that_0_3_joined_notes_edits_also_those_of_that_version(servers, environ, tmp_path):
+    urls = {}
+    for name in "ab":
+        node = servers.start(name)
+        node.rows("CREATE DATABASE old OWNER fencepost")
+        urls[name] = node.server.superuser_url("old")
+    old = {name: of_release("0.3.0", environ(url), tmp_path) for name, url in urls.items()}
+
+    def run_old(*args):
+        with Running([sys.executable, "-P", "-m", "fencepost", *args], old["a"], log) as program:
+            assert program.wait() == 0
+
+    log = tmp_path / "log"
+    for name in "ab":
+        migrate_as(old[name], log)
+    run_old("node", "join", "b", urls["b"])
+    for name in "ba":
+        migrate(urls[name])
+    with psycopg.connect(urls["a"]) as owner, psycopg.connect(urls["b"]) as copy:
+        for conn in (owner, copy):
+            assert not nodes.missing_triggers(conn, store_fleet.read_fleet(conn).here)
+        run_old("subscription", "add", "shop", "http://127.0.0.1/")
+        noted = owner.execute("SELECT kind FROM webhook_edits ORDER BY kind").fetchall()
+        assert noted == [("events",), ("subscription",)]
+        assert subscriptions.find_subscription(copy, "shop")
