@@ -220,6 +220,7 @@ def authorize() -> None:
         if is_public_docs():
             return
         raise Unauthorized
+    fleet.failing_over(partial(fleet.require_current, actor.id, actor.tenant))
     if actor.tenant is not None:
         fleet.failing_over(partial(bind, actor.tenant))
     named = (request.view_args or {}).get("tenant")

@@ -227,6 +227,8 @@ Detail: TypeAlias = dict[str, Any]
 
 NODES_AWAY: Final = "Fencepost-Nodes-Away"
 """The response header that names the nodes of a fleet whose data an answer lacks."""
+NOT_IN_FORCE: Final = "Fencepost-Not-In-Force"
+"""The response header that names the nodes of a fleet that do not obey an edit yet."""
 
 
 class FromNode(TypedDict, total=False):

@@ -18,13 +18,21 @@ from fencepost.store.leases import Claimed, Room, SealedPayload
 from fencepost.store.queries import bigints, bools, byteas, load, run, texts, uuids
 
 _SQL = load("fanout.sql")
+_NOT_HELD: Final = _SQL.is_not_held.format(tenant="o.tenant")
 _PARTS: Final = {
     "matches": _SQL.matches,
     "recipients": _SQL.recipients,
     "pairs": _SQL.pairs,
-    "in_outbox": _SQL.waiting.format(outbox="webhook_outbox", may_have_refs="false"),
-    "in_tenant_outbox": _SQL.waiting.format(outbox="webhook_tenant_outbox", may_have_refs="true"),
+    "in_outbox": _SQL.waiting.format(
+        outbox="webhook_outbox",
+        may_have_refs="false",
+        is_not_held=_SQL.is_not_held.format(tenant="NULL::text"),
+    ),
+    "in_tenant_outbox": _SQL.waiting.format(
+        outbox="webhook_tenant_outbox", may_have_refs="true", is_not_held=_NOT_HELD
+    ),
 }
+_LOOK = _SQL.look.format(is_not_held=_NOT_HELD)
 _COUNT_MATCHES = _SQL.count_matches.format(**_PARTS)
 _LIST_FILTERS = _SQL.list_filters.format(**_PARTS)
 _LOCK_OUTBOX = _SQL.lock_outbox.format(**_PARTS)
@@ -308,7 +316,7 @@ class Look:
 def look(conn: Connection[Any]) -> Look:
     """Poll the outbox."""
     with conn.cursor(row_factory=class_row(Look)) as cur:
-        return cast("Look", cur.execute(_SQL.look).fetchone())
+        return cast("Look", cur.execute(_LOOK).fetchone())
 
 
 def fall_asleep(conn: Connection[Any], *, seconds: int) -> int:

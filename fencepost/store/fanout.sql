@@ -19,6 +19,7 @@ SELECT setval('webhook_asleep_until', 0);
 SELECT EXISTS (
        SELECT FROM webhook_outboxes o
         WHERE o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
+          AND {is_not_held}
        ) AS is_waiting,
        (SELECT s.last_value > 0 FROM webhook_asleep_until s) AS is_marked,
        pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS oldest_running;
@@ -116,6 +117,12 @@ SELECT o.id, o.event_id, o.payload, e.event_type, e.content_type, e.idempotency_
   FROM {outbox} o
   JOIN webhook_events e ON e.id = o.event_id
  WHERE o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
+   AND {is_not_held}
+
+-- name: is_not_held
+-- On a node of a fleet, a tenant's events wait for an edit that has not arrived. Alerts go out, since they may be about that.
+(NOT (SELECT webhook_held_tenants()) && ARRAY[coalesce({tenant}, ''), '*']
+ OR {tenant} IS NULL AND (SELECT starts_with(a.event_type, 'fencepost.') FROM webhook_events a WHERE a.id = o.event_id))
 
 -- name: lock_outbox
 SELECT * FROM ({in_outbox} ORDER BY o.id LIMIT %(batch)s FOR UPDATE OF o SKIP LOCKED) o

@@ -139,7 +139,7 @@ SELECT r.slot_name::text AS name, k.bytes
 SELECT c.relname || '.' || t.tgname
   FROM pg_trigger t JOIN pg_class c ON c.oid = t.tgrelid
  WHERE starts_with(t.tgname, 'webhook_fleet_') AND c.relnamespace = current_schema()::regnamespace
-   AND CASE WHEN t.tgname IN ('webhook_fleet_guard', 'webhook_fleet_admit') THEN t.tgenabled IN ('O', 'A')
+   AND CASE WHEN t.tgname IN ('webhook_fleet_guard', 'webhook_fleet_admit', 'webhook_fleet_note') THEN t.tgenabled IN ('O', 'A')
             WHEN t.tgname = 'webhook_fleet_place' THEN t.tgenabled = 'A'
             ELSE t.tgenabled = 'R' END;
 

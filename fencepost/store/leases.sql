@@ -210,7 +210,8 @@ visitable AS MATERIALIZED (
       FROM visited v
      CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = v.subscription_id {by_key}) s
      CROSS JOIN t
-     WHERE s.state = 'active' OR s.removed_at IS NOT NULL
+     WHERE (s.state = 'active' OR s.removed_at IS NOT NULL)
+       AND s.id <> ALL ((SELECT webhook_held_subscriptions())::uuid[])   -- for an edit that this node of a fleet lacks
 ),
 -- An ordered subscription can start only its head, the oldest unfinished delivery.
 open AS MATERIALIZED (
