@@ -121,9 +121,10 @@ def prepare(
         "statement_timeout": in_words(statement_limit),
         **_LIMITS,
     }
-    if role == "worker":
+    is_pooled = is_lent(conn)
+    if role == "worker" or not is_pooled:  # the tables' triggers cover what the others acknowledge
         settings |= _durable(conn)
-    if is_lent(conn):
+    if is_pooled:
         conn.prepare_threshold = None  # the next transaction may get another server connection
         _require(conn, {"role": f"fencepost_{role}", **settings})
         return
@@ -156,6 +157,7 @@ def prepare_for_migration(conn: Connection[Any]) -> None:
     settings = {
         **_DEFAULTS,
         **_REQUIRED,
+        **_durable(conn),
         "statement_timeout": "0",
         "idle_in_transaction_session_timeout": "0",
         # Citus would repeat our DDL on its other nodes, as a role that cannot log in.
@@ -211,7 +213,8 @@ def begin_batch(conn: Connection[Any], limit: timedelta) -> None:
     """Set the statement timeout for the current transaction, and make its commit asynchronous.
 
     Use this only for repeatable work: a crash may undo the whole batch along with its progress. Any
-    later synchronous commit makes the batch durable too.
+    later synchronous commit makes the batch durable too. A batch that publishes or writes the audit
+    log commits synchronously all the same.
     """
     conn.execute(
         "SELECT set_config('statement_timeout', %s, true),"
@@ -226,7 +229,7 @@ def in_words(limit: timedelta) -> str:
 
 
 def _durable(conn: Connection[Any]) -> dict[str, str]:
-    """Return the setting that makes commits durable, or a crash could reissue a fencing token."""
+    """Return the setting that makes commits durable, unless they already are."""
     row = conn.execute("SELECT current_setting('synchronous_commit') = 'off'").fetchone()
     return {"synchronous_commit": "on"} if row is not None and row[0] else {}
 
