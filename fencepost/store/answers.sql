@@ -1,0 +1,19 @@
+-- The answers to requests with an idempotency key.
+
+-- name: claim
+-- Waits for a transaction that has claimed the same key.
+INSERT INTO webhook_answers AS a (tenant, key_hash, created_at) VALUES (%(tenant)s, %(key_hash)s, fencepost_now())
+    ON CONFLICT (tenant, key_hash) DO UPDATE SET answer = NULL, created_at = excluded.created_at
+ WHERE a.created_at <= excluded.created_at - %(life)s
+
+-- name: save
+INSERT INTO webhook_answers (tenant, key_hash, answer, created_at) VALUES (%(tenant)s, %(key_hash)s, %(answer)s, fencepost_now())
+    ON CONFLICT (tenant, key_hash) DO UPDATE SET answer = excluded.answer
+
+-- name: read
+SELECT answer, fencepost_now() - created_at FROM webhook_answers WHERE tenant = %(tenant)s AND key_hash = %(key_hash)s
+
+-- name: drop_expired
+DELETE FROM webhook_answers
+ WHERE (tenant, key_hash) IN (SELECT tenant, key_hash FROM webhook_answers WHERE created_at <= (SELECT fencepost_now()) - %(life)s
+                               LIMIT 100 FOR UPDATE SKIP LOCKED)
