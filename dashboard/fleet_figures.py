@@ -27,7 +27,7 @@ from fencepost.events import EVERY_TENANT
 from fencepost.stats.alerts import Alert
 from fencepost.stats.figures import Figures, TimeSeries
 from fencepost.stats.trends import Trend
-from fencepost.store import alerts, backlog, event_types, figures, tenants, trends
+from fencepost.store import alerts, backlog, diagnoses, event_types, figures, tenants, trends
 from fencepost.store.each import Each, add_capped, earliest, latest, merge_by_key
 from fencepost.store.refused import Refused, read_refused
 from fencepost.store.settlements import read_keyless
@@ -165,6 +165,9 @@ _MERGES: Final[Mapping[Callable[..., Any], Callable[[Any], Any]]] = {
     backlog.read_health: partial(merge_by_key, backlog.Health.merged),
     backlog.read_last_failures: partial(merge_by_key, partial(max, key=attrgetter("at"))),
     backlog.read_streaks: partial(merge_by_key, backlog.Streak.merged),
+    diagnoses.read_diagnoses: diagnoses.merge_diagnoses,
+    diagnoses.read_of_tenants: diagnoses.merge_diagnoses,
+    diagnoses.read_survey: diagnoses.merge_surveys,
     event_types.list_entries: event_types.merge_entries,
     figures.read_figures: Figures.added_up,
     figures.read_figures_of_each: partial(merge_by_key, Figures.added_up),

@@ -23,6 +23,7 @@ from fencepost.deliveries.models import (
 from fencepost.deliveries.states import HELD, Fact, Phase, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
 from fencepost.events import tested_type
+from fencepost.stats.health import Health
 
 _MINUTE: Final = 60
 _HOUR: Final = 3600
@@ -292,6 +293,15 @@ SUBSCRIPTIONS: Final[Mapping[str, Look]] = {
 }
 
 TENANTS: Final[Mapping[str, Look]] = {**SUBSCRIPTIONS, "removing": Look("removing", "wait", "bin")}
+
+HEALTHS: Final[Mapping[str, Look]] = {
+    Health.HEALTHY: Look("healthy", "ok", "check"),
+    Health.DEGRADED: Look("degraded", "backoff", "clock"),
+    Health.RECOVERING: Look("recovering", "inflight", "loop"),
+    Health.FAILING: Look("failing", "fail", "cross"),
+    Health.PAUSED: SUBSCRIPTIONS["paused"],
+    "unknown": Look("unknown", "ingest", "square"),
+}
 
 WORKERS: Final[Mapping[str, Look]] = {
     "alive": Look("alive", "ok", "check"),

@@ -22,7 +22,7 @@ from fencepost.dashboard import create_app
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.models import db
 from fencepost.dashboard.views.health import Numbers
-from fencepost.deliveries import states
+from fencepost.deliveries import reasons, states
 from fencepost.local.postgres import database
 from fencepost.receiver import Inbox
 from fencepost.settings import Settings
@@ -68,6 +68,7 @@ PARTS: Final[Mapping[str, Mapping[str, Callable[[], str]]]] = {
         "states": lambda: f"```mermaid\n{states.as_mermaid()}\n```",
         "causes": states.causes_as_markdown,
     },
+    "docs/health.md": {"reasons": reasons.reasons_as_markdown},
     "docs/receiving.md": {"inbox": lambda: f"```sql\n{Inbox.ddl}\n```"},
     "docs/reference.md": {
         "settings": settings.as_markdown,

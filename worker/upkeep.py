@@ -17,6 +17,7 @@ from fencepost.settings import Settings
 from fencepost.stats.alerts import Notice, Reading
 from fencepost.store import alerts, backlog, fanout, rollups, tenants, workers
 from fencepost.store.connections import begin_batch, connect, errors_as_ours, limit_statements
+from fencepost.store.diagnoses import forget_signs
 from fencepost.store.fleet import Node, read_fleet
 from fencepost.store.nodes import reach
 from fencepost.store.refused import forget_refused
@@ -102,7 +103,7 @@ class Upkeep:
     def __call__(self) -> float:
         """Run every task. An error is raised only after the remaining tasks have run."""
         with self._db.use() as conn, ExitStack() as afterwards:
-            for forget in (forget_refused, forget_keyless, workers.forget_workers):
+            for forget in (forget_refused, forget_keyless, forget_signs, workers.forget_workers):
                 afterwards.callback(forget, conn)
             if made := fanout.ensure_partitions(conn):
                 log.info("partitions.made count=%d", made)

@@ -19,6 +19,7 @@ from fencepost.dashboard.periods import COMPARISONS, Period
 from fencepost.deliveries.filters import moment_texts
 from fencepost.deliveries.models import SILENT_AFTER
 from fencepost.deliveries.timeline import SegmentKind
+from fencepost.stats import health
 from fencepost.stats.figures import (
     MEASURES,
     TOTAL,
@@ -69,12 +70,10 @@ DEFINITIONS: Final[Mapping[str, str]] = {
     "dlq": "Dead letters that have not been discarded, and how many arrived in the last hour.",
     "workers": f"Alive: last heartbeat within {LATE_AFTER.seconds} s. Late: within "
     f"{SILENT_AFTER.seconds} s. Silent: within the last hour.",
-    "failing": "A subscription is failing if one of its deliveries entered the DLQ in the last "
-    f"{backlog.DEATH_WINDOW.seconds // 60} minutes and is still there, or if less than "
-    f"{backlog.LEAST_SHARE:.0%} of first attempts succeeded in the last "
-    f"{backlog.FIRST_TRY_WINDOW.seconds // 60} minutes "
-    f"(minimum {backlog.LEAST_ATTEMPTS} attempts). While an endpoint only times out, the "
-    "deliveries that wait for it count as failed attempts.",
+    "failing": f"Failing: {health.FAILING_SHARE:.0%} or more of the attempts of the last "
+    f"{health.RECENT.seconds // 60} minutes fail, or nothing gets through. Recovering: it was "
+    f"failing within {health.RECOVERY.seconds // 60} minutes. Degraded: over "
+    f"{health.DEGRADED_SHARE:.0%} fail, or deliveries are late. Test events do not count.",
     "retry_rate": "Share of the attempts finished in this period that were retries.",
     "tries": "Attempts in this period per delivery that succeeded or entered the DLQ.",
     "p95": "95th percentile of the end-to-end time of deliveries that finished in this "

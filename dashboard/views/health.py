@@ -20,10 +20,12 @@ from fencepost.dashboard.models import Delivery, db, is_in
 from fencepost.dashboard.pools import current_node
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.models import SILENT_AFTER
+from fencepost.deliveries.reasons import REASONS, reason_of
 from fencepost.deliveries.states import State
 from fencepost.errors import FencepostError
+from fencepost.stats import health as rules
 from fencepost.stats.figures import Figures, Window
-from fencepost.store import alerts, backlog, health, nodes
+from fencepost.store import alerts, backlog, diagnoses, health, nodes
 from fencepost.store.backlog import read_backlog
 from fencepost.store.figures import read_as_of, read_figures, read_totals
 from fencepost.store.fleet import Node
@@ -107,6 +109,7 @@ class Numbers(Collector):
         scrapes = fleet.each(_scrape)
         *others, age = map(_joined, zip(*(each.metrics for each in scrapes), strict=True))
         yield from (*others, _certificates(), age)
+        yield from _healths(diagnoses.merge_surveys([each.survey for each in scrapes]))
         yield _percentiles(Figures.added_up(each.lately for each in scrapes))
         yield _gauge("live_streams", "Open streams of this process.", runtime().hub.viewers)
         if fleet.fleet():
@@ -122,6 +125,7 @@ class _Scrape:
     lately: Figures
     status: nodes.Status | None
     slots: dict[str, nodes.Slot]
+    survey: rules.Survey
 
 
 def _scrape() -> _Scrape:
@@ -134,14 +138,15 @@ def _scrape() -> _Scrape:
     ]
     own += _standing()
     lately = read_figures(conn, Window(g.now - LATELY, g.now))
+    survey = diagnoses.read_survey(conn)
     if node is None:
-        return _Scrape(None, own, lately, None, {})
+        return _Scrape(None, own, lately, None, {}, survey)
     for metric in own:
         metric.samples = [
             each._replace(labels=each.labels | {NODE: node.name}) for each in metric.samples
         ]
     slots = nodes.read_slots(conn, fleet.fleet()) if node.is_owner else {}
-    return _Scrape(node, own, lately, nodes.read_status(conn), slots)
+    return _Scrape(node, own, lately, nodes.read_status(conn), slots, survey)
 
 
 def _joined(same: Sequence[Metric]) -> Metric:
@@ -209,6 +214,29 @@ def _standing() -> Iterator[Metric]:
     )
     age = now - read_as_of(conn)
     yield _gauge("figures_behind_seconds", "Age of the totals.", age.total_seconds())
+
+
+def _healths(survey: rules.Survey) -> Iterator[Metric]:
+    """Count the subscriptions of all nodes together, since one may have deliveries on each."""
+    totals, counts = diagnoses.count_subscriptions(connection()), survey.count()
+    healths = {health: counts.pop(health, 0) for health in rules.Health}
+    healths[rules.Health.PAUSED] = totals.paused + totals.tenant_paused
+    healths[rules.Health.HEALTHY] = max(0, totals.total - sum(healths.values()))
+    counts.update(paused=totals.paused, tenant_paused=totals.tenant_paused)
+    family = GaugeMetricFamily(
+        "fencepost_subscriptions", "Subscriptions by health.", labels=["health"]
+    )
+    for word, count in healths.items():
+        family.add_metric([word], count)
+    yield family
+    family = GaugeMetricFamily(
+        "fencepost_subscriptions_affected",
+        "Subscriptions whose deliveries fail or wait, by reason, its owner, and its alert.",
+        labels=["reason", "whose", "alert"],
+    )
+    for reason in map(reason_of, dict.fromkeys([*REASONS, *counts])):
+        family.add_metric([reason.code, reason.whose, reason.alert], counts[reason.code])
+    yield family
 
 
 def _certificates() -> Metric:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, cast
@@ -27,20 +27,21 @@ from fencepost.dashboard.layout import Navigation
 from fencepost.dashboard.models import Delivery, Subscription, Tenant, count_rows, db
 from fencepost.dashboard.names import names_of
 from fencepost.dashboard.periods import Period, read_period
-from fencepost.dashboard.views.subscriptions import read_table
+from fencepost.dashboard.views.subscriptions import is_paused, read_table
 from fencepost.deliveries.models import Keyless, Worker
 from fencepost.deliveries.timeline import SegmentKind
 from fencepost.stats.alerts import Alert, AlertKind
 from fencepost.stats.figures import MEASURES, Figures, Percentiles, TimeSeries, Window
+from fencepost.stats.health import Health
 from fencepost.store.alerts import read_open
 from fencepost.store.backlog import (
     Backlog,
     Fenced,
     count_fenced,
     list_affected,
-    list_failing,
     read_backlog,
 )
+from fencepost.store.diagnoses import read_survey
 from fencepost.store.figures import read_figures, read_pulse, read_series
 from fencepost.store.refused import Refused, read_refused
 from fencepost.store.settlements import read_keyless
@@ -233,11 +234,12 @@ class SubscriptionCounts:
     worst: Mapping[UUID, str]  # names of the first few
     affected: Sequence[str]  # the tenants of the failing subscriptions, worst first
     paused_tenants: Sequence[str]  # one more than the page names, at most
+    estimated: int = 0  # further failing ones, among those that were not examined
 
     @property
     def failing(self) -> int:
         """The number of failing subscriptions."""
-        return len(self.ids_failing)
+        return len(self.ids_failing) + self.estimated
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,7 +331,7 @@ def read_overview(period: Period, now: datetime, course: TimeSeries | None = Non
     recent = reads.add(read_figures, Window(now - _RECENT, now), sub, of=(), tenant=tenant)
     standing = reads.add(read_backlog, sub, tenant=tenant)
     fenced = reads.add(count_fenced, sub, tenant=tenant)
-    failing = reads.add(list_failing, tenant=tenant)
+    survey = reads.add(read_survey, tenant=tenant)
     if course is None:
         course = reads.add(
             read_series, period.window, period.step, sub, begins_at=period.drawn.since,
@@ -349,7 +351,10 @@ def read_overview(period: Period, now: datetime, course: TimeSeries | None = Non
         in_flight=course.whole.percentiles_of(SegmentKind.IN_FLIGHT),
         fenced=fenced(),
         workers=read_workers(now),
-        census=count_subscriptions(tenant, [each.id for each in failing()]),
+        census=replace(
+            count_subscriptions(tenant, survey().having(Health.FAILING)),
+            estimated=survey().estimates[Health.FAILING],
+        ),
         keyless=keyless(),
         refused=refused(),
         alerts=to_notes(alerts()),
@@ -390,7 +395,7 @@ def count_subscriptions(tenant: str | None, failing: Sequence[UUID]) -> Subscrip
     named = names_of(failing[:_NAMED])
     return SubscriptionCounts(
         total=count_rows(present),
-        paused=count_rows(present.where(Subscription.state == "paused")),
+        paused=count_rows(present.where(is_paused())),
         since=db.session.scalar(first),
         ids_failing=failing,
         worst={each: named[each] for each in failing[:_NAMED] if each in named},
@@ -429,11 +434,12 @@ _LISTS: Final[Mapping[AlertKind, AlertLink]] = {
     AlertKind.SUBSCRIPTION_FAILING: AlertLink(
         "Subscriptions", "subscriptions.index", {"from": "-15m"}
     ),
+    AlertKind.DELIVERIES_BLOCKED: AlertLink("Subscriptions", "subscriptions.index"),
     AlertKind.CLOCK_WRONG: AlertLink("Workers", "workers.index"),
     AlertKind.TRANSACTION_OLD: AlertLink(),
     **{kind: AlertLink("Nodes", "nodes.index") for kind in AlertKind if kind.is_about_node},
 }
-"""Alerts about paused subscriptions are omitted, because the status line covers them."""
+"""Alerts about pauses are omitted, because the status line covers them."""
 
 
 @dataclass(frozen=True, slots=True)

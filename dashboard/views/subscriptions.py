@@ -10,9 +10,9 @@ from typing import Any, Final
 from uuid import UUID
 
 from flask import Blueprint, Response, g, request, url_for
-from sqlalchemy import Select, select
+from sqlalchemy import ColumnElement, Select, select
 
-from fencepost.dashboard import actions, dead_letters, fleet
+from fencepost.dashboard import actions, dead_letters, diagnoses, fleet
 from fencepost.dashboard.audit_log import list_logged
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
@@ -23,7 +23,7 @@ from fencepost.dashboard.htmx import is_htmx, render, render_list, render_region
 from fencepost.dashboard.lists import list_deliveries
 from fencepost.dashboard.locating import locate_event
 from fencepost.dashboard.models import Subscription as SubscriptionRow
-from fencepost.dashboard.models import count_rows, db
+from fencepost.dashboard.models import Tenant, count_rows, db
 from fencepost.dashboard.names import one_of, read_id, subscriptions_of
 from fencepost.dashboard.periods import Period, read_period
 from fencepost.dashboard.presentation import minute
@@ -37,7 +37,9 @@ from fencepost.deliveries.states import Fact, State
 from fencepost.errors import NotFoundError
 from fencepost.events import EVERY_TENANT, tested_type
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Percentiles
+from fencepost.stats.health import Diagnosis, Health
 from fencepost.store import backlog, deliveries, subscriptions
+from fencepost.store.diagnoses import read_survey
 from fencepost.store.events import get_event
 from fencepost.store.figures import read_figures_of_each, read_pulse
 from fencepost.store.subscriptions import has_old_secrets
@@ -53,7 +55,7 @@ _SCOPE: Final = "subscriptions"
 _SHOW: Final = "subscriptions/show.html"
 _ROWS: Final = 100  # shown when sorting by a metric, worst first
 SORTS: Final = ("failing", "waiting", "name", "retry_rate", "p95", "dlq")
-STATES: Final = ("failing", "paused")
+STATES: Final = ("failing", "recovering", "degraded", "paused")
 NEWEST: Final = "newest"  # the only order that supports pagination
 # Sorting by a metric considers this many by name, and the worst failing or waiting.
 _MOST_SORTED: Final = 1_000
@@ -165,25 +167,24 @@ def _list() -> dict[str, Any]:
 
     context: dict[str, Any] = {
         "period": period, "link": link, "sort": sort, "state": state, "here": link(),
-        "q": name, "prev": None, "next": None, **CHART_CONTEXT,
+        "q": name, "prev": None, "next": None, "states": STATES, **CHART_CONTEXT,
     }  # fmt: skip
     if sort != NEWEST:
         table = read_table(period, sort=sort, state=state, name=name, limit=_ROWS)
         return context | {"table": table}
     page, links = _read_page(period.tenant, link)
-    rows = _read_rows([row.id for row in page.rows], set(read_failing(period.whose)), period)
+    rows = _read_rows([row.id for row in page.rows], period)
     return context | links | {"table": Table(rows, len(page.rows), NEWEST)}
 
 
 def _list_endpoints() -> dict[str, Any]:
     """Load the portal's list, which has no statistics."""
-    reads = Reads()
     page, links = _read_page(g.actor.tenant, partial(url_for, ".index"))
     ids = [row.id for row in page.rows]
-    health = reads.add(backlog.read_health, ids)
-    slowdowns, healths = reads.add(read_slowdowns, ids)(), _completed(health(), ids)
+    answers = _completed(read(backlog.read_health, ids), ids)
+    healths = diagnoses.of_subscriptions(ids)
     return links | {
-        "table": [(row, healths[row.id], slowdowns.get(row.id)) for row in page.rows],
+        "table": [(row, answers[row.id], healths.get(row.id)) for row in page.rows],
         "why_full": actions.why_full(connection()),
     }
 
@@ -237,6 +238,7 @@ class Row:
     streak: backlog.Streak
     slowdown: Slowdown | None
     away: str | None  # the node of its tenant, if that did not answer
+    diagnosis: Diagnosis | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,19 +270,21 @@ def read_table(
     worst = failing
     if sort == "waiting":
         worst = [each.id for each in read(backlog.count_waiting, tenant=g.actor.tenant)]
+    if state in {Health.RECOVERING, Health.DEGRADED}:
+        failing = read(read_survey, tenant=period.whose).having(Health(state))
     query = _select(period, state, name, failing)
     wanted, total = _find(query, worst)
     ids = _sorted(wanted, sort, worst, period)[:limit]
-    return Table(_read_rows(ids, set(failing), period), total, sort)
+    return Table(_read_rows(ids, period), total, sort)
 
 
 def read_failing(tenant: str | None) -> Sequence[UUID]:
     """Return the failing subscriptions of a tenant, or all, worst first."""
-    return [each.id for each in read(backlog.list_failing, tenant=tenant)]
+    return read(read_survey, tenant=tenant).having(Health.FAILING)
 
 
 def _select(
-    period: Period, state: str | None, name: str | None, failing: Sequence[UUID]
+    period: Period, state: str | None, name: str | None, having: Sequence[UUID]
 ) -> Select[Any]:
     query = subscriptions_of(period.whose)
     if name:
@@ -288,10 +292,16 @@ def _select(
     if period.sub is not None:
         query = query.where(SubscriptionRow.id == period.sub)
     if state == "paused":
-        query = query.where(SubscriptionRow.state == "paused")
-    elif state == "failing":
-        query = query.where(SubscriptionRow.id.in_(failing[: COUNT_CAP + 1]))
+        query = query.where(is_paused())
+    elif state:
+        query = query.where(SubscriptionRow.id.in_(having[: COUNT_CAP + 1]))
     return query
+
+
+def is_paused() -> ColumnElement[bool]:
+    """Return the condition that a subscription or its tenant is paused."""
+    paused = select(Tenant.id).where(Tenant.paused_reason.is_not(None), Tenant.removed_at.is_(None))
+    return (SubscriptionRow.state == "paused") | SubscriptionRow.tenant.in_(paused)
 
 
 def _find(query: Select[Any], worst: Sequence[UUID]) -> tuple[Sequence[UUID], int]:
@@ -328,7 +338,7 @@ def _sorted(
     return sorted(ids, key=lambda id_: 1.0 if (score := scores.get(id_)) is None else -score)
 
 
-def _read_rows(ids: Sequence[UUID], failing: set[UUID], period: Period) -> Sequence[Row]:
+def _read_rows(ids: Sequence[UUID], period: Period) -> Sequence[Row]:
     reads = Reads()
     asked = (
         reads.add(
@@ -352,10 +362,11 @@ def _read_rows(ids: Sequence[UUID], failing: set[UUID], period: Period) -> Seque
     ).where(SubscriptionRow.id.in_(ids))
     about = {row.id: row for row in db.session.execute(query)}
     away = find_away({row.tenant for row in about.values()})
+    healths = diagnoses.of_subscriptions(ids)
     return [
         Row(
             *about[each][:6],
-            is_failing=each in failing,
+            is_failing=each in healths and healths[each].health is Health.FAILING,
             figures=figures[each],
             per_minute=figures[each].delivered / period.minutes_of(about[each].created_at),
             total=figures[each].percentiles_of(TOTAL),
@@ -364,6 +375,7 @@ def _read_rows(ids: Sequence[UUID], failing: set[UUID], period: Period) -> Seque
             streak=streaks[each],
             slowdown=slowdowns.get(each),
             away=away.get(about[each].tenant),
+            diagnosis=healths.get(each),
         )
         for each in ids
         if each in about
@@ -381,15 +393,12 @@ def read_state(id_: UUID) -> dict[str, Any]:
     owner = get_tenant(conn, tenant) if tenant and tenant != EVERY_TENANT else None
     healths, streaks = reads.add(backlog.read_health, [id_]), reads.add(backlog.read_streaks, [id_])
     slowdowns = reads.add(read_slowdowns, [id_])
-    failing = None if is_portal() else reads.add(backlog.list_failing, tenant=g.actor.tenant)
+    failures = reads.add(backlog.read_last_failures, [id_])
     standing = reads.add(
         backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=not is_portal()
     )()
     health, slowdown = _completed(healths(), [id_])[id_], slowdowns().get(id_)
-    if failing is None:
-        is_failing = health.failing_since is not None
-    else:
-        is_failing = any(each.id == id_ for each in failing())
+    diagnosis = diagnoses.of_subscriptions([id_]).get(id_)
     is_behind = g.now - (standing.oldest_due_at or g.now) > _BEHIND_AFTER
     has_limits = subscription.ordered or any(
         each.rate_limit_per_second or each.max_in_flight
@@ -414,8 +423,10 @@ def read_state(id_: UUID) -> dict[str, Any]:
         "paused_by": _who_paused(health) if subscription.state == "paused" else None,
         "knows_pauser": not fleet.fleet() or fleet.fleet().owner.name not in fleet.away(),
         "away": find_away([tenant]).get(tenant),
-        "is_failing": is_failing,
+        "diagnosis": diagnosis,
+        "is_failing": diagnosis is not None and diagnosis.health is Health.FAILING,
         "failure": read_last_failure(id_),
+        "last_error": next((each.error for each in failures().values()), None),
         "standing": standing,
         "release": _find_release(newest),
         "public_keys": subscriptions.list_public_keys(conn, id_)

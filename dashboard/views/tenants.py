@@ -13,7 +13,7 @@ from flask import Blueprint, Response, g, request, url_for
 from sqlalchemy import ColumnElement
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.dashboard import actions, fleet
+from fencepost.dashboard import actions, diagnoses, fleet
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.charts.figures import CHART_CONTEXT
@@ -29,7 +29,7 @@ from fencepost.dashboard.periods import read_period
 from fencepost.dashboard.runtime import base_url, runtime
 from fencepost.dashboard.subscription_form import form_value
 from fencepost.dashboard.views.dlq import read_shown, shown_groups
-from fencepost.dashboard.views.subscriptions import read_failing, read_table
+from fencepost.dashboard.views.subscriptions import read_table
 from fencepost.deliveries import filters
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter, Page
@@ -78,7 +78,7 @@ def index() -> Response:
         is_cut=is_cut,
         waiting=waiting,
         streaks=streaks,
-        failing=set(backlog.list_affected(connection(), read_failing(g.actor.tenant))),
+        healths=diagnoses.of_tenants(page.rows),
         away=fleet.away(),
         next=cursors.write(page.next, scope=_SCOPE),
         prev=cursors.write(page.prev, scope=_SCOPE),
@@ -138,6 +138,7 @@ def _read_page(id_: str) -> dict[str, Any]:
         "tenant": tenant,
         "period": period,
         "activity": reads.add(tenants.read_activity, tenant, standing)(),  # only its times count
+        "diagnosis": diagnoses.of_tenants([tenant]).get(id_),
         "standing": standing,
         "table": read_table(period, limit=_ROWS),
         "dead": dead.to_params(),

@@ -22,6 +22,7 @@ from fencepost.cli.session import Session, open_connection, settings_at
 from fencepost.cli.terminal import json_option, print_json
 from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.models import SILENT_AFTER, ErrorClass
+from fencepost.deliveries.reasons import REASONS, Whose
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import Purpose
 from fencepost.errors import (
@@ -35,7 +36,7 @@ from fencepost.errors import (
 from fencepost.local.postgres import database
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_database
-from fencepost.store import health, nodes, people, publishing
+from fencepost.store import diagnoses, health, nodes, people, publishing
 from fencepost.store.connections import is_lent
 from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, mark_copies, read_fleet
 from fencepost.store.keys import DatabaseKeyStore
@@ -80,9 +81,10 @@ class Finding:
 def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
     """Diagnose problems with this installation.
 
-    Checks settings, keys, database, replication, clocks, schema, workers, outbox, leases, outbound
-    connections, client certificates, single sign-on and table bloat, and suggests fixes. Changes
-    nothing. In a fleet it checks every node, and sets one mark on the owner to see that it arrives.
+    Checks settings, keys, database, replication, clocks, schema, workers, outbox, leases, the
+    health of subscriptions, outbound connections, client certificates, single sign-on and table
+    bloat, and suggests fixes. Changes nothing. In a fleet it checks every node, and sets one mark
+    on the owner to see that it arrives.
 
     Exits with 1 if it finds a problem, and with 0 if there are only warnings.
     """
@@ -180,6 +182,7 @@ def _examine_database(
     yield from check_work(conn)
     yield from check_refused(conn)
     yield from check_egress(conn)
+    yield from check_health(conn, with_pauses=with_configuration)
     if with_configuration:  # it is the same on every node
         yield from check_tenant_endpoints(conn, settings)
         yield from check_certificates(conn)
@@ -352,6 +355,26 @@ def check_refused(conn: Connection[Any]) -> Iterator[Finding]:
     for each in read_refused(conn):
         message = f"{each.summary} (see: fencepost {each.thing} show {each.example})"
         yield Finding("problem", "set aside", message, each.advice)
+
+
+def check_health(conn: Connection[Any], *, with_pauses: bool = True) -> Iterator[Finding]:
+    """Report each reason why deliveries fail or wait. Only the sender's own are problems."""
+    survey, totals = diagnoses.read_survey(conn, most=None), diagnoses.count_subscriptions(conn)
+    for reason, hit in survey.by_reason().items():
+        example, problem = hit[0]
+        name = example.name if example.tenant is None else f"{example.tenant}/{example.name}"
+        others = f", and {len(hit) - 1:,} more" if hit[1:] else ""
+        see = f" (see: fencepost delivery show {problem.example_id})" if problem.example_id else ""
+        is_ours = reason.whose is Whose.SENDER and reason.stops
+        message = f"{name} is {example.health}{others}: {problem.detail}{see}"
+        yield Finding("problem" if is_ours else "warning", "subscriptions", message, reason.advice)
+    for code in ("paused", "tenant_paused") if with_pauses else ():
+        if count := getattr(totals, code):
+            reason = REASONS[code]
+            message = f"{count:,} {'is' if count == 1 else 'are'} paused: {reason.detail}"
+            yield Finding("warning", "subscriptions", message, reason.advice)
+    if not survey.found:
+        yield Finding("ok", "subscriptions", "none is failing or late")
 
 
 def check_work(conn: Connection[Any]) -> Iterator[Finding]:

@@ -26,10 +26,10 @@ class Whose(StrEnum):
 class End(StrEnum):
     """What becomes of the delivery."""
 
-    SCHEDULE = "It is retried until its schedule ends."
-    DLQ = "It goes to the DLQ."
-    FIX = "It waits until that changes, and uses no attempts."
-    ITSELF = "It usually passes within a minute, and counts only if it does not."
+    SCHEDULE = "is retried until its schedule ends"
+    DLQ = "goes to the DLQ"
+    FIX = "waits, and uses no attempts"
+    ITSELF = "waits briefly; counts after a minute"
 
 
 class Source(StrEnum):
@@ -90,7 +90,7 @@ _ALL: Final = (
     _theirs(ErrorClass.DNS, "the host name is not found", "check the URL and its DNS record"),
     _theirs(ErrorClass.TLS, "the secure connection fails", "check the certificates"),
     _theirs(ErrorClass.ADDRESS_FORBIDDEN, "the address is blocked", "use a public address"),
-    _theirs("token_unavailable", "the token server gives no OAuth2 token",
+    _theirs(ErrorClass.TOKEN_UNAVAILABLE, "the token server gives no OAuth2 token",
             "check the token URL, client id and secret"),
     _theirs(ErrorClass.INVALID_URL, "the URL cannot be used", "correct it, then replay", End.DLQ),
     _theirs(ErrorClass.INVALID_HEADER, "a custom header cannot be sent",
@@ -114,6 +114,8 @@ _ALL: Final = (
           "fix the cause in the database"),
     _ours("locked", Source.RELEASE, "another session keeps locking deliveries",
           "find it in pg_stat_activity", End.ITSELF),
+    _ours("stalled", Source.RELEASE, "workers keep freezing during requests",
+          "look for swapping or paused machines", End.ITSELF),
     _ours("draining", Source.RELEASE, "workers keep stopping", _LOGS, End.ITSELF),
     _ours(ErrorClass.PAYLOAD_UNDECRYPTABLE, Source.FAILURE, "stored data cannot be decrypted",
           "restore it from a backup, then replay", End.DLQ),
@@ -125,8 +127,8 @@ _ALL: Final = (
            "a delivery is suspected of crashing workers", _LOGS, stops=False),
     _ours("set_aside", Source.QUEUE, "the database refuses to write a delivery or its event",
           "fix the cause in the database"),
-    _ours("moving", Source.QUEUE, "the tenant is between two nodes",
-          "run `fencepost tenant show`, which says how to finish the move"),
+    Reason("moving", Whose.SENDER, Source.QUEUE, End.FIX, _BLOCKED, "the tenant is between nodes",
+           "`fencepost tenant show` says how far its move is", stops=False),
     # Alerts are events, so these two can open one only afterwards. Prometheus pages meanwhile.
     Reason("no_worker", Whose.SENDER, Source.QUEUE, End.FIX, "workers.gone",
            "no worker is running", "start one: fencepost worker"),
@@ -142,9 +144,9 @@ _ALL: Final = (
     _late("limited", Whose.NOBODY, "deliveries wait for a sending limit",
           "raise the limits of the endpoint or its tenant"),
     Reason(ErrorClass.PAYLOAD_ERASED.value, Whose.NOBODY, Source.FAILURE, End.DLQ, "dlq.growing",
-           "the payload was erased", "discard the dead letters"),
+           "the payload was erased", "nothing has to be done"),
     Reason(ErrorClass.SUBSCRIPTION_REMOVED.value, Whose.NOBODY, Source.FAILURE, End.DLQ,
-           "dlq.growing", "the subscription was removed", "discard the dead letters"),
+           "dlq.growing", "the subscription was removed", "nothing has to be done"),
     Reason("paused", Whose.NOBODY, Source.PAUSE, End.FIX, "subscription.paused",
            "the endpoint is paused", "resume it"),
     Reason("tenant_paused", Whose.NOBODY, Source.PAUSE, End.FIX, "tenant.paused",

@@ -8,10 +8,11 @@ from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Final
-from uuid import UUID
+from uuid import UUID, uuid5
 
 from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.models import CERTIFICATE_WARNING
+from fencepost.stats.health import FAILING_SHARE, MANY, Survey
 
 
 class AlertKind(StrEnum):
@@ -22,6 +23,8 @@ class AlertKind(StrEnum):
     QUEUE_OLD = "queue.old"
     SUBSCRIPTION_FAILING = "subscription.failing"
     SUBSCRIPTION_PAUSED = "subscription.paused"
+    TENANT_PAUSED = "tenant.paused"
+    DELIVERIES_BLOCKED = "deliveries.blocked"
     WORKERS_GONE = "workers.gone"
     TRANSACTION_OLD = "transaction.old"
     CLOCK_WRONG = "clock.wrong"
@@ -80,11 +83,19 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
         ),
         AlertKind.QUEUE_OLD: Rule(60, _5_MIN, _5_MIN, "A delivery has been due for {time}"),
         AlertKind.SUBSCRIPTION_FAILING: Rule(
-            0.5, _10_MIN, _5_MIN, "{share} of the attempts for {subscription} fail", among=10
+            FAILING_SHARE,
+            _10_MIN,
+            _5_MIN,
+            "{share} of the attempts for {subscription} fail{because}",
+            among=MANY,
         ),
         AlertKind.SUBSCRIPTION_PAUSED: Rule(
             0, _IMMEDIATELY, _IMMEDIATELY, "{subscription} is paused: {note}"
         ),
+        AlertKind.TENANT_PAUSED: Rule(
+            3600, _IMMEDIATELY, _IMMEDIATELY, "Deliveries have waited for {time} because {note}"
+        ),
+        AlertKind.DELIVERIES_BLOCKED: Rule(1, _5_MIN, _5_MIN, "Deliveries of {note}"),
         AlertKind.WORKERS_GONE: Rule(120, _IMMEDIATELY, _IMMEDIATELY, "No worker ran for {time}"),
         AlertKind.TRANSACTION_OLD: Rule(
             1800, _5_MIN, _5_MIN, "A database transaction has been open for {time}"
@@ -116,13 +127,33 @@ MOST_COUNTED: Final = 1_000
 class Reading:
     """A measurement (seconds, bytes, a count or a fraction) that has reached its threshold.
 
-    In a reading about a node, ``subscription_id`` holds the node's id.
+    In a reading about a node or a reason, ``subscription_id`` holds an id of that.
     """
 
     kind: AlertKind
     subscription_id: UUID | None
     value: float
     note: str | None = None
+
+
+def readings_of(survey: Survey) -> Sequence[Reading]:
+    """Return a reading for each subscription that keeps failing, and each reason that blocks any.
+
+    What is the sender's usually hits many subscriptions at once, and opens only one alert.
+    """
+    readings = [
+        Reading(AlertKind.SUBSCRIPTION_FAILING, id_, each.failed_share, each.fault.detail)
+        for id_, each in survey.found.items()
+        if each.fault
+    ]
+    for reason, hit in survey.by_reason().items():
+        if reason.alert == AlertKind.DELIVERIES_BLOCKED:
+            example, problem = hit[0]
+            others = f" and {len(hit) - 1:,} more" if hit[1:] else ""
+            note = f"{example.name}{others} are blocked, because {problem.detail}"
+            key = uuid5(UUID(int=0), reason.code)
+            readings.append(Reading(AlertKind.DELIVERIES_BLOCKED, key, float(len(hit)), note))
+    return readings
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +183,7 @@ class Alert:
             subscription=self.subscription,
             size=f"{self.value / 1024**2:,.0f} MB",
             note=self.note,
+            because=f": {self.note}" if self.note else "",
         )
         if self.node and not self.kind.is_about_node and self.kind != AlertKind.SUBSCRIPTION_PAUSED:
             text += f" on node {self.node}"

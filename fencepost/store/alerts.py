@@ -20,6 +20,7 @@ from fencepost.stats import alerts
 from fencepost.stats.alerts import DEATH_WINDOW, RULES, Alert, AlertKind, Notice, Reading
 from fencepost.stats.figures import OURS
 from fencepost.store import health
+from fencepost.store.diagnoses import read_survey
 from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.nodes import Health, Problem, Reached
 from fencepost.store.queries import load
@@ -34,8 +35,8 @@ _READ: Final = {
     AlertKind.DLQ_GROWING: _SQL.dlq_growing,
     AlertKind.RETRIES_HIGH: _SQL.retries_high,
     AlertKind.QUEUE_OLD: _SQL.queue_old,
-    AlertKind.SUBSCRIPTION_FAILING: _SQL.subscription_failing,
     AlertKind.SUBSCRIPTION_PAUSED: _SQL.subscription_paused,
+    AlertKind.TENANT_PAUSED: _SQL.tenant_paused,
     AlertKind.CLOCK_WRONG: _SQL.clock_wrong,
 }
 
@@ -57,6 +58,7 @@ def read_wrong(conn: Connection[Any]) -> Sequence[Reading]:
         for kind in _READ
         for row in conn.execute(_composed(kind), _params(kind)).fetchall()
     ]
+    readings += alerts.readings_of(read_survey(conn, most=None))
     age = health.oldest_transaction(conn)
     if age >= RULES[AlertKind.TRANSACTION_OLD].least:
         readings.append(Reading(AlertKind.TRANSACTION_OLD, None, age))
@@ -200,12 +202,9 @@ def _params(kind: AlertKind) -> dict[str, object]:
 
 @cache
 def _composed(kind: AlertKind) -> sql.Composed:
-    scope = _SQL.of_each if kind is AlertKind.SUBSCRIPTION_FAILING else _SQL.of_everything
-    everything = sql.Literal(EVERYTHING)
-    attempts = sql.SQL(_SQL.attempts).format(
-        ours=OURS, whose=sql.SQL(scope).format(everything=everything)
+    return sql.SQL(_READ[kind]).format(
+        ours=OURS, everything=EVERYTHING, is_ours=sql.SQL(_SQL.is_ours)
     )
-    return sql.SQL(_READ[kind]).format(attempts=attempts, is_ours=sql.SQL(_SQL.is_ours))
 
 
 def _filled(query: LiteralString) -> sql.Composed:
@@ -232,4 +231,6 @@ def _fetch(conn: Connection[Any], query: LiteralString, params: dict[str, Any]) 
 
 
 def _alert(*, kind: str, **columns: Any) -> Alert:  # noqa: ANN401 - a row
+    if kind == AlertKind.DELIVERIES_BLOCKED:
+        columns["subscription_id"] = None
     return Alert(kind=AlertKind(kind), **columns)

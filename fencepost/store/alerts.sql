@@ -19,48 +19,18 @@ SELECT NULL::uuid AS subscription_id, count(*)::float8 AS value, NULL AS note
  WHERE d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.%%'
 HAVING count(*) >= %(least)s
 
--- name: attempts
--- Attempts in the latest rollups, minus those for our own events, which 0.2.0 workers count in the last cells.
-t AS MATERIALIZED (
-    SELECT date_bin('1 minute', p.as_of - %(figures_window)s, 'epoch') AS since FROM webhook_rollup_progress p
-),
-attempts AS (
-    SELECT w.subscription_id, w.ended - o.ended AS ended, w.retries - o.retries AS retries, w.delivered - o.delivered AS delivered
-      FROM (SELECT r.subscription_id, sum(r.ended) AS ended, sum(r.retries) AS retries, sum(r.delivered) AS delivered
-              FROM webhook_rollups r
-             WHERE r.minutes = 1 AND r.starts_at >= (SELECT t.since FROM t) AND {whose}
-             GROUP BY r.subscription_id
-            -- Skip the common case early: healthy, and none of our own events.
-            HAVING sum(r.ended) >= %(among)s
-               AND (bool_or(r.cells[cardinality(r.cells)] >= {ours})
-                    OR greatest(sum(r.retries), sum(r.ended - r.delivered)) >= %(least)s * sum(r.ended))) w
-     CROSS JOIN LATERAL (
-           SELECT coalesce(sum(u.count), 0) AS ended, coalesce(sum(u.count) FILTER (WHERE (u.cell - {ours}) %% 2 = 1), 0) AS retries,
-                  coalesce(sum(u.count) FILTER (WHERE u.cell >= {ours} + 2), 0) AS delivered
-             FROM webhook_rollups r
-            CROSS JOIN LATERAL unnest(r.cells[cardinality(r.cells) - 3:], r.counts[cardinality(r.counts) - 3:]) AS u(cell, count)
-            WHERE r.subscription_id = w.subscription_id AND r.minutes = 1 AND r.starts_at >= (SELECT t.since FROM t)
-              AND u.cell >= {ours}) o
-)
-
--- name: of_everything
-r.subscription_id = {everything}
-
--- name: of_each
-r.subscription_id <> {everything}
-
 -- name: retries_high
-WITH {attempts}
+-- Attempts in the latest rollups, minus those for our own events, which 0.2.0 workers count in the last cells.
 SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL AS note
-  FROM attempts a
+  FROM (SELECT sum(r.ended - o.ended) AS ended, sum(r.retries - o.retries) AS retries
+          FROM webhook_rollups r
+         CROSS JOIN LATERAL (
+               SELECT coalesce(sum(u.count), 0) AS ended, coalesce(sum(u.count) FILTER (WHERE (u.cell - {ours}) %% 2 = 1), 0) AS retries
+                 FROM unnest(r.cells[cardinality(r.cells) - 3:], r.counts[cardinality(r.counts) - 3:]) AS u(cell, count)
+                WHERE u.cell >= {ours}) o
+         WHERE r.subscription_id = {everything} AND r.minutes = 1
+           AND r.starts_at >= (SELECT date_bin('1 minute', p.as_of - %(figures_window)s, 'epoch') FROM webhook_rollup_progress p)) a
  WHERE a.ended >= %(among)s AND a.retries >= %(least)s * a.ended
-
--- name: subscription_failing
-WITH {attempts}
-SELECT a.subscription_id, 1 - a.delivered / a.ended::float8 AS value, NULL AS note
-  FROM attempts a
- WHERE a.ended >= %(among)s AND a.ended - a.delivered >= %(least)s * a.ended
-   AND (SELECT s.removed_at IS NULL FROM webhook_subscriptions s WHERE s.id = a.subscription_id)
 
 -- name: queue_old
 -- The oldest event in the outbox or the oldest due live delivery. Replays are throttled and paused subscriptions and
@@ -123,6 +93,22 @@ SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
    -- An alert that is open here stays open, or a move would announce that the pause has ended.
    AND ({is_ours} OR (SELECT true FROM webhook_alerts a
                        WHERE a.closed_at IS NULL AND a.kind = 'subscription.paused' AND a.subscription_id = s.id))
+
+-- name: tenant_paused
+-- The paused tenant that has kept a delivery waiting the longest, and how many others there are.
+SELECT NULL::uuid AS subscription_id, w.seconds AS value,
+       CASE count(*) OVER () WHEN 1 THEN format('tenant %%s is paused', n.id)
+            ELSE format('tenant %%s and %%s more are paused', n.id, count(*) OVER () - 1) END AS note
+  FROM webhook_tenants n
+ CROSS JOIN LATERAL (
+       SELECT extract(epoch FROM fencepost_now() - greatest(n.paused_at, d.created_at))::float8 AS seconds
+         FROM webhook_deliveries d
+        WHERE d.tenant = n.id AND d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+        ORDER BY d.id
+        LIMIT 1) w
+ WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL AND w.seconds >= %(least)s
+ ORDER BY w.seconds DESC
+ LIMIT 1
 
 -- name: clock_wrong
 SELECT NULL::uuid AS subscription_id, abs(w.clock_ahead) AS value, w.worker_id AS note
@@ -267,11 +253,12 @@ wrong AS (
     SELECT a.subscription_id, 'failing', a.since
       FROM webhook_alerts a WHERE a.closed_at IS NULL AND a.opened_at IS NOT NULL AND a.kind = 'subscription.failing'
     UNION ALL
-    -- Endpoints too quiet for the alert. Rollups show that they still fail, and leave out the notices themselves.
+    -- In case an older worker evaluates the alerts, which leaves out quiet endpoints. Rollups show that they still fail,
+    -- and leave out the notices themselves.
     SELECT f.subscription_id, 'failing', f.since
       FROM webhook_failing_subscriptions f CROSS JOIN t
      WHERE (SELECT true FROM webhook_rollups r
-             WHERE r.subscription_id = f.subscription_id AND r.minutes = 1 AND r.ended > r.delivered
+             WHERE r.subscription_id = f.subscription_id AND r.minutes = 1 AND greatest(r.failed, r.ended - r.delivered) > 0
                AND r.starts_at >= greatest(f.since + %(after)s, t.now - %(after)s)
              LIMIT 1)
 ),

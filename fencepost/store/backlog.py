@@ -21,10 +21,11 @@ from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, Tally
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import COUNT_CAP, SILENT_AFTER
 from fencepost.deliveries.states import State
-from fencepost.events import EVERY_TENANT
+from fencepost.stats import health
 from fencepost.stats.figures import Window
 from fencepost.store import lists
 from fencepost.store.deliveries import count_capped, find_reach, rows_looked_at
+from fencepost.store.diagnoses import read_survey
 from fencepost.store.each import add_capped, earliest, latest, merge_by_key
 from fencepost.store.figures import read_sources
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value, read_clock
@@ -45,10 +46,11 @@ ANSWERED: Final = 2_000
 
 _DISCARDED_SCAN_LIMIT: Final = 100
 
-LEAST_ATTEMPTS: Final = 10
-LEAST_SHARE: Final = 0.5
-FIRST_TRY_WINDOW: Final = timedelta(minutes=5)
-DEATH_WINDOW: Final = timedelta(minutes=15)
+# Earlier names of the thresholds of health.
+LEAST_ATTEMPTS: Final = health.MANY
+LEAST_SHARE: Final = health.FAILING_SHARE
+FIRST_TRY_WINDOW: Final = health.RECENT
+DEATH_WINDOW: Final = health.RECOVERY
 
 FEW: Final = 10_000
 """Up to this many dead letters are counted on request (about 10 ms). A worker counts more."""
@@ -137,7 +139,7 @@ class Waiting:
 
 @dataclass(frozen=True, slots=True)
 class Failing:
-    """A failing subscription, and its entries into the DLQ within ``DEATH_WINDOW``."""
+    """A failing subscription, and its recent entries into the DLQ."""
 
     id: UUID
     name: str
@@ -330,7 +332,7 @@ def read_last_failures(conn: Connection[Any], subs: Collection[UUID]) -> Mapping
 
 
 def read_health(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, Health]:
-    """Return the health of each subscription. Unlike ``read_failing``, one success restores it."""
+    """Return the pauses and last answer of each subscription. See also ``read_diagnoses``."""
     rows = fetch_all(conn, Health, _SQL.read_health, {"subs": list(subs), "newest": NEWEST})
     return {row.id: row for row in rows}
 
@@ -355,26 +357,10 @@ def count_answers(conn: Connection[Any], sub: UUID, window: Window) -> Sequence[
 
 
 def list_failing(conn: Connection[Any], *, tenant: str | None = None) -> Sequence[Failing]:
-    """Return the failing subscriptions, those with the most new dead letters first.
-
-    A subscription is failing if it still has a dead letter from within ``DEATH_WINDOW``, or if
-    within ``FIRST_TRY_WINDOW`` at least ``LEAST_ATTEMPTS`` attempts ended and less than
-    ``LEAST_SHARE`` of the first attempts succeeded. Both windows start on a whole minute.
-    While it has only timed out, its due deliveries count as failed first attempts.
-    """
-    params = {
-        "subs": None if tenant is None else list(read_sources(conn, None, tenant)),
-        "first_try_window": FIRST_TRY_WINDOW,
-        "death_window": DEATH_WINDOW,
-        "least_attempts": LEAST_ATTEMPTS,
-        "least_share": LEAST_SHARE,
-        "few": _DISCARDED_SCAN_LIMIT,
-        "silent_after": SILENT_AFTER,
-        "most": CAP_OF_EACH,
-        "tenant": tenant,
-    }
-    query = _in_lanes(_SQL.read_failing, None if tenant == EVERY_TENANT else tenant)
-    return fetch_all(conn, Failing, query, params)
+    """Return the subscriptions whose health is failing, the worst first."""
+    survey = read_survey(conn, tenant=tenant)
+    failing = ((id_, survey.found[id_]) for id_ in survey.having(health.Health.FAILING))
+    return [Failing(id_, each.name, each.dead) for id_, each in failing]
 
 
 def list_affected(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str]:

@@ -1,4 +1,4 @@
--- Dead letter groups (by subscription, error class and status), failing subscriptions and backlog counts. Every capped
+-- Dead letter groups (by subscription, error class and status), last failures and backlog counts. Every capped
 -- count has an ORDER BY that matches an index; without it the planner may scan the table.
 
 -- name: is_due
@@ -118,59 +118,6 @@ SELECT d.id, d.tenant, s.name AS subscription, s.removed_at IS NOT NULL OR s.id 
         ORDER BY a.seq DESC
         LIMIT 1) f ON true
  WHERE d.id = ANY (%(ids)s)
-
--- name: read_failing
--- Finds rollups by time, so that idle subscriptions cost nothing.
-WITH t AS MATERIALIZED (
-    SELECT date_bin('1 minute', fencepost_now() - %(first_try_window)s, 'epoch') AS tried_since,
-           date_bin('1 minute', fencepost_now() - %(death_window)s, 'epoch') AS died_since,
-           fencepost_now() AS now
-),
-timing_out AS MATERIALIZED (
-    SELECT w.subscription_id
-      FROM webhook_reported_slowdowns w JOIN webhook_failing_subscriptions USING (subscription_id)
-     WHERE w.error = 'timeout' AND w.beat_at >= fencepost_now() - %(silent_after)s
-)
-SELECT s.id, s.name, coalesce(f.dead, 0)::bigint AS dead
-  FROM (
-       SELECT r.subscription_id, sum(r.ended) FILTER (WHERE r.starts_at >= t.tried_since) AS ended,
-              sum(r.ended - r.retries) FILTER (WHERE r.starts_at >= t.tried_since) AS first,
-              sum(r.first_delivered) FILTER (WHERE r.starts_at >= t.tried_since) AS first_delivered,
-              sum(r.dead) FILTER (WHERE r.starts_at >= t.died_since) AS dead
-         FROM webhook_rollups r
-        CROSS JOIN t
-        WHERE r.minutes = 1 AND r.starts_at >= (SELECT least(t.tried_since, t.died_since) FROM t)
-          AND (%(subs)s::uuid[] IS NULL OR r.subscription_id = ANY (%(subs)s))
-        GROUP BY r.subscription_id
-       HAVING sum(r.dead) > 0 OR sum(r.first_delivered) < sum(r.ended - r.retries)
-           OR r.subscription_id IN (SELECT subscription_id FROM timing_out)) f
- CROSS JOIN LATERAL (SELECT s.id, s.name, s.removed_at FROM webhook_subscriptions s WHERE s.id = f.subscription_id OFFSET 0) s
- CROSS JOIN t
- WHERE s.removed_at IS NULL
-   AND (f.dead > 0
-        -- A subscription has recovered if its newest dead letters were all replayed or discarded.
-        AND EXISTS (SELECT
-                      FROM (SELECT d.discarded_at, d.event_type
-                              FROM webhook_deliveries d
-                             WHERE d.subscription_id = s.id AND d.dead_at >= t.died_since
-                             ORDER BY d.dead_at DESC
-                             LIMIT %(few)s) d
-                     WHERE d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.%%')
-        OR (f.ended >= %(least_attempts)s AND f.first_delivered < %(least_share)s * f.first)
-        -- Few attempts end while an endpoint times out, so the deliveries that wait for it count as failed attempts.
-        OR s.id IN (SELECT subscription_id FROM timing_out)
-        AND EXISTS (SELECT
-                      FROM unnest(ARRAY[{lanes}]) AS l(lane)
-                     CROSS JOIN LATERAL (
-                           SELECT
-                             FROM webhook_deliveries d
-                            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                              AND d.subscription_id = s.id AND d.{lane} = l.lane AND d.next_attempt_at <= t.now
-                            ORDER BY d.next_attempt_at
-                            LIMIT %(most)s) d
-                    OFFSET least(%(most)s - 1, greatest(0, %(least_attempts)s - 1 - coalesce(f.ended, 0),
-                                                        floor(f.first_delivered / %(least_share)s) - f.first))::integer))
- ORDER BY f.dead DESC, s.name, s.id
 
 -- name: list_affected
 SELECT s.tenant

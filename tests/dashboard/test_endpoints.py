@@ -185,7 +185,7 @@ def test_failures_slowdowns_and_limits_are_shown(customer, stage):
     stage.send(first, 200)
     settlements.note_health(stage.conn, failing=[], succeeding=[sub])
     page = read(customer.get("/portal/_f/subscriptions"))
-    assert "slowed down all events 200" in said(page, f"row-{sub}")
+    assert "healthy all events 200" in said(page, f"row-{sub}")
 
 
 def call(app, stage, path, *, by, **body):

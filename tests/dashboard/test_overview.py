@@ -15,7 +15,6 @@ from flask.testing import FlaskClient
 from fencepost.dashboard.presentation import measured
 from fencepost.stats.figures import WIDTH, Measure
 from fencepost.stats.histograms import bucket_of, value_of
-from fencepost.store import backlog
 from fencepost.store.rollups import EVERYTHING
 from support.dashboard import matches, rows_of, tiles
 from support.factories import stop_time
@@ -256,12 +255,12 @@ def test_it_says_when_no_worker_reports(viewer: FlaskClient, stage: Stage) -> No
 @pytest.mark.parametrize(
     ("minutes_ago", "counts", "fails"),
     [
-        (1, {"ended": 10, "first_delivered": 4}, True),
-        (1, {"ended": 10, "first_delivered": 5}, False),
-        (1, {"ended": 9, "first_delivered": 0}, False),
-        (1, {"ended": 12, "retries": 6, "first_delivered": 2}, True),
-        (1, {"ended": 12, "retries": 12}, False),
-        (7, {"ended": 10, "first_delivered": 0}, False),
+        (1, {"ended": 10, "failed": 5, "delivered": 5}, True),
+        (1, {"ended": 10, "failed": 4, "delivered": 6}, False),
+        (1, {"failed": 3, "dead": 3}, True),  # no request was sent
+        (1, {"ended": 12, "retries": 12, "delivered": 12}, False),
+        (1, {"ended": 12, "lease_expiries": 12}, False),
+        (7, {"ended": 10, "failed": 10}, False),
         (17, {"dead": 1}, False),
     ],
 )
@@ -279,10 +278,10 @@ def test_a_subscription_fails_by_the_rule_that_stands_beside_it(
     assert ("1 of 2 subscriptions are failing" in page) is fails
     first = page.split('class="table subs"')[1].split('<tr id="row-')[1]
     assert ("failing</span>" in first) is fails
-    assert f"{backlog.LEAST_ATTEMPTS} attempts" in page
+    assert "50% or more of the attempts" in page
 
 
-def test_whose_dead_letters_are_gone_fails_no_more(viewer: FlaskClient, stage: Stage) -> None:
+def test_whose_replays_succeed_fails_no_more(viewer: FlaskClient, stage: Stage) -> None:
     stage.beat()
     sub, other = (stage.subscription(name).id for name in ("it was down", "it is down"))
     first, second = stage.dead(sub, 2)
@@ -294,7 +293,9 @@ def test_whose_dead_letters_are_gone_fails_no_more(viewer: FlaskClient, stage: S
         assert f'<a href="/subscriptions/{id_}">{name}</a>' in page.split('id="charts"')[0]
     stage.send_again(first)
     assert "2 of 2 subscriptions are failing" in viewer.get("/overview").text
-    stage.discard(second)
+    stage.send_again(second)
+    for id_ in (first, second):
+        stage.send(id_, 200)
     page = viewer.get("/overview").text
     assert "1 of 2 subscriptions are failing" in page
     assert "it was down" not in page.split('id="charts"')[0].split('data-testid="sentence"')[1]

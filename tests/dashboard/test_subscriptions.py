@@ -46,7 +46,7 @@ def three(stage: Stage) -> Any:
     subs = {name: stage.subscription(name).id for name in took}
     for name, sub in subs.items():
         cells = {Measure.TOTAL * WIDTH + bucket_of(took[name]): 30}
-        add_minute(stage, sub, now - 10 * MINUTE, cells=cells, **counts[name])
+        add_minute(stage, sub, now - 4 * MINUTE, cells=cells, **counts[name])
     stage.dead(subs["torn"], 2)
     return subs
 

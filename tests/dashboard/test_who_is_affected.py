@@ -18,6 +18,7 @@ from fencepost.store import backlog
 from fencepost.store.connections import confine
 from fencepost.store.settlements import Settlement, note_health, settle_many
 from fencepost.store.timelines import read_story
+from fencepost.store.workers import read_slowdowns
 from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, matches, portal_client
 from support.factories import publish, subscribe
@@ -76,7 +77,7 @@ def test_a_receiver_that_times_out_is_shown_as_slowed_down_and_failing(
 
             def row():
                 text = words(part(viewer.get("/subscriptions").text, f"row-{sub}"))
-                return re.search("failing began .* slowed down", text)
+                return re.search("failing began ", text) and read_slowdowns(stage.conn, [sub])
 
             eventually(row)
             page = viewer.get(f"/subscriptions/{sub}").text
@@ -84,19 +85,15 @@ def test_a_receiver_that_times_out_is_shown_as_slowed_down_and_failing(
             delivery = words(viewer.get(f"/deliveries/{last}").text)
             receiver.release()
     assert re.search(r"ended with timeout.* Backlog: 200, ", words(part(page, "slowed")))
-    assert words(part(page, "limits")).startswith("slowed down to")
+    assert words(part(page, "limits")).endswith("in flight per worker for now")
     assert words(part(page, "last-success")) == "none known"
     assert re.search(r"slowed down to \d in flight .* because of timeout. Backlog: 200", delivery)
     assert "free slot" not in delivery
 
 
-def test_what_waits_for_a_timeout_counts_as_failed_attempts(stage):
+def test_one_timeout_is_failing_until_a_success(stage):
     sub = stage.subscription().id
     time_out(stage, sub)
-    stage.deliveries(sub, backlog.LEAST_ATTEMPTS - 2)
-    roll(stage.conn)
-    assert [each.id for each in backlog.list_failing(stage.conn)] == []
-    stage.deliveries(sub)
     assert [each.id for each in backlog.list_failing(stage.conn)] == [sub]
     note_health(stage.conn, failing=[], succeeding=[sub])
     assert [each.id for each in backlog.list_failing(stage.conn)] == []

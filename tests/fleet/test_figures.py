@@ -237,6 +237,28 @@ def test_the_portal_shows_its_nodes_figures_but_no_node(staged, new_app):
         assert_nothing_internal(page, 'data-testid="node"')
 
 
+def test_health_comes_from_the_tenants_node(staged, clients):
+    def healths():
+        subs = get(clients[1], side, "/api/v1/subscriptions").json["data"]
+        tenants = get(clients[1], side, "/api/v1/tenants").json["data"]
+        return {each.get("name") or each["tenant"]: each["health"] for each in subs + tenants}
+
+    side, node = staged.sides[1], staged.servers.nodes["b"]
+    token = side.owner.stage.token(tenant="acme")
+    own = clients[1].get("/api/v1/tenants/acme", headers={"Authorization": f"Bearer {token}"})
+    before = healths()
+    assert before["acme"] == before["acme-in"] == own.json["health"] != "healthy"
+    assert "http_5xx" in [each["code"] for each in own.json["problems"]]
+    node.crash()
+    try:
+        after = healths()
+        assert (after["acme"], after["acme-in"]) == (None, None)
+        assert None not in {after["zeta"], after["all"]}
+    finally:
+        node.start()
+    eventually(lambda: healths()["acme"])
+
+
 @pytest.mark.parametrize(("name", "waiting"), [("c", "4"), ("a", "5")])
 def test_the_others_answer_while_a_node_is_away(staged, clients, name, waiting):
     client, side, node = clients[1], staged.sides[1], staged.servers.nodes[name]

@@ -15,16 +15,18 @@ import pytest
 from psycopg import Connection
 
 from conftest import MakeSettings
+from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer
 from fencepost.stats.alerts import RULES, AlertKind
 from fencepost.store import alerts, fanout
+from fencepost.store.diagnoses import Hold, note_holds
 from fencepost.store.workers import Beat, beat
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.upkeep import Alerts
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
-from support.moves import bury, deliver, fail, roll
+from support.moves import bury, deliver, fail, lease, roll, settle
 from support.receiver import Receiver
 from support.waiting import eventually
 from support.workers import WorkerThread
@@ -137,6 +139,28 @@ def paused(conn: Connection[Any], sub: UUID, _: str) -> Trouble:
         pause(conn, sub, None)
 
 
+def paused_tenant(conn: Connection[Any], _: UUID, event_type: str) -> Trouble:
+    (id_,) = make_deliveries(conn, make_subscription(conn, tenant="acme"), event_type=event_type)
+    conn.execute("UPDATE webhook_tenants SET paused_reason = 'unpaid', paused_at = fencepost_now()")
+    try:
+        while True:
+            yield
+    finally:
+        conn.execute("UPDATE webhook_tenants SET paused_reason = NULL")
+        deliver(conn, [id_])
+
+
+def keyless(conn: Connection[Any], sub: UUID, event_type: str) -> Trouble:
+    (id_,) = make_deliveries(conn, sub, event_type=event_type)
+    try:
+        while True:
+            settle(conn, lease(conn, [id_])[0], Cause.RELEASE, delay=timedelta(seconds=30))
+            note_holds(conn, [Hold(id_, "key_unavailable", "no key k1")])
+            yield
+    finally:
+        deliver(conn, [id_])
+
+
 def wrong_clock(conn: Connection[Any], _: UUID, __: str) -> Trouble:
     try:
         while True:
@@ -159,6 +183,8 @@ TROUBLES: dict[AlertKind, Callable[[Connection[Any], UUID, str], Trouble]] = {
     AlertKind.SUBSCRIPTION_FAILING: failures,
     AlertKind.QUEUE_OLD: waits,
     AlertKind.SUBSCRIPTION_PAUSED: paused,
+    AlertKind.TENANT_PAUSED: paused_tenant,
+    AlertKind.DELIVERIES_BLOCKED: keyless,
     AlertKind.CLOCK_WRONG: wrong_clock,
 }
 
@@ -178,6 +204,9 @@ def test_what_lasts_opens_one_alert_that_closes_when_it_is_well(
         trouble = forgotten_session(db_url)
     else:
         trouble = TROUBLES[kind](watch.conn, sub, "invoice.paid")
+    if kind is AlertKind.TENANT_PAUSED:
+        assert of_kind(watch.look(1, trouble)) == []
+        watch.wait(RULES[kind].least - 60)
     minutes = RULES[kind].opens_after // timedelta(minutes=1)
     assert of_kind(watch.look(minutes, trouble)) == []
     (opened,) = of_kind(watch.look(2, trouble))

@@ -271,16 +271,23 @@ def test_c127_a_scrape_reads_neither_a_table_nor_all_that_is_dead(
     conn = explained.conn
     backlog.recount(conn)  # as a worker does by itself
     monkeypatch.setattr(health, "connection", lambda: conn)
-    conn.execute("SELECT 1")  # a plan is told with the statement after
-    explained.plans.clear()
-    with create_app(settings(db_url)).test_request_context():
-        g.now = read_clock(conn)
-        told = {sample.name for one in health.Numbers().collect() for sample in one.samples}
-        db.engine.dispose()
-    conn.execute("SELECT 1")
-    assert "fencepost_dead_letters" in told
-    assert explained.whole_tables() == []
-    assert explained.blocks() < 2500
+
+    def scrape():
+        conn.execute("SELECT 1")  # a plan is told with the statement after
+        explained.plans.clear()
+        with create_app(settings(db_url)).test_request_context():
+            g.now = read_clock(conn)
+            told = {sample.name for one in health.Numbers().collect() for sample in one.samples}
+            db.engine.dispose()
+        conn.execute("SELECT 1")
+        assert "fencepost_dead_letters" in told
+        assert explained.whole_tables() == []
+        return explained.blocks()
+
+    # Nearly every subscription has a lease that expired long ago, and so is examined.
+    assert scrape() < 2500 + 25 * len(explained.subs)
+    stop_time(conn, read_clock(conn) - timedelta(hours=21))
+    assert scrape() < 2500
 
 
 def test_a_capped_count_stops_at_its_cap(explained: Explained) -> None:

@@ -1,0 +1,58 @@
+"""The health of subscriptions and tenants, from the nodes that have their deliveries.
+
+What is removed has no health, and neither has what lives on a node that is away.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from uuid import UUID
+
+from fencepost.dashboard import fleet
+from fencepost.dashboard.database import connection, errors_as_ours, sees_nodes
+from fencepost.dashboard.fleet_figures import Reads, find_away
+from fencepost.deliveries.models import Subscription, Tenant
+from fencepost.errors import DatabaseUnavailableError
+from fencepost.stats.health import Diagnosis, Health, diagnose_tenants
+from fencepost.store import diagnoses
+
+
+def of_subscriptions(ids: Collection[UUID], tenant: str | None = None) -> Mapping[UUID, Diagnosis]:
+    """Return the health of subscriptions. If they have one ``tenant``, only its nodes are asked."""
+    found = dict(Reads(tenant).add(diagnoses.read_diagnoses, ids)()) if ids else {}
+    if missing := [id_ for id_ in ids if id_ not in found]:  # their copies may be on the way
+        found |= diagnoses.read_diagnoses(connection(), missing)
+    away = _find_away({each.tenant for each in found.values()})
+    return {
+        id_: each
+        for id_, each in found.items()
+        if each.tenant not in away or each.health is Health.PAUSED
+    }
+
+
+def of_listed(subs: Collection[Subscription]) -> Mapping[UUID, Diagnosis]:
+    """Return what can be read of their health. The rest of an answer does not depend on it."""
+    with suppress(DatabaseUnavailableError), errors_as_ours():
+        return of_subscriptions([sub.id for sub in subs], _only({sub.tenant for sub in subs}))
+    return {}
+
+
+def of_tenants(tenants: Collection[Tenant]) -> Mapping[str, Diagnosis]:
+    """Return the health of those tenants for which it can be read."""
+    ids = [each.id for each in tenants]
+    with suppress(DatabaseUnavailableError), errors_as_ours():
+        found = Reads(_only(ids)).add(diagnoses.read_of_tenants, ids)()
+        away = _find_away(ids)
+        known = [each for each in tenants if each.id not in away or each.paused_reason]
+        return diagnose_tenants(known, found.values())
+    return {}
+
+
+def _only(tenants: Collection[str | None]) -> str | None:
+    return next(iter(tenants)) if len(tenants) == 1 else None
+
+
+def _find_away(tenants: Collection[str | None]) -> Collection[str | None]:
+    # A bound request is not told which node is its own, so it may be any that is away.
+    return tenants if fleet.away() and not sees_nodes() else find_away(tenants)

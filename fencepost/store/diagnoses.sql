@@ -1,0 +1,220 @@
+-- The signs from which stats/health.py decides a subscription's health. No statement reads more than a few deliveries of
+-- a subscription, and finding the unhealthy ones costs nothing for those that are idle.
+
+-- name: read_signs
+-- The times of failures and successes are not indexed, so search the newest deliveries, and only if something has failed.
+WITH t AS MATERIALIZED (SELECT fencepost_now() AS now, current_user = 'fencepost_tenant' AS is_confined)
+SELECT s.id, t.now, t.is_confined, s.name, s.tenant,
+       CASE WHEN n.paused_reason IS NOT NULL THEN 'tenant_paused' WHEN s.state = 'paused' THEN 'paused' END AS pause,
+       CASE WHEN n.paused_reason IS NOT NULL THEN n.paused_at ELSE s.paused_at END AS paused_at,
+       m.starts, m.failed, m.delivered, m.dead, f.since AS failing_since,
+       (SELECT r.at FROM webhook_recoveries r WHERE r.subscription_id = s.id) AS recovered_at,
+       CASE WHEN f.since IS NOT NULL OR m.has_failed THEN (
+            SELECT max(d.updated_at)
+              FROM (SELECT d.updated_at, d.current_state, d.event_type FROM webhook_deliveries d
+                     WHERE d.subscription_id = s.id ORDER BY d.id DESC LIMIT %(newest)s) d
+             WHERE d.current_state = 'DELIVERED' AND d.event_type NOT LIKE 'fencepost.test%%') END AS succeeded_at,
+       d.id AS failure_id, d.last_error AS error, d.at AS failed_at, d.is_dead, d.is_own, d.is_retrying
+  FROM unnest(%(subs)s::uuid[]) AS o(id)
+ CROSS JOIN t
+ CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id AND s.removed_at IS NULL OFFSET 0) s
+  LEFT JOIN LATERAL (SELECT * FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
+  LEFT JOIN LATERAL (SELECT f.since FROM webhook_failing_subscriptions f WHERE f.subscription_id = s.id OFFSET 0) f ON true
+ CROSS JOIN LATERAL (
+       SELECT array_agg(r.starts_at) AS starts, array_agg(r.failed) AS failed, array_agg(r.delivered) AS delivered,
+              array_agg(r.dead) AS dead, bool_or(r.failed > 0) AS has_failed
+         FROM (SELECT r.starts_at, {failed} - own.failed AS failed, r.delivered - own.delivered AS delivered, r.dead
+                 FROM webhook_rollups r
+                -- Workers of 0.2.0 count our own events too, and say so in the last cells.
+                CROSS JOIN LATERAL (
+                      SELECT coalesce(sum(u.count) FILTER (WHERE u.cell < {ours} + 2), 0) AS failed,
+                             coalesce(sum(u.count) FILTER (WHERE u.cell >= {ours} + 2), 0) AS delivered
+                        FROM unnest(r.cells[cardinality(r.cells) - 3:], r.counts[cardinality(r.counts) - 3:]) AS u(cell, count)
+                       WHERE r.cells[cardinality(r.cells)] >= {ours} AND u.cell >= {ours}) own
+                WHERE r.subscription_id = s.id AND r.minutes = 1
+                  AND r.starts_at >= greatest(t.now - %(period)s, s.tenant_since)) r) m
+  LEFT JOIN LATERAL (
+       SELECT d.id, d.last_error, coalesce(d.dead_at, d.updated_at) AS at, d.event_type LIKE 'fencepost.%%' AS is_own,
+              d.dead_at IS NOT NULL AND d.discarded_at IS NULL AS is_dead,
+              bool_or(d.next_attempt_at IS NOT NULL AND d.event_type NOT LIKE 'fencepost.%%') OVER () AS is_retrying
+         FROM (SELECT * FROM webhook_deliveries d
+                WHERE d.subscription_id = s.id AND d.last_error IS NOT NULL AND (f.since IS NOT NULL OR m.has_failed)
+                ORDER BY d.id DESC LIMIT %(newest)s) d
+        WHERE d.event_type NOT LIKE 'fencepost.test%%' AND (d.last_error <> 'lease_expired' OR d.dead_at IS NOT NULL)
+        ORDER BY is_own, at DESC
+        LIMIT 1) d ON true
+
+-- name: failed
+-- Attempts and refusals. A lease that expired is not held against the endpoint, unless the delivery died of it.
+greatest(r.failed, r.dead, r.ended - r.delivered - r.lease_expiries)
+
+-- name: stuck
+-- What waits outside the queues of subscriptions: each of these is empty while nothing is wrong.
+t AS MATERIALIZED (SELECT fencepost_now() AS now, fencepost_now() - %(late)s AS late),
+obstacles AS MATERIALIZED (SELECT * FROM webhook_obstacles),
+-- The oldest events that await fan-out, under their tenant ('' for none) and again under '*'.
+unfanned AS MATERIALIZED (
+    SELECT w.whose, e.event_type, e.only_subscription_id, min(o.created_at) AS since, r.error AS refusal
+      FROM (SELECT o.event_id, o.tenant, o.created_at FROM webhook_outboxes o ORDER BY o.id LIMIT %(most)s) o
+     CROSS JOIN LATERAL (SELECT * FROM webhook_events e WHERE e.id = o.event_id AND o.created_at < (SELECT late FROM t) OFFSET 0) e
+      LEFT JOIN LATERAL (SELECT r.error FROM webhook_set_aside r WHERE r.step = 'fan-out' AND r.id = o.event_id OFFSET 0) r ON true
+     CROSS JOIN LATERAL unnest(ARRAY[coalesce(o.tenant, ''), '*']) AS w(whose)
+     WHERE o.created_at < (SELECT late FROM t) AND e.event_type NOT LIKE 'fencepost.%%'
+     GROUP BY 1, 2, 3, 5
+),
+set_aside AS MATERIALIZED (
+    SELECT DISTINCT ON (d.subscription_id) d.subscription_id, r.since, r.error, r.id
+      FROM (SELECT * FROM webhook_set_aside r WHERE r.step IN ('claim', 'settle', 'reap') LIMIT %(most)s) r
+     CROSS JOIN LATERAL (SELECT * FROM webhook_deliveries d WHERE d.id = r.id OFFSET 0) d
+     WHERE d.next_attempt_at IS NOT NULL AND d.updated_at <= r.refused_at
+     ORDER BY d.subscription_id, r.since
+),
+unreaped AS MATERIALIZED (
+    SELECT d.subscription_id, min(d.lease_expires_at) AS since
+      FROM (SELECT d.subscription_id, d.lease_expires_at FROM webhook_deliveries d
+             WHERE d.worker_id IS NOT NULL ORDER BY d.subscription_id, d.id OFFSET 0) d
+     WHERE d.lease_expires_at < (SELECT late FROM t)
+     GROUP BY d.subscription_id
+)
+
+-- name: read_waits
+WITH
+{stuck},
+subs AS MATERIALIZED (
+    SELECT s.id, s.tenant, s.ordered, s.event_type_patterns || s.tenant_patterns AS patterns,
+           greatest(s.resumed_at, n.resumed_at) AS resumed_at,
+           num_nonnulls(nullif(s.max_in_flight, 0), s.rate_limit_per_second, n.max_in_flight, n.rate_limit_per_second) > 0 AS is_limited
+      FROM unnest(%(subs)s::uuid[]) AS o(id)
+     CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s
+      LEFT JOIN LATERAL (SELECT * FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
+),
+heads AS MATERIALIZED (
+    SELECT s.*, h.lane, h.id AS head_id, greatest(h.next_attempt_at, s.resumed_at) AS due_at, h.updated_at
+      FROM subs s
+     CROSS JOIN LATERAL (SELECT * FROM webhook_queue_heads h WHERE h.subscription_id = s.id OFFSET 0) h
+),
+awaited AS MATERIALIZED (
+    SELECT s.id, min(u.since) AS since, u.refusal
+      FROM unfanned u
+      JOIN subs s ON coalesce(s.tenant, '') = u.whose
+     WHERE coalesce(s.id = u.only_subscription_id, u.event_type LIKE ANY (s.patterns))
+     GROUP BY s.id, u.refusal
+),
+-- Everything that is overdue has a reason, if only that workers are behind.
+late AS (
+    SELECT h.id, h.due_at AS since, h.head_id AS example_id,
+           CASE WHEN h.ordered THEN 'order'
+                WHEN (SELECT true FROM webhook_reported_slowdowns w WHERE w.subscription_id = h.id LIMIT 1) THEN 'slowed'
+                WHEN h.is_limited THEN 'limited' ELSE 'busy' END AS reason
+      FROM heads h WHERE h.due_at < (SELECT late FROM t)
+    UNION ALL
+    SELECT a.id, a.since, NULL, 'fan_out' FROM awaited a WHERE a.refusal IS NULL
+    UNION ALL
+    SELECT s.id, u.since, NULL, 'busy' FROM unreaped u JOIN subs s ON s.id = u.subscription_id
+)
+SELECT h.subscription_id AS id, h.reason, h.since, h.message, h.example_id
+  FROM subs s
+ CROSS JOIN LATERAL (SELECT * FROM webhook_releases h WHERE h.subscription_id = s.id OFFSET 0) h
+ CROSS JOIN LATERAL (SELECT * FROM webhook_deliveries d WHERE d.id = h.example_id OFFSET 0) d
+ -- A hold applies while its example waits or is being tried again, and is not overdue. Workers note only some of their
+ -- releases, so a fresh note outlasts further ones.
+ WHERE d.next_attempt_at IS NOT NULL AND h.due_at > (SELECT late FROM t)
+   AND (d.seq = h.seq OR (d.worker_id IS NOT NULL AND d.seq <= h.seq + 2) OR h.noted_at > (SELECT now FROM t) - %(fresh)s)
+UNION ALL
+SELECT s.id, 'set_aside', a.since, a.error, a.id FROM set_aside a JOIN subs s ON s.id = a.subscription_id
+UNION ALL
+SELECT a.id, 'set_aside', a.since, a.refusal, NULL FROM awaited a WHERE a.refusal IS NOT NULL
+UNION ALL
+SELECT s.id, o.reason, NULL, o.message, NULL FROM obstacles o JOIN subs s ON s.tenant = o.tenant
+UNION ALL
+SELECT h.id, 'crash_suspect', h.updated_at, NULL, h.head_id FROM heads h WHERE h.lane = 2
+UNION ALL
+SELECT l.id, coalesce(o.reason, l.reason), l.since, o.message, l.example_id FROM late l LEFT JOIN obstacles o ON o.tenant IS NULL
+
+-- name: list_suspects
+-- A superset of the subscriptions that are neither healthy nor paused. Those that wait come first: their reasons are
+-- few and the operator's. The order of the others says nothing about them, so any part of it is a sample.
+WITH RECURSIVE
+{stuck},
+-- A skip scan finds the head of each lane that is not empty.
+head AS (
+    (SELECT d.subscription_id, d.lane, d.next_attempt_at FROM webhook_deliveries d
+      WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+      ORDER BY d.subscription_id, d.lane, d.next_attempt_at
+      LIMIT 1)
+    UNION ALL
+    SELECT following.*
+      FROM head h
+     CROSS JOIN LATERAL (
+           SELECT d.subscription_id, d.lane, d.next_attempt_at FROM webhook_deliveries d
+            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND (d.subscription_id, d.lane) > (h.subscription_id, h.lane)
+            ORDER BY d.subscription_id, d.lane, d.next_attempt_at
+            LIMIT 1) following
+),
+suspects (id, rank) AS (
+    SELECT h.subscription_id, 0 FROM webhook_releases h
+    UNION ALL
+    SELECT a.subscription_id, 0 FROM set_aside a
+    UNION ALL
+    SELECT u.subscription_id, 0 FROM unreaped u
+    UNION ALL
+    SELECT h.subscription_id, CASE h.lane WHEN 2 THEN 0 ELSE 1 END FROM head h
+     WHERE h.lane = 2 OR (h.lane = 0 AND h.next_attempt_at < (SELECT late FROM t))
+    UNION ALL
+    SELECT s.id, 1
+      FROM (SELECT u.whose FROM unfanned u UNION SELECT o.tenant FROM obstacles o) w
+     CROSS JOIN LATERAL (SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = w.whose OFFSET 0) s
+    UNION ALL
+    SELECT s.id, 1 FROM webhook_subscriptions s WHERE s.tenant IS NULL AND EXISTS (SELECT FROM unfanned u WHERE u.whose = '')
+    UNION ALL
+    SELECT f.subscription_id, 1 FROM webhook_failing_subscriptions f
+    UNION ALL
+    SELECT r.subscription_id, 1 FROM webhook_recoveries r
+    UNION ALL
+    SELECT r.subscription_id, 1 FROM webhook_rollups r
+     WHERE r.minutes = 1 AND r.starts_at >= (SELECT now FROM t) - %(period)s AND {failed} > 0
+)
+SELECT o.id
+  FROM (SELECT o.id, min(o.rank) AS rank FROM suspects o GROUP BY o.id) o
+ WHERE (SELECT s.state = 'active' AND s.removed_at IS NULL FROM webhook_subscriptions s WHERE s.id = o.id)
+ ORDER BY o.rank, uuid_hash(o.id)
+
+-- name: list_of_tenants
+SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = ANY (%(tenants)s) AND s.removed_at IS NULL
+
+-- name: list_tenants_on
+SELECT t.id FROM webhook_tenants t
+ WHERE coalesce(t.node, (SELECT o.name FROM webhook_nodes o WHERE o.is_owner)) = ANY (%(nodes)s)
+
+-- name: count_subscriptions
+-- All of them, those that are paused themselves, and those whose tenant is.
+SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL) AS total,
+       (SELECT count(*) FROM webhook_subscriptions s
+         WHERE s.state = 'paused' AND s.removed_at IS NULL
+           AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL) AS paused,
+       (SELECT count(*)
+          FROM webhook_tenants n
+         CROSS JOIN LATERAL (SELECT FROM webhook_subscriptions s WHERE s.tenant = n.id AND s.removed_at IS NULL OFFSET 0) s
+         WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL) AS tenant_paused
+
+-- name: note_holds
+-- "since" starts anew if the last example was not given back again soon after it fell due.
+INSERT INTO webhook_releases AS h (subscription_id, reason, message, example_id, seq, due_at, since, noted_at)
+SELECT d.subscription_id, i.reason, i.message, d.id, d.seq, d.next_attempt_at, t.now, t.now
+  FROM unnest(%(ids)s::uuid[], %(reasons)s::text[], %(messages)s::text[]) AS i(id, reason, message)
+ CROSS JOIN (SELECT fencepost_now() AS now) t
+ CROSS JOIN LATERAL (SELECT * FROM webhook_deliveries d WHERE d.id = i.id AND d.next_attempt_at IS NOT NULL OFFSET 0) d
+ ORDER BY d.subscription_id, i.reason
+ON CONFLICT (subscription_id, reason) DO UPDATE
+   SET message = excluded.message, example_id = excluded.example_id, seq = excluded.seq, due_at = excluded.due_at,
+       noted_at = excluded.noted_at, since = CASE WHEN excluded.noted_at < h.due_at + 2 * %(fresh)s::interval THEN h.since ELSE excluded.since END
+
+-- name: forget_signs
+WITH recoveries AS (
+    DELETE FROM webhook_recoveries
+     WHERE subscription_id IN (SELECT r.subscription_id FROM webhook_recoveries r
+                                WHERE r.at < fencepost_now() - %(period)s FOR UPDATE SKIP LOCKED)
+)
+DELETE FROM webhook_releases
+ WHERE (subscription_id, reason) IN (SELECT h.subscription_id, h.reason FROM webhook_releases h
+                                      WHERE h.due_at < fencepost_now() - %(late)s FOR UPDATE SKIP LOCKED)

@@ -1,0 +1,293 @@
+"""No delivery waits or dies unseen: every reason of the list shows wherever somebody may look."""
+
+from __future__ import annotations
+
+import ast
+import math
+import re
+import time
+from contextlib import closing
+from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import psycopg
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from fencepost.cli import doctor
+from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.reasons import REASONS, End, Source, Whose
+from fencepost.deliveries.states import Cause, State
+from fencepost.publish import Producer
+from fencepost.stats.alerts import AlertKind
+from fencepost.store import alerts, refused, subscriptions, tenants
+from fencepost.store.leases import Room, claim_due
+from fencepost.store.settlements import Settlement
+from fencepost.worker import prepare
+from fencepost.worker.in_flight import InFlight, Throughput
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.settle import Settle
+from fencepost.worker.upkeep import Alerts
+from support.commands import Commands
+from support.dashboard import assert_nothing_internal, portal_client
+from support.factories import stop_time
+from support.moves import LEASE, WORKER, attempt_claimed, roll
+
+ROOT = Path(__file__).parents[2]
+MINUTE = timedelta(minutes=1)
+
+
+def reasons_in_the_worker():
+    """Yield the second argument of each ``release``, and the reason of each local failure."""
+    for path in (ROOT / "worker").rglob("*.py"):
+        tree = ast.parse(path.read_text(encoding="utf-8"))
+        for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
+            named = {each.arg: each.value for each in call.keywords}
+            if getattr(call.func, "id", None) == "release":
+                given = named.get("reason") or call.args[1]
+            elif "is_ours" in named and isinstance(named.get("reason"), ast.Constant):
+                given = named["reason"]
+            else:
+                continue
+            yield given.value if isinstance(given, ast.Constant) else getattr(prepare, given.id)
+
+
+def test_the_list_has_every_reason_of_the_worker():
+    released = set(reasons_in_the_worker())
+    assert {"key_unavailable", "locked", "local_error"} <= released
+    assert {*released, *prepare.RELEASE_DELAYS, *ErrorClass} <= REASONS.keys()
+    assert {each.alert for each in REASONS.values()} <= set(AlertKind)
+
+
+def test_what_is_ours_never_uses_up_a_schedule_unless_it_crashes_workers():
+    spending = {
+        code
+        for code, each in REASONS.items()
+        if each.whose is Whose.SENDER and each.end is End.SCHEDULE
+    }
+    assert spending == {"crash_suspect"}
+
+
+# Each reason gets a tenant with one subscription, and lasts for twelve minutes.
+
+
+def slow_down(stage, sub):
+    stage.deliveries(sub.id)
+    stage.conn.execute(
+        "INSERT INTO webhook_slowdowns (subscription_id, worker_id, since, share, error)"
+        " VALUES (%s, 'worker-a', fencepost_now(), 1, 'timeout')",
+        (sub.id,),
+    )
+
+
+def set_aside(stage, sub):
+    (id_,) = stage.deliveries(sub.id, due="fencepost_now() + interval '1 day'")
+    refused.note_refused(stage.conn, "claim", {id_: psycopg.DataError("a trigger says no")})
+
+
+def pause_tenant(stage, sub):
+    stage.deliveries(sub.id)
+    tenants.pause_tenant(stage.conn, sub.tenant, reason=None, actor="test")
+
+
+def wait(stage, sub):
+    stage.deliveries(sub.id)
+
+
+WAITS = {
+    "busy": wait,
+    "order": wait,
+    "limited": wait,
+    "slowed": slow_down,
+    "set_aside": set_aside,
+    "crash_suspect": lambda stage, sub: stage.deliveries(sub.id, lane=2),
+    "fan_out": lambda stage, sub: stage.value(
+        "SELECT webhook_publish('invoice.paid', '{}', tenant => %s)", sub.tenant
+    ),
+    "moving": lambda stage, sub: stage.conn.execute(
+        "INSERT INTO webhook_residents (tenant, state) VALUES (%s, 'leaving')", (sub.tenant,)
+    ),
+    "paused": lambda stage, sub: subscriptions.pause_subscription(
+        stage.conn, sub.id, reason=None, actor="test"
+    ),
+    "tenant_paused": pause_tenant,
+}
+TERMS = {"order": {"ordered": True}, "limited": {"max_in_flight": 1}}
+OF_ALL_WORKERS = {"kms_away": "trouble = 'AWS KMS is away'", "no_worker": "state = 'stopped'"}
+CODES = [code for code in REASONS if code != "subscription_removed"]  # which leaves no health
+
+
+def ending(reason, lease):
+    if reason.source is Source.RELEASE:
+        return Settlement(lease, State.LEASED, Cause.RELEASE, 1.1 * MINUTE, reason=reason.code)
+    if reason.end is End.DLQ:
+        return Settlement(lease, State.LEASED, Cause.REFUSE, error=reason.code, reason=reason.code)
+    error = None if reason.code == "failed" else reason.code  # as if a retry has succeeded since
+    return Settlement(lease, State.ATTEMPTED, Cause.RETRY, timedelta(days=1), error=error)
+
+
+def fail_once(stage, settle, in_flight, subs):
+    """Let new deliveries of each subscription end for its reason, through a worker's step."""
+    many = {"failed": 10, "payload_erased": 20}
+    reasons = {
+        id_: REASONS[code]
+        for code, sub in subs.items()
+        for id_ in stage.deliveries(sub.id, many.get(code, 1))
+    }
+    with psycopg.connect(stage.url) as blocker:  # claims skip locked rows
+        blocker.execute(
+            "SELECT FROM webhook_deliveries WHERE id <> ALL (%s) FOR UPDATE", ([*reasons],)
+        )
+        room = Room(slots=1000, share=1000)
+        claims = claim_due(stage.conn, worker_id=WORKER, lease=LEASE, room=room, visits=200)
+    taken = in_flight.take(claims, until=math.inf)
+    assert len(taken) == len(reasons)
+    endings = [ending(reasons[one.lease.delivery_id], one.lease) for one in taken]
+    sent = [one for one, end in zip(taken, endings, strict=True) if end.state is State.ATTEMPTED]
+    attempt_claimed(stage.conn, *sent)
+    for each in endings:
+        settle.put(each)
+    settle()
+
+
+def look(app, stage, fencepost, subs):
+    """Return what the operator and each customer see."""
+    client = app.test_client()
+
+    def get(path, token):
+        answer = client.get(path, headers={"Authorization": f"Bearer {token}"})
+        assert answer.status_code == 200, answer.text
+        return answer
+
+    token = stage.token()
+    listed = {
+        one["name"]: one for one in get("/api/v1/subscriptions?limit=100", token).json["data"]
+    }
+    owners = {one["tenant"]: one for one in get("/api/v1/tenants?limit=100", token).json["data"]}
+    families = text_string_to_metric_families(get("/metrics", token).text)
+    samples = [sample for family in families for sample in family.samples]
+    viewer = app.test_client()
+    viewer.set_cookie(
+        "fencepost_session", stage.user(f"viewer {len(subs)} {[*subs][-1]}", "viewer")
+    )
+    table, commanded = (
+        viewer.get("/subscriptions").text,
+        fencepost.run("subscription", "list").stdout,
+    )
+    findings = list(doctor.check_health(stage.conn))
+    return {
+        code: SimpleNamespace(
+            id=sub.id,
+            api=listed[sub.name],
+            tenant=owners[sub.tenant],
+            bound=get(f"/api/v1/subscriptions/{sub.id}", stage.token(tenant=sub.tenant)).json,
+            portal=portal_client(app, stage, sub.tenant)
+            .get(f"/portal/subscriptions/{sub.id}")
+            .text,
+            row=table.split(f'<tr id="row-{sub.id}"')[1].split("</th>")[0],
+            line=next(line for line in commanded.splitlines() if str(sub.id) in line),
+            affected=sum(one.value for one in samples if one.labels.get("reason") == code),
+            findings=[one for one in findings if REASONS[code].detail in one.message],
+        )
+        for code, sub in subs.items()
+    }
+
+
+def watch(app, stage, db_url, environ, keyring):
+    start = stage.value("SELECT fencepost_now()")
+    subs = {
+        code: stage.subscription(f"hook {n}", tenant=f"t{n}", **TERMS.get(code, {}))
+        for n, code in enumerate(CODES)
+        if code not in OF_ALL_WORKERS
+    }
+    stage.beat()
+    for code in (code for code in subs if REASONS[code].source in {Source.QUEUE, Source.PAUSE}):
+        with stage.conn.transaction():
+            WAITS[code](stage, subs[code])
+    failing = {code: sub for code, sub in subs.items() if code not in WAITS}
+    clock = iter(range(0, 10**6, 100)).__next__
+    in_flight = InFlight(concurrency=1000, share=1000, backlog=1000, clock=time.monotonic)
+    with closing(StepConnection(db_url, name="test reasons")) as link:
+        settle = Settle(
+            link, worker_id=WORKER, in_flight=in_flight, throughput=Throughput(time.monotonic),
+            on_taken=int, on_settled=int, clock=clock,
+        )  # fmt: skip
+        evaluate = Alerts(link, producer=Producer(keyring), keep=timedelta(days=1))
+        for minute in range(60, 73):
+            stop_time(stage.conn, start + minute * MINUTE)
+            stage.beat()
+            fail_once(stage, settle, in_flight, failing)
+            roll(stage.conn)
+            evaluate()
+    opened, notices = alerts.read_open(stage.conn), alerts.claim_notices(stage.conn)
+    fencepost = Commands(environ, db_url)
+    seen = look(app, stage, fencepost, subs)
+    for code, change in OF_ALL_WORKERS.items():
+        stage.conn.execute(f"UPDATE webhook_workers SET {change}")
+        seen |= look(app, stage, fencepost, {code: subs["busy"]})
+    for one in seen.values():
+        one.alerts = [each for each in opened if each.subscription_id in {None, one.id}]
+        one.notices = [each for each in notices if each.subscription_id == one.id]
+    return seen
+
+
+_SEEN = {}
+
+
+@pytest.fixture(params=CODES)
+def case(request):
+    """A reason, and what was seen of it. The first test sets up all of them in its database."""
+    if not _SEEN:
+        _SEEN["tried"] = True  # so that a failure is not repeated for every case
+        needs = ("app", "stage", "db_url", "environ", "keyring")
+        _SEEN.update(watch(*map(request.getfixturevalue, needs)))
+    return REASONS[request.param], _SEEN[request.param]
+
+
+def codes(thing):
+    return [each["code"] for each in thing["problems"]]
+
+
+def test_it_shows_in_the_health_of_the_subscription_and_its_tenant(case):
+    reason, seen = case
+    word = "failing" if reason.stops else "degraded"
+    word = "paused" if reason.source is Source.PAUSE else word
+    for thing in (seen.api, seen.tenant):
+        assert (thing["health"], codes(thing)[0]) == (word, reason.code)
+    assert seen.bound["health"] == word
+    words = "healthy|degraded|failing|recovering|paused|active|slowed down"
+    heading = seen.portal.split('data-testid="subscription-state"')[1].split("</div>")[0]
+    for text in (seen.row, heading, seen.line):
+        assert re.findall(words, re.sub(r"<[^>]*>", " ", text)) == [word]
+
+
+def test_metrics_and_doctor_name_it(case):
+    reason, seen = case
+    assert seen.affected >= 1
+    (finding,) = seen.findings
+    is_ours = reason.whose is Whose.SENDER and reason.stops
+    assert (finding.level, finding.mend) == ("problem" if is_ours else "warning", reason.advice)
+
+
+def test_it_opens_an_alert_when_it_lasts(case):
+    reason, seen = case
+    if reason.alert == AlertKind.WORKERS_GONE:  # nobody can open it until a worker is back
+        rules = (ROOT / "deploy/prometheus/fencepost.rules.yml").read_text(encoding="utf-8")
+        assert "FencepostNoWorker" in rules
+        return
+    summaries = [each.summary for each in seen.alerts if each.kind == reason.alert]
+    assert summaries
+    if reason.alert in {AlertKind.DELIVERIES_BLOCKED, AlertKind.SUBSCRIPTION_FAILING}:
+        assert any(reason.detail in each for each in summaries)
+
+
+def test_the_customer_is_told_what_is_theirs_and_nothing_of_ours(case):
+    reason, seen = case
+    is_theirs = reason.whose is Whose.RECEIVER and reason.stops
+    assert len(seen.notices) == (is_theirs or reason.code == "paused")
+    assert codes(seen.bound)[0] == ("sender" if reason.whose is Whose.SENDER else reason.code)
+    assert re.search(r'<p class="note ', seen.portal)
+    assert_nothing_internal(seen.portal, "a trigger says no", "KMS")
+    if reason.whose is Whose.SENDER:
+        assert 'data-testid="problem-sender"' in seen.portal

@@ -1,0 +1,48 @@
+"""Notes why this worker gives deliveries back, for the health of their subscriptions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.reasons import Source, Whose, reason_of
+from fencepost.deliveries.states import Cause, State
+from fencepost.store.diagnoses import NOTE_EVERY, Hold, note_holds
+from fencepost.store.settlements import Settlement
+
+
+def is_about_receiver(item: Settlement) -> bool:
+    """Return whether an outcome shows how the endpoint and its settings are doing."""
+    if item.cause is Cause.REFUSE:
+        return reason_of(item.error or "").whose is Whose.RECEIVER
+    return item.state is State.ATTEMPTED and not (item.is_ours or item.was_aborted)
+
+
+class Holds:
+    """Writes at most one note for a subscription and reason within ``NOTE_EVERY``."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._noted: set[tuple[UUID, str]] = set()
+        self._until = 0.0
+
+    def note(
+        self, conn: Connection[Any], done: Sequence[Settlement], owners: Sequence[UUID | None]
+    ) -> None:
+        """Note the releases and local failures among settlements that were just written."""
+        if (now := self._clock()) >= self._until:
+            self._noted, self._until = set(), now + NOTE_EVERY.total_seconds()
+        holds = []
+        for item, owner in zip(done, owners, strict=True):
+            if not (item.is_ours or item.cause is Cause.RELEASE) or item.was_aborted or not owner:
+                continue
+            reason = item.reason or ErrorClass.LOCAL_ERROR
+            if (owner, reason) not in self._noted and reason_of(reason).source is not Source.PAUSE:
+                self._noted.add((owner, reason))
+                holds.append(Hold(item.lease.delivery_id, reason, item.message))
+        if holds:
+            note_holds(conn, holds)
