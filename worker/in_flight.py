@@ -13,6 +13,7 @@ from uuid import UUID
 
 from fencepost.deliveries.crashes import ALONE_FROM
 from fencepost.deliveries.models import ErrorClass, Lease
+from fencepost.events import tested_type
 from fencepost.stats.histograms import Histogram
 from fencepost.store.leases import Claimed, Claims, Party, Room
 from fencepost.store.workers import Failure, Slowed
@@ -252,14 +253,15 @@ class InFlight:
             )
 
     def drop(self, leases: Iterable[Lease]) -> list[UUID | None]:
-        """Remove leases and return the subscription id of each, or None if it was not held."""
+        """Remove leases. Return each one's subscription id, or None if it is a test or not held."""
         owners: list[UUID | None] = []
         with self._lock:
             for lease in leases:
                 held = self._held.pop(lease, None)
                 if self._suspects:
                     self._suspects.pop(lease, None)
-                owners.append(None if held is None else held.claimed.subscription_id)
+                is_real = held is not None and not tested_type(held.claimed.event_type)
+                owners.append(held.claimed.subscription_id if held and is_real else None)
                 if held is not None and not held.is_settling:
                     self._release(held.claimed)
             self._dropped.notify_all()

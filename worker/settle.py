@@ -16,7 +16,7 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.deliveries.models import Lease
-from fencepost.deliveries.states import Cause, State
+from fencepost.deliveries.states import Cause
 from fencepost.store.refused import note_refused, write_batch
 from fencepost.store.settlements import (
     Settled,
@@ -28,6 +28,7 @@ from fencepost.store.settlements import (
     settle_many,
 )
 from fencepost.worker import hooks, metrics
+from fencepost.worker.holds import Holds, is_about_receiver
 from fencepost.worker.in_flight import InFlight, Throughput
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.prepare import KEY_UNAVAILABLE
@@ -83,6 +84,7 @@ class Settle:
         self._batch: Sequence[Settlement] = ()
         self._deferred: dict[Lease, Deferred] = {}
         self._health: dict[UUID, tuple[bool, float]] = {}
+        self._holds = Holds(clock)
         self._still_to_pause: set[UUID] = set()
         self.is_well = True
         """Whether the last batch was written. Nothing is claimed while this is False."""
@@ -137,6 +139,7 @@ class Settle:
                 if item.reason == KEY_UNAVAILABLE
             }:
                 note_keyless(conn, keyless)
+            self._holds.note(conn, done, owners)
             self._note_health(conn, self._health_changes(done, owners))
 
     def _note_health(self, conn: Connection[Any], health: Mapping[UUID, bool]) -> None:
@@ -200,9 +203,7 @@ class Settle:
         now = self._clock()
         changes: dict[UUID, bool] = {}
         for item, subscription_id in zip(done, owners, strict=True):
-            if subscription_id is None or item.is_ours or item.was_aborted:
-                continue
-            if item.state is not State.ATTEMPTED:
+            if subscription_id is None or not is_about_receiver(item):
                 continue
             is_failing = item.cause is not Cause.SUCCEED
             known = self._health.get(subscription_id)

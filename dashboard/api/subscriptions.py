@@ -8,7 +8,7 @@ from typing import Any
 from flask import request
 
 from fencepost import shapes
-from fencepost.dashboard import actions, customers, editing, publishing
+from fencepost.dashboard import actions, customers, diagnoses, editing, publishing
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import (
@@ -49,9 +49,12 @@ def list_subscriptions() -> Listed[shapes.Subscription]:
             conn, limit=window.limit, after=window.after, before=window.before, tenant=tenant
         )
     urls = whole_urls([row.id for row in page.rows])
+    healths = diagnoses.of_listed(page.rows)
     return as_page(
         page,
-        lambda row: convert.subscription_json(row, url=urls.get(row.id)),
+        lambda row: convert.subscription_json(
+            row, url=urls.get(row.id), diagnosis=healths.get(row.id)
+        ),
         scope=scope,
     )
 
@@ -70,7 +73,7 @@ def create_subscription(body: dict[str, Any]) -> Created[shapes.SubscriptionWith
             conn, runtime().endpoint_keyring, spec, actor=actor
         )
     path = f"/api/v1/subscriptions/{added.id}"
-    return convert.new_secret_json(added, secret, url=whole_url(added.id)), 201, location(path)
+    return {**_as_json(added), "secret": secret}, 201, location(path)
 
 
 @blueprint.post("/subscriptions/try")
@@ -180,7 +183,7 @@ def reveal_secret(subscription_id: str, body: dict[str, Any]) -> shapes.Subscrip
         sub, secret = subscriptions.reveal_secret(
             conn, runtime().endpoint_keyring, id_, actor=actor
         )
-    return convert.new_secret_json(sub, secret, url=whole_url(id_))
+    return {**_as_json(sub), "secret": secret}
 
 
 @blueprint.post("/subscriptions/<subscription_id>/rotate-secret")
@@ -197,7 +200,7 @@ def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.Subscrip
         sub, secret = subscriptions.rotate_secret(
             conn, runtime().endpoint_keyring, id_, overlap=overlap, actor=actor
         )
-    return convert.new_secret_json(sub, secret, url=whole_url(id_))
+    return {**_as_json(sub), "secret": secret}
 
 
 @blueprint.post("/subscriptions/<subscription_id>/revoke-secret")
@@ -223,4 +226,5 @@ def test_subscription(subscription_id: str, body: dict[str, Any]) -> Accepted[sh
 
 
 def _as_json(sub: Subscription) -> shapes.Subscription:
-    return convert.subscription_json(sub, url=whole_url(sub.id))
+    url, healths = whole_url(sub.id), diagnoses.of_listed([sub])
+    return convert.subscription_json(sub, url=url, diagnosis=healths.get(sub.id))

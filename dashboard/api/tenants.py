@@ -9,7 +9,7 @@ from typing import Any
 from flask import g
 
 from fencepost import shapes
-from fencepost.dashboard import editing, fleet, fleet_figures
+from fencepost.dashboard import diagnoses, editing, fleet, fleet_figures
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import (
@@ -26,6 +26,7 @@ from fencepost.dashboard.database import transaction
 from fencepost.dashboard.pools import current_node, refresh_fleet
 from fencepost.dashboard.runtime import base_url
 from fencepost.deliveries.filters import Page
+from fencepost.deliveries.models import Tenant
 from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape
 from fencepost.store import people, tenants
 from fencepost.text import path_segment
@@ -46,7 +47,8 @@ def list_tenants() -> Listed[shapes.Tenant]:
             )
     if not own and (known := fleet.fleet()) and current_node() != known.owner:
         fleet.note_missing(known.owner)  # it alone knows the tenants that have nothing but events
-    return as_page(page, tenant_json, scope="tenants")
+    healths = diagnoses.of_tenants(page.rows)
+    return as_page(page, lambda row: tenant_json(row, healths.get(row.id)), scope="tenants")
 
 
 @blueprint.post("/tenants")
@@ -65,7 +67,7 @@ def create_tenant(body: dict[str, Any]) -> Created[shapes.Tenant]:
     with acting("tenant.create", tenant, asked=body) as (conn, actor):
         editing.refuse_early_return(tenant)
         created = tenants.create_tenant(conn, tenant, limits, node=body.get("node"), actor=actor)
-    return tenant_json(created), 201, location(f"/api/v1/tenants/{path_segment(tenant)}")
+    return _as_json(created), 201, location(f"/api/v1/tenants/{path_segment(tenant)}")
 
 
 @blueprint.get("/tenants/<tenant:tenant>")
@@ -73,7 +75,8 @@ def create_tenant(body: dict[str, Any]) -> Created[shapes.Tenant]:
 def read_tenant(tenant: str) -> shapes.DetailedTenant:
     """Get a tenant with its backlog and failures or, if it was removed, the erasure's progress."""
     found = fleet_figures.read_tenant(tenant)
-    return detailed_tenant_json(found, fleet_figures.read_activity(found))
+    activity = fleet_figures.read_activity(found)
+    return detailed_tenant_json(found, activity, diagnoses.of_tenants([found]).get(found.id))
 
 
 @blueprint.patch("/tenants/<tenant:tenant>")
@@ -82,7 +85,8 @@ def read_tenant(tenant: str) -> shapes.DetailedTenant:
 def update_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Change the limits that a tenant's subscriptions share. Null lifts one."""
     with acting("tenant.update", tenant, asked=body) as (conn, actor):
-        return tenant_json(tenants.update_tenant(conn, tenant, body, actor=actor))
+        updated = tenants.update_tenant(conn, tenant, body, actor=actor)
+    return _as_json(updated)
 
 
 @blueprint.delete("/tenants/<tenant:tenant>")
@@ -114,7 +118,7 @@ def pause_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Pause a tenant. Its own deliveries wait until it is resumed; those to `*` go on."""
     with acting("tenant.pause", tenant, asked=body) as (conn, actor):
         paused = tenants.pause_tenant(conn, tenant, reason=body.get("reason"), actor=actor)
-    return tenant_json(paused)
+    return _as_json(paused)
 
 
 @blueprint.post("/tenants/<tenant:tenant>/resume")
@@ -123,7 +127,8 @@ def pause_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
 def resume_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Resume a paused tenant."""
     with acting("tenant.resume", tenant, asked=body) as (conn, actor):
-        return tenant_json(tenants.resume_tenant(conn, tenant, actor=actor))
+        resumed = tenants.resume_tenant(conn, tenant, actor=actor)
+    return _as_json(resumed)
 
 
 @blueprint.post("/tenants/<tenant:tenant>/portal-link")
@@ -150,4 +155,8 @@ def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     with acting("tenant.end_sessions", tenant, asked=body) as (conn, actor):
         found = tenants.get_tenant(conn, tenant)
         people.end_portal_sessions(conn, tenant, actor=actor)
-    return tenant_json(found)
+    return _as_json(found)
+
+
+def _as_json(tenant: Tenant) -> shapes.Tenant:
+    return tenant_json(tenant, diagnoses.of_tenants([tenant]).get(tenant.id))

@@ -36,8 +36,7 @@ _LANGUAGES: Final = ("Python", "Node", "Go", "PHP", "Ruby", "Java")
 _MOST_INLINE: Final = 25  # a larger catalogue links to its types
 _MOST_SCHEMAS: Final = 400  # visited for one table of fields
 _NOTICES: Final = {
-    "failing": "Another of your endpoints has failed for an hour without a success,"
-    " or half of many requests for ten minutes.",
+    "failing": "Another of your endpoints has kept failing for ten minutes.",
     "paused": "Another of your endpoints was paused. Its events wait until you resume it.",
 }
 

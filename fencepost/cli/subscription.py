@@ -10,6 +10,7 @@ from uuid import UUID
 
 import click
 
+from fencepost.cli import diagnoses
 from fencepost.cli.dlq import backfill
 from fencepost.cli.root import Group
 from fencepost.cli.routes import home_of
@@ -113,12 +114,13 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
                     f" events twice. Change it with `fencepost subscription edit {existing.id}`,"
                     " or pass --if-missing to keep it."
                 )
-            _print_existing(existing, as_json=as_json)
+            _print_existing(db, existing, as_json=as_json)
             return
         warn_about(db, [spec.terms])
         added, secret = store.add_subscription(db.conn, keyring, spec, actor=actor())
+        diagnosis = diagnoses.of_subscriptions(db, [added]).get(added.id) if as_json else None
     if as_json:
-        print_json(new_secret_json(added, secret))
+        print_json(new_secret_json(added, secret, diagnosis=diagnosis))
     else:
         label = "public key" if added.signature_scheme == "ed25519" else "secret"
         print_facts({"id": added.id, "name": added.name, "tenant": added.tenant, label: secret})
@@ -181,8 +183,9 @@ def edit(
         if fields.keys() & {"event_types", "filter", "transform"}:
             warn_about(db, [change.terms])
         sub = store.update_subscription(db.conn, db.endpoint_keyring, old.id, change, actor=actor())
+        diagnosis = diagnoses.of_subscriptions(db, [sub]).get(sub.id) if as_json else None
     if as_json:
-        print_json(subscription_json(sub))
+        print_json(subscription_json(sub, diagnosis=diagnosis))
     else:
         click.echo(f"{sub.name} is changed.")
     if (old.signature_scheme == "ed25519") != (sub.signature_scheme == "ed25519"):
@@ -273,9 +276,10 @@ def _warn_expiry(subs: Iterable[Subscription]) -> None:
             )
 
 
-def _print_existing(existing: Subscription, *, as_json: bool) -> None:
+def _print_existing(db: Session, existing: Subscription, *, as_json: bool) -> None:
     if as_json:
-        print_json(subscription_json(existing))
+        diagnosis = diagnoses.of_subscriptions(db, [existing]).get(existing.id)
+        print_json(subscription_json(existing, diagnosis=diagnosis))
     else:
         print_facts({"id": existing.id, "name": existing.name})
         say("It already exists and was not changed.")
@@ -291,14 +295,17 @@ def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
     """List subscriptions, newest first."""
     with session() as db:
         subs = all_subscriptions(db.conn, tenant=tenant, with_removed=with_removed)
+        healths = diagnoses.of_subscriptions(db, subs)
     _warn_expiry(subs)
     if as_json:
-        print_json({"data": [subscription_json(sub) for sub in subs], "next": None, "prev": None})
+        data = [subscription_json(sub, diagnosis=healths.get(sub.id)) for sub in subs]
+        print_json({"data": data, "next": None, "prev": None})
         return
+    words = {sub.id: diagnoses.word(sub, healths.get(sub.id)) for sub in subs}
     print_with_tenants(
-        ("name", "state", "event types", "url", "id", "uses"),
+        ("name", "health", "event types", "url", "id", "uses"),
         [
-            (sub.name, _state(sub), sub.event_types, sub.endpoint_masked, sub.id, _uses(sub))
+            (sub.name, words[sub.id], sub.event_types, sub.endpoint_masked, sub.id, _uses(sub))
             for sub in subs
         ],
         [sub.tenant for sub in subs],
@@ -316,10 +323,6 @@ def _uses(sub: Subscription) -> list[str]:
     return [name for name, value in features.items() if value]
 
 
-def _state(sub: Subscription) -> str:
-    return "removed" if sub.removed_at is not None else sub.state
-
-
 @subscription_command.command("show", examples=("fencepost subscription show shop",))
 @_WHICH
 @json_option
@@ -333,13 +336,15 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         counts = _count_deliveries(db, sub.id)
         url = _unmasked_url(db, sub.id)
         public_keys = [key for key, _ in store.list_public_keys(db.conn, sub.id)]
+        diagnosis = diagnoses.of_subscriptions(db, [sub]).get(sub.id)
     _warn_expiry([sub])
+    shown = subscription_json(sub, url=url, diagnosis=diagnosis)
     if as_json:
         deliveries = {state.value: count for state, count in counts.items()}
         more = {"deliveries": deliveries, "public_keys": public_keys}
-        print_json({**subscription_json(sub, url=url), **more})
+        print_json({**shown, **more})
         return
-    facts = subscription_json(sub, url=url) | {
+    facts = diagnoses.in_words(shown, diagnosis) | {
         "headers": sub.header_names or None,
         "created_at": sub.created_at,
         "removed_at": sub.removed_at,
@@ -417,8 +422,9 @@ def rotate(which: str, tenant: str | None, overlap_hours: float, *, as_json: boo
         sub = store.find_subscription(db.conn, which, tenant)
         keyring, overlap = db.endpoint_keyring, timedelta(hours=overlap_hours)
         rotated, secret = rotate_secret(db.conn, keyring, sub.id, overlap=overlap, actor=actor())
+        diagnosis = diagnoses.of_subscriptions(db, [sub]).get(sub.id) if as_json else None
     if as_json:
-        print_json(new_secret_json(rotated, secret))
+        print_json(new_secret_json(rotated, secret, diagnosis=diagnosis))
     else:
         click.echo(secret)
 

@@ -13,6 +13,7 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.accounts import LONGEST_LINK_SECONDS, PORTAL_LINK_SECONDS, SESSION_SECONDS
+from fencepost.cli import diagnoses
 from fencepost.cli.root import Group
 from fencepost.cli.session import Session, actor, connected, session
 from fencepost.cli.terminal import (
@@ -37,6 +38,7 @@ from fencepost.settings import Settings
 from fencepost.settings.table import decode
 from fencepost.shapes import PortalLink
 from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape
+from fencepost.stats.health import Diagnosis
 from fencepost.store import moves, people
 from fencepost.store import tenants as store
 from fencepost.store.connections import errors_as_ours
@@ -92,12 +94,15 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
         if with_removed:
             with _at_nodes(db) as nodes:
                 tenants = [_with_erasure(each, nodes) for each in tenants]
+        healths = diagnoses.of_tenants(db, tenants)
     if as_json:
-        print_json({"data": [tenant_json(each) for each in tenants], "next": None, "prev": None})
+        data = [tenant_json(each, healths.get(each.id)) for each in tenants]
+        print_json({"data": data, "next": None, "prev": None})
         return
-    columns = ["tenant", "state", "max in flight", "per second"]
+    columns = ["tenant", "health", "max in flight", "per second"]
     columns += ["node"] if any(each.node for each in tenants) else []
-    rows = [(t.id, t.state, t.max_in_flight, t.rate_limit_per_second, t.node) for t in tenants]
+    words = {each.id: diagnoses.word(each, healths.get(each.id)) for each in tenants}
+    rows = [(t.id, words[t.id], t.max_in_flight, t.rate_limit_per_second, t.node) for t in tenants]
     print_table(columns, [row[: len(columns)] for row in rows])
 
 
@@ -149,17 +154,24 @@ def show(tenant: str, *, as_json: bool) -> None:
         found = _with_erasure(store.get_tenant(db.conn, tenant), nodes)
         for each in moves.list_moves(db.conn, tenant):
             say(each.summary)
-        facts = detailed_tenant_json(found, store.read_activity(next(nodes(tenant)), found))
+        activity = store.read_activity(next(nodes(tenant)), found)
+        diagnosis = diagnoses.of_tenants(db, [found]).get(tenant)
+        facts = detailed_tenant_json(found, activity, diagnosis)
         subs = list_subscriptions(db.conn, tenant=tenant)
+        healths = diagnoses.of_subscriptions(db, subs.rows)
     if as_json:
         print_json(facts)
         return
     capped: dict[object, str] = {COUNT_CAP + 1: f"more than {COUNT_CAP}"}
-    print_facts({name.replace("_", " "): capped.get(value, value) for name, value in facts.items()})
+    shown = diagnoses.in_words(facts, diagnosis)
+    print_facts({name.replace("_", " "): capped.get(value, value) for name, value in shown.items()})
     if subs.rows:
         click.echo()
-        rows = [(sub.name, sub.state, sub.endpoint_masked, sub.id) for sub in subs.rows]
-        print_table(("name", "state", "url", "id"), rows)
+        rows = [
+            (sub.name, diagnoses.word(sub, healths.get(sub.id)), sub.endpoint_masked, sub.id)
+            for sub in subs.rows
+        ]
+        print_table(("name", "health", "url", "id"), rows)
     if subs.next is not None:
         say("For all its endpoints, use `fencepost subscription list --tenant`.")
 
@@ -179,7 +191,8 @@ def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) ->
                     for conn in nodes(tenant):
                         store.check_scanned(conn, tenant)
         created = store.create_tenant(db.conn, tenant, _given(limits), node=node, actor=actor())
-    _print(created, as_json=as_json)
+        diagnosis = diagnoses.of_tenants(db, [created]).get(tenant)
+    _print(created, diagnosis, as_json=as_json)
 
 
 @tenant_command.command("update", examples=("fencepost tenant update acme --max-in-flight none",))
@@ -188,7 +201,8 @@ def update(tenant: str, *, as_json: bool, **limits: object) -> None:
     """Change the limits that a tenant's subscriptions share."""
     with session() as db:
         updated = store.update_tenant(db.conn, tenant, _given(limits), actor=actor())
-    _print(updated, as_json=as_json)
+        diagnosis = diagnoses.of_tenants(db, [updated]).get(tenant)
+    _print(updated, diagnosis, as_json=as_json)
 
 
 def _given(limits: Mapping[str, object]) -> dict[str, object]:
@@ -199,11 +213,13 @@ def _given(limits: Mapping[str, object]) -> dict[str, object]:
     }
 
 
-def _print(tenant: Tenant, *, as_json: bool) -> None:
+def _print(tenant: Tenant, diagnosis: Diagnosis | None, *, as_json: bool) -> None:
+    facts = tenant_json(tenant, diagnosis)
     if as_json:
-        print_json(tenant_json(tenant))
+        print_json(facts)
     else:
-        print_facts({name.replace("_", " "): value for name, value in tenant_json(tenant).items()})
+        shown = diagnoses.in_words(facts, diagnosis)
+        print_facts({name.replace("_", " "): value for name, value in shown.items()})
 
 
 @tenant_command.command("pause", examples=("fencepost tenant pause acme --reason maintenance",))

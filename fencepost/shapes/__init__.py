@@ -36,6 +36,7 @@ from fencepost.deliveries.models import FASTEST_REPLAY, ErrorClass
 from fencepost.deliveries.states import Fact, Phase, State
 from fencepost.deliveries.timeline import SegmentKind, WaitedFor
 from fencepost.stats.alerts import AlertKind
+from fencepost.stats.health import Health
 from fencepost.subscriptions import credentials, signing, spec
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
 from fencepost.text import LONGEST_REASON
@@ -949,6 +950,27 @@ class TestEvent(TypedDict, total=False):
     ]
 
 
+HealthWord: TypeAlias = Annotated[
+    Annotated[str, Meta(extra_json_schema={"enum": [*Health]})] | None,
+    Meta(description="how deliveries are doing; null if it was removed, or that is not known"),
+]
+
+
+class HealthProblem(TypedDict):
+    """A reason why deliveries fail or wait."""
+
+    code: Annotated[str, Meta(description="such as http_5xx, filter_failed or limited")]
+    whose: Annotated[str, Meta(description="who can fix it: receiver, sender or nobody")]
+    detail: str
+    advice: Annotated[str, Meta(description="what to do about it")]
+    since: Annotated[Moment | None, Meta(description="null if it is not known")]
+
+
+HealthProblems: TypeAlias = Annotated[
+    list[HealthProblem], Meta(description="the reasons for its health, worst first")
+]
+
+
 class Subscription(TypedDict):
     """An endpoint and the events it receives. Secrets are masked."""
 
@@ -979,6 +1001,8 @@ class Subscription(TypedDict):
     oauth2: OAuth2 | None
     client_certificate: Certificate | None
     state: Annotated[str, Meta(extra_json_schema={"enum": ["active", "paused"]})]
+    health: HealthWord
+    problems: HealthProblems
     paused_reason: str | None
     created_at: Moment
     removed_at: Moment | None
@@ -1173,6 +1197,8 @@ class Tenant(OnNode):
 
     tenant: str
     state: Literal["active", "paused", "removing", "removed"]
+    health: HealthWord
+    problems: HealthProblems
     max_in_flight: int | None
     rate_limit_per_second: float | None
     paused_reason: str | None

@@ -24,6 +24,7 @@ from fencepost.deliveries.timeline import Timeline
 from fencepost.expressions.sandbox import Body
 from fencepost.stats.alerts import Alert
 from fencepost.stats.figures import Figures, Percentiles, Stats, TimeSeries, Window
+from fencepost.stats.health import Diagnosis
 from fencepost.subscriptions.spec import MASK
 
 Shape = TypeVar("Shape")
@@ -149,7 +150,9 @@ def discard_json(discard: models.Discard) -> shapes.Discard:
     return to_shape(shapes.Discard, discard)
 
 
-def subscription_json(sub: models.Subscription, *, url: str | None = None) -> shapes.Subscription:
+def subscription_json(
+    sub: models.Subscription, *, url: str | None = None, diagnosis: Diagnosis | None = None
+) -> shapes.Subscription:
     """Convert a subscription. Pass ``url`` if the reader may see it unmasked."""
     certificate = sub.certificate_expires_at and {
         "subject": sub.certificate_subject,
@@ -161,7 +164,16 @@ def subscription_json(sub: models.Subscription, *, url: str | None = None) -> sh
         url=url or sub.endpoint_masked,
         headers=dict.fromkeys(sub.header_names, MASK),
         client_certificate=certificate,
+        **_health(diagnosis),
     )
+
+
+def _health(diagnosis: Diagnosis | None) -> dict[str, object]:
+    problems = [
+        to_shape(shapes.HealthProblem, each.reason, detail=each.detail, since=each.since)
+        for each in (diagnosis.problems if diagnosis else ())
+    ]
+    return {"health": diagnosis and diagnosis.health, "problems": problems}
 
 
 def public_keys_json(keys: Sequence[tuple[str, datetime | None]]) -> shapes.PublicKeys:
@@ -184,22 +196,26 @@ def _base64url(data: bytes) -> str:
 
 
 def new_secret_json(
-    sub: models.Subscription, secret: str, *, url: str | None = None
+    sub: models.Subscription,
+    secret: str,
+    *,
+    url: str | None = None,
+    diagnosis: Diagnosis | None = None,
 ) -> shapes.SubscriptionWithSecret:
     """Convert a subscription with its secret, which is shown only on creation and rotation."""
-    return {**subscription_json(sub, url=url), "secret": secret}
+    return {**subscription_json(sub, url=url, diagnosis=diagnosis), "secret": secret}
 
 
-def tenant_json(tenant: models.Tenant) -> shapes.Tenant:
+def tenant_json(tenant: models.Tenant, diagnosis: Diagnosis | None = None) -> shapes.Tenant:
     """Convert a tenant."""
-    return _with_node_last(to_shape(shapes.Tenant, tenant, tenant=tenant.id))
+    return _with_node_last(to_shape(shapes.Tenant, tenant, tenant=tenant.id, **_health(diagnosis)))
 
 
 def detailed_tenant_json(
-    tenant: models.Tenant, activity: models.TenantActivity
+    tenant: models.Tenant, activity: models.TenantActivity, diagnosis: Diagnosis | None = None
 ) -> shapes.DetailedTenant:
     """Convert a tenant with its activity."""
-    fields = to_shape(shapes.Tenant, tenant, tenant=tenant.id)
+    fields = to_shape(shapes.Tenant, tenant, tenant=tenant.id, **_health(diagnosis))
     return _with_node_last(to_shape(shapes.DetailedTenant, activity, **fields))
 
 

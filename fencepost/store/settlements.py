@@ -14,6 +14,7 @@ from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.models import COUNT_CAP, ErrorClass, Keyless, Lease
 from fencepost.deliveries.states import Cause, Fact, State, move
+from fencepost.stats.health import RECENT
 from fencepost.store import queries
 from fencepost.store.queries import bigints, bools, byteas, floats, jsonbs, run, texts, uuids
 from fencepost.store.refused import write_batch
@@ -169,7 +170,7 @@ def note_health(
     if ids := list(failing):
         conn.execute(_SQL.note_failing, {"ids": ids})
     if ids := list(succeeding):
-        conn.execute(_SQL.note_succeeding, {"ids": ids})
+        conn.execute(_SQL.note_succeeding, {"ids": ids, "long": RECENT})
 
 
 def pause_failing(

@@ -173,10 +173,16 @@ SELECT s.id, fencepost_now()
 ON CONFLICT (subscription_id) DO NOTHING;
 
 -- name: note_succeeding
-DELETE FROM webhook_failing_subscriptions f
- USING (SELECT f.subscription_id FROM webhook_failing_subscriptions f
-         WHERE f.subscription_id = ANY (%(ids)s) ORDER BY f.subscription_id FOR UPDATE SKIP LOCKED) g
- WHERE f.subscription_id = g.subscription_id;
+WITH ended AS (
+    DELETE FROM webhook_failing_subscriptions f
+     USING (SELECT f.subscription_id FROM webhook_failing_subscriptions f
+             WHERE f.subscription_id = ANY (%(ids)s) ORDER BY f.subscription_id FOR UPDATE SKIP LOCKED) g
+     WHERE f.subscription_id = g.subscription_id
+    RETURNING f.subscription_id, f.since
+)
+INSERT INTO webhook_recoveries (subscription_id, at)
+SELECT e.subscription_id, fencepost_now() FROM ended e WHERE e.since <= fencepost_now() - %(long)s::interval
+ON CONFLICT (subscription_id) DO UPDATE SET at = excluded.at;
 
 -- name: pause_gone
 -- Retries the subscriptions that settle_many found locked, and returns those that still are.
