@@ -88,11 +88,16 @@ def picker_form(saved: str) -> Form:
 
 
 def read_patterns(saved: str = "") -> str:
-    """Return the submitted patterns, separated by spaces; ``saved`` if only the order differs."""
+    """Return the submitted patterns, separated by spaces; ``saved`` if only the order differs.
+
+    Raises InvalidInputError if all saved ones were taken away, which would send every event.
+    """
     picked = request.form.getlist("picked")
     typed = request.form.get("event_types", "").replace(",", " ").split()
     if {*picked, *typed} == set(saved.split()):
         return saved
+    if not picked and not typed and saved != "*":
+        raise InvalidInputError("event_types", "Choose at least one event type, or * for all.")
     return " ".join((["*"] if "*" in picked else picked) + typed)
 
 

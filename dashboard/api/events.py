@@ -21,7 +21,7 @@ from werkzeug.datastructures import MultiDict
 
 from fencepost import events as payloads
 from fencepost import shapes
-from fencepost.dashboard import fleet
+from fencepost.dashboard import fleet, repeats
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.errors import (
     LineError,
@@ -119,7 +119,7 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
     refuse_own_deliveries()
     producer = runtime().producer()
     check_type_in_path(event_type)
-    content_type, key, address = _content_type(), _idempotency_key(), _address_in_query()
+    content_type, key, address = _content_type(), repeats.read_key(), _address_in_query()
     body = read_body(producer.max_payload_bytes)
     if not body:
         raise ProblemError(400, "The body is empty; send the payload in it.", code="empty_body")
@@ -285,16 +285,6 @@ def _content_type() -> str:
     except InvalidInputError as error:
         raise ProblemError(415, str(error), field="Content-Type") from None
     return value
-
-
-def _idempotency_key() -> str | None:
-    key = request.headers.get("Idempotency-Key")
-    if key is not None:
-        try:
-            payloads.check_idempotency_key(key)
-        except InvalidInputError as error:
-            raise InvalidInputError("Idempotency-Key", str(error)) from None
-    return key
 
 
 def _traceparent() -> str | None:

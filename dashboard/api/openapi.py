@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import inspect
+import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from flask import Blueprint, Flask, Response, current_app, jsonify, request
 from werkzeug.routing import Rule
 
-from fencepost import __version__
-from fencepost.dashboard import customers
+from fencepost import __version__, events
+from fencepost.dashboard import customers, repeats
 from fencepost.dashboard.api.errors import CODES, MEDIA_TYPE, title_of
 from fencepost.dashboard.api.requests import parameters_of
 from fencepost.dashboard.api.responses import answers_of
@@ -34,7 +35,7 @@ After a 429 or 503 nothing was changed, and `Retry-After` has the number of seco
 
 **Lists** are paginated. Pass `next` as `after`, or `prev` as `before`, with the same filters.
 
-**Publishing** with an idempotency key is safe to retry: only one event is created.
+**Publishing and creating** with an idempotency key are safe to retry: they take effect once.
 
 **In a fleet**, an answer that lacks the data of a node has the header `Fencepost-Nodes-Away`. It
 lists their names, or is `*` for a token that is bound to a tenant.
@@ -61,6 +62,11 @@ _TAGS: Final = {
     "people": {"users"},
 }
 """Resources and operations with a tag other than their path. Generated clients depend on tags."""
+
+_RequestKey = Annotated[
+    str,
+    msgspec.Meta(description="for a day, a repeat gets the first answer again", pattern=events.KEY),
+]
 
 _PLACEHOLDER: Final = re.compile(r"<(?:\w+:)?(\w+)>")
 
@@ -113,8 +119,25 @@ class _Schemas:
         for each in components.values():
             if is_closed:
                 each["additionalProperties"] = False
+                _send_only_what_is_set(each)
         self.components |= components
         return schema
+
+
+def _send_only_what_is_set(body: Document) -> None:
+    """Keep generated clients from sending a field that their caller did not set.
+
+    Some send null for it, unless it has ``x-omitempty``, and some send its ``default``. In a PATCH
+    either would reset the field.
+    """
+    for name, field in body["properties"].items():
+        if name in body["required"]:
+            continue
+        field["x-omitempty"] = True
+        for each in (field, *field.get("anyOf", ())):
+            if "default" in each:
+                default = f"default {json.dumps(each.pop('default'))}"
+                each["description"] = "; ".join(filter(None, (each.get("description"), default)))
 
 
 def _operation(rule: Rule, view: View, schemas: _Schemas) -> Document:
@@ -127,7 +150,7 @@ def _operation(rule: Rule, view: View, schemas: _Schemas) -> Document:
         "tags": [_tag(rule, view)],
         "summary": summary.rstrip("."),
         "description": f"{more.strip()}{needs}".strip(),
-        "parameters": [*_path_parameters(rule), *_query(view), *_headers_sent(view)],
+        "parameters": [*_path_parameters(rule), *_query(view), *_headers_sent(rule, view)],
     }
     if role == PUBLIC:
         operation["security"] = []
@@ -172,8 +195,9 @@ def _query(view: View) -> Iterator[Document]:
         yield {"name": parameter.name, "in": "query", **required, **described, "schema": schema}
 
 
-def _headers_sent(view: View) -> Iterator[Document]:
-    for name, schema in getattr(view, "headers_read", {}).items():
+def _headers_sent(rule: Rule, view: View) -> Iterator[Document]:
+    key = {repeats.HEADER: _RequestKey} if rule.endpoint in repeats.CREATING else {}
+    for name, schema in getattr(view, "headers_read", key).items():
         yield {"name": name, "in": "header", "schema": msgspec.json.schema(schema)}
 
 

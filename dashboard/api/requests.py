@@ -12,7 +12,7 @@ from functools import cache, wraps
 from typing import IO, Any, Final, NoReturn, TypedDict, TypeVar
 
 import msgspec
-from flask import current_app, request
+from flask import current_app, g, request
 from werkzeug.datastructures import MultiDict
 from werkzeug.exceptions import ClientDisconnected, HTTPException
 
@@ -133,6 +133,7 @@ def accepts(shape: type[Any] = Nothing, *, validate: bool = True) -> Callable[[V
         @wraps(view)
         def reading(**arguments: object) -> object:
             body = read_fields(shape) if validate else read_object(is_optional=not required)
+            g.fields_sent = dict(body)  # identifies a repeated request; the view may change body
             return view(body=body, **arguments)
 
         reading.body_shape = shape  # type: ignore[attr-defined]  # read by openapi

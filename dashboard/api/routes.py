@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from flask import Blueprint
+from flask import Blueprint, Response
 from werkzeug.routing import PathConverter
 
-from fencepost.dashboard.api.errors import install
+from fencepost.dashboard import repeats
+from fencepost.dashboard.api.errors import ProblemError, answer, install
 from fencepost.dashboard.api.requests import refuse_unknown
 
 
@@ -27,3 +28,14 @@ blueprint: Final = Blueprint("api", __name__, url_prefix="/api/v1")
 blueprint.record_once(lambda state: state.app.url_map.converters.update(type=EventTypeConverter))
 install(blueprint)
 blueprint.before_request(refuse_unknown)
+blueprint.after_request(repeats.keep_answer)
+
+
+@blueprint.errorhandler(repeats.RepeatError)
+def _answer_again(_error: Exception) -> Response:
+    try:
+        return repeats.first_answer()
+    except repeats.AnswerLostError as error:
+        return answer(ProblemError(409, str(error), code="answer_lost"))
+    except Exception as error:  # noqa: BLE001  # Flask calls no second handler
+        return answer(error)

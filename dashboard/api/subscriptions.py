@@ -33,7 +33,7 @@ from fencepost.errors import NotFoundError
 from fencepost.shapes import convert
 from fencepost.store import subscriptions
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.spec import read_change, read_spec
+from fencepost.subscriptions.spec import FIELDS, read_change, read_spec
 
 
 @blueprint.get("/subscriptions")
@@ -63,7 +63,8 @@ def list_subscriptions() -> Listed[shapes.Subscription]:
 @requires("admin")
 @accepts(shapes.NewSubscription, validate=False)
 def create_subscription(body: dict[str, Any]) -> Created[shapes.SubscriptionWithSecret]:
-    """Create a subscription, and return it with its signing secret."""
+    """Create a subscription, and return it with its signing secret. Null selects the default."""
+    body = {name: value for name, value in body.items() if value is not None or name not in FIELDS}
     customers.check_subscription(body)
     body["tenant"] = own_tenant(body.get("tenant"))
     spec = read_spec(body, actions.endpoint_rules())

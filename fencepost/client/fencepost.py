@@ -86,7 +86,7 @@ class Fencepost:
             return self.publish_many([event])[0]
         headers = {
             "Content-Type": content_type,
-            "Idempotency-Key": idempotency_key or uuid.uuid4().hex,
+            "Idempotency-Key": _key(event),
         }
         path = f"{PREFIX}/events/{quote(event_type)}"
         response = self._api.send("POST", path, params=_address(event), data=body, headers=headers)
@@ -189,6 +189,11 @@ class Fencepost:
             return False
 
 
+def _key(event: NewEvent) -> str:
+    """Return the event's key or a random one. A blank key is left for the server to refuse."""
+    return uuid.uuid4().hex if event.idempotency_key is None else event.idempotency_key
+
+
 def _address(event: NewEvent) -> dict[str, object]:
     """Return only the fields that are set, because a server of version 0.2 refuses them."""
     subscription = str(event.subscription or "")
@@ -205,7 +210,7 @@ def _line(event: NewEvent | tuple[str, object]) -> str:
             "event_type": event.event_type,
             "content_type": event.content_type,
             "payload_base64": base64.b64encode(event.payload).decode(),
-            "idempotency_key": event.idempotency_key or uuid.uuid4().hex,
+            "idempotency_key": _key(event),
             **_address(event),
         }
     )

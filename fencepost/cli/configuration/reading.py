@@ -42,6 +42,7 @@ SECTIONS: Final[Mapping[str, Mapping[str, Any]]] = {
     "tenants": {"id": "text", "max_in_flight": "number", "rate_limit_per_second": "number"},
 }
 
+_MAY_BE_BLANK: Final = frozenset({"description", "group", "example"})
 _FLAGS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 _VARIABLE: Final = re.compile(r"\$\$\{|\$\{(?:(\w+)(?::-([^{}]*))?\})?", re.ASCII)
 _EXPRESSION: Final = re.compile(r"([ -]*)(filter|transform): +([^|>\s].*?)\s*$")
@@ -190,6 +191,8 @@ class File:
             try:
                 if key not in kinds:
                     self.report(key.line, _unknown("field", key, kinds))
+                elif _is_left_blank(key, value, kinds[key]):
+                    self.report(key.line, f"{key} is blank; give it a value, or remove the field")
                 else:
                     fields[str(key)] = self._value(key, value, kinds[key])
             except _ReportedError:
@@ -266,6 +269,16 @@ class File:
             return self._unseal(text) if source == "sealed" else read_text(self._folder / text)
         except (ValueError, FencepostError) as error:
             raise self._refuse(value.line, error) from None
+
+
+def _is_left_blank(key: str, value: object, kind: object) -> bool:
+    """Return whether a value is missing, as when a template's variable was unset.
+
+    The default that it would select sends more: other tenants' events, all types, no filter.
+    """
+    if not isinstance(value, Scalar) or value.strip() or key in _MAY_BE_BLANK:
+        return False
+    return value.is_plain or kind in ("expression", "number", "flag")
 
 
 def read_text(path: Path) -> str:

@@ -1,0 +1,162 @@
+"""Makes a request that is sent twice take effect once.
+
+A call with an ``Idempotency-Key`` gets its first answer again. A form with the field ``once`` is
+refused the second time. Either key is claimed in the transaction that does the work, so a request
+that fails or dies before its commit leaves the key free.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import threading
+import time
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, Final, NamedTuple
+
+from flask import Response, g, request
+from psycopg import Connection
+
+from fencepost.dashboard import fleet
+from fencepost.dashboard.database import transaction
+from fencepost.dashboard.models import db
+from fencepost.dashboard.pools import FAILURES, current_node
+from fencepost.dashboard.runtime import runtime
+from fencepost.errors import (
+    ConflictError,
+    IdempotencyConflictError,
+    InvalidInputError,
+    KeyUnavailableError,
+    OverloadedError,
+    UndecryptableError,
+)
+from fencepost.events import check_idempotency_key
+from fencepost.store import answers
+from fencepost.store.fleet import Node
+
+log = logging.getLogger(__name__)
+
+HEADER: Final = "Idempotency-Key"
+CREATING: Final = frozenset(
+    {
+        "api.add_event_type",
+        "api.add_user",
+        "api.create_portal_link",
+        "api.create_subscription",
+        "api.create_tenant",
+        "api.create_token",
+        "api.draft_backfill",
+        "api.draft_discard",
+        "api.draft_replay",
+        "api.redraft_replay",
+        "api.replay_delivery",
+        "api.reset_password",
+        "api.rotate_secret",
+        "api.test_subscription",
+    }
+)
+"""The routes that make or send something new each time. Events have keys of their own."""
+
+_CLAIM: Final = "fencepost.claim"
+_WAIT_SECONDS: Final = 10.0
+_POLL_SECONDS: Final = 0.05
+_LOST_AFTER: Final = timedelta(minutes=1)
+
+
+class _Claim(NamedTuple):
+    key: answers.Key
+    node: Node | None
+
+
+class RepeatError(Exception):
+    """Ends a call whose key has been used. ``first_answer`` makes its response."""
+
+
+class AnswerLostError(ConflictError):
+    """The first call with a key took effect, but its answer is not available."""
+
+
+def read_key() -> str | None:
+    """Return the request's idempotency key, or raise InvalidInputError."""
+    key = request.headers.get(HEADER)
+    if key is not None:
+        try:
+            check_idempotency_key(key)
+        except InvalidInputError as error:
+            raise InvalidInputError(HEADER, str(error)) from None
+    return key
+
+
+def claim(conn: Connection[Any]) -> None:
+    """Take the request's key, if it has one. Raise RepeatError, or for a form ConflictError."""
+    if request.endpoint in CREATING and (text := read_key()):
+        key = answers.Key(g.actor.tenant, text)
+        request.environ[_CLAIM] = _Claim(key, current_node())
+        if not answers.claim(conn, key):
+            raise RepeatError
+    elif request.blueprint != "api" and "once" in request.form:
+        # With a space, it is no key that a call can have.
+        key = answers.Key(g.actor.tenant, f"{request.path} {request.form['once']}")
+        if not answers.claim(conn, key):
+            raise ConflictError("This form was already sent, so nothing was done a second time.")
+
+
+def keep_answer(response: Response) -> Response:
+    """Store the response of a call that claimed a key and succeeded."""
+    claimed: _Claim | None = request.environ.pop(_CLAIM, None)
+    if claimed is None or response.status_code not in range(200, 300):
+        return response
+    answer = {
+        "request": _fingerprint(),
+        "status": response.status_code,
+        "location": response.location,
+        "body": response.get_data(as_text=True),
+    }
+    try:
+        with fleet.on(claimed.node), transaction() as conn:
+            answers.save(conn, runtime().endpoint_keyring, claimed.key, json.dumps(answer).encode())
+    except FAILURES as error:  # the caller still gets it this time
+        log.warning("api.answer_not_kept error=%r", " ".join(str(error).split()))
+    return response
+
+
+def first_answer() -> Response:
+    """Return the answer to the first call with this request's key, once that has finished."""
+    answer = json.loads(_wait_for_answer(request.environ.pop(_CLAIM)))
+    if answer["request"] != _fingerprint():
+        raise IdempotencyConflictError("This idempotency key was used before, for another request.")
+    fleet.wait_for_copies([])  # a node may still lack the first call's edit
+    response = Response(answer["body"], answer["status"], mimetype="application/json")
+    response.headers["Idempotent-Replayed"] = "true"
+    if answer["location"]:
+        response.location = answer["location"]
+    return response
+
+
+def _wait_for_answer(claimed: _Claim) -> bytes:
+    until = time.monotonic() + _WAIT_SECONDS
+    with suppress(KeyUnavailableError, UndecryptableError):
+        while True:
+            with fleet.on(claimed.node), transaction() as conn:
+                answer, age = answers.read(conn, runtime().endpoint_keyring, claimed.key)
+            if answer is not None:
+                return answer
+            if age > _LOST_AFTER:
+                break
+            if time.monotonic() > until:
+                raise OverloadedError("The first request with this key has not finished yet.")
+            db.session.close()  # the first call needs a connection to store its answer
+            threading.Event().wait(_POLL_SECONDS)
+    raise AnswerLostError(
+        "The first request with this idempotency key took effect, but its answer was lost."
+        " Look up what it made."
+    )
+
+
+def _fingerprint() -> str:
+    # What a new token may do depends on its creator, so no other credential may get its text.
+    creator = str(g.actor.id) if request.endpoint == "api.create_token" else None
+    parts = [request.endpoint, request.view_args, g.fields_sent, creator]
+    return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()

@@ -1,0 +1,27 @@
+"""Refuses blank options. ``--from "$UNSET"`` must not select more than was meant."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import click
+from click.core import ParameterSource
+
+MAY_BE_BLANK: Final = frozenset(
+    {"data", "description", "group", "user_agent", "oauth2_scope", "oauth2_audience"}
+)
+"""The options for which empty text is a value of its own."""
+
+
+def refuse_blank_options(ctx: click.Context) -> None:
+    """Raise a usage error if an option on the command line has blank text as a value."""
+    for option in ctx.command.params:
+        name = option.name or ""
+        is_given = ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        if not is_given or not isinstance(option, click.Option) or name in MAY_BE_BLANK:
+            continue
+        given = ctx.params.get(name)
+        values = given if isinstance(given, tuple) else (given,)
+        if any(isinstance(value, str) and not value.strip(" \t\r\n") for value in values):
+            message = "it is blank; is a variable unset? Give a value, or leave the option out"
+            raise click.BadParameter(message, ctx, option)

@@ -1,0 +1,166 @@
+"""A creating call that is made twice with one ``Idempotency-Key`` takes effect once."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from uuid import uuid4
+
+import pytest
+
+from fencepost.client import Fencepost
+from fencepost.dashboard import repeats
+from fencepost.dashboard.api.openapi import describe_api
+from support.dashboard import Api
+from support.receiver import Answer, Receiver, in_turn
+
+URL = "http://127.0.0.1:9009/hook"
+MAKE_NOTHING = {
+    "publish_event", "publish_batch",  # events have their own keys
+    "try_subscription", "poll_events", "reveal_secret", "reveal_payload", "reveal_transformed_body",
+    "import_event_types", "erase_event", "discard_delivery", "revoke_secret", "revoke_token",
+    "pause_subscription", "resume_subscription", "pause_tenant", "resume_tenant",
+    "start_replay", "pause_replay", "resume_replay", "cancel_replay", "start_discard",
+    "cancel_discard", "set_role", "disable_user", "enable_user", "end_sessions",
+    "end_portal_sessions",
+}  # fmt: skip
+
+
+def name():
+    return f"n{uuid4().hex}"
+
+
+def subscription(api):
+    return f"/subscriptions/{api.subscribe()['id']}"
+
+
+def dead_letter(stage):
+    return stage.dead(stage.subscription(name()).id, 1)[0]
+
+
+def cancelled_replay(api, stage):
+    dead_letter(stage)
+    path = "/replays/" + api.post("/replays", json={"filter": {}}, status=201)["id"]
+    api.post(f"{path}/start", json={"reason": "fixed"})
+    api.post(f"{path}/cancel")
+    return path
+
+
+def user(api):
+    return "/users/" + api.post("/users", json={"name": name(), "role": "viewer"}, status=201)["id"]
+
+
+CALLS = {
+    "add_event_type": lambda *_: ("/event-types", {"name": name()}),
+    "add_user": lambda *_: ("/users", {"name": name(), "role": "viewer"}),
+    "create_portal_link": lambda *_: ("/tenants/acme/portal-link", {}),
+    "create_subscription": lambda *_: ("/subscriptions", {"name": name(), "url": URL}),
+    "create_tenant": lambda *_: ("/tenants", {"tenant": name()}),
+    "create_token": lambda *_: ("/tokens", {"name": name(), "role": "viewer"}),
+    "draft_backfill": lambda api, _: (f"{subscription(api)}/backfill", {"since": "-1h"}),
+    "draft_discard": lambda *_: ("/discards", {"filter": {}}),
+    "draft_replay": lambda *_: ("/replays", {"filter": {}}),
+    "redraft_replay": lambda api, stage: (f"{cancelled_replay(api, stage)}/redraft", {}),
+    "replay_delivery": lambda _, stage: (f"/deliveries/{dead_letter(stage)}/replay", {}),
+    "reset_password": lambda api, _: (f"{user(api)}/reset-password", {}),
+    "rotate_secret": lambda api, _: (f"{subscription(api)}/rotate-secret", {}),
+    "test_subscription": lambda api, _: (f"{subscription(api)}/test", {}),
+}
+
+
+def send(api, key, path="/subscriptions", **options):
+    options.setdefault("json", {"name": key, "url": URL})
+    return api.call("POST", path, headers={"Idempotency-Key": key}, **options)
+
+
+def count(owner, table):
+    return owner.execute(f"SELECT count(*) FROM webhook_{table}").fetchone()[0]
+
+
+def with_token(api, **terms):
+    made = api.post("/tokens", json={"name": name(), "role": "admin", **terms}, status=201)
+    return Api(api.client, {"admin": made["token"]})
+
+
+def test_every_post_takes_a_key_or_makes_nothing(app):
+    posts = [path["post"] for path in describe_api(app)["paths"].values() if "post" in path]
+    for post in posts:
+        if post["operationId"] not in MAKE_NOTHING:
+            assert f"api.{post['operationId']}" in repeats.CREATING
+            assert "Idempotency-Key" in [each["name"] for each in post["parameters"]]
+
+
+@pytest.mark.parametrize("endpoint", sorted(repeats.CREATING))
+def test_a_repeat_gets_the_first_answer_and_does_nothing(endpoint, api, stage, owner):
+    path, body = CALLS[endpoint.removeprefix("api.")](api, stage)
+    key = name()
+    first = send(api, key, path, json=body)
+    assert first.status_code < 300, first.text
+    actions = count(owner, "operator_actions")
+    again = send(api, key, path, json=dict(reversed(body.items())), status=first.status_code)
+    assert (again.json, again.location) == (first.json, first.location)
+    assert again.headers["Idempotent-Replayed"] == "true"
+    assert send(api, key, status=409).json["code"] == "idempotency_key_reused"
+    assert count(owner, "operator_actions") == actions
+
+
+def test_calls_that_arrive_together_make_one(app, role_tokens, owner):
+    key, before = name(), count(owner, "subscriptions")
+    clients = [Api(app.test_client(), role_tokens) for _ in range(6)]
+    with ThreadPoolExecutor(6) as pool:
+        answers = list(pool.map(lambda api: send(api, key, status=201).text, clients))
+    assert len(set(answers)) == 1
+    assert count(owner, "subscriptions") == before + 1
+
+
+def test_without_a_key_twins_are_accepted_and_a_blank_key_is_refused(api):
+    assert api.subscribe()["id"] != api.subscribe()["id"]
+    blank = send(api, "", json={"name": "a", "url": URL}, status=422)
+    assert blank.json["field"] == "Idempotency-Key"
+
+
+def test_a_refused_call_leaves_its_key_free(api):
+    key, taken = name(), {"name": name()}
+    api.post("/event-types", json=taken, status=201)
+    send(api, key, "/event-types", json=taken, status=409)
+    send(api, key, status=201)
+
+
+def test_each_tenant_has_its_own_keys(api):
+    key = name()
+    acme, also_acme, globex = (with_token(api, tenant=t) for t in ("acme", "acme", "globex"))
+    made = [send(each, key, status=201).json["id"] for each in (api, acme, globex, also_acme)]
+    assert len(set(made)) == 3
+    assert made[1] == made[3]
+
+
+def test_only_its_creator_gets_a_token_again(api):
+    key, body = name(), {"name": name(), "role": "admin"}
+    send(api, key, "/tokens", json=body, status=201)
+    send(with_token(api, days=1), key, "/tokens", json=body, status=409)
+
+
+def test_answers_are_encrypted_and_expire(api, owner):
+    key = name()
+    first = send(api, key, status=201).json
+    for (answer,) in owner.execute("SELECT answer FROM webhook_answers"):
+        assert first["secret"].encode() not in answer
+    owner.execute("UPDATE webhook_answers SET created_at = created_at - interval '24 hours'")
+    assert send(api, key, status=201).json["id"] != first["id"]
+    assert count(owner, "answers") == 1
+
+
+def test_a_call_whose_answer_was_lost_is_not_made_again(api, owner):
+    key = name()
+    send(api, key, status=201)
+    owner.execute("UPDATE webhook_answers SET answer = NULL, created_at = now() - interval '2 min'")
+    assert send(api, key, status=409).json["code"] == "answer_lost"
+    owner.execute("DELETE FROM webhook_answers")
+
+
+def test_the_client_retries_with_the_same_key():
+    script = in_turn(Answer(503, {"Retry-After": "0"}), Answer(201, body=b"{}"))
+    with Receiver(script) as server, Fencepost(server.url, "t") as client:
+        client.subscriptions.create("a", URL)
+        client.subscriptions.create("a", URL)
+        first, retry, other = (each.header("Idempotency-Key") for each in server.requests)
+    assert first == retry != other

@@ -1,0 +1,50 @@
+"""A form that is sent twice, or a command that is run twice, makes nothing twice."""
+
+from __future__ import annotations
+
+import re
+
+from support.commands import Commands
+
+URL = "http://127.0.0.1:9009/hook"
+
+
+def test_a_reloaded_form_makes_no_twin(admin, post, stage):
+    for path, fields in (
+        ("/subscriptions", {"name": "shop", "url": URL}),
+        ("/settings/tokens", {"name": "ci", "role": "viewer"}),
+        ("/settings/users", {"name": "dana", "role": "viewer"}),
+        ("/event-types", {"name": "invoice.paid"}),
+    ):
+        assert post(admin, path, **fields).status_code < 400, path
+        assert post(admin, path, **fields).status_code in {409, 422}, path
+    ((sub,),) = stage.conn.execute("SELECT id FROM webhook_subscriptions")
+    stage.conn.execute("INSERT INTO webhook_tenants (id) VALUES ('acme')")
+    for page, path in (
+        (f"/subscriptions/{sub}/confirm/rotate-secret", f"/subscriptions/{sub}/rotate-secret"),
+        (f"/subscriptions/{sub}/confirm/test", f"/subscriptions/{sub}/test"),
+        ("/tenants/acme/confirm/portal", "/tenants/acme/portal-link"),
+    ):
+        for _ in range(2):  # a form that is opened again works again
+            (once,) = re.findall(r'name="once" value="(\d+)"', admin.get(page).text)
+            assert post(admin, path, once=once).status_code < 400, path
+            assert post(admin, path, once=once).status_code == 409, path
+
+
+def test_a_repeated_command_makes_no_second_token_but_an_old_one_can_be_replaced(
+    environ, db_url, stage
+):
+    fencepost, create = Commands(environ, db_url), ("token", "create", "ci", "--role", "viewer")
+    fencepost.run(*create)
+    assert "another name" in fencepost.run(*create, status=2).stderr
+    stage.conn.execute("UPDATE webhook_api_tokens SET created_at = created_at - interval '1 hour'")
+    fencepost.run(*create)
+    assert len(fencepost.json("token", "list")["data"]) == 2
+
+
+def test_taking_away_every_event_type_does_not_send_all(admin, post, stage):
+    fields = {"name": "shop", "url": URL}
+    post(admin, "/subscriptions", **fields, event_types="a.b", warned="a.b")
+    ((sub,),) = stage.conn.execute("SELECT id FROM webhook_subscriptions")
+    assert post(admin, f"/subscriptions/{sub}/update", **fields, event_types="").status_code == 422
+    assert post(admin, f"/subscriptions/{sub}/update", **fields, event_types="*").status_code == 303
