@@ -13,7 +13,7 @@ from psycopg import Connection
 from psycopg.errors import ObjectInUse
 from werkzeug.exceptions import Forbidden, TooManyRequests
 
-from fencepost.dashboard import fleet
+from fencepost.dashboard import fleet, repeats
 from fencepost.dashboard.database import transaction
 from fencepost.dashboard.runtime import runtime
 from fencepost.errors import ConflictError, WrongNodeError
@@ -48,6 +48,7 @@ def acting(
         fleet.use_owner()
     try:
         with transaction(timeout=timeout) as conn:
+            repeats.claim(conn)
             try:
                 yield conn, actor
             except ObjectInUse as in_use:  # by rows that a bound request cannot see

@@ -168,7 +168,7 @@ def add() -> Response:
         with acting("subscription.add") as (conn, actor):
             picker.confirm_unknown(spec.terms.event_types)
             # Reloading the page that shows the secret submits the form again.
-            if is_portal() and subscriptions.find_duplicate(conn, runtime().endpoint_keyring, spec):
+            if subscriptions.find_duplicate(conn, runtime().endpoint_keyring, spec):
                 message = "You already have this endpoint. To add it again, give it another name."
                 return _form(fault=InvalidInputError("url", message))
             actions.reserve_endpoint(conn)

@@ -18,6 +18,7 @@ from fencepost.dashboard.names import read_id
 from fencepost.deliveries.models import ApiToken
 from fencepost.errors import InvalidInputError
 from fencepost.store import people
+from fencepost.store.twins import refuse_twin_token
 
 blueprint = Blueprint("tokens", __name__, url_prefix="/settings/tokens")
 
@@ -48,6 +49,7 @@ def create() -> Response:
                 actor=actor,
                 parent=g.actor.token,
             )
+            refuse_twin_token(conn, made)
     except InvalidInputError as error:
         return _list(faults={error.field: str(error)}, status=422)
     return render("settings/token.html", made=made, text=text, status=201)

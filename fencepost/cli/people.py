@@ -27,6 +27,7 @@ from fencepost.shapes.convert import new_token_json, token_json, user_json, user
 from fencepost.store import people
 from fencepost.store.logins import end_sessions, list_sessions
 from fencepost.store.people import create_token, list_tokens, revoke_token
+from fencepost.store.twins import refuse_twin_token
 
 _NAME = click.argument("name")
 _ROLES_HELP = (
@@ -231,6 +232,7 @@ def create(
         token, text = create_token(
             db.conn, name, role=role, scopes=scopes or None, life=life, tenant=tenant, actor=actor()
         )
+        refuse_twin_token(db.conn, token)
     if as_json:
         print_json(new_token_json(token, text))
     else:

@@ -11,6 +11,7 @@ import click
 import psycopg
 
 from fencepost import __version__
+from fencepost.cli.blanks import refuse_blank_options
 from fencepost.errors import FencepostError, InvalidInputError, SettingsError
 from fencepost.service import Service
 
@@ -60,6 +61,11 @@ class Command(click.Command):
     def __init__(self, *args: Any, examples: Sequence[str] = (), **options: Any) -> None:  # noqa: ANN401 - click's
         super().__init__(*args, **options)
         self.examples = examples
+
+    def invoke(self, ctx: click.Context) -> Any:  # noqa: ANN401 - click's
+        """Run the command, unless an option is blank."""
+        refuse_blank_options(ctx)
+        return super().invoke(ctx)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the examples below everything else."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import ssl
 import threading
+import uuid
 import warnings
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
@@ -22,7 +23,7 @@ from urllib3.exceptions import NewConnectionError
 
 from fencepost import __version__
 from fencepost.deliveries.retry import RetryPolicy, parse_retry_after
-from fencepost.errors import FencepostError
+from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 
 Shape = TypeVar("Shape")
@@ -119,12 +120,16 @@ class Connection:
 
     def get(self, _shape: type[Shape], *segments: object, **params: object) -> Shape:
         """GET the path made of ``segments``, such as ``"deliveries", id, "timeline"``."""
+        for name, value in params.items():
+            if isinstance(value, list | tuple | set | frozenset) and not value:  # would be left out
+                raise InvalidInputError(name, f"{name} is empty; give a value, or leave it out")
         return cast("Shape", self.send("GET", _path(segments), params=params).json())
 
     def post(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
-        """POST the fields that are not None."""
+        """POST the fields that are not None. Retries have the same idempotency key."""
         body = {name: value for name, value in fields.items() if value is not None}
-        return cast("Shape", self.send("POST", _path(segments), json=body).json())
+        headers = {"Idempotency-Key": uuid.uuid4().hex}
+        return cast("Shape", self.send("POST", _path(segments), json=body, headers=headers).json())
 
     def patch(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
         """PATCH the fields. None resets a field to its default."""

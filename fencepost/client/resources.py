@@ -170,7 +170,7 @@ class Replays(_Resource):
         rate_per_second: float | None = None,
     ) -> shapes.DetailedReplay:
         """Count the events that a subscription missed. ``start`` sends them."""
-        period = scope(since, until or "-0s")
+        period = scope(since, "-0s" if until is None else until)
         return self._api.post(
             shapes.DetailedReplay,
             "subscriptions",

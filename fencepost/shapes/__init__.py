@@ -888,7 +888,7 @@ class Terms(Limits, Expressions, total=False):
     retry_preset: Annotated[
         Preset | None,
         Meta(
-            description="null means no preset; the default for a new, unordered subscription"
+            description="null removes a preset; the default for a new, unordered subscription"
             f" without back-off settings is `{retry.DEFAULT_PRESET}`"
         ),
     ]

@@ -117,7 +117,7 @@ SELECT set_config(name, setting, false)
 -- name: subscribe
 -- Streaming would send every large transaction of the owner, only for it to turn out empty.
 CREATE SUBSCRIPTION {name} CONNECTION {source} PUBLICATION {of}
-  WITH (create_slot = false, copy_data = false, slot_name = {slot}, streaming = off)
+  WITH (create_slot = false, copy_data = false, slot_name = {slot}, streaming = off, synchronous_commit = on)
 
 -- name: unsubscribe
 -- Without a slot, dropping needs no connection to the owner.
