@@ -1,0 +1,138 @@
+"""What to tell whoever made a mistake in an expression, when saving it or on an event."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from fencepost.expressions.signatures import CALENDAR, JSON, SIGNATURES, Types
+from fencepost.expressions.syntax import RELATIONS, ExpressionError, Node, tokens
+
+NOT_A_CONDITION: Final = (
+    "a filter must be true or false, such as payload.total > 100 or payload.coupon != null"
+)
+NOT_A_BODY: Final = 'the result must be a map, list or string: {"id": event.id}'
+
+_SYNTAX: Final = re.compile(
+    r"ERROR: <input>:(\d+):(\d+): (?:Syntax error: )?(.*?)(?: expecting|\n|$)"
+)
+_HABITS: Final = {  # of other languages
+    token: advice
+    for words, advice in {
+        "= ===": "compare with ==",
+        "!== <>": "compare with !=",
+        "& and": "join conditions with &&",
+        "| or": "join alternatives with ||",
+        "not": "negate with !, as in !(payload.a in [1, 2])",
+        "is": "compare with == null or != null",
+        "?.": "test first, as in has(payload.a) && payload.a != null && payload.a.b == 1",
+        "\u2018 \u2019 \u201c \u201d": "use straight quotes",
+        "`": 'write a key that is no name as payload["content-type"]',
+    }.items()
+    for token in words.split()
+}
+_SYNONYMS: Final = {
+    "none": "null", "nil": "null", "null": "null", "undefined": "null", "true": "true",
+    "false": "false", "len": "size", "length": "size", "includes": "contains", "str": "string",
+    "tostring": "string", "tolowercase": "lowerAscii", "lower": "lowerAscii", "now": "event.time",
+    "touppercase": "upperAscii", "upper": "upperAscii", "some": "exists", "every": "all",
+}  # fmt: skip
+_WANTS: Final = {
+    "timestamp": 'takes seconds since 1970, or a time such as "2026-01-31T12:00:00Z"',
+    "duration": 'takes a text such as "1h30m" in h, m, s, ms, us or ns, of at most 292 years',
+    "matches": "needs a valid regular expression, without look-around or back references",
+    **dict.fromkeys(CALENDAR.split(), 'needs a time zone such as "Europe/Paris" or "+01:00"'),
+    **dict.fromkeys(("first", "last"), "got an empty list; test size() first"),
+}
+
+
+def syntax_error(text: str, error: ValueError) -> ExpressionError:
+    """Return the library's complaint about the syntax, with advice for a habit from elsewhere."""
+    found = _SYNTAX.search(str(error))
+    message = f"line {found[1]}, column {found[2]}: {found[3]}" if found else "it cannot be read"
+    words = ["", *(token[0].lower() for token in tokens(text))]
+    habits = [word for n, word in enumerate(words) if word in _HABITS and words[n - 1] != "."]
+    return ExpressionError(f"{message}; {_HABITS[habits[0]]}" if habits else message)
+
+
+def unknown(node: Node, what: str, known: Collection[str]) -> ExpressionError:
+    """Return the error for a name that does not exist."""
+    close = difflib.get_close_matches(node.name, known, n=1)
+    if meant := _SYNONYMS.get(node.name.lower()) or (close and close[0]):
+        fix = f"did you mean {meant}?"
+    elif what == "variable":
+        fix = f"a field of the payload is payload.{node.name}, and text needs quotes"
+    else:
+        fix = f"use {', '.join(sorted(known))}"
+    return ExpressionError(f"there is no {what} {node.name!r}; {fix}", node.at)
+
+
+def named(types: Types) -> str:
+    """Return types in words."""
+    if types >= JSON:
+        return "a JSON value"
+    return " or ".join(sorted({"int" if one == "large" else one for one in types}))
+
+
+def no_condition(part: Node, types: Types) -> ExpressionError:
+    """Return the error for a value that stands where true or false must."""
+    fix = "write out each comparison" if part.kind == "literal" else "compare it with == or != null"
+    return ExpressionError(f"{part.quote} is {_a(types)}, not true or false; {fix}", part.start)
+
+
+def misfit(node: Node, types: Sequence[Types]) -> ExpressionError:
+    """Return the error for operands of these types, which a node cannot take."""
+    return ExpressionError(_misfit(node, types), node.at)
+
+
+def _misfit(node: Node, types: Sequence[Types]) -> str:  # noqa: PLR0911 - one for each mistake
+    for part, one in zip(node.parts, types, strict=False):
+        if one == {"null"} and part.kind != "literal":
+            return f"{part.quote} is null; test {part.quote} != null first"
+        if one == {"large"}:
+            return f"{part.quote} has more than 64 bits; use string(), or double() to round it"
+    if node.kind in {"field", "has"}:
+        fix = "; use size()" if node.name in {"length", "size", "count"} else ""
+        return f"{node.parts[0].quote} is {_a(types[0])}, which has no fields{fix}"
+    if node.kind == "loop":
+        return f"{node.name}() needs a list or map, and {node.parts[0].quote} is {_a(types[0])}"
+    given = [named(one) for one in types]
+    if node.kind == "call":
+        forms = " or ".join(f"({form.partition(':')[0]})" for form in SIGNATURES[node.name])
+        return f"{node.name}() takes {forms}, not ({', '.join(given)})"
+    if node.name == "[]":
+        return f"{node.parts[0].quote} is {_a(types[0])}, which has no index of type {given[1]}"
+    what = f" {node.name} ".join(given) if len(given) > 1 else f"{node.name}{given[0]}"
+    return f"{what} is not defined; {_conversion(node, types)}"
+
+
+def _conversion(node: Node, types: Sequence[Types]) -> str:
+    if node.name in RELATIONS and node.parts[0].name in RELATIONS:
+        return "join two comparisons with &&"
+    if node.name == "in" and types[1] == {"string"}:
+        return "search in text with contains()"
+    if {"timestamp"} in types or {"duration"} in types:
+        return 'convert one with timestamp(), or duration() as in duration("1h")'
+    if {"type"} in types:
+        return "write a type without quotes"
+    return "convert one with string(), int() or double()"
+
+
+def refused(node: Node) -> ExpressionError:
+    """Return the error for operands of the right types, but with values that a node cannot take."""
+    if node.kind == "call":
+        message = f"{node.name}() {_WANTS.get(node.name, 'cannot take these arguments')}"
+    elif node.kind == "map":
+        message = "the keys of a map must be strings, ints or bools, and must differ"
+    else:
+        message = "a number overflowed or was divided by zero"
+    return ExpressionError(message, node.at)
+
+
+def _a(types: Types) -> str:
+    words = named(types)
+    return (
+        words if words.startswith(("a ", "null")) else f"{'an' if words[0] == 'i' else 'a'} {words}"
+    )

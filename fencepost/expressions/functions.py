@@ -1,0 +1,185 @@
+"""The functions that we give the library: its extensions, ours, and corrections of its own.
+
+The library tries its own function of a name first, and ours only for other types of arguments.
+Names that begin with ``_`` are called by what ``rewriting.py`` writes.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from decimal import Decimal
+from functools import partial
+from typing import Any, Final
+from zoneinfo import ZoneInfo
+
+import msgspec
+from cel import stdlib
+
+from fencepost.expressions.signatures import Types, result_of
+from fencepost.expressions.values import (
+    INTEGERS,
+    are_equal,
+    is_wrapped,
+    to_json,
+    type_name,
+    unwrapped,
+)
+
+LONGEST_DURATION: Final = timedelta(microseconds=2**63 // 1000)
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_INT64: Final = range(-(2**63), 2**63)
+_TIMESTAMP: Final = re.compile(r"(\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d)(\.\d+)?(Z|[+-]\d\d:\d\d)")
+_OFFSET: Final = re.compile(r"([+-]?)(\d\d):([0-5]\d)")
+_SPAN: Final = re.compile(r"(\d+\.?\d*|\.\d+)(ns|us|µs|ms|s|m|h)")
+_NANOSECONDS: Final = {
+    "ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9,
+}  # fmt: skip
+_CALENDAR: Final[dict[str, Callable[[datetime], int]]] = {
+    "getFullYear": lambda at: at.year,
+    "getMonth": lambda at: at.month - 1,
+    "getDate": lambda at: at.day,
+    "getDayOfMonth": lambda at: at.day - 1,
+    "getDayOfWeek": lambda at: at.isoweekday() % 7,
+    "getDayOfYear": lambda at: at.timetuple().tm_yday - 1,
+    "getHours": lambda at: at.hour,
+    "getMinutes": lambda at: at.minute,
+    "getSeconds": lambda at: at.second,
+    "getMilliseconds": lambda at: at.microsecond // 1000,
+}
+
+
+def _require(condition: object) -> bool:
+    """Fail the expression otherwise. ``explaining.py`` words the message."""
+    if not condition:
+        raise ValueError
+    return True
+
+
+# Times go back to the library as text, since Python's lack nanoseconds.
+
+
+def _timestamp_text(value: object, text: str) -> str:
+    """Return a time in UTC. The library would keep an offset, and count hours and days in it."""
+    fraction = ""
+    if type(value) is int:
+        at = _EPOCH + timedelta(seconds=value)
+    elif found := _TIMESTAMP.fullmatch(text.upper()):
+        at, fraction = datetime.fromisoformat(found[1] + found[3]), found[2] or ""
+    else:
+        raise ValueError
+    return f"{at.astimezone(UTC).replace(tzinfo=None).isoformat()}{fraction}Z"
+
+
+def _nanoseconds(text: str) -> int:
+    """Return the length of a duration, without its sign."""
+    spans = text[1:] if text.startswith(("+", "-")) else text
+    _require(spans == "0" or (spans and not _SPAN.sub("", spans)))
+    return int(sum(Decimal(count) * _NANOSECONDS[unit] for count, unit in _SPAN.findall(spans)))
+
+
+def _is_duration_text(value: str | timedelta) -> bool:
+    """Check a text, since the library ignores what it cannot read and clips what is too long."""
+    return not isinstance(value, timedelta) and _require(_nanoseconds(value) in _INT64)
+
+
+def _string(value: object, text: str) -> str:
+    """Correct the ``text`` that the library has made of a value."""
+    if isinstance(value, bytes):
+        return str(unwrapped(value)) if is_wrapped(value) else value.decode()
+    if isinstance(value, timedelta):
+        _require(abs(value) <= LONGEST_DURATION)
+        length = min(_nanoseconds(text), 2**64 - _nanoseconds(text))  # it wraps negative ones
+        return f"{'-' * text.startswith('-')}{Decimal(length).scaleb(-9).normalize():f}s"
+    return _timestamp_text(value, text) if isinstance(value, datetime) else text
+
+
+def _in_zone(read: Callable[[datetime], int], at: datetime, name: str) -> int:
+    zone: tzinfo
+    if found := _OFFSET.fullmatch(name):
+        offset = timedelta(hours=int(found[2]), minutes=int(found[3]))
+        zone = timezone(-offset if found[1] == "-" else offset)
+    else:
+        zone = ZoneInfo(name)
+    return read(at.astimezone(zone))
+
+
+def _contains(whole: Any, item: object) -> bool:  # noqa: ANN401 - any value of an expression
+    if isinstance(item, str) or isinstance(whole, bytes):
+        return item in whole
+    return any(are_equal(item, one) for one in whole)
+
+
+def _covers(items: list[object], others: list[object]) -> bool:
+    return all(_contains(items, other) for other in others)
+
+
+def _distinct(items: list[object]) -> list[object]:
+    kept: list[object] = []
+    for item in items:
+        if not _contains(kept, item):
+            kept.append(item)
+    return kept
+
+
+def _of_one_kind(function: Callable[[list[Any]], object], *arguments: Any) -> object:  # noqa: ANN401
+    """Call a function that orders a list or several arguments. Python would order true and 2."""
+    items = arguments[0] if len(arguments) == 1 and isinstance(arguments[0], list) else arguments
+    _require(len({isinstance(item, bool) for item in items}) <= 1)
+    _require(not any(map(is_wrapped, items)))
+    return function(list(items))
+
+
+def _compare(one: object, other: object) -> float:
+    """Return a number with the sign of ``one - other``, which may be wrapped integers."""
+    _require(result_of("<", (Types({type_name(one)}), Types({type_name(other)}))))
+    left, right = unwrapped(one), unwrapped(other)
+    return 0.0 if left == right else 1.0 if left > right else -1.0 if left < right else float("nan")
+
+
+def _checked(name: str, function: Callable[..., object]) -> Callable[..., object]:
+    """Hold a function to its signature, and its integers to 64 bits."""
+
+    def call(*arguments: object) -> object:
+        _require(result_of(name, tuple(Types({type_name(one)}) for one in arguments)))
+        result = function(*arguments)
+        if isinstance(result, int) and result not in _INT64:
+            _require(result in INTEGERS and name not in {"math.abs", "sum"})
+        return result
+
+    return call
+
+
+_PUBLIC: Final[dict[str, Callable[..., Any]]] = {
+    **stdlib.STDLIB_FUNCTIONS,
+    **{name: partial(_in_zone, read) for name, read in _CALENDAR.items()},
+    **dict.fromkeys(("min", "math.least"), partial(_of_one_kind, min)),
+    **dict.fromkeys(("max", "math.greatest"), partial(_of_one_kind, max)),
+    "sort": partial(_of_one_kind, sorted),
+    "contains": _contains,
+    "distinct": _distinct,
+    "first": lambda items: items[0],
+    "last": lambda items: items[-1],
+    "sets.contains": _covers,
+    "sets.equivalent": lambda items, others: _covers(items, others) and _covers(others, items),
+    "sets.intersects": lambda items, others: any(_contains(items, other) for other in others),
+    "double": lambda large: float(unwrapped(large)),
+    "int": lambda at: (at - _EPOCH) // timedelta(seconds=1),
+    "string": lambda truth: str(truth).lower(),
+    "toJson": lambda value: msgspec.json.format(to_json(value), indent=2).decode(),
+    "truncate": lambda text, most: text if len(text) <= most else text[: max(0, most - 1)] + "…",
+}
+
+FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
+    **{name: _checked(name, function) for name, function in _PUBLIC.items()},
+    "_size": len,
+    "_string": _string,
+    "_timestamp": _timestamp_text,
+    "_is_duration_text": _is_duration_text,
+    "_can_negate": lambda value: _require(not isinstance(value, bool) and value != _INT64.start),
+    "_are_distinct": lambda keys: _require(len(_distinct(keys)) == len(keys)),
+    "_is_large": is_wrapped,
+    "_compare": _compare,
+    "_equal": are_equal,
+}

@@ -1,0 +1,138 @@
+"""Compiles expressions for the library, evaluates them, and finds out why one failed."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Final
+
+import cel
+
+from fencepost.expressions import advice
+from fencepost.expressions.functions import FUNCTIONS
+from fencepost.expressions.rewriting import rewrite
+from fencepost.expressions.signatures import SIGNATURES, Types, result_of
+from fencepost.expressions.syntax import ExpressionError, Node, parse, ungrouped
+from fencepost.expressions.values import type_name
+
+_SEARCH_SECONDS: Final = 0.1
+"""Processor time for finding the cause of a failure. After that the message is less precise."""
+
+_compile = lru_cache(maxsize=4096)(cel.compile)
+
+
+@lru_cache(maxsize=4096)
+def read(text: str) -> Node:
+    """Return the tree of an expression, or raise ExpressionError for its syntax."""
+    try:
+        _compile(text)
+    except ValueError as error:
+        raise advice.syntax_error(text, error) from None
+    return parse(text)
+
+
+def program(node: Node, *, has_large: bool = False) -> cel.Program:
+    """Compile a part of an expression, as ``rewrite`` corrects it."""
+    try:
+        return _compile(rewrite(node, has_large=has_large))
+    except ValueError:
+        raise ExpressionError("it is nested too deeply") from None
+
+
+def evaluate(node: Node, variables: Mapping[str, object]) -> Any:  # noqa: ANN401 - any value
+    """Return the value of a part of an expression, or raise ExpressionError."""
+    search = Search(variables)
+    try:
+        return search.value(node)
+    except Exception:  # noqa: BLE001 - the library raises many kinds
+        raise search.cause(node) from None
+
+
+class Search:
+    """Evaluates the parts of a failed expression, since the library does not say which failed.
+
+    The library's messages are not used at all, since they can quote a payload.
+    """
+
+    def __init__(self, variables: Mapping[str, object], *, has_large: bool = False) -> None:
+        self._context = cel.Context(dict(variables), FUNCTIONS)
+        self._has_large = has_large
+        self._until = time.thread_time() + _SEARCH_SECONDS
+
+    def value(self, node: Node) -> Any:  # noqa: ANN401 - any value
+        """Return the value of a part, or raise what the library raises."""
+        return program(node, has_large=self._has_large).execute(self._context)
+
+    def cause(self, node: Node) -> ExpressionError:
+        """Return the error of the innermost part that fails."""
+        try:
+            return self._inside(node)
+        except ExpressionError as error:
+            return error
+
+    def _inside(self, node: Node) -> ExpressionError:
+        if node.kind == "loop":
+            return self._in_loop(node)
+        if node.name == "?":
+            self._operand(node.parts[1 if self._condition(node.parts[0]) else 2])
+            return _unexplained(node)
+        if node.name in {"&&", "||", "!"}:
+            for part in node.parts:
+                self._condition(part)
+            return _unexplained(node)
+        return _explain(node, [self._operand(part) for part in node.parts])
+
+    def _in_loop(self, node: Node) -> ExpressionError:
+        whole, variable, *bodies = node.parts
+        if not isinstance(items := self._operand(whole), list | dict):
+            return advice.misfit(node, [_types(items)])
+        result = bodies.pop() if node.name == "map" else None
+        for item in items:
+            self._context.add_variable(variable.name, item)
+            if all(map(self._condition, bodies)) and result:
+                self._operand(result)
+        return _unexplained(node)
+
+    def _condition(self, node: Node) -> bool:
+        if not isinstance(value := self._operand(node), bool):
+            raise advice.no_condition(node, _types(value))
+        return value
+
+    def _operand(self, node: Node) -> Any:  # noqa: ANN401 - any value
+        if time.thread_time() > self._until:
+            raise _unexplained(node)
+        with suppress(Exception):
+            return self.value(node)
+        raise self._inside(node)
+
+
+def _explain(node: Node, values: list[Any]) -> ExpressionError:
+    """Return the error of a node whose operands have these values."""
+    types = tuple(map(_types, values))
+    if node.kind in {"field", "has"}:
+        if not isinstance(values[0], dict):
+            return advice.misfit(node, types)
+        return ExpressionError(f"there is no field {node.name!r}; test for it with has()", node.at)
+    if node.kind == "name" or (node.kind == "call" and node.name not in SIGNATURES):
+        return ExpressionError(f"{node.name!r} is unknown", node.at)
+    if node.name in SIGNATURES and not result_of(node.name, types):
+        return advice.misfit(node, types)
+    return _lacking(node, values[0]) if node.name == "[]" else advice.refused(node)
+
+
+def _lacking(node: Node, whole: object) -> ExpressionError:
+    if isinstance(whole, list):
+        return ExpressionError("a list is too short for its index; test size() first", node.at)
+    key = ungrouped(node.parts[1])
+    which = key.quote if key.kind == "literal" else "that is looked up"
+    return ExpressionError(f"a map lacks the key {which}; test for it with 'in'", node.at)
+
+
+def _unexplained(node: Node) -> ExpressionError:
+    return ExpressionError(f"{node.quote} fails; look for a missing field or a null", node.start)
+
+
+def _types(value: object) -> Types:
+    return Types({type_name(value)})

@@ -1,0 +1,73 @@
+"""Replaces the constructs for which the library gives a wrong value or none."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from fencepost.expressions.syntax import ORDERINGS, Node, splice
+
+
+def rewrite(node: Node, *, has_large: bool = False) -> str:
+    """Return the text that the library is to evaluate. See ``functions.py`` for what it calls.
+
+    ``has_large`` is for a payload with wrapped integers, which the library cannot compare.
+    """
+    parts = {part.start: rewrite(part, has_large=has_large) for part in node.parts}
+    if has_large and node.kind in {"call", "operator"} and node.name in {"+", "size", "bytes"}:
+        # These would take a wrapped integer for bytes.
+        parts = {
+            part.start: _let(part, parts[part.start], lambda v: f"_is_large({v}) ? 1 / 0 : {v}")
+            for part in node.parts
+        }
+    texts = list(parts.values())
+    better = _corrected(node, texts) or (has_large and _with_large(node, texts))
+    return better or splice(node, lambda part: parts[part.start])
+
+
+def _corrected(node: Node, texts: list[str]) -> str | None:  # noqa: C901, PLR0911 - one a fault
+    def let(write: Callable[[str], str]) -> str:
+        return _let(node.parts[0], texts[0], write)
+
+    match node.kind, node.name, texts:
+        case "call", "size", [_]:  # it counts a string's bytes
+            return let(lambda v: f"type({v}) == type('') ? _size({v}) : size({v})")
+        case "call", "string", [_]:
+            return let(lambda v: f"_string({v}, string({v}))")
+        case "call", "timestamp", [_]:
+            return let(lambda v: f"timestamp(_timestamp({v}, string({v})))")
+        case "call", "duration", [_]:
+            return let(lambda v: f"_is_duration_text({v}) ? duration({v}) : {v}")
+        case "call", "matches", [text, pattern] if node.at == node.start:  # it has only the method
+            return f"({text}).matches({pattern})"
+        case "operator", "-", [_]:  # it negates true, and the lowest int to itself
+            return let(lambda v: f"_can_negate({v}) ? -{v} : {v}")
+        case "operator", "!", [operand]:  # it drops !! unchecked
+            return f"!({operand})"
+        case "operator", "+", [left, right] if node.parts[0][:2] == ("call", "duration"):
+            return f"({right} + {left})"  # it adds to a timestamp only in this order
+        case "map", _, [_, _, _, *_] if any(key.kind != "literal" for key in node.parts[::2]):
+            entries = ", ".join(map("{}: {}".format, texts[::2], texts[1::2]))
+            return f"(_are_distinct([{', '.join(texts[::2])}]) ? {{{entries}}} : null)"
+        case _:
+            return None
+
+
+def _with_large(node: Node, texts: list[str]) -> str | None:
+    match node.kind, node.name, texts:
+        case "operator", operator, [left, right] if operator in ORDERINGS:
+            return f"(_compare({left}, {right}) {operator} 0.0)"
+        case "operator", "==" | "!=", [left, right]:
+            return f"(_equal({left}, {right}) {node.name} true)"
+        case "operator", "in", [item, _] if node.parts[1].kind == "list":
+            return f"contains({texts[1]}, {item})"
+        case "call", "type", [value]:
+            return _let(node.parts[0], value, lambda v: f"_is_large({v}) ? type(0) : type({v})")
+        case _:
+            return None
+
+
+def _let(node: Node, text: str, write: Callable[[str], str]) -> str:
+    """Write an expression that needs a value several times, and computes it only once."""
+    while node.kind == "field":
+        (node,) = node.parts
+    return f"({write(text)})" if node.kind == "name" else f"[{text}].map(_v, {write('_v')})[0]"

@@ -1,0 +1,105 @@
+"""The types that each function and operator takes and gives."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final
+
+Types = frozenset[str]
+"""The types that a value may have."""
+
+JSON: Final = Types({"null", "bool", "int", "double", "string", "list", "map", "large"})
+ANY: Final = JSON | {"uint", "bytes", "timestamp", "duration", "type"}
+NUMBER: Final = Types({"int", "uint", "double", "large"})
+
+CALENDAR: Final = (
+    "getFullYear getMonth getDate getDayOfMonth getDayOfWeek getDayOfYear"
+    " getHours getMinutes getSeconds getMilliseconds"
+)
+_ARITHMETIC: Final = "int int: int, uint uint: uint, double double: double"
+
+# Python sees a uint as an int, so functions that are written in Python take none.
+_TABLE: Final = {
+    "!": "bool: bool",
+    "?": "bool any any: any",
+    "== !=": "any any: bool",
+    "< <= > >=": "number number: bool, string string: bool, bytes bytes: bool, bool bool: bool,"
+    " timestamp timestamp: bool, duration duration: bool",
+    "in": "any list: bool, string|int|bool map: bool",
+    "[]": "list int|uint: any, map string|int|bool: any",
+    "+": f"{_ARITHMETIC}, string string: string, bytes bytes: bytes, list list: list,"
+    " timestamp duration: timestamp, duration timestamp: timestamp, duration duration: duration",
+    "-": f"{_ARITHMETIC}, timestamp duration: timestamp, timestamp timestamp: duration,"
+    " duration duration: duration, int: int, double: double, duration: duration",
+    "* /": _ARITHMETIC,
+    "%": "int int: int, uint uint: uint",
+    "bool": "bool|string: bool",
+    "bytes": "bytes|string: bytes",
+    "double": "number|string: double",
+    "duration": "duration|string: duration",
+    "dyn": "any: any",
+    "int": "int|uint|double|string|timestamp: int",
+    "string": "number|bool|string|bytes|timestamp|duration: string",
+    "timestamp": "timestamp|string|int: timestamp",
+    "type": "any: type",
+    "uint": "int|uint|double|string: uint",
+    "size": "string|bytes|list|map: int",
+    "contains": "string string: bool, bytes bytes: bool, list|map any: bool",
+    "startsWith endsWith matches": "string string: bool",
+    CALENDAR: "timestamp: int, timestamp string: int",
+    "getHours getMinutes getSeconds getMilliseconds": "duration: int",
+    "charAt": "string int: string",
+    "indexOf lastIndexOf": "string string: int, string string int: int",
+    "substring": "string int: string, string int int: string",
+    "replace": "string string string: string, string string string int: string",
+    "split": "string string: list, string string int: list",
+    "join": "list: string, list string: string",
+    "lowerAscii upperAscii trim strings.quote": "string: string",
+    "reverse": "string: string, list: list",
+    "slice": "string int int: string, list int int: list",
+    "distinct sort": "list: list",
+    "flatten": "list: list, list int: list",
+    "first last": "list: any",
+    "lists.range": "int: list",
+    "sets.contains sets.equivalent sets.intersects": "list list: bool",
+    "min max sum math.greatest math.least": "list|int|double|string|timestamp|duration...: any",
+    "math.abs math.sign": "int: int, double: double",
+    "math.ceil math.floor math.round math.trunc math.sqrt": "int|double: double",
+    "math.isNaN math.isInf math.isFinite": "int|double: bool",
+    "math.bitNot": "int: int",
+    "math.bitAnd math.bitOr math.bitXor math.bitShiftLeft math.bitShiftRight": "int int: int",
+    "base64.encode": "bytes|string: string",
+    "base64.decode": "bytes|string: bytes",
+    "toJson": "any: string",
+    "truncate": "string int: string",
+}
+
+SIGNATURES: Final[dict[str, list[str]]] = {}
+"""Each name's forms, such as ``string int: string``. ``...`` is for one argument or more."""
+for _names, _forms in _TABLE.items():
+    for _name in _names.split():
+        SIGNATURES.setdefault(_name, []).extend(_forms.split(", "))
+
+
+@lru_cache(maxsize=4096)
+def result_of(name: str, arguments: tuple[Types, ...]) -> Types:
+    """Return the types that a function may give. There are none if it cannot take these."""
+    result = Types()
+    for form in SIGNATURES[name]:
+        takes, gives = form.split(": ")
+        wanted = [takes[:-3]] * max(1, len(arguments)) if takes.endswith("...") else takes.split()
+        if _fit(arguments, wanted):
+            result |= _types(gives)
+    return result
+
+
+def _fit(arguments: Sequence[Types], wanted: Sequence[str]) -> bool:
+    return len(arguments) == len(wanted) and all(
+        given & _types(words) for given, words in zip(arguments, wanted, strict=True)
+    )
+
+
+def _types(words: str) -> Types:
+    groups = {"any": ANY, "number": NUMBER}
+    return Types(type_ for word in words.split("|") for type_ in groups.get(word, [word]))

@@ -1,0 +1,118 @@
+"""Payloads as values of expressions, and values as JSON."""
+
+from __future__ import annotations
+
+import base64
+import json
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Any, Final
+
+import msgspec
+
+from fencepost.expressions.syntax import ExpressionError
+
+INTEGERS: Final = range(-(2**63), 2**64)
+"""What the library holds exactly. It would round any other integer to a double, so those are
+*wrapped*: their digits travel as bytes, which JSON does not have, after ``_MARK``."""
+_MARK: Final = b"\xfflarge"
+_MARK_IN_JSON: Final = base64.b64encode(_MARK)
+
+_TYPE_NAMES: Final = {
+    type(None): "null", bool: "bool", int: "int", float: "double", str: "string", bytes: "bytes",
+    list: "list", dict: "map", datetime: "timestamp", timedelta: "duration",
+}  # fmt: skip
+_AS_ZEROS: Final = bytes.maketrans(b"123456789", b"0" * 9)
+_split_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def type_name(value: object) -> str:
+    """Return the name of a value's type. That of a wrapped integer is ``large``."""
+    return "large" if is_wrapped(value) else _TYPE_NAMES[type(value)]
+
+
+def is_wrapped(value: object) -> bool:
+    """Return whether a value stands for an integer of more than 64 bits."""
+    return isinstance(value, bytes) and value.startswith(_MARK)
+
+
+def read_payload(payload: bytes, fields: Sequence[str] | None) -> tuple[object, bool]:
+    """Return a payload as JSON, or else as text or bytes, and whether it has wrapped integers.
+
+    An object may have only ``fields``.
+    """
+    value = _decode(payload, fields)
+    if b"0" * 19 not in payload.translate(_AS_ZEROS):
+        return value, False
+    wrapped: list[int] = []
+    return _wrap(value, wrapped), bool(wrapped)
+
+
+def _decode(payload: bytes, fields: Sequence[str] | None) -> object:
+    try:
+        if fields is None:
+            return msgspec.json.decode(payload)
+        parts = _split_object(payload)
+        return {name: msgspec.json.decode(parts[name]) for name in fields if name in parts}
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        for decode in (_decode_leniently, bytes.decode):
+            with suppress(ValueError, RecursionError):
+                return decode(payload)
+        return payload
+
+
+def _decode_leniently(payload: bytes) -> object:
+    """Accept a byte order mark, numbers out of range, and half a surrogate pair, as ``?``."""
+    return json.loads(json.dumps(json.loads(payload), ensure_ascii=False).encode(errors="replace"))
+
+
+def _wrap(value: object, wrapped: list[int]) -> object:
+    if isinstance(value, dict):
+        return {key: _wrap(item, wrapped) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_wrap(item, wrapped) for item in value]
+    if isinstance(value, int) and value not in INTEGERS:
+        wrapped.append(value)
+        return b"%s%d" % (_MARK, value)
+    return value
+
+
+def unwrapped(value: Any) -> Any:  # noqa: ANN401 - any value of an expression
+    """Return a value with integers in the place of wrapped ones."""
+    if isinstance(value, dict):
+        return {key: unwrapped(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [unwrapped(item) for item in value]
+    return int(value.removeprefix(_MARK)) if is_wrapped(value) else value
+
+
+def are_equal(one: object, other: object) -> bool:
+    """Compare as CEL does. For Python, ``true`` would equal 1."""
+    if isinstance(one, list) and isinstance(other, list):
+        return len(one) == len(other) and all(map(are_equal, one, other))
+    if isinstance(one, dict) and isinstance(other, dict):
+        return one.keys() == other.keys() and all(are_equal(one[key], other[key]) for key in one)
+    if is_wrapped(one) or is_wrapped(other):
+        one, other = unwrapped(one), unwrapped(other)
+    return one == other and isinstance(one, bool) == isinstance(other, bool)
+
+
+def to_json(value: object) -> bytes:
+    """Return a value as JSON with sorted keys."""
+    try:
+        data = msgspec.json.encode(value, order="sorted")
+    except TypeError:
+        raise ExpressionError("the keys of a map must be strings") from None
+    if _MARK_IN_JSON in data:
+        data = msgspec.json.encode(unwrapped(value), order="sorted")
+    if b"null" in data and not _is_finite(value):  # the encoder writes null for these
+        raise ExpressionError("JSON has no infinity and no NaN; test with math.isFinite() first")
+    return data
+
+
+def _is_finite(value: object) -> bool:
+    if isinstance(value, dict | list):
+        return all(map(_is_finite, value.values() if isinstance(value, dict) else value))
+    return not isinstance(value, float) or math.isfinite(value)
