@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import math
 import select
-import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -14,15 +13,16 @@ from psycopg import Connection
 from psycopg.errors import CheckViolation
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
+from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.events import fingerprint
-from fencepost.expressions.sandbox import Job, Rejected, Sandbox, Subject
+from fencepost.expressions.lanes import Lanes
+from fencepost.expressions.sandbox import Job, Rejected, Subject
 from fencepost.expressions.source import read_source
-from fencepost.schemas import compile_text, find_mismatch
 from fencepost.store import fanout, refused
 from fencepost.store.connections import is_lent
 from fencepost.store.events import index_refs
 from fencepost.store.fanout import Direct, Filtered, Look, OutboxRow, Sealed
+from fencepost.store.schema_checks import queue_checks
 from fencepost.worker import hooks
 from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 
@@ -38,9 +38,6 @@ BUSY_RATE, BURST = 250, 30
 
 STANDBY_SECONDS = 2.0
 """How long a worker ignores notifications after another one was quicker to take the lock."""
-
-CHECK_SECONDS = 3.0
-"""Processor time for the schema checks of a batch, so that a slow schema cannot stop deliveries."""
 
 KEYLESS_SECONDS = 0.5
 """Polling interval while waiting for AWS KMS. Workers that have the key fan out in the meantime."""
@@ -60,6 +57,7 @@ class FanOut:
     """Encrypts plaintext payloads and creates a delivery for each matching subscription.
 
     ``direct`` fans out and sends in one go. It is tried first while batches are small and plain.
+    ``on_unchecked`` is called after events were queued for their schema checks.
     """
 
     def __init__(
@@ -71,7 +69,8 @@ class FanOut:
         on_new: Callable[[], None],
         idle_wait: IdleWait,
         direct: Callable[[Connection[Any], int], Direct] | None = None,
-        sandbox: Sandbox | None = None,
+        lanes: Lanes | None = None,
+        on_unchecked: Callable[[], None] = lambda: None,
     ) -> None:
         self._db = db
         self._keyring = keyring
@@ -79,7 +78,8 @@ class FanOut:
         self._on_new = on_new
         self._idle_wait = idle_wait
         self._direct = direct
-        self._sandbox = sandbox or Sandbox()
+        self._lanes = lanes or Lanes()
+        self._on_unchecked = on_unchecked
         self._is_plain = True
         self._seen: Look | None = None
         self._opened = 0
@@ -152,6 +152,8 @@ class FanOut:
             made = write(conn, rows)
         if made:
             self._on_new()
+        if any(row.is_checked for row in rows):
+            self._on_unchecked()
         if rows:
             log.debug("outbox.fanned_out events=%d deliveries=%d", len(rows), made)
             hooks.reach("fanned_out", rows)
@@ -167,8 +169,8 @@ class FanOut:
             refused.clear_refused(conn, "fan-out", retried)
         if with_refs := [row.event_id for row in rows if row.has_refs]:
             index_refs(conn, self._keyring, with_refs)
-        if checked := [row for row in rows if row.is_checked]:
-            self._check(conn, checked)
+        if checked := [row.event_id for row in rows if row.is_checked]:
+            queue_checks(conn, checked)
         filtered = []
         if open_rows := [row for row in rows if row.may_be_filtered and not row.is_for_one]:
             filtered = self._filter(conn, open_rows)
@@ -176,9 +178,9 @@ class FanOut:
         return fanout.fan_out(conn, sealed, worker_id=self._worker_id, filtered=filtered)
 
     def _filter(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> list[Filtered]:
-        """Return what filters leave out.
+        """Return what filters leave out, as far as that is known at once.
 
-        Any other result makes a delivery, and the filter decides before its first attempt.
+        Every other case makes a delivery, and the filter decides before its first attempt.
         """
         if not (candidates := fanout.list_filters(conn, rows)):
             return []
@@ -197,11 +199,12 @@ class FanOut:
                 continue
             subject = Subject(row.event_id, row.event_type, row.tenant, created_at, payload)
             for id_, tenant, text in filters:
-                jobs.append(Job("filter", text, subject, tenant or id_))
+                jobs.append(Job("filter", text, subject, tenant))
                 subscriptions.append(id_)
+        results = self._lanes.try_quickly(jobs)
         return [
             Filtered(job.subject.id, id_, result.condition)
-            for job, id_, result in zip(jobs, subscriptions, self._sandbox.run(jobs), strict=True)
+            for job, id_, result in zip(jobs, subscriptions, results, strict=True)
             if isinstance(result, Rejected)
         ]
 
@@ -221,30 +224,6 @@ class FanOut:
         made, errors = refused.write_batch(conn, rows, lambda part: [self._write(conn, part)])
         refused.note_refused(conn, "fan-out", {row.event_id: error for row, error in errors})
         return sum(made)
-
-    def _check(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> None:
-        """Note mismatches, also of types that refuse them, since not every producer can check."""
-        deadline = time.thread_time() + CHECK_SECONDS
-        findings = []
-        for row, schema, sealed in fanout.read_checked(conn, rows):
-            if time.thread_time() >= deadline:
-                findings.append((row, "not checked: the checks before it took too long"))
-            elif found := self._find_mismatch(row, schema, sealed):
-                findings.append((row, found))
-        if findings:
-            fanout.note_findings(conn, findings)
-            row, found = findings[0]
-            log.warning(
-                "schema.findings count=%d event=%s first=%r", len(findings), row.event_id, found
-            )
-
-    def _find_mismatch(self, row: OutboxRow, schema: str, sealed: bytes | None) -> str | None:
-        try:
-            return find_mismatch(compile_text(schema), self._open(row, sealed))
-        except (KeyUnavailableError, UndecryptableError):
-            return "not checked: the worker could not decrypt the payload"
-        except (InvalidInputError, ImportError) as error:
-            return f"not checked: {error}"
 
     def _seal(self, row: OutboxRow) -> tuple[OutboxRow, Sealed | None]:
         if row.payload is None:

@@ -1,4 +1,4 @@
-"""Decrypts, filters and transforms claimed deliveries, and sets aside unsendable ones."""
+"""Decrypts claimed deliveries, notes their expressions, and sets aside unsendable ones."""
 
 from __future__ import annotations
 
@@ -12,20 +12,10 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.deliveries.models import ErrorClass, Lease, Reply
-from fencepost.deliveries.retry import clean_text
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
-from fencepost.expressions.sandbox import (
-    Body,
-    Failed,
-    Job,
-    Matched,
-    Postponed,
-    Rejected,
-    Sandbox,
-    Subject,
-)
+from fencepost.expressions.sandbox import Job, Subject
 from fencepost.settings import Settings
 from fencepost.store import bodies
 from fencepost.store.leases import (
@@ -89,6 +79,8 @@ class Prepared:
     traceparent: str | None = None
     named_tenant: str | None = None  # the event's, if the subscription is for every tenant
     failure: Reply | None = None  # the attempt's outcome, if it fails before its request
+    jobs: list[Job] = field(default_factory=list, repr=False)
+    """Its filter and its transformation, until ``Expressions`` has evaluated them."""
 
 
 def refusal(claimed: Claimed, error: ErrorClass, message: str) -> Settlement:
@@ -112,11 +104,6 @@ def release(
     )
 
 
-def _filtered(claimed: Claimed, condition: str) -> Settlement:
-    detail = {"operator": "Fencepost", "condition": clean_text(condition)}  # 0.2 shows "operator"
-    return Settlement(claimed.lease, State.LEASED, Cause.FILTER, detail=detail, reason="filtered")
-
-
 def _needs_filter(one: Prepared) -> bool:
     return one.endpoint.sealed.filter is not None and one.claimed.attempt_count == 0
 
@@ -137,13 +124,11 @@ class Preparer:
         keyring: Keyring,
         endpoint_keyring: Keyring,
         clock: Callable[[], float],
-        sandbox: Sandbox | None = None,
     ) -> None:
         self._rules = settings.endpoint_rules
         self._tenant_rules = self._rules.for_customers()
         self._keyring = keyring
         self._endpoint_keyring = endpoint_keyring
-        self._sandbox = sandbox or Sandbox()
         self._key_waits = KeyWaits(clock)
         self._opened: dict[UUID, Endpoint] = {}
         self._logged: set[tuple[str | None, str | None]] = set()  # bounded by keys and schemes
@@ -184,17 +169,17 @@ class Preparer:
         if any(sealed.is_for_every_tenant for sealed in endpoints.values()):
             _name_tenants(conn, [one for one in ready if one.endpoint.sealed.is_for_every_tenant])
         if any(sealed.filter or sealed.keeps_bodies for sealed in endpoints.values()):
-            ended = self._apply_expressions(conn, ready)
+            ended = self._add_jobs(conn, ready)
             ready = [one for one in ready if one.claimed.lease not in ended]
             set_aside += ended.values()
         for settlement in set_aside:
             self._log_once(settlement)
         return ready, set_aside
 
-    def _apply_expressions(
+    def _add_jobs(
         self, conn: Connection[Any], ready: Sequence[Prepared]
     ) -> dict[Lease, Settlement]:
-        """Filter and transform deliveries in place. Return settlements for those that end here.
+        """Give deliveries their jobs or stored bodies. Return settlements for those that end here.
 
         The filter decides before a delivery's first attempt, since the fan-out may not have. A body
         is transformed before the first attempt after publishing or a replay, and retries reuse it.
@@ -202,16 +187,15 @@ class Preparer:
         chosen = [one for one in ready if _needs_filter(one) or one.endpoint.sealed.keeps_bodies]
         contexts = bodies.read_contexts(conn, [one.claimed.lease.delivery_id for one in chosen])
         ended: dict[Lease, Settlement] = {}
-        filters, transforms, dropped = [], [], []
+        dropped = []
         for one in chosen:
             claimed, sealed = one.claimed, one.endpoint.sealed
             event = contexts[claimed.lease.delivery_id]
             subject = Subject(
                 claimed.event_id, claimed.event_type, event.tenant, event.created_at, one.body
             )
-            owner = claimed.tenant or sealed.id
             if sealed.filter and _needs_filter(one) and not event.is_for_one:
-                filters.append((one, Job("filter", sealed.filter, subject, owner)))
+                one.jobs.append(Job("filter", sealed.filter, subject, claimed.tenant))
             if claimed.first_attempt_at is not None:
                 try:
                     if event.sealed is not None:
@@ -221,39 +205,12 @@ class Preparer:
                     ended[claimed.lease] = self._unopened(claimed, error)
             elif sealed.transform:
                 text = chat.expression(sealed.transform)
-                transforms.append((one, Job("transform", text, subject, owner)))
+                one.jobs.append(Job("transform", text, subject, claimed.tenant))
             elif event.sealed is not None:
                 dropped.append(event.delivery_id)
-        self._evaluate(filters, ended)
-        made = self._evaluate(transforms, ended)
-        stored = bodies.store_bodies(conn, self._keyring, made, dropped=dropped)
-        for claimed, _ in made:
-            if claimed.lease.delivery_id not in stored:
-                ended[claimed.lease] = release(claimed, "unstored", "its body could not be stored")
+        if dropped:
+            bodies.drop_bodies(conn, dropped)
         return ended
-
-    def _evaluate(
-        self, pairs: Sequence[tuple[Prepared, Job]], ended: dict[Lease, Settlement]
-    ) -> list[tuple[Claimed, Body]]:
-        """Run the jobs of deliveries that have not ended. Return the bodies that they made."""
-        pairs = [(one, job) for one, job in pairs if one.claimed.lease not in ended]
-        made = []
-        for (one, job), result in zip(pairs, self._sandbox.run([j for _, j in pairs]), strict=True):
-            claimed = one.claimed
-            match result:
-                case Body():
-                    one.content_type, one.body = result.content_type, result.data
-                    made.append((claimed, result))
-                case Rejected(condition):
-                    ended[claimed.lease] = _filtered(claimed, condition)
-                case Failed(message):
-                    kind = ErrorClass(f"{job.purpose}_failed")
-                    ended[claimed.lease] = refusal(claimed, kind, clean_text(message))
-                case Postponed(why, delay):
-                    ended[claimed.lease] = release(claimed, "expression_postponed", why, delay)
-                case Matched():
-                    pass
-        return made
 
     def _unopened(
         self, claimed: Claimed, error: KeyUnavailableError | UndecryptableError

@@ -9,12 +9,13 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Final
 
 from fencepost import __version__
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.expressions.sandbox import Sandbox
+from fencepost.expressions.lanes import Lanes
 from fencepost.service import Service
 from fencepost.settings import Settings
 from fencepost.store.connections import STATEMENT_LIMIT
@@ -24,6 +25,7 @@ from fencepost.store.settlements import Settlement
 from fencepost.store.workers import Beat, beat
 from fencepost.worker import metrics
 from fencepost.worker.claim import Claim, ReplayThrottle
+from fencepost.worker.expressions import Expressions
 from fencepost.worker.fanout import FanOut, IdleWait, NotifyListener
 from fencepost.worker.fleet import Report
 from fencepost.worker.heartbeat import Heartbeat, Reaper, ReportSlowdowns
@@ -31,6 +33,7 @@ from fencepost.worker.in_flight import InFlight, Throughput
 from fencepost.worker.loop import LONGEST_PAUSE, Loop, Step, StepConnection, pause_after
 from fencepost.worker.oauth import Tokens
 from fencepost.worker.prepare import Preparer
+from fencepost.worker.schema_checks import SchemaChecks
 from fencepost.worker.send import AttemptLog, Sender
 from fencepost.worker.settle import Settle
 from fencepost.worker.stalls import Stalls
@@ -82,7 +85,7 @@ class Worker:
         )
         self._throughput = Throughput(elapsed)
         self._attempt_log = AttemptLog()
-        self._sandbox = Sandbox(elapsed)
+        self._lanes = Lanes()
         self._settle = Settle(
             self._connect("settle", prefers_indexes=True),
             worker_id=self.worker_id,
@@ -126,12 +129,9 @@ class Worker:
             lease=lease,
             in_flight=self.in_flight,
             preparer=Preparer(
-                settings,
-                keyring=keyring,
-                endpoint_keyring=endpoint_keyring,
-                clock=elapsed,
-                sandbox=self._sandbox,
+                settings, keyring=keyring, endpoint_keyring=endpoint_keyring, clock=elapsed
             ),
+            expressions=self._make_expressions(keyring),
             tokens=tokens,
             sender=sender,
             settle=self._put_outcome,
@@ -175,16 +175,36 @@ class Worker:
             "watchdog", Watchdog(self._service, watched, clock=elapsed)
         )
         self._status = Status(self._service, self.worker_id, watched, self._keyrings)
+        self._checks = SchemaChecks(self._connect("checks"), keyring=keyring, clock=elapsed)
+        checks_loop = self._loop("checks", self._checks)
         self._intake = [
             *([self._loop("status", self._status)] if self._service.is_managed else []),
             self._claim_loop,
-            self._fan_out_loop(keyring),
+            self._fan_out_loop(keyring, on_unchecked=checks_loop.wake),
+            *self._lane_loops.values(),
+            checks_loop,
             self._loop("reaper", reaper),
             self._loop("background", background),
             self._loop("upkeep", upkeep),
         ]
 
-    def _fan_out_loop(self, keyring: Keyring) -> Loop:
+    def _make_expressions(self, keyring: Keyring) -> Expressions:
+        expressions = Expressions(
+            self._lanes,
+            keyring=keyring,
+            in_flight=self.in_flight,
+            wake=lambda is_slow: self._lane_loops[is_slow].wake(),
+            on_done=self._wake_claim,
+            clock=elapsed,
+        )
+        self._lane_loops: dict[bool, Loop] = {}
+        for name, is_slow in (("quick_lane", False), ("slow_lane", True)):
+            db = self._connect(name, prefers_indexes=True)
+            step = partial(expressions.step, db, is_slow=is_slow)
+            self._lane_loops[is_slow] = self._loop(name, step)
+        return expressions
+
+    def _fan_out_loop(self, keyring: Keyring, *, on_unchecked: Callable[[], None]) -> Loop:
         db = self._connect("fanout", prefers_indexes=True)
         listener: NotifyListener
         idle_wait = IdleWait(is_listening=lambda: listener.works, clock=elapsed)
@@ -198,7 +218,8 @@ class Worker:
             on_new=self._wake_claim,
             idle_wait=idle_wait,
             direct=self._claim.direct,
-            sandbox=self._sandbox,
+            lanes=self._lanes,
+            on_unchecked=on_unchecked,
         )
         loop = self._loop("fanout", fan_out)
         if self._settings.doorbell:
@@ -222,7 +243,8 @@ class Worker:
         finally:
             self._transport.close(wait=0)
             self._stalls_loop.stop()
-            self._sandbox.close()
+            self._lanes.close()
+            self._checks.close()
             for db in self._connections:
                 db.close()
 

@@ -1,13 +1,14 @@
-"""The process that evaluates expressions, which the kernel ends if one takes too much.
+"""The process that evaluates expressions and schemas, and is ended if one takes too much.
 
-It is run by path, so it imports nothing of Fencepost, and talks MessagePack on standard input.
-See ``sandbox.py`` for the other side. No message that it sends contains a value from a payload.
+It talks MessagePack on standard input; see ``sandbox.py`` for the other side. No message that it
+sends contains a value from a payload.
 """
 
 from __future__ import annotations
 
-import json
-import re
+import gc
+import mmap
+import os
 import resource
 import signal
 import socket
@@ -20,199 +21,202 @@ from typing import Any, Final
 
 import cel
 import msgspec
-from cel import stdlib
 
-_LARGE_BYTES, _LOADING_SECONDS = 16_384, 5.0
-"""Loading a larger payload has this limit, and does not count against the expression's."""
-_BUILT_IN: Final = """
-    bytes contains double duration dyn endsWith getDate getDayOfMonth getDayOfWeek getDayOfYear
-    getFullYear getHours getMilliseconds getMinutes getMonth getSeconds int matches size startsWith
-    string timestamp type uint
-"""
-_TYPES: Final = "bool bytes double int list map null_type string type uint"
-_SYNTAX: Final = re.compile(
-    r"ERROR: <input>:(\d+):(\d+): (?:Syntax error: )?(.*?)(?: expecting|\n|$)"
-)
+from fencepost.errors import InvalidInputError
+from fencepost.expressions import advice
+from fencepost.expressions.checking import check
+from fencepost.expressions.functions import FUNCTIONS
+from fencepost.expressions.programs import Search, program, read
+from fencepost.expressions.syntax import ExpressionError, Node
+from fencepost.expressions.values import read_payload, to_json
 
-
-class WrongResultError(Exception):
-    """An expression gave a value that its purpose does not allow."""
+_LARGE_BYTES: Final = 16_384
+_KILLS: Final = {-signal.SIGPROF: "slow", -signal.SIGABRT: "memory", -signal.SIGSEGV: "memory"}
+_RENEW: Final = 75
+"""The exit status with which a process asks to be replaced."""
+_RSS_UNIT: Final = 1 if sys.platform == "darwin" else 1024
 
 
-def _to_json(value: object) -> str:
-    return msgspec.json.format(msgspec.json.encode(value, order="sorted"), indent=2).decode()
+@lru_cache(maxsize=4096)
+def _programs(purpose: str, text: str, *, has_large: bool) -> list[tuple[Node, cel.Program]]:
+    """Compile a transformation, or each condition of a filter's outermost ``&&``."""
+    tree = read(text)
+    nodes = tree.parts if purpose == "filter" and tree.name == "&&" else (tree,)
+    return [(node, program(node, has_large=has_large)) for node in nodes]
 
 
-def _truncate(text: str, most: int) -> str:
-    return text if len(text) <= most else text[: max(0, most - 1)] + "…"
-
-
-def _bool_to_string(value: object) -> str:
-    """Supply the one conversion that the library lacks. It tries its own first."""
-    if not isinstance(value, bool):
-        raise TypeError
-    return str(value).lower()
-
-
-_OURS: Final[dict[str, Callable[..., Any]]] = {
-    "toJson": _to_json,
-    "truncate": _truncate,
-    "string": _bool_to_string,
-}
-_split_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-_compile = lru_cache(maxsize=4096)(cel.compile)
+def _allow(seconds: float) -> None:
+    """Have the kernel end this process after so much more processor time, or never for 0."""
+    signal.setitimer(signal.ITIMER_PROF, seconds)
 
 
 class Evaluator:
-    """Evaluates expressions within limits of processor time and result size."""
+    """Evaluates jobs within limits of processor time and result size."""
 
-    def __init__(self, seconds: float, result_bytes: int) -> None:
-        self._seconds, self._result_bytes = seconds, result_bytes
-        self._context = cel.Context(functions=_OURS)
-        stdlib.add_stdlib_to_context(self._context)
-        self._event: object = None
+    def __init__(self, result_bytes: int) -> None:
+        self._result_bytes = result_bytes
+        self._context = cel.Context(functions=FUNCTIONS)
+        self._variables: dict[str, object] = {}
         self._payload: bytes | None = None
         self._fields: list[str] | None = None
+        self._has_large = False
 
-    def check(self, text: str) -> dict[str, list[str]]:
-        """Return the variables and functions that are neither built in nor ours."""
-        program = _compile(text)
-        names = [name.rpartition(".") for name in (*self._context.functions, *_BUILT_IN.split())]
-        variables = {*_TYPES.split(), *(namespace for namespace, _, _ in names)}
-        functions = {name for _, _, name in names}
-        return {
-            "variables": [name for name in program.variables() if name not in variables],
-            "functions": [n for n in program.functions() if n[0].isalpha() and n not in functions],
-            "known": sorted(functions),
-        }
+    def run(
+        self, job: Sequence[Any], payload: bytes, limits: Sequence[float]
+    ) -> tuple[str, object, float]:
+        """Return ``ok``, ``error`` or ``memory``, a value, and the seconds after compiling.
 
-    def load(self, event: dict[str, Any], payload: bytes, fields: list[str] | None) -> None:
+        ``limits`` are the seconds for the job itself, and for loading a large payload or finding
+        the cause of a failure.
+        """
+        purpose, text, fields, event = job
+        seconds, spare = limits
+        began = time.thread_time()
+        try:
+            work = self._compile(purpose, text, spare)
+            began = time.thread_time()
+            is_large = len(payload) > _LARGE_BYTES
+            _allow(spare if is_large else seconds)
+            if purpose in {"filter", "transform"}:
+                self._load(event, payload, fields)
+            if is_large:
+                _allow(seconds)
+            kind, value = "ok", work(payload)
+        except ExpressionError as error:
+            kind, value = "error", error.describe(text)
+        except InvalidInputError as error:
+            kind, value = "error", str(error)
+        except RecursionError:
+            kind, value = "error", "it is nested too deeply"
+        except MemoryError:
+            kind, value = "memory", None
+        except BaseException as error:  # noqa: BLE001 - a panic in Rust is no Exception
+            kind, value = "error", f"it cannot be evaluated ({type(error).__name__})"
+        _allow(0)
+        return kind, value, time.thread_time() - began
+
+    def _compile(self, purpose: str, text: str, spare: float) -> Callable[[bytes], object]:
+        if purpose == "schema":
+            from fencepost.schemas import compile_text, find_mismatch  # noqa: PLC0415 - large
+
+            validator = compile_text(text)
+            return lambda payload: find_mismatch(validator, payload)
+        if purpose.startswith("check "):
+            read(text)
+            return lambda _: check(purpose.removeprefix("check "), text)
+        _programs(purpose, text, has_large=False)
+        action = self._filter if purpose == "filter" else self._transform
+        return lambda _: action(text, spare)
+
+    def _load(self, event: dict[str, Any], payload: bytes, fields: list[str] | None) -> None:
         """Set the variables, unless the last job had the same. Converting values is costly."""
-        if event != self._event:
-            self._context.add_variable("event", event)
-            self._event = event
+        if event != self._variables.get("event"):
+            self._set("event", event)
         if fields != [] and (payload is not self._payload or self._fields not in (None, fields)):
-            self._context.add_variable("payload", _decode(payload, fields))
+            self._payload = None
+            value, self._has_large = read_payload(payload, fields)
+            self._set("payload", value)
             self._payload, self._fields = payload, fields
 
-    def filter(self, conditions: Sequence[str]) -> str | None:
+    def _set(self, name: str, value: object) -> None:
+        self._context.add_variable(name, value)
+        self._variables[name] = value
+
+    def _filter(self, text: str, spare: float) -> str | None:
         """Return the first condition that is false. As in CEL, that outweighs any error."""
-        failure = None
-        for condition in conditions:
+        failed, is_boolean = None, True
+        for node, condition in _programs("filter", text, has_large=self._has_large):
             try:
-                value = _compile(condition).execute(self._context)
-            except Exception as error:  # noqa: BLE001 - raised below
-                failure = failure or error
+                value = condition.execute(self._context)
+            except Exception:  # noqa: BLE001 - explained below
+                failed = failed or node
                 continue
             if value is False:
-                return condition
-            if value is not True:
-                failure = failure or WrongResultError(
-                    "a filter must be true or false, such as payload.total > 100"
-                )
-        if failure:
-            raise failure
+                return node.text
+            is_boolean &= value is True
+        if failed:
+            raise self._cause(failed, spare)
+        if not is_boolean:
+            raise ExpressionError(advice.NOT_A_CONDITION)
         return None
 
-    def transform(self, text: str) -> tuple[str, bytes]:
+    def _transform(self, text: str, spare: float) -> tuple[str, bytes]:
         """Return a content type and a body."""
-        value = _compile(text).execute(self._context)
+        ((node, transformation),) = _programs("transform", text, has_large=self._has_large)
+        try:
+            value = transformation.execute(self._context)
+        except Exception:  # noqa: BLE001 - the library raises many kinds
+            raise self._cause(node, spare) from None
         if isinstance(value, str):
             content_type, body = "text/plain; charset=utf-8", value.encode()
         elif isinstance(value, dict | list):
-            try:
-                content_type, body = "application/json", msgspec.json.encode(value, order="sorted")
-            except TypeError:
-                raise WrongResultError("the keys of a map must be strings") from None
+            content_type, body = "application/json", to_json(value)
         else:
-            raise WrongResultError('the result must be a map, list or string: {"id": event.id}')
+            raise ExpressionError(advice.NOT_A_BODY)
         if len(body) > self._result_bytes:
-            raise WrongResultError(f"the result is larger than {self._result_bytes:,} bytes")
+            raise ExpressionError(f"the result is larger than {self._result_bytes:,} bytes")
         return content_type, body
 
-    def run(self, job: Sequence[Any], payloads: Sequence[bytes]) -> tuple[str, object]:
-        """Return ``ok`` or a kind of error, and its value. The timer is left running."""
-        action, argument, fields, event, place = job
-        is_large = len(payloads[place]) > _LARGE_BYTES
-        try:
-            signal.setitimer(signal.ITIMER_PROF, _LOADING_SECONDS if is_large else self._seconds)
-            self.load(event, payloads[place], fields)
-            if is_large:
-                signal.setitimer(signal.ITIMER_PROF, self._seconds)
-            return "ok", getattr(self, action)(argument)
-        except BaseException as error:  # noqa: BLE001 - a panic in Rust is no Exception
-            return _describe(error)
+    def _cause(self, node: Node, spare: float) -> ExpressionError:
+        _allow(spare)
+        return Search(self._variables, has_large=self._has_large).cause(node)
 
 
-def _decode(payload: bytes, fields: Sequence[str] | None) -> object:
-    """Return a payload as JSON, or else as text or bytes. An object may have only ``fields``."""
-    try:
-        if fields is None:
-            return msgspec.json.decode(payload)
-        parts = _split_object(payload)
-        return {name: msgspec.json.decode(parts[name]) for name in fields if name in parts}
-    except (msgspec.DecodeError, ValueError, RecursionError):
-        for decode in (_decode_leniently, bytes.decode):
-            with suppress(ValueError, RecursionError):
-                return decode(payload)
-        return payload
+def _answer(parent: socket.socket, kind: str, value: object, seconds: float) -> None:
+    data = msgspec.msgpack.encode((kind, value, seconds))
+    parent.sendall(len(data).to_bytes(4) + data)
 
 
-def _decode_leniently(payload: bytes) -> object:
-    """Accept a byte order mark, numbers out of range, and half a surrogate pair, as ``?``."""
-    return json.loads(json.dumps(json.loads(payload), ensure_ascii=False).encode(errors="replace"))
+def _serve(parent: socket.socket, evaluator: Evaluator, is_busy: mmap.mmap, memory: int) -> int:
+    """Answer the jobs of each batch until its budget is spent. Return the exit status."""
+    with parent.makefile("rb") as stream:
+        while size := int.from_bytes(stream.read(4)):
+            budget, limits, payloads, jobs = msgspec.msgpack.decode(stream.read(size))
+            until = time.thread_time() + budget
+            for n, (*job, place) in enumerate(jobs):
+                if n and time.thread_time() > until:
+                    _answer(parent, "late", None, 0)
+                    break
+                is_busy[0] = True
+                kind, value, seconds = evaluator.run(job, payloads[place], limits)
+                is_busy[0] = False
+                _answer(parent, kind, value, seconds)
+                if kind == "memory":
+                    return _RENEW
+            # What others have left in the caches must not count against an expression's memory.
+            if resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _RSS_UNIT > memory // 2:
+                return _RENEW
+    return 0
 
 
-def _describe(error: BaseException) -> tuple[str, str]:  # noqa: PLR0911
-    """Return a kind and a text. The library's own messages can quote values."""
-    text = str(error)
-    match error:
-        case WrongResultError():
-            return "result", text
-        case KeyError():
-            return "missing", str(error.args[0])  # shown only if the expression names it
-        case ValueError() if found := _SYNTAX.search(text):
-            return "error", f"line {found[1]}, column {found[2]}: {found[3]}"
-        case TypeError():
-            found = re.match(r"Unsupported operation: (\w+ \S+ \w+)\.", text)
-            what = f"{found[1]} is not defined" if found else "the types of two values do not fit"
-            return "types", f"{what}; convert one with string(), int() or double()"
-        case IndexError():
-            return "error", "a list is too short for its index; test size() first"
-        case ArithmeticError():
-            return "error", "a number overflowed or was divided by zero"
-        case MemoryError():
-            return "memory", ""
-        case _ if found := re.match(
-            r"(?:Function|Undefined variable or function:) '([\w.]+)'", text
-        ):
-            return "error", f"{found[1]}() cannot take these arguments"
-        case _:
-            return "error", f"it cannot be evaluated ({type(error).__name__})"
+def main(memory_bytes: int, result_bytes: int, niceness: int) -> None:
+    """Serve the parent from a fork, and answer for each fork that a job has ended.
 
-
-def main(seconds: float, memory_bytes: int, result_bytes: int) -> None:
-    """Answer each job of each batch, until the parent closes the socket."""
+    The library cannot be interrupted, but a new fork is ready within a millisecond or two.
+    """
     for number in (signal.SIGINT, signal.SIGTERM):  # a draining worker still needs answers
         signal.signal(number, signal.SIG_IGN)
     for limit, most in ((resource.RLIMIT_CORE, 0), (resource.RLIMIT_DATA, memory_bytes)):
         with suppress(ValueError, OSError):  # the limit is lower already
             resource.setrlimit(limit, (most, most))
-    evaluator = Evaluator(seconds, result_bytes)
-    with socket.socket(fileno=0) as parent, parent.makefile("rb") as stream:
-        while size := int.from_bytes(stream.read(4)):
-            budget, payloads, jobs = msgspec.msgpack.decode(stream.read(size))
-            now = began = time.process_time()
-            for job in jobs:
-                is_late = now > began + budget
-                kind, value = ("late", None) if is_late else evaluator.run(job, payloads)
-                before, now = now, time.process_time()
-                data = msgspec.msgpack.encode((kind, value, now - before))
-                parent.sendall(len(data).to_bytes(4) + data)
-                if is_late:
-                    break
-            signal.setitimer(signal.ITIMER_PROF, 0)
+    sys.setrecursionlimit(5000)  # a sum of 2,000 terms is a tree of that depth
+    evaluator = Evaluator(result_bytes)
+    evaluator.run(("filter", "payload.a.size() > 0", None, {}), b"{}", (0, 0))  # warms up
+    if niceness:
+        with suppress(OSError):
+            os.nice(niceness)
+    gc.freeze()
+    with socket.socket(fileno=0) as parent, mmap.mmap(-1, 1) as is_busy:
+        while True:
+            is_busy[0] = False
+            if (pid := os.fork()) == 0:
+                os._exit(_serve(parent, evaluator, is_busy, memory_bytes))
+            status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+            if is_busy[0] and status in _KILLS:
+                _answer(parent, _KILLS[status], None, 0)
+            elif status != _RENEW:
+                return
 
 
 if __name__ == "__main__":
-    main(float(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))
+    main(*map(int, sys.argv[1:]))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -14,7 +15,7 @@ from psycopg.rows import args_row, scalar_row, tuple_row
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.events import EVERY_TENANT, to_like
-from fencepost.expressions import sandbox
+from fencepost.expressions import lanes
 from fencepost.expressions.sandbox import Body, Failed, Job, Postponed, Rejected, Subject
 from fencepost.store.leases import Claimed
 from fencepost.store.lists import fetch_all
@@ -25,6 +26,8 @@ from fencepost.subscriptions import chat
 _SQL = load("bodies.sql")
 
 TRIED, MOST_TRIED = 10, 100
+TRIAL_SECONDS = 5.0
+"""After this long, a trial leaves out its remaining events."""
 SEARCHED: Final = 5000
 """How many of the newest events a trial searches for matching types."""
 
@@ -50,16 +53,9 @@ def read_contexts(conn: Connection[Any], delivery_ids: Collection[UUID]) -> dict
 
 
 def store_bodies(
-    conn: Connection[Any],
-    keyring: Keyring,
-    made: Sequence[tuple[Claimed, Body]],
-    *,
-    dropped: Collection[UUID] = (),
+    conn: Connection[Any], keyring: Keyring, made: Sequence[tuple[Claimed, Body]]
 ) -> set[UUID]:
-    """Store bodies under their leases. Return the deliveries for which that succeeded.
-
-    ``dropped`` are replays that send their payload again, as the transformation is gone.
-    """
+    """Store bodies under their leases. Return the deliveries for which that succeeded."""
 
     def write(some: Sequence[tuple[Claimed, Body]]) -> list[UUID]:
         leases = [claimed.lease for claimed, _ in some]
@@ -75,9 +71,12 @@ def store_bodies(
         }
         return run(conn, _SQL.store_bodies, params, scalar_row)
 
-    if dropped:
-        conn.execute(_SQL.drop_bodies, {"ids": uuids(dropped)})
     return set(write_batch(conn, made, write)[0]) if made else set()
+
+
+def drop_bodies(conn: Connection[Any], delivery_ids: Collection[UUID]) -> None:
+    """Delete the bodies of replays that send their payload again, as the transformation is gone."""
+    conn.execute(_SQL.drop_bodies, {"ids": uuids(delivery_ids)})
 
 
 def open_body(keyring: Keyring, delivery_id: UUID, sealed: bytes) -> bytes:
@@ -148,8 +147,12 @@ def try_expressions(
         "searched": SEARCHED,
         "limit": min(limit, MOST_TRIED),
     }
-    trials = []
+    trials: list[Trial] = []
+    until = time.monotonic() + TRIAL_SECONDS
     for id_, type_, whose, at, content_type, sealed in conn.execute(query, params).fetchall():
+        if trials and time.monotonic() > until:
+            trials.append(Trial(id_, type_, at, "not_tried", "the events before it took too long"))
+            continue
         try:
             payload = keyring.open_payload(
                 sealed, event_id=id_, content_type=content_type, event_type=type_
@@ -175,7 +178,7 @@ def try_event(
     event = subject.id, subject.event_type, subject.created_at
     jobs = [Job("filter", filter, subject, owner)] if filter else []
     jobs += [Job("transform", chat.expression(transform), subject, owner)] if transform else []
-    for job, result in zip(jobs, sandbox.shared.run(jobs), strict=True):
+    for job, result in zip(jobs, lanes.shared.run(jobs), strict=True):
         match result:
             case Rejected(condition):
                 return Trial(*event, "filtered", condition)

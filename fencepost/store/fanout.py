@@ -272,29 +272,6 @@ def fan_out_and_lease(
     return direct
 
 
-def read_checked(
-    conn: Connection[Any], rows: Sequence[OutboxRow]
-) -> list[tuple[OutboxRow, str, bytes | None]]:
-    """Return each row with its type's schema and, if the producer encrypted it, its payload."""
-    by_id = {row.event_id: row for row in rows}
-    params = {"ids": uuids(by_id), "types": texts(row.event_type for row in by_id.values())}
-    return [
-        (by_id[id_], schema, sealed)
-        for schema, ids, payloads in conn.execute(_SQL.read_checked, params, binary=True)
-        for id_, sealed in zip(ids, payloads, strict=True)
-    ]
-
-
-def note_findings(conn: Connection[Any], findings: Sequence[tuple[OutboxRow, str]]) -> None:
-    """Record what schema checks found."""
-    params = {
-        "ids": uuids(row.event_id for row, _ in findings),
-        "types": texts(row.event_type for row, _ in findings),
-        "messages": texts(message for _, message in findings),
-    }
-    conn.execute(_SQL.note_findings, params)
-
-
 def ensure_partitions(conn: Connection[Any]) -> int:
     """Create the trail's partitions for the coming days and return how many were new."""
     row = conn.execute(_SQL.ensure_partitions).fetchone()

@@ -213,6 +213,7 @@ def test_everything_arrives_unchanged_and_can_return(shared, tenant, keyring):
     for statement, *values in (
         ("webhook_filtered VALUES (%s, gen_random_uuid(), 'false')", event),
         ("webhook_schema_findings VALUES (%s, 'with.refs', 'wrong')", event),
+        ("webhook_unchecked_events VALUES (%s)", event),
         ("webhook_bodies VALUES (%s, %s, 'text/plain', 'sealed')", new, event),
         ("webhook_erasures VALUES (%s, %s, now(), 'infinity')", event, tenant),
         ("webhook_keyless_deliveries VALUES (%s, 2, 'no key', now(), now())", new),

@@ -22,6 +22,7 @@ from support import factories
 from support.factories import make_subscription, pass_time, subscribe, trail
 from support.invariants import check
 from support.moves import LEASE
+from support.waiting import Clock
 from support.workers import SteppedWorker
 
 URL = "https://example.com/"
@@ -30,6 +31,7 @@ HAS_WORK = (
     "SELECT EXISTS (SELECT FROM webhook_outboxes)"
     " OR EXISTS (SELECT FROM webhook_deliveries WHERE next_attempt_at <= fencepost_now())"
 )
+ENDLESS = "payload.all(a, payload.all(b, payload.all(c, a + b + c >= 0)))"
 PAID = '{"text": "Invoice " + payload.id + " paid"}'
 
 
@@ -40,13 +42,18 @@ def db(superuser_url):
 
 
 @pytest.fixture
-def worker(db_url, settings):
+def clock():
+    return Clock()
+
+
+@pytest.fixture
+def worker(db_url, settings, clock):
     with closing(StepConnection(db_url, name="w")) as link:
         worker = SteppedWorker(
             settings(db_url),
             link,
             name="w",
-            clock=lambda: 0.0,
+            clock=clock,
             rng=random.Random(1),
             on_request=lambda _: None,
         )
@@ -60,12 +67,12 @@ def work(db, worker):
     def take_steps(status=200):
         requests = []
         while db.execute(HAS_WORK).fetchone() == (True,):
-            for step in ("heartbeat", "fanout", "claim"):
+            for step in ("heartbeat", "fanout", "claim", "quick_lane", "slow_lane", "claim"):
                 worker.steps[step]()
             for request, _ in list(worker.desk.open.values()):
                 requests.append(request)
                 worker.desk.answer(request.lease, Reply(status))
-            if worker.in_flight.to_renew():
+            if len(worker.in_flight.to_renew()) > worker.in_flight.slots_used:
                 worker.steps["settle"]()
         return requests
 
@@ -158,7 +165,7 @@ def test_payloads_are_opened_only_where_a_filter_reads_them(add, send, worker, m
 
 
 def test_without_expressions_no_process_is_started(add, send, work, monkeypatch):
-    monkeypatch.delattr(Sandbox, "run")
+    monkeypatch.delattr(Sandbox, "run_some")
     add(), send({})
     assert len(work()) == 1
 
@@ -211,17 +218,66 @@ def test_a_filter_holds_back_neither_a_retry_nor_an_event_for_this_subscription(
     assert len(work()) == 2
 
 
-def test_a_slow_filter_fails_or_waits_and_other_tenants_are_served(db, add, send, work):
-    slow = "payload.all(a, payload.all(b, payload.all(c, a + b + c >= 0)))"
-    add(tenant="slow", filter=slow), add(tenant="quick", filter="payload[0] == 0")
-    for tenant in ("slow",) * 8 + ("quick",):
-        send(list(range(1000)), tenant=tenant)
-    assert len(work()) == 1
-    query = (
-        "SELECT DISTINCT current_state, attempt_count FROM webhook_deliveries WHERE tenant = 'slow'"
-    )
-    assert set(db.execute(query)) - {("DLQ", 0)} == {("RETRIED", 0)}
+def take(worker, *steps):
+    for step in ("heartbeat", *steps):
+        worker.steps[step]()
+
+
+def states(db):
+    query = "SELECT current_state, dead_reason, attempt_count FROM webhook_deliveries"
+    return set(db.execute(f"{query} WHERE tenant LIKE 'slow%'"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("field", ["filter", "transform"])
+def test_others_are_served_while_no_slow_expression_ever_ends(db, add, send, work, worker, field):
+    """The slow lane gets no step until the others have their requests."""
+    for n in range(12):
+        add(tenant=f"slow{n}", **{field: ENDLESS})
+        send(list(range(1000)), tenant=f"slow{n}")
+    add(tenant="plain"), add(tenant="light", filter="payload[0] == 0", transform="[payload[1]]")
+    send([0, 1], tenant="plain"), send([0, 1], tenant="light")
+    take(worker, "fanout", "claim", "claim")
+    assert [request.body for request, _ in worker.desk.open.values()] == [b"[0,1]"]
+    while worker.steps["quick_lane"]() == 0:
+        pass
+    take(worker, "claim")
+    assert [request.body for request, _ in worker.desk.open.values()] == [b"[0,1]", b"[1]"]
+    assert states(db) == {("LEASED", None, 0)}
+    assert len(work()) == 2
+    assert states(db) == {("DLQ", f"{field}_failed", 0)}
     check(db)
+
+
+@pytest.mark.parametrize("ending", ["drain", "overdue"])
+def test_a_delivery_that_waits_for_its_expression_is_released(db, add, send, worker, clock, ending):
+    add(tenant="slow", filter=ENDLESS), send(list(range(1000)), tenant="slow")
+    take(worker, "fanout", "claim")
+    clock.now += 31
+    assert len(worker.in_flight.to_renew()) == 1
+    if ending == "drain":
+        worker.begin_to_drain()
+    else:
+        take(worker, "quick_lane", "claim")
+    take(worker, "settle")
+    assert states(db) == {("RETRIED", None, 0)}
+    assert worker.steps["slow_lane"]() > 0
+    assert not worker.in_flight.to_renew()
+
+
+@pytest.mark.parametrize("change", ["transform", "removal", "none"])
+def test_what_changed_while_a_delivery_waited_is_obeyed(db, add, send, work, worker, clock, change):
+    add(transform="[1]"), send({})
+    take(worker, "fanout", "claim")
+    clock.now += 2
+    if change == "transform":
+        edit(db, transform="[2]")
+    elif change == "removal":
+        db.execute("UPDATE webhook_subscriptions SET removed_at = now()")
+    take(worker, "quick_lane")
+    assert list(worker.in_flight.room(9).shares.values()) == [1]  # so long a wait halves the share
+    sent = [request.body for request in work()]
+    assert sent == {"transform": [b"[2]"], "none": [b"[1]"]}.get(change, [])
 
 
 @pytest.mark.parametrize("later", ["[payload.id]", None])
@@ -327,6 +383,13 @@ def test_expressions_are_tried_on_the_events_that_the_subscription_would_get(db,
     assert [len(trials(**one)) for one in ({}, {"tenant": "*"}, {"tenant": "*", "limit": 2})] == [
         1, 7, 2
     ]  # fmt: skip
+
+
+def test_a_trial_ends_when_its_time_is_spent(db, send, keyring, monkeypatch):
+    monkeypatch.setattr(bodies, "TRIAL_SECONDS", 0)
+    send({}), send({})
+    trials = bodies.try_expressions(db, keyring, filter="true", transform=None)
+    assert [trial.outcome for trial in trials] == ["sent", "not_tried"]
 
 
 @pytest.mark.parametrize(

@@ -13,8 +13,10 @@ import pytest
 from psycopg import Connection
 
 from conftest import MakeSettings
+from fencepost.expressions.lanes import Lanes
 from fencepost.store.leases import Room, claim_due
 from fencepost.worker.claim import LOOK_SECONDS, SOONEST_SECONDS, Claim, ReplayThrottle
+from fencepost.worker.expressions import Expressions
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.oauth import Tokens
@@ -50,6 +52,14 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[Claim]:
             chosen,
             keyring=chosen.keyring(),
             endpoint_keyring=endpoint_keyring,
+            clock=lambda: 0.0,
+        ),
+        expressions=Expressions(
+            Lanes(),
+            keyring=chosen.keyring(),
+            in_flight=in_flight,
+            wake=lambda _: None,
+            on_done=lambda: None,
             clock=lambda: 0.0,
         ),
         tokens=Tokens(transport, in_flight=in_flight, on_answer=lambda: None, clock=lambda: 0.0),

@@ -5,6 +5,7 @@ import sys
 import time
 from contextlib import nullcontext
 from datetime import timedelta
+from functools import partial
 from unittest.mock import Mock
 from uuid import uuid4
 
@@ -25,11 +26,12 @@ from fencepost.store import rollups
 from fencepost.store.events import get_event, list_findings, read_finding
 from fencepost.store.publishing import publish_test
 from fencepost.store.retention import expire_events
-from fencepost.worker import fanout
+from fencepost.worker import fanout, schema_checks
 from fencepost.worker.worker import Worker
 from support import doors, factories
 from support.factories import describe, make_subscription
 from support.receiver import Receiver
+from support.waiting import eventually
 from support.workers import WorkerThread
 
 TYPE = "invoice.paid"
@@ -48,6 +50,9 @@ def fan_out(db, keyring):
     db.execute("SET ROLE fencepost_worker")
     link = Mock(opened=0, use=lambda: nullcontext(db))
     fanout.FanOut(link, keyring=keyring, worker_id="w", on_new=Mock(), idle_wait=Mock())()
+    check = schema_checks.SchemaChecks(link, keyring=keyring, clock=time.monotonic)
+    while check() == 0:
+        pass
     db.execute("RESET ROLE")
 
 
@@ -209,13 +214,25 @@ def test_what_a_producer_cannot_refuse_is_noted_until_it_expires(
 def test_a_check_that_cannot_run_says_so_and_holds_nothing_up(
     db, producer, keyring, monkeypatch, lacking
 ):
-    describe(db, schema={"type": 7} if lacking == "schema" else SCHEMA, validation="refuse")
-    event_id = publish(db, TYPE, GOOD, producer=producer)
-    if lacking == "time":
-        monkeypatch.setattr(fanout, "CHECK_SECONDS", 0)
+    backtracking = {"items": {"not": {"pattern": r"^(a|aa)+\1(?=c)"}}}
+    schema = {"key": SCHEMA, "schema": {"type": 7}, "time": backtracking}[lacking]
+    describe(db, schema=schema, validation="note" if lacking == "time" else "refuse")
+    payload = ["a" * 16] * 10_000 if lacking == "time" else GOOD
+    event_id = publish(db, TYPE, payload, producer=producer)
+    monkeypatch.setattr(schema_checks, "CHECK_SECONDS", 0.01)
     fan_out(db, Keyring([("other", bytes(range(32)))]) if lacking == "key" else keyring)
     assert read_finding(db, event_id).startswith("not checked: ")
     assert get_event(db, event_id).is_fanned_out
+
+
+@pytest.mark.slow
+def test_a_running_worker_checks_what_it_fans_out(db_url, settings, producer):
+    with psycopg.connect(db_url, autocommit=True) as conn, WorkerThread(Worker(settings(db_url))):
+        describe(conn, schema=SCHEMA, validation="note")
+        for _ in range(2):  # the second finds the step asleep
+            with conn.transaction():
+                event_id = publish(conn, TYPE, BAD, producer=producer)
+            assert eventually(partial(read_finding, conn, event_id)) == FINDING
 
 
 def test_published_types_include_history_and_late_events(db, producer, monkeypatch):

@@ -3,8 +3,10 @@
 import json
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime
+from pathlib import Path
 from uuid import UUID
 
 import pytest
@@ -12,6 +14,7 @@ import pytest
 from fencepost.errors import InvalidInputError
 from fencepost.expressions import sandbox as sandboxes
 from fencepost.expressions.sandbox import (
+    TOO_SLOW,
     Body,
     Failed,
     Job,
@@ -24,7 +27,7 @@ from fencepost.expressions.sandbox import (
 from fencepost.expressions.source import read_source
 from fencepost.subscriptions import chat
 from fencepost.subscriptions.spec import read_expression
-from support.waiting import Clock, eventually
+from support.waiting import eventually
 
 INVOICE = {"id": "in_1", "total": 120, "card": "SECRET", "lines": [{"qty": 2}], "note": None}
 SLOW = "payload.n.all(a, payload.n.all(b, payload.n.all(c, a + b + c >= 0)))"
@@ -129,7 +132,7 @@ def test_a_transformation_gives_json_or_text(run, text, content_type, data):
         ("filter", "true &&\n payload.totl > 1", "line 2, column 10: there is no field 'totl'"),
         ("filter", "payload[payload.card] == 1", "a map lacks the key"),
         ("filter", "int(payload.card) > 1", "int() cannot take these arguments"),
-        ("filter", "payload.id.matches('(' + payload.card)", "matches() cannot take"),
+        ("filter", "payload.id.matches('(' + payload.card)", "matches() needs a valid regular"),
         ("filter", "payload.card > 1", "convert one with string()"),
         ("filter", "payload.card", "must be true or false"),
         ("filter", "payload.lines[5].qty > 1", "a list is too short"),
@@ -187,34 +190,20 @@ def test_an_expression_that_takes_too_much_fails_alone(sandbox):
     wide = "payload.s.replace('x', '12345678901')"
     event = subject(NUMBERS | {"s": "x" * 100_000})
     jobs = [Job("filter", text, event) for text in ("true", SLOW, "false", huge, "true")]
-    first, slow, third, large, fifth, long = sandbox.run(
-        [*jobs, Job("transform", wide, event)], seconds=10
-    )
+    first, slow, third, large, fifth, long = sandbox.run([*jobs, Job("transform", wide, event)])
     assert (first, third, fifth) == (Matched(), Rejected("false"), Matched())
     assert "longer than 100 ms" in slow.message
     assert isinstance(large, Failed)
     assert "larger than 1,048,576 bytes" in long.message
 
 
-def test_an_owner_of_slow_expressions_waits_while_others_go_on():
-    clock = Clock()
-    slow, quick = Job("filter", SLOW, subject(NUMBERS), "a"), Job("filter", "true", subject(), "b")
-    with closing(Sandbox(clock)) as sandbox:
-        *results, other = sandbox.run([slow] * 50 + [quick], seconds=10)
-        assert [type(result) for result in results] == [Failed] * 2 + [Postponed] * 48
-        assert other == Matched()
-        clock.now += 30
-        assert sandbox.run([quick._replace(owner="a")]) == [Matched()]
-
-
-@pytest.mark.parametrize("text", ["payload.n.all(a, a >= 0)", "'x' in payload"])
-def test_many_jobs_that_are_not_quite_slow_are_charged_too(text):
-    payload = {"n": [0] * 8000} if "all" in text else {"lines": [{"n": 0}] * 2000}
-    raw = json.dumps(payload).encode()
-    jobs = [Job("filter", text, subject(raw + b" "), "a") for _ in range(1000)]
-    with closing(Sandbox(Clock())) as sandbox:
-        *_, last, other = sandbox.run([*jobs, Job("filter", "true", subject(), "b")], seconds=10)
-    assert (type(last), other) == (Postponed, Matched())
+@pytest.mark.parametrize(
+    ("text", "payload"), [(SLOW, NUMBERS), ("'x' in payload", {"lines": [{"n": 0}] * 200_000})]
+)
+def test_a_short_limit_stops_an_expression_and_the_loading_of_its_payload(sandbox, text, payload):
+    jobs = [Job("filter", text, subject(payload)), Job("filter", "true", subject())]
+    assert sandbox.run_some(jobs, limit=0.002, spare=0.002) == [(TOO_SLOW, 0.002)]
+    assert sandbox.run(jobs[1:]) == [Matched()]
 
 
 def test_jobs_for_one_event_each_see_their_own_fields(sandbox):
@@ -225,14 +214,13 @@ def test_jobs_for_one_event_each_see_their_own_fields(sandbox):
 
 def test_a_batch_ends_when_its_time_is_spent(sandbox):
     job = Job("filter", "payload.n.all(a, a >= 0)", subject(NUMBERS))
-    results = sandbox.run([job] * 5000, seconds=0.05)
-    assert (results[0], type(results[-1])) == (Matched(), Postponed)
+    assert [result for result, _ in sandbox.run_some([job] * 50, budget=0)] == [Matched()]
     assert sandbox.run([job._replace(text="false")]) == [Rejected("false")]
 
 
 def test_large_payloads_go_in_several_messages(sandbox):
     events = [subject({"n": n, "s": "x" * 1_000_000}) for n in range(10)]
-    results = sandbox.run([Job("transform", "[payload.n]", event) for event in events], seconds=10)
+    results = sandbox.run([Job("transform", "[payload.n]", event) for event in events])
     assert [result.data for result in results] == [b"[%d]" % n for n in range(10)]
 
 
@@ -248,6 +236,19 @@ def test_a_process_that_was_killed_is_replaced_and_never_had_our_keys(monkeypatc
         os.kill(pid, signal.SIGKILL)
         eventually(lambda: not child.is_running)
         assert sandbox.run([job]) == [Matched()]
+
+
+def test_a_fork_that_is_killed_from_outside_fails_no_expression():
+    job = Job("filter", SLOW, subject(NUMBERS))
+    with closing(Sandbox()) as sandbox, ThreadPoolExecutor() as pool:
+        sandbox.run([job._replace(text="true")])
+        pid = sandbox._running[0]._process.pid  # noqa: SLF001
+        fork = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
+        answer = pool.submit(sandbox.run_some, [job], limit=600)
+        eventually(lambda: "running" in Path(f"/proc/{fork}/status").read_text())
+        os.kill(fork, signal.SIGKILL)
+        assert [type(result) for result, _ in answer.result()] == [Postponed]
+        assert sandbox.run([job._replace(text="true")]) == [Matched()]
 
 
 def test_without_its_process_nothing_fails_for_good(monkeypatch):

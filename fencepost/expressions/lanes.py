@@ -1,0 +1,234 @@
+"""Shares the evaluation of expressions between tenants.
+
+Expressions begin in the quick lane, whose process gives each a few milliseconds. One that needs
+more moves to the slow lane, which has a process of its own, and goes there directly until it is
+quick again. In each lane the owner that has used the least processor time goes next. All accounts
+are kept in processor time, so a busy machine changes nothing about whose turn it is.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from fencepost.expressions.sandbox import (
+    BROKEN,
+    TOO_LARGE,
+    TOO_SLOW,
+    Body,
+    Job,
+    Result,
+    Sandbox,
+)
+
+QUICK_SECONDS: Final = 0.005
+"""The processor time that a job may take in the quick lane."""
+
+TURN_SECONDS: Final = 0.002
+"""A lane chooses anew after this much processor time, or after one longer job."""
+
+FREE_SECONDS, DETOUR_SECONDS = 0.0005, 0.01
+"""What ``try_quickly`` may spend: about what a delivery costs for each job, and so much more."""
+
+_LEAST_SECONDS: Final = 0.00002
+_BYTES_A_SECOND: Final = 50_000_000  # at which a body is encrypted and stored
+_FADING: Final = 0.75
+_MOST_REMEMBERED: Final = 20_000
+
+
+@dataclass(eq=False, slots=True)
+class Task:
+    """A job in a lane, and then its result."""
+
+    job: Job
+    result: Result | None = None
+    is_slow: bool = False
+
+
+class Costs:
+    """The processor time to expect of each expression: its recent peak, which fades with each run.
+
+    A new expression is expected to be like its owner's other new ones, or an owner could hold up
+    the quick lane with one after another. The caller must hold a lock.
+    """
+
+    def __init__(self) -> None:
+        self._known: dict[object, float] = {}  # least recently run first
+
+    def of(self, job: Job) -> float:
+        """Return the seconds that a job will probably take."""
+        known = self._known.get((job.owner, job.purpose, job.text))
+        return self._known.get(job.owner, _LEAST_SECONDS) if known is None else known
+
+    def note(self, job: Job, seconds: float) -> None:
+        """Record what a job took."""
+        own = job.owner, job.purpose, job.text
+        for key in (own,) if own in self._known else (own, job.owner):
+            self._known[key] = max(seconds, _LEAST_SECONDS, _FADING * self._known.pop(key, 0))
+            if len(self._known) > _MOST_REMEMBERED:
+                del self._known[next(iter(self._known))]
+
+
+@dataclass(slots=True)
+class _Lane:
+    """Start-time fair queueing. An owner that was idle begins level with those that are served."""
+
+    sandbox: Sandbox
+    is_busy: bool = False
+    queues: dict[str | None, deque[Task]] = field(default_factory=dict)
+    used: dict[str | None, float] = field(default_factory=dict)
+    level: float = 0.0
+
+    def queue(self, owner: str | None) -> deque[Task]:
+        if owner not in self.queues:
+            self.queues[owner] = deque()
+            self.used[owner] = max(self.used.get(owner, 0), self.level)
+        return self.queues[owner]
+
+    def take(self, cost: Callable[[Job], float]) -> list[Task]:
+        """Remove the tasks of one turn, of which each owner gets an equal part."""
+        owners = sorted(self.queues, key=lambda o: self.used[o] + cost(self.queues[o][0].job))
+        self.level = min(self.used[owner] for owner in owners)
+        if len(self.used) > len(owners) + _MOST_REMEMBERED:
+            self.used = {owner: self.used[owner] for owner in owners}
+        tasks, total = [], 0.0
+        for owner in owners:
+            queue, until = self.queues[owner], total + TURN_SECONDS / len(owners)
+            while queue and total < until:
+                tasks.append(queue.popleft())
+                total += cost(tasks[-1].job)
+            if not queue:
+                del self.queues[owner]
+            if total >= TURN_SECONDS:
+                break
+        return tasks
+
+
+class Lanes:
+    """A quick and a slow lane, for any thread. Whoever submits tasks also has to call ``step``."""
+
+    def __init__(self, make_sandbox: Callable[..., Sandbox] = Sandbox) -> None:
+        self._lanes = {slow: _Lane(make_sandbox(is_gentle=slow)) for slow in (False, True)}
+        self._costs = Costs()
+        self._changed = threading.Condition()
+
+    def close(self) -> None:
+        """End the processes."""
+        for lane in self._lanes.values():
+            lane.sandbox.close()
+
+    def submit(self, tasks: Iterable[Task]) -> None:
+        """Put each task into the lane that suits it."""
+        with self._changed:
+            for task in tasks:
+                task.is_slow |= not self._cost_if_quick(task.job)
+                self._lanes[task.is_slow].queue(task.job.owner).append(task)
+
+    def withdraw(self, tasks: Iterable[Task]) -> list[Task]:
+        """Remove and return those of these tasks that are still waiting."""
+        withdrawn = []
+        with self._changed:
+            for task in tasks:
+                queues = self._lanes[task.is_slow].queues
+                if task in (queue := queues.get(task.job.owner, deque())):
+                    queue.remove(task)
+                    withdrawn.append(task)
+                    if not queue:
+                        del queues[task.job.owner]
+        return withdrawn
+
+    def has_tasks(self, *, is_slow: bool) -> bool:
+        """Return whether any task waits in a lane."""
+        return bool(self._lanes[is_slow].queues)
+
+    def step(self, *, is_slow: bool) -> list[Task]:
+        """Evaluate one turn of a lane, unless another thread does. Return the finished tasks."""
+        lane = self._lanes[is_slow]
+        with self._changed:
+            if lane.is_busy or not lane.queues:
+                return []
+            tasks = lane.take(self._costs.of if is_slow else self._cost_if_quick)
+            if not is_slow:  # they may have turned out to be slow while they waited
+                self.submit([task for task in tasks if not self._cost_if_quick(task.job)])
+                if not (tasks := [task for task in tasks if not task.is_slow]):
+                    return []
+            lane.is_busy = True
+        done: Sequence[tuple[Result | None, float]] = ()
+        try:
+            done = self._evaluate([task.job for task in tasks], is_slow=is_slow)
+        finally:
+            with self._changed:
+                for task, (result, seconds) in zip(tasks, done, strict=False):
+                    lane.used[task.job.owner] += seconds
+                    task.result = result
+                    if result is None:
+                        task.is_slow = True
+                        self.submit([task])
+                for task in reversed(tasks[len(done) :]):
+                    lane.queue(task.job.owner).appendleft(task)
+                lane.is_busy = False
+                self._changed.notify_all()
+        return [task for task in tasks if task.result is not None]
+
+    def run(self, jobs: Sequence[Job]) -> list[Result]:
+        """Return the result of each job. The threads that wait here evaluate for each other."""
+        return [self._run(Task(job)) for job in jobs]
+
+    def _run(self, task: Task) -> Result:
+        self.submit([task])
+        while True:
+            with self._changed:
+                while task.result is None and self._lanes[task.is_slow].is_busy:
+                    self._changed.wait()
+                if task.result is not None:
+                    return task.result
+            self.step(is_slow=task.is_slow)
+
+    def try_quickly(self, jobs: Sequence[Job]) -> list[Result | None]:
+        """Return the results that can be had at once, and None for the rest."""
+        results: list[Result | None] = [None] * len(jobs)
+        order, put_off, left = deque(range(len(jobs))), set(), DETOUR_SECONDS
+        while order and left > 0:
+            turn, total = [], 0.0
+            with self._changed:
+                while order and total < TURN_SECONDS:
+                    cost = self._cost_if_quick(jobs[n := order.popleft()])
+                    if cost > FREE_SECONDS and n not in put_off:
+                        put_off.add(n)
+                        order.append(n)
+                    elif cost:
+                        turn.append(n)
+                        total += cost
+            done = self._evaluate([jobs[n] for n in turn], is_slow=False) if turn else []
+            for n, (result, seconds) in zip(turn, done, strict=False):
+                if result is BROKEN:
+                    return results
+                results[n] = result
+                left -= max(0, seconds - FREE_SECONDS)
+            order.extendleft(reversed(turn[len(done) :]))
+        return results
+
+    def _cost_if_quick(self, job: Job) -> float:
+        """Return what a job takes of the quick lane: nothing if it belongs in the slow one."""
+        return cost if (cost := self._costs.of(job)) < QUICK_SECONDS else 0
+
+    def _evaluate(self, jobs: Sequence[Job], *, is_slow: bool) -> list[tuple[Result | None, float]]:
+        """Return the first results and their costs. None is for a job that needs the slow lane."""
+        limits = {} if is_slow else {"limit": QUICK_SECONDS, "spare": QUICK_SECONDS}
+        answers = self._lanes[is_slow].sandbox.run_some(jobs, budget=TURN_SECONDS, **limits)
+        done: list[tuple[Result | None, float]] = []
+        with self._changed:
+            for job, (result, seconds) in zip(jobs, answers, strict=False):
+                size = len(result.data) if isinstance(result, Body) else 0
+                cost = seconds + size / _BYTES_A_SECOND
+                is_stopped = not is_slow and result in (TOO_SLOW, TOO_LARGE)
+                self._costs.note(job, 2 * cost if is_stopped else cost)
+                done.append((None if is_stopped else result, cost))
+        return done
+
+
+shared: Final = Lanes()
+"""For checks and trials. A worker has its own."""

@@ -1,0 +1,37 @@
+"""The check of an expression before it is saved."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Final
+from uuid import UUID
+
+from fencepost.errors import ConflictError, InvalidInputError
+from fencepost.expressions import lanes
+from fencepost.expressions.sandbox import (
+    TOO_LARGE,
+    TOO_SLOW,
+    Failed,
+    Job,
+    Postponed,
+    Purpose,
+    Subject,
+)
+
+LONGEST: Final = 4000
+
+_SAMPLE: Final = Subject(UUID(int=0), "a.b", "a", datetime(2000, 1, 1, tzinfo=UTC), b"{}")
+
+
+def check_expression(purpose: Purpose, text: str) -> None:
+    """Raise InvalidInputError if an expression is malformed, or would fail on every event."""
+    if len(text) > LONGEST:
+        raise InvalidInputError(purpose, f"{purpose} must be at most {LONGEST} characters long")
+    trial = Job(purpose, text, _SAMPLE, owner=text)  # so that it has a turn of its own
+    check = trial._replace(purpose="check filter" if purpose == "filter" else "check transform")
+    for job in (check, trial):
+        (result,) = lanes.shared.run([job])
+        if isinstance(result, Postponed):
+            raise ConflictError(f"The {purpose} cannot be checked: {result.why}.")
+        if isinstance(result, Failed) and (job is check or result in (TOO_SLOW, TOO_LARGE)):
+            raise InvalidInputError(purpose, f"{purpose}: {result.message}")

@@ -1,0 +1,32 @@
+-- The queue of events whose payloads are to be checked against their types' schemas.
+
+-- name: queue_checks
+INSERT INTO webhook_unchecked_events (event_id) SELECT unnest(%(ids)s::uuid[]) ON CONFLICT DO NOTHING;
+
+-- name: take_checks
+-- If this worker dies, another takes them a minute later. Checking an event twice does no harm.
+WITH
+due AS MATERIALIZED (
+    SELECT u.event_id FROM webhook_unchecked_events u
+     WHERE u.due_at <= (SELECT fencepost_now())
+     ORDER BY u.event_id LIMIT %(batch)s
+       FOR UPDATE SKIP LOCKED
+),
+taken AS (
+    UPDATE webhook_unchecked_events u SET due_at = fencepost_now() + interval '1 minute'
+     WHERE u.event_id = ANY (ARRAY(SELECT event_id FROM due))
+)
+SELECT e.id, e.event_type, e.tenant, e.created_at, e.content_type,
+       (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = e.id)
+  FROM due d
+ CROSS JOIN LATERAL (SELECT * FROM webhook_events e WHERE e.id = d.event_id OFFSET 0) e;
+
+-- name: read_schemas
+SELECT t.name, t.schema::text FROM webhook_event_types t WHERE t.name = ANY (%(types)s::text[]) AND t.validation <> 'off';
+
+-- name: finish_checks
+WITH done AS (DELETE FROM webhook_unchecked_events u WHERE u.event_id = ANY (%(ids)s::uuid[]) RETURNING u.event_id)
+INSERT INTO webhook_schema_findings (event_id, event_type, message)
+SELECT i.* FROM unnest(%(ids)s::uuid[], %(types)s::text[], %(messages)s::text[]) AS i(id, event_type, message)
+ WHERE i.message IS NOT NULL AND i.id IN (SELECT event_id FROM done)
+    ON CONFLICT DO NOTHING;

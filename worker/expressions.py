@@ -1,0 +1,235 @@
+"""Filters and transforms claimed deliveries in threads of their own, so that no claim waits."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.retry import clean_text
+from fencepost.deliveries.states import Cause, State
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import DatabaseUnavailableError
+from fencepost.expressions.lanes import Lanes, Task
+from fencepost.expressions.sandbox import Body, Failed, Postponed, Rejected
+from fencepost.store import bodies
+from fencepost.store.leases import read_endpoints
+from fencepost.store.settlements import Settlement
+from fencepost.worker.in_flight import InFlight
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.prepare import Prepared, refusal, release
+
+log = logging.getLogger(__name__)
+
+POSTPONED: Final = "expression_postponed"
+
+STALE_SECONDS: Final = 0.1
+"""After a wait this long, a delivery is sent only if its subscription is unchanged."""
+
+CROWDED_SECONDS: Final = 1.0
+"""A wait this long halves the subscription's share, so that waiting takes few of the slots."""
+
+LONGEST_SECONDS: Final = 30.0
+"""After a wait this long a delivery is released. Its lease is renewed for four times as long."""
+
+IDLE_SECONDS: Final = 60.0
+
+
+@dataclass(slots=True)
+class _Held:
+    """A delivery that waits for the first of its jobs."""
+
+    prepared: Prepared
+    since: float
+
+
+class Expressions:
+    """Holds deliveries until their filters and transformations have been evaluated.
+
+    Args:
+        wake: called with ``is_slow`` when that lane has work for its ``step``.
+        on_done: called when ``admit`` has something to return.
+    """
+
+    def __init__(
+        self,
+        lanes: Lanes,
+        *,
+        keyring: Keyring,
+        in_flight: InFlight,
+        wake: Callable[[bool], None],
+        on_done: Callable[[], None],
+        clock: Callable[[], float],
+    ) -> None:
+        self._lanes = lanes
+        self._keyring = keyring
+        self._in_flight = in_flight
+        self._wake = wake
+        self._on_done = on_done
+        self._clock = clock
+        self._held: dict[Task, _Held] = {}  # whoever removes an entry decides about its delivery
+        self._done: list[Prepared | Settlement] = []
+        self._lock = threading.Lock()
+
+    @property
+    def has_results(self) -> bool:
+        """Whether ``admit`` has something to return."""
+        return bool(self._done)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no delivery is held."""
+        with self._lock:
+            return not (self._held or self._done)
+
+    def admit(self, batch: Sequence[Prepared] = ()) -> tuple[list[Prepared], list[Settlement]]:
+        """Return the deliveries that need no more evaluation, and settlements for those that ended.
+
+        The others are kept, and come out of a later call.
+        """
+        ready = [one for one in batch if not one.jobs]
+        if len(ready) == len(batch) and not self._done:
+            return ready, []
+        now = self._clock()
+        held = [_Held(one, now) for one in batch if one.jobs]
+        for one in held:
+            self._in_flight.extend(one.prepared.claimed.lease, until=now + 4 * LONGEST_SECONDS)
+        with self._lock:
+            self._submit(held)
+            done, self._done = self._done, []
+        self._wake_lanes()
+        ready += (one for one in done if isinstance(one, Prepared))
+        return ready, [one for one in done if isinstance(one, Settlement)]
+
+    def give_up(self) -> list[Settlement]:
+        """Release the deliveries that are held, because the worker is stopping."""
+        with self._lock:
+            self._lanes.withdraw(self._held)
+            left = [*self._done, *(held.prepared for held in self._held.values())]
+            self._held, self._done = {}, []
+        return [
+            release(one.claimed, "draining") if isinstance(one, Prepared) else one for one in left
+        ]
+
+    def step(self, db: StepConnection, *, is_slow: bool) -> float:
+        """Evaluate one turn of a lane, and return the seconds until the next."""
+        tasks = self._lanes.step(is_slow=is_slow)
+        with self._lock:
+            finished = self._advance(tasks) | self._overdue()
+        self._wake_lanes()
+        if finished:
+            outcomes = self._conclude(db, finished)
+            with self._lock:
+                self._done += (one for task, one in outcomes.items() if self._held.pop(task, None))
+            self._on_done()
+        return 0 if self._lanes.has_tasks(is_slow=is_slow) else IDLE_SECONDS
+
+    def _submit(self, held: Sequence[_Held]) -> None:
+        tasks = {Task(one.prepared.jobs.pop(0)): one for one in held}
+        self._held |= tasks
+        self._lanes.submit(tasks)
+
+    def _wake_lanes(self) -> None:
+        for is_slow in (False, True):
+            if self._lanes.has_tasks(is_slow=is_slow):
+                self._wake(is_slow)
+
+    def _advance(self, tasks: Sequence[Task]) -> dict[Task, _Held]:
+        """Submit the transformations of deliveries whose filters are true. Return the others."""
+        finished = {}
+        for task in tasks:
+            if (held := self._held.get(task)) is None:
+                continue
+            if held.prepared.jobs and _ending(task, held) is None:
+                self._submit([self._held.pop(task)])
+            else:
+                finished[task] = held
+        return finished
+
+    def _overdue(self) -> dict[Task, _Held]:
+        limit = self._clock() - LONGEST_SECONDS
+        tasks = self._lanes.withdraw([t for t, held in self._held.items() if held.since < limit])
+        for task in tasks:
+            task.result = Postponed("slow expressions have used their share of the worker's time")
+        return {task: self._held[task] for task in tasks}
+
+    def _conclude(
+        self, db: StepConnection, finished: dict[Task, _Held]
+    ) -> dict[Task, Prepared | Settlement]:
+        """Return each delivery ready to send, or its settlement."""
+        now = self._clock()
+        outcomes = {task: _ending(task, held) or held.prepared for task, held in finished.items()}
+        for held in finished.values():
+            if now - held.since > CROWDED_SECONDS:
+                claimed = held.prepared.claimed
+                self._in_flight.slow_down(claimed.subscription_id, tenant=claimed.tenant)
+        stale = {
+            t: held.prepared for t, held in finished.items() if now - held.since > STALE_SECONDS
+        }
+        made = {t: finished[t].prepared for t in finished if isinstance(t.result, Body)}
+        if not (stale or made):
+            return outcomes
+        try:
+            with db.use() as conn:
+                changed = _changed(conn, stale) if stale else {}
+                made = {task: one for task, one in made.items() if task not in changed}
+                return outcomes | changed | self._store(conn, made)
+        except DatabaseUnavailableError:
+            delay, why = timedelta(seconds=1), "the database went away"
+        except Exception:  # the deliveries must not be held forever
+            log.exception("expressions.unfinished count=%d", len(stale | made))
+            delay, why = None, "its body could not be stored"
+        failed = stale | made
+        return outcomes | {
+            t: release(one.claimed, "unstored", why, delay) for t, one in failed.items()
+        }
+
+    def _store(self, conn: Connection[Any], made: dict[Task, Prepared]) -> dict[Task, Settlement]:
+        """Store the bodies and put them in place. Return settlements where that failed."""
+        pairs = []
+        for task, one in made.items():
+            if isinstance(body := task.result, Body):
+                one.content_type, one.body = body.content_type, body.data
+                pairs.append((one.claimed, body))
+        stored = bodies.store_bodies(conn, self._keyring, pairs)
+        return {
+            task: release(one.claimed, "unstored", "its body could not be stored")
+            for task, one in made.items()
+            if one.claimed.lease.delivery_id not in stored
+        }
+
+
+def _ending(task: Task, held: _Held) -> Settlement | None:
+    """Return the settlement for a result after which the delivery is not sent."""
+    claimed = held.prepared.claimed
+    match task.result:
+        case Rejected(condition):
+            detail = {
+                "operator": "Fencepost",
+                "condition": clean_text(condition),
+            }  # as 0.2 shows it
+            return Settlement(
+                claimed.lease, State.LEASED, Cause.FILTER, detail=detail, reason="filtered"
+            )
+        case Failed(message):
+            return refusal(claimed, ErrorClass(f"{task.job.purpose}_failed"), clean_text(message))
+        case Postponed(why, delay):
+            return release(claimed, POSTPONED, why, delay)
+        case _:
+            return None
+
+
+def _changed(conn: Connection[Any], waited: dict[Task, Prepared]) -> dict[Task, Settlement]:
+    """Return releases for the deliveries whose subscription was edited meanwhile."""
+    endpoints = read_endpoints(conn, {one.claimed.subscription_id for one in waited.values()})
+    return {
+        task: release(one.claimed, POSTPONED, "its subscription was edited meanwhile", timedelta())
+        for task, one in waited.items()
+        if endpoints.get(one.claimed.subscription_id) != one.endpoint.sealed
+    }

@@ -1,0 +1,116 @@
+"""The step that checks payloads against their types' schemas, apart from their deliveries."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from typing import Final
+
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import KeyUnavailableError, UndecryptableError
+from fencepost.expressions.sandbox import (
+    TOO_LARGE,
+    TOO_SLOW,
+    Failed,
+    Job,
+    Postponed,
+    Rejected,
+    Result,
+    Sandbox,
+    Subject,
+)
+from fencepost.store import schema_checks
+from fencepost.store.schema_checks import Unchecked
+from fencepost.worker.loop import StepConnection
+
+log = logging.getLogger(__name__)
+
+CHECK_SECONDS = 3.0
+"""Processor time for one event."""
+
+BATCH: Final = 50
+IDLE_SECONDS: Final = 60.0
+"""How often to look for what other workers have left. The fan-out ends the wait early."""
+
+
+class SchemaChecks:
+    """Notes mismatches, also of types that refuse them, since not every producer can check.
+
+    It has a connection and a process only while there are events to check.
+    """
+
+    def __init__(self, db: StepConnection, *, keyring: Keyring, clock: Callable[[], float]) -> None:
+        self._db = db
+        self._keyring = keyring
+        self._clock = clock
+        self._sandbox = Sandbox(is_gentle=True)
+        self._taken: list[tuple[Unchecked, Job]] = []
+        self._worked_at = -math.inf
+
+    def __call__(self) -> float:
+        """Check some events and return the seconds until the next call."""
+        if not self._taken and not self._take():
+            if self._clock() - self._worked_at >= IDLE_SECONDS:
+                self.close()
+            return IDLE_SECONDS
+        self._worked_at = self._clock()
+        if self._taken:
+            jobs = [job for _, job in self._taken]
+            done = self._sandbox.run_some(jobs, budget=0.25, limit=CHECK_SECONDS)
+            checked = [
+                (event, _finding(result))
+                for (event, _), (result, _) in zip(self._taken, done, strict=False)
+                if not isinstance(result, Postponed)  # these come due again
+            ]
+            del self._taken[: len(done)]
+            self._finish(checked)
+        return 0
+
+    def close(self) -> None:
+        """Give up the connection and the process until they are needed again."""
+        self._db.close()
+        self._sandbox.close()
+
+    def _take(self) -> bool:
+        """Make jobs of the next events. Return whether there were any."""
+        with self._db.use() as conn:
+            if not (events := schema_checks.take_checks(conn, BATCH)):
+                return False
+            schemas = schema_checks.read_schemas(conn, {event.event_type for event in events})
+        skipped: list[tuple[Unchecked, str | None]] = []
+        for event in events:
+            if event.sealed is None or event.event_type not in schemas:
+                skipped.append((event, None))
+                continue
+            try:
+                payload = self._keyring.open_payload(
+                    event.sealed,
+                    event_id=event.id,
+                    content_type=event.content_type,
+                    event_type=event.event_type,
+                )
+            except (KeyUnavailableError, UndecryptableError):
+                skipped.append((event, "not checked: the worker could not decrypt the payload"))
+            else:
+                subject = Subject(
+                    event.id, event.event_type, event.tenant, event.created_at, payload
+                )
+                self._taken.append((event, Job("schema", schemas[event.event_type], subject)))
+        self._finish(skipped)
+        return True
+
+    def _finish(self, checked: list[tuple[Unchecked, str | None]]) -> None:
+        if checked:
+            with self._db.use() as conn:
+                schema_checks.finish_checks(conn, checked)
+        if findings := [(event.id, found) for event, found in checked if found]:
+            log.warning("schema.findings count=%d event=%s first=%r", len(findings), *findings[0])
+
+
+def _finding(result: Result) -> str | None:
+    if result in (TOO_SLOW, TOO_LARGE):
+        return "not checked: it took too much time or memory"
+    if isinstance(result, Failed):
+        return f"not checked: {result.message}"
+    return result.condition if isinstance(result, Rejected) else None
