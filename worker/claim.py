@@ -31,6 +31,7 @@ from fencepost.store.leases import (
 )
 from fencepost.store.settlements import Settlement
 from fencepost.worker import hooks, metrics
+from fencepost.worker.expressions import Expressions
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 from fencepost.worker.oauth import Tokens
@@ -166,6 +167,7 @@ class Claim:
         lease: timedelta,
         in_flight: InFlight,
         preparer: Preparer,
+        expressions: Expressions,
         tokens: Tokens,
         sender: Sender,
         settle: Callable[[Settlement], None],
@@ -181,6 +183,7 @@ class Claim:
         self._lease = lease
         self._in_flight = in_flight
         self._preparer = preparer
+        self._expressions = expressions
         self._tokens = tokens
         self._sender = sender
         self._settle = settle
@@ -249,7 +252,7 @@ class Claim:
 
     def _claim(self) -> float:
         self._is_satisfied = False
-        if self._tokens.waiting:
+        if self._tokens.waiting or self._expressions.has_results:
             self._admit()
         self._resume()
         if not self._may_claim():
@@ -314,7 +317,7 @@ class Claim:
     def finish(self) -> float:
         """Finish the current batch without claiming more, then set ``is_finished``."""
         with self._turn:
-            self._end(self._tokens.give_up())
+            self._end([*self._expressions.give_up(), *self._tokens.give_up()])
             self._resume()
         self.is_finished.set()
         return FULL_SECONDS
@@ -322,7 +325,7 @@ class Claim:
     @property
     def is_done(self) -> bool:
         """Whether every claimed delivery has been sent or released."""
-        return not (self._has_batch or self._tokens.waiting)
+        return not (self._has_batch or self._tokens.waiting) and self._expressions.is_empty
 
     @property
     def _has_batch(self) -> bool:
@@ -370,7 +373,9 @@ class Claim:
         self._admit(ready)
 
     def _admit(self, batch: Sequence[Prepared] = ()) -> None:
-        ready, released = self._tokens.admit(batch)
+        evaluated, ended = self._expressions.admit(batch)
+        self._end(ended)
+        ready, released = self._tokens.admit(evaluated)
         self._ready += ready
         self._end(released)
 

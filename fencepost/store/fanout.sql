@@ -243,18 +243,5 @@ SELECT * FROM webhook_fan_out_and_lease(
     %(worker_id)s, %(lease)s, %(most_events)s, %(most_deliveries)s, %(slots)s,
     %(room)s, %(subscriptions)s, %(rooms)s, %(tenant_room)s, %(tenants)s, %(tenant_rooms)s);
 
--- name: read_checked
-SELECT t.schema::text, c.ids, c.sealed
-  FROM (SELECT i.name, array_agg(i.id) AS ids,
-               array_agg((SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = i.id)) AS sealed
-          FROM unnest(%(ids)s::uuid[], %(types)s::text[]) AS i(id, name)
-         GROUP BY i.name) c
-  JOIN webhook_event_types t ON t.name = c.name AND t.validation <> 'off';
-
--- name: note_findings
-INSERT INTO webhook_schema_findings (event_id, event_type, message)
-SELECT * FROM unnest(%(ids)s::uuid[], %(types)s::text[], %(messages)s::text[])
-    ON CONFLICT DO NOTHING;
-
 -- name: ensure_partitions
 SELECT webhook_ensure_partitions() AS made;

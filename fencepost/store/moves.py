@@ -74,6 +74,7 @@ PARCEL: Final[Mapping[str, _Part]] = {
     "webhook_references": _Part(_OF_EVENTS),
     "webhook_reference_hashes": _Part(_OF_EVENTS),
     "webhook_filtered": _Part(_OF_EVENTS),
+    "webhook_unchecked_events": _Part(_OF_EVENTS),
     "webhook_schema_findings": _Part(_OF_EVENTS),
     "webhook_bodies": _Part(_OF_EVENTS),
     _KEYS: _Part(

@@ -12,7 +12,8 @@ from fencepost.deliveries import retry
 from fencepost.deliveries.models import Subscription
 from fencepost.errors import InvalidInputError
 from fencepost.events import EVERY_TENANT, check_globs, check_tenant
-from fencepost.expressions.sandbox import Purpose, check_expression
+from fencepost.expressions.sandbox import Purpose
+from fencepost.expressions.saving import check_expression
 from fencepost.subscriptions import chat, signing
 from fencepost.subscriptions.credentials import MASK as MASK  # noqa: PLC0414
 from fencepost.subscriptions.credentials import (
