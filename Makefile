@@ -10,28 +10,37 @@ PYTEST := $(BIN)/python -m pytest
 # Each file stays in one process, so that its large fixtures are built once.
 BY_FILE := --dist loadfile --no-loadscope-reorder
 CODE := fencepost worker dashboard migrations tests scripts benchmarks examples
-# Tests that kill processes or drive a browser get one pytest run per folder.
-APART := tests/chaos tests/acceptance
-BROWSER := tests/browser
+# What `make test` runs; `make test-slow` runs the rest.
+QUICK := (quick or not (slow or programs))
+# Playwright keeps an event loop running, so its tests get their own processes.
+BROWSER := tests/browser tests/acceptance/test_real_input.py
 # These measure timing, so nothing runs beside them.
 ALONE := tests/chaos/test_limits.py tests/chaos/test_ramp.py
-# The quickest browser tests.
-GLANCE ?= $(BROWSER)/test_policy.py $(BROWSER)/test_pages.py
 CHROMIUM := @sh scripts/program.sh chromium chromium-browser google-chrome google-chrome-stable
+PROGRAMS := $(CHROMIUM) && sh scripts/program.sh curl && sh scripts/program.sh pgbouncer \
+    && sh scripts/program.sh tinyproxy-bin tinyproxy && sh scripts/program.sh systemd systemd-analyze
 # Tests that need more of PostgreSQL than the packaged one has: TLS.
 ENCRYPTED := tests/encrypted
 # Tests whose hosts are network namespaces, which only root can make.
 HOSTS := tests/hosts
 # Tests of the image, in a Debian root, and of the Grafana queries, in Prometheus.
 DEPLOY := tests/deploy
+# Tests of the systemd units, in a virtual machine.
+SYSTEMD := tests/systemd
+NOT_APART := $(addprefix --ignore=,$(BROWSER) $(ALONE) $(HOSTS) $(ENCRYPTED) $(DEPLOY) $(SYSTEMD))
 AS_ROOT := $(if $(filter-out 0,$(shell id -u)),sudo -E env PYTHONDONTWRITEBYTECODE=1)
 # These run again with the fallback transport.
 ALSO_WITH_REQUESTS := tests/chaos/test_crashes.py tests/acceptance/test_split_brain.py tests/postgres/test_worker.py
 # The tests that depend most on the versions of Python and libraries.
 ELSEWHERE := tests/unit tests/transport tests/postgres/test_worker.py $(wildcard tests/postgres/test_publish*.py)
 
+# The tests that depend on the version of PostgreSQL.
+OF_THE_SERVER := tests/fleet/test_membership.py tests/fleet/test_removal.py tests/postgres
+# Those of tests/postgres that do not: they test signing, HTTP or the embedded server.
+OF_THE_WORKER := $(patsubst %,tests/postgres/test_%.py,changing_keys embedded example_receivers oauth public_keys request_options retry_cases signatures_sent)
+
 .DEFAULT_GOAL := help
-.PHONY: help setup demo check test test-pg15 test-lowest test-newest test-servers test-deploy conformance model mutants chaos browser soak soak-fleet screenshots lint format docs constraints bench
+.PHONY: help setup demo check test test-all test-slow test-shuffled test-pg15 test-lowest test-newest test-servers test-deploy conformance model mutants chaos browser soak soak-fleet screenshots lint format docs constraints bench
 
 help:
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/make \1\t\2/p' Makefile | expand -t 20
@@ -56,21 +65,29 @@ check: setup ## the quick checks: ruff, unit tests, leases and fencing
 	$(BIN)/ruff format --check $(CODE)
 	$(PYTEST) -q -n auto --maxprocesses 4 tests/unit tests/postgres/test_leases.py
 
-test: setup ## every test but those of `make browser` and `make test-deploy`, PostgreSQL, PgBouncer and a real Chromium included
+test: setup ## the tests to run while working, with a real PostgreSQL, worker and Chromium; under five minutes
 	$(CHROMIUM)
-	@sh scripts/program.sh pgbouncer
-	@sh scripts/program.sh tinyproxy-bin tinyproxy
-	@sh scripts/program.sh systemd systemd-analyze
-	$(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) $(addprefix --ignore=,$(APART) $(BROWSER) $(HOSTS) $(ENCRYPTED) $(DEPLOY))
-	$(PYTEST) -n 2 tests/chaos $(addprefix --ignore=,$(ALONE))
+	$(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) -m '$(QUICK)' $(NOT_APART)
+	$(PYTEST) -m '$(QUICK)' $(BROWSER)
+
+test-all: test test-slow test-pg15 test-lowest test-newest test-deploy ## all that CI runs; needs root, Debian and micromamba
+
+# Slow tests mostly wait, so more run at once than there are cores.
+test-slow: setup ## what `make test` leaves out: crashes, fleets, PgBouncer, every page in Chromium; needs root
+	$(PROGRAMS)
+	$(PYTEST) -n 4 $(BY_FILE) -m 'not $(QUICK)' $(NOT_APART)
+	$(PYTEST) -n 2 $(BY_FILE) -m 'not $(QUICK)' $(BROWSER)
 	$(PYTEST) $(ALONE)
-	$(PYTEST) tests/acceptance
-	$(PYTEST) $(GLANCE)
 	$(AS_ROOT) $(PYTEST) -p no:cacheprovider $(HOSTS)
-	TEST_TRANSPORT=requests $(PYTEST) -n auto --maxprocesses 4 $(ALSO_WITH_REQUESTS)
+	TEST_TRANSPORT=requests $(PYTEST) -n 4 $(ALSO_WITH_REQUESTS)
+
+test-shuffled: setup ## each file by itself, its tests in random order; SEED=7 repeats a run
+	$(PROGRAMS)
+	find tests -name 'test_*.py' $(foreach each,$(ALONE) $(HOSTS) $(ENCRYPTED) $(DEPLOY) $(SYSTEMD),! -path '$(each)*') | sort | \
+	    xargs -n 1 -P 3 $(PYTEST) -q --random-order --random-order-seed $(or $(SEED),$$$$)
 
 test-pg15: setup ## the tests on PostgreSQL again, on the oldest version that is supported, and over TLS
-	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) tests/postgres $(ENCRYPTED) tests/fleet/test_membership.py tests/fleet/test_removal.py
+	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n 3 $(BY_FILE) $(ENCRYPTED) $(OF_THE_SERVER) $(addprefix --ignore=,$(OF_THE_WORKER))
 
 test-lowest: $(VENV)/lowest/bin/pytest ## a part of the tests with the lowest versions that pyproject.toml allows
 	$(VENV)/lowest/bin/python -m pytest -n auto --maxprocesses 4 $(ELSEWHERE) tests/cli/test_up.py tests/dashboard/test_pages.py tests/api/test_short_path.py
@@ -116,7 +133,7 @@ chaos: setup ## inject every fault of the catalogue and report the results; SEED
 browser: setup ## the dashboard in Chromium, with axe-core on every page
 	$(CHROMIUM)
 	@sh scripts/program.sh curl
-	$(PYTEST) $(BROWSER)
+	$(PYTEST) -n 2 $(BY_FILE) $(BROWSER)
 
 soak: setup ## a million deliveries under random faults, in under an hour; DELIVERIES=20000 for fewer
 	$(BIN)/python tests/soak.py $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED))
@@ -126,7 +143,7 @@ soak-fleet: setup ## the same for 1,000 tenants on three nodes, which crash whil
 
 screenshots: setup ## every page in both themes, 1280 and 320 pixels wide, into screenshots/; and the one of the README
 	$(CHROMIUM)
-	$(PYTEST) $(BROWSER)/gallery.py
+	$(PYTEST) tests/browser/gallery.py
 
 lint: setup ## ruff, mypy, import contracts, spelling, templates
 	$(BIN)/ruff check $(CODE)

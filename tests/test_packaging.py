@@ -22,6 +22,8 @@ import pytest
 from support.commands import Terminal, steps
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parent.parent
 TUTORIAL = list(steps((ROOT / "docs" / "tutorial.md").read_text(encoding="utf-8")))
 

@@ -25,6 +25,8 @@ def systemd_analyze(*arguments: object) -> str:
     return done.stderr
 
 
+@pytest.mark.programs
+@pytest.mark.slow
 def test_the_units_that_are_written_run_this_installation(tmp_path: Path) -> None:
     program = Path(sys.executable).with_name("fencepost")
     command = [str(program), "units", "--root", str(tmp_path)]
@@ -37,6 +39,7 @@ def test_the_units_that_are_written_run_this_installation(tmp_path: Path) -> Non
             assert systemd_analyze("verify", "--man=no", unit) == ""
 
 
+@pytest.mark.programs
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
 def test_a_unit_is_exposed_as_little_as_can_be(unit: Path) -> None:
     systemd_analyze("security", "--offline=true", f"--threshold={MOST_EXPOSED}", unit)

@@ -28,6 +28,7 @@ def database_url(fencepost: Fencepost, monkeypatch: pytest.MonkeyPatch) -> Itera
     _producer_of_this_process.cache_clear()
 
 
+@pytest.mark.quick
 def test_what_is_committed_arrives_and_what_is_rolled_back_does_not(
     fencepost: Fencepost, database_url: str
 ) -> None:

@@ -6,6 +6,8 @@ import json
 import re
 import signal
 
+import pytest
+
 from support.installation import Fencepost
 from support.waiting import eventually
 
@@ -37,6 +39,7 @@ next      Nothing more, unless it is replayed\.
 LATE = "(was not allowed to write DELIVERED|lost its lease while its request was in flight)"
 
 
+@pytest.mark.quick
 def test_delivery_show_tells_the_story_of_a_worker_that_was_stopped(fencepost: Fencepost) -> None:
     receiver = fencepost.start_receiver("receiver", "hold,200")
     fencepost.run("subscription", "add", "orders", f"{receiver.url}/hook")

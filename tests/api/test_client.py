@@ -45,6 +45,7 @@ def _asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
     return asked
 
 
+@pytest.mark.slow
 def test_every_operation_can_be_reached(
     app: Flask, fencepost: Fencepost, stage: Stage, asked: list[tuple[str, str]]
 ) -> None:
@@ -208,6 +209,7 @@ def test_a_list_is_read_to_its_end(fencepost: Fencepost, stage: Stage) -> None:
     assert sorted(found) == sorted(map(str, made))
 
 
+@pytest.mark.slow
 def test_an_answer_lost_with_its_server_publishes_once(
     make_site: Callable[..., str],
     role_tokens: Mapping[Role, str],

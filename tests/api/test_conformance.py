@@ -8,6 +8,8 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+import pytest
+
 from support.dashboard import Role
 from support.stage import Stage
 from support.tour import tour
@@ -25,6 +27,7 @@ LONG = ("--max-examples", os.environ.get("TEST_EXAMPLES", ""))
 """For each route and kind of data."""
 
 
+@pytest.mark.slow
 def test_the_api_is_as_its_document_says(
     site: str, stage: Stage, role_tokens: Mapping[Role, str], tmp_path: Path
 ) -> None:

@@ -17,6 +17,8 @@ from fencepost.subscriptions.spec import FIELDS
 from support.dashboard import Api
 from support.factories import make_deliveries, make_subscription
 
+pytestmark = pytest.mark.slow
+
 # The fixtures hold nothing that one example could spoil for the next.
 unhurried = settings(
     deadline=None,

@@ -9,6 +9,8 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+import pytest
+
 from support.dashboard import Role
 from support.programs import Running
 from support.receiver import Receiver
@@ -24,6 +26,7 @@ def blocks(language: str) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 def test_the_guide_can_be_followed(
     site: str, environment: dict[str, str], role_tokens: Mapping[Role, str], tmp_path: Path
 ) -> None:

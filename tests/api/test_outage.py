@@ -210,6 +210,7 @@ def waiting(superuser: Connection[Any], name: str) -> bool:
     return row is not None and row[0] > 0
 
 
+@pytest.mark.slow
 def test_a_read_that_takes_too_long_is_stopped_with_advice(
     api: Api, owner: Connection[Any]
 ) -> None:

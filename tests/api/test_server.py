@@ -107,6 +107,7 @@ def web(
     assert "Traceback" not in log.read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.bad_input(4)
 def test_a_client_that_says_nothing_is_given_up_and_others_are_served(
     web: Server, count_events: Callable[[], int]
@@ -133,6 +134,7 @@ def test_a_chunked_body_is_taken_in_byte_for_byte(web: Server, owner: Connection
     assert found == (5,)
 
 
+@pytest.mark.slow
 @pytest.mark.bad_input(3)
 def test_a_chunked_body_over_the_limit_ends_the_connection(
     web: Server, count_events: Callable[[], int]

@@ -320,6 +320,7 @@ def test_the_size_limit_of_the_database_applies(committer, call, owner, api_sett
         owner.execute(change, (api_settings.max_payload_bytes,))
 
 
+@pytest.mark.slow
 def test_a_restart_between_two_calls_fails_neither(committer, call, stage):
     assert stage.value(
         "SELECT count(pg_terminate_backend(pid, 60000)) FROM pg_stat_activity"

@@ -74,6 +74,7 @@ def every_door(api, site, owner, database, api_settings, commands):
         }
 
 
+@pytest.mark.slow
 def test_each_customer_gets_exactly_its_own_events(every_door, api, api_settings, owner, commands):
     with Receiver() as receiver:
         for name, tenant in {"acme": "acme", "globex": GLOBEX, "all": "*", "none": None}.items():

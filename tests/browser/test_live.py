@@ -23,6 +23,7 @@ def watch(page: Page, path: str) -> None:
     live(page)
 
 
+@pytest.mark.quick
 @pytest.mark.check(2)
 def test_a_timeline_grows_without_a_reload(site: Site, page: Page) -> None:
     stage = site.stage
@@ -78,6 +79,7 @@ def test_an_open_stage_counts_on(site: Site, page: Page) -> None:
     eventually(lambda: counter.inner_text() != before)
 
 
+@pytest.mark.quick
 @pytest.mark.check(2)
 def test_a_refused_write_appears_beside_the_attempt(site: Site, page: Page) -> None:
     stage = site.stage

@@ -13,6 +13,7 @@ from support.dashboard import Site
 from support.stage import PASSWORD
 
 
+@pytest.mark.quick
 def test_a_person_logs_in_and_comes_back_to_where_they_were_going(
     site: Site, new_page: Callable[..., Page]
 ) -> None:

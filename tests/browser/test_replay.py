@@ -14,6 +14,7 @@ def count(site: Site, where: str, *params: object) -> int:
     return int(site.stage.value(f"SELECT count(*) FROM {where}", *params))
 
 
+@pytest.mark.quick
 @pytest.mark.check(10)
 def test_all_that_match_are_replayed_behind_an_exact_count(site: Site, page: Page) -> None:
     stage = site.stage

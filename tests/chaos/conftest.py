@@ -1,4 +1,4 @@
-"""Every trial here kills, stops or starves real processes; `make test` runs two at a time."""
+"""Every trial here kills, stops or starves real processes."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def books(
     db: Connection[Any], payments: Payments, endpoint_keyring: Keyring, keyring: Keyring
 ) -> Books:
     """Orders, receivers that pay for them, and the comparison of both."""
-    # Only sealed events are leased directly. `make chaos` takes that path, `make test` the other.
+    # Only sealed events are leased directly. `make chaos` takes that path, and CI the other.
     producer = Producer(keyring=keyring) if "TEST_SEALED" in os.environ else None
     return Books(db, payments, endpoint_keyring, producer)
 

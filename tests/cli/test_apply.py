@@ -345,6 +345,7 @@ def test_concurrent_runs_take_turns(environ, db_url, db, tmp_path):
         assert sorted(run.result()[0][:7] for run in runs) == ["0 added", "1 added"]
 
 
+@pytest.mark.slow
 def test_500_subscriptions_twice(environ, db_url, db, tmp_path):
     items = [
         f"name: s{n}, tenant: t{n % 50}, headers: {{X-Key: k{n}}}"

@@ -9,6 +9,8 @@ import pytest
 
 from support.commands import Commands, Environ
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def bench(environ: Environ) -> Commands:

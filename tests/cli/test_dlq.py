@@ -141,6 +141,7 @@ def test_without_a_terminal_it_must_be_told_yes(
     assert stage.value("SELECT count(*) FROM webhook_replays WHERE state <> 'CANCELLED'") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("typed", "status"), [("3", 0), ("2", 1), ("yes", 1)])
 def test_on_a_terminal_the_exact_count_must_be_typed(
     environ: Any, db_url: str, stage: Stage, typed: str, status: int

@@ -23,6 +23,7 @@ def owner(superuser_url: str) -> Iterator[Connection[Any]]:
         yield conn
 
 
+@pytest.mark.slow
 def test_dead_rows_and_what_they_leave_behind_have_their_mends(
     fencepost: Commands,
     owner: Connection[Any],

@@ -58,6 +58,7 @@ def test_a_batch_is_one_json_object_per_line_with_typed_values():
     assert [json.loads(line)["status"] for line in lines] == [204, None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "ready", "chosen"),
     [

@@ -39,6 +39,7 @@ def python(code):
     return subprocess.check_output([sys.executable, "-P", "-c", code], text=True)
 
 
+@pytest.mark.slow
 def test_a_worker_imports_nothing_of_pages_commands_or_migrations(environ, db_url, tmp_path):
     code = LISTING.format(folder=tmp_path, module="fencepost.worker")
     given = environ(db_url, transport="curl")
@@ -49,6 +50,7 @@ def test_a_worker_imports_nothing_of_pages_commands_or_migrations(environ, db_ur
     assert imports(tmp_path)[worker.pid] & (NEVER | OF_PAGES | OF_WORK) == OF_WORK
 
 
+@pytest.mark.slow
 def test_the_dashboard_is_one_process_under_a_bare_master(environ, db_url, tmp_path):
     code = LISTING.format(folder=tmp_path, module="fencepost.dashboard")
     bind = f"127.0.0.1:{free_port()}"

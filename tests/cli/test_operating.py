@@ -40,6 +40,7 @@ def login_url(superuser_url: str) -> Iterator[str]:
         conn.execute("DROP ROLE fencepost_login, your_application")
 
 
+@pytest.mark.slow
 def test_the_first_steps_lead_to_a_delivered_event(
     login_url: str, db_url: str, tmp_path: Path
 ) -> None:

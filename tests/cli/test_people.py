@@ -45,6 +45,7 @@ def test_what_is_no_user(fencepost: Commands, args: tuple[str, ...], stdin: str,
     assert PASSWORD not in stderr
 
 
+@pytest.mark.slow
 def test_on_a_terminal_the_password_is_asked_for_twice_and_not_shown(
     environ: Any, db_url: str
 ) -> None:

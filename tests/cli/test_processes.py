@@ -93,6 +93,7 @@ def test_an_urgent_stop_asks_again(bench: Bench) -> None:
     assert bench.said == [], "the second signal was enough"
 
 
+@pytest.mark.slow
 def test_the_dead_are_started_again_later_each_time_and_said_so(bench: Bench) -> None:
     bench.add("frail", SAYS_ITS_ID + "sys.exit(3)")
     supervisor = bench.start()

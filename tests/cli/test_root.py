@@ -97,6 +97,7 @@ def test_a_list_that_nobody_reads_to_its_end_is_no_error(fencepost: Commands) ->
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.slow
 def test_a_terminal_that_lacks_a_character_shows_its_escape(
     fencepost: Commands, environ: Environ, db_url: str
 ) -> None:

@@ -22,6 +22,7 @@ from support.waiting import eventually
 COMMAND = [sys.executable, "-P", "-m", "fencepost", "worker"]
 
 
+@pytest.mark.slow
 def test_the_manager_hears_a_worker_start_live_and_stop(
     db_url: str, environ: Any, tmp_path: Path
 ) -> None:

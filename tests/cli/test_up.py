@@ -23,6 +23,8 @@ import requests
 
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def free_port() -> int:
     with socket.socket() as probe:

@@ -22,6 +22,8 @@ from support.programs import Running, is_alive
 from support.receiver import Answer, Receiver
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 PROCESSES = 2
 FIRST_SHARE = 2
 """Requests that a worker opens to a subscription before its first success."""

@@ -67,6 +67,7 @@ def test_a_tenant_creates_for_itself_alone(app, acme, stage):
     acme.get("/tokens", status=401)
 
 
+@pytest.mark.slow
 def test_removal_ends_tokens_sessions_and_their_streams(make_app, stage):
     guest, program = portal_client(make_app(), stage), make_app().test_client()
     program.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {stage.token(tenant='acme')}"

@@ -130,6 +130,7 @@ def test_a_defect_has_an_id_and_tells_nothing(
     assert incident in answer.text
 
 
+@pytest.mark.slow
 def test_a_row_that_is_locked_is_no_defect(
     operator: FlaskClient, post: Callable[..., Any], stage: Stage
 ) -> None:
@@ -145,6 +146,7 @@ def test_a_row_that_is_locked_is_no_defect(
     assert stage.value("SELECT current_state FROM webhook_deliveries") == "DLQ"
 
 
+@pytest.mark.slow
 def test_a_slow_query_is_stopped_and_says_what_to_do(viewer: FlaskClient, stage: Stage) -> None:
     assert viewer.get("/deliveries").status_code == 200
     blocker = psycopg.connect(stage.url)

@@ -179,6 +179,8 @@ def build(language, snippet, folder, cache):
     return lambda cases: run(*(compiled or [name, *arguments]), *cases)
 
 
+@pytest.mark.programs
+@pytest.mark.slow
 @pytest.mark.parametrize("language", PROGRAMS)
 def test_the_code_on_the_page_accepts_a_real_request_and_no_forged_one(
     language, viewer, stage, endpoint_keyring, settings, db_url, tmp_path
@@ -220,6 +222,7 @@ def test_the_code_on_the_page_accepts_a_real_request_and_no_forged_one(
     assert verify(good + bad) == ["true"] * len(good) + ["false"] * len(bad)
 
 
+@pytest.mark.programs
 @pytest.mark.parametrize("language", ["Python", "Node"])
 def test_the_code_for_a_public_key_accepts_only_its_signature(language, viewer, tmp_path):
     page = viewer.get("/docs").text

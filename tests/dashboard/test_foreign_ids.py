@@ -16,6 +16,8 @@ from support import factories
 from support.caller import KINDS, Caller, furnish
 from support.leaks import find
 
+pytestmark = pytest.mark.slow
+
 MARK = "foreign"
 CLOSED = re.compile(
     r"\w+ .*/(users|keys|workers|nodes|metrics|password|end-sessions)\b"

@@ -66,6 +66,7 @@ def api(app: Flask, stage: Stage) -> FlaskClient:
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.bad_input(87, 88, 118)
 @settings(
     deadline=None,

@@ -36,6 +36,7 @@ def region(page: str, name: str) -> str:
     return unescape(found[1])
 
 
+@pytest.mark.slow
 def test_a_row_that_matches_no_longer_stays_and_says_so(viewer: FlaskClient, stage: Stage) -> None:
     one, other = sorted(stage.deliveries(stage.subscription().id, 2))
     page = viewer.get("/deliveries?phase=waiting").text
@@ -204,6 +205,7 @@ def test_what_is_selected_is_replayed_and_nothing_else(
     assert post(operator, "/replays", **chosen).status_code == 422
 
 
+@pytest.mark.slow
 def test_a_list_that_takes_too_long_says_what_to_do(viewer: FlaskClient, stage: Stage) -> None:
     stage.deliveries(stage.subscription().id)
     with stage.conn.transaction():

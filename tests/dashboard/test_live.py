@@ -122,6 +122,7 @@ def test_there_are_only_so_many_streams(hub: Hub) -> None:
     assert hub.join(frozenset({"overview"})) is not None
 
 
+@pytest.mark.slow
 def test_an_outage_ends_in_a_resync(hub: Hub, stage: Stage) -> None:
     viewer = join(hub, "overview")
     stage.conn.execute("ALTER FUNCTION fencepost_now() RENAME TO fencepost_gone")

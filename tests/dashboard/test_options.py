@@ -212,6 +212,7 @@ def test_deliveries_say_what_an_option_did(user, stage, sub):
         assert f"{sub.id}/edit#expressions" in user.read("/dlq")
 
 
+@pytest.mark.slow
 def test_pages_match_what_a_worker_did(admin, post, stage, settings, db_url):
     answers = {"/200": Answer(200, body=b"error"), "/409": Answer(409)}
     with Receiver(lambda received: answers[received.target]) as receiver:

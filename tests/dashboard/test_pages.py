@@ -39,6 +39,7 @@ def test_every_page_is_on_the_tour(app: Flask, places: Tour) -> None:
     assert {rule.endpoint for rule in pages(app)} == set(places)
 
 
+@pytest.mark.slow
 def test_every_page_answers_and_is_protected(admin: FlaskClient, paths: list[str]) -> None:
     for path in [*paths, "/nowhere", "/login"]:
         answer = admin.get(path)
@@ -50,6 +51,7 @@ def test_every_page_answers_and_is_protected(admin: FlaskClient, paths: list[str
         assert answer.headers["Cache-Control"] == "no-store"
 
 
+@pytest.mark.slow
 def test_no_link_of_a_page_is_dead(admin: FlaskClient, paths: list[str]) -> None:
     seen: set[str] = set()
     wanted = set(paths)
@@ -67,6 +69,7 @@ def test_no_link_of_a_page_is_dead(admin: FlaskClient, paths: list[str]) -> None
     assert len(seen) > 25
 
 
+@pytest.mark.slow
 def test_a_page_has_no_inline_style_or_script(admin: FlaskClient, paths: list[str]) -> None:
     for path in paths:
         page = admin.get(path).text
@@ -138,6 +141,7 @@ def regions_of(client: FlaskClient, paths: list[str]) -> list[str]:
     return sorted(set(re.findall(r'hx-get="(/_f/[^"]*)"', told)))
 
 
+@pytest.mark.slow
 def test_a_region_is_not_sent_twice(
     app: Flask, admin: FlaskClient, paths: list[str], stage: Stage
 ) -> None:
@@ -163,6 +167,7 @@ def test_a_region_is_not_sent_twice(
     assert after.status_code == 200
 
 
+@pytest.mark.slow
 def test_a_region_that_is_shared_is_the_same_for_everybody(
     app: Flask, admin: FlaskClient, paths: list[str], stage: Stage
 ) -> None:

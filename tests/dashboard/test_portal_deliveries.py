@@ -111,6 +111,7 @@ def test_the_operators_charts_cannot_be_asked_for_as_a_fragment(guest, sub):
     assert "percentiles" not in read(guest, f"/subscriptions/{sub}")
 
 
+@pytest.mark.slow
 def test_no_step_of_a_troubled_delivery_shows_the_inside(guest, api, stage, sub):
     (id_,) = stage.deliveries(sub)
 

@@ -42,6 +42,7 @@ def form_token(page):
     return re.search(r'name="csrf_token" value="([^"]+)"', page.text)[1]
 
 
+@pytest.mark.slow
 def test_every_address_on_every_page_and_region_has_the_prefix(app, admin, stage):
     regions = set()
 
@@ -111,6 +112,7 @@ def test_without_a_proxy_the_prefix_is_ignored(make_app):
     assert "/webhooks" not in make_app().test_client().get("/login", headers=PREFIX).text
 
 
+@pytest.mark.slow
 def test_the_api_names_addresses_below_the_prefix(proxy, admin, stage):
     api, headers = Client(proxy), {"Authorization": f"Bearer {stage.token('admin')}"}
     stage.subscription()

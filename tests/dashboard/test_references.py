@@ -192,6 +192,7 @@ for path in paths:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sent")
 def test_0_2_0_leaves_alone_what_it_cannot_run(app, stage, environ, db_url, tmp_path):
     client = client_of(app, stage)

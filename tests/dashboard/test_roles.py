@@ -50,6 +50,7 @@ def test_a_route_that_declares_nothing_serves_nobody(app: Flask, admin: FlaskCli
     assert "secret" not in answer.text
 
 
+@pytest.mark.slow
 @pytest.mark.bad_input(28, 62, 84)
 def test_every_route_is_open_to_those_it_says_and_closed_to_all_others(
     app: Flask, stage: Stage, as_role: Callable[[str], FlaskClient], token: Callable[..., str]

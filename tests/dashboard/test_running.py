@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from flask.testing import FlaskClient
 
 from fencepost.store import bulk
@@ -39,6 +40,7 @@ def test_progress_tells_outcomes_apart_and_names_the_first_failures(
     assert "503" in failures
 
 
+@pytest.mark.slow
 def test_one_that_paused_itself_says_why_wherever_it_is_shown(
     operator: FlaskClient, admin: FlaskClient, post: Post, draft: Draft, stage: Stage
 ) -> None:

@@ -17,6 +17,8 @@ import pytest
 from support.stage import Stage
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 COMMAND = [sys.executable, "-P", "-m", "fencepost.dashboard"]
 
 

@@ -12,6 +12,7 @@ from fencepost.dashboard.layout import PREFERENCES
 from support.stage import Stage
 
 
+@pytest.mark.slow
 def test_what_is_saved_holds_on_every_page(
     viewer: FlaskClient, post: Callable[..., Any], stage: Stage
 ) -> None:

@@ -196,6 +196,7 @@ def test_such_a_user_gets_no_password_link_or_role_from_us(app, log_in, stage, a
     assert post(app.test_client(), f"/login/{link}").status_code == 422
 
 
+@pytest.mark.slow
 def test_an_id_token_that_is_not_valid_is_refused_and_recorded(log_in, provider, stage):
     offered = {"id_token_signing_alg_values_supported": ["none", "HS256", "RS256"]}
     claims = [
@@ -325,6 +326,7 @@ def test_the_portal_and_a_dashboard_without_a_provider_have_none_of_it(app, make
         assert client.get(f"{root}/login/sso/callback").status_code == 404
 
 
+@pytest.mark.slow
 def test_authlib_is_imported_only_when_it_is_needed():
     code = "import sys, fencepost.dashboard.app, fencepost.cli.doctor; print(*sys.modules)"
     assert "authlib" not in subprocess.check_output([sys.executable, "-c", code], text=True)

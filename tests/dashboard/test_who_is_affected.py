@@ -67,6 +67,7 @@ def time_out(stage, sub):
     )
 
 
+@pytest.mark.slow
 def test_a_receiver_that_times_out_is_shown_as_slowed_down_and_failing(
     viewer, stage, db_url, settings, endpoint_keyring
 ):

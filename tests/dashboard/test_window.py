@@ -209,6 +209,7 @@ def test_without_any_success_everything_is_included(viewer: FlaskClient, stage: 
     assert f"row-{dead}" in page.text
 
 
+@pytest.mark.slow
 def test_the_last_success_needs_one_subscription_of_ones_own(
     app: Flask, viewer: FlaskClient, stage: Stage
 ) -> None:

@@ -189,6 +189,7 @@ TROUBLES: dict[AlertKind, Callable[[Connection[Any], UUID, str], Trouble]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", sorted({kind for kind in RULES if not kind.is_about_node} - {AlertKind.WORKERS_GONE})
 )
@@ -225,6 +226,7 @@ def test_what_lasts_opens_one_alert_that_closes_when_it_is_well(
     assert alerts.read_open(watch.conn) == []
 
 
+@pytest.mark.slow
 def test_what_passes_soon_opens_none(watch: Watch) -> None:
     sub = make_subscription(watch.conn)
     for _ in range(3):
@@ -246,6 +248,7 @@ def test_what_comes_back_before_it_was_well_for_long_is_the_same_alert(watch: Wa
     assert len(alerts.read_open(watch.conn)) == 1
 
 
+@pytest.mark.slow
 def test_what_alerts_send_never_opens_one(watch: Watch) -> None:
     """The endpoint that is to hear of alerts refuses them, in every way that there is."""
     wants = {"event_types": ["fencepost.*"], "event_type_patterns": ["fencepost.%"]}
@@ -302,6 +305,7 @@ def test_the_next_worker_says_how_long_none_was_there(watch: Watch) -> None:
     assert watch.look(5) == []
 
 
+@pytest.mark.slow
 def test_a_worker_delivers_it(
     watch: Watch, db_url: str, settings: MakeSettings, endpoint_keyring: Keyring
 ) -> None:
@@ -315,6 +319,7 @@ def test_a_worker_delivers_it(
     assert json.loads(request.body)["state"] == "open"
 
 
+@pytest.mark.slow
 def test_c52_one_that_pauses_itself_is_told_once_to_who_asked(
     watch: Watch,
     db_url: str,

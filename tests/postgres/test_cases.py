@@ -28,6 +28,8 @@ from support.receiver import Answer, Receiver
 from support.waiting import eventually
 from support.workers import WorkerThread
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[..., WorkerThread]
 
 

@@ -24,7 +24,7 @@ from support.signatures import REFUSALS, VERIFIERS
 from support.waiting import eventually
 from support.workers import WorkerThread
 
-pytestmark = pytest.mark.postgres
+pytestmark = [pytest.mark.postgres, pytest.mark.slow]
 
 OLD, NEW = Keyring.generate(), Keyring.generate()
 OLD_ENDPOINT, NEW_ENDPOINT = Keyring.generate(), Keyring.generate()

@@ -26,6 +26,8 @@ from support.receiver import Answer, Receiver, in_turn
 from support.waiting import eventually
 from support.workers import WorkerThread
 
+pytestmark = pytest.mark.slow
+
 UNUSUAL = {
     "standard_conforming_strings": "off",
     "array_nulls": "off",

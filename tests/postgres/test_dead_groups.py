@@ -24,6 +24,8 @@ from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import acting_as, bury
 from support.postgres import Explained
 
+pytestmark = pytest.mark.slow
+
 COUNTED = """
     SELECT subscription_id, coalesce(last_error, ''), coalesce(last_status, 0), count(*)
       FROM webhook_deliveries

@@ -117,6 +117,7 @@ def empty(db: Connection[Any]) -> None:
 # who rings
 
 
+@pytest.mark.slow
 def test_it_rings_only_while_somebody_sleeps(db: Connection[Any], ear: Connection[Any]) -> None:
     publish(db)
     assert rings(ear) == 0
@@ -144,6 +145,7 @@ def test_nobody_rings_for_a_worker_that_has_died(db: Connection[Any], ear: Conne
     assert rings(ear) == 0
 
 
+@pytest.mark.slow
 def test_the_longest_name_of_a_schema_has_a_bell(
     db_url: str, connect: Connect, db: Connection[Any]
 ) -> None:
@@ -405,6 +407,7 @@ def test_a_bell_that_is_not_heard_is_not_trusted(
     elsewhere.close()
 
 
+@pytest.mark.slow
 def test_without_a_doorbell_nobody_listens_and_nobody_is_asked_to_ring(
     db: Connection[Any],
     db_url: str,

@@ -23,7 +23,7 @@ from fencepost.local.postgres import Cluster, Embedded, database
 from fencepost.settings import Settings
 from support.waiting import eventually
 
-pytestmark = pytest.mark.postgres
+pytestmark = [pytest.mark.postgres, pytest.mark.slow]
 
 MakeServer = Callable[..., Embedded]
 

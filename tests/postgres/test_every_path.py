@@ -31,6 +31,8 @@ from fencepost.store.settlements import Settlement, settle_many
 from support.factories import fan_out, make_subscription, publish
 from support.invariants import check
 
+pytestmark = pytest.mark.slow
+
 LEASE: Final = timedelta(seconds=30)
 MOST: Final = 2
 """Attempts."""

@@ -68,6 +68,7 @@ def check_payments(receivers_url: str) -> None:
     assert seen == [("event-1", 3), ("event-2", 1), ("event-3", 1)]
 
 
+@pytest.mark.programs
 @pytest.mark.parametrize("example", sorted(COMMANDS.keys() - {"node"}), indirect=True)
 def test_it_acts_once_and_says_why_it_does_not(
     example: ExampleReceiver, receivers_url: str
@@ -84,6 +85,7 @@ def test_it_acts_once_and_says_why_it_does_not(
     check_payments(receivers_url)
 
 
+@pytest.mark.programs
 @pytest.mark.parametrize("example", ["node"], indirect=True)
 def test_the_one_in_node_acts_once(example: ExampleReceiver, receivers_url: str) -> None:
     assert [send(example, "event-1", token=token) for token in (5, 6, 5)] == [(204, "")] * 3
@@ -97,6 +99,7 @@ def test_the_one_in_node_acts_once(example: ExampleReceiver, receivers_url: str)
     check_payments(receivers_url)
 
 
+@pytest.mark.programs
 def test_the_guide_has_the_statement_of_the_one_in_node() -> None:
     guide = (FOLDER.parents[1] / "docs" / "receiving.md").read_text(encoding="utf-8")
     statements = re.findall(r"```sql\n(INSERT.*?)```", guide, re.DOTALL)
@@ -105,6 +108,7 @@ def test_the_guide_has_the_statement_of_the_one_in_node() -> None:
     assert " ".join(statements[0].split()) in " ".join(code.replace("`", " ").split())
 
 
+@pytest.mark.programs
 def test_each_is_short_enough_to_be_read() -> None:
     files = [*FOLDER.glob("*.py"), *FOLDER.glob("*.js")]
     assert {path.stem for path in files} == {*(f"{name}_receiver" for name in COMMANDS), "tables"}

@@ -176,6 +176,7 @@ def subs(db: Connection[Any]) -> list[UUID]:
     return [make_subscription(db) for _ in range(3)]
 
 
+@pytest.mark.slow
 def test_every_window_is_the_sum_of_its_minutes(db: Connection[Any], subs: list[UUID]) -> None:
     chance = random.Random(13)
     scatter(db, subs, chance)
@@ -196,6 +197,7 @@ def test_every_window_is_the_sum_of_its_minutes(db: Connection[Any], subs: list[
             assert figures == read_figures(db, exact, subs[0])
 
 
+@pytest.mark.slow
 def test_what_comes_late_is_in_every_window_that_it_belongs_to(
     db: Connection[Any], subs: list[UUID]
 ) -> None:

@@ -76,6 +76,7 @@ def test_an_expired_lease_counts_until_it_is_taken_back(db: Connection[Any]) -> 
     assert len(claim(db, "b").claimed) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [5, 50, 500])
 @pytest.mark.parametrize("workers", [1, 2, 4])
 def test_a_rate_holds_in_any_ten_seconds_over_all_workers(superuser_url, request, rate, workers):

@@ -23,7 +23,7 @@ from fencepost.store.connections import connect
 from fencepost.store.timelines import read_story
 from support import invariants
 
-pytestmark = pytest.mark.postgres
+pytestmark = [pytest.mark.postgres, pytest.mark.slow]
 
 Sums = Mapping[tuple[Any, ...], tuple[Any, ...]]
 

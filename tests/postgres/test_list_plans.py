@@ -296,6 +296,7 @@ def test_a_capped_count_stops_at_its_cap(explained: Explained) -> None:
     assert explained.whole_tables() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sub", [None, 0, 7])
 def test_batches_of_a_replay_do_not_grow_with_what_is_done(
     explained: Explained, sub: int | None

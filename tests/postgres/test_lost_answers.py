@@ -19,6 +19,8 @@ from support.receiver import Answer, Receiver
 from support.waiting import eventually
 from support.workers import WorkerThread
 
+pytestmark = pytest.mark.slow
+
 EVENTS = 5
 
 # Words that one statement has and no other.

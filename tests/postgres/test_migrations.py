@@ -19,6 +19,8 @@ from fencepost.resources import resource
 from fencepost.store.schema import check_revision, head, migrate, revision
 from support.programs import RELEASES, migrate_as, of_release
 
+pytestmark = pytest.mark.slow
+
 Fresh = Callable[..., AbstractContextManager[str]]
 
 LATER = sorted(resource("migrations").glob("versions/*.py"))[1:]

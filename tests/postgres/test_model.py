@@ -119,6 +119,7 @@ class Story(RuleBasedStateMachine):
                 self.seen.update(self.world.told())
 
 
+@pytest.mark.slow
 def test_every_rule_holds_whatever_follows_what(
     fresh_database: Callable[[], AbstractContextManager[str]],
     settings: MakeSettings,

@@ -53,6 +53,7 @@ def fail_at(db, sub, seconds, event_type="invoice.paid"):
     roll(db)
 
 
+@pytest.mark.slow
 def test_a_worker_tells_the_other_endpoint_and_the_hook(
     db, sub, db_url, settings, endpoint_keyring
 ):

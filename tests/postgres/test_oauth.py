@@ -25,6 +25,8 @@ from support.receiver import Answer, Receiver
 from support.sending import Sending, demanding, pem
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 SECRET = "s3cret: +/%é"
 
 
@@ -88,6 +90,7 @@ def bearers(receiver):
     return [got.header("Authorization") for got in receiver.requests]
 
 
+@pytest.mark.programs
 @pytest.mark.parametrize(("transport", "client_auth"), [("curl", "basic"), ("requests", "body")])
 def test_one_token_serves_many_deliveries_and_takes_their_route(
     sending, tmp_path, transport, client_auth
@@ -222,6 +225,7 @@ def test_operator_and_tenant_are_told_why_and_that_nothing_was_sent(sending):
         assert told.state.rstrip(".").endswith(ids[subscription_id].rstrip("."))
 
 
+@pytest.mark.programs
 def test_a_proxy_that_refuses_our_login_costs_no_attempt(sending, tmp_path):
     with token_server() as server, tinyproxy(tmp_path, server.port) as proxy:
         sending.subscribe(server.client["token_url"], oauth2=server.client, max_attempts=1)

@@ -120,6 +120,7 @@ def left_behind(pooler: Pooler, login: str) -> list[str]:
         return [row[0] for conn in (first, second) for row in conn.execute(LEFT_BEHIND)]
 
 
+@pytest.mark.programs
 @pytest.mark.parametrize("role", ["worker", "dashboard", "producer"])
 def test_the_refusal_of_a_bare_login_says_how_it_is_mended(
     role: Role, pooler: Pooler, login: MakeLogin
@@ -198,6 +199,7 @@ def of_django(url: str) -> Iterator[Act]:
         yield act
 
 
+@pytest.mark.programs
 @pytest.mark.parametrize(
     "library", [of_psycopg, of_async_psycopg, of_sqlalchemy, of_async_sqlalchemy, of_django]
 )
@@ -236,6 +238,7 @@ def test_producers_and_receivers_need_no_settings_for_it(
     assert left_behind(pooler, name) == []
 
 
+@pytest.mark.programs
 def test_a_dashboards_login_serves_a_tenant_for_one_transaction(
     pooler: Pooler, login: MakeLogin
 ) -> None:
@@ -247,6 +250,7 @@ def test_a_dashboards_login_serves_a_tenant_for_one_transaction(
         assert conn.execute(who).fetchone() == ("fencepost_dashboard", "public", None)
 
 
+@pytest.mark.programs
 def test_a_refused_program_leaves_nothing_behind(pooler: Pooler, bare_login: MakeLogin) -> None:
     name = bare_login("worker")
     with pytest.raises(SettingsError):
@@ -254,6 +258,7 @@ def test_a_refused_program_leaves_nothing_behind(pooler: Pooler, bare_login: Mak
     assert left_behind(pooler, name) == []
 
 
+@pytest.mark.programs
 def test_two_programs_do_not_share_a_login(pooler: Pooler, login: MakeLogin) -> None:
     name = login("worker")
     with pytest.raises(SettingsError, match="fencepost_dashboard") as refusal:
@@ -261,6 +266,7 @@ def test_two_programs_do_not_share_a_login(pooler: Pooler, login: MakeLogin) -> 
     assert "jit" not in str(refusal.value)  # names what lacks, and no more
 
 
+@pytest.mark.programs
 def test_a_schema_of_its_own_is_asked_for(
     pooler: Pooler, db: Connection[Any], login: MakeLogin
 ) -> None:
@@ -274,6 +280,7 @@ def test_a_schema_of_its_own_is_asked_for(
         assert conn.execute("SHOW search_path").fetchone() == ('"of, its own", pg_temp',)
 
 
+@pytest.mark.programs
 def test_a_login_behind_a_pooler_may_have_limits_of_its_own_but_not_none(
     pooler: Pooler, db: Connection[Any], login: MakeLogin
 ) -> None:
@@ -295,6 +302,7 @@ def test_nothing_is_asked_of_a_direct_connection(db_url: str) -> None:
         assert conn.prepare_threshold is not None
 
 
+@pytest.mark.programs
 def test_a_migration_is_refused(pooler: Pooler, db_url: str) -> None:
     name = str(psycopg.conninfo.conninfo_to_dict(db_url)["user"])
     with pytest.raises(SchemaError, match="own address"):
@@ -302,6 +310,7 @@ def test_a_migration_is_refused(pooler: Pooler, db_url: str) -> None:
     assert left_behind(pooler, name) == []
 
 
+@pytest.mark.programs
 def test_the_bell_does_not_listen_through_a_pooler(pooler: Pooler, login: MakeLogin) -> None:
     name = login("worker")
     link, notifier = (StepConnection(pooler.url(name), name=part) for part in ("bell", "ringer"))
@@ -314,6 +323,7 @@ def test_the_bell_does_not_listen_through_a_pooler(pooler: Pooler, login: MakeLo
     notifier.close()
 
 
+@pytest.mark.programs
 def test_the_doctor_says_what_a_pooler_costs(pooler: Pooler, db_url: str, login: MakeLogin) -> None:
     with connect(pooler.url(login("dashboard")), role="dashboard") as conn:
         (found,) = doctor.check_bell(conn)
@@ -322,6 +332,8 @@ def test_the_doctor_says_what_a_pooler_costs(pooler: Pooler, db_url: str, login:
         assert list(doctor.check_bell(conn)) == []
 
 
+@pytest.mark.programs
+@pytest.mark.slow
 def test_everything_works_through_it_and_leaves_nothing_behind(
     pooler: Pooler,
     db: Connection[Any],

@@ -23,6 +23,8 @@ from support.factories import publish
 from support.receiver import Receiver
 from support.sending import Sending
 
+pytestmark = pytest.mark.slow
+
 OTHER = public_key(generate_secret("ed25519"))
 AUTHWEAVE = """
 import asyncio, base64, json, sys, time

@@ -381,6 +381,7 @@ def test_an_argument_that_is_no_string_is_named(url, name):
         publish(conn, **arguments)
 
 
+@pytest.mark.slow
 def test_a_worker_of_0_2_0_delivers_types_with_slashes_hyphens_and_colons(
     url, superuser_url, environ, endpoint_keyring, tmp_path
 ):

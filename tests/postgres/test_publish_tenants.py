@@ -223,6 +223,7 @@ def test_a_tenants_refused_event_is_set_aside(db, in_sql, step):
     assert events_of(db, id_) == [bad, good]
 
 
+@pytest.mark.slow
 def test_the_migration_keeps_what_was_granted_and_revoked(fresh_database, environ, tmp_path):
     rights = "SELECT unnest(proacl)::text FROM pg_proc WHERE proname = 'webhook_publish' ORDER BY 1"
     with fresh_database("template0") as url, psycopg.connect(url, autocommit=True) as conn:

@@ -15,6 +15,8 @@ from support.proxy import free_port, tinyproxy
 from support.receiver import Answer, Receiver, in_turn
 from support.sending import Sending, demanding, pem
 
+pytestmark = pytest.mark.slow
+
 DAY = 86_400
 
 
@@ -84,6 +86,7 @@ def test_a_long_deadline_outlasts_the_usual_one_and_the_drain(sending, monkeypat
     )
 
 
+@pytest.mark.programs
 def test_a_certificate_that_is_added_takes_effect_through_the_proxy(sending, tmp_path):
     authority, trust = trustme.CA(), tmp_path / "ca.pem"
     authority.cert_pem.write_to_path(trust)
@@ -101,6 +104,7 @@ def test_a_certificate_that_is_added_takes_effect_through_the_proxy(sending, tmp
         assert set(proxy.targets) == {f"127.0.0.1:{receiver.port}"}
 
 
+@pytest.mark.programs
 def test_a_proxy_that_is_down_uses_no_attempt(sending, tmp_path, monkeypatch):
     monkeypatch.setattr("fencepost.worker.prepare.SHORTEST", timedelta())
     monkeypatch.setattr("fencepost.worker.send.PROXY_PAUSE_SECONDS", 0.2)

@@ -26,6 +26,8 @@ from support.stage import RULES
 from support.waiting import eventually
 from support.workers import WorkerThread
 
+pytestmark = pytest.mark.slow
+
 HOUR = {"backoff_base_seconds": 3600, "backoff_cap_seconds": 3600}
 
 

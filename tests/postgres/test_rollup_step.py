@@ -117,6 +117,7 @@ def test_days_that_are_over_are_added_up(db: Connection[Any], make_step: MakeSte
     assert read_figures(db, window) == found
 
 
+@pytest.mark.slow
 def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
     db: Connection[Any], make_step: MakeStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -155,6 +156,7 @@ def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
     assert asked[-1] == max(upkeep.FEWEST, small // 4)
 
 
+@pytest.mark.slow
 def test_a_worker_keeps_the_figures(
     db: Connection[Any], db_url: str, settings: MakeSettings, endpoint_keyring: Keyring
 ) -> None:

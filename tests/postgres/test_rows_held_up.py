@@ -108,6 +108,7 @@ def test_a_delivery_that_is_locked_before_its_attempt_is_sent_once_it_is_free(
     check_that_all_was_sent_once(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "lock",
     [

@@ -257,6 +257,7 @@ def test_published_types_include_history_and_late_events(db, producer, monkeypat
     assert record(3600) == expected
 
 
+@pytest.mark.slow
 def test_a_test_of_a_type_sends_its_example_and_says_that_it_is_a_test(
     db_url, settings, producer, endpoint_keyring
 ):

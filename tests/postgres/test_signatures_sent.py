@@ -31,6 +31,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
         yield connection
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_it_is_accepted_throughout_a_double_rotation(
     db: Connection[Any], db_url: str, settings: Any, endpoint_keyring: Keyring, scheme: Any

@@ -94,6 +94,7 @@ def test_only_the_window_counts(db: Connection[Any]) -> None:
     assert read_stats(db, since=read_clock(db) - timedelta(hours=3)).received == 5
 
 
+@pytest.mark.slow
 def test_states_are_those_of_the_table_in_every_window(db: Connection[Any], sub: UUID) -> None:
     chance, began = random.Random(21), read_clock(db)
     subs = [sub, make_subscription(db)]

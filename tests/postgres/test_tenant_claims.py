@@ -190,6 +190,7 @@ def reads(db, mode, share=2):
     return after[0] - rows, after[1] - buffers
 
 
+@pytest.mark.slow
 def test_a_claim_reads_neither_all_tenants_nor_all_subscriptions_of_one(own):
     crowd(own, "'acme'", 1000)
     crowd(own, "'t' || n", 2000)

@@ -21,6 +21,8 @@ from fencepost.local.postgres import Embedded
 from fencepost.publish import _producer_of_this_process
 from support import doors
 
+pytestmark = pytest.mark.slow
+
 PAGE = Path(__file__).parents[2] / "docs" / "testing.md"
 SHOP = """
 from fencepost import publish

@@ -78,6 +78,7 @@ def test_the_span_of_opentelemetry_is_carried_on_by_itself(
     assert traces(db) == [TRACED, OTHER, None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_producer_may_be_upgraded_before_the_schema(
     release: str, fresh_database: Any, environ: Any, keyring: Keyring, tmp_path: Path
@@ -96,6 +97,7 @@ def test_the_database_takes_what_is_valid_and_ignores_the_rest(db: Connection[An
     assert traces(db) == [value[:55] for value in VALID] + [None] * len(INVALID)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["requests", "curl"])
 def test_each_attempt_carries_it_on(
     db: Connection[Any],
@@ -127,6 +129,7 @@ def test_each_attempt_carries_it_on(
     assert [line.rpartition(" trace_id=")[2] for line in lines] == [TRACE, TRACE, "None", "None"]
 
 
+@pytest.mark.slow
 def test_a_header_that_a_subscription_sets_itself_is_sent_alone(
     db: Connection[Any], db_url: str, settings: Any, endpoint_keyring: Keyring
 ) -> None:

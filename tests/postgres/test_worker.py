@@ -24,6 +24,8 @@ from support.receiver import Answer, Receiver, in_turn
 from support.transports import OK, Peer, PeerServer
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def db(superuser_url: str) -> Iterator[Connection[Any]]:

@@ -30,6 +30,8 @@ from support.waiting import eventually
 from support.workers import SteppedWorker, WorkerThread
 from support.world import LEASE, World
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[..., WorkerThread]
 
 

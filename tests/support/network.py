@@ -31,7 +31,7 @@ class Host:
 
     def __init__(self) -> None:
         if os.geteuid() != 0:
-            pytest.fail("network namespaces need root: run `make test` as root or with sudo")
+            pytest.fail("network namespaces need root: run `make test-slow` as root or with sudo")
         self._keeper = subprocess.Popen(
             ["unshare", "--net", "cat"],
             stdin=subprocess.PIPE,

@@ -11,6 +11,8 @@ import threading
 import time
 from collections import Counter
 
+import pytest
+
 from fencepost.deliveries.models import ErrorClass
 from support.transports import OK, MakeClient, Peer, Serve, answering, resolving
 from support.waiting import eventually
@@ -147,6 +149,7 @@ THOUSAND = """
 """
 
 
+@pytest.mark.slow
 def test_a_thousand_requests_hang_in_one_process_and_few_megabytes() -> None:
     done = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(THOUSAND)],

@@ -31,6 +31,7 @@ def scripted(heard, *parts, then=None):
     return play
 
 
+@pytest.mark.programs
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_the_proxy_gets_the_checked_address_and_its_tunnel_is_reused(
     make_client, serve, valid, trusted, tmp_path, scheme
@@ -47,6 +48,7 @@ def test_the_proxy_gets_the_checked_address_and_its_tunnel_is_reused(
     assert b"proxy" not in server.requests[0].lower()
 
 
+@pytest.mark.programs
 def test_only_the_proxy_may_have_a_forbidden_address(make_client, serve, tmp_path):
     rules = EndpointRules(allow_http=True, allow_networks=(ip_network("127.0.0.2/32"),))
     inside, outside = serve(answering(OK)), serve(answering(OK), address="127.0.0.2")
@@ -80,6 +82,7 @@ def test_bypassed_hosts_are_reached_directly(make_client, serve):
     assert [proxy.serves(host) for host in hosts] == [False, False, False, True, True]
 
 
+@pytest.mark.programs
 def test_a_proxy_that_does_not_work_is_our_failure(make_client, serve, tmp_path):
     server, down = serve(answering(OK)), free_port()
     with tinyproxy(tmp_path, server.port) as proxy, refusing(down, "127.0.0.1"):
@@ -98,6 +101,7 @@ def test_a_proxy_that_does_not_work_is_our_failure(make_client, serve, tmp_path)
     assert server.connections == 0
 
 
+@pytest.mark.programs
 def test_a_target_that_the_proxy_refuses_or_misses_is_the_endpoints_failure(
     make_client, serve, tmp_path
 ):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import threading
 
+import pytest
+
 from fencepost.deliveries.models import ErrorClass
 from fencepost.worker.transport import resolver
 from fencepost.worker.transport.proxy import Proxy
@@ -19,6 +21,7 @@ def after_the_first_server():
     return ["127.0.0.1"]
 
 
+@pytest.mark.programs
 def test_no_lookup_is_cut_short_or_uses_the_time_to_connect(make_client, serve, tmp_path):
     def looks_up_itself(peer):
         peer.read_some(4096)

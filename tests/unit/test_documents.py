@@ -14,6 +14,7 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 DOCUMENTS = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").glob("*.md"))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("document", generated.PARTS)
 def test_generated_parts_are_current(document: str) -> None:
     text = (ROOT / document).read_text(encoding="utf-8")

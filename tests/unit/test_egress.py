@@ -172,6 +172,7 @@ def test_a_metadata_service_is_exempt_only_when_named_alone(address: str) -> Non
     assert refusal(address, allow_networks=[ip_network(found)]) is None
 
 
+@pytest.mark.slow
 @given(st.ip_addresses(v=6))
 def test_no_ipv6_address_outside_the_unicast_eighth_is_allowed(address: object) -> None:
     text = str(address)

@@ -215,6 +215,7 @@ def test_other_ports_are_accepted(port: int) -> None:
     assert check(f"https://example.com:{port}/").port == port
 
 
+@pytest.mark.slow
 def test_no_port_that_a_system_hands_out_is_forbidden() -> None:
     for port in range(32768, 65536):
         check(f"http://127.0.0.1:{port}/", allow_networks=LOOPBACK)

@@ -105,6 +105,7 @@ def test_hostile_payloads_are_judged_in_no_time(payload: bytes) -> None:
     assert perf_counter() - began < 5  # scanning again and again would take minutes
 
 
+@pytest.mark.slow
 @given(
     st.recursive(
         st.none() | st.booleans() | st.floats(allow_nan=False, allow_infinity=False) | st.text(),
@@ -154,6 +155,7 @@ def test_bytes_stay_as_they_are() -> None:
         assert events.encode(payload, "application/octet-stream") == b"\x00\xff"
 
 
+@pytest.mark.slow
 def test_what_cannot_be_written_is_refused_without_quoting_it() -> None:
     endless: list[object] = ["secret"]
     endless.append(endless)

@@ -238,6 +238,7 @@ def trails(draw: st.DrawFn) -> Trail:
     return trail
 
 
+@pytest.mark.slow
 @given(trail=trails(), now=st.floats(0, 200_000))
 def test_every_legal_trail_adds_up(trail: Trail, now: float) -> None:
     last = max(row.created_at for row in trail.rows)

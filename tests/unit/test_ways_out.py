@@ -6,6 +6,8 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 ABLE = {
     "aiohttp", "asyncio", "ftplib", "http.client", "httpx", "pycurl", "requests", "smtplib",
@@ -47,6 +49,7 @@ def imported(tree: ast.AST) -> Iterator[str]:
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
+@pytest.mark.slow
 def test_whatever_could_call_an_address_is_known_and_leads_where_it_says() -> None:
     found = {
         str(path.relative_to(ROOT))
