@@ -42,8 +42,8 @@ URGENT_SECONDS: Final = 10.0
 LONGEST_RETRY_AFTER: Final = 3600.0
 
 REPLACE_SECONDS, LONGEST_KEPT = 10.0, 6 * 3600.0
-"""A refused token is replaced at once. If the next is refused too, it is kept for the first time,
-which doubles with each further one up to the second: providers count and charge for tokens."""
+"""A refused token is replaced at once. If its replacements are refused too, each is kept twice as
+long as the last, within these seconds: providers count and charge for tokens."""
 
 FRESH_SECONDS: Final = 300.0
 """A token that is first refused at a greater age has probably died, so the doubling starts over."""
@@ -118,8 +118,8 @@ class Tokens:
         self._lock = threading.RLock()  # a closed transport may answer in the calling thread
         self.waiting: list[tuple[Prepared, float]] = []  # each since when
 
-    def admit(self, batch: Sequence[Prepared] = ()) -> tuple[list[Prepared], list[Settlement]]:
-        """Return the deliveries whose attempt can begin, and settlements for those that end here.
+    def admit(self, batch: Sequence[Prepared] = ()) -> list[Prepared]:
+        """Return the deliveries whose attempt can begin.
 
         One that needs a token has it in its headers, or has a ``failure``. Those that wait for the
         token server's answer are kept, and come out of a later call.
@@ -142,7 +142,7 @@ class Tokens:
                     ready.append(replace(one, failure=grant.failure))
                 else:
                     self._hold(one, since, now)
-        return ready, []
+        return ready
 
     def give_up(self) -> list[Settlement]:
         """Release the waiting deliveries, because the worker is stopping."""

@@ -177,7 +177,24 @@ class DeliveryFilter:
     def to_json(self) -> dict[str, list[str]]:
         """Return the form that bulk actions store and ``from_json`` parses."""
         hashes = [str(value) for value in self.ref_hash]
-        return self.to_params() | ({"ref_hash": hashes} if hashes else {})
+        same = self
+        if self.err == (ErrorClass.TOKEN_UNAVAILABLE,) and self.code in {(), (NO_ANSWER,)}:
+            same = replace(self, err=self.stored_err, code=(NO_ANSWER,))  # as 0.3.0 can read it
+        return same.to_params() | ({"ref_hash": hashes} if hashes else {})
+
+    @property
+    def stored_err(self) -> tuple[ErrorClass, ...]:
+        """The values of ``last_error`` that ``err`` stands for."""
+        return tuple(dict.fromkeys(error.stored for error in self.err))
+
+    @property
+    def is_5xx_answered(self) -> bool | None:
+        """Whether a stored ``http_5xx`` must have a status, or must not. None if either will do."""
+        answered, tokenless = (
+            ErrorClass.HTTP_5XX in self.err,
+            ErrorClass.TOKEN_UNAVAILABLE in self.err,
+        )
+        return None if answered == tokenless or (answered and self.code) else answered
 
     def in_words(self) -> str:
         """Describe the filter in one line, such as ``state dlq, sub 0190… or 0191…``."""

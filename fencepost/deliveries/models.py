@@ -51,6 +51,11 @@ class ErrorClass(StrEnum):
     TRANSFORM_FAILED = "transform_failed"
     TOKEN_UNAVAILABLE = "token_unavailable"  # noqa: S105
 
+    @property
+    def stored(self) -> ErrorClass:
+        """Its form in ``last_error``, which 0.3.0 must know. SQL's ``webhook_error`` inverts it."""
+        return ErrorClass.HTTP_5XX if self is ErrorClass.TOKEN_UNAVAILABLE else self
+
 
 class Lease(NamedTuple):
     """The right to change a delivery's state. Every guarded write checks all three fields."""

@@ -5,7 +5,7 @@
 -- name: columns
 -- The tenants' view cannot hide a lease or a discard's reason: partial indexes and writes need the plain columns.
 d.id, d.event_id, d.event_type, d.subscription_id, d.current_state, d.seq, d.attempt_count, d.max_attempts,
-d.budget_start, d.next_attempt_at, d.last_status, d.last_error,
+d.budget_start, d.next_attempt_at, d.last_status, webhook_error(d.last_error, d.last_status) AS last_error,
 CASE WHEN fencepost_tenant() IS NULL THEN d.worker_id END AS worker_id,
 CASE WHEN fencepost_tenant() IS NULL THEN d.fencing_token ELSE 0 END AS fencing_token,
 CASE WHEN fencepost_tenant() IS NULL THEN d.lease_expires_at END AS lease_expires_at,

@@ -121,9 +121,11 @@ def _outcome(scope: DeliveryFilter) -> Iterator[_Part]:
         if is_failure and State.DELIVERED not in scope.state:
             yield sql.SQL(_SQL.failed), {}
     if is_group and len(scope.err) == 1:
-        yield sql.SQL(_SQL.err_one), {"f_err": str(scope.err[0])}
+        yield sql.SQL(_SQL.err_one), {"f_err": str(scope.stored_err[0])}
     elif scope.err:
-        yield sql.SQL(_SQL.err), {"f_err": [str(item) for item in scope.err]}
+        yield sql.SQL(_SQL.err), {"f_err": [str(item) for item in scope.stored_err]}
+    if scope.is_5xx_answered is not None:
+        yield sql.SQL(_SQL.err_5xx), {"f_answered": scope.is_5xx_answered}
     if scope.min_attempts is not None:
         yield sql.SQL(_SQL.min_attempts), {"f_min_attempts": scope.min_attempts}
     if scope.max_attempts is not None:

@@ -77,6 +77,10 @@ coalesce(d.last_error, '') = %(f_err)s
 -- name: err
 d.last_error = ANY (%(f_err)s)
 
+-- name: err_5xx
+-- Without a status, it stands for token_unavailable.
+(d.last_error <> 'http_5xx' OR CASE WHEN %(f_answered)s THEN d.last_status IS NOT NULL ELSE d.last_status IS NULL END)
+
 -- name: min_attempts
 d.attempt_count >= %(f_min_attempts)s
 

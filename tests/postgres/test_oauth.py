@@ -173,7 +173,8 @@ def test_a_wrong_secret_fails_like_a_503(sending, caplog):
             query = "SELECT subscription_id FROM webhook_failing_subscriptions"
             eventually(lambda: sending.db.execute(query).fetchall() == [(subscription.id,)])
             assert (sending.attempts_used(), receiver.requests) == (40, [])
-            query = "SELECT DISTINCT last_error, dead_reason FROM webhook_deliveries"
+            error = "webhook_error(last_error, last_status)"
+            query = f"SELECT DISTINCT {error}, dead_reason FROM webhook_deliveries"
             assert sending.db.execute(query).fetchall() == [("token_unavailable", "budget_spent")]
             assert len(server.forms) < 20
             sending.change(subscription, oauth2=server.client)

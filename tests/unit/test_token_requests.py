@@ -40,7 +40,7 @@ class Worker:
         claimed = Claimed(
             Lease(SEALED.id, "w", 1), SEALED.id, "a", SEALED.id, attempts, 0, 24, began, False
         )
-        (one,), _ = self.tokens.admit([Prepared(claimed, ENDPOINT, "text/plain", b"")])
+        (one,) = self.tokens.admit([Prepared(claimed, ENDPOINT, "text/plain", b"")])
         return one
 
 
