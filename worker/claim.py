@@ -375,9 +375,7 @@ class Claim:
     def _admit(self, batch: Sequence[Prepared] = ()) -> None:
         evaluated, ended = self._expressions.admit(batch)
         self._end(ended)
-        ready, released = self._tokens.admit(evaluated)
-        self._ready += ready
-        self._end(released)
+        self._ready += self._tokens.admit(evaluated)
 
     def _send(self, conn: Connection[Any]) -> None:
         """Record the attempts, then send their requests.

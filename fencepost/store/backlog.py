@@ -485,7 +485,8 @@ def _tallied(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     conditions = [_SQL.everything, *(each for each, values in wanted.items() if values)]
     params = {
         "f_sub": list(scope.sub),
-        "f_err": [str(error) for error in scope.err],
+        "f_err": [str(error) for error in scope.stored_err],
+        "f_answered": scope.is_5xx_answered,
         "f_code_low": [codes.low for codes in scope.code],
         "f_code_high": [codes.high for codes in scope.code],
     }

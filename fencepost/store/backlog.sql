@@ -63,7 +63,7 @@ true
 c.subscription_id = ANY (%(f_sub)s)
 
 -- name: of_err
-c.error = ANY (%(f_err)s)
+c.error = ANY (%(f_err)s) AND (c.error <> 'http_5xx' OR coalesce((c.status <> 0) = %(f_answered)s::boolean, true))
 
 -- name: of_code
 EXISTS (SELECT FROM unnest(%(f_code_low)s::bigint[], %(f_code_high)s::bigint[]) AS r(low, high)
@@ -71,8 +71,8 @@ EXISTS (SELECT FROM unnest(%(f_code_low)s::bigint[], %(f_code_high)s::bigint[]) 
 
 -- name: of_tally
 -- The cached groups that still have a dead letter. The first and last of each come from the index.
-SELECT c.subscription_id, c.error, c.status, c.count, f.dead_at AS first_at, l.dead_at AS last_at, l.id AS sample_id,
-       true AS is_all
+SELECT c.subscription_id, webhook_error(c.error, c.status) AS error, c.status, c.count, f.dead_at AS first_at, l.dead_at AS last_at,
+       l.id AS sample_id, true AS is_all
   FROM (SELECT c.* FROM webhook_dead_groups c
          WHERE {conditions}
          ORDER BY c.count DESC, c.subscription_id, c.error, c.status
@@ -95,7 +95,7 @@ SELECT c.subscription_id, c.error, c.status, c.count, f.dead_at AS first_at, l.d
 SELECT d.subscription_id, d.error, d.status, count(*) AS count, min(d.dead_at) AS first_at, max(d.dead_at) AS last_at,
        (array_agg(d.id ORDER BY d.dead_at DESC, d.id DESC))[1] AS sample_id,
        sum(count(*)) OVER () < %(newest)s AS is_all
-  FROM (SELECT d.id, d.dead_at, d.subscription_id, coalesce(d.last_error, '') AS error,
+  FROM (SELECT d.id, d.dead_at, d.subscription_id, coalesce(webhook_error(d.last_error, d.last_status), '') AS error,
                coalesce(d.last_status, 0) AS status
           FROM webhook_deliveries d
          WHERE {conditions}
@@ -286,8 +286,8 @@ SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS
 SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (
-       SELECT d.id AS delivery_id, d.attempt_count AS attempt, d.last_status AS status, d.last_error AS error,
-              coalesce(d.dead_at, d.updated_at) AS at
+       SELECT d.id AS delivery_id, d.attempt_count AS attempt, d.last_status AS status,
+              webhook_error(d.last_error, d.last_status) AS error, coalesce(d.dead_at, d.updated_at) AS at
          FROM ((SELECT d.*
                   FROM webhook_deliveries d
                  WHERE d.last_error IS NOT NULL AND d.subscription_id = o.id
@@ -307,7 +307,8 @@ SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
 -- name: read_health
 -- The time of an answer is not indexed, so search the newest deliveries. While it fails, those may all be waiting.
 SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.paused_at AS tenant_paused_at,
-       f.since AS failing_since, a.id AS delivery_id, a.last_status AS status, a.last_error AS error, a.updated_at AS at
+       f.since AS failing_since, a.id AS delivery_id, a.last_status AS status, a.updated_at AS at,
+       webhook_error(a.last_error, a.last_status) AS error
   FROM webhook_subscriptions s
   LEFT JOIN webhook_tenants n ON n.id = s.tenant AND n.paused_reason IS NOT NULL
   LEFT JOIN webhook_failing_subscriptions f ON f.subscription_id = s.id
@@ -374,7 +375,7 @@ SELECT l.subscription_id AS id, least(count(*), %(most)s) AS count, min(d.next_a
 WITH failed AS MATERIALIZED (
     SELECT d.* FROM webhook_deliveries d WHERE d.last_error IS NOT NULL AND {indexed} ORDER BY d.id DESC LIMIT %(newest)s
 )
-SELECT d.subscription_id, d.last_error AS error, coalesce(d.last_status, 0) AS status, count(*) AS count,
+SELECT d.subscription_id, webhook_error(d.last_error, d.last_status) AS error, coalesce(d.last_status, 0) AS status, count(*) AS count,
        min(CASE WHEN d.budget_start = 0 THEN coalesce(d.first_attempt_at, d.updated_at) ELSE d.updated_at END) AS first_at,
        max(d.updated_at) AS last_at, (SELECT count(*) FROM failed) < %(newest)s AS is_all
   FROM failed d
@@ -388,7 +389,7 @@ SELECT s.id, s.endpoint_origin, s.removed_at IS NOT NULL FROM webhook_subscripti
 SELECT EXISTS (SELECT FROM webhook_workers WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped')
 
 -- name: count_answers
-SELECT d.last_status AS status, count(*), CASE WHEN d.last_status IS NULL THEN d.last_error END AS error
+SELECT d.last_status AS status, count(*), CASE WHEN d.last_status IS NULL THEN webhook_error(d.last_error, NULL) END AS error
   FROM (SELECT d.last_status, d.last_error
           FROM webhook_deliveries d
          WHERE d.subscription_id = %(sub)s

@@ -34,7 +34,8 @@ SELECT s.id, t.now, t.is_confined, s.name, s.tenant,
                 WHERE r.subscription_id = s.id AND r.minutes = 1
                   AND r.starts_at >= greatest(t.now - %(period)s, s.tenant_since)) r) m
   LEFT JOIN LATERAL (
-       SELECT d.id, d.last_error, coalesce(d.dead_at, d.updated_at) AS at, d.event_type LIKE 'fencepost.%%' AS is_own,
+       SELECT d.id, webhook_error(d.last_error, d.last_status) AS last_error,
+              coalesce(d.dead_at, d.updated_at) AS at, d.event_type LIKE 'fencepost.%%' AS is_own,
               d.dead_at IS NOT NULL AND d.discarded_at IS NULL AS is_dead,
               bool_or(d.next_attempt_at IS NOT NULL AND d.event_type NOT LIKE 'fencepost.%%') OVER () AS is_retrying
          FROM (SELECT * FROM webhook_deliveries d

@@ -131,7 +131,7 @@ def _settle(
         "refunds": bigints(item.is_ours for item in settlements),
         "statuses": bigints(item.status for item in settlements),
         "latencies": bigints(item.latency_ms for item in settlements),
-        "errors": texts(item.error for item in settlements),
+        "errors": texts(item.error and item.error.stored for item in settlements),
         "messages": texts(item.message for item in settlements),
         "details": jsonbs(_detail(item) for item in settlements),
         "reasons": texts(item.reason for item in settlements),
