@@ -23,6 +23,7 @@ _TENANT: Final = "fencepost_tenant"
 
 _HAS_ROLE: Final = "SELECT FROM pg_roles WHERE rolname = %s"
 _HAS_SCHEMA: Final = "SELECT FROM pg_namespace WHERE nspname = %s"
+_IS_FOREIGN: Final = f"{_HAS_SCHEMA} AND NOT pg_has_role(nspowner, 'USAGE')"
 _IS_MEMBER: Final = (
     "SELECT FROM pg_roles m, pg_roles r"
     " WHERE m.rolname = %s AND r.rolname = %s AND pg_has_role(m.oid, r.oid, %s)"
@@ -60,7 +61,7 @@ def prepare(conn: Connection[Any], schema: str) -> None:
     ((login,),) = conn.execute("SELECT current_user::text").fetchall()
     unmet = [need for need in _needs(conn, login, schema) if not _meet(conn, need)]
     if any(need.is_required for need in unmet):
-        rights = "; ".join(dict.fromkeys(need.right for need in unmet))
+        rights = "; ".join(dict.fromkeys(need.right for need in unmet if need.right))
         statements = " ".join(f"{need.statement.as_string(conn)};" for need in unmet)
         raise SchemaError(
             f"The login {login!r} may not prepare this database. It lacks: {rights}. Use a login"
@@ -73,6 +74,7 @@ def prepare(conn: Connection[Any], schema: str) -> None:
 
 
 def _needs(conn: Connection[Any], login: str, schema: str) -> Iterator[_Need]:
+    """Yield the needs in order. Each is worked out after the one before has been tried."""
     # Since PostgreSQL 16, CREATEROLE covers only the roles that the login created, and a role's
     # creator can grant it but cannot SET ROLE to it.
     is_16 = conn.info.server_version >= 160000  # noqa: PLR2004 - the form libpq gives it in
@@ -95,8 +97,8 @@ def _needs(conn: Connection[Any], login: str, schema: str) -> Iterator[_Need]:
     for name, users in ((schema, roles[1:]), (views_of(schema), (_TENANT,))):
         right = f"CREATE on the database {conn.info.dbname}"
         yield _Need(_sql("CREATE SCHEMA {}", name), right, _HAS_SCHEMA, (name,))
-        if _has_row(conn, _HAS_SCHEMA, (name,)):
-            right = f"ownership of the schema {name}"
+        # On its own schema, or on none, a grant fails only because of an earlier refusal.
+        right = f"ownership of the schema {name}" if _has_row(conn, _IS_FOREIGN, (name,)) else ""
         grant = _sql("GRANT CREATE ON SCHEMA {} TO {}", name, _OWNER)
         yield _Need(grant, right, _MAY_USE, (_OWNER, name, "CREATE"))
         for role in (_OWNER, *users):

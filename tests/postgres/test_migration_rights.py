@@ -11,6 +11,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from fencepost.errors import SchemaError
+from fencepost.local.postgres import Embedded
 from fencepost.store import rights
 from fencepost.store.schema import head, migrate
 
@@ -46,6 +47,7 @@ def refusal(admin, login, schema):
     return re.fullmatch(r".* It lacks: (.*)\. Use .* first: (.*)", str(caught.value)).groups()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schema", "lacks"),
     [("public", "ownership of the schema public"), ("webhooks", "CREATE on the database")],
@@ -69,6 +71,19 @@ def test_a_second_installation_on_one_server(admin, login):
     admin.execute(statements.partition(";")[0])  # the owner's role is enough to migrate
     with psycopg.connect(url_of(admin, login), autocommit=True) as conn:
         rights.prepare(conn, "webhooks")
+
+
+@pytest.mark.slow
+def test_an_owner_who_may_not_create_roles(tmp_path):
+    with (
+        Embedded(tmp_path / "home") as server,
+        psycopg.connect(server.superuser_url(), autocommit=True) as admin,
+    ):
+        admin.execute("ALTER ROLE fencepost NOCREATEROLE")
+        named, statements = refusal(admin, "fencepost", "webhooks")
+        assert named == "CREATEROLE"
+        admin.execute(statements)
+        assert migrate(server.url(), "webhooks") == head()
 
 
 def test_tables_that_were_given_to_another_role(db_url, superuser_url):
