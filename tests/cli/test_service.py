@@ -21,6 +21,8 @@ from support.waiting import eventually
 
 COMMAND = [sys.executable, "-P", "-m", "fencepost", "worker"]
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.slow
 def test_the_manager_hears_a_worker_start_live_and_stop(

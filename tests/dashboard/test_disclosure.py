@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import uuid
 
+import pytest
+
 from fencepost.errors import (
     DatabaseUnavailableError,
     KeyUnavailableError,
@@ -14,6 +16,7 @@ from fencepost.errors import (
 from support.dashboard import form_token, portal_client
 
 
+@pytest.mark.slow
 def test_no_route_quotes_the_driver_to_a_stranger(make_app, db_url, caplog):
     login = f"unknown_{uuid.uuid4().hex}"
     app = make_app(f"{db_url}&user={login}", public_docs=True)
