@@ -20,8 +20,8 @@ from fencepost.store.leases import (
     FIRST,
     Claimed,
     Claims,
+    Cursor,
     LiveStart,
-    Party,
     Room,
     SealedEndpoint,
     attempt_many,
@@ -194,11 +194,12 @@ class Claim:
         self._clock = clock
         self._rng = rng
         self._backlogs = Backlogs(clock)
-        self._cursor: Party = FIRST
+        self._cursor: Cursor = FIRST
+        self._is_new_pass = True
         self._has_tenants = False
         self._pass_is_idle = True
         self._looks = 0
-        self._visits = VISITS
+        self._visits = {False: VISITS, True: VISITS}  # by whether it is the tenants' turn
         self._due_at = math.inf
         self._taken: Sequence[Claimed] = ()
         self._until = 0.0
@@ -228,6 +229,8 @@ class Claim:
                 room = self._in_flight.room(LARGEST_BATCH)
                 if not self._is_satisfied:  # others may be waiting for these slots
                     room = replace(room, slots=room.slots // 2)
+                if self._has_tenants:  # it has no limit for several tenants, nor for those without
+                    room = replace(room, slots=min(room.slots, self._in_flight.common_slots))
             made = fan_out_and_lease(
                 conn, worker_id=self._worker_id, lease=self._lease, room=room, batch=batch
             )
@@ -262,9 +265,13 @@ class Claim:
         if room.slots == 0:
             self._backlogs.note_presence()
             return FULL_SECONDS
-        if self._cursor == FIRST:
-            self._looks, self._pass_is_idle, self._due_at = 0, True, math.inf
-            self._pass_is_tight = False
+        # Subscriptions without a tenant keep their place while they have no room.
+        is_stuck = self._has_tenants and room.common_room == 0
+        if self._is_new_pass:
+            self._looks, self._due_at, self._pass_is_tight = 0, math.inf, False
+            self._pass_is_idle = self._cursor == FIRST or is_stuck
+        self._pass_is_tight |= is_stuck
+        is_among_tenants = not isinstance(self._cursor, UUID)
         is_searching = self._looks > 0 and self._pass_is_idle
         with self._db.use() as conn:
             claims = claim_due(
@@ -273,23 +280,26 @@ class Claim:
                 lease=self._lease,
                 room=room,
                 cursor=self._cursor,
-                visits=IDLE_VISITS if is_searching else self._visits,
+                visits=IDLE_VISITS if is_searching else self._visits[is_among_tenants],
                 turn=self._rng.randrange(5),
                 live=self._backlogs.live(conn),
                 has_tenants=self._has_tenants,
             )
             self._backlogs.note_claim(claims)
             self._cursor, self._has_tenants = claims.cursor, claims.has_tenants
+            self._is_new_pass = claims.cursor == FIRST or (
+                is_stuck and isinstance(claims.cursor, UUID)
+            )
             self._looks += 1
             if claims.claimed or claims.kept_back:
                 # The next claim overlooks a limit if another worker has locked its flow row.
                 self._eager_until = self._clock() + LOOK_SECONDS
-            self._visits = visits_after(claims)
+            self._visits[is_among_tenants] = visits_after(claims)
             if claims.due_in is not None:
                 self._due_at = min(self._due_at, self._clock() + claims.due_in)
             if not claims.claimed:
                 # The worker is idle only if a whole pass found nothing.
-                is_over = claims.cursor == FIRST and self._pass_is_idle
+                is_over = self._is_new_pass and self._pass_is_idle
                 self._pass_is_tight |= bool(claims.kept_back) or _is_tight(room)
                 self._is_satisfied = is_over and not self._pass_is_tight
                 self._in_flight.take(claims, until=0)
@@ -308,7 +318,7 @@ class Claim:
     def _next_wait(self, claims: Claims, otherwise: float) -> float:
         """Return the wait until the next rate-limit token or due time, or else ``otherwise``."""
         wait = otherwise
-        if claims.ready_in is not None and claims.cursor == FIRST:
+        if claims.ready_in is not None and self._is_new_pass:
             wait = min(LONGEST_IDLE_SECONDS, max(SOONEST_SECONDS, claims.ready_in))
         if wait > 0:
             wait = min(wait, max(SOONEST_SECONDS, self._due_at - self._clock()))

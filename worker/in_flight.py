@@ -8,6 +8,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from itertools import chain, islice
 from typing import Final, TypeVar
 from uuid import UUID
 
@@ -38,6 +39,9 @@ LONG_TURN, SHORT_TURN, SHORT_TURN_SECONDS = 400, 16, 2.0
 """How many deliveries a tenant starts in one claim. Long turns are cheaper, but others wait for
 them, so turns are short while anybody else has been served recently."""
 
+COMMON_TURN_SECONDS = 60.0
+"""For this long after a tenant was served, the subscriptions without one take short turns."""
+
 FIRST_SHARE, USUAL_SHARE, LARGEST_SHARE = 2, 32, 400
 """Open requests per subscription: at first, after enough successes, and at the end of a boost."""
 
@@ -49,6 +53,9 @@ BOOST_SECONDS = 10.0
 
 MOST_REMEMBERED = 2000
 """Number of subscriptions tracked. The least recently used one is evicted."""
+
+RECENT_SHARES = 256
+"""Number of subscriptions whose grown shares apply while they have no open request."""
 
 CALM_SECONDS = 300.0
 """A slowdown is over this long after its last failure, even if too few requests came to end it."""
@@ -104,7 +111,8 @@ class InFlight:
         self._running: Counter[UUID] = Counter()  # open requests by subscription
         self._tenants: Counter[str] = Counter()  # and by tenant
         self._last_tenant: str | None = None
-        self._served_at = self._short_turns_until = -math.inf
+        self._last_common: UUID | None = None
+        self._served_at = self._tenant_served_at = self._short_turns_until = -math.inf
         self._in_flight = 0
         self._pressed: dict[Party, float] = {}
         self._waited: dict[Party, tuple[str, datetime]] = {}
@@ -121,7 +129,8 @@ class InFlight:
             running = self._in_flight
             is_behind = len(self._held) - running - self._deferred > self._backlog
             free = self._concurrency - running
-            shares = self._shares.all(self._running) | self._boosts.shares(self._running)
+            boosted = self._boosts.shares(self._running)
+            shares = self._shares.all(self._running) | boosted
             now = self._clock()
             if self._held_back:
                 self._held_back = {id_: at for id_, at in self._held_back.items() if at > now}
@@ -138,6 +147,7 @@ class InFlight:
                 free=free,
                 tenant_room=self._tenant_room(held=0),
                 tenant_rooms=self._tenant_rooms(),
+                common_room=min(self._part(self._common), self._common_turn(boosted)),
             )
 
     def take(self, claims: Claims, *, until: float) -> Sequence[Claimed]:
@@ -307,6 +317,12 @@ class InFlight:
         with self._lock:
             return self._in_flight
 
+    @property
+    def common_slots(self) -> int:
+        """How many more requests the subscriptions without a tenant may open beside tenants."""
+        with self._lock:
+            return self._part(self._common)
+
     def longest_wait(self) -> float:
         """Return the seconds until the last open request is given up."""
         now = self._clock()
@@ -328,6 +344,9 @@ class InFlight:
                 self._suspects[one.lease] = math.inf if is_alone else now + SUSPECT_SECONDS
             if one.tenant is not None:
                 self._tenants[one.tenant] += 1
+                self._tenant_served_at = now
+            else:
+                self._last_common = one.subscription_id
             if one.tenant != self._last_tenant:
                 self._last_tenant = one.tenant
                 self._short_turns_until = self._served_at + SHORT_TURN_SECONDS
@@ -337,11 +356,26 @@ class InFlight:
             self._boosts.claimed(id_, self._running[id_], now, is_behind=id_ in behind)
         self._in_flight += len(taken)
 
+    @property
+    def _common(self) -> int:
+        """The open requests of subscriptions without a tenant."""
+        return self._in_flight - self._tenants.total()
+
+    def _common_turn(self, boosted: Mapping[UUID, int]) -> int:
+        """A short turn must not slow down a single consumer of all tenants' events."""
+        if self._clock() > self._tenant_served_at + COMMON_TURN_SECONDS:
+            return LONG_TURN
+        if (last := self._last_common) is None:
+            return SHORT_TURN
+        return max(SHORT_TURN, boosted.get(last) or self._shares.of(last))
+
+    def _part(self, held: int) -> int:
+        """Return how many requests a party may open. It holds at most twice what stays free."""
+        return max(0 if held else 1, (2 * (self._concurrency - self._in_flight) - held) // 3)
+
     def _tenant_room(self, held: int) -> int:
-        """Return how many requests a tenant may open. It holds at most twice what stays free."""
-        free = self._concurrency - self._in_flight
         turn = SHORT_TURN if self._clock() < self._short_turns_until else LONG_TURN
-        return min(turn, max(0 if held else 1, (2 * free - held) // 3))
+        return min(turn, self._part(held))
 
     def _tenant_rooms(self) -> dict[str, int]:
         return {tenant: self._tenant_room(held) for tenant, held in self._tenants.items()}
@@ -410,12 +444,19 @@ class AdaptiveLimits:
         return self.first if known is None else min(self._most, known.share)
 
     def all(self, held: Mapping[UUID, int]) -> dict[UUID, int]:
-        """Return the shares that differ from ``first``, given each subscription's open requests."""
+        """Return the shares that differ from ``first``, given each subscription's open requests.
+
+        Every claim carries these, so a grown share is left out if it was not used lately. It
+        applies again once a request is open.
+        """
         shares = {
-            id_: known.share
-            for id_, known in self._known.items()
-            if known.share != self.first and not known.is_slow
+            id_: known.share for id_, known in self._known.items() if known.share < self.first
         }
+        recent = islice(reversed(self._known.items()), RECENT_SHARES)
+        running = ((id_, self._known.get(id_)) for id_ in held)
+        for id_, known in chain(running, reversed(list(recent))):
+            if known and known.share > self.first:
+                shares[id_] = known.share
         slow = self._slow_in_turns()
         left = self._half - sum(held.get(id_, 0) for id_ in slow)
         each = -(-left // len(slow)) if slow and left > 0 else 0

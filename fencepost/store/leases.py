@@ -67,6 +67,17 @@ _SEARCHED_ROWS = 10_000
 # Claiming
 
 
+class Interrupted(NamedTuple):
+    """A cursor among the tenants, while the subscriptions without one are only partly visited."""
+
+    tenant: str
+    subscription: UUID
+
+
+Cursor = Party | Interrupted
+"""Where a claim starts. A pass visits the subscriptions without a tenant, then the tenants."""
+
+
 @dataclass(frozen=True, slots=True)
 class LiveStart:
     """Where the live deliveries of a subscription begin, behind its backlog."""
@@ -106,6 +117,8 @@ class Room:
         free: all free slots, of which tenants leave a part. None lets them take all.
         tenant_room: how many deliveries a tenant may start that has no open requests.
         tenant_rooms: the same for each tenant that has some.
+        common_room: the same for all subscriptions without a tenant together, or None for no
+            limit. It applies only if there are tenants.
     """
 
     slots: int
@@ -119,6 +132,7 @@ class Room:
     free: int | None = None
     tenant_room: int | None = None
     tenant_rooms: Mapping[str, int] = field(default_factory=dict)
+    common_room: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +145,7 @@ class Claims:
         kept_back: parties held back by a global limit: ``slot``, ``rate`` or ``order``.
         ready_in: seconds until the next rate-limit token, if a delivery is waiting for one.
         due_in: seconds until the next delivery of a visited party, or a tenant's token, is due.
-        needed: how many turns it took to fill the slots, if they were filled.
+        needed: how many turns it took to use up the room, if it was used up.
         behind: subscriptions that had an overdue delivery, and so may have a backlog.
         has_tenants: whether any tenant exists. Passing it to the next claim saves a statement.
     """
@@ -139,7 +153,7 @@ class Claims:
     claimed: tuple[Claimed, ...]
     now: datetime
     visited: int
-    cursor: Party
+    cursor: Cursor
     kept_back: Mapping[Party, str]
     ready_in: float | None
     due_in: float | None
@@ -154,7 +168,7 @@ def claim_due(
     worker_id: str,
     lease: timedelta,
     room: Room,
-    cursor: Party = FIRST,
+    cursor: Cursor = FIRST,
     visits: int = 200,
     turn: int = 0,
     live: Mapping[UUID, LiveStart] | None = None,
@@ -167,6 +181,8 @@ def claim_due(
     comes from ``find_live`` and marks the deliveries that overtake their subscription's backlog.
     """
     live = live or {}
+    after, after_tenant = _split(cursor)
+    is_common_full = has_tenants and room.common_room == 0
     parties = {*room.held, *room.shares, *room.waited, *room.tenant_rooms, *live}
     known = [party for party in parties if isinstance(party, UUID)]
     tenants = [party for party in parties if isinstance(party, str)]
@@ -177,8 +193,9 @@ def claim_due(
         "worker_id": worker_id,
         "lease": lease,
         "late": _LATE,
-        "cursor": cursor if isinstance(cursor, UUID) else _LAST,
-        "tenant_cursor": cursor if isinstance(cursor, str) else "",
+        "cursor": after if after_tenant is None and not is_common_full else _LAST,
+        "tenant_cursor": after_tenant or "",
+        "common_room": room.common_room,
         "depth": _DEPTH,
         "visits": visits,
         "turn": turn,
@@ -236,7 +253,9 @@ def claim_due(
     accepted = _set_aside_refused(conn, list(picked), claim)
     claims = _claims(claim(accepted), worker_id, room, cursor, visits)
     # The refused rows have used their subscription's turn, and others may be due behind them.
-    return replace(claims, cursor=trial.get("picked_tenant") or max(picked.values()), due_in=0.0)
+    if tenant := trial.get("picked_tenant"):
+        return replace(claims, cursor=_join(_split(claims.cursor)[0], tenant), due_in=0.0)
+    return replace(claims, cursor=max(picked.values()), due_in=0.0)
 
 
 def find_live(
@@ -277,29 +296,77 @@ def _set_aside_refused(
     return accepted
 
 
+def _split(cursor: Cursor) -> tuple[UUID, str | None]:
+    """Return the subscription and the tenant to start after; no tenant before the tenants' turn."""
+    if isinstance(cursor, Interrupted):
+        return cursor.subscription, cursor.tenant
+    return (FIRST, cursor) if isinstance(cursor, str) else (cursor, None)
+
+
+def _join(subscription: UUID, tenant: str | None) -> Cursor:
+    if tenant is None:
+        return subscription
+    return tenant if subscription == FIRST else Interrupted(tenant, subscription)
+
+
+def _advance(
+    cursor: Cursor,
+    summary: Mapping[str, Any],
+    served: Mapping[int, Party],
+    *,
+    is_full: bool,
+    is_common_full: bool,
+    visits: int,
+) -> Cursor:
+    """Return where the next claim starts. ``served`` has the party of each turn that took any.
+
+    The subscriptions without a tenant are one party: once any of them is served, all tenants come
+    first, and their next turn goes on where this one ended.
+    """
+    last = served[max(served)] if served else None
+    if is_full and (last is None or not summary["has_tenants"]):
+        return last or cursor
+    is_over = summary["visited"] < visits
+    if not summary["has_tenants"]:
+        return FIRST if is_over else summary["last"]
+    after, tenant = _split(cursor)
+    common = max((party for party in served.values() if isinstance(party, UUID)), default=None)
+    if tenant is None:
+        is_cut_short = is_common_full or (is_full and last == common)
+        after = (common or after) if is_cut_short else summary["last"]
+        if summary["is_walk_over"] and (after == summary["last"]) and (common or not is_cut_short):
+            after = FIRST
+    if is_full:
+        return _join(after, last if isinstance(last, str) else "")
+    if is_over or not (common or summary["is_walk_over"]):
+        return after
+    return _join(after, summary["last_tenant"])
+
+
 def _claims(
     result: tuple[Mapping[str, Any], Sequence[TupleRow]],
     worker_id: str,
     room: Room,
-    cursor: Party,
+    cursor: Cursor,
     visits: int,
 ) -> Claims:
     summary, rows = result
-    claimed, behind, last_turn = [], {}, 0
+    claimed, behind = [], {}
+    served: dict[int, Party] = {}
     for row in rows:
         id_, token, turn, is_late = row[:4]
         one = Claimed(Lease(id_, worker_id, token), *row[4:14])
         claimed.append(one)
         if is_late:
             behind[one.subscription_id.int] = one.subscription_id  # a UUID is slow to hash
-        # If the slots are filled, the next claim starts after the last party served. Suspects do
-        # not count, because they are taken from any visited subscription.
-        if turn > last_turn and not one.is_suspect:
-            last_turn, cursor = turn, one.tenant or one.subscription_id
+        if not one.is_suspect:  # these are taken from any visited subscription
+            served[turn] = one.tenant or one.subscription_id
     is_full = len(claimed) == room.slots
-    if not is_full:
-        is_over = summary["visited"] < visits
-        cursor = FIRST if is_over else summary.get("last_tenant") or summary["last"]
+    is_common_full = summary["has_tenants"] and room.common_room == sum(
+        one.tenant is None for one in claimed
+    )
+    # Further visits were in vain, unless they would have reached the tenants.
+    is_used_up = is_full or (is_common_full and not summary["is_walk_over"])
     kept_back = dict(zip(summary["subscriptions"] or (), summary["reasons"] or (), strict=True))
     kept_back.update(
         zip(summary.get("tenants") or (), summary.get("tenant_reasons") or (), strict=True)
@@ -308,11 +375,13 @@ def _claims(
         claimed=tuple(claimed),
         now=summary["now"],
         visited=summary["visited"],
-        cursor=cursor,
+        cursor=_advance(
+            cursor, summary, served, is_full=is_full, is_common_full=is_common_full, visits=visits
+        ),
         kept_back=kept_back,
         ready_in=summary["ready_in"],
         due_in=summary["due_in"],
-        needed=last_turn if is_full else None,
+        needed=max(served, default=0) if is_used_up else None,
         behind=frozenset(behind.values()),
         has_tenants=summary["has_tenants"],
     )

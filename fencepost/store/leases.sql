@@ -190,8 +190,10 @@ SELECT pg_postmaster_start_time() AS started_at, fencepost_now() AS now;
 
 -- name: claim_due
 -- A skip scan from a rotating cursor gives a turn to each subscription without a tenant that has waiting deliveries,
--- and then to each such tenant, so one backlog never delays another. n numbers the turns, and k the subscriptions within
--- a tenant's turn. A visit finds the first delivery of the lowest lane. Higher lanes are read only if they are not empty.
+-- and then to each such tenant, so one backlog never delays another. Beside tenants, those without one share a single
+-- tenant's room, and leases.py continues with the tenants once it is used. n numbers the turns, and k the subscriptions
+-- within a tenant's turn.
+-- A visit finds the first delivery of the lowest lane. Higher lanes are read only if they are not empty.
 -- Three parts follow in two forms, so that installations without tenants do not pay for them.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -487,11 +489,11 @@ walked AS (
                   >= ((SELECT s.tenant FROM webhook_subscriptions s WHERE s.id = f.subscription_id), f.subscription_id)
             ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
             LIMIT 1) owned ON owned.subscription_id = f.subscription_id
-     WHERE v.n < %(visits)s
+     WHERE v.n <= %(visits)s + v.is_owned::int    -- a little further, to know whether the walk has ended
 ),
 walked_tenants AS (
     SELECT %(tenant_cursor)s::text COLLATE "C" AS tenant, NULL::uuid AS first_id, NULL::timestamptz AS first_due_at, max(n) AS n
-      FROM walked
+      FROM walked WHERE n <= %(visits)s
     UNION ALL
     SELECT f.*, v.n + 1
       FROM walked_tenants v
@@ -550,7 +552,7 @@ circled AS (
 visited AS (
     SELECT n, 0 AS k, NULL AS tenant, subscription_id, lane, due_at
       FROM walked v
-     WHERE n > 0 AND NOT is_owned
+     WHERE n BETWEEN 1 AND %(visits)s AND NOT is_owned
        -- A tenant's pause also holds the deliveries from before it had the subscription.
        AND (SELECT (SELECT p.paused_reason FROM webhook_tenants p WHERE p.id = s.tenant AND p.removed_at IS NULL)
               FROM webhook_subscriptions s WHERE s.id = v.subscription_id) IS NULL
@@ -565,11 +567,10 @@ visited AS (
 )
 
 -- name: able_with_tenants
--- "wanted" is how many deliveries a tenant's subscription could start on its own.
+-- "wanted" is how many deliveries a subscription could start on its own.
 wanting AS MATERIALIZED (
     SELECT o.*,
-           CASE WHEN o.tenant IS NULL THEN NULL
-                WHEN o.is_ordered
+           CASE WHEN o.is_ordered
                 THEN least(o.own_allowance, (o.head_due_at <= o.due_by AND o.head_id NOT IN (SELECT id FROM refused))::int)
                 ELSE (SELECT least(o.own_allowance, count(*))
                         FROM (VALUES (0, o.has_live), (1, o.has_replays), (2, o.top_lane = 2 AND %(suspects)s > 0)) AS l(lane, is_open)
@@ -599,8 +600,8 @@ turns AS MATERIALIZED (
 -- Each subscription gets what the ones before it leave of their tenant's room.
 able AS MATERIALIZED (
     SELECT o.*,
-           greatest(0, least(o.own_allowance, u.room + o.wanted - sum(o.wanted) OVER (PARTITION BY o.n ORDER BY o.k)))::bigint
-           AS allowance
+           greatest(0, least(o.own_allowance, coalesce(u.room, %(common_room)s::bigint) + o.wanted
+                                              - sum(o.wanted) OVER (PARTITION BY o.tenant ORDER BY o.n, o.k)))::bigint AS allowance
       FROM wanting o
       LEFT JOIN turns u ON u.tenant = o.tenant
 )
@@ -625,7 +626,9 @@ tenants_spent AS (
        AND (l.served IS NOT NULL OR %(only)s::uuid[] IS NULL AND (SELECT count(*) FROM picked) < %(slots)s)
 ),
 summary AS MATERIALIZED (
-    SELECT (SELECT max(n) FROM walked_tenants) AS visited, (SELECT subscription_id FROM walked ORDER BY n DESC LIMIT 1) AS last,
+    SELECT (SELECT max(n) FROM walked_tenants) AS visited,
+           (SELECT bool_and(n <= %(visits)s + is_owned::int) FROM walked) AS is_walk_over,
+           (SELECT subscription_id FROM walked WHERE n <= %(visits)s AND (n = %(visits)s OR NOT is_owned) ORDER BY n DESC LIMIT 1) AS last,
            (SELECT max(tenant) FROM walked_tenants) AS last_tenant, (SELECT max(tenant) FROM picked) AS picked_tenant,
            array_agg(tenant) AS tenants, array_agg(CASE WHEN tokens < 1 THEN 'rate' ELSE 'slot' END) AS tenant_reasons,
            least(min((1 - tokens) / rate) FILTER (WHERE tokens < 1),

@@ -82,6 +82,7 @@ def live(world, worker):
     worker.steps["settle"]()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [kill, freeze_until_reaped, freeze_until_the_deadline])
 @pytest.mark.parametrize("moment", sorted(hooks.MOMENTS))
 def test_a_fault_at_any_moment_costs_no_attempt_and_no_place(world, moment, fault):
@@ -136,6 +137,7 @@ def test_a_failure_without_a_stall_still_counts(world):
     assert used.fetchall() == [(1,), (1,)]
 
 
+@pytest.mark.slow
 def test_suspects_do_not_wait_for_those_that_hang(world):
     world.root.execute("UPDATE webhook_subscriptions SET removed_at = now()")
     world.root.execute("UPDATE webhook_subscriptions SET event_type_patterns = '{}'")

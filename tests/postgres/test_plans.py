@@ -75,6 +75,7 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "lease": LEASE,
             "cursor": FIRST,
             "tenant_cursor": "",
+            "common_room": BATCH,
             "depth": 16,
             "free": None,
             "tenant_room": BATCH,

@@ -15,6 +15,16 @@ def test_a_stranger_begins_with_two() -> None:
     assert board.all({}) == {}
 
 
+def test_a_claim_carries_only_the_grown_shares_that_are_in_use():
+    board = AdaptiveLimits(most=32, concurrency=64)
+    failing, running, *others = (uuid4() for _ in range(1000))
+    board.failed(failing, timed_out=False)
+    for sub in (running, *others):
+        board.succeeded(sub)
+    recent = dict.fromkeys(others[-in_flight.RECENT_SHARES :], 3)
+    assert board.all({running: 1}) == {failing: 1, running: 3, **recent}
+
+
 def test_each_success_adds_one_up_to_the_most() -> None:
     board, sub = AdaptiveLimits(most=5, concurrency=64), uuid4()
     seen = []
@@ -62,7 +72,8 @@ def test_one_success_ends_the_suspicion_of_hanging() -> None:
 def test_memory_is_bounded() -> None:
     board, first = AdaptiveLimits(most=32, concurrency=64), uuid4()
     board.succeeded(first)
-    for _ in range(in_flight.MOST_REMEMBERED):
-        board.succeeded(uuid4())
+    others = [uuid4() for _ in range(in_flight.MOST_REMEMBERED)]
+    for sub in others:
+        board.succeeded(sub)
     assert board.of(first) == 2
-    assert len(board.all({})) == in_flight.MOST_REMEMBERED
+    assert len(board.all(dict.fromkeys(others, 1))) == in_flight.MOST_REMEMBERED
