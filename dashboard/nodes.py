@@ -18,8 +18,12 @@ ADVICE: Final = {
     ),
     Problem.SLOT_LOST: "It gets no changes. Repair it by running `fencepost node join` again.",
     Problem.STALE: (
-        "Changes may not have reached it. Check that it can reach the owner, and look for"
-        " replication errors in its server's log."
+        "It holds the webhooks that an edit concerns until that arrives. Check that it can reach"
+        " the owner, and look for replication errors in its server's log."
+    ),
+    Problem.MOVE_STALLED: (
+        "The tenant may be unable to publish or send. Run `fencepost tenant move` again. Workers"
+        " end such a move only if their login has the role fencepost_owner; see their log."
     ),
     Problem.NO_WORKERS: "Nothing on it is delivered. Start `fencepost worker` with its address.",
     Problem.WAL_HELD: (

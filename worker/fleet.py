@@ -1,15 +1,17 @@
-"""A worker's part in a fleet: reporting to the owner, and making up for late copies."""
+"""A worker's part in a fleet: reporting to the owner, and ending what others left unfinished."""
 
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+import threading
+from contextlib import closing, suppress
 from typing import Final
 
+import psycopg
 from psycopg.errors import UndefinedTable
 
-from fencepost.errors import DatabaseUnavailableError
-from fencepost.store import edits, fleet, missed
+from fencepost.errors import DatabaseUnavailableError, FencepostError
+from fencepost.store import edits, fleet, missed, moves
 from fencepost.store.connections import connect, errors_as_ours
 from fencepost.worker.loop import StepConnection
 
@@ -18,6 +20,8 @@ log = logging.getLogger(__name__)
 REPORT_SECONDS: Final = 2.0
 ALONE_SECONDS: Final = 15.0
 """Between checks whether a single database has become a node."""
+MOVE_SECONDS: Final = 5.0
+"""Between checks for interrupted moves."""
 
 
 class Report:
@@ -62,3 +66,57 @@ class Report:
             log.info("owner.back node=%s", nodes.owner.name)
             self._is_away = False
         return 0.0 if sent == fleet.MOST_REPORTS else pause
+
+
+class EndMoves:
+    """Finishes or undoes the moves whose command has ended. Its login needs ``fencepost_owner``.
+
+    A move can take minutes, so it has a thread of its own. If the worker stops, another goes on.
+    """
+
+    def __init__(self, db: StepConnection, *, url: str, schema: str, worker_id: str) -> None:
+        self._db = db
+        self._url = url
+        self._schema = schema
+        self._worker_id = worker_id
+        self._thread: threading.Thread | None = None
+        self._interrupted: set[str] = set()
+        self._last_error = ""
+
+    def __call__(self) -> float:
+        """Look for interrupted moves if this node knows of any move."""
+        with self._db.use() as conn:
+            if not fleet.read_fleet(conn):
+                return ALONE_SECONDS
+            if not moves.has_unfinished(conn):
+                self._interrupted, self._last_error = set(), ""
+            elif not (self._thread and self._thread.is_alive()):
+                self._thread = threading.Thread(target=self._run, name="moves", daemon=True)
+                self._thread.start()
+        return MOVE_SECONDS
+
+    def _run(self) -> None:
+        actor = f"worker {self._worker_id}"
+        try:
+            with closing(moves.Mover(self._url, in_schema=self._schema, actor=actor)) as mover:
+                self._end_all(mover)
+        except (FencepostError, psycopg.Error) as error:
+            self._note(error)
+
+    def _end_all(self, mover: moves.Mover) -> None:
+        """End those that were interrupted last time too: an operator may be about to go on."""
+        before = self._interrupted
+        self._interrupted = {m.tenant for m in moves.list_moves(mover.owner) if not m.is_running}
+        for tenant in sorted(before & self._interrupted):
+            try:
+                for _ in mover.end_interrupted(tenant):
+                    pass
+            except (FencepostError, psycopg.Error) as error:
+                self._note(error)
+            else:
+                log.warning("move.ended tenant=%r", tenant)
+
+    def _note(self, error: Exception) -> None:
+        if (reason := " ".join(str(error).split())) != self._last_error:
+            self._last_error = reason
+            log.warning("move.cannot_end error=%r", reason)

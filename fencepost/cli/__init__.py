@@ -8,6 +8,7 @@ import sys
 from typing import Final
 
 from fencepost import logs
+from fencepost.local.signals import interrupt_on_signals
 
 _EXTRA: Final = frozenset(
     {"alembic", "argon2", "click", "flask", "gunicorn", "psycopg_pool", "requests", "rich"}
@@ -23,6 +24,7 @@ def main() -> None:
     try:
         from fencepost.cli.root import cli  # noqa: PLC0415 - it needs the extra
 
+        interrupt_on_signals()
         cli(prog_name="fencepost")
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] not in _EXTRA:

@@ -329,7 +329,7 @@ def move(tenants: Sequence[str], to: str, file: BinaryIO | None, all_from: str |
     """Move tenants to another node of a fleet, with their backlog and history.
 
     Each tenant's events are refused for a moment, and from then on the old node names the new one.
-    If the command is interrupted, run it again: until then, that tenant can be held up.
+    If the command is interrupted, the move is undone, or else a worker finishes it.
 
     It needs the login that runs `fencepost migrate`.
     """
@@ -387,7 +387,10 @@ def _move(mover: moves.Mover, tenant: str, to: str) -> bool:
         except (FencepostError, psycopg.Error):
             is_unfinished = True
         if is_unfinished:
-            say(f"{tenant}: an unfinished move can hold up its webhooks; run this command again")
+            say(
+                f"{tenant}: the unfinished move can hold up its webhooks until a worker ends it,"
+                " or you run this command again"
+            )
         if isinstance(error, ConflictError):
             return False
         raise

@@ -16,6 +16,7 @@ from types import FrameType
 from typing import Final, Self
 
 from fencepost.local import tether
+from fencepost.local.signals import on_hang_up
 
 LONGEST_PAUSE: Final = 30.0  # seconds between restarts of a program that keeps crashing
 _STABLE_SECONDS: Final = 60.0  # uptime after which the restart backoff resets
@@ -46,7 +47,7 @@ class Program:
 
 
 class StopSignal:
-    """Context manager that turns SIGTERM and SIGINT into an event to wait for."""
+    """Context manager that turns SIGTERM, SIGINT and SIGHUP into an event to wait for."""
 
     def __init__(self) -> None:
         self._first = threading.Event()
@@ -56,6 +57,7 @@ class StopSignal:
     def __enter__(self) -> Self:
         for number in (signal.SIGTERM, signal.SIGINT):
             self._exit.callback(signal.signal, number, signal.signal(number, self._on_signal))
+        self._exit.enter_context(on_hang_up(self.set))
         return self
 
     def __exit__(self, *_exc_info: object) -> None:

@@ -98,7 +98,7 @@ def join(new: Joining, *, in_schema: str, actor: str) -> bool:
         fleet = read_fleet(owner)
         try:
             _subscribe(new, owner, node, fleet, in_schema)
-        except (FencepostError, psycopg.Error):
+        except (FencepostError, psycopg.Error, KeyboardInterrupt):
             if not was_member and not read_fleet(node):  # an unused slot would hold the owner's WAL
                 _remove(owner, fleet.named(new.name))
                 _with_table_locks(owner, partial(_end_if_alone, owner))

@@ -10,7 +10,8 @@ deliveries are never on two nodes.
 4. The backlog follows, each delivery once no worker holds it. Then the target starts sending.
 5. The history follows.
 
-A move that fails before step 3 commits is undone. After that it can only be finished.
+A move that fails before step 3 commits is undone. After that it can only be finished. Workers
+do either for a move whose command has ended.
 """
 
 from __future__ import annotations
@@ -137,13 +138,19 @@ class Move:
             return f"Tenant {self.tenant!r} is moving from node {self.source} to {self.target}."
         return (
             f"The move of tenant {self.tenant!r} was interrupted, which can hold up its webhooks."
-            f" Run: fencepost tenant move {shlex.quote(self.tenant)} --to {self.target or 'NODE'}"
+            " Unless a worker ends it within a minute,"
+            f" run: fencepost tenant move {shlex.quote(self.tenant)} --to {self.target or 'NODE'}"
         )
 
 
 def list_moves(owner: Connection[Any], tenant: str | None = None) -> Sequence[Move]:
     """Return the unfinished moves of all tenants, or of one."""
     return fetch_all(owner, Move, _SQL.list_moves, {"tenant": tenant})
+
+
+def has_unfinished(conn: Connection[Any]) -> bool:
+    """Return whether this node takes part in a move or, as the owner, knows of one."""
+    return bool(fetch_value(conn, _SQL.has_unfinished))
 
 
 class Mover:
@@ -201,18 +208,32 @@ class Mover:
             DatabaseUnavailableError: a node is away, or its copies are behind.
         """
         self.fleet.named(to)
-        lock = self.at(self.fleet.owner.name, "lock")
-        with _errors_as_ours(), lock.transaction():
-            if not fetch_value(lock, _SQL.lock_move, {"tenant": tenant}):
-                raise ConflictError(f"another command is moving tenant {tenant!r}")
-            # Without parameters, which also releases the last statement's snapshot.
-            lock.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
+        with self._locked(tenant):
             for unfinished in list_moves(self.owner, tenant):
                 yield from self._recover(unfinished)
             if (home := self._home(tenant)) != to:
                 transfer = Transfer(self, tenant, home, to)
                 transfer.check()
-                yield from self._run(transfer, lambda: lock.execute("SELECT"))
+                yield from self._run(transfer)
+
+    def end_interrupted(self, tenant: str) -> Iterator[Transfer]:
+        """Finish or undo the tenant's interrupted move, if any. Yields and raises as ``move``."""
+        with self._locked(tenant):
+            for unfinished in list_moves(self.owner, tenant):
+                yield from self._recover(unfinished)
+
+    def check_lock(self) -> None:
+        """Raise if the tenant's lock is gone, since somebody else may then be ending its move."""
+        self._connections[self.fleet.owner.name, "lock"].execute("SELECT")
+
+    @contextmanager
+    def _locked(self, tenant: str) -> Iterator[None]:
+        lock = self.at(self.fleet.owner.name, "lock")
+        with _errors_as_ours(), lock.transaction():
+            if not fetch_value(lock, _SQL.lock_move, {"tenant": tenant}):
+                raise ConflictError(f"another command, or a worker, is moving tenant {tenant!r}")
+            lock.execute(_SQL.limit_lock)
+            yield
 
     def give_up(self, lost: str) -> None:
         """End the moves between the owner and a lost node, since the fleet may end with it."""
@@ -231,6 +252,8 @@ class Mover:
             transfer = Transfer(self, move.tenant, move.source, move.target)
             if home == move.source and not transfer.has_closed():
                 transfer.undo()
+                params = {"from": move.source, "to": move.target, "undone": True}
+                self._log(self.owner, move.tenant, params, affected=0)
                 return
         else:  # The remaining node keeps what it has, or passes it to the tenant's new home.
             transfer = Transfer(self, move.tenant, move.source or move.target or home, home)
@@ -239,28 +262,32 @@ class Mover:
                 self.owner.execute(_SQL.forget_move, transfer.params)
                 return
         transfer.may_undo = home == transfer.source
-        yield from self._run(transfer, lambda: None)
+        yield from self._run(transfer)
 
-    def _run(self, transfer: Transfer, check_lock: Callable[[], object]) -> Iterator[Transfer]:
+    def _run(self, transfer: Transfer) -> Iterator[Transfer]:
         self.owner.execute(_SQL.record_move, transfer.params)
-        for phase in transfer.steps(check_lock):
+        for phase in transfer.steps(self.check_lock):
             transfer.phase = phase
             yield transfer
+            if phase is not Phase.SWITCHING:  # stopping there would leave the tenant without a node
+                self.check_lock()
         if transfer.source not in self._tidied:
             self._tidied.add(transfer.source)
             with _step(self.at(transfer.source)) as source:
                 source.execute(_SQL.forget_departures)
         with _step(self.owner) as owner:
             owner.execute(_SQL.forget_move, transfer.params)
-            log_action(
-                owner,
-                actor=self._actor,
-                action="tenant.move",
-                target=transfer.tenant,
-                params={"from": transfer.source, "to": transfer.target},
-                affected=1,
-            )
+            params = {"from": transfer.source, "to": transfer.target}
+            self._log(owner, transfer.tenant, params, affected=1)
         yield transfer
+
+    def _log(
+        self, owner: Connection[Any], tenant: str, params: Mapping[str, object], *, affected: int
+    ) -> None:
+        action, actor = "tenant.move", self._actor
+        log_action(
+            owner, actor=actor, action=action, target=tenant, params=params, affected=affected
+        )
 
 
 class Transfer:
@@ -421,6 +448,8 @@ class Transfer:
 
     def _open(self, horizon: object) -> None:
         target = self._to
+        if self._state(target) != "arriving" or not self.has_closed():  # see undo
+            raise ConflictError(f"somebody else has ended the move of tenant {self.tenant!r}")
         arrivals = {"arrivals": fetch_value(self._from, _SQL.read_arrivals, self.params)}
         parts = {"arrivals": sql.SQL(_SQL.arrivals)}
         for is_late in _tries(PATIENCE):
@@ -457,14 +486,27 @@ class Transfer:
         self._catch_up(self._from)
 
     def undo(self) -> None:
-        """End a move whose target has not opened."""
-        if self.has_closed():
-            self.reopen()
-        with _step(self._to) as target:
-            if self._state(target) == "arriving":
-                self._set_state(target, "gone")
-                target.execute(_SQL.start_sending, self.params)
-            target.execute(_SQL.forget_stray_keys, self.params)
+        """End a move whose target has not opened.
+
+        The lock on the target's row keeps it from opening meanwhile. While the target is away,
+        the move's own lock shows that nobody else has opened it.
+        """
+        try:
+            with _step(self._to) as target:
+                state = self._state(target)
+                if self.has_closed():
+                    if state == "here":
+                        return
+                    self.reopen()
+                if state == "arriving":
+                    self._set_state(target, "gone")
+                    target.execute(_SQL.start_sending, self.params)
+                target.execute(_SQL.forget_stray_keys, self.params)
+        except (psycopg.OperationalError, DatabaseUnavailableError):
+            self._mover.check_lock()
+            if self.has_closed():
+                self.reopen()
+            raise
         self._mover.owner.execute(_SQL.forget_move, self.params)
 
     def _hand_over(self, query: LiteralString, phase: Phase) -> Iterator[Phase]:

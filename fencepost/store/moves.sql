@@ -11,6 +11,14 @@ SELECT set_config(name, setting, true)
 -- name: lock_move
 SELECT pg_try_advisory_xact_lock('webhook_moves'::regclass::oid::integer, hashtext(%(tenant)s))
 
+-- name: limit_lock
+-- The lock ends with a command that is frozen, or whose machine is gone. Having no parameters, this also releases the snapshot.
+SET LOCAL idle_in_transaction_session_timeout = '5min';
+SET LOCAL tcp_keepalives_idle = 10; SET LOCAL tcp_keepalives_interval = 5; SET LOCAL tcp_keepalives_count = 3
+
+-- name: has_unfinished
+SELECT EXISTS (SELECT FROM webhook_moves) OR EXISTS (SELECT FROM webhook_residents WHERE state IN ('arriving', 'leaving'))
+
 -- name: list_moves
 SELECT m.tenant, m.source, m.target, m.started_at,
        EXISTS (SELECT FROM pg_locks l

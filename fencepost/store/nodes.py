@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any, Final, Literal, cast
 from uuid import UUID
@@ -22,6 +22,7 @@ from fencepost.store.fleet import Fleet, Node, read_fleet, wait_for_mark
 from fencepost.store.health import MOST_KEPT, list_fleet_triggers
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
 from fencepost.store.membership import COPIED, NOTED, slot_of
+from fencepost.store.moves import list_moves
 from fencepost.store.queries import load
 
 _SQL: Final = load("nodes.sql")
@@ -46,6 +47,8 @@ class Status:
     moves: int
     held_age: float | None = None
     """Seconds for which it has held something for an edit that it lacks."""
+    stalled_moves: Sequence[str] = ()
+    """On the owner, the tenants whose move is unfinished and has nobody working on it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +81,7 @@ class Problem(StrEnum):
     AWAY = "away"
     SLOT_LOST = "slot_lost"
     STALE = "stale"
+    MOVE_STALLED = "move_stalled"
     NO_WORKERS = "no_workers"
     WAL_HELD = "wal_held"
 
@@ -104,6 +108,9 @@ class Health:
             found[Problem.SLOT_LOST] = f"replication slot is {slot.state}{waits * is_held}"
         elif is_held or (age >= STALE_SECONDS and not is_idle):
             found[Problem.STALE] = f"copies are {format_duration(age * 1000)} old{waits * is_held}"
+        if status and (stalled := status.stalled_moves):
+            more = f" and {len(stalled) - 1:,} more" if stalled[1:] else ""
+            found[Problem.MOVE_STALLED] = f"the move of tenant {stalled[0]!r}{more} was interrupted"
         if status and not status.workers:
             found[Problem.NO_WORKERS] = "no workers"
         if slot and slot.wal_bytes > min(MOST_KEPT, slot.spare_bytes or MOST_KEPT):
@@ -118,7 +125,9 @@ class Health:
 
 def read_status(conn: Connection[Any]) -> Status:
     """Return the status of the connection's node."""
-    return cast("Status", fetch_one(conn, Status, _SQL.read_status, {"silence": SILENT_AFTER}))
+    status = cast("Status", fetch_one(conn, Status, _SQL.read_status, {"silence": SILENT_AFTER}))
+    moves = list_moves(conn) if status.mark_age is None else ()
+    return replace(status, stalled_moves=[move.tenant for move in moves if not move.is_running])
 
 
 def read_slots(owner: Connection[Any], fleet: Fleet) -> dict[str, Slot]:

@@ -1,0 +1,47 @@
+"""SIGTERM and a closed terminal end a program as Ctrl-C does."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable
+from contextlib import ExitStack
+from types import FrameType
+
+
+def interrupt_on_signals() -> None:
+    """Raise KeyboardInterrupt in the main thread on the first SIGTERM or SIGHUP.
+
+    Later ones do nothing: ``timeout`` sends two, and the second would interrupt the cleaning up.
+    """
+    is_first = True
+
+    def interrupt(*_signal: object) -> None:
+        nonlocal is_first
+        if is_first:
+            is_first = False
+            raise KeyboardInterrupt
+
+    signal.signal(signal.SIGTERM, interrupt)
+    on_hang_up(interrupt)
+
+
+def on_hang_up(stop: Callable[[], object]) -> ExitStack:
+    """Call ``stop`` on SIGHUP, which can come more than once. Closing the result ends this.
+
+    Under ``nohup`` the signal stays ignored. Writing to the closed terminal would fail, so that
+    output is dropped.
+    """
+    terminals = [descriptor for descriptor in (1, 2) if os.isatty(descriptor)]
+
+    def hang_up(_number: int, _frame: FrameType | None) -> None:
+        for descriptor in terminals:
+            if not os.isatty(descriptor):
+                with open(os.devnull, "wb") as nowhere:  # noqa: PTH123 - not a path of ours
+                    os.dup2(nowhere.fileno(), descriptor)
+        stop()
+
+    undo = ExitStack()
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        undo.callback(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, hang_up))
+    return undo
