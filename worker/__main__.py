@@ -14,6 +14,7 @@ from fencepost import logs
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.local import memory, processes
 from fencepost.local.postgres import database
+from fencepost.local.signals import on_hang_up
 from fencepost.service import Service
 from fencepost.settings import Settings
 from fencepost.worker.worker import Worker
@@ -42,7 +43,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def stop_on_signal(stop: threading.Event) -> None:
-    """Set ``stop`` on SIGTERM or SIGINT. A second signal exits, leaving leases to expire."""
+    """Set ``stop`` on SIGTERM, SIGINT or SIGHUP. A second one exits, leaving leases to expire."""
 
     def on_signal(_number: int, _frame: FrameType | None) -> None:
         if stop.is_set():
@@ -51,6 +52,7 @@ def stop_on_signal(stop: threading.Event) -> None:
 
     signal.signal(signal.SIGTERM, on_signal)
     signal.signal(signal.SIGINT, on_signal)
+    on_hang_up(stop.set)
 
 
 if __name__ == "__main__":

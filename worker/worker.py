@@ -27,7 +27,7 @@ from fencepost.worker import metrics
 from fencepost.worker.claim import Claim, ReplayThrottle
 from fencepost.worker.expressions import Expressions
 from fencepost.worker.fanout import FanOut, IdleWait, NotifyListener
-from fencepost.worker.fleet import Report
+from fencepost.worker.fleet import EndMoves, Report
 from fencepost.worker.heartbeat import Heartbeat, Reaper, ReportSlowdowns
 from fencepost.worker.in_flight import InFlight, Throughput
 from fencepost.worker.loop import LONGEST_PAUSE, Loop, Step, StepConnection, pause_after
@@ -165,7 +165,9 @@ class Worker:
         upkeep.add(
             ReportSlowdowns(db, worker_id=self.worker_id, in_flight=self.in_flight, clock=elapsed)
         )
-        upkeep.add(Report(db, url=settings.database_url or "", schema=settings.schema))
+        url = settings.database_url or ""
+        upkeep.add(Report(db, url=url, schema=settings.schema))
+        upkeep.add(EndMoves(db, url=url, schema=settings.schema, worker_id=self.worker_id))
         self._claim_loop = self._loop("claim", self._claim)
         self._settle_loop = self._loop("settle", self._settle)
         self._heartbeat_loop = self._loop("heartbeat", self._heartbeat)

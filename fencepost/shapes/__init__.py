@@ -1462,7 +1462,9 @@ class Workers(TypedDict):
 class NodeProblem(TypedDict):
     """Something that is wrong with a node."""
 
-    code: Annotated[str, Meta(description="away, slot_lost, stale, no_workers or wal_held")]
+    code: Annotated[
+        str, Meta(description="away, slot_lost, stale, move_stalled, no_workers or wal_held")
+    ]
     detail: str
     advice: Annotated[str, Meta(description="what to do about it")]
 

@@ -31,6 +31,7 @@ class AlertKind(StrEnum):
     NODE_AWAY = "node.away"
     NODE_SLOT_LOST = "node.slot_lost"
     NODE_STALE = "node.stale"
+    NODE_MOVE_STALLED = "node.move_stalled"
     NODE_NO_WORKERS = "node.no_workers"
     NODE_WAL_HELD = "node.wal_held"
 
@@ -109,6 +110,9 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
             0, _1_MIN, _5_MIN, "Node {note} has lost its replication slot and gets no changes"
         ),
         AlertKind.NODE_STALE: Rule(0, _1_MIN, _5_MIN, "The copies on node {note} are {time} old"),
+        AlertKind.NODE_MOVE_STALLED: Rule(
+            0, _IMMEDIATELY, _1_MIN, "Node {note} lists a tenant's move that was interrupted"
+        ),
         AlertKind.NODE_NO_WORKERS: Rule(0, _5_MIN, _5_MIN, "Node {note} has no workers"),
         AlertKind.NODE_WAL_HELD: Rule(
             0, _5_MIN, _5_MIN, "The owner keeps {size} of WAL for node {note}"
