@@ -11,6 +11,7 @@ from typing import Any, Final, Literal
 
 import psycopg
 from psycopg import Connection, sql
+from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import tuple_row
 from psycopg.types.json import set_json_dumps
 from psycopg.types.numeric import Int8Dumper
@@ -56,14 +57,14 @@ _DEFAULTS: Final[Mapping[str, str]] = {
 _BAD_FILE: Final = re.compile(r'(could not (?:read|load) [a-z ]+ file "[^"]*"):.*', re.DOTALL)
 _CHECK_FILE: Final = r"\1; check that this process's user can read it, and that it is valid PEM"
 
-# Keepalives detect a dead network within seconds.
-_CONNECTION: dict[str, Any] = {
+# Keepalives detect a dead network within seconds. The URL may set other limits: a database that
+# sleeps while idle takes longer to accept a connection.
+_NETWORK: Final[Mapping[str, Any]] = {
     "connect_timeout": 3,
     "keepalives_idle": 10,
     "keepalives_interval": 5,
     "keepalives_count": 3,
     "tcp_user_timeout": 10_000,
-    "client_encoding": "utf8",  # our binary arrays are always UTF-8
 }
 
 
@@ -85,7 +86,10 @@ def connect(
         SettingsError: the login may not take the role, or lacks a required setting.
     """
     with errors_as_ours():
-        conn = psycopg.connect(url, autocommit=True, application_name=name, **_CONNECTION)
+        limits = {key: _NETWORK[key] for key in _NETWORK.keys() - conninfo_to_dict(url).keys()}
+        conn = psycopg.connect(  # our binary arrays are always UTF-8
+            url, autocommit=True, application_name=name, client_encoding="utf8", **limits
+        )
     try:
         with errors_as_ours():
             prepare(conn, role=role, schema=schema, statement_limit=statement_limit)
