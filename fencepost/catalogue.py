@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, get_args
 
 from fencepost.errors import InvalidInputError
 from fencepost.events import JSON, MAX_DEPTH, check_event_type, encode
+from fencepost.schema_repairs import repair
 from fencepost.schemas import compile_schema, find_mismatch
 from fencepost.text import check_line, keep_lines, one_line
 
@@ -70,6 +71,7 @@ class Contents:
 
     types: dict[str, dict[str, Any]]
     warnings: list[str]
+    removes_schemas: bool = True  # a type without a schema loses the one that is stored
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +137,7 @@ def _group(value: object) -> str:
 def _schema(value: object) -> object:
     if _json("schema", value) is None:
         return None
+    value = repair(value)
     compile_schema(value)
     # Unknown keywords are legal, so a payload pasted by mistake would pass and check nothing.
     if isinstance(value, dict) and _RULES.isdisjoint(value):

@@ -26,7 +26,7 @@ from fencepost.store import event_types
 blueprint = Blueprint("event_types", __name__)
 
 _ROWS: Final = 100
-_MOST_READ: Final = 4 * importer.MAX_BYTES
+_MOST_READ: Final = importer.MAX_BYTES + 4_000_000
 """Browsers may show no answer to an upload that was cut off, so more is read than is accepted."""
 
 
@@ -151,7 +151,11 @@ def import_file() -> Response:
     data = file.read(importer.MAX_BYTES + 1) if file else b""
     db.session.close()  # do not hold a connection while parsing
     try:
-        contents = importer.read_file(data, validation=request.form.get("validation") or None)
+        contents = importer.read_file(
+            data,
+            validation=request.form.get("validation") or None,
+            name_from=request.form.get("name_from", "").strip(),
+        )
         with acting("event_type.import") as (conn, actor):
             result = event_types.import_event_types(
                 conn, contents, actor=actor, dry_run="dry_run" in request.form

@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from fencepost.catalogue import Contents, check_fields, example_problem
 from fencepost.errors import InvalidInputError
 from fencepost.events import EVENT_TYPE
-from fencepost.importer.parsing import decode, parse
+from fencepost.importer.files import LARGEST, Files
+from fencepost.importer.payloads import fixed_value, given_example, made_example
 from fencepost.importer.references import Node, bundle
+from fencepost.schema_repairs import repair
 
-MAX_BYTES: Final = 5_000_000
+MAX_BYTES: Final = LARGEST
 TOO_LARGE: Final = (
-    "The file is larger than 5 MB; nothing was imported. Keep only its webhooks and the components"
+    "The file is larger than 16 MB; nothing was imported. Keep only its webhooks and the components"
     " they use (start with: yq 'del(.paths)' FILE), or split it."
 )
 _MOST_TYPES: Final = 5000
@@ -26,6 +29,9 @@ _EMPTY: Final = {
     "description": "", "group": "", "example": None, "schema": None, "deprecated": False,
 }  # fmt: skip
 _FLAGS: Final = {"yes": True, "on": True, "no": False, "off": False}
+_METHODS: Final = ("post", "put", "patch", "get", "delete")
+_TYPE_FIELDS: Final = ("type", "event_type", "eventType", "event")
+_NO_NAME: Final = "has no name that an event type can have, such as order.paid"
 _DRAFT_7: Final = "http://json-schema.org/draft-07/schema#"
 _JSON_SCHEMA: Final = re.compile(r"^$|asyncapi|openapi|application/schema\+")
 
@@ -33,22 +39,33 @@ Found: TypeAlias = Iterator[tuple[Node, dict[str, Any]]]
 """Where each type is described, and its unchecked fields."""
 
 
-def read_file(data: bytes, *, validation: str | None = None) -> Contents:
+def read_file(
+    data: bytes,
+    *,
+    validation: str | None = None,
+    name_from: str | None = None,
+    path: Path | None = None,
+) -> Contents:
     """Read all of a file, or raise InvalidInputError.
 
-    ``validation`` applies to each type that has a schema, whatever the file says.
+    Args:
+        data: the file's contents.
+        validation: applies to each type that has a schema, whatever the file says.
+        name_from: a field of the payloads. Where a schema fixes its value, that is the type's name.
+        path: where the file is, if the files that it refers to may be read.
     """
     if len(data) > MAX_BYTES:
         raise InvalidInputError("file", TOO_LARGE)
     chosen = {} if validation is None else check_fields({"validation": validation})
     try:
-        document = parse(decode(data))
+        document = Files(data, path).root
     except ValueError as error:
         raise InvalidInputError("file", str(error)) from None
-    contents, size = Contents({}, []), 0
-    for node, given in _find_types(Node(document, document), contents.warnings):
+    contents, size = Contents({}, [], removes_schemas=False), 0
+    names = _Names(name_from, contents.warnings)
+    for node, given in _find_types(Node(document.value, document), names, contents.warnings):
         try:
-            fields = check_fields(_EMPTY | given)
+            fields = _checked(given, contents.warnings)
         except InvalidInputError as error:
             raise node.error(error) from None
         name = fields["name"]
@@ -58,25 +75,75 @@ def read_file(data: bytes, *, validation: str | None = None) -> Contents:
         size += len(json.dumps(fields))
         if len(contents.types) > _MOST_TYPES or size > _MOST_BUNDLED:
             raise node.error(f"over {_MOST_TYPES} types or 30 MB of schemas; split the file")
-        if problem := example_problem(fields["example"], fields["schema"]):
-            contents.warnings.append(f"{name}: {problem}")
     if not contents.types:
         raise InvalidInputError(
             "file",
-            "The file has no event types. Expected `webhooks` (OpenAPI), `channels` with messages"
-            " (AsyncAPI) or `event_types`.",
+            "The file has no event types. Expected `webhooks` or `callbacks` (OpenAPI), `channels`"
+            " with messages (AsyncAPI) or `event_types`."
+            + "".join(f" {warning}" for warning in contents.warnings[:1]),
         )
+    names.summarize()
     return contents
 
 
-def _find_types(root: Node, warnings: list[str]) -> Found:
+def _checked(given: dict[str, Any], warnings: list[str]) -> dict[str, Any]:
+    dropped: list[str] = []
+    fields = _EMPTY | given
+    fields = check_fields(fields | {"schema": repair(fields["schema"], dropped.append)})
+    warnings += (
+        f"{fields['name']}: the pattern {pattern[:100]!r} is unusable, so it is left out"
+        for pattern in dict.fromkeys(dropped)
+    )
+    if problem := example_problem(fields["example"], fields["schema"]):
+        warnings.append(f"{fields['name']}: {problem}")
+    return fields
+
+
+class _Names:
+    """Names types after the file's keys, or after a field of their payloads."""
+
+    def __init__(self, field: str | None, warnings: list[str]) -> None:
+        self._field = field
+        self._warnings = warnings
+        self._notes: list[str] = []
+
+    def choose(self, node: Node, candidates: Sequence[str], schema: object) -> str | None:
+        """Return the first candidate that can be a name, unless the node or the field overrules."""
+        if own := node["x-fencepost"]["name"].text():
+            return own
+        if self._field and (fixed := fixed_value(schema, self._field)):
+            return fixed
+        field, said = next(
+            ((each, value) for each in _TYPE_FIELDS if (value := fixed_value(schema, each))),
+            ("", ""),
+        )
+        name = next((each for each in (*candidates, said) if re.fullmatch(EVENT_TYPE, each)), None)
+        if self._field:
+            self._notes.append(
+                f"{name} keeps its name, as its schema fixes no {self._field[:60]!r}"
+            )
+        elif said and said != name:
+            self._notes.append(
+                f"{name} has the {field} {said[:128]!r} in its payload. To use such names, import"
+                f" with --name-from {field} (name_from in the API)"
+            )
+        return name
+
+    def summarize(self) -> None:
+        """Add one warning for all the names that may be wrong."""
+        if self._notes:
+            more = f". So do {len(self._notes) - 1} more" if len(self._notes) > 1 else ""
+            self._warnings.append(self._notes[0] + more)
+
+
+def _find_types(root: Node, names: _Names, warnings: list[str]) -> Found:
     if isinstance(root.value, list):
         yield from _own(root)
     elif isinstance(root.value, dict):
         yield from _own(root["event_types"])
-        yield from _openapi(root["webhooks"] or root["x-webhooks"], warnings)
+        yield from _openapi(root, names, warnings)
         if root["asyncapi"]:
-            yield from _asyncapi(root, warnings)
+            yield from _asyncapi(root, names, warnings)
 
 
 def _own(types: Node) -> Found:
@@ -86,36 +153,69 @@ def _own(types: Node) -> Found:
         yield node, {"name": name, **fields, "schema": bundle(node["schema"]), **_deprecation(node)}
 
 
-def _openapi(webhooks: Node, warnings: list[str]) -> Found:
-    for key in webhooks.mapping():
-        item = webhooks[key].followed()
-        operation = item["post"] or item["put"] or item["patch"] or item["get"] or item["delete"]
-        if not operation:
-            raise item.error("has no operation, such as `post`")
+def _openapi(root: Node, names: _Names, warnings: list[str]) -> Found:
+    seen = {}
+    for link in (root["webhooks"] or root["x-webhooks"]).followed().children():
+        for fields in _webhooks(link, names, warnings):
+            seen[str(fields["name"])] = fields
+            yield link, fields
+    for link in _callbacks(root, warnings):
+        for fields in _webhooks(link, names, warnings):
+            first = seen.setdefault(str(fields["name"]), fields)  # operations share callbacks
+            if first is fields:
+                yield link, fields
+            elif first["schema"] != fields["schema"]:
+                warnings.append(f"{link}: skipped, because {fields['name']} is described already")
+
+
+def _callbacks(root: Node, warnings: list[str]) -> list[Node]:
+    """Return the callbacks of all operations. A path that cannot be read is no reason to stop."""
+    found, errors = [], []
+    for path in root["paths"].children():
+        try:
+            for operation in _operations(path.followed()):
+                found += operation["callbacks"].children()
+        except InvalidInputError as error:
+            errors.append(error)
+    if errors:
+        warnings.append(f"{len(errors)} of the paths were not searched for callbacks: {errors[0]}")
+    return found
+
+
+def _operations(item: Node) -> list[Node]:
+    return [item[method].followed() for method in _METHODS if item[method]]
+
+
+def _webhooks(link: Node, names: _Names, warnings: list[str]) -> Iterator[dict[str, Any]]:
+    """Yield the fields of a path item, or of a callback, which has path items by their URLs."""
+    items = [link.followed()]
+    if not _operations(items[0]):
+        urls = (each for each in items[0].children() if isinstance(each.value, dict))
+        items = [item for url in urls if _operations(item := url.followed())]
+    if not items:
+        raise link.error("has no operation, such as `post`")
+    for item in items:
+        operation = _operations(item)[0]
         body = operation["requestBody"].followed()
         content = body["content"]
         media_types = (each for each in content.mapping() if "json" in each or each == "*/*")
         media = content["application/json"] or content[next(media_types, "")]
-        if content and not media:
-            warnings.append(f"{webhooks[key]}: not JSON, so it gets no schema or example")
-        schema = bundle(media["schema"])
+        if (schema := bundle(media["schema"])) is None:
+            why = "is not JSON" if content and not media else "has no schema in a requestBody"
+            warnings.append(f"{link}: {why}, so it gets no schema")
+        keys = [link.name.strip("/"), operation["operationId"].text()]
+        if not (name := names.choose(operation, keys[:: 1 if len(items) == 1 else -1], schema)):
+            raise link.error(f"{_NO_NAME}; give it an operationId or x-fencepost: {{name: ...}}")
         example = media["example"] or media["examples"].first().followed()["value"]
-        fields = {
-            "name": key.strip("/"),
+        yield {
+            "name": name,
             "description": _description(operation, item, body),
             "group": operation["tags"].first().text(),
             "example": _example(example, schema),
             "schema": schema,
+            **_deprecation(operation),
+            **operation["x-fencepost"].mapping(),
         }
-        match schema:
-            case {"properties": {"type": {"const": str(name)} | {"enum": [str(name)]}}} if (
-                name != fields["name"] and not operation["x-fencepost"]["name"]
-            ):
-                warnings.append(
-                    f"{operation}: its payload has the type {name[:128]!r}. If you publish it under"
-                    " that name, add x-fencepost: {name: ...}"
-                )
-        yield webhooks[key], fields | _deprecation(operation) | operation["x-fencepost"].mapping()
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,12 +224,13 @@ class _Operation:
 
     node: Node
     channel: Node
+    channel_name: str
     address: str  # empty if the channel has several messages
     messages: list[Node]
     is_sending: bool
 
 
-def _asyncapi(root: Node, warnings: list[str]) -> Found:
+def _asyncapi(root: Node, names: _Names, warnings: list[str]) -> Found:
     read = {"2": _operations_2, "3": _operations_3}.get(str(root["asyncapi"].value).split(".")[0])
     if read is None:
         raise root["asyncapi"].error("only versions 2 and 3 are supported")
@@ -141,12 +242,44 @@ def _asyncapi(root: Node, warnings: list[str]) -> Found:
         if sends and not operation.is_sending:
             warnings.append(f"{operation.node}: skipped, because it is received rather than sent")
             continue
-        for link in operation.messages:
-            message = _with_traits(link.followed())
-            name = _message_name(link, message, operation)
-            if (name, message.path) not in seen:
-                seen.add((name, message.path))
-                yield message, {"name": name, **_message_fields(message, operation, warnings)}
+        for message, fields in _messages(operation, names, warnings):
+            if (fields["name"], message.path) not in seen:
+                seen.add((fields["name"], message.path))
+                yield message, fields
+
+
+def _messages(operation: _Operation, names: _Names, warnings: list[str]) -> Found:
+    """Yield an operation's messages. Those without names become one type, named after it."""
+    unnamed = []
+    for link in operation.messages:
+        message = _with_traits(link.followed())
+        fields = _message_fields(message, operation, warnings)
+        if name := names.choose(
+            message, _message_names(link, message, operation), fields["schema"]
+        ):
+            yield message, {"name": name, **fields}
+        else:
+            unnamed.append((message, fields))
+    if not unnamed:
+        return
+    (message, fields), *others = unnamed
+    keys = (operation.node["operationId"].text(), operation.channel_name.strip("/"))
+    if not (name := next((key for key in keys if re.fullmatch(EVENT_TYPE, key)), None)):
+        raise message.error(f"{_NO_NAME}; give it a `name`")
+    if others:
+        warnings.append(
+            f"{operation.node}: {len(unnamed)} messages have no `name`, so all become {name}"
+        )
+        fields["description"] = _description(operation.node, operation.channel)
+        schemas = [each["schema"] for _, each in unnamed]
+        options = [_embedded(schema, number) for number, schema in enumerate(schemas)]
+        fields["schema"] = None if None in schemas else {"anyOf": options}
+    yield message, {"name": name, **fields}
+
+
+def _embedded(schema: object, number: int) -> object:
+    """Give a schema an id, so that its references stay valid inside another."""
+    return {"$id": f"urn:message:{number}", **schema} if isinstance(schema, dict) else schema
 
 
 def _operations_2(root: Node) -> Iterator[_Operation]:
@@ -156,7 +289,7 @@ def _operations_2(root: Node) -> Iterator[_Operation]:
             if node := channel[verb]:
                 messages = node["message"].followed()["oneOf"].children() or [node["message"]]
                 own = address if len(messages) == 1 else ""
-                yield _Operation(node, channel, own, messages, verb == "subscribe")
+                yield _Operation(node, channel, address, own, messages, verb == "subscribe")
 
 
 def _operations_3(root: Node) -> Iterator[_Operation]:
@@ -168,7 +301,9 @@ def _operations_3(root: Node) -> Iterator[_Operation]:
         if operations and node["messages"]:
             links = node["messages"].children()
             messages = [each.target() if each["$ref"] else each for each in links]
-        yield _Operation(node, channel, address, messages, node["action"].text() == "send")
+        yield _Operation(
+            node, channel, channel.name, address, messages, node["action"].text() == "send"
+        )
 
 
 def _with_traits(message: Node) -> Node:
@@ -178,17 +313,17 @@ def _with_traits(message: Node) -> Node:
     return replace(message, value=inherited | message.mapping())
 
 
-def _message_name(link: Node, message: Node, operation: _Operation) -> str | None:
-    names = (
-        message["x-fencepost"]["name"].text(),
+def _message_names(link: Node, message: Node, operation: _Operation) -> list[str]:
+    is_file = message.path == (message.document.name,)
+    return [
         message["name"].text(),
         operation.address,
         message["messageId"].text(),
-        *(each.path[-1] for each in (link, message) if each.path[-2:-1] == ("messages",)),
+        *(each.name for each in (link, message) if each.path[-2:-1] == ("messages",)),
         operation.address.strip("/"),
-        operation.node["operationId"].text(),
-    )
-    return next((name for name in names if re.fullmatch(EVENT_TYPE, name)), None)
+        operation.node["operationId"].text() if len(operation.messages) == 1 else "",
+        message.name if is_file else "",
+    ]
 
 
 def _message_fields(message: Node, operation: _Operation, warnings: list[str]) -> dict[str, Any]:
@@ -230,12 +365,11 @@ def _deprecation(node: Node) -> dict[str, object]:
 
 
 def _example(given: Node, schema: object) -> object:
-    """Fall back on the schema's own example, and parse an object that was written as a string."""
-    example, keywords = given.value, schema if isinstance(schema, dict) else {}
-    if example is None:
-        listed = keywords.get("examples")
-        example = listed[0] if listed and isinstance(listed, list) else keywords.get("example")
-    if isinstance(example, str) and example.startswith("{") and keywords.get("type") != "string":
-        with suppress(ValueError):
-            return parse(example)
-    return example
+    """Return the file's example, or else one made of the properties' if that is valid."""
+    if (example := given_example(given.value, schema)) is not None:
+        return example
+    with suppress(InvalidInputError):  # a wrong schema is reported later
+        if (made := made_example(schema)) is not None:
+            fields = check_fields({"example": made, "schema": repair(schema, lambda _: None)})
+            return None if example_problem(made, fields["schema"]) else made
+    return None

@@ -1,27 +1,23 @@
-"""Follows ``$ref`` within a document, and makes its schemas self-contained."""
+"""Follows ``$ref`` through a document and its files, and makes its schemas self-contained."""
 
 from __future__ import annotations
 
 import re
 from collections import deque
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import PurePath
 from typing import Any, Final
 from urllib.parse import unquote
 
 from fencepost.errors import InvalidInputError
+from fencepost.importer.files import Document
+from fencepost.schema_repairs import HOLD_SCHEMAS, NAME_SCHEMAS
 from fencepost.text import one_line
 
 _LONGEST_CHAIN: Final = 50
 _MOST_DEFINITIONS: Final = 1000
 _NOTES: Final = frozenset({"$ref", "title", "summary", "description"})
-_HOLD_SCHEMAS: Final = frozenset({
-    "allOf", "anyOf", "oneOf", "not", "if", "then", "else", "items", "prefixItems", "contains",
-    "additionalItems", "unevaluatedItems", "additionalProperties", "unevaluatedProperties",
-    "propertyNames", "contentSchema",
-})  # fmt: skip
-_NAME_SCHEMAS: Final = frozenset(
-    {"properties", "patternProperties", "dependentSchemas", "dependencies", "$defs", "definitions"}
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +25,7 @@ class Node:
     """A value and its place in a document. The value is None where there is nothing."""
 
     value: Any
-    document: Any
+    document: Document
     path: tuple[str, ...] = ()
 
     def __bool__(self) -> bool:
@@ -85,17 +81,25 @@ class Node:
         return node if start == "#" else None
 
     def target(self) -> Node:
-        """Return the part of the document that this node's ``$ref`` names."""
+        """Return what this node's ``$ref`` names, in its own file or another."""
         ref = self["$ref"].text()
-        if not ref.startswith("#"):
-            raise self.error(
-                f"$ref {ref[:200]!r} is outside this file, and nothing is fetched. Make one file"
-                " first, with `redocly bundle` or `asyncapi bundle`"
-            )
-        found = Node(self.document, self.document).find(ref)
-        if not found:
+        address, _, fragment = ref.partition("#")
+        document = self.document
+        if address:
+            try:
+                document = document.files.read(unquote(address), document)
+            except ValueError as error:
+                raise self.error(f"$ref {ref[:200]!r} {error}") from None
+        top = Node(document.value, document, (document.name,) if document.name else ())
+        if not (found := top.find(f"#{fragment}")):
             raise self.error(f"$ref {ref[:200]!r} points to nothing")
         return found
+
+    @property
+    def name(self) -> str:
+        """Its key, or for a whole file the name without folder and extension."""
+        key = self.path[-1] if self.path else ""
+        return PurePath(key).stem if self.path == (self.document.name,) else key
 
     def followed(self, *, is_schema: bool = False) -> Node:
         """Follow ``$ref``s to their end. In a schema, stop at one that has rules beside it."""
@@ -123,7 +127,7 @@ class _Bundler:
     def __init__(self, root: Node) -> None:
         self._root = root
         self._is_draft_4 = "draft-04" in root["$schema"].text()
-        self._refs = {root.path: "#"}
+        self._refs = {(root.path, False): "#"}
         self._names = set(root["$defs"].mapping())
         self._pending: deque[tuple[str, Node, Node]] = deque()
         self._ids: dict[str, Node] = {}
@@ -151,11 +155,69 @@ class _Bundler:
         for key, value in schema.items():
             if key == "$ref":
                 schema[key] = self._refer(node, scope)
-            elif key in _HOLD_SCHEMAS:
+            elif key in HOLD_SCHEMAS:
                 schema[key] = self._copy(node[key], scope)
-            elif key in _NAME_SCHEMAS and isinstance(value, dict):
+            elif key in NAME_SCHEMAS and isinstance(value, dict):
                 schema[key] = {name: self._copy(node[key][name], scope) for name in value}
-        return schema if self._is_draft_4 else _standardize(schema)
+        return schema if self._is_draft_4 else _standardize(self._discriminate(node, schema, scope))
+
+    def _discriminate(self, node: Node, schema: dict[str, Any], scope: Node) -> dict[str, Any]:
+        """Let OpenAPI's ``discriminator`` choose the alternative, since they often overlap."""
+        if not (rule := node["discriminator"]):
+            return schema
+        is_plain = isinstance(rule.value, str)  # as in AsyncAPI 2
+        field = rule.text() if is_plain else rule["propertyName"].text()
+        keyword = "oneOf" if node["oneOf"] else "anyOf"
+        mapped = {} if is_plain else self._mapping(rule["mapping"], scope)
+        choices = {value: [target] for value, target in mapped.items()}
+        is_complete = bool(node[keyword])
+        for option, copy in zip(node[keyword].children(), _listed(schema, keyword), strict=False):
+            if not isinstance(copy, dict):
+                continue
+            target = option.followed() if self._is_pointer(option, scope) else option
+            values = _allowed(target, field)
+            if not values and {"$ref": copy.get("$ref")} not in mapped.values():
+                is_complete = False  # a schema's name is only a guess at the value
+                values = [] if target is option else [target.name]
+            for value in (each for each in values if each not in mapped):
+                choices.setdefault(value, []).append(copy)
+        if not (field and choices):
+            return schema
+
+        def has(*values: str) -> dict[str, object]:
+            return {
+                "type": "object",
+                "required": [field],
+                "properties": {field: {"enum": [*values]}},
+            }
+
+        rules: list[object] = [
+            {"if": has(value), "then": options[0] if len(options) == 1 else {"anyOf": options}}
+            for value, options in choices.items()
+        ]
+        if node[keyword]:
+            rules.append({"if": has(*choices), "else": {"anyOf": schema.pop(keyword)}})
+        if is_complete:
+            rules.append({"properties": {field: {"enum": [*choices]}}})
+        schema["allOf"] = [*_listed(schema, "allOf"), *rules]
+        del schema["discriminator"]
+        return schema
+
+    def _mapping(self, links: Node, scope: Node) -> dict[str, object]:
+        """Return a reference for each value. A link is a ``$ref`` or the name of a schema."""
+        mapped = {}
+        for link in links.children():
+            is_ref = re.search(r"#|/|\.(json|ya?ml)$", link.text())
+            ref = link.text() if is_ref else f"#/components/schemas/{link.text()}"
+            with suppress(InvalidInputError):  # other tools ignore one that leads nowhere
+                mapped[link.name] = self._copy(replace(link, value={"$ref": ref}), scope)
+        return mapped
+
+    def _is_pointer(self, node: Node, scope: Node) -> bool:
+        """Return whether a node has a ``$ref`` that counts from its document."""
+        ref = node["$ref"].text()
+        is_inner = ref.partition("#")[0] in self._ids or re.match(r"#[^/]", ref) or scope.find(ref)
+        return bool(ref) and (not is_inner or len(scope.path) <= bool(scope.document.name))
 
     def _refer(self, node: Node, scope: Node) -> str:
         ref = node["$ref"].text()
@@ -167,16 +229,45 @@ class _Bundler:
             return ref  # an anchor, or a pointer that stays valid
         if not target:
             target = scope = node.target()
-        if target.path not in self._refs:
+        # A schema that extends another inherits its rules, but not its choice among the others.
+        is_base = node.path[-2:-1] == ("allOf",) and _is_parent(target)
+        if is_base:
+            target = replace(
+                target, value={k: v for k, v in target.value.items() if k != "discriminator"}
+            )
+        if (key := (target.path, is_base)) not in self._refs:
             if len(self._refs) > _MOST_DEFINITIONS:
                 raise self._root.error(f"uses more than {_MOST_DEFINITIONS} other schemas")
-            name = re.sub(r"[^A-Za-z0-9_.-]", "_", target.path[-1])
+            name = re.sub(r"[^A-Za-z0-9_.-]", "_", target.name) or "_"
             while name in self._names:
                 name += f"_{len(self._names)}"
             self._names.add(name)
-            self._refs[target.path] = f"#/$defs/{name}"
+            self._refs[key] = f"#/$defs/{name}"
             self._pending.append((name, target, scope))
-        return self._refs[target.path]
+        return self._refs[key]
+
+
+def _is_parent(node: Node) -> bool:
+    keys = node.value.keys() if isinstance(node.value, dict) else set()
+    return "discriminator" in keys and not keys & {"oneOf", "anyOf"}
+
+
+def _listed(schema: dict[str, Any], keyword: str) -> list[Any]:
+    return schema[keyword] if isinstance(schema.get(keyword), list) else []
+
+
+def _allowed(schema: Node, field: str) -> list[str]:
+    """Return the texts that a schema itself lists for a property."""
+    for part in (schema, *schema["allOf"].children()) if isinstance(schema.value, dict) else ():
+        found = part.find("#/properties")
+        match found.value.get(field) if found and isinstance(found.value, dict) else None:
+            case {"const": str(text)}:
+                return [text]
+            case {"enum": [*texts]} if all(isinstance(text, str) for text in texts):
+                return texts
+            case _:
+                pass
+    return []
 
 
 def _standardize(schema: dict[str, Any]) -> dict[str, Any]:

@@ -129,11 +129,15 @@ def import_event_types(
     """Add or update all of a file's types, or none. Other types stay as they are."""
     _lock(conn)
     known = {each.name: each for each in get_event_types(conn, contents.types)}
-    result = Imported([], [], [], contents.warnings, dry_run)
+    result = Imported([], [], [], [*contents.warnings], dry_run)
     with conn.transaction(force_rollback=dry_run):
         for name, fields in contents.types.items():
             old = known.get(name)
             new = replace(old or EventType(name), **fields)
+            may_keep = new.schema is None and new.validation == "off"
+            if old and old.schema is not None and may_keep and not contents.removes_schemas:
+                new = replace(new, schema=old.schema)
+                result.warnings.append(f"{name}: the file has no schema, so the stored one stays")
             if _save(conn, old, new, "event_type.import", actor):
                 (result.updated if old else result.added).append(name)
             else:

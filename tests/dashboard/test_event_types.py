@@ -56,7 +56,7 @@ def test_a_bad_file_changes_nothing_at_any_door(api, admin, post, fencepost, sta
     for data, status, message in (
         (FILE + b"  - {name: a, schema: {type: 7}}", 422, "not a valid JSON Schema"),
         (FILE + b"  - name: checked", 422, "needs a schema"),
-        (FILE + b"#" * 10_000_000, 413, "larger than 5 MB"),
+        (FILE + b"#" * 16_000_000, 413, "larger than 16 MB"),
     ):
         assert message in api.post("/event-types/import", data=data, status=status)["detail"]
         assert message in fencepost.run("event-type", "import", "-", stdin=data, status=2).stderr
@@ -65,6 +65,29 @@ def test_a_bad_file_changes_nothing_at_any_door(api, admin, post, fencepost, sta
         assert page.status_code == 422
         assert message in page.text
     assert everything(stage) == before
+
+
+def test_an_import_keeps_a_stored_schema_and_says_so(api, stage):
+    describe(stage.conn, "kept", schema={"type": "object"})
+    result = api.post("/event-types/import", data=b"webhooks: {kept: {post: {summary: New}}}")
+    assert "the stored one stays" in result["warnings"][-1]
+    kept = api.get("/event-types/kept")
+    assert (kept["description"], kept["schema"]) == ("New", {"type": "object"})
+
+
+def test_names_come_from_payloads_at_every_door(api, admin, post, fencepost, tmp_path):
+    schema = "{properties: {kind: {const: order.paid}}}"
+    text = "webhooks: {Paid: {post: {requestBody: {content: {application/json: {schema: %s}}}}}}"
+    data = (text % schema).encode()
+    found = api.post("/event-types/import?dry_run=1&name_from=kind", data=data)
+    assert found["added"] == ["order.paid"]
+    file = io.BytesIO(data), "events.yaml"
+    page = post(admin, "/event-types/import", file=file, name_from="kind", dry_run="1")
+    assert "order.paid" in page.text
+    (tmp_path / "paid.yaml").write_text(f"---\n{schema}")
+    (tmp_path / "api.yaml").write_text(text % "{$ref: paid.yaml}")
+    ran = fencepost.run("event-type", "import", str(tmp_path / "api.yaml"), "--name-from", "kind")
+    assert "+ order.paid" in ran.stdout
 
 
 def test_fields_are_checked_and_documents_kept_as_they_are(api):

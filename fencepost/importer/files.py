@@ -1,0 +1,72 @@
+"""The file that is imported, and the files beside it that it refers to."""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from fencepost.importer.parsing import decode, parse
+
+LARGEST: Final = 16_000_000
+"""The bytes of a file, together with those that it refers to."""
+
+_BUNDLE: Final = "make one file first, with `redocly bundle` or `asyncapi bundle`"
+
+
+@dataclass(frozen=True, slots=True)
+class Document:
+    """A parsed file. ``name`` is its path from the imported one, whose own name is empty."""
+
+    value: Any
+    name: str
+    files: Files
+
+
+class Files:
+    """Reads each file once. Without the ``path`` of the imported one, no other can be read.
+
+    Somebody else may have written it, and what it refers to may be published. So those files must
+    be in its folder or in the working directory.
+    """
+
+    def __init__(self, data: bytes, path: Path | None) -> None:
+        self.root = Document(parse(decode(data)), "", self)
+        self._path = path and path.resolve()
+        self._left = LARGEST - len(data)
+        self._known = {self._path: self.root}
+
+    def read(self, address: str, referrer: Document) -> Document:
+        """Return the file that a ``$ref`` names, or raise a ValueError that says why not."""
+        if re.match(r"[A-Za-z][\w+.-]*:|//", address):
+            raise ValueError(f"is outside this file, and nothing is fetched; {_BUNDLE}")
+        if self._path is None:
+            raise ValueError(
+                f"is outside this file. Run `fencepost event-type import FILE`, or {_BUNDLE}"
+            )
+        folder = self._path.parent
+        try:
+            path = ((folder / referrer.name).parent if referrer.name else folder) / address
+            if (path := path.resolve()) not in self._known:
+                name = os.path.relpath(path, folder)
+                self._known[path] = Document(self._load(path, folder), name, self)
+        except (OSError, RuntimeError) as error:  # the second for a loop of links
+            raise ValueError(f"cannot be read: {getattr(error, 'strerror', error)}") from None
+        return self._known[path]
+
+    def _load(self, path: Path, folder: Path) -> object:
+        if not (path.is_relative_to(folder) or path.is_relative_to(Path.cwd())):
+            raise ValueError("is outside the file's folder; import from a folder that holds both")
+        if not path.is_file():
+            raise ValueError("names no file")
+        with path.open("rb") as file:
+            data = file.read(self._left + 1)
+        if len(data) > self._left:
+            raise ValueError(f"makes the files larger than {LARGEST // 10**6} MB together")
+        self._left -= len(data)
+        try:
+            return parse(decode(data))
+        except ValueError as error:
+            raise ValueError(f"cannot be read: {error}") from None

@@ -1,0 +1,90 @@
+"""What a self-contained schema tells about its payloads."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+from fencepost.importer.parsing import parse
+
+_DEEPEST: Final = 6
+_MOST_VISITS: Final = 2000
+
+
+def fixed_value(schema: object, field: str) -> str | None:
+    """Return the text that a top-level field has in every payload, if there is one."""
+    reader = _Reader(schema)
+    for part in reader.parts(reader.properties(schema).get(field)):
+        match part:
+            case {"const": str(text)} | {"enum": [str(text)]}:
+                return text
+            case _:
+                pass
+    return None
+
+
+def given_example(example: object, schema: object) -> object:
+    """Fall back on the schema's own example, and parse an object that was written as a string."""
+    keywords = schema if isinstance(schema, dict) else {}
+    if example is None:
+        example = _own_example(keywords)
+    if isinstance(example, str) and example.startswith("{") and keywords.get("type") != "string":
+        with suppress(ValueError):
+            return parse(example)
+    return example
+
+
+def made_example(schema: object) -> object:
+    """Put the examples of a schema's properties together, or return None if they have none."""
+    reader = _Reader(schema)
+    example = reader.example(schema, _DEEPEST)
+    return example if reader.has_examples else None
+
+
+def _own_example(keywords: dict[str, Any]) -> object:
+    listed = keywords.get("examples")
+    return listed[0] if listed and isinstance(listed, list) else keywords.get("example")
+
+
+class _Reader:
+    def __init__(self, root: object) -> None:
+        definitions = root.get("$defs") if isinstance(root, dict) else None
+        self._definitions = definitions if isinstance(definitions, dict) else {}
+        self._visits = 0
+        self.has_examples = False
+
+    def parts(self, schema: object) -> Iterator[dict[str, Any]]:
+        """Yield a schema, and those that it includes through ``$ref`` and ``allOf``."""
+        pending = [schema]
+        while pending and self._visits < _MOST_VISITS:
+            self._visits += 1
+            if isinstance(part := pending.pop(0), dict):
+                yield part
+                pending += part["allOf"] if isinstance(part.get("allOf"), list) else []
+                if isinstance(part.get("$ref"), str):
+                    pending.append(self._definitions.get(part["$ref"].removeprefix("#/$defs/")))
+
+    def properties(self, schema: object) -> dict[str, dict[str, list[object]]]:
+        found: dict[str, dict[str, list[object]]] = {}
+        for part in self.parts(schema):
+            if isinstance(part.get("properties"), dict):
+                for name, value in part["properties"].items():
+                    found.setdefault(name, {"allOf": []})["allOf"].append(value)
+        return found
+
+    def example(self, schema: object, depth: int) -> object:
+        for part in self.parts(schema):
+            if (example := _own_example(part)) is not None:
+                self.has_examples = True
+                return example
+            match part:
+                case {"const": value} | {"enum": [value]}:
+                    return value
+                case {"items": items} if depth and (item := self.example(items, depth - 1)):
+                    return [item]
+                case _:
+                    pass
+        fields = self.properties(schema) if depth else {}
+        examples = {name: self.example(value, depth - 1) for name, value in fields.items()}
+        return {name: value for name, value in examples.items() if value is not None} or None

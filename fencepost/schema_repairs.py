@@ -1,0 +1,118 @@
+"""Rewrites what is valid in a JSON Schema, but that the validator cannot compile.
+
+This is done before a schema is stored, so that producers and workers of any version can use it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from copy import deepcopy
+from functools import lru_cache
+from typing import Any, Final
+
+from fencepost.errors import InvalidInputError
+from fencepost.schemas import compile_schema
+
+HOLD_SCHEMAS: Final = frozenset({
+    "allOf", "anyOf", "oneOf", "not", "if", "then", "else", "items", "prefixItems", "contains",
+    "additionalItems", "unevaluatedItems", "additionalProperties", "unevaluatedProperties",
+    "propertyNames", "contentSchema",
+})  # fmt: skip
+NAME_SCHEMAS: Final = frozenset(
+    {"properties", "patternProperties", "dependentSchemas", "dependencies", "$defs", "definitions"}
+)
+
+_DRAFT_2020: Final = "https://json-schema.org/draft/2020-12/schema"
+_OPENAPI_DIALECT: Final = re.compile(r"https?://spec\.openapis\.org/oas/3\.\d+/dialect/.*")
+_ESCAPE: Final = r"\\(?:[pPu]\{[^}]*\}|.)"
+_CLASS: Final = rf"\[(?:{_ESCAPE}|[^\]\\])*\]"
+_TOKEN: Final = re.compile(rf"{_CLASS}|{_ESCAPE}|\{{[\d,]+\}}|.", re.DOTALL)
+_SET: Final = re.compile(r"\\[dDsSwWpP].*")
+_COUNTED: Final = re.compile(rf"\^({_CLASS}|{_ESCAPE}|\.)\{{(\d{{1,9}})(?:(,)(\d{{0,9}}))?\}}\$")
+_SPELLINGS: Final = {
+    "{": r"\{", "}": r"\}", "[^]": r"[\s\S]", r"\0": r"\x00", r"\A": "^", r"\Z": "$", r"\z": "$",
+}  # fmt: skip
+
+
+def repair(schema: object, on_dropped: Callable[[str], None] | None = None) -> object:
+    """Return a schema that means the same, as far as possible in terms that can be compiled.
+
+    A ``pattern`` that still cannot is an error, or is left out and given to ``on_dropped``.
+    """
+    try:
+        repaired = deepcopy(schema)
+    except RecursionError:
+        raise InvalidInputError("schema", "schema is nested too deeply") from None
+    for part in list(_parts(repaired)):
+        if _OPENAPI_DIALECT.fullmatch(str(part.get("$schema"))):
+            part["$schema"] = _DRAFT_2020  # the dialect only adds annotations
+        if isinstance(named := part.get("patternProperties"), dict):
+            part["patternProperties"] = {_respelt(key): value for key, value in named.items()}
+        if isinstance(pattern := part.get("pattern"), str) and not _repair_pattern(part):
+            if on_dropped is None:
+                raise InvalidInputError(
+                    "schema",
+                    f"schema has the pattern {pattern[:100]!r}, which is no regular expression or"
+                    " repeats too much; limit lengths with maxLength",
+                )
+            del part["pattern"]
+            on_dropped(pattern)
+    return repaired
+
+
+def _parts(schema: object) -> Iterator[dict[str, Any]]:
+    """Yield a schema and all the schemas in it."""
+    pending = [schema]
+    while pending:
+        if isinstance(part := pending.pop(), list):
+            pending += part
+        elif isinstance(part, dict):
+            yield part
+            for key, value in part.items():
+                if key in HOLD_SCHEMAS:
+                    pending.append(value)
+                elif key in NAME_SCHEMAS and isinstance(value, dict):
+                    pending += value.values()
+
+
+def _repair_pattern(schema: dict[str, Any]) -> bool:
+    """Return whether the schema's pattern can be compiled afterwards."""
+    pattern = schema["pattern"] = _respelt(schema["pattern"])
+    # The validator makes a copy of a class for each repetition, and runs out of room.
+    if not _compiles(pattern) and (counted := _COUNTED.fullmatch(pattern)):
+        one, least, comma, most = counted.groups()
+        lengths = {"minLength": int(least)}
+        if most or not comma:
+            lengths["maxLength"] = int(most or least)
+        schema["pattern"] = f"^{one}*$"
+        for key, length in lengths.items():
+            known = schema[key] if isinstance(schema.get(key), int) else length
+            schema[key] = (max if key == "minLength" else min)(known, length)
+    return _compiles(schema["pattern"])
+
+
+def _respelt(pattern: str) -> str:
+    r"""Escape what JavaScript takes literally, such as the hyphen in ``[\w-.]``."""
+    if _compiles(pattern):
+        return pattern
+    return _TOKEN.sub(lambda token: _SPELLINGS.get(token[0]) or _class(token[0]), pattern)
+
+
+def _class(token: str) -> str:
+    if not token.startswith("["):
+        return token
+    members = re.findall(f"{_ESCAPE}|.", token, re.DOTALL)
+    for n, member in enumerate(members[1:-1], 1):
+        if member == "-" and (_SET.match(members[n - 1]) or _SET.match(members[n + 1])):
+            members[n] = r"\-"
+    return "".join({r"\b": r"\x08", r"\0": r"\x00"}.get(member, member) for member in members)
+
+
+@lru_cache(maxsize=4096)
+def _compiles(pattern: str) -> bool:
+    try:
+        compile_schema({"pattern": pattern})
+    except InvalidInputError:
+        return False
+    return True
