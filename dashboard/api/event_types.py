@@ -55,7 +55,7 @@ def add_event_type(body: dict[str, Any]) -> Created[shapes.DetailedCatalogueEntr
 @takes(shapes.ImportQuery)
 @carries(dict.fromkeys(("application/json", "application/yaml"), shapes.CatalogueFile))
 def import_event_types() -> shapes.Imported:
-    """Add or update all the types in a file of up to 5 MB, or none.
+    """Add or update all the types in a file of up to 16 MB, or none.
 
     Other types stay. So does a type's `validation`, unless the file or the parameter sets it.
     """
@@ -71,7 +71,9 @@ def import_event_types() -> shapes.Imported:
         if error.problem.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
             raise ProblemError(413, importer.TOO_LARGE, field="file") from None
         raise
-    contents = importer.read_file(data, validation=request.args.get("validation"))
+    contents = importer.read_file(
+        data, validation=request.args.get("validation"), name_from=request.args.get("name_from")
+    )
     with acting("event_type.import") as (conn, actor):
         result = event_types.import_event_types(
             conn, contents, actor=actor, dry_run=flag in {"1", "true"}

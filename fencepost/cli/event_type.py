@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import textwrap
+from pathlib import Path
 from typing import BinaryIO
 
 import click
@@ -46,14 +47,17 @@ def event_type_command() -> None:
 )
 @click.argument("file", type=click.File("rb"))
 @_VALIDATION
+@click.option("--name-from", metavar="FIELD", help="Name types after this field of their payloads.")
 @click.option("--dry-run", is_flag=True, help="Show what would change, and save nothing.")
 @json_option
-def import_(file: BinaryIO, validation: str | None, *, dry_run: bool, as_json: bool) -> None:
+def import_(
+    file: BinaryIO, validation: str | None, name_from: str | None, *, dry_run: bool, as_json: bool
+) -> None:
     """Add or update all the types in a file, or none.
 
     Other types stay. So does a type's validation, unless the file or --validation sets it.
 
-    FILE, or - for stdin, is YAML or JSON of up to 5 MB: OpenAPI with webhooks, AsyncAPI 2 or 3, or:
+    FILE, or - for stdin, is YAML or JSON of up to 16 MB: OpenAPI 3, AsyncAPI 2 or 3, or:
 
     \b
       event_types:
@@ -65,7 +69,13 @@ def import_(file: BinaryIO, validation: str | None, *, dry_run: bool, as_json: b
           validation: note
           deprecated: false
     """  # noqa: D301 - click's mark for a block that it must not wrap
-    contents = importer.read_file(file.read(importer.MAX_BYTES + 1), validation=validation)
+    name = str(getattr(file, "name", ""))
+    contents = importer.read_file(
+        file.read(importer.MAX_BYTES + 1),
+        validation=validation,
+        name_from=name_from,
+        path=Path(name) if Path(name).is_file() else None,
+    )
     with session() as db:
         result = store.import_event_types(db.conn, contents, actor=actor(), dry_run=dry_run)
     if as_json:

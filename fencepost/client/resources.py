@@ -320,13 +320,18 @@ class EventTypes(_Resource):
         self._api.delete(*self._path(name))
 
     def import_file(
-        self, content: bytes, *, validation: shapes.Validation | None = None, dry_run: bool = False
+        self,
+        content: bytes,
+        *,
+        validation: shapes.Validation | None = None,
+        dry_run: bool = False,
+        name_from: str | None = None,
     ) -> shapes.Imported:
         """Add or update all the types in an OpenAPI, AsyncAPI or Fencepost file, or none."""
         imported: shapes.Imported = self._api.send(
             "POST",
             f"{PREFIX}/event-types/import",
-            params={"validation": validation, "dry_run": int(dry_run)},
+            params={"validation": validation, "dry_run": int(dry_run), "name_from": name_from},
             data=content,
             headers={"Content-Type": "application/yaml"},
         ).json()

@@ -11,13 +11,12 @@ import click
 
 from fencepost.cli.configuration.applying import Plan
 from fencepost.cli.configuration.exporting import dump, read_sections
-from fencepost.cli.configuration.reading import File
+from fencepost.cli.configuration.reading import MAX_BYTES, File
 from fencepost.cli.root import Command
 from fencepost.cli.session import connected, session
 from fencepost.cli.subscription_fields import warn_about
 from fencepost.cli.terminal import json_option, print_json, say, tenant_option
 from fencepost.encryption.transfer import Recipient, unseal
-from fencepost.importer import MAX_BYTES
 from fencepost.subscriptions.spec import read_tenant
 from fencepost.text import one_line
 

@@ -11,12 +11,13 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from fencepost.errors import FencepostError, SettingsError
-from fencepost.importer import MAX_BYTES
 from fencepost.importer.parsing import ParseError, Scalar, decode, parse_located, typed
 from fencepost.settings import table
 from fencepost.subscriptions.credentials import LONGEST_PEM, MASK
 from fencepost.subscriptions.spec import FIELDS
 from fencepost.text import one_line
+
+MAX_BYTES: Final = 5_000_000
 
 # What each field holds. A text field takes its value as written, so `tenant: 007` and `name: no`
 # mean what they say.
