@@ -8,9 +8,10 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final
 
-from flask import Flask, request
+from flask import Flask, g, request
 
 from fencepost.dashboard import (
+    admission,
     auth,
     branding,
     database,
@@ -71,6 +72,11 @@ class KeyStore:
         return DatabaseKeyStore(settings, "dashboard")
 
 
+def _region_delay(hub: Hub) -> float:
+    """A tenant's request would wait in its own turn, which keeps others from joining it."""
+    return 0 if g.actor.tenant else min(_LONGEST_DELAY, hub.viewers * _DELAY_PER_STREAM)
+
+
 def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     """Create the application without opening a connection, so that a server can fork afterwards.
 
@@ -104,7 +110,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
         endpoint_keyring=settings.endpoint_keyring(key_store),
         secret=settings.secret(),
         hub=hub,
-        coalescer=Coalescer(lambda: min(_LONGEST_DELAY, hub.viewers * _DELAY_PER_STREAM)),
+        coalescer=Coalescer(partial(_region_delay, hub)),
         replica=Replica(is_set=settings.replica_url is not None),
     )
     layout.serve_assets(app, branding.files(settings))
@@ -112,6 +118,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     app.after_request(fleet.disclose)
     app.teardown_request(fleet.leave_seat)
     errors.init_app(app)
+    admission.init_app(app)
     auth.init_app(app)
     security.protect_forms(app)
     window.init_app(app)

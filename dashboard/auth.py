@@ -6,6 +6,7 @@ import re
 import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from datetime import datetime
 from enum import StrEnum
 from functools import partial
 from typing import Any, Final, Literal, TypeVar, cast
@@ -19,8 +20,9 @@ from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
 from fencepost.accounts import CUSTOMER, SESSION_SECONDS
-from fencepost.dashboard import customers, fleet, tabs
+from fencepost.dashboard import admission, customers, fleet, tabs
 from fencepost.dashboard.database import bind, connection, transaction
+from fencepost.dashboard.models import db
 from fencepost.dashboard.runtime import (
     cookie_name,
     cookie_options,
@@ -217,11 +219,14 @@ def authorize() -> None:
     # Each step fails over by itself, because a bound request cannot repeat the earlier ones.
     actor = fleet.failing_over(authenticate)
     if actor is None:
+        admission.identify(None)
         if is_public_docs():
             return
         raise Unauthorized
     fleet.failing_over(partial(fleet.require_current, actor.id, actor.tenant))
     if actor.tenant is not None:
+        may_publish = actor.role.may(Role.OPERATOR) and not actor.is_customer
+        admission.identify(actor.tenant, may_publish=may_publish)
         fleet.failing_over(partial(bind, actor.tenant))
     named = (request.view_args or {}).get("tenant")
     denial = _deny(actor, needed, named)
@@ -231,9 +236,16 @@ def authorize() -> None:
         raise Forbidden(denial)
     g.actor = actor
     if not _is_api():
-        g.now = fleet.failing_over(lambda: read_clock(connection()))
+        g.now = fleet.failing_over(_read_time)
     if named is not None:
         check_tenant(named)
+
+
+def _read_time() -> datetime:
+    now = read_clock(connection())
+    if request.method not in _READS:
+        db.session.close()  # a form may be slow to arrive, and to check
+    return now
 
 
 def _deny(actor: Actor, needed: str | None, named: str | None) -> str | None:

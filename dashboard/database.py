@@ -26,6 +26,7 @@ from fencepost.dashboard.pools import (
     Open,
     OutageError,
     Pools,
+    ReservingPool,
     current_fleet,
     current_node,
     refresh_fleet,
@@ -159,6 +160,7 @@ def _pool(open_: Open) -> dict[str, Any]:
 
     return {
         "creator": open_connection,
+        "poolclass": ReservingPool,
         "pool_size": POOL_SIZE,
         "max_overflow": 0,
         "pool_timeout": 5,

@@ -120,9 +120,9 @@ def answer(
 
 
 def _navigation(status: int) -> dict[str, bool]:
-    """Identify a user whose request failed before that, unless the database is the fault."""
+    """Identify a user whose request failed before that, unless that adds to the fault."""
     has_tenants = False
-    if status != 503:  # noqa: PLR2004
+    if status not in {429, 503}:
         with suppress(FencepostError, psycopg.Error, SQLAlchemyError):
             if actor := g.get("actor") or auth.by_session():
                 g.actor = actor

@@ -21,16 +21,19 @@ from flask_sqlalchemy.session import Session
 from psycopg import Connection
 from sqlalchemy import Engine, event
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.pool import ConnectionPoolEntry, QueuePool
+from sqlalchemy.exc import TimeoutError as PoolExhaustedError
+from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePool
 
 from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.store.connections import errors_as_ours
 from fencepost.store.fleet import Fleet, Node, read_fleet
 
 log = logging.getLogger(__name__)
+log.getChild("ReservingPool").setLevel(logging.WARNING)  # as for SQLAlchemy's own pools
 
 MAIN: Final = "fencepost.node"  # in the WSGI environment, which lasts through a streamed response
 FLEET: Final = "fencepost.fleet"
+IS_PAGE: Final = "fencepost.is_page"
 FAILURES: Final = (FencepostError, psycopg.Error, SQLAlchemyError)
 SILENCE_SECONDS: Final = 4.0
 """A node that leaves a check unanswered for this long is away."""
@@ -56,6 +59,34 @@ class Visit:
 
 
 VISIT: Final[ContextVar[Visit | None]] = ContextVar("visit", default=None)
+
+
+class ReservingPool(QueuePool):
+    """Keeps a quarter of its connections from pages, for publishing and probes."""
+
+    def __init__(self, creator: Any, pool_size: int = 5, **options: Any) -> None:  # noqa: ANN401
+        super().__init__(creator, pool_size, **options)
+        self._for_pages: Final = threading.Semaphore(pool_size - pool_size // 4)
+
+    def connect(self) -> PoolProxiedConnection:
+        """Return a connection. A page first waits until pages have less than their part."""
+        if not (has_request_context() and IS_PAGE in request.environ):
+            return super().connect()
+        if not self._for_pages.acquire(timeout=self.timeout()):
+            raise PoolExhaustedError
+        try:
+            conn = super().connect()
+        except BaseException:
+            self._for_pages.release()
+            raise
+        cast("dict[str, object]", conn.record_info)[IS_PAGE] = self._for_pages
+        return conn
+
+
+@event.listens_for(ReservingPool, "checkin")  # codespell:ignore
+def _end_of_page(_conn: object, entry: ConnectionPoolEntry) -> None:
+    if for_pages := (entry.record_info or {}).pop(IS_PAGE, None):
+        for_pages.release()
 
 
 class NodePool:

@@ -16,6 +16,7 @@ from fencepost.dashboard.acting import acting
 from fencepost.dashboard.auth import Role, own_tenant
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.exchange import encoding_of, quote
+from fencepost.dashboard.models import db
 from fencepost.dashboard.runtime import is_portal, runtime
 from fencepost.deliveries import plain
 from fencepost.deliveries.states import Fact
@@ -95,23 +96,24 @@ def try_expressions(fields: Mapping[str, Any]) -> list[bodies.Trial]:
     tenant = own_tenant(read_tenant(fields.get("tenant")))
     types = fields.get("event_types") or ["*"]
     event_types = check_globs(types, field="event_types", most=MOST_EVENT_TYPES)
+    db.session.close()  # expressions can take seconds
     condition = read_expression("filter", fields.get("filter"))
     transform = read_expression("transform", fields.get("transform"))
     limit = min(fields.get("limit", bodies.TRIED), bodies.MOST_TRIED)
     found = fleet.each(
-        lambda: bodies.try_expressions(
-            connection(),
-            runtime().keyring,
-            filter=condition,
-            transform=transform,
-            event_types=event_types,
-            tenant=tenant,
-            limit=limit,
+        lambda: bodies.read_samples(
+            connection(), runtime().keyring, event_types=event_types, tenant=tenant, limit=limit
         ),
         fleet.nodes(tenant),
     )
-    by_id = {trial.event_id: trial for trials in found for trial in trials}
-    trials = [by_id[id_] for id_ in sorted(by_id, reverse=True)[:limit]]
+    db.session.close()
+    by_id = {
+        one.event_id if isinstance(one, bodies.Trial) else one.id: one
+        for samples in found
+        for one in samples
+    }
+    newest = [by_id[id_] for id_ in sorted(by_id, reverse=True)[:limit]]
+    trials = bodies.try_samples(newest, filter=condition, transform=transform, owner=tenant or "")
     with acting("subscription.try") as (conn, actor):
         log_action(
             conn,

@@ -51,7 +51,8 @@ def stream() -> Response:
     if viewer is None:
         if client is not None:
             _disable_keep_alive(client)  # so that the retry can reach a less busy process
-        return Response("All streams are taken.\n", 503, {"Retry-After": "15"}, "text/plain")
+        status = 429 if g.actor.tenant else 503
+        return Response("All streams are taken.\n", status, {"Retry-After": "15"}, "text/plain")
     build: str = current_app.extensions["fencepost_assets"].build
     response = Response(_events(hub, viewer, build, client), mimetype="text/event-stream")
     # A "finally" in the generator would not run if the generator never started.

@@ -19,6 +19,7 @@ from fencepost.dashboard.database import connection
 from fencepost.dashboard.exchange import read_content
 from fencepost.dashboard.fleet_figures import read
 from fencepost.dashboard.htmx import go, render
+from fencepost.dashboard.models import db
 from fencepost.dashboard.names import read_id
 from fencepost.dashboard.revealing import try_expressions
 from fencepost.dashboard.runtime import is_portal, runtime
@@ -29,7 +30,7 @@ from fencepost.errors import InvalidInputError
 from fencepost.store import backlog, subscriptions
 from fencepost.store.bodies import Trial
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.spec import read_change, read_spec
+from fencepost.subscriptions.spec import check_expressions, read_change, read_spec
 
 _OVERLAPS: Final = {"0": "now", "3600": "in an hour", "86400": "in a day"}
 _USUAL_OVERLAP: Final = f"{signing.OVERLAP.total_seconds():.0f}"
@@ -202,10 +203,12 @@ def change(subscription_id: str) -> BaseResponse:
     if "try" in request.form:
         return _try(subscriptions.get_subscription(connection(), id_))
     try:
+        fields = form.read_fields(subscriptions.get_subscription(connection(), id_))
+        db.session.close()
+        fields = check_expressions(fields)
         with acting("subscription.update", id_) as (conn, actor):
             current = subscriptions.lock_subscription(conn, id_)
-            rules = actions.endpoint_rules()
-            changes = read_change(form.read_fields(current), current, rules)
+            changes = read_change(fields, current, actions.endpoint_rules())
             picker.confirm_unknown(changes.terms.event_types, saved=current.event_types)
             editing.refuse_redirect(id_, changes)
             subscriptions.update_subscription(

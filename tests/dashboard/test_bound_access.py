@@ -72,7 +72,7 @@ def test_removal_ends_tokens_sessions_and_their_streams(make_app, stage):
     guest, program = portal_client(make_app(), stage), make_app().test_client()
     program.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {stage.token(tenant='acme')}"
     with guest.get("/portal/live") as one, program.get("/live") as other:
-        assert guest.get("/portal/live").status_code == 503  # the tenant's share of the streams
+        assert guest.get("/portal/live").status_code == 429  # the tenant's share of the streams
         remove(stage, "acme")
         assert "event: bye" in one.text
         assert "event: bye" in other.text

@@ -1,0 +1,152 @@
+"""A tenant gets its share of a dashboard and no more, on every route."""
+
+from __future__ import annotations
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import replace
+
+import pytest
+from flask import request
+
+from fencepost.dashboard import admission
+from fencepost.dashboard.database import POOL_SIZE
+from fencepost.dashboard.models import db
+from fencepost.dashboard.pools import IS_PAGE
+from fencepost.dashboard.shares import Limits, Shares, ShareUsedError
+from fencepost.expressions.sandbox import Sandbox
+from support.caller import Caller, furnish
+from support.dashboard import Api
+from support.waiting import eventually
+
+PUBLISHING = {"/api/v1/events", "/api/v1/events/<event_type>"}
+
+
+@pytest.fixture
+def state(app):
+    """One request at a time for each tenant, and none that waits."""
+    found = app.extensions["fencepost_admission"]
+    found.pages, found.publishing = (Shares(Limits(running=1, admitted=1)) for _ in range(2))
+    return found
+
+
+def api_of(app, stage, tenant):
+    return Api(app.test_client(), {"admin": stage.token("admin", tenant=tenant)})
+
+
+@pytest.mark.parametrize("by", ["token", "session"])
+def test_every_route_counts_against_the_tenants_share(app, stage, token, state, by):
+    ids = furnish(app, stage, "ours", "acme") | {"prefix": "ours"}
+    caller, other = Caller(app, stage, by, token), api_of(app, stage, "globex")
+    with state.pages.turn("acme"):
+        for route in caller.routes:
+            assert caller.ask(route, ids)[:3] == ("202" if route.path in PUBLISHING else "429"), (
+                route
+            )
+        other.get("/subscriptions")
+    with state.publishing.turn("acme"):
+        for route in caller.routes:
+            if route.path in PUBLISHING:
+                assert caller.ask(route, ids)[:3] == "429", route
+        other.publish("a.b", b"{}")
+    assert state.pages.count("acme") == state.publishing.count("acme") == 0
+
+
+def test_a_known_credential_is_refused_without_a_query(app, stage, state, monkeypatch):
+    api = api_of(app, stage, "acme")
+    api.get("/subscriptions")
+    monkeypatch.delattr("fencepost.store.people.read_token")
+    with state.pages.turn("acme"):
+        assert api.call("GET", "/subscriptions", status=429).headers["Retry-After"] == "1"
+
+
+def test_an_export_keeps_its_turn_until_it_is_read_or_dropped(app, stage, state):
+    headers = {"Authorization": f"Bearer {stage.token(tenant='acme')}"}
+    for end in ("get_data", "close"):
+        export = app.test_client().get("/dlq/export.csv", headers=headers)
+        assert state.pages.count("acme") == 1
+        getattr(export, end)()
+        assert state.pages.count("acme") == 0
+
+
+def test_publishing_and_probes_go_on_while_pages_have_all_they_may(app, stage):
+    api, threads = api_of(app, stage, None), app.extensions["fencepost_admission"].page_threads
+    with app.app_context():
+        engine = db.engine
+    engine.pool._timeout = 0.01  # noqa: SLF001
+    with ExitStack() as held:
+        with app.test_request_context():
+            request.environ[IS_PAGE] = True
+            for _ in range(POOL_SIZE * 3 // 4):
+                held.enter_context(engine.connect()).invalidate()  # which must free its place
+                held.enter_context(engine.connect())
+        assert api.get("/subscriptions", status=503)["code"] == "database_unavailable"
+        for _ in range(admission.PAGE_THREADS):
+            held.enter_context(threads)
+        assert api.get("/subscriptions", status=503)["code"] == "overloaded"
+        api.publish("a.b", b"{}")
+        assert api.client.get("/readyz").status_code == 200
+    api.get("/subscriptions")
+
+
+@pytest.mark.parametrize("by", ["token", "session"])
+def test_no_route_holds_a_connection_while_an_expression_runs(app, stage, token, monkeypatch, by):
+    with app.app_context():
+        pool, run, seen = db.engine.pool, Sandbox.run, []
+    api = api_of(app, stage, "acme")
+    cursor = api.post("/listen/poll", json={})["cursor"]
+    ids = furnish(app, stage, "ours", "acme") | {"prefix": "ours"}
+    stage.conn.execute("UPDATE webhook_subscriptions SET filter = 'has(payload.a)'")
+    caller, evaluating = Caller(app, stage, by, token), set()
+    monkeypatch.setattr(
+        Sandbox, "run", lambda *a, **k: seen.append(pool.checkedout()) or run(*a, **k)
+    )
+    for route in caller.routes:
+        if route.method in {"POST", "PATCH"} and "/subscriptions" in route.path:
+            for more in ({}, {"try": "1"}) if "/api/" not in route.path else ({},):
+                before = len(seen)
+                if not route.path.endswith("/remove"):
+                    caller.ask(route, ids, filter=f"payload.a != '{before}'", **more)
+                evaluating |= {route} if seen[before:] else set()
+    before = len(seen)
+    api.post("/listen/poll", json={"cursor": cursor, "subscription": ids["subscription_id"]})
+    assert seen[before:]
+    assert len(evaluating) == (5 if by == "token" else 2)  # add, edit and, in the API, try
+    assert set(seen) == {0}
+
+
+def test_requests_wait_in_order_and_then_are_refused():
+    shares, order = Shares(Limits(running=1, admitted=3)), []
+
+    def ask(name):
+        with shares.turn("acme"):
+            order.append(name)
+
+    with ThreadPoolExecutor() as threads, shares.turn("acme"):
+        for n in (2, 3):
+            threads.submit(ask, n)
+            eventually(lambda n=n: shares.count("acme") == n)
+        with pytest.raises(ShareUsedError):
+            ask("one too many")
+    assert order == [2, 3]
+    shares.limits = replace(shares.limits, wait_seconds=0.01)
+    with shares.turn("acme"), pytest.raises(ShareUsedError):
+        ask("too late")
+    assert shares.count("acme") == 0
+
+
+def test_only_requests_that_overlap_are_paced():
+    shares = Shares(Limits(running=2, admitted=2, part=1e-9, wait_seconds=0.05))
+    for _ in range(3):
+        with shares.turn("acme"):
+            pass
+    with shares.turn("acme"):
+        with shares.turn("acme"):
+            pass
+        began = time.monotonic()
+        with pytest.raises(ShareUsedError), shares.turn("acme"):
+            pass
+        assert time.monotonic() - began >= 0.05
+        with shares.turn("globex"):
+            pass
