@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Final
 
@@ -49,7 +49,7 @@ def list_logged(
         raise InvalidInputError(field, f"nodes have joined or left since; leave {field} out")
     if not nodes:
         page = list_actions(connection(), scope, limit=limit, after=after, before=before)
-        return Page([Logged(row) for row in page.rows], page.next, page.prev)
+        return Page([_show(row) for row in page.rows], page.next, page.prev)
     cuts = _read_cuts(cursor)
 
     def read() -> tuple[Node, Page[Action]]:
@@ -59,6 +59,13 @@ def list_logged(
         return node, list_actions(connection(), scope, limit=limit, **side)
 
     return _merge(dict(fleet.each(read, nodes)), cursor, limit=limit, is_backwards=bool(before))
+
+
+def _show(row: Action, node: str | None = None) -> Logged:
+    """Number a tenant's entries by their microsecond. The ids count everybody's."""
+    if g.actor.tenant is None:
+        return Logged(row, node)
+    return Logged(replace(row, id=round(row.created_at.timestamp() * 1e6)))
 
 
 def _merge(
@@ -79,7 +86,7 @@ def _merge(
         page.prev if is_backwards else page.next for page in pages.values()
     )
     onwards = Position(" ".join(f"{tag}:{cut}" for tag, cut in cuts.items())) if has_more else None
-    rows = [Logged(row, None if g.actor.tenant else node.name) for row, node in taken]
+    rows = [_show(row, node.name) for row, node in taken]
     return Page(rows[::step], *(onwards, cursor if taken else None)[::step])
 
 

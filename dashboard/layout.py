@@ -108,13 +108,20 @@ def _logo() -> str:
     return _assets().url(branding.logo_name(settings))
 
 
+def _is_for_operators(actor: Actor | None) -> bool:
+    """A token that was refused, and so is no actor, may be a tenant's."""
+    if actor is None:
+        return not is_portal() and "Authorization" not in request.headers
+    return actor.tenant is None
+
+
 def _context() -> dict[str, Any]:
     actor: Actor | None = g.get("actor")
     name = request.blueprint or ""
     return {
         "actor": actor,
         "may": lambda role: actor is not None and actor.role.may(Role(role)),
-        "environment": "" if is_portal() else runtime().settings.environment,
+        "environment": runtime().settings.environment if _is_for_operators(actor) else "",
         "company": runtime().settings.portal_name,
         "accent": runtime().settings.portal_accent,
         "is_partitioned": cookie_options()["partitioned"],

@@ -2,7 +2,8 @@
 
 Streams carry signals, never content. The page then refetches the region, which checks permissions
 and is cheap with ETags. Duplicate signals are harmless, and ``resync`` covers lost ones.
-A fleet has no common position to resume from, so its streams always begin with ``resync``.
+A fleet has no common position to resume from, so its streams always begin with ``resync``. So do
+a tenant's, which is not told the position.
 """
 
 from __future__ import annotations

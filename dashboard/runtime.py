@@ -12,6 +12,7 @@ from uuid import uuid4
 
 from flask import Response, current_app, g, has_request_context, request
 
+from fencepost.dashboard.cursors import TenantCursors
 from fencepost.dashboard.database import Replica
 from fencepost.dashboard.live import Hub
 from fencepost.deliveries.filters import Cursors
@@ -52,7 +53,8 @@ class Runtime:
 
     def cursors(self) -> Cursors:
         """Return the pagination cursors for this request's actor."""
-        return Cursors(self.secret, g.actor.tenant)
+        tenant = g.actor.tenant
+        return Cursors(self.secret) if tenant is None else TenantCursors(self.secret, tenant)
 
     def producer(self) -> Producer:
         """Return a producer with this process's settings."""

@@ -25,6 +25,7 @@ from fencepost.dashboard import fleet
 from fencepost.dashboard.api.requests import accepts
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import own_tenant, requires
+from fencepost.dashboard.cursors import TenantCursors
 from fencepost.dashboard.database import connection, transaction
 from fencepost.dashboard.pools import current_node
 from fencepost.dashboard.runtime import runtime
@@ -117,7 +118,7 @@ def poll_events(body: dict[str, Any]) -> shapes.Heard:
     cursor = Cursor(positions.pop(_FIRST, None), audited, audited_at, positions)
     return {
         "data": heard,
-        "cursor": str(_signer().dumps(msgspec.to_builtins(cursor))),
+        "cursor": _write_cursor(cursor),
         "tenant": tenant,
         "subscription": convert.subscription_json(sub) if sub else None,
     }
@@ -127,7 +128,14 @@ def _signer() -> URLSafeSerializer:
     return URLSafeSerializer(runtime().secret, salt="listen")
 
 
+def _write_cursor(cursor: Cursor) -> str:
+    text, cursors = str(_signer().dumps(msgspec.to_builtins(cursor))), runtime().cursors()
+    return cursors.hide(text) if isinstance(cursors, TenantCursors) else text
+
+
 def _read_cursor(text: str) -> Cursor:
+    if isinstance(cursors := runtime().cursors(), TenantCursors):
+        text = cursors.show(text)
     try:
         return msgspec.convert(_signer().loads(text), Cursor, str_keys=True)
     except (BadData, msgspec.ValidationError):

@@ -47,7 +47,8 @@ def stream() -> Response:
         topics = frozenset(filter(_is_visible, topics))
     hub = runtime().hub
     client = client_socket()
-    viewer = hub.join(topics, mark=_mark(), session=access_key(), tenant=g.actor.tenant)
+    mark = None if g.actor.tenant else _mark()
+    viewer = hub.join(topics, mark=mark, session=access_key(), tenant=g.actor.tenant)
     if viewer is None:
         if client is not None:
             _disable_keep_alive(client)  # so that the retry can reach a less busy process
@@ -88,14 +89,15 @@ def _events(hub: Hub, viewer: Viewer, build: str, client: socket.socket | None) 
     while time.monotonic() < ends:
         rest = max(0.0, beat_due - time.monotonic())
         update = hub.wait(viewer, seconds=min(rest, _POLL_SECONDS))
+        mark = None if viewer.tenant else update.mark  # it counts everybody's transactions
         for name, data in update.signals.items():
-            yield _event(name, data, update.mark)
+            yield _event(name, data, mark)
         if update.is_over:
             break
         if time.monotonic() >= beat_due:
             now = hub.now()
             beat = {"now": now.isoformat() if now else None, "build": build}
-            yield _event("hb", beat, update.mark)
+            yield _event("hb", beat, mark)
             beat_due = time.monotonic() + _BEAT_SECONDS
         if client is not None and _is_disconnected(client):
             return

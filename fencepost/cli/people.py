@@ -265,12 +265,16 @@ def _print_tokens(tokens: list[ApiToken]) -> None:
 def revoke(which: str, tenant: str | None) -> None:
     """Revoke one token by id, or all tokens with a name.
 
-    If several tenants use the name, give --tenant. Without it, unbound tokens come first.
+    If an unbound token has the name, or several tenants use it, a tenant's needs --tenant.
     Tokens that a revoked one has made stay valid, and are listed.
     """
     with session() as db:
-        tokens = [token for token in list_tokens(db.conn, tenant=tenant) if _matches(token, which)]
-        tokens = [token for token in tokens if token.tenant is None] or tokens
+        listed = list_tokens(db.conn, tenant=tenant)
+        named = [token for token in listed if token.id == parse_id(which)]
+        named = named or [token for token in listed if token.name == which]
+        tokens = [token for token in named if token.revoked_at is None]
+        if any(token.tenant is None for token in named):  # even if revoked, as by a repeat
+            tokens = [token for token in tokens if token.tenant is None]
         if len({token.tenant for token in tokens}) > 1:
             raise ConflictError(f"Several tenants have a token {which!r}; give --tenant or its id.")
         if not tokens:
@@ -284,7 +288,3 @@ def revoke(which: str, tenant: str | None) -> None:
     if children:
         click.echo("These tokens were made with it, and are still valid:")
         _print_tokens(list(children.values()))
-
-
-def _matches(token: ApiToken, which: str) -> bool:
-    return token.revoked_at is None and (token.name == which or token.id == parse_id(which))

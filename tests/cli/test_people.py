@@ -89,12 +89,12 @@ def test_a_token_is_listed_and_revoked_by_name_or_id(fencepost: Commands) -> Non
         fencepost.run("token", "create", name, "--role", "operator", "--scope", scope)
     listed = fencepost.json("token", "list")["data"]
     assert [(one["name"], one["scopes"]) for one in listed] == [
-        ("shop", ["events"]), ("ci", ["events"]), ("ci", ["events"])
+        ("shop", ["events"]), ("ci", ["stats"]), ("ci", ["events"])
     ]  # fmt: skip
     assert fencepost.run("token", "revoke", "ci").stdout == "Revoked 2 tokens of ci.\n"
     assert "no token 'ci'" in fencepost.run("token", "revoke", "ci", status=1).stderr
     assert "1 token of shop" in fencepost.run("token", "revoke", listed[0]["id"]).stdout
-    assert fencepost.run("token", "list").stdout.count("events") == 3
+    assert fencepost.run("token", "list").stdout.count("events") == 2
 
 
 def test_a_user_is_looked_at_changed_and_shut_out(fencepost: Commands, db_url: str) -> None:
@@ -145,3 +145,15 @@ def test_a_customers_token_needs_a_tenant(fencepost: Commands) -> None:
     create = ("token", "create", "api", "--role", "customer")
     assert fencepost.json(*create, "--tenant", "acme")["role"] == "customer"
     assert "needs a tenant" in fencepost.run(*create, status=2).stderr
+
+
+def test_a_tenants_token_is_not_taken_for_its_namesake(fencepost: Commands) -> None:
+    create = ("token", "create", "--role", "viewer")
+    bound = fencepost.json(*create, "bound", "--tenant", "acme")["id"]
+    fencepost.run(*create, "ci")
+    for name in ("ci", bound):
+        fencepost.run(*create, name, "--tenant", "globex")
+        assert "1 token" in fencepost.run("token", "revoke", name).stdout
+        fencepost.run("token", "revoke", name, status=1)
+    theirs = fencepost.json("token", "list", "--tenant", "globex")["data"]
+    assert [one["revoked_at"] for one in theirs] == [None, None]

@@ -77,7 +77,7 @@ def test_the_role_is_for_tokens_with_a_tenant(app, stage, admin, post):
     assert api.post("/users", json=wish, status=422)["field"] == "role"
     assert api.post("/tokens", json=wish | {"tenant": "acme"}, status=201)["role"] == "customer"
     assert post(admin, "/settings/tokens", **wish).status_code == 422
-    assert post(admin, "/settings/tokens", **wish, tenant="acme").status_code == 201
+    assert post(admin, "/settings/tokens", **wish, tenant="globex").status_code == 201
 
 
 def test_a_dashboard_of_0_3_does_not_know_the_token(stage, environ, db_url, tmp_path):

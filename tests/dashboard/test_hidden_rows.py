@@ -22,7 +22,10 @@ BLANKED = {
     },
     "webhook_events": {"node"},
     "webhook_failing_subscriptions": {"since"},
+    "webhook_obstacles": {"message"},
+    "webhook_releases": {"message"},
     "webhook_reported_slowdowns": {"since"},
+    "webhook_set_aside": {"error"},
     "webhook_tenants": {"paused_reason", "node"},
     "webhook_workers": {"worker_id", "node", "trouble"},
 }

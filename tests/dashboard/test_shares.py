@@ -93,14 +93,14 @@ def test_publishing_and_probes_go_on_while_pages_have_all_they_may(app, stage):
 @pytest.mark.parametrize("by", ["token", "session"])
 def test_no_route_holds_a_connection_while_an_expression_runs(app, stage, token, monkeypatch, by):
     with app.app_context():
-        pool, run, seen = db.engine.pool, Sandbox.run, []
+        pool, run, seen = db.engine.pool, Sandbox.run_some, []
     api = api_of(app, stage, "acme")
     cursor = api.post("/listen/poll", json={})["cursor"]
     ids = furnish(app, stage, "ours", "acme") | {"prefix": "ours"}
     stage.conn.execute("UPDATE webhook_subscriptions SET filter = 'has(payload.a)'")
     caller, evaluating = Caller(app, stage, by, token), set()
     monkeypatch.setattr(
-        Sandbox, "run", lambda *a, **k: seen.append(pool.checkedout()) or run(*a, **k)
+        Sandbox, "run_some", lambda *a, **k: seen.append(pool.checkedout()) or run(*a, **k)
     )
     for route in caller.routes:
         if route.method in {"POST", "PATCH"} and "/subscriptions" in route.path:

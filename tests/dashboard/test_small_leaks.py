@@ -1,0 +1,75 @@
+"""A tenant learns nothing about the installation's name or volume, and takes none of its names."""
+
+from __future__ import annotations
+
+import base64
+import re
+import zlib
+from contextlib import suppress
+
+import pytest
+
+from fencepost.errors import ConflictError
+from fencepost.store.subscriptions import find_subscription
+from support.caller import Caller, furnish
+from support.dashboard import Api
+from support.leaks import STEM, find, mark
+
+COUNTER = 987_654_300
+
+
+def decoded(text):
+    """Return a text with everything in it that can be read as base64, also if compressed."""
+    found = [text.encode()]
+    for word in re.findall(r"[\w-]{16,}", text, re.ASCII):
+        with suppress(ValueError, zlib.error):
+            found.append(base64.urlsafe_b64decode(f"{word}=="))
+            found.append(zlib.decompress(found[-1]))
+    return b"\n".join(found)
+
+
+@pytest.mark.parametrize(
+    ("by", "role"), [("token", "admin"), ("token", "customer"), ("session", "")]
+)
+def test_no_route_shows_a_setting_or_a_counter(make_app, stage, token, by, role):
+    app = make_app(environment=mark("environment"), node_name=mark("node"))
+    sequences = "SELECT setval(oid, %s) FROM pg_class WHERE relkind = 'S'"
+    stage.conn.execute(sequences, (COUNTER,))
+    ids = furnish(app, stage, "ours", "acme") | {"prefix": "ours"}
+    caller = Caller(app, stage, by, token, role=role)
+    for route in caller.routes:
+        if route.method == "GET":
+            given = {"limit": "1"} if route.path == "/api/v1/audit" else {}
+            text = decoded(caller.ask(route, ids, **given))
+            assert not find(text, STEM, str(COUNTER // 100)), route
+
+
+def test_a_tenants_cursors_work_but_cannot_be_read(app, stage):
+    furnish(app, stage, "ours", "acme")
+    for tenant in (None, "acme"):
+        api = Api(app.test_client(), {"admin": stage.token("admin", tenant=tenant)})
+        cursor = api.post("/listen/poll", json={})["cursor"]
+        assert (b'"upto"' in decoded(cursor)) == (tenant is None)
+        api.post("/listen/poll", json={"cursor": cursor})
+        after = api.get("/audit?limit=1")["next"]
+        assert api.get(f"/audit?after={after}")["data"] == api.get("/audit")["data"][1:]
+        api.get(f"/audit?after={after[1:]}", status=422)
+
+
+def test_a_tenants_stream_neither_tells_nor_takes_a_position(app, stage):
+    now = stage.value("SELECT pg_current_xact_id()::text")
+    for tenant in (None, "acme"):
+        headers = {"Authorization": f"Bearer {stage.token(tenant=tenant)}", "Last-Event-ID": now}
+        with app.test_client().get("/live?t=overview", headers=headers) as stream:
+            first = next(part for part in stream.iter_encoded() if part.startswith(b"event:"))
+        assert (first == b"event: resync\ndata: {}\n\n") == (tenant is not None)
+
+
+@pytest.mark.parametrize("own", [None, "*"])
+def test_a_customers_name_does_not_hide_the_operators(stage, own):
+    theirs = [stage.subscription("crm", tenant=tenant) for tenant in ("acme", "globex")]
+    with pytest.raises(ConflictError):
+        find_subscription(stage.conn, "crm")
+    ours = stage.subscription("crm", tenant=own)
+    assert find_subscription(stage.conn, "crm") == ours
+    assert find_subscription(stage.conn, "crm", "acme") == theirs[0]
