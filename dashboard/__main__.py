@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from fencepost.dashboard.runtime import Runtime
     from fencepost.settings import Settings
 
-THREADS: Final = 128  # started on demand
+THREADS: Final = 480  # started on demand; streams and pages leave 80 to publishing and probes
 STREAMS: Final = 80  # per process, leaving the other threads free for requests
 
 _OPTIONS: Final[Mapping[str, object]] = {

@@ -156,7 +156,8 @@ def _wait_for_answer(claimed: _Claim) -> bytes:
 
 
 def _fingerprint() -> str:
-    # What a new token may do depends on its creator, so no other credential may get its text.
-    creator = str(g.actor.id) if request.endpoint == "api.create_token" else None
+    # What a new token or link may do depends on its creator, so no other credential may get it.
+    is_credential = request.endpoint in {"api.create_token", "api.create_portal_link"}
+    creator = str(g.actor.id) if is_credential else None
     parts = [request.endpoint, request.view_args, g.fields_sent, creator]
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()

@@ -33,7 +33,7 @@ from fencepost.errors import NotFoundError
 from fencepost.shapes import convert
 from fencepost.store import subscriptions
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.spec import FIELDS, read_change, read_spec
+from fencepost.subscriptions.spec import FIELDS, check_expressions, read_change, read_spec
 
 
 @blueprint.get("/subscriptions")
@@ -131,6 +131,7 @@ def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
     """Update the given fields. Null resets a field to its default."""
     id_ = read_id(subscription_id, "subscription")
     customers.check_subscription(body)
+    body = check_expressions(body)
     with acting("subscription.update", id_) as (conn, actor):
         current = subscriptions.lock_subscription(conn, id_)
         change = read_change(body, current, actions.endpoint_rules())

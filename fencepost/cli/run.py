@@ -313,7 +313,7 @@ def _print_new_access(db: Session, url: str, token_name: str) -> None:
             admin = add_user(conn, ADMIN, password_hash=hash_nothing(), role="admin", actor=who)
         link = make_link(conn, admin.id, actor=who, life=LINK_LIFE)
         for old in list_tokens(conn):
-            if old.name == token_name and old.revoked_at is None:
+            if old.name == token_name and old.tenant is None and old.revoked_at is None:
                 revoke_token(conn, old.id, actor=who)
         _, token = create_token(conn, token_name, role="admin", life=_TOKEN_LIFETIME, actor=who)
     life = format_duration(LINK_LIFE.total_seconds() * 1000)

@@ -136,6 +136,40 @@ def try_expressions(
 
     Nothing is sent or stored. The results reveal payloads, so the caller logs the access.
     """
+    samples = read_samples(conn, keyring, event_types=event_types, tenant=tenant, limit=limit)
+    return try_samples(samples, filter=filter, transform=transform, owner=tenant or "")
+
+
+def try_samples(
+    samples: Sequence[Subject | Trial],
+    *,
+    filter: str | None,  # noqa: A002 - the field's name
+    transform: str | None,
+    owner: str,
+) -> list[Trial]:
+    """Try expressions on what ``read_samples`` returned. This needs no connection."""
+    trials: list[Trial] = []
+    until = time.monotonic() + TRIAL_SECONDS
+    for one in samples:
+        if isinstance(one, Trial):
+            trials.append(one)
+        elif trials and time.monotonic() > until:
+            about = one.id, one.event_type, one.created_at
+            trials.append(Trial(*about, "not_tried", "the events before it took too long"))
+        else:
+            trials.append(try_event(one, filter=filter, transform=transform, owner=owner))
+    return trials
+
+
+def read_samples(
+    conn: Connection[Any],
+    keyring: Keyring,
+    *,
+    event_types: Sequence[str],
+    tenant: str | None,
+    limit: int,
+) -> list[Subject | Trial]:
+    """Return the newest events of these types, or for each why it cannot be tried."""
     has_tenant = tenant not in (None, EVERY_TENANT)
     query = _SQL.list_samples.format(
         whose="e.tenant = %(tenant)s" if has_tenant else "true",
@@ -147,12 +181,8 @@ def try_expressions(
         "searched": SEARCHED,
         "limit": min(limit, MOST_TRIED),
     }
-    trials: list[Trial] = []
-    until = time.monotonic() + TRIAL_SECONDS
+    trials: list[Subject | Trial] = []
     for id_, type_, whose, at, content_type, sealed in conn.execute(query, params).fetchall():
-        if trials and time.monotonic() > until:
-            trials.append(Trial(id_, type_, at, "not_tried", "the events before it took too long"))
-            continue
         try:
             payload = keyring.open_payload(
                 sealed, event_id=id_, content_type=content_type, event_type=type_
@@ -160,10 +190,7 @@ def try_expressions(
         except (KeyUnavailableError, UndecryptableError):
             trials.append(Trial(id_, type_, at, "not_tried", "its payload cannot be decrypted"))
         else:
-            subject = Subject(id_, type_, whose, at, payload)
-            trials.append(
-                try_event(subject, filter=filter, transform=transform, owner=tenant or "")
-            )
+            trials.append(Subject(id_, type_, whose, at, payload))
     return trials
 
 

@@ -30,7 +30,7 @@ from fencepost.errors import (
     NotFoundError,
     UndecryptableError,
 )
-from fencepost.events import to_like
+from fencepost.events import EVERY_TENANT, to_like
 from fencepost.store.audit import log_change, need_transaction
 from fencepost.store.lists import fetch_page, fetch_value
 from fencepost.store.queries import load
@@ -162,6 +162,8 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
         matches = cur.execute(query, {"name": name, "tenants": among or None}).fetchall()
     if not matches:
         raise NotFoundError(f"There is no subscription named {text!r}.")
+    if not among:  # a customer chooses its names, and must not make the operator's ambiguous
+        matches = [one for one in matches if one.tenant in (None, EVERY_TENANT)] or matches
     if len(matches) > 1:
         raise ConflictError(f"Several subscriptions are named {text!r}; give the id of one.")
     return matches[0]

@@ -317,10 +317,27 @@ def _terms(given: Mapping[str, Any], old: Terms, rules: EndpointRules) -> Terms:
     )
 
 
+class _Checked(str):
+    """An expression that ``read_expression`` has accepted."""
+
+    __slots__ = ()
+
+
+def check_expressions(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Validate the expressions among fields, which is slow, so that reading the result is quick."""
+    checked = dict(fields)
+    for purpose in ("filter", "transform"):
+        if text := read_expression(purpose, fields.get(purpose)):
+            checked[purpose] = _Checked(text)
+    return checked
+
+
 def read_expression(purpose: Purpose, value: object) -> str | None:
     """Validate a filter or transformation. Empty text is the same as none."""
     if value is None:
         return None
+    if isinstance(value, _Checked):
+        return str(value)
     if not isinstance(value, str):
         raise InvalidInputError(purpose, f"{purpose} must be an expression, as text")
     text = value.replace("\r\n", "\n").strip()

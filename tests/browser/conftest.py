@@ -193,7 +193,7 @@ def portal_pages(
     def visit(**options: Any) -> Iterator[tuple[str, Page, str]]:
         stranger, customer, newcomer = (new_page(None, at=branded, **options) for _ in range(3))
         # Streams of pages just left may still fill the tenant's share.
-        for refusal in (f"status 503: {branded.url}/portal/live", "a status of 503"):
+        for refusal in (f"status 429: {branded.url}/portal/s/", "a status of 429"):
             customer.allow(refusal)  # type: ignore[attr-defined]
         for page, tenant in ((customer, "acme"), (newcomer, TENANT)):
             page.goto(portal_link(branded.stage, tenant))
