@@ -13,7 +13,6 @@ from psycopg import Connection
 
 from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.retry import clean_text
-from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.expressions.lanes import Lanes, Task
@@ -23,11 +22,9 @@ from fencepost.store.leases import read_endpoints
 from fencepost.store.settlements import Settlement
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.prepare import Prepared, refusal, release
+from fencepost.worker.prepare import POSTPONED, Prepared, filtered, refusal, release
 
 log = logging.getLogger(__name__)
-
-POSTPONED: Final = "expression_postponed"
 
 STALE_SECONDS: Final = 0.1
 """After a wait this long, a delivery is sent only if its subscription is unchanged."""
@@ -210,13 +207,7 @@ def _ending(task: Task, held: _Held) -> Settlement | None:
     claimed = held.prepared.claimed
     match task.result:
         case Rejected(condition):
-            detail = {
-                "operator": "Fencepost",
-                "condition": clean_text(condition),
-            }  # as 0.2 shows it
-            return Settlement(
-                claimed.lease, State.LEASED, Cause.FILTER, detail=detail, reason="filtered"
-            )
+            return filtered(claimed, condition)
         case Failed(message):
             return refusal(claimed, ErrorClass(f"{task.job.purpose}_failed"), clean_text(message))
         case Postponed(why, delay):

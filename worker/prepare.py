@@ -12,6 +12,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.deliveries.models import ErrorClass, Lease, Reply
+from fencepost.deliveries.retry import clean_text
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
@@ -36,6 +37,7 @@ from fencepost.subscriptions.urls import check_url
 log = logging.getLogger(__name__)
 
 KEY_UNAVAILABLE = "key_unavailable"
+POSTPONED = "expression_postponed"
 
 RELEASE_DELAYS = {
     "unsupported": timedelta(seconds=60),
@@ -102,6 +104,12 @@ def release(
         message=message,
         reason=reason,
     )
+
+
+def filtered(claimed: Claimed, condition: str) -> Settlement:
+    """Return the settlement for a delivery whose filter is false because of this condition."""
+    detail = {"operator": "Fencepost", "condition": clean_text(condition)}  # 0.2 shows "operator"
+    return Settlement(claimed.lease, State.LEASED, Cause.FILTER, detail=detail, reason="filtered")
 
 
 def _needs_filter(one: Prepared) -> bool:

@@ -60,12 +60,12 @@ class Costs:
 
     def of(self, job: Job) -> float:
         """Return the seconds that a job will probably take."""
-        known = self._known.get((job.owner, job.purpose, job.text))
+        known = self._known.get((job.owner, job.purpose, hash(job.text)))
         return self._known.get(job.owner, _LEAST_SECONDS) if known is None else known
 
     def note(self, job: Job, seconds: float) -> None:
         """Record what a job took."""
-        own = job.owner, job.purpose, job.text
+        own = job.owner, job.purpose, hash(job.text)
         for key in (own,) if own in self._known else (own, job.owner):
             self._known[key] = max(seconds, _LEAST_SECONDS, _FADING * self._known.pop(key, 0))
             if len(self._known) > _MOST_REMEMBERED:

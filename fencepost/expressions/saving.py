@@ -27,7 +27,7 @@ def check_expression(purpose: Purpose, text: str) -> None:
     """Raise InvalidInputError if an expression is malformed, or would fail on every event."""
     if len(text) > LONGEST:
         raise InvalidInputError(purpose, f"{purpose} must be at most {LONGEST} characters long")
-    trial = Job(purpose, text, _SAMPLE, owner=text)  # so that it has a turn of its own
+    trial = Job(purpose, text, _SAMPLE, owner=str(hash(text)))  # so that it has a turn of its own
     check = trial._replace(purpose="check filter" if purpose == "filter" else "check transform")
     for job in (check, trial):
         (result,) = lanes.shared.run([job])
