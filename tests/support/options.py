@@ -63,7 +63,7 @@ def play(stage: Stage, sub: UUID) -> dict[str, UUID]:
     )
     ends = [
         prepare.refusal(failed, ErrorClass.FILTER_FAILED, "there is no field total"),
-        prepare._filtered(filtered, CONDITION),  # noqa: SLF001
+        prepare.filtered(filtered, CONDITION),
         prepare.release(tokenless, "token_unavailable", "it answered 503", timedelta(hours=1)),
     ]
     settle_many(stage.conn, ends, worker_id="worker-a")
