@@ -1,7 +1,8 @@
 """Deliver tenants' events over three nodes under random faults: ``make soak-fleet``.
 
-Each node suffers the faults of ``soak.py``. Meanwhile an operator moves tenants, and adds and edits
-subscriptions. Losses and order are judged from what producers were told and the receiver saw.
+Each node suffers the faults of ``soak.py``. Meanwhile an operator moves tenants, and adds, edits
+and removes endpoints, often while their node lags or has lost its slot. Losses, order and
+disobeyed edits are judged from what producers and the operator were told, and the receiver saw.
 """
 
 from __future__ import annotations
@@ -16,20 +17,23 @@ import threading
 import time
 from collections import Counter, defaultdict
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import NamedTuple
 
 import psycopg
 
+from fencepost.dashboard.app import create_app
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError, WrongNodeError
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.settings import Settings
-from fencepost.store import fleet, subscriptions
+from fencepost.shapes import NOT_IN_FORCE
+from fencepost.stats.alerts import AlertKind
+from fencepost.store import fleet, people
 from fencepost.store.connections import connect
 from fencepost.store.tenants import create_tenant
-from fencepost.subscriptions.spec import read_change
 from soak import BATCH, Account, flaky_receiver, main, wait_for_room, wait_until_done
+from support.dashboard import Api
 from support.factories import subscribe
 from support.fleet import Servers, make_template
 from support.invariants import broken_on_the_wire
@@ -52,17 +56,33 @@ SHORTEST_SECONDS = 10
 PAUSE = 15
 """The most seconds between two faults of a node, or two rounds of the operator."""
 PATIENCE = 300
-OWN_EVENT = "starts_with(event_type, 'fencepost.')"
+OWN_TYPES = [
+    *(kind.event_type for kind in AlertKind),
+    "fencepost.endpoint.failing",
+    "fencepost.endpoint.paused",
+]
+"""The alerts and notices that workers publish. No other event may lack an acknowledgement."""
+EDITED = {"edited-on-b": "b", "edited-on-c": "c"}
+"""The tenants for which only the operator publishes, right after each edit, and their nodes."""
+_GIVEN_UP = "deliveries given up by a removal or a filter"
+_MAKING_UP = "SELECT FROM webhook_late_subscriptions WHERE last_id IS NOT NULL"
 OUTAGES = (psycopg.OperationalError, DatabaseUnavailableError)
 
 
 class Endpoint(NamedTuple):
-    """A subscription, which must get its tenant's events from number ``since`` on."""
+    """A subscription, which must get its tenant's events from number ``since`` on.
+
+    Events are numbered before they are published. ``ends`` has the paths that the subscription no
+    longer sends to, each with a number that was drawn after the edit's answer. ``path`` is None
+    once it takes no events, which also gives up those that were still on their way.
+    """
 
     id: object
     tenant: str
     is_ordered: bool
+    path: str | None
     since: int = 0
+    ends: tuple[tuple[str, int], ...] = ()
 
 
 class Run:
@@ -75,37 +95,48 @@ class Run:
         self.endpoint_keyring = Keyring.parse(endpoint_keys)
         self.environs = {node.name: environ_of(node.url, keys, endpoint_keys) for node in servers}
         self.numbers = itertools.count(1)
-        self.endpoints = {}  # by path
+        self.endpoints = {}  # by id
+        self.troubles = {}  # by node
         self.has_moved = threading.Event()
         self.is_over = threading.Event()
 
+    def new_path(self, tenant):
+        return f"/{tenant}/{next(self.numbers)}"
+
     def subscribe(self, conn, tenant, **terms):
-        path = f"/{tenant}/{next(self.numbers)}"
+        path = self.new_path(tenant)
         id_, _ = subscribe(
-            conn, self.endpoint_keyring, self.receiver_url + path,
+            conn, self.endpoint_keyring, self.receiver_url + path, name=path[1:].replace("/", "-"),
             tenant=tenant, event_types=["*"], event_type_patterns=["%"], max_attempts=50, **terms,
         )  # fmt: skip
-        return path, Endpoint(id_, tenant, terms.get("ordered", False))
+        self.endpoints[str(id_)] = Endpoint(str(id_), tenant, terms.get("ordered", False), path)
 
-    def command(self, *arguments):
+    def until(self, condition):
+        """Wait for a condition, unless a fault could not be undone, such as by a restart."""
+
+        def holds():
+            for trouble in self.troubles.values():
+                trouble.check()
+            return condition() or threading.Event().wait(0.1)
+
+        return eventually(holds, within=PATIENCE)
+
+    def despite_outages(self, action, *args):
+        """Repeat an action until no database is away, and return its result."""
+
+        def attempt():
+            with suppress(*OUTAGES):
+                return [action(*args)]
+
+        return self.until(attempt)[0]
+
+    def command(self, *arguments, **environ):
         """Run ``fencepost`` on the owner."""
         argv = [sys.executable, "-P", "-m", "fencepost", *arguments]
         return subprocess.run(
-            argv, env=self.environs["a"], check=False, text=True, timeout=10 * PATIENCE,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+            argv, env=self.environs["a"] | environ, check=False, text=True,
+            timeout=10 * PATIENCE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         )  # fmt: skip
-
-
-def despite_outages(action, *args):
-    """Repeat an action until no database is away, and return its result."""
-
-    def attempt():
-        try:
-            return [action(*args)]
-        except OUTAGES:
-            return threading.Event().wait(0.1)
-
-    return eventually(attempt, within=PATIENCE)[0]
 
 
 class Shop:
@@ -133,7 +164,7 @@ class Shop:
                 if left < count / 4:  # even a short run publishes after a move
                     self._run.has_moved.wait(PATIENCE)
                 if len(batches) % 10 == 0:
-                    despite_outages(lambda: wait_for_room(self._conn(self._node), AHEAD))
+                    self._run.despite_outages(lambda: wait_for_room(self._conn(self._node), AHEAD))
                 batch = [
                     (next(self._run.numbers), rng.choice(tenants)) for _ in range(min(left, BATCH))
                 ]
@@ -145,8 +176,15 @@ class Shop:
                 if rng.random() < 0.1:
                     self._send(rng.choice(batches))
         finally:
-            for conn in self._conns.values():
-                conn.close()
+            self.close()
+
+    def publish_now(self, tenant):
+        """Publish a few events for one tenant."""
+        self._send([(next(self._run.numbers), tenant) for _ in range(3)])
+
+    def close(self):
+        for conn in self._conns.values():
+            conn.close()
 
     def _conn(self, node):
         if node not in self._conns or self._conns[node].closed:
@@ -165,11 +203,11 @@ class Shop:
                 self._follow(events[0], commits)
 
     def _follow(self, event, commits):
-        eventually(lambda: self._try(self._homes[event[1]], [event], commits), within=PATIENCE)
+        self._run.until(lambda: self._try(self._homes[event[1]], [event], commits))
 
     def _try(self, node, events, commits):
         try:
-            ids = despite_outages(self._transaction, node, events, commits)
+            ids = self._run.despite_outages(self._transaction, node, events, commits)
         except WrongNodeError as error:
             if len(events) == 1:
                 self.done["redirects that producers followed"] += error.node != node
@@ -195,94 +233,210 @@ class Shop:
 
 
 class Operator:
-    """Moves tenants, and adds and edits subscriptions."""
+    """Moves tenants, and adds, edits and removes endpoints through the API."""
 
-    def __init__(self, run, homes, rng):
+    def __init__(self, run, homes, api, rng):
         self.done = Counter()
         self.faults = []
+        self.shops = {node: Shop(run, node, [tenant], rng) for tenant, node in EDITED.items()}
         self._run = run
         self._homes = dict(homes)
+        self._api = api
         self._rng = rng
 
     def work(self):
         """Do each of these at least once, and go on until the run is over."""
         self._run.is_over.wait(1)
-        while True:
+        troubles = itertools.cycle((self._lagging, self._without_slot, nullcontext))
+        for trouble in troubles:
             try:
                 self._move()
             finally:
                 self._run.has_moved.set()
-            self._add()
-            self._edit()
+            quiet, node = self._rng.choice(list(EDITED.items()))
+            busy = [tenant for tenant, home in self._homes.items() if home == node]
+            with trouble(node):
+                for tenant in (quiet, *self._rng.sample(busy, min(1, len(busy)))):
+                    self._edit_endpoints(tenant)
+                self._run.is_over.wait(self._rng.uniform(0, PAUSE / 3))
+            self._tune()
             if self._run.is_over.wait(self._rng.uniform(0, PAUSE)):
-                return
+                break
+        for shop in self.shops.values():
+            shop.close()
 
     def _move(self):
         """Move some tenants, one of them with an ordered subscription."""
         to = self._rng.choice(list(FIRST_FAULTS))
-        others = [each for each in self._run.endpoints.values() if self._homes[each.tenant] != to]
+        others = [e for e in self._run.endpoints.values() if self._homes.get(e.tenant, to) != to]
         chosen = [self._rng.choice([each for each in others if each.is_ordered] or others)]
         tenants = sorted({each.tenant for each in chosen + self._rng.sample(others, 3)})
-
-        def has_moved():
-            done = self._run.command("tenant", "move", *tenants, "--to", to)
-            self.done["runs of `tenant move` that had to be repeated"] += bool(done.returncode)
-            if "Traceback" in done.stdout:
-                self.faults.append(f"tenant move: {done.stdout[-1500:]}")
-            assert time.monotonic() < until, done.stdout
-            return done.returncode == 0
-
-        until = time.monotonic() + PATIENCE
-        eventually(has_moved, within=math.inf)
+        self._repeat("tenant", "move", *tenants, "--to", to)
         self._homes |= dict.fromkeys(tenants, to)
         self.done["tenants moved"] += len(tenants)
 
-    def _add(self):
-        tenant = self._rng.choice(list(self._homes))
-        path, endpoint = self._on_owner(lambda conn: self._run.subscribe(conn, tenant))
-        mark = self._on_owner(fleet.mark_copies)
-        for node in self._run.servers:
-            assert despite_outages(_has_mark, node, mark), f"node {node.name} has no new copies"
-        self._run.endpoints[path] = endpoint._replace(since=next(self._run.numbers))
-        self.done["subscriptions added"] += 1
+    def _repeat(self, *arguments, **environ):
+        """Run a command until it succeeds."""
 
-    def _edit(self):
+        def succeeds():
+            done = self._run.command(*arguments, **environ)
+            name = " ".join(arguments[:2])
+            self.done[f"runs of `{name}` that had to be repeated"] += bool(done.returncode)
+            if "Traceback" in done.stdout:
+                self.faults.append(f"{name}: {done.stdout[-1500:]}")
+            assert time.monotonic() < until, done.stdout
+            return done.returncode == 0
+
+        until = time.monotonic() + PATIENCE / 2
+        self._run.until(succeeds)
+
+    @contextmanager
+    def _lagging(self, node):
+        self._set_copying(node, "DISABLE")
+        self.done["times that a node lagged during edits"] += 1
+        yield
+        self._set_copying(node, "ENABLE")
+
+    @contextmanager
+    def _without_slot(self, node):
+        def has_dropped():
+            with suppress(psycopg.errors.ObjectInUse), _as_superuser(self._run.servers.a) as conn:
+                return conn.execute(
+                    "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots"
+                    " WHERE slot_name = %s",
+                    (slot,),
+                )
+
+        slot = self._set_copying(node, "DISABLE")
+        self._run.until(lambda: self._run.despite_outages(has_dropped))
+        self.done["times that a node had lost its slot during edits"] += 1
+        yield
+        url, owner = (self._run.servers.nodes[name].superuser_url for name in (node, "a"))
+        self._repeat("node", "join", node, url, FENCEPOST_DATABASE_URL=owner)
+
+    def _set_copying(self, node, how):
+        def alter():
+            with _as_superuser(self._run.servers.nodes[node]) as conn:
+                ((name,),) = conn.execute("SELECT subname FROM pg_subscription")
+                conn.execute(f"ALTER SUBSCRIPTION {name} {how}")
+                return name
+
+        return self._run.despite_outages(alter)
+
+    def _edit_endpoints(self, tenant):
+        """Add two endpoints. One stays, at another URL. The other stops getting events."""
+        kept = self._add(tenant, ordered=self._rng.random() < 0.5)
+        path = self._run.new_path(tenant)
+        number = self._edit(kept, "PATCH", {"url": self._run.receiver_url + path})
+        self._note(kept._replace(path=path, ends=((kept.path, number),)), "given another URL")
+        ended = self._add(tenant)
+        what, *edit = self._rng.choice([
+            ("removed", "DELETE", None),
+            ("given other event types", "PATCH", {"event_types": ["other"]}),
+            ("given a false filter", "PATCH", {"filter": "false"}),
+        ])  # fmt: skip
+        number = self._edit(ended, *edit)
+        self._note(ended._replace(path=None, ends=((ended.path, number),)), what)
+
+    def _add(self, tenant, *, ordered=False):
+        path = self._run.new_path(tenant)
+        fields = {
+            "name": path[1:].replace("/", "-"), "url": self._run.receiver_url + path,
+            "tenant": tenant, "ordered": ordered, "max_attempts": 50, "backoff_base_seconds": 0.1,
+            "backoff_cap_seconds": 0.1,
+        }  # fmt: skip
+        answer = None
+
+        def find():
+            with _connect(self._run.servers.a) as conn:
+                query = "SELECT id::text FROM webhook_subscriptions WHERE name = %(name)s"
+                return conn.execute(query, fields).fetchone()
+
+        def exists():  # also after a 503, if only the commit's confirmation was lost
+            nonlocal answer
+            answer = self._api.call("POST", "/subscriptions", json=fields)
+            assert answer.status_code in {201, 503}, answer.text
+            return self._run.despite_outages(find)
+
+        added = Endpoint(*self._run.until(exists), tenant, ordered, path)
+        added = added._replace(since=self._once_in_force(added, answer))
+        self._note(added, "added")
+        return added
+
+    def _edit(self, endpoint, method, fields):
+        answer = self._call(method, f"/subscriptions/{endpoint.id}", fields)
+        return self._once_in_force(endpoint, answer)
+
+    def _once_in_force(self, endpoint, answer):
+        """Return a number below those of all events that must obey an edit."""
+        if NOT_IN_FORCE in answer.headers or answer.status_code >= 300:
+            self.done["edits that were not in force when answered"] += 1
+            # Any edit of the tenant tells its node all that it lacks. A removal cannot be repeated.
+            other = next(e for e in self._run.endpoints.values() if e.tenant == endpoint.tenant)
+            path = f"/subscriptions/{other.id}/rotate-secret"
+            self._run.until(lambda: NOT_IN_FORCE not in self._call("POST", path).headers)
+        return next(self._run.numbers)
+
+    def _note(self, endpoint, what):
+        self._run.endpoints[endpoint.id] = endpoint
+        self.done[f"endpoints {what}"] += 1
+        if node := EDITED.get(endpoint.tenant):
+            self.shops[node].publish_now(endpoint.tenant)
+
+    def _tune(self):
         """Pause a subscription, change its limit and its secret, and resume it."""
-        id_ = self._rng.choice(list(self._run.endpoints.values())).id
-        keyring, limit = self._run.endpoint_keyring, self._rng.randint(10, 20)
-        rules = Settings.load(self._run.environs["a"]).endpoint_rules
-
-        def set_limit(conn):
-            current = subscriptions.lock_subscription(conn, id_)
-            fields = {"rate_limit_per_second" if current.ordered else "max_in_flight": limit}
-            change = read_change(fields, current, rules)
-            subscriptions.update_subscription(conn, keyring, id_, change, actor="soak")
-
-        for edit in (
-            lambda conn: subscriptions.pause_subscription(conn, id_, actor="soak"),
-            set_limit,
-            lambda conn: subscriptions.rotate_secret(conn, keyring, id_, actor="soak"),
-            lambda conn: subscriptions.resume_subscription(conn, id_, actor="soak"),
+        chosen = self._rng.choice([each for each in self._run.endpoints.values() if each.path])
+        limit = "rate_limit_per_second" if chosen.is_ordered else "max_in_flight"
+        for method, action, fields in (
+            ("POST", "/pause", None),
+            ("PATCH", "", {limit: self._rng.randint(10, 20)}),
+            ("POST", "/rotate-secret", None),
+            ("POST", "/resume", None),
         ):
-            self._on_owner(edit)
-            self._run.is_over.wait(0.2)
-        self.done["subscriptions edited"] += 1
+            self._call(method, f"/subscriptions/{chosen.id}{action}", fields)
+        self.done["endpoints paused, limited and resumed"] += 1
 
-    def _on_owner(self, edit):
-        def attempt():
-            with _connect(self._run.servers.a, "dashboard") as conn, conn.transaction():
-                return edit(conn)
+    def _call(self, method, path, fields=None):
+        """Repeat a request while it gets a 503. A removal whose answer was lost then gets a 404."""
 
-        return despite_outages(attempt)
+        def answered():
+            answer = self._api.call(method, path, json=fields)
+            return answer.status_code != 503 and [answer]
+
+        (answer,) = self._run.until(answered)
+        assert answer.status_code < 300 or (method, answer.status_code) == ("DELETE", 404), (
+            answer.text
+        )
+        return answer
+
+
+@contextmanager
+def _dashboard(run):
+    """Yield a client of the API, which runs in this process."""
+    with _connect(run.servers.a, "dashboard") as conn, conn.transaction():
+        _, token = people.create_token(conn, "soak", role="admin", actor="soak")
+    app = create_app(Settings.load(run.environs["a"] | {"FENCEPOST_SECRET_KEY": "soak" * 16}))
+    try:
+        yield Api(app.test_client(), {"admin": token})
+    finally:
+        app.extensions["fencepost"].hub.close()
+        app.extensions["fencepost_pools"].dispose()
+
+
+def _as_superuser(node):
+    return psycopg.connect(node.superuser_url, autocommit=True)
 
 
 def _connect(node, role="owner"):
     return connect(node.url, role=role, schema="public", name="soak")
 
 
-def _has_mark(node, mark):
-    with _connect(node) as conn:
-        return fleet.wait_for_mark(conn, mark, seconds=PATIENCE)
+def _catch_up(servers):
+    with _connect(servers.a) as conn:
+        mark = fleet.mark_copies(conn)
+    for node in servers:
+        with _connect(node) as conn:
+            assert fleet.wait_for_mark(conn, mark, seconds=PATIENCE), f"node {node.name} is behind"
 
 
 def _grouped(items, key):
@@ -293,18 +447,25 @@ def _grouped(items, key):
 
 
 def soak(count, seed, folder, *, report=lambda _: None):
-    """Make at least ``count`` deliveries under faults, and account for them."""
+    """Make at least ``count`` deliveries under faults, and account for them.
+
+    The servers' data and all logs stay in ``folder``, which PostgreSQL's system user must reach.
+    """
     keys, endpoint_keys = Keyring.generate(), Keyring.generate()
     with ExitStack() as stack:
         template = make_template(folder / "servers" / "template")
-        servers = stack.enter_context(Servers(template, map(Keyring.parse, (keys, endpoint_keys))))
+        keyrings = map(Keyring.parse, (keys, endpoint_keys))
+        servers = stack.enter_context(Servers(template, keyrings, keep_in=folder / "servers"))
+        (folder / "keys.env").write_text(
+            f"FENCEPOST_KEYS={keys}\nFENCEPOST_ENDPOINT_KEYS={endpoint_keys}\n"
+        )
         for name in FIRST_FAULTS:
             servers.start(name, **CONFIGURATION)
         servers.join("b", "c")
         url, receiver = stack.enter_context(flaky_receiver(folder, seed))
         run = Run(servers, url, keys, endpoint_keys)
         homes = _add_tenants(run, min(TENANTS, max(12, count // 50)))
-        rng, troubles, shops = random.Random(seed), {}, []
+        rng, troubles, shops = random.Random(seed), run.troubles, []
         for name, first in FIRST_FAULTS.items():
             (logs := folder / name).mkdir()
             server, its_seed = servers.nodes[name].server, rng.getrandbits(32)
@@ -313,7 +474,7 @@ def soak(count, seed, folder, *, report=lambda _: None):
             )
             tenants = [tenant for tenant, home in homes.items() if home == name]
             shops.append(Shop(run, name, tenants, random.Random(its_seed)))
-        operator = Operator(run, homes, rng)
+        operator = Operator(run, homes, stack.enter_context(_dashboard(run)), rng)
         for trouble in troubles.values():
             trouble.begin()
         report("the fleet is running")
@@ -322,11 +483,15 @@ def soak(count, seed, folder, *, report=lambda _: None):
         for trouble in troubles.values():
             trouble.end()
         receiver.send(signal.SIGUSR1)
+        _catch_up(servers)
         for node in servers:
             with _connect(node) as conn:
+                eventually(lambda c=conn: not c.execute(_MAKING_UP).rowcount, within=PATIENCE)
                 wait_until_done(conn)
         report("all are delivered")
-        return _account(run, shops, operator, troubles, folder / "requests")
+        return _account(
+            run, [*shops, *operator.shops.values()], operator, troubles, folder / "requests"
+        )
 
 
 def _add_tenants(run, count):
@@ -334,14 +499,11 @@ def _add_tenants(run, count):
     homes = {f"t{n}": node for n, node in zip(range(count), itertools.cycle(FIRST_FAULTS))}
     special = [{"ordered": True}, {"max_in_flight": 2, "rate_limit_per_second": 20}, {}, {}, {}]
     with _connect(run.servers.a, "dashboard") as conn, conn.transaction():
-        for (tenant, node), terms in zip(homes.items(), itertools.cycle(special)):
+        for (tenant, node), terms in zip((homes | EDITED).items(), itertools.cycle(special)):
             create_tenant(conn, tenant, {}, node=node, actor="soak")
-            run.endpoints.update(
-                [run.subscribe(conn, tenant), run.subscribe(conn, tenant, **terms)]
-            )
-    with _connect(run.servers.a) as conn:
-        mark = fleet.mark_copies(conn)
-    assert all(_has_mark(node, mark) for node in run.servers)
+            run.subscribe(conn, tenant)
+            run.subscribe(conn, tenant, **terms)
+    _catch_up(run.servers)
     return homes
 
 
@@ -359,24 +521,29 @@ def _play(run, shops, operator, events_each):
 
 
 def judge_arrivals(endpoints, acknowledged, requests):
-    """Return how many deliveries the receiver never accepted, and how many requests came early.
+    """Count the deliveries that were never accepted, and the requests that were early or unwanted.
 
     A request to an ordered endpoint is early while an earlier event has not been accepted there.
+    One is unwanted if its event was published after an edit had taken its path away.
     """
     of_tenant = _grouped(sorted(acknowledged), lambda event: event[1])
-    at_path = _grouped(requests, lambda request: request[5])
-    lost = early = 0
-    for path, endpoint in endpoints.items():
-        due = [acknowledged[e] for e in of_tenant[endpoint.tenant] if e[0] >= endpoint.since]
+    numbers = {id_: number for (number, _), id_ in acknowledged.items()}
+    whose = {path: e.id for e in endpoints for path in (e.path, *dict(e.ends))}
+    requests_of = _grouped(requests, lambda request: whose[request[5]])
+    lost = early = unwanted = 0
+    for endpoint in endpoints:
+        events = of_tenant[endpoint.tenant] if endpoint.path else ()
+        due = [acknowledged[event] for event in events if event[0] >= endpoint.since]
         places, accepted, head = {id_: place for place, id_ in enumerate(due)}, set(), 0
-        for _, event, _, _, status, _ in at_path[path]:
+        for _, event, _, _, status, path in requests_of[endpoint.id]:
             early += endpoint.is_ordered and places.get(event, 0) > head
+            unwanted += numbers.get(event, 0) > dict(endpoint.ends).get(path, math.inf)
             if status == "204":
                 accepted.add(event)
             while head < len(due) and due[head] in accepted:
                 head += 1
         lost += len(places.keys() - accepted)
-    return lost, early
+    return lost, early, unwanted
 
 
 def _account(run, shops, operator, troubles, log):
@@ -384,12 +551,12 @@ def _account(run, shops, operator, troubles, log):
         verifying = threads.submit(run.command, "verify", "--all")
         with log.open() as lines:
             requests = [tuple(map(sys.intern, line.split())) for line in lines]
-        stored, events, rows, wire = _read_nodes(run.servers, requests)
+        stored, events, rows, wire = _read_nodes(run, requests)
         verified = verifying.result()
     acknowledged = {event: id_ for shop in shops for event, id_ in shop.acknowledged.items()}
     rolled_back = set().union(*(shop.rolled_back for shop in shops))
     known = events.keys() | {request[1] for request in requests}
-    lost, early = judge_arrivals(run.endpoints, acknowledged, requests)
+    lost, early, unwanted = judge_arrivals(run.endpoints.values(), acknowledged, requests)
     rows = {
         "tenants": len({endpoint.tenant for endpoint in run.endpoints.values()}),
         "events acknowledged to their producer": len(acknowledged),
@@ -404,7 +571,10 @@ def _account(run, shops, operator, troubles, log):
     must_be_none = {
         "acknowledged events on no node": len(set(acknowledged.values()) - events.keys()),
         "deliveries lost: the receiver never accepted them": lost,
-        "deliveries that did not reach DELIVERED": len(stored) - rows["deliveries DELIVERED"],
+        "deliveries that did not reach DELIVERED": len(stored)
+        - rows["deliveries DELIVERED"]
+        - rows[_GIVEN_UP],
+        "requests that disobeyed an edit whose answer came before their event": unwanted,
         "rolled back events that were stored or sent": len(known & rolled_back),
         "other events that nobody acknowledged": len(
             known - rolled_back - set(acknowledged.values())
@@ -428,22 +598,28 @@ def _account(run, shops, operator, troubles, log):
     return Account(tuple((rows | must_be_none).items()), tuple(faults))
 
 
-def _read_nodes(servers, requests):
+def _read_nodes(run, requests):
     """Return the deliveries and events by id, some totals, and the broken rules of the wire."""
     stored, events, totals, wire = Counter(), Counter(), Counter(), {}
-    for node in servers:
-        with psycopg.connect(node.superuser_url, autocommit=True) as conn:
+    ended = [endpoint.id for endpoint in run.endpoints.values() if not endpoint.path]
+    is_own = "(event_type = ANY (%(own)s) AND idempotency_key IS NULL)"
+    params = {"own": OWN_TYPES, "ended": ended}
+    for node in run.servers:
+        with _as_superuser(node) as conn:
             here = {id_ for (id_,) in conn.execute("SELECT id::text FROM webhook_deliveries")}
             stored.update(here)
-            published = f"SELECT id::text FROM webhook_events WHERE NOT {OWN_EVENT}"
-            events.update(id_ for (id_,) in conn.execute(published))
+            published = f"SELECT id::text FROM webhook_events WHERE NOT {is_own}"
+            events.update(id_ for (id_,) in conn.execute(published, params))
             for name, rows in {
                 "deliveries DELIVERED": "webhook_deliveries WHERE current_state = 'DELIVERED'",
+                _GIVEN_UP: "webhook_deliveries WHERE subscription_id = ANY (%(ended)s::uuid[])"
+                " AND (dead_reason = 'subscription_removed' OR discarded_at IS NOT NULL)",
                 "leases that expired": "webhook_delivery_attempts WHERE state = 'LEASE_EXPIRED'",
                 "late writes that fencing refused": "webhook_fenced_writes",
-                "alerts and notices that Fencepost published": f"webhook_events WHERE {OWN_EVENT}",
             }.items():
-                totals[name] += conn.execute(f"SELECT count(*) FROM {rows}").fetchone()[0]
+                totals[name] += conn.execute(f"SELECT count(*) FROM {rows}", params).fetchone()[0]
+            own = f"SELECT 'events ' || event_type FROM webhook_events WHERE {is_own}"
+            totals.update(name for (name,) in conn.execute(own, params))
             found = broken_on_the_wire(conn, (r[:4] for r in requests if r[0] in here))
             wire |= {f"node {node.name}, {rule}": at for rule, at in found.items()}
     return stored, events, totals, wire

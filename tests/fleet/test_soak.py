@@ -3,30 +3,61 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 
+from soak import Account, run_in_folder
 from soak_fleet import Endpoint, judge_arrivals, soak
 from support.trouble import ABSENCE, CRASH, CUT, FREEZE, KILL
 
 SEED = int(os.environ.get("TEST_SEED", "11"))
+ACKNOWLEDGED = {(1, "t"): "first", (3, "t"): "second", (5, "t"): "third"}
 
 
-def test_nothing_is_lost_while_nodes_crash_and_tenants_move(tmp_path):
-    account = soak(3_000, SEED, tmp_path)
+def test_nothing_is_lost_while_nodes_crash_and_tenants_move():
+    account = run_in_folder(partial(soak, 3_000, SEED))
     assert account.faults == ()
     rows = dict(account.rows)
     assert rows["deliveries DELIVERED"] >= 3_000
-    happened = ("redirects that producers followed", "requests that the receiver saw again")
+    happened = (
+        "redirects that producers followed",
+        "requests that the receiver saw again",
+        "times that a node lagged during edits",
+        "endpoints given another URL",
+    )
     assert all(rows[name] for name in (ABSENCE, CRASH, CUT, FREEZE, KILL, *happened))
 
 
+def judge(endpoint, *answers):
+    """Return what is lost, early and unwanted. An answer is an event, a status and maybe a path."""
+    requests = [("-", event, "1", "1", status, *(at or ["/t"])) for event, status, *at in answers]
+    return judge_arrivals([endpoint], ACKNOWLEDGED, requests)
+
+
 def test_the_account_notices_a_loss_and_an_overtaking_request():
-    acknowledged = {(1, "t"): "first", (2, "t"): "second", (3, "t"): "third"}
-    endpoints = {"/t": Endpoint(None, "t", is_ordered=True)}
+    ordered = Endpoint("id", "t", is_ordered=True, path="/t")
+    first, second, third = (("first", "204"), ("second", "204"), ("third", "204"))
+    assert judge(ordered, first, second, first, third) == (0, 0, 0)
+    assert judge(ordered, first, second, ("third", "503")) == (1, 0, 0)
+    assert judge(ordered, ("first", "0"), second, first, third) == (0, 1, 0)
 
-    def judge(*answers):
-        requests = [("-", event, "1", "1", status, "/t") for event, status in answers]
-        return judge_arrivals(endpoints, acknowledged, requests)
 
-    assert judge(("first", "204"), ("second", "204"), ("first", "204"), ("third", "204")) == (0, 0)
-    assert judge(("first", "204"), ("second", "204"), ("third", "503")) == (1, 0)
-    assert judge(("first", "0"), ("second", "204"), ("first", "204"), ("third", "204")) == (0, 1)
+def test_the_account_notices_an_edit_that_was_not_in_force():
+    added = Endpoint("id", "t", is_ordered=False, path="/t", since=2)
+    second, third = ("second", "204"), ("third", "204")
+    assert judge(added, second, third) == (0, 0, 0)
+    assert judge(added, third) == (1, 0, 0)
+    changed = added._replace(path="/new", ends=(("/t", 4),))
+    assert judge(changed, second, (*third, "/new")) == (0, 0, 0)
+    assert judge(changed, second, third) == (0, 0, 1)
+    removed = changed._replace(path=None)
+    assert judge(removed) == (0, 0, 0)
+    assert judge(removed, ("third", "503")) == (0, 0, 1)
+
+
+def test_only_a_failed_run_is_kept(capsys):
+    folders = []
+    for faults in ((), ("lost",)):
+        run_in_folder(lambda folder, faults=faults: folders.append(folder) or Account((), faults))
+    assert not folders[0].exists()
+    assert str(folders[1]) in capsys.readouterr().out
+    folders[1].rmdir()

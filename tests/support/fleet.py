@@ -92,12 +92,18 @@ class Node:
 
 
 class Servers:
-    """Servers by name, as in ``servers.b``. The owner is ``a``."""
+    """Servers by name, as in ``servers.b``. The owner is ``a``.
 
-    def __init__(self, template, keyrings):
+    Their data is deleted at the end, unless it is in a folder to ``keep_in``.
+    """
+
+    def __init__(self, template, keyrings, *, keep_in=None):
         self._template = template
         self._keyrings = keyrings
-        self._folder = Path(tempfile.mkdtemp(prefix="fencepost-test-", dir=template.parents[2]))
+        self._is_kept = keep_in is not None
+        self._folder = keep_in or Path(
+            tempfile.mkdtemp(prefix="fencepost-test-", dir=template.parents[2])
+        )
         self._folder.chmod(0o711)
         self.nodes = {}
         self.joined = []
@@ -118,7 +124,8 @@ class Servers:
         for node in reversed(self.nodes.values()):
             node.close()
             node.server.stop()
-        shutil.rmtree(self._folder)
+        if not self._is_kept:
+            shutil.rmtree(self._folder)
 
     def start(self, name, **configuration):
         """Start a migrated server that is not in the fleet yet."""

@@ -84,6 +84,10 @@ class Trouble:
         """Stop injecting faults and leave the workers running."""
         self._stop.set()
         self._thread.join()
+        self.check()
+
+    def check(self) -> None:
+        """Raise the error that has ended the faults, such as a server that did not start again."""
         if self._failure is not None:
             raise self._failure
 
