@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import random
+import shutil
 import signal
 import sys
 import tempfile
@@ -17,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -251,6 +253,21 @@ def _paid_for(conn: Connection[Any], payer: ExampleReceiver) -> list[tuple[objec
     ).fetchall()
 
 
+def run_in_folder(run: Callable[[Path], Account]) -> Account:
+    """Give a soak a folder that PostgreSQL's user can reach, and keep it unless the soak passes."""
+    folder, has_passed = Path(tempfile.mkdtemp(prefix="fencepost-soak-")), False
+    folder.chmod(0o711)
+    try:
+        account = run(folder)
+        has_passed = not account.faults
+    finally:
+        if has_passed:
+            shutil.rmtree(folder)
+        else:
+            print(f"The databases and logs of this run are kept in {folder}", flush=True)
+    return account
+
+
 def main(run: Callable[..., Account] = soak, description: str | None = __doc__) -> int:
     """Run a soak test and print its account."""
     parser = argparse.ArgumentParser(description=description)
@@ -263,9 +280,7 @@ def main(run: Callable[..., Account] = soak, description: str | None = __doc__) 
     def report(what: str) -> None:
         print(f"{time.monotonic() - began:.0f} s: {what}", flush=True)
 
-    with tempfile.TemporaryDirectory(prefix="fencepost-soak-") as folder:
-        Path(folder).chmod(0o711)
-        account = run(options.deliveries, options.seed, Path(folder), report=report)
+    account = run_in_folder(partial(run, options.deliveries, options.seed, report=report))
     minutes = (time.monotonic() - began) / 60
     print(f"{options.deliveries:,} deliveries with seed {options.seed} in {minutes:.1f} minutes")
     for name, count in account.rows:
