@@ -129,6 +129,8 @@ _ALL: Final = (
           "fix the cause in the database"),
     Reason("moving", Whose.SENDER, Source.QUEUE, End.FIX, _BLOCKED, "the tenant is between nodes",
            "`fencepost tenant show` says how far its move is", stops=False),
+    _ours("node_behind", Source.QUEUE, "the node waits for an edit that its copies lack",
+          "see `fencepost node list`; `fencepost node join` renews the copies"),
     # Alerts are events, so these two can open one only afterwards. Prometheus pages meanwhile.
     Reason("no_worker", Whose.SENDER, Source.QUEUE, End.FIX, "workers.gone",
            "no worker is running", "start one: fencepost worker"),

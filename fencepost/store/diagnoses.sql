@@ -95,23 +95,24 @@ heads AS MATERIALIZED (
      CROSS JOIN LATERAL (SELECT * FROM webhook_queue_heads h WHERE h.subscription_id = s.id OFFSET 0) h
 ),
 awaited AS MATERIALIZED (
-    SELECT s.id, min(u.since) AS since, u.refusal
+    SELECT s.id, s.tenant, min(u.since) AS since, u.refusal
       FROM unfanned u
       JOIN subs s ON coalesce(s.tenant, '') = u.whose
      WHERE coalesce(s.id = u.only_subscription_id, u.event_type LIKE ANY (s.patterns))
-     GROUP BY s.id, u.refusal
+     GROUP BY s.id, s.tenant, u.refusal
 ),
+behind AS MATERIALIZED (SELECT * FROM webhook_tenants_behind),
 -- Everything that is overdue has a reason, if only that workers are behind.
 late AS (
-    SELECT h.id, h.due_at AS since, h.head_id AS example_id,
+    SELECT h.id, h.tenant, h.due_at AS since, h.head_id AS example_id,
            CASE WHEN h.ordered THEN 'order'
                 WHEN (SELECT true FROM webhook_reported_slowdowns w WHERE w.subscription_id = h.id LIMIT 1) THEN 'slowed'
                 WHEN h.is_limited THEN 'limited' ELSE 'busy' END AS reason
       FROM heads h WHERE h.due_at < (SELECT late FROM t)
     UNION ALL
-    SELECT a.id, a.since, NULL, 'fan_out' FROM awaited a WHERE a.refusal IS NULL
+    SELECT a.id, a.tenant, a.since, NULL, 'fan_out' FROM awaited a WHERE a.refusal IS NULL
     UNION ALL
-    SELECT s.id, u.since, NULL, 'busy' FROM unreaped u JOIN subs s ON s.id = u.subscription_id
+    SELECT s.id, s.tenant, u.since, NULL, 'busy' FROM unreaped u JOIN subs s ON s.id = u.subscription_id
 )
 SELECT h.subscription_id AS id, h.reason, h.since, h.message, h.example_id
   FROM subs s
@@ -130,7 +131,11 @@ SELECT s.id, o.reason, NULL, o.message, NULL FROM obstacles o JOIN subs s ON s.t
 UNION ALL
 SELECT h.id, 'crash_suspect', h.updated_at, NULL, h.head_id FROM heads h WHERE h.lane = 2
 UNION ALL
-SELECT l.id, coalesce(o.reason, l.reason), l.since, o.message, l.example_id FROM late l LEFT JOIN obstacles o ON o.tenant IS NULL
+SELECT l.id, coalesce(o.reason, b.reason, l.reason), l.since, o.message, l.example_id
+  FROM late l
+  LEFT JOIN obstacles o ON o.tenant IS NULL
+  LEFT JOIN LATERAL (SELECT 'node_behind' AS reason FROM behind b
+                      WHERE b.tenant IN (coalesce(l.tenant, ''), '*') OR l.tenant = '*' LIMIT 1) b ON true
 
 -- name: list_suspects
 -- A superset of the subscriptions that are neither healthy nor paused. Those that wait come first: their reasons are

@@ -95,7 +95,17 @@ def wait(stage, sub):
     stage.deliveries(sub.id)
 
 
+def lack_edit(stage, sub):
+    """tests/fleet/test_health.py has a real node."""
+    stage.deliveries(sub.id)
+    stage.conn.execute(
+        "CREATE OR REPLACE VIEW webhook_tenants_behind AS"
+        f" SELECT id::text AS tenant FROM webhook_tenants WHERE id = '{sub.tenant}'"
+    )
+
+
 WAITS = {
+    "node_behind": lack_edit,
     "busy": wait,
     "order": wait,
     "limited": wait,

@@ -1,0 +1,15 @@
+"""A view by which health tells that deliveries wait for an edit to reach their node.
+
+Locks: none that blocks reads or writes.
+"""
+
+from fencepost.store.schema import execute_in_views, execute_sql
+
+revision = "0064"
+down_revision = "0063"
+
+
+def upgrade() -> None:
+    """Create the view, also for tenants."""
+    execute_sql("0064_nodes_behind.sql")
+    execute_in_views("0064_nodes_behind_views.sql")
