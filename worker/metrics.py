@@ -21,6 +21,7 @@ FENCED_OUT = Counter("fencepost_fenced_out", "Writes that fencing refused.")
 LEASES_LOST = Counter("fencepost_leases_lost", "Leases found lost while their request was open.")
 EXPIRED = Counter("fencepost_leases_expired", "Expired leases that this worker took back.")
 IN_FLIGHT = Gauge("fencepost_in_flight", "Slots in use.")
+READY = Gauge("fencepost_worker_ready", "1 if this worker can renew leases and write outcomes.")
 
 
 class _Server(ThreadingMixIn, WSGIServer):
@@ -48,6 +49,7 @@ class _Quiet(WSGIRequestHandler):
 
 def serve(host: str, port: int, *, is_healthy: Callable[[], bool]) -> WSGIServer:
     """Serve in a daemon thread. Raise SettingsError if the address cannot be bound."""
+    READY.set_function(is_healthy)
     metrics = make_wsgi_app()
 
     def app(environ: dict[str, str], start_response: Callable[..., object]) -> Iterable[bytes]:

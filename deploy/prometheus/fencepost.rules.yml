@@ -3,6 +3,20 @@
 groups:
   - name: fencepost
     rules:
+      - alert: FencepostDown
+        # The dashboard reads its metrics from PostgreSQL. Without either they vanish, and no rule that uses them can fire.
+        expr: absent(fencepost_workers)
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: No dashboard reports metrics. PostgreSQL or all dashboards are down, or the token has expired.
+      - alert: FencepostWorkersCutOff
+        # From the workers' own metrics, which need no database.
+        expr: max by (job) (fencepost_worker_ready) == 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: No worker of the job {{ $labels.job }} can write to PostgreSQL, so they send nothing.
       - alert: FencepostNoWorker
         expr: max by (fleet_node) (fencepost_workers) == 0
         for: 1m
@@ -27,6 +41,13 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $value | humanize }} deliveries wait for a key that no worker has."
+      - alert: FencepostDeliveriesBlocked
+        # FencepostKeyMissing covers missing keys.
+        expr: max by (reason) (fencepost_subscriptions_affected{alert="deliveries.blocked", whose="sender", reason!="key_unavailable"}) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: Deliveries of {{ $value | humanize }} subscriptions are blocked by {{ $labels.reason }}.
       - alert: FencepostFailures
         expr: sum(max by (fleet_node) (rate(fencepost_failed_total[10m]))) / sum(max by (fleet_node) (rate(fencepost_attempts_total[10m]))) > 0.5
         for: 10m

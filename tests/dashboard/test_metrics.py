@@ -10,6 +10,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.store.rollups import fold, read_progress
+from fencepost.worker import metrics as worker_metrics
 from support.factories import pass_time
 from support.moves import roll
 from support.stage import Stage
@@ -67,6 +68,7 @@ def test_c126_no_number_falls_below_nothing(viewer: FlaskClient, stage: Stage) -
 
 def test_every_alert_is_about_something_that_is_told(viewer: FlaskClient) -> None:
     names = {name.partition("{")[0] for name in read(viewer)}
+    names |= {family.name for family in worker_metrics.READY.collect()}
     for_any, _ = RULES.split("name: fencepost-fleet")
     assert set(re.findall(r"fencepost_[a-z_]+", for_any)) <= names
 

@@ -1,13 +1,16 @@
-"""Every query of the Grafana dashboard finds data in a Prometheus that scrapes a real Fencepost."""
+"""A Prometheus that scrapes a real Fencepost has data for every panel, and pages in an outage."""
 
 from __future__ import annotations
 
 import math
 import os
 import re
+import signal
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from string import Template
+from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -20,7 +23,9 @@ from support.installation import Fencepost
 from support.programs import Running
 from support.waiting import eventually
 
-MANUAL = (Path(__file__).parents[2] / "docs/operating.md").read_text(encoding="utf-8")
+ROOT = Path(__file__).parents[2]
+MANUAL = (ROOT / "docs/operating.md").read_text(encoding="utf-8")
+RULES = (ROOT / "deploy/prometheus/fencepost.rules.yml").read_text(encoding="utf-8")
 
 
 @pytest.fixture
@@ -30,17 +35,30 @@ def fencepost(db_url, superuser_url, environ, tmp_path):
 
 
 @pytest.fixture
-def query(fencepost, tmp_path):
-    """Start the programs, and a Prometheus with the manual's configuration."""
-    dashboard = fencepost.start_dashboard().removeprefix("http://")
-    worker, address = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
-    fencepost.start_worker("one", worker_bind=worker)
+def programs(fencepost):
+    """A worker and a dashboard, each with its address. The dashboard's stack ends it."""
+    worker = f"127.0.0.1:{free_port()}"
+    with ExitStack() as stack:
+        url = replace(fencepost, stack=stack).start_dashboard()
+        yield SimpleNamespace(
+            worker=fencepost.start_worker("one", worker_bind=worker, lease_seconds=3),
+            dashboard=stack,
+            addresses=(url.removeprefix("http://"), worker),
+        )
+
+
+@pytest.fixture
+def query(fencepost, programs, tmp_path):
+    """Start a Prometheus with the manual's configuration, and the rules without their waits."""
+    address = f"127.0.0.1:{free_port()}"
     create_token = re.search(r"`fencepost (token create prometheus.*?)`", MANUAL)[1]
     (tmp_path / "fencepost-token").write_text(fencepost.run(*create_token.split()))
     text = re.search(r"```yaml\n(scrape_configs.*?)```", MANUAL, re.DOTALL)[1]
     config = yaml.safe_load(text)
-    for job, target in zip(config["scrape_configs"], (dashboard, worker), strict=True):
+    for job, target in zip(config["scrape_configs"], programs.addresses, strict=True):
         job.update(static_configs=[{"targets": [target]}], scrape_interval="2s")
+    (tmp_path / "rules.yml").write_text(re.sub(r"for: \w+", "for: 0s", RULES))
+    config |= {"rule_files": ["rules.yml"], "global": {"evaluation_interval": "1s"}}
     (tmp_path / "prometheus.yml").write_text(yaml.safe_dump(config))
     command = [
         "prometheus",
@@ -84,3 +102,31 @@ def test_every_panel_has_data(fencepost, query):
         eventually(all_have_data, within=180)
     finally:
         print("Without data:", *empty, sep="\n")
+
+
+def test_a_rule_pages_when_the_database_all_workers_or_all_dashboards_are_gone(
+    fencepost, programs, query, server
+):
+    def pages_for(*expected):
+        def firing():
+            return {each["metric"]["alertname"] for each in query('ALERTS{severity="page"}')}
+
+        eventually(lambda: firing() == set(expected), within=90)
+
+    eventually(lambda: query("fencepost_workers > 0") and query("fencepost_worker_ready"))
+    pages_for()
+    name = fencepost.db.info.dbname
+    with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as postgres:
+        postgres.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
+        postgres.execute(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
+            " WHERE datname = %s AND pid <> %s",
+            (name, fencepost.db.info.backend_pid),
+        )
+        pages_for("FencepostDown", "FencepostWorkersCutOff")
+        postgres.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
+    pages_for()
+    programs.worker.send(signal.SIGTERM)
+    pages_for("FencepostNoWorker")
+    programs.dashboard.close()
+    pages_for("FencepostDown")
