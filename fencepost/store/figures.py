@@ -275,25 +275,29 @@ def _count_states(
 ) -> Counter[State]:
     """Count the deliveries created in a window by their current state.
 
-    Within ``hours``, DELIVERED is the total minus all other states, which is negative on a node
-    that a tenant moved to. Only the two ends of the window are counted row by row.
+    DELIVERED is the total minus all other states, which is negative on a node that a tenant moved
+    to. The total comes from the rollups of ``hours``, and before them from an index. Only the first
+    minute and the last two hours are counted row by row.
     """
     scope = DeliveryFilter(sub=(sub,) if sub else (), tenant=() if tenant is None else (tenant,))
-    if hours.since >= hours.until:
-        return _count(conn, _SQL.count_made, window, scope)
-    counts = _count(conn, _SQL.count_undelivered, hours, scope)
-    made = read_figures(conn, hours, sub, of=(), tenant=tenant).received
-    counts[State.DELIVERED] = made - counts.total()
-    for part in (Window(window.since, hours.since), Window(hours.until, window.until)):
-        counts.update(_count(conn, _SQL.count_made, part, scope))
-    return counts
-
-
-def _count(
-    conn: Connection[Any], query: LiteralString, window: Window, scope: DeliveryFilter
-) -> Counter[State]:
     conditions, params = where(scope)
-    counted = sql.SQL(_SQL.counted).format(conditions=conditions)
-    params |= {"since": window.since, "until": window.until}
-    rows = conn.execute(sql.SQL(query).format(scope=counted), params).fetchall()
-    return Counter({State(state): count for state, count in rows})
+    within = sql.SQL(_SQL.within).format(conditions=conditions)
+
+    def read(query: LiteralString, part: Window, scope: sql.Composed = within) -> list[Any]:
+        bounds = {"since": part.since, "until": part.until}
+        return conn.execute(sql.SQL(query).format(scope=scope), params | bounds).fetchall()
+
+    def by_state(rows: Iterable[tuple[str, int]]) -> Counter[State]:
+        return Counter({State(state): count for state, count in rows})
+
+    middle = Window(figures.ceil(window.since, MINUTE), hours.until)
+    if middle.since >= middle.until:
+        return by_state(read(_SQL.count_made, window, conditions))
+    counts = by_state(read(_SQL.count_undelivered, middle))
+    ((made,),) = read(_SQL.count_all, Window(middle.since, min(hours.since, hours.until)))
+    if hours.since < hours.until:
+        made += read_figures(conn, hours, sub, of=(), tenant=tenant).received
+    counts[State.DELIVERED] = made - counts.total()
+    for part in (Window(window.since, middle.since), Window(middle.until, window.until)):
+        counts.update(by_state(read(_SQL.count_made, part, conditions)))
+    return counts

@@ -109,33 +109,35 @@ SELECT f.received + coalesce(r.received, 0) AS received, f.attempts + coalesce(r
          FROM webhook_rollups r
         WHERE r.subscription_id = %(everything)s AND r.minutes = ANY ('{1,60}')) r
 
--- name: counted
-{conditions} AND d.event_type NOT LIKE 'fencepost.%%'
-
 -- name: count_made
 -- Ids contain the creation time, so this is an index range.
 SELECT d.current_state, count(*)
   FROM webhook_deliveries d
  WHERE d.id >= fencepost_uuid7_floor(%(since)s) AND d.created_at >= %(since)s
    AND d.id < fencepost_uuid7_floor(%(until)s + interval '1 millisecond') AND d.created_at < %(until)s
-   AND {scope}
+   AND {scope} AND d.event_type NOT LIKE 'fencepost.%%'
  GROUP BY d.current_state
 
+-- name: within
+-- For bounds that are whole minutes.
+d.id >= fencepost_uuid7_floor(%(since)s) AND d.id < fencepost_uuid7_floor(%(until)s) AND {conditions}
+
+-- name: count_all
+-- Finished deliveries lie all over the table, so they are counted from indexes alone. No index has the event type, so our
+-- own few are subtracted.
+SELECT (SELECT count(*) FROM webhook_deliveries d WHERE {scope})
+     - (SELECT count(*) FROM webhook_deliveries d WHERE d.event_type LIKE 'fencepost.%%' AND {scope})
+
 -- name: count_undelivered
--- Like count_made for whole hours, but skips the delivered majority by using the partial indexes.
+-- Like count_made, but skips the delivered majority by using the partial indexes. Dead letters are counted as in count_all.
+SELECT 'DLQ', (SELECT count(*) FROM webhook_deliveries d WHERE d.dead_at >= %(since)s AND {scope})
+            - (SELECT count(*) FILTER (WHERE d.dead_at >= %(since)s)
+                 FROM webhook_deliveries d WHERE d.event_type LIKE 'fencepost.%%' AND {scope})
+UNION ALL
 SELECT d.current_state, count(*)
-  FROM (SELECT 'DLQ' AS current_state
-          FROM webhook_deliveries d
-         WHERE d.dead_at >= %(since)s
-           AND d.id >= fencepost_uuid7_floor(%(since)s) AND d.id < fencepost_uuid7_floor(%(until)s) AND {scope}
+  FROM (SELECT d.current_state, d.event_type FROM webhook_deliveries d
+         WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
         UNION ALL
-        SELECT d.current_state
-          FROM webhook_deliveries d
-         WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-           AND d.id >= fencepost_uuid7_floor(%(since)s) AND d.id < fencepost_uuid7_floor(%(until)s) AND {scope}
-        UNION ALL
-        SELECT d.current_state
-          FROM webhook_deliveries d
-         WHERE d.worker_id IS NOT NULL
-           AND d.id >= fencepost_uuid7_floor(%(since)s) AND d.id < fencepost_uuid7_floor(%(until)s) AND {scope}) d
+        SELECT d.current_state, d.event_type FROM webhook_deliveries d WHERE d.worker_id IS NOT NULL AND {scope}) d
+ WHERE d.event_type NOT LIKE 'fencepost.%%'
  GROUP BY d.current_state

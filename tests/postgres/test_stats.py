@@ -22,6 +22,7 @@ from fencepost.store import deliveries
 from fencepost.store.deliveries import list_deliveries, read_trail
 from fencepost.store.figures import read_stats
 from fencepost.store.lists import read_clock
+from fencepost.store.rollups import EVERYTHING
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import acting_as, bury, deliver, fail, roll
 
@@ -156,3 +157,51 @@ def test_the_figures_are_shown_with_their_window(db: Connection[Any], sub: UUID)
     assert shown["dead_letter_reasons"] == {"http_4xx": 1}
     assert shown["waits"].keys() == {"worker"}
     assert set(shown["segments"]["in_flight"]) == {"count", "p50_ms", "p95_ms", "p99_ms", "max_ms"}
+
+
+YEAR = """
+    INSERT INTO webhook_deliveries
+           (id, event_id, subscription_id, tenant, event_type, current_state, seq, attempt_count,
+            last_error, dead_at, dead_reason, created_at, updated_at)
+    SELECT fencepost_uuid7(at), fencepost_uuid7(at), %s, 'acme',
+           CASE WHEN n %% 499 = 0 THEN 'fencepost.test' ELSE 'invoice.paid' END,
+           CASE WHEN is_dead THEN 'DLQ' ELSE 'DELIVERED' END, 5, 1,
+           CASE WHEN is_dead THEN 'http_4xx' END, CASE WHEN is_dead THEN at END,
+           CASE WHEN is_dead THEN 'http_4xx' END, at, at
+      FROM generate_series(1, 17000) n,
+           LATERAL (SELECT now() - n * interval '30 minutes' AS at, n %% 10 = 0 AS is_dead) made
+"""
+HOURS = """
+    INSERT INTO webhook_rollups
+    SELECT whose, 60, date_trunc('hour', created_at), count(*), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0,
+           '{}', '{}'
+      FROM webhook_deliveries, unnest(%s) whose
+     WHERE event_type = 'invoice.paid' AND created_at > now() - %s * interval '1 day'
+     GROUP BY 1, 3
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("days_of_rollups", [400, 30])
+def test_a_year_is_counted_without_reading_its_deliveries(db, days_of_rollups):
+    sub = make_subscription(db, tenant="acme")
+    db.execute("ALTER TABLE webhook_deliveries DISABLE TRIGGER webhook_deliveries_legal_start")
+    db.execute(YEAR, (sub,))
+    db.execute(HOURS, ([sub, EVERYTHING], days_of_rollups))
+    db.execute("UPDATE webhook_rollup_progress SET begun_at = '2000-01-01'")
+    db.execute("VACUUM ANALYZE webhook_deliveries")
+    truth = (
+        "SELECT current_state, count(*) FROM webhook_deliveries WHERE event_type = %s GROUP BY 1"
+    )
+    expected = dict(db.execute(truth, ("invoice.paid",)).fetchall())
+    read = (
+        "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables"
+        " WHERE relname = 'webhook_deliveries'"
+    )
+    for whose in ({}, {"sub": sub}, {"tenant": "acme"}):
+        with db.transaction():
+            (before,) = db.execute(read).fetchone()
+            found = read_stats(db, since=timedelta(days=365), **whose).states
+            (after,) = db.execute(read).fetchone()
+        assert {state: count for state, count in found.items() if count} == expected
+        assert after - before < 200, whose  # of 17,000, and 1,700 dead letters
