@@ -140,7 +140,7 @@ def _merge_reasons(
 
     def add(same: Sequence[Keyless | Refused]) -> Keyless | Refused:
         first = min(same, key=attrgetter("since"))
-        return replace(first, count=add_capped(each.count for each in same))
+        return replace(first, count=sum(each.count for each in same))
 
     rows = merge_by_key(add, ({key(row): row for row in part} for part in parts))
     return sorted(rows.values(), key=lambda row: (-row.count, key(row)))

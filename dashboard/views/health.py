@@ -26,7 +26,6 @@ from fencepost.errors import FencepostError
 from fencepost.stats import health as rules
 from fencepost.stats.figures import Figures, Window
 from fencepost.store import alerts, backlog, diagnoses, health, nodes
-from fencepost.store.backlog import read_backlog
 from fencepost.store.figures import read_as_of, read_figures, read_totals
 from fencepost.store.fleet import Node
 from fencepost.store.schema import check_revision
@@ -178,12 +177,12 @@ def _gauge(name: str, description: str, value: float) -> GaugeMetricFamily:
 
 def _standing() -> Iterator[Metric]:
     conn = connection()
-    now, counts = g.now, read_backlog(conn)
+    now, counts = g.now, backlog.measure_backlog(conn)
     states = GaugeMetricFamily(
-        "fencepost_deliveries", "Deliveries by current phase, capped at 10,000.",
+        "fencepost_deliveries", f"Deliveries by phase, estimated above {backlog.EXACT_UPTO:,}.",
         labels=["doing"],
     )  # fmt: skip
-    for phase in ("waiting", "held", "sleeping", "in_flight"):
+    for phase in backlog.PHASES:
         states.add_metric([phase], getattr(counts, phase))
     yield states
     yield _gauge("dead_letters", "Deliveries in the DLQ that are not discarded.", _count_dead())

@@ -243,7 +243,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """The rows to show, out of ``total`` matching subscriptions (capped)."""
+    """The rows to show, out of ``total`` matching subscriptions (capped or estimated)."""
 
     rows: Sequence[Row]
     total: int
@@ -265,17 +265,19 @@ def read_table(
     failing: Sequence[UUID] | None = None,
 ) -> Table:
     """Load the table. Pass ``failing`` if the failing subscriptions are already known."""
-    if failing is None:
-        failing = read_failing(period.whose)
-    worst = failing
+    having: Sequence[UUID] = ()
+    unexamined = 0
+    if state and state != Health.PAUSED:
+        survey = read(read_survey, tenant=period.whose)
+        having, unexamined = survey.having(Health(state)), 0 if name else survey.estimates[state]
+        failing = having
+    worst = read_failing(period.whose) if failing is None else failing
     if sort == "waiting":
         worst = [each.id for each in read(backlog.count_waiting, tenant=g.actor.tenant)]
-    if state in {Health.RECOVERING, Health.DEGRADED}:
-        failing = read(read_survey, tenant=period.whose).having(Health(state))
-    query = _select(period, state, name, failing)
+    query = _select(period, state, name, having)
     wanted, total = _find(query, worst)
     ids = _sorted(wanted, sort, worst, period)[:limit]
-    return Table(_read_rows(ids, period), total, sort)
+    return Table(_read_rows(ids, period), total + unexamined, sort)
 
 
 def read_failing(tenant: str | None) -> Sequence[UUID]:

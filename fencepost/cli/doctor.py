@@ -21,7 +21,7 @@ from fencepost.cli.root import FAILED, Command
 from fencepost.cli.session import Session, open_connection, settings_at
 from fencepost.cli.terminal import json_option, print_json
 from fencepost.deliveries.explanation import format_duration
-from fencepost.deliveries.models import SILENT_AFTER, ErrorClass
+from fencepost.deliveries.models import COUNT_CAP, SILENT_AFTER, ErrorClass
 from fencepost.deliveries.reasons import REASONS, Whose
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import Purpose
@@ -54,6 +54,7 @@ _SKEW: Final = 5.0  # seconds, like the next three
 _STUCK: Final = 60.0
 _LONG: Final = 600.0
 _NODE_SKEW: Final = 1.0
+_SAMPLE: Final = 1000  # subscriptions whose URL is decrypted
 _OLDEST_SERVER: Final = 150000
 _SECRETS: Final = ("keys", "endpoint_keys", "secret_key")
 _MEGABYTE: Final = 1024**2
@@ -446,7 +447,8 @@ def check_keys(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
         Finding(
             "problem",
             "keys",
-            f"{waiting.count} deliveries wait for a key since {format_moment(waiting.since)}",
+            f"{'about ' * (waiting.count > COUNT_CAP)}{waiting.count:,} deliveries wait for a key"
+            f" since {format_moment(waiting.since)}",
             waiting.why,
         )
         for waiting in read_keyless(conn)
@@ -490,13 +492,14 @@ def _missing_keys(
             "append them to FENCEPOST_KEYS",
         )
     unreadable = []
-    for endpoint in health.read_sealed_endpoints(conn):
+    for endpoint in (endpoints := health.read_sealed_endpoints(conn, most=_SAMPLE)):
         try:
             endpoint_keyring.open(endpoint.endpoint_sealed, context=("endpoint", str(endpoint.id)))
         except (KeyUnavailableError, UndecryptableError):
             unreadable.append(endpoint.name)
     if unreadable:
         more = f" and {len(unreadable) - 1} more" if len(unreadable) > 1 else ""
+        more += f" of the oldest {_SAMPLE:,}" * (len(endpoints) == _SAMPLE)
         yield Finding(
             "problem",
             "keys",

@@ -179,7 +179,7 @@ class Alert:
     @property
     def summary(self) -> str:
         """A one-sentence description, without the final period."""
-        more = " or more" if self.value >= MOST_COUNTED else ""
+        more = " or more" if self.note or self.value >= MOST_COUNTED else ""
         text = RULES[self.kind].says.format(
             count=f"{self.value:,.0f}{more}",
             share=f"{self.value:.0%}",

@@ -9,15 +9,15 @@ SELECT e.at IS NULL OR fencepost_now() - e.at >= %(interval)s FROM webhook_alert
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_alerts', 0)) AS is_ours
 
 -- name: dlq_growing
--- Counts the newest entries, except those that were replayed or discarded since.
-SELECT NULL::uuid AS subscription_id, count(*)::float8 AS value, NULL AS note
-  FROM (SELECT d.event_type, d.discarded_at
+-- Counts the newest entries, except those that were replayed or discarded since. The note says that there are older ones.
+SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts)::float8 AS value,
+       CASE count(*) WHEN %(most)s THEN 'or more' END AS note
+  FROM (SELECT d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.%%' AS counts
           FROM webhook_deliveries d
          WHERE d.dead_at >= fencepost_now() - %(death_window)s
          ORDER BY d.dead_at DESC
          LIMIT %(most)s) d
- WHERE d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.%%'
-HAVING count(*) >= %(least)s
+HAVING count(*) FILTER (WHERE d.counts) >= %(least)s
 
 -- name: retries_high
 -- Attempts in the latest rollups, minus those for our own events, which 0.2.0 workers count in the last cells.

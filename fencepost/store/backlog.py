@@ -36,6 +36,11 @@ _SQL = load("backlog.sql")
 CAP_OF_EACH: Final = 1_000
 """Replaces ``COUNT_CAP`` when many subscriptions are counted separately."""
 
+PHASES: Final = ("waiting", "held", "sleeping", "in_flight")
+EXACT_UPTO: Final = 100_000
+SAMPLED_PAGES: Final = 4_000
+"""A larger backlog is estimated from this many pages of the table, which are 32 MB."""
+
 LATELY: Final = timedelta(hours=1)
 
 NEWEST: Final = 50
@@ -93,7 +98,7 @@ class Backlog:
     @classmethod
     def merged(cls, parts: Sequence[Backlog]) -> Backlog:
         """Return the backlog of several nodes."""
-        counts = ("waiting", "held", "sleeping", "in_flight", "dead", "dead_lately")
+        counts = (*PHASES, "dead", "dead_lately")
         return cls(
             **_add_up(parts, counts, COUNT_CAP),
             oldest_due_at=earliest(part.oldest_due_at for part in parts),
@@ -266,8 +271,9 @@ def read_backlog(
     *,
     tenant: str | None = None,
     counts_dead: bool = True,
+    cap: int = COUNT_CAP,
 ) -> Backlog:
-    """Return the backlog, with counts capped at ``COUNT_CAP``."""
+    """Return the backlog. A count of ``cap + 1`` means more than ``cap``."""
     scope = by_time = sql.SQL(_SQL.everything if sub is None else _SQL.of_one).format()
     lanes, lane = sql.SQL(_SQL.busy_lanes), sql.SQL("lane")
     if tenant is not None:
@@ -281,12 +287,26 @@ def read_backlog(
         "sub": sub,
         "tenant": tenant,
         "subs": list(read_sources(conn, sub, tenant)),
-        "most": COUNT_CAP + 1,
-        "most_dead": COUNT_CAP + 1 if counts_dead else 0,
+        "most": cap + 1,
+        "most_dead": cap + 1 if counts_dead else 0,
         "lately": LATELY,
         "few": _DISCARDED_SCAN_LIMIT,
     }
     return cast("Backlog", fetch_one(conn, Backlog, query, params))
+
+
+def measure_backlog(conn: Connection[Any]) -> Backlog:
+    """Return the whole backlog, without dead letters. Above ``EXACT_UPTO`` it is estimated."""
+    counted = read_backlog(conn, counts_dead=False, cap=EXACT_UPTO)
+    if not (capped := [name for name in PHASES if getattr(counted, name) > EXACT_UPTO]):
+        return counted
+    percent = cast("float", fetch_value(conn, _SQL.sample_percent, {"pages": SAMPLED_PAGES}))
+    with conn.cursor(row_factory=dict_row) as cur:
+        (sample,) = cur.execute(_SQL.sample_backlog, {"percent": percent})
+    sizes: dict[str, Any] = {
+        name: max(EXACT_UPTO + 1, round(int(sample[name]) * 100 / percent)) for name in capped
+    }
+    return replace(counted, **sizes)
 
 
 def read_backlogs(

@@ -172,20 +172,19 @@ place AS MATERIALIZED (
       FROM lane l
      CROSS JOIN t
 ),
-due AS MATERIALIZED (
-    SELECT p.is_paused, d.next_attempt_at AS at
+due AS NOT MATERIALIZED (
+    SELECT p.is_paused
       FROM place p
      CROSS JOIN LATERAL (
-           SELECT d.next_attempt_at
+           SELECT
              FROM webhook_deliveries d
             WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
               AND d.subscription_id = p.subscription_id AND d.{lane} = p.lane AND d.next_attempt_at <= p.now
             ORDER BY d.next_attempt_at
             LIMIT %(most)s) d
-     LIMIT %(most)s
 )
-SELECT (SELECT count(*) FROM due) AS waiting,
-       (SELECT count(*) FROM due WHERE is_paused) AS held,
+SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(most)s) c) AS waiting,
+       (SELECT count(*) FROM (SELECT FROM due WHERE is_paused LIMIT %(most)s) c) AS held,
        (SELECT min(first.at)
           FROM place p
          CROSS JOIN LATERAL (
@@ -243,6 +242,24 @@ SELECT (SELECT count(*) FROM due) AS waiting,
                  ORDER BY d.dead_at
                  LIMIT %(few)s) d) AS oldest_dead_at
   FROM t
+
+-- name: sample_percent
+SELECT least(100, 100.0 * %(pages)s * current_setting('block_size')::integer / greatest(1, pg_relation_size('webhook_deliveries')))::real
+
+-- name: sample_backlog
+-- The same pages every time, so that the estimate moves with the backlog and not by chance.
+WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
+SELECT coalesce(sum(d.due), 0) AS waiting, coalesce(sum(d.due) FILTER (WHERE s.is_paused), 0) AS held,
+       coalesce(sum(d.sleeping), 0) AS sleeping, coalesce(sum(d.in_flight), 0) AS in_flight
+  FROM (SELECT d.subscription_id, count(d.worker_id) AS in_flight,
+               count(*) FILTER (WHERE d.worker_id IS NULL AND d.next_attempt_at <= (SELECT now FROM t)) AS due,
+               count(*) FILTER (WHERE d.worker_id IS NULL AND d.next_attempt_at > (SELECT now FROM t)) AS sleeping
+          FROM webhook_deliveries d TABLESAMPLE SYSTEM (%(percent)s) REPEATABLE (0)
+         WHERE d.next_attempt_at IS NOT NULL
+         GROUP BY d.subscription_id) d
+  LEFT JOIN LATERAL (
+       SELECT s.state = 'paused' OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL AS is_paused
+         FROM webhook_subscriptions s WHERE s.id = d.subscription_id AND s.removed_at IS NULL OFFSET 0) s ON true
 
 -- name: read_backlogs
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)

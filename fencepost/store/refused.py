@@ -20,7 +20,6 @@ from psycopg import Connection
 from psycopg.pq import TransactionStatus
 from psycopg.rows import class_row
 
-from fencepost.deliveries.models import COUNT_CAP
 from fencepost.store.connections import is_outage
 from fencepost.store.queries import load
 
@@ -173,7 +172,7 @@ def note_refused(conn: Connection[Any], step: Step, errors: Mapping[UUID, psycop
 def read_refused(conn: Connection[Any]) -> Sequence[Refused]:
     """Read what is set aside, by step and reason, the most frequent reasons first."""
     with conn.cursor(row_factory=class_row(Refused)) as cur:
-        return cur.execute(_SQL.read_refused, {"most": COUNT_CAP, "few": _MAX_REASONS}).fetchall()
+        return cur.execute(_SQL.read_refused, {"few": _MAX_REASONS}).fetchall()
 
 
 def read_refusals(conn: Connection[Any], id_: UUID) -> Sequence[Refused]:

@@ -15,7 +15,7 @@ ON CONFLICT (step, id) DO UPDATE
 -- name: read_refused
 SELECT r.step, r.error, count(*) AS count, min(r.since) AS since, min(r.id::text)::uuid AS example,
        bool_or(r.is_locked) AS is_locked
-  FROM (SELECT * FROM webhook_refused_rows LIMIT %(most)s) r
+  FROM webhook_refused_rows r
  GROUP BY r.step, r.error
  ORDER BY count(*) DESC, r.step, r.error
  LIMIT %(few)s;
