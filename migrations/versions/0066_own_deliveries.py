@@ -7,8 +7,8 @@ are none. The build waits up to 30 seconds for each older transaction.
 from fencepost.store.lists import fetch_value
 from fencepost.store.schema import execute_sql
 
-revision = "0065"
-down_revision = "0064"
+revision = "0066"
+down_revision = "0065"
 
 _INDEX = "webhook_deliveries_own ON webhook_deliveries (id) WHERE event_type LIKE 'fencepost.%'"
 
