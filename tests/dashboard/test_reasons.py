@@ -8,6 +8,7 @@ import re
 import time
 from contextlib import closing
 from datetime import timedelta
+from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -50,12 +51,16 @@ def reasons_in_the_worker():
                 given = named["reason"]
             else:
                 continue
-            yield given.value if isinstance(given, ast.Constant) else getattr(prepare, given.id)
+            if isinstance(given, ast.Constant):
+                yield given.value
+            else:
+                module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
+                yield getattr(import_module(f"fencepost.{module}"), given.id)
 
 
 def test_the_list_has_every_reason_of_the_worker():
     released = set(reasons_in_the_worker())
-    assert {"key_unavailable", "locked", "local_error"} <= released
+    assert {"key_unavailable", "locked", "local_error", "stalled"} <= released
     assert {*released, *prepare.RELEASE_DELAYS, *ErrorClass} <= REASONS.keys()
     assert {each.alert for each in REASONS.values()} <= set(AlertKind)
 
