@@ -460,7 +460,7 @@ class Keyless:
     """Deliveries waiting for the same missing key."""
 
     why: str  # what is missing and how to fix it
-    count: int  # see COUNT_CAP
+    count: int  # estimated above COUNT_CAP
     since: datetime  # when the first one was released
 
 

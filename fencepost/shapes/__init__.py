@@ -1209,7 +1209,7 @@ class Tenant(OnNode):
 
 
 class DetailedTenant(Tenant):
-    """A tenant and how it is doing. Counts of deliveries and events stop at 10,001."""
+    """A tenant and how it is doing. For deliveries and events, 10,001 means more than 10,000."""
 
     endpoints: Count
     backlog: Annotated[int, Meta(description="unfinished deliveries")]
@@ -1502,7 +1502,7 @@ class Keyless(TypedDict):
     """Deliveries waiting for a key. Waiting uses no attempts."""
 
     why: Annotated[str, Meta(description="what is missing, and what to do about it")]
-    count: Annotated[int, Meta(description="counted up to 10,000")]
+    count: Annotated[int, Meta(description="estimated above 10,000")]
     since: Moment
 
 

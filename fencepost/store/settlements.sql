@@ -257,7 +257,9 @@ ON CONFLICT (delivery_id) DO UPDATE
        since = CASE WHEN excluded.seq <= k.seq + 3 THEN k.since ELSE excluded.since END;
 
 -- name: read_keyless
-SELECT k.why, count(*) AS count, min(k.since) AS since
+-- Checks a limited number of records, and takes them for a sample of all.
+SELECT k.why, (count(*) * greatest(1, (SELECT count(*) FROM webhook_keyless_deliveries)::numeric / %(most)s))::bigint AS count,
+       min(k.since) AS since
   FROM (SELECT delivery_id, seq, why, since FROM webhook_keyless_deliveries LIMIT %(most)s) k
  CROSS JOIN LATERAL (
        -- seq + 1 covers a delivery that was just claimed and is about to be released again.
