@@ -229,7 +229,7 @@ def _account(
             count != 1 or invoice not in expected for invoice, count in paid
         ),
     }
-    must_be_none = list(rows)[-4:]
+    must_be_none = ["deliveries in the DLQ", *list(rows)[-4:]]
     found = broken(conn, [*(request[:4] for request in requests), *_paid_for(conn, payer)])
     rows["rules of `fencepost verify` and of the wire that do not hold"] = len(found)
     faults = [name for name in must_be_none if rows[name]]
