@@ -28,6 +28,7 @@ from fencepost.store.leases import (
     claim_due,
     find_live,
     read_endpoints,
+    read_payloads,
 )
 from fencepost.store.settlements import Settlement
 from fencepost.worker import hooks, metrics
@@ -35,6 +36,7 @@ from fencepost.worker.expressions import Expressions
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 from fencepost.worker.oauth import Tokens
+from fencepost.worker.payloads import SMALL_BYTES, Payloads
 from fencepost.worker.prepare import MOST_OPENED, UNSUPPORTED_MESSAGE, Prepared, Preparer, release
 from fencepost.worker.send import Sender, unsent
 
@@ -167,6 +169,7 @@ class Claim:
         lease: timedelta,
         in_flight: InFlight,
         preparer: Preparer,
+        payloads: Payloads,
         expressions: Expressions,
         tokens: Tokens,
         sender: Sender,
@@ -183,6 +186,7 @@ class Claim:
         self._lease = lease
         self._in_flight = in_flight
         self._preparer = preparer
+        self._payloads = payloads
         self._expressions = expressions
         self._tokens = tokens
         self._sender = sender
@@ -226,7 +230,7 @@ class Claim:
         try:
             room = Room(slots=0, share=0)
             if has_turn and not self._has_batch and self._may_claim() and not self._is_stopping():
-                room = self._in_flight.room(LARGEST_BATCH)
+                room = self._room(LARGEST_BATCH)
                 if not self._is_satisfied:  # others may be waiting for these slots
                     room = replace(room, slots=room.slots // 2)
                 if self._has_tenants:  # it has no limit for several tenants, nor for those without
@@ -258,10 +262,13 @@ class Claim:
         if self._tokens.waiting or self._expressions.has_results:
             self._admit()
         self._resume()
+        self._until = self._clock() + self._patience
+        self._taken = self._payloads.take_fitting(until=self._until)
+        self._resume()
         if not self._may_claim():
             return FULL_SECONDS
         limit = self._throttle.next_limit()
-        room = self._in_flight.room(limit or LARGEST_BATCH, takes_replays=limit != 0)
+        room = self._room(limit or LARGEST_BATCH, takes_replays=limit != 0)
         if room.slots == 0:
             self._backlogs.note_presence()
             return FULL_SECONDS
@@ -310,6 +317,14 @@ class Claim:
             self._advance(conn)
         return self._next_wait(claims, 0)
 
+    def _room(self, at_most: int, *, takes_replays: bool = True) -> Room:
+        """Return the free capacity. A subscription whose payloads wait for memory has none."""
+        room = self._in_flight.room(at_most, takes_replays=takes_replays)
+        if waiting := self._payloads.waiting:
+            none = {need.claimed.subscription_id: 0 for need in waiting.values()}
+            room = replace(room, shares={**room.shares, **none})
+        return room
+
     def _take(self, claims: Claims) -> None:
         self._until = self._clock() + self._patience
         self._taken = self._in_flight.take(claims, until=self._until)
@@ -329,13 +344,15 @@ class Claim:
         with self._turn:
             self._end([*self._expressions.give_up(), *self._tokens.give_up()])
             self._resume()
+            self._end(release(claimed, "draining") for claimed in self._payloads.give_up())
         self.is_finished.set()
         return FULL_SECONDS
 
     @property
     def is_done(self) -> bool:
         """Whether every claimed delivery has been sent or released."""
-        return not (self._has_batch or self._tokens.waiting) and self._expressions.is_empty
+        is_waiting = self._tokens.waiting or self._payloads.waiting
+        return not (self._has_batch or is_waiting) and self._expressions.is_empty
 
     @property
     def _has_batch(self) -> bool:
@@ -361,12 +378,14 @@ class Claim:
             return
         try:
             if made is None:
-                ready, set_aside = self._preparer.prepare(conn, claims)
+                events = {claimed.event_id for claimed in claims}
+                payloads = read_payloads(conn, events, most_bytes=SMALL_BYTES)
+                endpoints = read_endpoints(conn, {claimed.subscription_id for claimed in claims})
             else:
+                payloads = made.payloads
                 endpoints = self._endpoints.read(conn, made.endpoint_versions)
-                ready, set_aside = self._preparer.prepare_from(
-                    conn, claims, made.payloads, endpoints
-                )
+            claims = self._taken = self._payloads.admit(conn, claims, payloads, endpoints)
+            ready, set_aside = self._preparer.prepare_from(conn, claims, payloads, endpoints)
         except (psycopg.OperationalError, *NEEDS_RECONNECT):
             # Transient: keep the batch and retry for as long as its leases are renewed.
             if self._clock() > self._until:

@@ -282,6 +282,11 @@ class InFlight:
         with self._lock:
             self._held[lease].until = until
 
+    def ended(self, leases: Iterable[Lease]) -> list[Lease]:
+        """Return those of the leases that have an outcome or are no longer held."""
+        with self._lock:
+            return [one for one in leases if not (held := self._held.get(one)) or held.is_settling]
+
     def lose(self, leases: Iterable[Lease]) -> list[Lease]:
         """Mark leases as lost and return the newly lost ones.
 

@@ -102,12 +102,15 @@ SELECT i.id, (SELECT e.created_at FROM webhook_events e WHERE e.id = i.id),
 
 -- name: take_fan_out
 -- One worker at a time, so that deliveries are created in publishing order.
--- The statements that follow scan small tables, so prefer_indexes would distort their costs.
-SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_ours, set_config('enable_seqscan', NULL, true);
+-- The statements that follow scan small tables and GIN indexes, so prefer_indexes would distort their costs.
+SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_ours,
+       set_config('enable_seqscan', NULL, true), set_config('enable_bitmapscan', NULL, true);
 
 -- name: waiting
 -- The rows of one outbox that are not set aside. Statements add their own order, limit and lock.
-SELECT o.id, o.event_id, o.payload, e.event_type, e.content_type, e.idempotency_key IS NOT NULL AS is_keyed,
+-- A large plaintext comes empty, and is read once it is known to be in the batch.
+SELECT o.id, o.event_id, e.payload_bytes AS size,
+       CASE WHEN o.payload IS NOT NULL AND e.payload_bytes > %(most_bytes)s::bigint THEN '' ELSE o.payload END AS payload, e.event_type, e.content_type, e.idempotency_key IS NOT NULL AS is_keyed,
        o.event_id IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out') AS was_refused,
        e.tenant, e.only_subscription_id IS NOT NULL AS is_for_one,
        {may_have_refs} AND (SELECT true FROM webhook_references r WHERE r.event_id = o.event_id) IS TRUE AS has_refs,
@@ -130,6 +133,11 @@ UNION ALL
 SELECT * FROM ({in_tenant_outbox} ORDER BY o.id LIMIT %(batch)s FOR UPDATE OF o SKIP LOCKED) o
  ORDER BY id
  LIMIT %(batch)s;
+
+-- name: read_plaintexts
+SELECT o.id, o.payload FROM webhook_outbox o WHERE o.id = ANY (%(ids)s::bigint[])
+UNION ALL
+SELECT o.id, o.payload FROM webhook_tenant_outbox o WHERE o.id = ANY (%(ids)s::bigint[]);
 
 -- name: keeps_one_order
 SELECT coalesce(bool_or(s.ordered AND s.removed_at IS NULL), false) FROM webhook_subscriptions s WHERE s.tenant = '*';

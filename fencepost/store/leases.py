@@ -555,13 +555,25 @@ def read_server_start(conn: Connection[Any]) -> tuple[datetime, datetime]:
 
 @dataclass(slots=True)
 class SealedPayload:
-    """An event's payload as it is stored; ``sealed`` is None when it was erased."""
+    """An event's payload as it is stored.
+
+    Attributes:
+        sealed: None if it was erased or too large to be read, and empty once it is opened.
+        size: of the stored payload in bytes, or 0 if it was erased.
+        opened: the plaintext, which all of the event's deliveries share.
+    """
 
     event_id: UUID
     content_type: str
     is_erased: bool
     traceparent: str | None
     sealed: bytes | None = field(repr=False)
+    size: int = 0
+    opened: bytes | None = field(default=None, repr=False)
+
+    def __post_init__(self) -> None:
+        if self.sealed:
+            self.size = len(self.sealed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -600,9 +612,12 @@ class SealedEndpoint:
     is_for_every_tenant: bool = False
 
 
-def read_payloads(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UUID, SealedPayload]:
-    """Read the payloads of these events, by event id."""
-    rows = run(conn, _SQL.read_payloads, {"event_ids": uuids(event_ids)}, args_row(SealedPayload))
+def read_payloads(
+    conn: Connection[Any], event_ids: Collection[UUID], *, most_bytes: int | None = None
+) -> dict[UUID, SealedPayload]:
+    """Read the payloads of these events by event id, but only the size of those that are larger."""
+    params = {"event_ids": uuids(event_ids), "most_bytes": most_bytes}
+    rows = run(conn, _SQL.read_payloads, params, args_row(SealedPayload))
     return {row.event_id: row for row in rows}
 
 

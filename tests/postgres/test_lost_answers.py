@@ -136,10 +136,10 @@ def test_a_reaper_whose_answer_was_lost_has_reaped_once(
             " fencing_token) SELECT id, seq, 'LEASED', 'x', 1 FROM held"
         )
         with Line(db_url) as line:
-            line.lose_the_answer_to("was_suspect")
+            line.lose_the_answer_to("AS from_state FROM")
             with run(line.url):
                 eventually(lambda: in_state(db, "DELIVERED") == EVENTS)
-            assert line.severed == [b"was_suspect"]
+            assert line.severed == [b"AS from_state FROM"]
         check(db, receiver.requests)
     for (id_,) in db.execute("SELECT id FROM webhook_deliveries").fetchall():
         assert trail(db, id_).count("LEASE_EXPIRED") == 1

@@ -202,9 +202,16 @@ def test_no_plan_reads_a_table_or_a_whole_index(
     assert touched < 60 * BATCH
 
 
+@pytest.fixture
+def new(superuser_url):
+    """A database that no other test has left dead rows in: plans depend on the tables' sizes."""
+    with psycopg.connect(superuser_url) as conn:
+        yield conn
+
+
 @pytest.mark.parametrize("analysed", [0, 60])
-def test_plans_for_single_deliveries_are_cached_and_still_serve_a_grown_table(superuser, analysed):
-    conn = superuser
+def test_plans_for_single_deliveries_are_cached_and_still_serve_a_grown_table(new, analysed):
+    conn = new
     conn.execute("ALTER TABLE webhook_deliveries SET (autovacuum_enabled = off)")
     sub = make_subscription(conn)
     deliver(conn, make_deliveries(conn, sub, analysed))

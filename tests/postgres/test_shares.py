@@ -2,82 +2,16 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from contextlib import closing
-from random import Random
-
-import psycopg
 import pytest
 
-from fencepost.deliveries.models import Reply
-from fencepost.publish import Producer, publish
+from fencepost.publish import publish
 from fencepost.worker.in_flight import SHORT_TURN
-from fencepost.worker.loop import StepConnection
-from support.factories import subscribe
-from support.workers import SteppedWorker
-
-
-class Site:
-    """One worker, whose requests stay open until the test answers them."""
-
-    def __init__(self, db, worker, keyring, endpoint_keyring):
-        self.db, self.worker = db, worker
-        self.producer, self._endpoint_keyring = Producer(keyring=keyring), endpoint_keyring
-        self.sent = []
-
-    def subscribe(self, name, tenant, count=1, **terms):
-        for n in range(count):
-            url = f"http://127.0.0.1/{name}/{n}"
-            patterns = {"event_type_patterns": [name]} if tenant in (None, "*") else {}
-            subscribe(self.db, self._endpoint_keyring, url, tenant=tenant, **patterns, **terms)
-
-    def publish(self, name, tenant, *, is_sealed=True):
-        """Only a sealed event can be leased by the fan-out."""
-        tenant = "anybody" if tenant == "*" else tenant
-        with self.db.transaction():
-            if is_sealed:
-                publish(self.db, name, {}, tenant=tenant, producer=self.producer)
-            else:
-                self.db.execute("SELECT webhook_publish(%s, '{}', tenant => %s)", (name, tenant))
-        self.worker.steps["fanout"]()
-
-    def claim_until_idle(self):
-        for _ in range(200):
-            if self.worker.steps["claim"]() > 0:
-                return
-        raise AssertionError("the claim never rests")
-
-    def answer(self, most=None):
-        for lease in list(self.worker.desk.open)[:most]:
-            self.worker.desk.answer(lease, Reply(200))
-        self.worker.steps["settle"]()
-
-    def count(self):
-        return Counter(request.url.split("/")[3] for request in self.sent)
+from support.site import open_site
 
 
 @pytest.fixture
-def site(superuser_url, settings, keyring, endpoint_keyring, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)
-    with (
-        psycopg.connect(superuser_url, autocommit=True) as db,
-        closing(StepConnection(superuser_url, name="test")) as link,
-    ):
-
-        def make(**chosen):
-            worker = SteppedWorker(
-                settings(superuser_url, lease_seconds=600, **chosen),
-                link,
-                name="w",
-                clock=lambda: 0.0,
-                rng=Random(1),
-                on_request=lambda request: made.sent.append(request),  # noqa: PLW0108 - made later
-            )
-            made = Site(db, worker, keyring, endpoint_keyring)
-            made.subscribe("small", "small")
-            made.claim_until_idle()
-            return made
-
+def site(superuser_url, settings, keyring, endpoint_keyring):
+    with open_site(superuser_url, settings, keyring, endpoint_keyring) as make:
         yield make
 
 
