@@ -144,10 +144,12 @@ class FanOut:
         with conn.transaction():
             if not fanout.take_fan_out(conn):
                 return self._idle_wait.stand_by()
-            locked = fanout.lock_outbox(conn, LARGEST_BATCH)
+            locked = fanout.lock_outbox(conn, LARGEST_BATCH, most_bytes=fanout.LOCKED_BYTES)
             if len(locked) == LARGEST_BATCH:
-                locked, self._last_tenant = fanout.add_turns(conn, locked, after=self._last_tenant)
-            rows = fanout.within(conn, locked, most=MAX_DELIVERIES)
+                locked, self._last_tenant = fanout.add_turns(
+                    conn, locked, after=self._last_tenant, most_bytes=fanout.LOCKED_BYTES
+                )
+            rows = fanout.with_plaintexts(conn, fanout.within(conn, locked, most=MAX_DELIVERIES))
             self._is_plain = all(row.is_plain for row in rows)
             made = write(conn, rows)
         if made:

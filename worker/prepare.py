@@ -249,17 +249,17 @@ class Preparer:
         if sealed.signature_scheme not in SCHEMES:
             return release(claimed, "unsupported", f"signature scheme {sealed.signature_scheme}")
         try:
-            return Prepared(
-                claimed,
-                self._opened.get(sealed.id) or self._open(sealed),
-                payload.content_type,
-                self._keyring.open_payload(
+            endpoint = self._opened.get(sealed.id) or self._open(sealed)
+            if payload.opened is None:
+                payload.opened = self._keyring.open_payload(
                     payload.sealed,
                     event_id=claimed.event_id,
                     content_type=payload.content_type,
                     event_type=claimed.event_type,
-                ),
-                payload.traceparent,
+                )
+                payload.sealed = b""
+            return Prepared(
+                claimed, endpoint, payload.content_type, payload.opened, payload.traceparent
             )
         except (KeyUnavailableError, UndecryptableError) as error:
             return self._unopened(claimed, error)

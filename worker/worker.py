@@ -32,6 +32,7 @@ from fencepost.worker.heartbeat import Heartbeat, Reaper, ReportSlowdowns
 from fencepost.worker.in_flight import InFlight, Throughput
 from fencepost.worker.loop import LONGEST_PAUSE, Loop, Step, StepConnection, pause_after
 from fencepost.worker.oauth import Tokens
+from fencepost.worker.payloads import Payloads
 from fencepost.worker.prepare import Preparer
 from fencepost.worker.schema_checks import SchemaChecks
 from fencepost.worker.send import AttemptLog, Sender
@@ -131,6 +132,7 @@ class Worker:
             preparer=Preparer(
                 settings, keyring=keyring, endpoint_keyring=endpoint_keyring, clock=elapsed
             ),
+            payloads=Payloads(self.in_flight, budget=settings.max_bytes_in_flight),
             expressions=self._make_expressions(keyring),
             tokens=tokens,
             sender=sender,

@@ -166,6 +166,12 @@ class Settings:
     max_payload_bytes: int = setting(
         read.whole(1, 67_108_864), "maximum payload size", default="262144", unit="bytes"
     )
+    max_bytes_in_flight: int = setting(
+        read.whole(1, 2**40),
+        "memory per worker process for payloads over 16 KiB; further ones wait",
+        default="25165824",
+        unit="bytes",
+    )
     max_batch_bytes: int = setting(
         read.whole(1, 1_073_741_824), "NDJSON batch size limit", default="16777216", unit="bytes"
     )

@@ -147,13 +147,13 @@ def prepare(
 
 
 def prefer_indexes(conn: Connection[Any]) -> None:
-    """Avoid table scans on a connection that only repeats statements on a few rows.
+    """Avoid table and bitmap scans on a connection that only repeats statements on a few rows.
 
-    A plan that was cached while a table was tiny would otherwise scan it for every row of a burst,
-    until the next ANALYZE. Behind a pooler no plan is cached.
+    A plan that was cached while a table was tiny would otherwise scan or sort it for every row of
+    a burst, until the next ANALYZE. Behind a pooler no plan is cached.
     """
     if conn.prepare_threshold is not None:
-        conn.execute("SET enable_seqscan = off")
+        conn.execute("SET enable_seqscan = off; SET enable_bitmapscan = off")
 
 
 def prepare_for_migration(conn: Connection[Any]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from itertools import accumulate, takewhile
 from typing import Any, Final, Literal, NamedTuple, cast
@@ -43,6 +43,9 @@ TENANT_SHARE: Final = 1000
 """Deliveries of one tenant in a batch. Events that arrive during a batch wait for it to end."""
 TENANTS_PER_TURN: Final = 50
 
+LOCKED_BYTES, BATCH_BYTES = 16 * 1024, 2 * 1024 * 1024
+"""The largest plaintext that is read with its lock, and how much of larger ones a batch reads."""
+
 _RECENT_SHARES: Final = 64
 """Grown shares passed with each event. The others count as new, and the claim takes the rest."""
 
@@ -63,6 +66,7 @@ class OutboxRow:
     has_refs: bool = False
     is_checked: bool = False  # its type asks for a schema check
     may_be_filtered: bool = False  # some subscription has a filter
+    size: int = 0  # of its payload
 
     @property
     def is_plain(self) -> bool:
@@ -90,7 +94,22 @@ def within(conn: Connection[Any], rows: Sequence[OutboxRow], *, most: int) -> li
     if any(row.tenant for row in rows) and not _keeps_one_order(conn):
         rows = _in_turn(rows, sizes)
     fitting = takewhile(lambda total: total <= most, accumulate(sizes[row.id] for row in rows))
-    return sorted(rows[: max(1, sum(1 for _ in fitting))], key=lambda row: row.id)
+    read = accumulate(row.size if _is_large_and_read(row) else 0 for row in rows)
+    count = min(sum(1 for _ in fitting), sum(total <= BATCH_BYTES for total in read))
+    return sorted(rows[: max(1, count)], key=lambda row: row.id)
+
+
+def _is_large_and_read(row: OutboxRow) -> bool:
+    return row.size > LOCKED_BYTES and (row.payload is not None or row.may_be_filtered)
+
+
+def with_plaintexts(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
+    """Return the rows with the plaintexts that were too large to be read with their locks."""
+    if not (ids := [row.id for row in rows if row.payload == b"" and row.size]):
+        return rows
+    found = run(conn, _SQL.read_plaintexts, {"ids": bigints(ids)}, tuple_row)
+    read: dict[int, bytes] = dict(found)
+    return [replace(row, payload=read[row.id]) if row.id in read else row for row in rows]
 
 
 def _count_deliveries(conn: Connection[Any], rows: Sequence[OutboxRow]) -> dict[int, int]:
@@ -127,14 +146,19 @@ def take_fan_out(conn: Connection[Any]) -> bool:
     return row is not None and bool(row[0])
 
 
-def lock_outbox(conn: Connection[Any], batch: int) -> list[OutboxRow]:
-    """Lock the oldest outbox rows that are neither locked nor set aside."""
+def lock_outbox(
+    conn: Connection[Any], batch: int, *, most_bytes: int | None = None
+) -> list[OutboxRow]:
+    """Lock the oldest outbox rows that are neither locked nor set aside.
+
+    A plaintext above ``most_bytes`` is left for ``with_plaintexts``.
+    """
     with conn.cursor(row_factory=class_row(OutboxRow)) as cur:
-        return cur.execute(_LOCK_OUTBOX, {"batch": batch}).fetchall()
+        return cur.execute(_LOCK_OUTBOX, {"batch": batch, "most_bytes": most_bytes}).fetchall()
 
 
 def add_turns(
-    conn: Connection[Any], locked: list[OutboxRow], *, after: str
+    conn: Connection[Any], locked: list[OutboxRow], *, after: str, most_bytes: int | None = None
 ) -> tuple[list[OutboxRow], str]:
     """Lock about as many rows again, shared among the next waiting tenants, so they pass a burst.
 
@@ -147,6 +171,7 @@ def add_turns(
     params = {
         "tenants": texts(tenants),
         "each": max(1, len(locked) // len(tenants)),
+        "most_bytes": most_bytes,
         "locked": bigints(row.id for row in locked),
     }
     with conn.cursor(row_factory=class_row(OutboxRow)) as cur:

@@ -93,6 +93,7 @@ class _Client:
         handle.setopt(pycurl.OPENSOCKETFUNCTION, lambda *_: self._socket.detach())
         handle.setopt(pycurl.SOCKOPTFUNCTION, lambda *_: pycurl.SOCKOPT_ALREADY_CONNECTED)
         handle.setopt(pycurl.NOSIGNAL, 1)
+        handle.setopt(pycurl.UPLOAD_BUFFERSIZE, 16 * 1024)  # the least; each request has one
         handle.setopt(pycurl.PROXY, "")  # ignore the environment
         handle.setopt(pycurl.HTTP_VERSION, pycurl.CURL_HTTP_VERSION_1_1)
         handle.setopt(pycurl.SSLVERSION, pycurl.SSLVERSION_TLSv1_2)  # or later
@@ -139,6 +140,7 @@ class _Client:
             reusable = call.endpoint.scheme == "http" or self._is_drained()
             del transport.active[self.handle]
             transport.multi.remove_handle(self.handle)
+            self.handle.setopt(pycurl.POSTFIELDS, b"")  # or an idle connection keeps the body
             transport.finish(call, None, reusable=reusable)
         elif code == pycurl.E_WRITE_ERROR or call.status == 101:  # noqa: PLR2004
             transport.finish(call, None)  # the body limit was reached, or HTTP has ended
