@@ -7,18 +7,22 @@ import dataclasses
 import json
 import re
 import sys
+import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import ROUND_05UP, Context, Decimal
 from enum import Enum
 from itertools import accumulate
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn, TypeAlias
 from uuid import UUID
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
 from fencepost.text import one_line
+
+Id: TypeAlias = str | int | UUID
+"""An id from the producer's own tables."""
 
 JSON: Final = "application/json"
 MAX_DEPTH: Final = 64
@@ -105,7 +109,7 @@ def check_content_type(content_type: str) -> None:
             "a content type must be a media type such as application/json,"
             f" at most {_MAX_CONTENT_TYPE} characters",
         )
-    charset = _CHARSET.search(content_type) if is_json(content_type) else None
+    charset = _CHARSET.search(content_type) if claims_json(content_type) else None
     if charset and charset[1].strip().lower() not in {"utf-8", "utf8"}:
         raise InvalidInputError("content_type", "JSON must be UTF-8; other charsets are refused")
 
@@ -117,6 +121,13 @@ def check_idempotency_key(key: str) -> None:
             "idempotency_key",
             "an idempotency key must be 1 to 255 visible ASCII characters, without spaces",
         )
+
+
+def as_text(id_: object) -> object:
+    """Return a whole number or a UUID as PostgreSQL would write it, and anything else unchanged."""
+    if isinstance(id_, int) and not isinstance(id_, bool):
+        return str(int(id_))
+    return str(id_) if isinstance(id_, UUID) else id_
 
 
 def check_tenant(tenant: object) -> str:
@@ -179,8 +190,13 @@ def _is_short_text(text: str, longest: int) -> bool:
 
 
 def is_json(content_type: str) -> bool:
-    """Return whether this is ``application/json``, the only type whose payloads are validated."""
+    """Return whether this is ``application/json``."""
     return content_type.partition(";")[0].strip().lower() == JSON
+
+
+def claims_json(content_type: str) -> bool:
+    """Return whether payloads of this type must be JSON: ``application/json`` and ``…+json``."""
+    return is_json(content_type) or content_type.partition(";")[0].strip().lower().endswith("+json")
 
 
 def looks_like_json(body: bytes) -> bool:
@@ -205,7 +221,7 @@ def check_payload(payload: bytes, content_type: str, *, max_bytes: int) -> objec
         raise PayloadTooLargeError(
             "payload", f"the payload has {len(payload)} bytes, the limit is {max_bytes}"
         )
-    return parse_json(payload) if is_json(content_type) else None
+    return parse_json(payload) if claims_json(content_type) else None
 
 
 def encode(payload: object, content_type: str) -> bytes:
@@ -213,13 +229,20 @@ def encode(payload: object, content_type: str) -> bytes:
 
     A ``str`` becomes a JSON string, so pass serialized JSON as bytes. Lone surrogates are escaped.
     UUIDs and decimals become strings, dates, times and durations become ISO 8601 strings, enum
-    members become their values, and dataclasses become objects.
+    members become their values, and dataclasses and Pydantic models become objects.
     """
     if isinstance(payload, bytes | bytearray | memoryview):
         return bytes(payload)
     require_text("content_type", content_type)
-    if not is_json(content_type):
-        raise InvalidInputError("payload", f"a payload must be bytes, unless it is {JSON}")
+    if not claims_json(content_type):
+        advice = "; call .encode() on the text" if isinstance(payload, str) else ""
+        raise InvalidInputError("payload", f"a payload must be bytes, unless it is {JSON}{advice}")
+    if isinstance(payload, str) and _is_serialized(payload):
+        warnings.warn(
+            "This payload is a str that holds JSON, so receivers get one quoted string."
+            " Pass the object itself, or the text's .encode().",
+            stacklevel=3,
+        )
     try:
         text = json.dumps(
             payload, ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_json_value
@@ -230,9 +253,17 @@ def encode(payload: object, content_type: str) -> bytes:
         # Keep the part of Python's message that does not quote the value.
         reason = str(error).partition(":")[0]
         raise InvalidInputError(
-            "payload", f"the payload is not JSON serializable: {reason}"
+            "payload",
+            f"the payload is not JSON serializable: {reason}; convert it first",
         ) from None
     return text.encode("utf-8", "backslashreplace")
+
+
+def _is_serialized(text: str) -> bool:
+    if text.lstrip().startswith(("{", "[")):
+        with suppress(ValueError, RecursionError):
+            return json.loads(text) is not None
+    return False
 
 
 def _json_value(value: object) -> object:
@@ -245,8 +276,18 @@ def _json_value(value: object) -> object:
         return f"{'-' if value.days < 0 else ''}PT{seconds}S"
     if isinstance(value, Enum):
         return value.value
+    return _json_object(value)
+
+
+def _json_object(value: Any) -> object:  # noqa: ANN401 - may come from a library that we do not import
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {each.name: getattr(value, each.name) for each in dataclasses.fields(value)}
+    if isinstance(value, Mapping):
+        return dict(value)
+    if hasattr(type(value), "model_dump"):  # Pydantic
+        return value.model_dump(mode="json")
+    if hasattr(type(value), "__fields__") and hasattr(value, "json"):  # Pydantic 1
+        return json.loads(value.json())
     raise TypeError(f"cannot encode a value of type {type(value).__name__}")
 
 

@@ -30,6 +30,7 @@ from fencepost.errors import (
 )
 from fencepost.events import JSON, encode
 from fencepost.settings import Settings
+from fencepost.settings.producing import load_for_producer
 from fencepost.store.queries import load
 
 if TYPE_CHECKING:
@@ -58,8 +59,8 @@ def publish(
     payload: object,
     *,
     content_type: str = JSON,
-    idempotency_key: str | None = None,
-    tenant: str | None = None,
+    idempotency_key: str | UUID | None = None,
+    tenant: events.Id | None = None,
     refs: Mapping[str, str] | None = None,
     subscription: UUID | str | None = None,
     traceparent: str | None = None,
@@ -75,11 +76,12 @@ def publish(
             Django connection to PostgreSQL, in a transaction.
         event_type: For example ``invoice.paid``, ``orders/create`` or ``pod-created``.
         payload: Bytes are delivered unchanged. Anything else is encoded as compact JSON.
-        content_type: ``application/json`` is validated. Other types are opaque and require bytes.
+        content_type: ``application/json`` and ``…+json`` are validated. Other types require bytes.
         idempotency_key: Publishing the same event again with this key returns the original id.
             Each tenant has its own keys.
-        tenant: Your id for the customer. The event goes to that tenant's subscriptions; without a
-            tenant, to those that have none. Subscriptions for ``*`` get both.
+        tenant: Your id for the customer; an int or a UUID counts as its text. The event goes to
+            that tenant's subscriptions; without a tenant, to those that have none. Subscriptions
+            for ``*`` get both.
         refs: Up to 10 names and values to find the event by, such as ``{"order": "4711"}``.
         subscription: Deliver only to the subscription with this id, whatever its event types.
         traceparent: The W3C trace context to propagate, for this event and later ones in the
@@ -108,7 +110,7 @@ def publish(
     producer = producer or _producer_of_this_process()
     run = _join(connection, producer)
     body = encode(payload, content_type)
-    event = NewEvent(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
+    event = new_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
     trace = _trace(traceparent)
     producer = _find_keys(producer, run, connections.database_of(connection))
@@ -124,8 +126,8 @@ async def apublish(
     payload: object,
     *,
     content_type: str = JSON,
-    idempotency_key: str | None = None,
-    tenant: str | None = None,
+    idempotency_key: str | UUID | None = None,
+    tenant: events.Id | None = None,
     refs: Mapping[str, str] | None = None,
     subscription: UUID | str | None = None,
     traceparent: str | None = None,
@@ -142,7 +144,7 @@ async def apublish(
     producer = producer or _producer_of_this_process()
     run = await _join_async(connection, producer)
     body = encode(payload, content_type)
-    event = NewEvent(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
+    event = new_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
     trace = _trace(traceparent)
     if producer.needs_keys:
@@ -404,7 +406,7 @@ class _Catalogue:
 
 @cache
 def _producer_of_this_process() -> Producer:
-    return Producer.of(Settings.load())
+    return Producer.of(load_for_producer())
 
 
 @cache
@@ -509,16 +511,22 @@ class NewEvent:
     def __post_init__(self) -> None:
         events.require_text("event_type", self.event_type)
         events.require_text("content_type", self.content_type)
+        if isinstance(self.idempotency_key, UUID):
+            object.__setattr__(self, "idempotency_key", str(self.idempotency_key))
         if self.idempotency_key is not None:
             events.require_text("idempotency_key", self.idempotency_key)
         if not isinstance(self.payload, bytes | bytearray | memoryview):
             raise InvalidInputError("payload", "the payload of a NewEvent must be bytes")
         if self.tenant is not None:
-            events.check_tenant(self.tenant)
+            object.__setattr__(self, "tenant", events.check_tenant(events.as_text(self.tenant)))
         if self.refs is not None:  # copied, in case the caller reuses the mapping
             object.__setattr__(self, "refs", events.check_refs(self.refs))
         if self.subscription is not None:
             object.__setattr__(self, "subscription", events.check_subscription(self.subscription))
+
+
+new_event: Final[Callable[..., NewEvent]] = NewEvent
+"""For callers whose ids may still be numbers or UUIDs, which the event turns into text."""
 
 
 class Published(NamedTuple):

@@ -59,6 +59,7 @@ _EVENT_PREFIX: Final = re.compile(r"event (\d+): ")
 _TIMEOUT: Final = "15s"
 """Statement timeout. A batch may wait for earlier ones that use the same idempotency keys."""
 MAX_LINES: Final = 1000
+_OTHER_FIELDS_BYTES: Final = 32_768
 FIELDS: Final = frozenset(
     {"event_type", "payload", "payload_base64", "content_type", "idempotency_key"}
     | {"tenant", "refs", "subscription"}
@@ -159,7 +160,8 @@ def publish_batch() -> Accepted[shapes.PublishedBatch]:
         message = "A batch has no key of its own: give each line its idempotency_key."
         raise InvalidInputError("Idempotency-Key", message)
     address = _address_in_query()
-    entries = read_entries(read_body(runtime().settings.max_batch_bytes))
+    settings = runtime().settings
+    entries = read_entries(read_body(settings.max_batch_bytes), settings.max_payload_bytes)
     if not entries:
         raise ProblemError(400, "The body is empty; send one event a line.", code="empty_body")
     events = [_event_of(entry, address) for entry in entries]
@@ -342,20 +344,29 @@ class Member:
     end: int
 
 
-def read_entries(body: bytes) -> list[Entry]:
-    """Parse a batch, or raise ``LineError`` or ``TooManyLinesError``.
+def read_entries(body: bytes, max_payload_bytes: int = 262_144) -> list[Entry]:
+    """Parse a batch, or raise ``LineError``, ``TooManyLinesError`` or a 413 for a long line.
 
     Lines end with LF or CRLF, which is optional on the last one. Blank lines are skipped, but count
     as lines unless they are trailing. A leading byte order mark is ignored.
     """
     entries: list[Entry] = []
     body = body.removeprefix(codecs.BOM_UTF8)
+    longest = 3 * max_payload_bytes + _OTHER_FIELDS_BYTES  # base64, even with escaped slashes
     for number, line in enumerate(io.BytesIO(body.rstrip()), start=1):
         if number > MAX_LINES:
             message = f"A batch has at most {MAX_LINES} lines; split it into several."
             raise TooManyLinesError("body", message)
-        if not _BLANK.fullmatch(line):
-            entries.append(_entry(number, line))
+        if _BLANK.fullmatch(line):
+            continue
+        # Parsed JSON takes up to 35 times the memory of its text. An array is refused unparsed.
+        if len(line) > longest and not line.lstrip().startswith(b"["):
+            message = (
+                f"Line {number}: it has {len(line)} bytes, and the limit for a payload is"
+                f" {max_payload_bytes}."
+            )
+            raise ProblemError(413, message, field="payload", line=number)
+        entries.append(_entry(number, line))
     return entries
 
 

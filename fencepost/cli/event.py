@@ -33,6 +33,7 @@ from fencepost.errors import (
     WrongNodeError,
 )
 from fencepost.events import trace_id
+from fencepost.files import TooLargeError, read_at_most
 from fencepost.publish import NewEvent, Producer, Published, publish_sealed_many
 from fencepost.shapes.convert import event_json
 from fencepost.store.bodies import list_filtered
@@ -183,15 +184,12 @@ def publish_command(
     TYPE is the event type, such as invoice.paid. Workers send the event to every subscription that
     matches its type and tenant.
     """
-    payload = _read_json(data) if events.is_json(content_type) else _read(data)
     refs = events.parse_refs(ref)
-    event = NewEvent(event_type, payload, content_type, idempotency_key, tenant, refs, subscription)
-    if data != "-" and os.path.isfile(data) and not events.looks_like_json(payload):  # noqa: PTH113  # Path raises for long text
-        advice = f"to send the file, write --data @{data}"
-        if events.is_json(content_type):
-            raise click.BadParameter(f"this is a file's name; {advice}", param_hint="--data")
-        click.echo(f"Warning: the payload is the name of a file; {advice}", err=True)
     with connected(require=("keys",), role="producer") as db:
+        payload = _read_payload(data, content_type, db.settings.max_payload_bytes)
+        event = NewEvent(
+            event_type, payload, content_type, idempotency_key, tenant, refs, subscription
+        )
         try:
             published = _publish(db, event)
         except WrongNodeError as refusal:
@@ -215,21 +213,37 @@ def _right_node(db: Session, refusal: WrongNodeError) -> Node:
     raise refusal
 
 
-def _read_json(data: str) -> bytes:
-    """Read JSON as UTF-8 without a byte order mark, however Windows saved it."""
-    payload = _read(data)
+def _read_payload(data: str, content_type: str, limit: int) -> bytes:
+    is_json = events.claims_json(content_type)
+    try:
+        # JSON may still shrink: from UTF-16, and by a byte order mark.
+        payload = _as_utf8(_read(data, 2 * limit + 2)) if is_json else _read(data, limit)
+    except TooLargeError:
+        message = f"the payload is too large: the limit is {limit} bytes"
+        raise events.PayloadTooLargeError("payload", message) from None
+    if data != "-" and os.path.isfile(data) and not events.looks_like_json(payload):  # noqa: PTH113  # Path raises for long text
+        advice = f"to send the file, write --data @{data}"
+        if is_json:
+            raise click.BadParameter(f"this is a file's name; {advice}", param_hint="--data")
+        click.echo(f"Warning: the payload is the name of a file; {advice}", err=True)
+    return payload
+
+
+def _as_utf8(payload: bytes) -> bytes:
+    """Return JSON as UTF-8 without a byte order mark, however Windows saved it."""
     if payload.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         with suppress(UnicodeDecodeError):  # publishing reports the invalid encoding
             return payload.decode("utf-16").encode()
     return payload.removeprefix(codecs.BOM_UTF8)
 
 
-def _read(data: str) -> bytes:
+def _read(data: str, limit: int) -> bytes:
     if data == "-":
-        return sys.stdin.buffer.read()
+        return read_at_most(sys.stdin.buffer, limit)
     if data.startswith("@"):
         try:
-            return Path(data[1:]).read_bytes()
+            with Path(data[1:]).open("rb") as file:
+                return read_at_most(file, limit)
         except OSError as error:
             raise click.BadParameter(
                 f"cannot read {data[1:]}: {error.strerror}", param_hint="--data"

@@ -14,12 +14,15 @@ from fencepost.cli.session import Session
 from fencepost.cli.terminal import F, combine, say
 from fencepost.deliveries import retry
 from fencepost.errors import SettingsError
+from fencepost.files import read_at_most
 from fencepost.settings.table import decode
 from fencepost.store.bodies import try_expressions
 from fencepost.store.patterns import warn_unknown
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.credentials import CLIENT_AUTHS
+from fencepost.subscriptions.credentials import CLIENT_AUTHS, LONGEST_PEM
 from fencepost.subscriptions.spec import Terms
+
+LARGEST_FILE: Final = 4 * LONGEST_PEM  # a certificate and its key, in UTF-16
 
 _FILE: Final = click.File("rb")
 _MOST_TRIALS: Final = 20  # subscriptions of one command; each trial searches the newest events
@@ -31,14 +34,19 @@ def text_or_file(_ctx: click.Context, option: click.Parameter, text: str | None)
         return text
     hint = option.opts[0]
     try:
-        return _decode(Path(text[1:]).read_bytes(), hint)
+        with Path(text[1:]).open("rb") as file:
+            return _read(file, hint)
     except OSError as error:
         message = f"cannot read {text[1:]}: {error.strerror}"
         raise click.BadParameter(message, param_hint=hint) from None
 
 
-def _from_file(_ctx: click.Context, option: click.Parameter, file: BinaryIO | None) -> str | None:
-    return None if file is None else _decode(file.read(), option.opts[0])
+def _from_file(ctx: click.Context, option: click.Parameter, file: BinaryIO | None) -> str | None:
+    try:
+        return None if file is None else _read(file, option.opts[0])
+    except click.BadParameter:
+        ctx.close()  # click closes files only once a command runs
+        raise
 
 
 def _from_variable(_ctx: click.Context, _option: click.Parameter, name: str | None) -> str | None:
@@ -47,9 +55,9 @@ def _from_variable(_ctx: click.Context, _option: click.Parameter, name: str | No
     return name and os.environ[name].strip()
 
 
-def _decode(data: bytes, option: str) -> str:
+def _read(file: BinaryIO, option: str) -> str:
     try:
-        text = decode(data).strip()
+        text = decode(read_at_most(file, LARGEST_FILE)).strip()
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint=option) from None
     if not text:

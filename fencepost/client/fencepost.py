@@ -14,7 +14,7 @@ from fencepost import shapes
 from fencepost.client import resources
 from fencepost.client.connection import PREFIX, Connection, NoAnswerError, UnavailableError
 from fencepost.client.resources import Bound, Id, scope
-from fencepost.publish import NewEvent
+from fencepost.publish import NewEvent, new_event
 from fencepost.shapes import ActionTraits
 
 _NDJSON = "application/x-ndjson"
@@ -60,8 +60,8 @@ class Fencepost:
         payload: object,
         *,
         content_type: str = payloads.JSON,
-        idempotency_key: str | None = None,
-        tenant: str | None = None,
+        idempotency_key: Id | None = None,
+        tenant: payloads.Id | None = None,
         refs: Mapping[str, str] | None = None,
         subscription: Id | None = None,
     ) -> shapes.Published:
@@ -70,7 +70,7 @@ class Fencepost:
         Args:
             event_type: For example ``invoice.paid``, ``orders/create`` or ``pod-created``.
             payload: Bytes are delivered unchanged. Anything else is encoded as compact JSON.
-            content_type: ``application/json`` is validated. Other types require bytes.
+            content_type: ``application/json`` and ``…+json`` are validated. Others require bytes.
             idempotency_key: Repeating a call with the same key returns the original event. Defaults
                 to a random key, so that automatic retries never publish twice.
             tenant: The customer whose subscriptions get the event. Defaults to the token's, if any.
@@ -78,7 +78,7 @@ class Fencepost:
             subscription: Deliver only to the subscription with this id, whatever its event types.
         """
         body = payloads.encode(payload, content_type)
-        event = NewEvent(
+        event = new_event(
             event_type, body, content_type, idempotency_key, tenant, refs, subscription
         )
         # In a URL, customers/erase would be the route that erases, and proxies would log the refs.

@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import timedelta
-from typing import ClassVar, Final, Literal, Protocol, TypeAlias
+from typing import Any, ClassVar, Final, Literal, Protocol, TypeAlias, cast
 
 Scheme: TypeAlias = Literal["standard", "stripe", "prefixed", "ed25519"]
 
@@ -78,11 +78,11 @@ class TooNewError(RefusedError):
 def verify(
     body: bytes | str,
     headers: Headers,
-    secrets: str | Iterable[str],
+    secrets: str | bytes | Iterable[str | bytes],
     *,
     scheme: Scheme = "standard",
     header: str | None = None,
-    tolerance: timedelta = timedelta(minutes=5),
+    tolerance: timedelta | float = timedelta(minutes=5),
     now: float | None = None,
 ) -> None:
     """Raise an error unless a request is authentic and recent.
@@ -91,9 +91,10 @@ def verify(
         body: The raw body, before any parsing. A string is encoded as UTF-8.
         headers: The request headers.
         secrets: The endpoint's secret or public key, or all valid ones during a rotation.
+            Whitespace around one, such as a file's line end, is ignored.
         scheme: The subscription's signature scheme. ``standard`` includes ``ed25519``.
         header: The signature header, if the subscription uses a custom one.
-        tolerance: How far the timestamp may be in the past or the future.
+        tolerance: How far the timestamp may be in the past or the future. A number is seconds.
         now: Seconds since 1970. Defaults to the current time.
 
     Raises:
@@ -103,10 +104,9 @@ def verify(
         TooOldError: The signature matches but is older than ``tolerance``.
         TooNewError: The signature matches but is more than ``tolerance`` in the future.
         ValueError: ``secrets`` is empty or invalid for the scheme. This is a configuration error.
+        TypeError: ``body`` was already parsed.
     """
-    given = [secrets] if isinstance(secrets, str) else list(secrets)
-    if not given:
-        raise ValueError("there is no secret to verify with")
+    given, body = _read_secrets(secrets), _read_body(body)
     scheme = "standard" if scheme == "ed25519" else scheme
     public = [one for one in given if scheme == "standard" and one.startswith(_PUBLIC_PREFIX)]
     public_keys = [_public_key(one) for one in public]
@@ -124,17 +124,34 @@ def verify(
     else:
         timestamp, candidates = _read_timestamped(headers, header or "Fencepost-Signature")
         signed = f"{timestamp}." if scheme == "stripe" else f"t={timestamp}."
-    if isinstance(body, str):
-        body = body.encode(errors="surrogatepass")
     content = signed.encode() + body
     is_match = _matches(candidates, keys, content, as_hex=scheme != "standard")
     if not (is_match or (asymmetric and _is_signed(asymmetric, public_keys, content))):
         raise NoMatchError("no signature matches: the secret is wrong or the body was changed")
     age = (time.time() if now is None else now) - int(timestamp)
-    if age > tolerance.total_seconds():
+    most = tolerance.total_seconds() if isinstance(tolerance, timedelta) else tolerance
+    if age > most:
         raise TooOldError(f"signed {age:.0f} seconds ago")
-    if -age > tolerance.total_seconds():
+    if -age > most:
         raise TooNewError(f"signed {-age:.0f} seconds in the future")
+
+
+def _read_secrets(secrets: object) -> list[str]:
+    is_several = isinstance(secrets, Iterable) and not isinstance(secrets, _Text)
+    given = list(cast("Iterable[Any]", secrets)) if is_several else [cast("Any", secrets)]
+    if not given or None in given:
+        raise ValueError("there is no secret to verify with; is its variable unset?")
+    if not all(isinstance(one, _Text) for one in given):
+        raise ValueError("a secret must be str or bytes")
+    return [_text(one).strip() for one in given]
+
+
+def _read_body(body: object) -> bytes:
+    if isinstance(body, str):
+        return body.encode(errors="surrogatepass")
+    if isinstance(body, bytes | bytearray | memoryview):
+        return bytes(body)
+    raise TypeError(f"pass the request's raw body as bytes, not a {type(body).__name__}")
 
 
 def header_of(headers: Headers, name: str) -> str:

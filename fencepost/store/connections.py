@@ -19,6 +19,7 @@ from psycopg_pool import PoolTimeout
 
 from fencepost.connections import wrong_node
 from fencepost.errors import DatabaseUnavailableError, SchemaError, SettingsError
+from fencepost.store.encodings import replace_unstorable, unstorable
 from fencepost.store.queries import to_json
 
 Role = Literal["owner", "worker", "dashboard", "producer"]
@@ -119,6 +120,8 @@ def prepare(
     # psycopg would pick int2, int4 or int8 by value, and prepare a statement for each.
     conn.adapters.register_dumper(int, Int8Dumper)
     set_json_dumps(to_json, conn)
+    if role == "worker":
+        replace_unstorable(conn)
     settings = {
         "search_path": f'"{schema}", pg_temp',
         **_REQUIRED,
@@ -277,14 +280,14 @@ def _is_acceptable(name: str, setting: str, wanted: str) -> bool:
 
 @contextmanager
 def errors_as_ours() -> Iterator[None]:
-    """Translate outages, pool timeouts and the refusals of a fleet's nodes into our errors."""
+    """Translate outages, pool timeouts and the database's own refusals into our errors."""
     try:
         yield
     except PoolTimeout as error:
         raise DatabaseUnavailableError("No database connection came free in time.") from error
     except psycopg.Error as error:
-        if elsewhere := wrong_node(error):
-            raise elsewhere from error
+        if ours := wrong_node(error) or unstorable(error):
+            raise ours from error
         if is_outage(error):
             message = " ".join(_BAD_FILE.sub(_CHECK_FILE, str(error)).split())[:300]
             raise DatabaseUnavailableError(f"The database cannot be reached: {message}") from error

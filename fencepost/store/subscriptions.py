@@ -248,7 +248,7 @@ def update_subscription(
     if changed.get("certificate_expires_at"):
         changed["certificate_expires_at"] = format_moment(now["certificate_expires_at"])
     if oauth2 is not ...:
-        changed["oauth2"] = updated.oauth2
+        changed["oauth2"] = updated.oauth2 and _without_mask(updated.oauth2)
     _log(conn, "update", updated, actor, **changed)
     if needs_key:
         overlap = signing.OVERLAP if old_scheme == "standard" else timedelta(0)
@@ -300,7 +300,13 @@ def _plain(terms: Terms) -> dict[str, Any]:
 
 def _subscription(**columns: Any) -> Subscription:  # noqa: ANN401 - a row
     lists = (*_LISTS, "header_names")
+    columns["oauth2"] = columns["oauth2"] and columns["oauth2"] | {"client_secret": MASK}
     return Subscription(**{**columns, **{name: tuple(columns[name]) for name in lists}})
+
+
+def _without_mask(oauth2: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out the masked secret, because the database's encoding may lack the mask."""
+    return {name: value for name, value in oauth2.items() if name != "client_secret"}
 
 
 def _run(conn: Connection[Any], query: str, params: Mapping[str, Any]) -> Subscription | None:
@@ -377,7 +383,7 @@ def _seal_oauth2(
     text = json.dumps(client.as_json()).encode()
     return {
         "keeps_oauth2": False,
-        "oauth2": Jsonb(client.shown),
+        "oauth2": Jsonb(_without_mask(client.shown)),
         "oauth2_sealed": keyring.seal(text, context=("oauth2", str(subscription_id))),
     }
 

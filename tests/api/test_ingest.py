@@ -77,7 +77,7 @@ def test_nothing_of_a_payload_is_in_the_database_in_clear(api: Api, owner: Conne
 def test_the_content_type_is_kept_as_it_was_sent(
     api: Api, owner: Connection[Any], api_settings: Settings, content_type: str
 ) -> None:
-    body = b'{"a":1}' if content_type.startswith("application/json") else bytes(range(256))
+    body = b'{"a":1}' if "json" in content_type else bytes(range(256))
     answer = api.publish("blob.made", body, content_type=content_type)
     found, row = stored(owner, api_settings, answer["id"])
     assert (found, row[1]) == (body, content_type)

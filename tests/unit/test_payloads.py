@@ -128,7 +128,7 @@ def test_whatever_passes_parses(payload: bytes) -> None:
 
 
 def test_opaque_payloads_may_be_anything() -> None:
-    for content_type in ("text/plain", "application/vnd.api+json", "application/octet-stream"):
+    for content_type in ("text/plain", "application/json-seq", "application/octet-stream"):
         check(bytes(range(256)), content_type)
         check(b"", content_type)
 

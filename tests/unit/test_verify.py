@@ -277,7 +277,7 @@ def test_a_dot_cannot_be_moved_from_the_body_into_the_id() -> None:
 
 
 @pytest.mark.parametrize(
-    "secret", ["", "whsec_", "secret", SECRET.removeprefix("whsec_"), SECRET + "\n", "whsec_é"]
+    "secret", ["", "whsec_", "secret", SECRET.removeprefix("whsec_"), SECRET + "\nmore", "whsec_é"]
 )
 def test_a_secret_of_ours_that_cannot_be_one_is_no_fault_of_the_request(secret: str) -> None:
     with pytest.raises(ValueError, match="scheme 'standard'") as caught:
@@ -334,3 +334,12 @@ assert not [name for name in sys.modules if name.split(".")[0] in ("fencepost", 
 """
     isolated = [sys.executable, "-I", "-S", "-c", program]
     subprocess.run(isolated, check=True, cwd="/")
+
+
+def test_a_secret_is_taken_as_a_file_or_a_vault_gives_it() -> None:
+    for secret in (SECRET.encode(), f"{SECRET}\r\n", [f" {SECRET}\n".encode()]):
+        verify(BODY, signed(), secret, now=NOW, tolerance=300)
+    with pytest.raises(ValueError, match="unset"):
+        verify(BODY, signed(), None, now=NOW)
+    with pytest.raises(TypeError, match="raw body"):
+        verify({"parsed": True}, signed(), SECRET, now=NOW)

@@ -10,10 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from fencepost.cli.subscription_fields import LARGEST_FILE
 from fencepost.errors import FencepostError, SettingsError
+from fencepost.files import read_at_most
 from fencepost.importer.parsing import ParseError, Scalar, decode, parse_located, typed
 from fencepost.settings import table
-from fencepost.subscriptions.credentials import LONGEST_PEM, MASK
+from fencepost.subscriptions.credentials import MASK
 from fencepost.subscriptions.spec import FIELDS
 from fencepost.text import one_line
 
@@ -286,9 +288,7 @@ def read_text(path: Path) -> str:
     """Read a secret or an expression, however it was saved. Raise ValueError if that fails."""
     try:
         with path.open("rb") as file:
-            data = file.read(4 * LONGEST_PEM + 1)
-        if len(data) > 4 * LONGEST_PEM:
-            raise ValueError("it is too large")  # noqa: TRY301
+            data = read_at_most(file, LARGEST_FILE)
         if not (text := table.decode(data).strip()):
             raise ValueError("it is empty")  # noqa: TRY301
     except (OSError, ValueError) as error:

@@ -1,0 +1,21 @@
+"""Reads what people hand us only as far as it may be long."""
+
+from __future__ import annotations
+
+from typing import IO, Final
+
+_CHUNK_BYTES: Final = 1 << 20
+
+
+class TooLargeError(ValueError):
+    """A file is larger than its purpose allows."""
+
+
+def read_at_most(file: IO[bytes], limit: int) -> bytes:
+    """Read a file, pipe or device to its end, or raise TooLargeError one byte past the limit."""
+    data = bytearray()
+    while chunk := file.read(min(_CHUNK_BYTES, limit + 1 - len(data))):
+        data += chunk
+        if len(data) > limit:
+            raise TooLargeError(f"it is larger than {limit:,} bytes")
+    return bytes(data)

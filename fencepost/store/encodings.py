@@ -1,0 +1,60 @@
+"""Text that a database in an encoding such as LATIN1 cannot store.
+
+What a person enters is refused. What a worker reports is stored with question marks, because an
+error message must not keep an outcome from being recorded.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from psycopg import Connection, adapters
+from psycopg.adapt import Dumper
+from psycopg.errors import UntranslatableCharacter
+from psycopg.pq import Format
+
+from fencepost.errors import InvalidInputError
+from fencepost.store.queries import jsonbs, texts
+
+_SINGLE_BYTE: Final = re.compile(r"LATIN\d+|WIN\d+|ISO_8859_\d")
+_HEAD_BYTES: Final = 20  # of a binary array; see queries.py
+
+
+def unstorable(error: object) -> InvalidInputError | None:
+    """Return our error if the database refused text because its encoding lacks a character."""
+    if not isinstance(error, UntranslatableCharacter):
+        return None
+    named = re.findall(r"0x([0-9a-f]{2})", error.diag.message_primary or "")
+    character = bytes.fromhex("".join(named)).decode(errors="ignore")
+    lacking = repr(character) if character else "a character of this text"
+    return InvalidInputError("text", f"The database's encoding cannot store {lacking}; remove it.")
+
+
+def replace_unstorable(conn: Connection[Any]) -> None:
+    """Make a connection send ``?`` for such characters in arrays of ``texts`` and ``jsonbs``."""
+    encoding = conn.info.parameter_status("server_encoding") or ""
+    if not _SINGLE_BYTE.fullmatch(encoding):
+        return
+    codec = encoding.replace("WIN", "cp")
+    for name, kind in (("text", type(texts([]))), ("jsonb", type(jsonbs([])))):
+
+        class Replacing(Dumper):
+            format = Format.BINARY
+            oid = adapters.types[name].array_oid
+
+            def dump(self, obj: bytes) -> bytes:
+                return _replace_in_array(obj, codec)
+
+        conn.adapters.register_dumper(kind, Replacing)
+
+
+def _replace_in_array(array: bytes, codec: str) -> bytes:
+    parts, at = [array[:_HEAD_BYTES]], _HEAD_BYTES
+    while at < len(array):
+        size = int.from_bytes(array[at : at + 4], signed=True)  # -1 for NULL
+        end = at + 4 + max(size, 0)
+        value = array[at + 4 : end].decode().encode(codec, "replace").decode(codec).encode()
+        parts.append((len(value) if value else size).to_bytes(4, signed=True) + value)
+        at = end
+    return b"".join(parts)

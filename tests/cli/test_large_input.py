@@ -1,0 +1,51 @@
+"""What is too large is refused before it is read or parsed."""
+
+from __future__ import annotations
+
+import io
+import tracemalloc
+
+import pytest
+
+from fencepost.dashboard.api.errors import ProblemError
+from fencepost.dashboard.api.events import read_entries
+from fencepost.files import TooLargeError, read_at_most
+
+ADD = ("subscription", "add", "shop", "https://127.0.0.1:9009/")
+
+
+@pytest.mark.slow
+def test_every_file_is_read_only_up_to_its_limit(fencepost, tmp_path):
+    huge = tmp_path / "huge"
+    with huge.open("wb") as file:
+        file.truncate(256 * 2**20)
+    for command in (
+        ("publish", "a.b", "--data", f"@{huge}"),
+        ("publish", "a.b", "--data", f"@{huge}", "--content-type", "text/plain"),
+        ("subscription", "add", "shop", f"@{huge}"),
+        *((*ADD, flag, f"@{huge}") for flag in ("--filter", "--transform", "--header")),
+        *((*ADD, flag, huge) for flag in ("--secret-file", "--client-certificate")),
+        ("event-type", "import", huge),
+        ("apply", "-f", huge),
+        ("tenant", "move", "--to", "b", "--file", huge),
+    ):
+        fencepost.run(command[0], "--help")  # imports are not what is measured
+        tracemalloc.start()
+        try:
+            assert "large" in fencepost.run_quietly(*command, status=2).stderr, command
+            assert tracemalloc.get_traced_memory()[1] < 128 * 2**20, command
+        finally:
+            tracemalloc.stop()
+
+
+def test_the_limit_is_exact():
+    assert read_at_most(io.BytesIO(b"abc"), 3) == b"abc"
+    with pytest.raises(TooLargeError):
+        read_at_most(io.BytesIO(b"abcd"), 3)
+
+
+def test_a_long_line_of_a_batch_is_refused_unparsed():
+    line = b'{"event_type": "a.b", "payload": [' + b"[]," * 100_000  # parsing would be a 400
+    with pytest.raises(ProblemError) as refusal:
+        read_entries(b"\n" + line, 1000)
+    assert (refusal.value.problem.status, refusal.value.problem.line) == (413, 2)

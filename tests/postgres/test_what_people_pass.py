@@ -1,0 +1,118 @@
+"""What people pass to ``publish`` and its SQL function works, or they are told what to do."""
+
+from __future__ import annotations
+
+import json
+from datetime import date
+from uuid import UUID
+
+import psycopg
+import pydantic
+import pytest
+from pydantic import v1
+
+from fencepost import publish
+from fencepost.errors import InvalidInputError, SettingsError
+from fencepost.publish import Producer
+from fencepost.settings import SETTINGS
+from fencepost.settings.producing import USED, load_for_producer
+from fencepost.testing import KEYS, published
+
+ID = UUID(int=7)
+
+
+@pytest.fixture
+def send(conn, keyring):
+    def send(payload, **options):
+        id_ = publish(conn, "a.b", payload, producer=Producer(keyring), **options)
+        return id_, published(conn, producer=Producer(keyring))[-1]
+
+    return send
+
+
+def test_json_as_a_str_warns_and_other_text_does_not(send):
+    with pytest.warns(UserWarning, match=r"\.encode\(\)"):
+        assert send(json.dumps({"a": 1}))[1].payload == '{"a": 1}'
+    assert send("[draft] hello")[1].payload == "[draft] hello"
+
+
+@pytest.mark.parametrize("base", [pydantic.BaseModel, v1.BaseModel])
+def test_a_model_becomes_an_object(send, base):
+    model = type("Invoice", (base,), {"__annotations__": {"id": UUID, "due": date}})
+    invoice, expected = model(id=ID, due="2026-01-31"), {"id": str(ID), "due": "2026-01-31"}
+    assert send(invoice)[1].payload == expected
+    assert send({"all": [invoice]})[1].payload == {"all": [expected]}
+
+
+@pytest.mark.parametrize("id_", [42, 0, ID])
+def test_an_id_counts_as_its_text(send, id_):
+    first, event = send({}, tenant=id_, idempotency_key=ID)
+    assert event.tenant == str(id_)
+    assert send({}, tenant=str(id_), idempotency_key=str(ID))[0] == first
+
+
+@pytest.mark.parametrize("tenant", [True, 4.2, "", " ", [], b"acme"])
+def test_what_is_no_id_is_no_tenant(send, tenant):
+    with pytest.raises(InvalidInputError, match="tenant"):
+        send({}, tenant=tenant)
+
+
+def test_a_type_that_ends_in_json_is_json(send, conn):
+    kind = "application/cloudevents+JSON; charset=utf-8"
+    assert send({"a": 1}, content_type=kind)[1].payload == b'{"a":1}'
+    with pytest.raises(InvalidInputError, match="not JSON"):
+        send(b"{", content_type=kind)
+    with pytest.raises(psycopg.errors.InvalidParameterValue, match="not JSON"):
+        conn.execute("SELECT webhook_publish('a.b', '{', %s)", (kind,))
+
+
+def test_sql_takes_every_mix_of_types(conn, keyring):
+    conn.execute("SET LOCAL ROLE fencepost_producer")
+    rests = {
+        "": None, ", NULL": None, ", NULL::text": None, ", tenant => NULL": None,
+        ", tenant => 'acme'": "acme", ", tenant => 'acme'::text": "acme",
+        ", tenant => 'acme'::varchar": "acme", ", tenant => 42": "42",
+        ", tenant => 42::bigint, refs => '{}'": "42", f", tenant => '{ID}'::uuid": str(ID),
+    }  # fmt: skip
+    expected = []
+    for kind in ("'a.b'", "'a.b'::text", "'a.b'::varchar"):
+        for payload in ("'{\"a\": 1}'", "jsonb_build_object('a', 1)", "json_build_object('a', 1)"):
+            for rest, tenant in rests.items():
+                call = f"SELECT webhook_publish_json({kind}, {payload}{rest})"
+                needs_cast = payload.startswith("json_") or (payload[0] == "'" and "::" in kind)
+                if needs_cast and tenant not in {None, "acme"}:
+                    with pytest.raises(psycopg.Error, match=r"::text|cast"), conn.transaction():
+                        conn.execute(call)
+                else:
+                    conn.execute(call)
+                    expected.append(tenant)
+    conn.execute("RESET ROLE")
+    events = published(conn, producer=Producer(keyring))
+    assert all(event == ("a.b", {"a": 1}) for event in events)
+    assert sorted(str(event.tenant) for event in events) == sorted(map(str, expected))
+
+
+def test_an_untyped_parameter_is_still_jsonb(conn):
+    conn.execute("PREPARE call AS SELECT webhook_publish_json($1, $2, tenant => $3)")
+    types = conn.execute("SELECT parameter_types::text FROM pg_prepared_statements").fetchone()
+    assert types == ("{text,jsonb,text}",)
+
+
+def test_a_producer_checks_only_the_settings_that_it_uses(tmp_path):
+    others = {entry.name for entry in SETTINGS} - USED
+    config = tmp_path / "settings"
+    config.write_text("FENCEPOST_OF_A_LATER_VERSION=1\nFENCEPOST_SCHEMA=hooks\n")
+    for wrong in (
+        dict.fromkeys(others, "?"),
+        {f"{name}_FILE": str(tmp_path / "missing") for name in others},
+    ):
+        own = {"FENCEPOST_KEYS": KEYS, "FENCEPOST_MAX_PAYLOAD_BYTES": "20000000"}
+        settings = load_for_producer(wrong | own | {"FENCEPOST_CONFIG": str(config)})
+        assert (settings.schema, settings.max_payload_bytes) == ("hooks", 20_000_000)
+        assert not settings.is_embedded
+
+
+@pytest.mark.parametrize("name", ["KEYS", "KEYS_FILE", "MAX_PAYLOAD_BYTES", "CONFIG"])
+def test_a_producer_refuses_its_own_wrong_settings(name):
+    with pytest.raises(SettingsError, match=name):
+        load_for_producer({f"FENCEPOST_{name}": "?"})
