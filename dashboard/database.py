@@ -34,6 +34,7 @@ from fencepost.dashboard.pools import (
 from fencepost.errors import DatabaseUnavailableError, FencepostError, NotFoundError
 from fencepost.settings import Settings
 from fencepost.store import connections, health
+from fencepost.store.encodings import unstorable
 from fencepost.store.fleet import Node, nodes_of
 from fencepost.store.schema import check_revision
 
@@ -232,8 +233,8 @@ def explained(error: Exception) -> Exception:
     return error
 
 
-def as_ours(error: Exception, timeout: str = PAGE_TIMEOUT) -> DatabaseUnavailableError | None:
-    """Translate a timeout or outage to our own error. Return None for anything else."""
+def as_ours(error: Exception, timeout: str = PAGE_TIMEOUT) -> FencepostError | None:
+    """Translate a timeout, an outage or unstorable text. Return None for anything else."""
     if isinstance(error, PoolExhaustedError):
         return DatabaseUnavailableError("Timed out waiting for a database connection.")
     cause = error.orig if isinstance(error, DBAPIError) else error
@@ -247,7 +248,7 @@ def as_ours(error: Exception, timeout: str = PAGE_TIMEOUT) -> DatabaseUnavailabl
         return OutageError()
     if elsewhere := wrong_node(error):  # only a copy refuses; publishing raises WrongNodeError
         return OwnerAwayError(elsewhere.node)
-    return None
+    return unstorable(cause)
 
 
 class Replica:

@@ -14,9 +14,9 @@ from uuid import UUID
 
 from fencepost import connections
 from fencepost.encryption.sealing import open_refs
-from fencepost.events import check_tenant, is_json
+from fencepost.events import Id, as_text, check_tenant, is_json
 from fencepost.publish import Producer, _in_schema, _producer_of_this_process
-from fencepost.settings import Settings
+from fencepost.settings.producing import load_for_producer
 from fencepost.store.queries import load
 
 KEYS: Final = "tests:ZmVuY2Vwb3N0IHRlc3RzOiBub3QgYSBzZWNyZXQgLi4="
@@ -56,13 +56,13 @@ def install(connection: connections.AnyConnection) -> None:
     os.environ.pop("FENCEPOST_KEYS_FILE", None)
     os.environ["FENCEPOST_KEYS"] = KEYS
     _producer_of_this_process.cache_clear()
-    migrate(connections.address(connection), Settings.load(program="migrate").schema)
+    migrate(connections.address(connection), load_for_producer().schema)
 
 
 def published(
     connection: connections.AnyConnection,
     *,
-    tenant: str | None = None,
+    tenant: Id | None = None,
     producer: Producer | None = None,
 ) -> list[PublishedEvent]:
     """List the events visible to this connection, including those it has not committed.
@@ -78,7 +78,7 @@ def published(
     """
     producer = producer or _producer_of_this_process()
     run = connections.join(connection, in_transaction=False)
-    parameters = {"tenant": None if tenant is None else check_tenant(tenant)}
+    parameters = {"tenant": None if tenant is None else check_tenant(as_text(tenant))}
     events = []
     for row in run(_in_schema(_SQL.read_published, producer.schema), parameters):
         event_type, content_type, event_id, payload, sealed, refs, sealed_refs = row[:7]

@@ -177,7 +177,7 @@ def logout(name: str) -> None:
 def _password(*, from_stdin: bool) -> str:
     """Read a password from a prompt or stdin. An argument would show in the process list."""
     if from_stdin:
-        return sys.stdin.readline().rstrip("\r\n")
+        return sys.stdin.readline(65_536).rstrip("\r\n")
     if not sys.stdin.isatty():
         raise click.UsageError("no terminal to ask for the password: pipe it in, --password-stdin")
     prompt = f"Password (at least {SHORTEST} characters)"

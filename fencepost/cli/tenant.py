@@ -34,6 +34,7 @@ from fencepost.errors import (
     NotFoundError,
     SettingsError,
 )
+from fencepost.files import read_at_most
 from fencepost.settings import Settings
 from fencepost.settings.table import decode
 from fencepost.shapes import PortalLink
@@ -366,7 +367,8 @@ def move(tenants: Sequence[str], to: str, file: BinaryIO | None, all_from: str |
 
 def _read_ids(file: BinaryIO) -> list[str]:
     try:
-        return [line.strip() for line in decode(file.read()).split("\n") if line.strip()]
+        text = decode(read_at_most(file, 32 * 2**20))
+        return [line.strip() for line in text.split("\n") if line.strip()]
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--file") from None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import ssl
 import threading
@@ -24,6 +25,7 @@ from urllib3.exceptions import NewConnectionError
 from fencepost import __version__
 from fencepost.deliveries.retry import RetryPolicy, parse_retry_after
 from fencepost.errors import FencepostError, InvalidInputError
+from fencepost.events import JSON, as_text, encode
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 
 Shape = TypeVar("Shape")
@@ -127,13 +129,13 @@ class Connection:
 
     def post(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
         """POST the fields that are not None. Retries have the same idempotency key."""
-        body = {name: value for name, value in fields.items() if value is not None}
+        body = _as_json({name: value for name, value in fields.items() if value is not None})
         headers = {"Idempotency-Key": uuid.uuid4().hex}
         return cast("Shape", self.send("POST", _path(segments), json=body, headers=headers).json())
 
     def patch(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
         """PATCH the fields. None resets a field to its default."""
-        return cast("Shape", self.send("PATCH", _path(segments), json=fields).json())
+        return cast("Shape", self.send("PATCH", _path(segments), json=_as_json(fields)).json())
 
     def delete(self, *segments: object) -> None:
         """DELETE a resource."""
@@ -152,6 +154,13 @@ class Connection:
     def _authorize(self, request: requests.PreparedRequest) -> requests.PreparedRequest:
         request.headers["Authorization"] = f"Bearer {self._token}"
         return request
+
+
+def _as_json(fields: dict[str, object]) -> object:
+    """Turn a tenant's number, UUIDs and the like into text."""
+    if "tenant" in fields:
+        fields["tenant"] = as_text(fields["tenant"])
+    return json.loads(encode(fields, JSON))
 
 
 def _path(segments: Iterable[object]) -> str:

@@ -13,7 +13,7 @@ from uuid import UUID
 from fencepost import shapes
 from fencepost.client.connection import PREFIX, Connection
 from fencepost.deliveries.filters import moment_texts
-from fencepost.events import check_event_type, check_tenant
+from fencepost.events import as_text, check_event_type, check_tenant
 from fencepost.shapes import (
     DeadTraits,
     DeliveryTraits,
@@ -389,7 +389,7 @@ class Tenants(_Resource):
 
     @staticmethod
     def _path(tenant: str) -> tuple[str, ...]:
-        return "tenants", *map(unquote, path_segment(check_tenant(tenant)).split("/"))
+        return "tenants", *map(unquote, path_segment(check_tenant(as_text(tenant))).split("/"))
 
 
 class Users(_Resource):
