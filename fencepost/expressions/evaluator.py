@@ -199,7 +199,7 @@ def main(memory_bytes: int, result_bytes: int, niceness: int) -> None:
     for limit, most in ((resource.RLIMIT_CORE, 0), (resource.RLIMIT_DATA, memory_bytes)):
         with suppress(ValueError, OSError):  # the limit is lower already
             resource.setrlimit(limit, (most, most))
-    sys.setrecursionlimit(5000)  # a sum of 2,000 terms is a tree of that depth
+    sys.setrecursionlimit(5000)  # a sum of 1,000 terms is a tree of that depth
     evaluator = Evaluator(result_bytes)
     evaluator.run(("filter", "payload.a.size() > 0", None, {}), b"{}", (0, 0))  # warms up
     if niceness:

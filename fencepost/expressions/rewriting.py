@@ -45,6 +45,10 @@ def _corrected(node: Node, texts: list[str]) -> str | None:  # noqa: C901, PLR09
             return f"!({operand})"
         case "operator", "+", [left, right] if node.parts[0][:2] == ("call", "duration"):
             return f"({right} + {left})"  # it adds to a timestamp only in this order
+        case "operator", "+", [left, right] if _may_be_map(node.parts[1]):
+            # It appends a map's keys to a list.
+            checked = _let(node.parts[1], right, lambda v: f"type({v}) == type({{}}) ? 1 / 0 : {v}")
+            return f"{left} + {checked}"
         case "map", _, [_, _, _, *_] if any(key.kind != "literal" for key in node.parts[::2]):
             entries = ", ".join(map("{}: {}".format, texts[::2], texts[1::2]))
             return f"(_are_distinct([{', '.join(texts[::2])}]) ? {{{entries}}} : null)"
@@ -64,6 +68,11 @@ def _with_large(node: Node, texts: list[str]) -> str | None:
             return _let(node.parts[0], value, lambda v: f"_is_large({v}) ? type(0) : type({v})")
         case _:
             return None
+
+
+def _may_be_map(node: Node) -> bool:
+    gives_any = node.name in {"[]", "dyn", "first", "last", "min", "max"}
+    return gives_any or node.kind in {"name", "field", "group", "map"}
 
 
 def _let(node: Node, text: str, write: Callable[[str], str]) -> str:

@@ -97,6 +97,7 @@ def test_a_whole_payload_keeps_its_integers(run):
         ("!!payload.total", "payload.total is an int, not true or false"),
         ("payload.tags.length > 0", "use size()"),
         ("payload['x-y']", "lacks the key 'x-y'"),
+        ("payload.tags + payload.lines[0]", "list + map is not defined"),
         ("-payload.paid", "-bool is not defined"),
         ("-payload.lowest", "overflowed"),
         ("math.abs(payload.lowest)", "math.abs() cannot take"),
