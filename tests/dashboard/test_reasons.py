@@ -136,10 +136,11 @@ CODES = [code for code in REASONS if code != "subscription_removed"]  # which le
 def ending(reason, lease):
     if reason.source is Source.RELEASE:
         return Settlement(lease, State.LEASED, Cause.RELEASE, 1.1 * MINUTE, reason=reason.code)
+    error = None if reason.code == "failed" else ErrorClass(reason.code)  # which leaves no trace
     if reason.end is End.DLQ:
-        return Settlement(lease, State.LEASED, Cause.REFUSE, error=reason.code, reason=reason.code)
-    error = None if reason.code == "failed" else reason.code  # as if a retry has succeeded since
-    return Settlement(lease, State.ATTEMPTED, Cause.RETRY, timedelta(days=1), error=error)
+        return Settlement(lease, State.LEASED, Cause.REFUSE, error=error, reason=error)
+    status = 503 if error is ErrorClass.HTTP_5XX else None
+    return Settlement(lease, State.ATTEMPTED, Cause.RETRY, timedelta(days=1), status, error=error)
 
 
 def fail_once(stage, settle, in_flight, subs):
