@@ -65,8 +65,8 @@ def node_command() -> None:
 def join(name: str, url: str, replication_url: str | None, **options: str | None) -> None:
     """Add the migrated, empty database at URL as node NAME, or repair that node's copies.
 
-    FENCEPOST_DATABASE_URL must be the owner, with a superuser's login. The same login is used at
-    URL, unless URL has its own. Safe to rerun.
+    FENCEPOST_DATABASE_URL must be the owner, with an administrator's login: it names any right
+    that is missing. The same login is used at URL, unless URL has its own. Safe to rerun.
     """
     owner_url, schema = _owner()
     new = membership.Joining(
@@ -135,7 +135,7 @@ def leave(name: str, url: str | None, *, is_lost: bool, yes: bool) -> None:
     """Remove a node that has no tenants and nothing left to send.
 
     It then refuses events. Its statistics, its audit log and its events without a tenant stay in
-    its database. FENCEPOST_DATABASE_URL must be the owner, with a superuser's login.
+    its database. FENCEPOST_DATABASE_URL must be the owner, with the login that joins nodes.
     """
     owner_url, schema = _owner()
     if is_lost:

@@ -33,6 +33,7 @@ _SQL: Final = load("membership.sql")
 _NAME: Final = re.compile(r"[a-z][a-z0-9-]{0,29}")
 _LOCK: Final = 0x666C656574  # "fleet": one change of membership at a time
 _PATIENCE_SECONDS: Final = 30
+_BY_OWNER_URL: Final = "Made by fencepost node join, without --replication-url"
 OWNER_NAME: Final = "main"
 
 COPIED: Final[Mapping[str, tuple[str, ...]]] = {
@@ -88,7 +89,10 @@ def join(new: Joining, *, in_schema: str, actor: str) -> bool:
             raise InvalidInputError(
                 field, "a node's name is a lowercase letter and up to 29 more, digits or dashes"
             )
-    with _as_admin(new.owner_url, in_schema) as owner, _as_admin(new.url, in_schema) as node:
+    with (
+        _as_admin(new.owner_url, in_schema, is_owner=True) as owner,
+        _as_admin(new.url, in_schema, is_owner=False) as node,
+    ):
         _lock(owner)
         if not _try_lock(node):
             raise ConflictError("both addresses lead to the same database")
@@ -120,7 +124,7 @@ def leave(
     A node that ``is_lost`` is not contacted. Its tenants, which are returned, then live on the
     owner, without their history.
     """
-    with _as_admin(owner_url, in_schema) as owner:
+    with _as_admin(owner_url, in_schema, is_owner=True) as owner:
         _lock(owner)
         fleet = read_fleet(owner)
         leaving = fleet.named(name)
@@ -146,7 +150,7 @@ def leave(
                     " move them first with: fencepost tenant move"
                 )
             if not is_lost:
-                with _as_admin(url or leaving.url(owner_url), in_schema) as node:
+                with _as_admin(url or leaving.url(owner_url), in_schema, is_owner=False) as node:
                     _with_table_locks(node, partial(_close, node, fleet, leaving))
             _remove(owner, leaving)
             params = {"lost": is_lost}
@@ -170,17 +174,36 @@ def _publication(fleet: Fleet) -> str:
 
 
 @contextmanager
-def _as_admin(url: str, in_schema: str) -> Iterator[Connection[Any]]:
+def _as_admin(url: str, in_schema: str, *, is_owner: bool) -> Iterator[Connection[Any]]:
     with connections.errors_as_ours(), connections.connect_as_login(url, timeout=10) as conn:
         if connections.is_lent(conn):
             raise SettingsError(f"{address_of(url)} is a pooler; this needs the server's address")
         connections.prepare_for_migration(conn)
         _execute(conn, "SET search_path = {}, pg_temp; SET lock_timeout = 0", _name(in_schema))
-        try:
-            schema.check_revision(conn)
-        except FencepostError as error:
-            raise type(error)(f"{address_of(url)}: {error}") from None
-        yield conn
+        with _naming_rights(conn, url, is_owner=is_owner):
+            try:
+                schema.check_revision(conn)
+            except FencepostError as error:
+                raise type(error)(f"{address_of(url)}: {error}") from None
+            yield conn
+
+
+@contextmanager
+def _naming_rights(conn: Connection[Any], url: str, *, is_owner: bool) -> Iterator[None]:
+    """Explain a refusal with all the rights that this login lacks, if it lacks any."""
+    try:
+        yield
+    except psycopg.errors.InsufficientPrivilege as error:
+        if not (grants := fetch_column(conn, _SQL.list_missing_rights, {"is_owner": is_owner})):
+            raise
+        raise SettingsError(
+            f"the login {conn.info.user!r} lacks rights at {address_of(url)} ({_reason(error)});"
+            f" use a superuser, or run there as an administrator: {'; '.join(grants)}"
+        ) from error
+
+
+def _reason(error: psycopg.Error) -> str:
+    return str(error.diag.message_primary or error).splitlines()[0]
 
 
 def _try_lock(conn: Connection[Any]) -> bool:
@@ -200,24 +223,31 @@ def _require_owner(fleet: Fleet) -> None:
         )
 
 
-def _require_admin(conn: Connection[Any]) -> None:
-    if not fetch_value(conn, _SQL.may_copy):
+def _try_rights(owner_url: str, owner: Connection[Any], node: Connection[Any]) -> None:
+    """Use the rights that joining would otherwise first need after it has taken a slot away."""
+    with node.transaction(force_rollback=True):
+        node.execute(_SQL.as_replica)
+        node.execute("CREATE TEMPORARY TABLE trial ()")
+    try:
+        _replication_connection(owner_url).close()
+    except psycopg.OperationalError as error:  # a refused connection has no SQLSTATE
         raise SettingsError(
-            f"the login {conn.info.user!r} may not set up replication; use a superuser"
-        )
+            f"the owner refuses replication to the login {owner.info.user!r}"
+            f" ({_reason(error).rpartition('FATAL:')[2].strip()}); it needs a free"
+            f" max_wal_senders, and: ALTER ROLE {owner.info.user} REPLICATION"
+        ) from error
 
 
 def _check(new: Joining, owner: Connection[Any], node: Connection[Any]) -> None:
     """Raise unless the two databases can be joined. Nothing is changed."""
     fleet = read_fleet(owner)
     _require_owner(fleet)
-    _require_admin(node)
-    _require_admin(owner)
     if fetch_value(owner, "SHOW wal_level") != "logical":
         raise SettingsError(
             "the owner needs logical replication; run there: ALTER SYSTEM SET wal_level = logical,"
-            " and restart it"
+            " or set that at your provider, and restart it"
         )
+    _try_rights(new.owner_url, owner, node)
     if fleet and new.owner_name not in {None, fleet.owner.name}:
         raise ConflictError(f"the owner is called {fleet.owner.name}, and cannot be renamed")
     if new.name == (fleet.owner.name if fleet else new.owner_name or OWNER_NAME):
@@ -274,8 +304,8 @@ def _subscribe(
     PostgreSQL's own first copy needs empty tables, so it could not repair a node.
     """
     slot, publication = slot_of(fleet.named(new.name)), _publication(fleet)
-    stored = next(iter(_read_subscriptions(node, fleet).values()), None)
-    source_url = sql.Literal(new.replication_url or stored or new.owner_url)
+    url = new.replication_url or _earlier_source(node, fleet) or new.owner_url
+    source_url = sql.Literal(url)
     subscribe = partial(
         _execute, node, _SQL.subscribe, slot=_name(slot), source=source_url, of=_name(publication)
     )
@@ -284,10 +314,14 @@ def _subscribe(
         with node.transaction(force_rollback=True):  # before anything that works is taken down
             subscribe(name=_name(f"{slot}_trial"))
     except psycopg.errors.ConnectionFailure as error:
-        reason = str(error.diag.message_primary).splitlines()[0]
         raise SettingsError(
             f"the server of node {new.name} cannot reach the owner; give it a login with"
-            f" REPLICATION by --replication-url ({reason})"
+            f" REPLICATION by --replication-url ({_reason(error)})"
+        ) from error
+    except psycopg.errors.ProhibitedSqlStatementAttempted as error:
+        raise SettingsError(
+            "without a superuser, --replication-url must have a password, and the owner's"
+            f" pg_hba.conf must ask for it ({_reason(error)})"
         ) from error
     if is_member := bool(read_fleet(node)):  # its producers must not wait for the copying
         _with_table_locks(node, partial(_add_triggers, node))
@@ -300,7 +334,7 @@ def _subscribe(
             node.execute(_SQL.name_this_node, {"name": new.name, "fleet": of_fleet})
             _drop_triggers(node)
             _add_triggers(node)
-        node.execute("SET LOCAL session_replication_role = replica")
+        node.execute(_SQL.as_replica)
         for table in COPIED:
             _copy(source, node, in_schema, table)
         node.execute(_SQL.forget_unknown)
@@ -308,14 +342,33 @@ def _subscribe(
             node.execute(_SQL.forget_lateness)
         node.execute(_SQL.settle_tenants, {"name": new.name, "owner": fleet.owner.name})
         subscribe(name=_name(slot))
+        if url == new.owner_url:
+            _execute(node, _SQL.describe, name=_name(slot), comment=sql.Literal(_BY_OWNER_URL))
+
+
+def _earlier_source(node: Connection[Any], fleet: Fleet) -> str | None:
+    """Return how the node has connected to the owner so far. None means as the administrator."""
+    for name, comment in _read_subscriptions(node, fleet).items():
+        try:
+            return fetch_value(node, _SQL.read_source, {"name": name})
+        except psycopg.errors.InsufficientPrivilege:
+            if comment != _BY_OWNER_URL:
+                raise SettingsError(
+                    "give --replication-url again: only a superuser can read the earlier one"
+                ) from None
+    return None
+
+
+def _replication_connection(owner_url: str) -> Connection[Any]:
+    return psycopg.connect(
+        owner_url, autocommit=True, replication="database", client_encoding="utf8"
+    )
 
 
 @contextmanager
 def _new_slot(owner_url: str, slot: str) -> Iterator[Connection[Any]]:
     """Create a slot, and yield a connection that sees the owner as of the slot's beginning."""
-    with psycopg.connect(
-        owner_url, autocommit=True, replication="database", client_encoding="utf8"
-    ) as source:
+    with _replication_connection(owner_url) as source:
         source.execute(_SQL.prepare_source)
         source.execute("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ")
         _execute(source, _SQL.create_slot, _name(slot))
@@ -412,19 +465,28 @@ def _unsubscribe(
         _execute(node, how, name=_name(name))
 
 
-def _read_subscriptions(node: Connection[Any], fleet: Fleet) -> dict[str, str]:
-    """Return the connection string of each of the node's subscriptions to this fleet, by name."""
+def _read_subscriptions(node: Connection[Any], fleet: Fleet) -> dict[str, str | None]:
+    """Return the comment on each of the node's subscriptions to this fleet, by name."""
     params = {"publication": _publication(fleet)}
     return dict(node.execute(_SQL.list_subscriptions, params).fetchall())
 
 
 def _drop_slot(owner: Connection[Any], slot: str) -> None:
+    """Drop a slot. Its sender ends with the node's subscription, or else has to be stopped."""
+    until = time.monotonic() + _PATIENCE_SECONDS
     while True:
-        owner.execute(_SQL.stop_sender, {"slot": slot})
+        with suppress(psycopg.errors.InsufficientPrivilege), owner.transaction():
+            owner.execute(_SQL.stop_sender, {"slot": slot})
         # A node that still runs may reconnect in between.
         with suppress(psycopg.errors.ObjectInUse), owner.transaction():
             owner.execute(_SQL.drop_slot, {"slot": slot})
             return
+        if time.monotonic() > until:
+            raise ConflictError(
+                f"a server still uses the slot {slot}; stop it, or run on the owner as an"
+                f" administrator: GRANT pg_signal_backend TO {owner.info.user}"
+            )
+        threading.Event().wait(0.05)
 
 
 def _drop_triggers(conn: Connection[Any]) -> None:

@@ -1,7 +1,24 @@
 -- Joining and leaving a fleet, as an administrator.
 
--- name: may_copy
-SELECT rolsuper OR has_parameter_privilege('session_replication_role', 'SET') FROM pg_roles WHERE rolname = current_user
+-- name: list_missing_rights
+-- The statements that grant them. Hosted servers have roles of their own for some, so this only explains a refusal.
+SELECT format(statement, current_user, current_database())
+  FROM pg_roles me
+ CROSS JOIN LATERAL (VALUES
+       ('GRANT fencepost_owner TO %%I', pg_has_role(to_regrole('fencepost_owner'), 'USAGE')),
+       ('GRANT CREATE, TEMPORARY ON DATABASE %%2$I TO %%1$I',
+        has_database_privilege(current_database(), 'CREATE') AND has_database_privilege(current_database(), 'TEMPORARY')),
+       ('ALTER ROLE %%I REPLICATION', NOT %(is_owner)s OR me.rolreplication),
+       ('GRANT SET ON PARAMETER session_replication_role TO %%I',
+        %(is_owner)s OR has_parameter_privilege('session_replication_role', 'SET')),
+       ('GRANT pg_create_subscription TO %%I', %(is_owner)s OR pg_has_role(to_regrole('pg_create_subscription'), 'USAGE')),
+       -- PostgreSQL 15 has no such role.
+       ('ALTER ROLE %%I SUPERUSER', %(is_owner)s OR to_regrole('pg_create_subscription') IS NOT NULL)
+       ) AS rights(statement, is_held)
+ WHERE me.rolname = current_user AND NOT me.rolsuper AND NOT is_held
+
+-- name: as_replica
+SET LOCAL session_replication_role = replica
 
 -- name: read_name
 SELECT name FROM webhook_this_node
@@ -102,8 +119,16 @@ DELETE FROM webhook_residents r USING gone WHERE r.tenant = gone.id
 DELETE FROM webhook_late_subscriptions
 
 -- name: list_subscriptions
-SELECT subname, subconninfo FROM pg_subscription
+SELECT subname, obj_description(oid, 'pg_subscription') FROM pg_subscription
  WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()) AND %(publication)s = ANY (subpublications)
+
+-- name: read_source
+-- Only a superuser may.
+SELECT subconninfo FROM pg_subscription
+ WHERE subname = %(name)s AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+
+-- name: describe
+COMMENT ON SUBSCRIPTION {name} IS {comment}
 
 -- name: disable
 ALTER SUBSCRIPTION {name} DISABLE
