@@ -37,7 +37,8 @@ CREATE TABLE webhook_placements (tenant text COLLATE "C" PRIMARY KEY);
 CREATE VIEW webhook_holds AS
 SELECT e.kind, e.subject, e.tenant, e.told_at
   FROM webhook_edits e
- WHERE e.mark > (SELECT n.mark FROM webhook_nodes n WHERE n.is_owner)
+ WHERE (SELECT max(mark) FROM webhook_edits) > (SELECT n.mark FROM webhook_nodes n WHERE n.is_owner)   -- usually spares the scan
+   AND e.mark > (SELECT n.mark FROM webhook_nodes n WHERE n.is_owner)
    AND (e.tenant IN ('', '*') OR (SELECT r.state <> 'gone' FROM webhook_residents r WHERE r.tenant = e.tenant));
 
 -- The tenants whose events stay in the outbox. An ordered subscription for every tenant lets no other overtake them.
@@ -45,8 +46,11 @@ CREATE FUNCTION webhook_held_tenants() RETURNS text[]
     LANGUAGE plpgsql STABLE SET search_path FROM CURRENT
     AS $$
 DECLARE
-    held CONSTANT text[] := ARRAY(SELECT h.tenant FROM webhook_holds h WHERE h.kind = 'events');
+    held text[] := '{}';
 BEGIN
+    IF EXISTS (SELECT FROM webhook_nodes) THEN
+        held := ARRAY(SELECT DISTINCT h.tenant FROM webhook_holds h WHERE h.kind = 'events');
+    END IF;
     IF held = '{}' THEN
         RETURN held;
     END IF;
