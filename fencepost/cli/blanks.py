@@ -9,6 +9,7 @@ from click.core import ParameterSource
 
 MAY_BE_BLANK: Final = frozenset(
     {"data", "description", "group", "user_agent", "oauth2_scope", "oauth2_audience"}
+    | {"success_text", "failure_text", "reason"}
 )
 """The options for which empty text is a value of its own."""
 
@@ -24,4 +25,6 @@ def refuse_blank_options(ctx: click.Context) -> None:
         values = given if isinstance(given, tuple) else (given,)
         if any(isinstance(value, str) and not value.strip(" \t\r\n") for value in values):
             message = "it is blank; is a variable unset? Give a value, or leave the option out"
+            if any(other.name == "clear" for other in ctx.command.params):
+                message += ". To remove a field, use --clear FIELD"
             raise click.BadParameter(message, ctx, option)
