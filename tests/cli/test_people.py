@@ -85,8 +85,8 @@ def test_a_token_is_printed_once_and_works(fencepost: Commands, db_url: str) -> 
 
 
 def test_a_token_is_listed_and_revoked_by_name_or_id(fencepost: Commands) -> None:
-    for name, role in (("ci", "operator"), ("ci", "viewer"), ("shop", "operator")):
-        fencepost.run("token", "create", name, "--role", role, "--scope", "events")
+    for name, scope in zip(("ci", "ci", "shop"), ("events", "stats", "events"), strict=True):
+        fencepost.run("token", "create", name, "--role", "operator", "--scope", scope)
     listed = fencepost.json("token", "list")["data"]
     assert [(one["name"], one["scopes"]) for one in listed] == [
         ("shop", ["events"]), ("ci", ["stats"]), ("ci", ["events"])
