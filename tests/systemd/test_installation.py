@@ -1,0 +1,189 @@
+"""The manual's installation, on a Debian in QEMU. Its commands come from the pages."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+
+import pytest
+
+from systemd import image
+from systemd.machine import boot
+
+SECRET = "what-the-dots-stand-for"
+WORKERS = "fencepost-worker@1 fencepost-worker@2"
+CA = "/etc/ssl/fencepost/ca.pem"
+SITE = "https://fencepost.example.com"
+PSQL = "runuser -u postgres -- env -C / psql -Atv ON_ERROR_STOP=1 app"
+CURL = f"curl -sS --fail-with-body --cacert {CA} -b /run/cookies -c /run/cookies"
+
+
+def blocks(heading, page="operating"):
+    """Return the code blocks of a section."""
+    text = (image.CLONE / f"docs/{page}.md").read_text().replace("…", SECRET)
+    section = re.search(rf"^#+ {heading}\n(.*?)^##", text, re.MULTILINE | re.DOTALL)[1]
+    return [textwrap.dedent(code) for code in re.findall(r"```\w+\n(.*?) *```", section, re.DOTALL)]
+
+
+def append(path, text):
+    return f"cat >>{path} <<'END'\n{text}\nEND\n"
+
+
+def psql(statements):
+    return f"{PSQL} <<'END'\n{statements}\nEND\n"
+
+
+@pytest.fixture(scope="module")
+def machine(tmp_path_factory):
+    (install,), (settings,) = blocks("Install"), blocks("Settings and secrets")
+    (tls,), (migrate, logins) = blocks("A remote database"), blocks("Schema and logins")
+    (start, commands), (ports,) = blocks("Start"), blocks("Metrics of workers")
+    secret, sign_on = blocks("Set it up", "single-sign-on")
+    client_id = re.search(r"CLIENT_ID=(\w+)", sign_on)[1]
+    with boot(image.build(), tmp_path_factory.mktemp("machine")) as machine:
+        machine.run(f"cd ~/fencepost && bash tests/systemd/surroundings.sh {SECRET}")
+        machine.run(install)
+        machine.run(
+            "systemd-run -u neighbours -E PYTHONPATH=$PWD/tests /opt/fencepost/bin/python"
+            f" -m systemd.neighbours {client_id} {SECRET}"
+        )
+        machine.run(settings + tls + secret + append("fencepost.conf", sign_on))
+        # What this network asks for: private addresses, its own CA, and nginx.
+        machine.run(
+            append("environment", f"SSL_CERT_FILE={CA}\nREQUESTS_CA_BUNDLE={CA}")
+            + append(
+                "fencepost.conf",
+                "export FENCEPOST_ALLOW_NETWORKS=10.0.0.4/32  # the receiver\n"
+                "FENCEPOST_PROXY_HOPS=1\nFENCEPOST_TRUSTED_HOSTS=fencepost.example.com",
+            )
+        )
+        machine.run(migrate)
+        machine.run(psql(logins))
+        machine.run(f"systemctl edit --stdin fencepost-worker@.service <<'END'\n{ports}END")
+        machine.run(start)
+        machine.run(f"{CURL} {SITE}/readyz")
+        # The password is the one thing that is typed at a prompt.
+        machine.run(re.sub(r"user add .*", rf"\g<0> --password-stdin <<<{SECRET}", commands))
+        machine.run(
+            "TOKEN=$(fencepost token create tests --role admin --json | grep -o 'fp_[^\"]*')"
+        )
+        yield machine
+
+
+def api(machine, path, body):
+    headers = '-H "Authorization: Bearer $TOKEN" -H "Content-Type: application/json"'
+    return machine.run(f"{CURL} {headers} {SITE}/api/v1/{path} -d @- <<'END'\n{body}\nEND")
+
+
+def publish(machine, text):
+    api(machine, "events/invoice.paid", f'{{"text": "{text}"}}')
+
+
+def received(machine, text, times=1):
+    machine.eventually(f"test $(grep -c '{text}' /srv/received) = {times}")
+
+
+def wait_until_all_are_delivered(machine):
+    unfinished = (
+        "SELECT count(*) FROM webhooks.webhook_deliveries WHERE current_state <> 'DELIVERED'"
+    )
+    machine.eventually(f'{PSQL} -c "{unfinished}" | grep -x 0')
+
+
+def show(machine, unit, name):
+    return machine.run(f"systemctl show -P {name} fencepost-{unit}")
+
+
+def test_the_manuals_event_is_delivered(machine):
+    received(machine, "4200")
+
+
+def test_the_database_is_reached_by_name_over_tls(machine):
+    sessions = machine.run(
+        psql(
+            "SELECT DISTINCT split_part(application_name, ' ', 2), ssl FROM pg_stat_activity"
+            " JOIN pg_stat_ssl USING (pid) WHERE usename = 'fencepost_login'"
+        )
+    )
+    assert set(sessions.split()) == {"web|t", "worker|t"}
+
+
+def test_each_worker_serves_its_metrics(machine):
+    machine.run("curl -fsS 127.0.0.1:9101/metrics 127.0.0.1:9102/metrics --fail-early")
+
+
+def test_expressions_run_under_the_system_call_filter(machine):
+    api(
+        machine,
+        "subscriptions",
+        '{"name": "shaped", "url": "https://example.com/shaped", "event_types": ["order.*"],'
+        ' "filter": "payload.total > 100", "transform": "{\'doubled\': payload.total * 2}"}',
+    )
+    for total in (7, 333):
+        api(machine, "events/order.placed", f'{{"total": {total}}}')
+    received(machine, "doubled.*666")
+    wait_until_all_are_delivered(machine)
+    received(machine, "doubled")
+
+
+def test_single_sign_on_logs_in(machine):
+    machine.eventually(f"{CURL} https://example.okta.com/jwks_uri")
+    provider = machine.run(f"{CURL} -o /dev/null -w '%{{redirect_url}}' {SITE}/login/sso")
+    assert provider.startswith("https://example.okta.com/")
+    assert "robin" in machine.run(f"{CURL} -L -d sub=u1 '{provider}' | grep -o robin")
+    assert machine.run(f"{CURL} -o /dev/null -w '%{{http_code}}' {SITE}/settings") == "200"
+
+
+def test_an_upgrade_restarts_cleanly(machine):
+    (upgrade,) = blocks("Upgrade")
+    before = show(machine, "worker@1", "MainPID")
+    machine.run(f"cd ~/fencepost\n{upgrade}")
+    assert show(machine, "worker@1", "MainPID") != before
+    publish(machine, "upgraded")  # at once: the restart returned, so the dashboard has loaded
+    received(machine, "upgraded")
+    machine.run("journalctl -u fencepost-worker@1 -g worker.stopped")
+    assert show(machine, "dashboard", "StatusText") == "Serving on 127.0.0.1:8080"
+
+
+def test_a_request_that_kill_9_cuts_off_is_sent_again(machine):
+    machine.run("touch /srv/hold")
+    publish(machine, "killed")
+    received(machine, "killed")
+    machine.run(f"kill -9 $(systemctl show -P MainPID {WORKERS} fencepost-dashboard); rm /srv/hold")
+    received(machine, "killed", times=2)
+    wait_until_all_are_delivered(machine)
+    for unit in ("worker@1", "worker@2", "dashboard"):
+        machine.eventually(f"systemctl is-active fencepost-{unit}")
+
+
+def test_the_watchdog_replaces_a_frozen_worker(machine):
+    frozen, other = (show(machine, unit, "MainPID") for unit in ("worker@1", "worker@2"))
+    machine.run(f"kill -STOP {frozen}")
+    machine.eventually(f"! kill -0 {frozen} && systemctl is-active fencepost-worker@1")
+    machine.run("journalctl -u fencepost-worker@1 -g 'Watchdog timeout'")
+    assert show(machine, "worker@2", "MainPID") == other
+
+
+def test_an_outage_shows_in_the_status_and_among_the_warnings(machine):
+    status = "systemctl show -P StatusText fencepost-worker@1"
+    machine.run("systemctl stop postgresql@$(ls /etc/postgresql)-main")
+    try:
+        machine.eventually(f"{status} | grep '^Waiting: .*10.0.0.2'")
+        unready = machine.run(f"{CURL} {SITE}/readyz || true")
+    finally:
+        machine.run("systemctl start postgresql@$(ls /etc/postgresql)-main")
+    assert '"The database cannot be reached right now."' in unready
+    machine.eventually(f"{status} | grep '^Delivering as'")
+    warnings = machine.run("journalctl -p warning -u 'fencepost-*' -o cat")
+    assert "database.away" in warnings
+    assert "web.unavailable" in warnings
+    assert "level=info" not in warnings
+
+
+def test_a_certificate_that_only_root_can_read_is_named(machine):
+    machine.run("chmod 600 /etc/fencepost/db-ca.pem")
+    try:
+        machine.run("if systemctl start fencepost-migrate; then false; fi")
+    finally:
+        machine.run("chmod 644 /etc/fencepost/db-ca.pem")
+    machine.eventually("journalctl -p err -u fencepost-migrate -g 'db-ca.pem cannot be read'")
