@@ -40,7 +40,7 @@ OF_THE_SERVER := tests/fleet/test_membership.py tests/fleet/test_removal.py test
 OF_THE_WORKER := $(patsubst %,tests/postgres/test_%.py,changing_keys embedded example_receivers oauth public_keys request_options retry_cases signatures_sent)
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo check test test-all test-slow test-shuffled test-pg15 test-lowest test-newest test-servers test-deploy conformance model mutants chaos browser soak soak-fleet screenshots lint format docs constraints bench
+.PHONY: help setup demo check test test-all test-slow test-shuffled test-pg15 test-lowest test-newest test-servers test-deploy test-systemd conformance model mutants chaos browser soak soak-fleet screenshots lint format docs constraints bench
 
 help:
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/make \1\t\2/p' Makefile | expand -t 20
@@ -116,6 +116,12 @@ test-deploy: setup $(VENV)/tools/bin/prometheus ## the image, Compose, Kubernete
 
 $(VENV)/tools/bin/prometheus: | $(SETUP)
 	@micromamba create -y -q -p $(VENV)/tools -c conda-forge docker-compose kustomize prometheus
+
+test-systemd: setup ## the manual's installation, on a Debian in QEMU; needs root and Debian on x86-64
+	@sh scripts/program.sh mmdebstrap
+	@sh scripts/program.sh e2fsprogs mkfs.ext4
+	@sh scripts/program.sh qemu-system-x86 qemu-system-x86_64
+	$(AS_ROOT) env PATH="$$PATH:/usr/sbin" $(PYTEST) -p no:cacheprovider -v $(SYSTEMD)
 
 conformance: setup ## fuzz the HTTP API against its OpenAPI document
 	TEST_EXAMPLES=200 $(PYTEST) -s tests/api/test_conformance.py
