@@ -31,6 +31,8 @@ from fencepost.expressions.syntax import ExpressionError, Node
 from fencepost.expressions.values import read_payload, to_json
 
 _LARGE_BYTES: Final = 16_384
+_FREE_COMPILING, _LONGEST_COMPILING = 0.01, 0.25
+"""Seconds. Compiling happens once, so its usual time says nothing about an expression's cost."""
 _KILLS: Final = {-signal.SIGPROF: "slow", -signal.SIGABRT: "memory", -signal.SIGSEGV: "memory"}
 _RENEW: Final = 75
 """The exit status with which a process asks to be replaced."""
@@ -64,7 +66,7 @@ class Evaluator:
     def run(
         self, job: Sequence[Any], payload: bytes, limits: Sequence[float]
     ) -> tuple[str, object, float]:
-        """Return ``ok``, ``error`` or ``memory``, a value, and the seconds after compiling.
+        """Return ``ok``, ``error`` or ``memory``, a value, and the seconds to charge.
 
         ``limits`` are the seconds for the job itself, and for loading a large payload or finding
         the cause of a failure.
@@ -73,8 +75,9 @@ class Evaluator:
         seconds, spare = limits
         began = time.thread_time()
         try:
+            _allow(spare if purpose == "schema" else _LONGEST_COMPILING)
             work = self._compile(purpose, text, spare)
-            began = time.thread_time()
+            began = min(began + _FREE_COMPILING, time.thread_time())
             is_large = len(payload) > _LARGE_BYTES
             _allow(spare if is_large else seconds)
             if purpose in {"filter", "transform"}:
