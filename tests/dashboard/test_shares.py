@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import ExitStack
 from dataclasses import replace
 
 import pytest
+import requests
 from flask import request
 
 from fencepost.dashboard import admission
@@ -17,7 +18,7 @@ from fencepost.dashboard.pools import IS_PAGE
 from fencepost.dashboard.shares import Limits, Shares, ShareUsedError
 from fencepost.expressions.sandbox import Sandbox
 from support.caller import Caller, furnish
-from support.dashboard import Api
+from support.dashboard import Api, free_port, start, stop
 from support.waiting import eventually
 
 PUBLISHING = {"/api/v1/events", "/api/v1/events/<event_type>"}
@@ -114,6 +115,35 @@ def test_no_route_holds_a_connection_while_an_expression_runs(app, stage, token,
     assert seen[before:]
     assert len(evaluating) == (5 if by == "token" else 2)  # add, edit and, in the API, try
     assert set(seen) == {0}
+
+
+@pytest.mark.slow
+def test_a_flood_of_slow_pages_is_its_tenants_problem(stage, environ, db_url, tmp_path):
+    bind = f"127.0.0.1:{free_port()}"
+    tokens = {name: stage.token("admin", tenant=name) for name in ("acme", "globex")}
+
+    def ask(tenant, path, **body):
+        headers = {"Authorization": f"Bearer {tokens[tenant]}"} if tenant else {}
+        method = "POST" if body else "GET"
+        return requests.request(method, f"http://{bind}{path}", headers=headers, timeout=60, **body)
+
+    settings = environ(db_url, bind=bind, dashboard_processes=1)
+    process = start(settings, tmp_path / "log", f"http://{bind}")
+    waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = %s::regclass"
+    try:
+        with ThreadPoolExecutor(40) as threads, stage.conn.transaction():
+            stage.conn.execute("LOCK webhook_replays")
+            flood = [threads.submit(ask, "acme", "/api/v1/replays") for _ in range(40)]
+            answers = (each.result() for each in as_completed(flood))
+            assert next(one for one in answers if one.status_code == 429).headers["Retry-After"]
+            assert stage.value(waiting, "webhook_replays") <= admission.FOR_PAGES.running
+            assert ask(None, "/readyz").status_code == 200
+            assert ask("globex", "/api/v1/subscriptions").status_code == 200
+            for tenant in tokens:
+                assert ask(tenant, "/api/v1/events/a.b", json={}).status_code == 202
+        assert ask("acme", "/api/v1/replays").status_code == 200
+    finally:
+        stop(process)
 
 
 def test_requests_wait_in_order_and_then_are_refused():
