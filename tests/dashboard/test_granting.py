@@ -51,7 +51,6 @@ def test_no_route_makes_a_stronger_credential(app, stage, token, terms):
                     assert set(row[1] or SCOPES) <= set(scopes or SCOPES), route
                     assert end is None or (row[2] and row[2] <= end), route
             stage.conn.execute("UPDATE webhook_users SET disabled_at = NULL")
-            stage.conn.execute("UPDATE webhook_api_tokens SET name = id")  # pages refuse twins
     assert made == (4 if end else 1)  # a token and a link, by the API and by a page
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from fencepost.publish import publish
 from fencepost.worker.worker import Worker
 from support.dashboard import Api
@@ -12,6 +14,7 @@ HEADER = "Fencepost-Tenant"
 NAMED = {"acme": "acme", "a/b:ü 5%": "a/b:%C3%BC%205%25", None: None}
 
 
+@pytest.mark.slow
 def test_only_subscriptions_for_every_tenant_are_told(app, stage, settings, db_url, admin, post):
     api = Api(app.test_client(), {"admin": stage.token("admin")})
     producer = app.extensions["fencepost"].producer()

@@ -95,6 +95,7 @@ class Caller:
         options = {"query_string": given}
         if route.method != "GET" and not is_api(route):
             form = {"csrf_token": self.csrf, "all": "" if "pick" in given else "1", "again": "1"}
+            form["name"] = "typed"  # forms refuse a twin of what the API has made
             options = {"data": FIELDS | form | {"filter": None, "event_types": "*"} | given}
         elif shape := getattr(self.view(route, ids), "body_shape", None):
             needed = shape.__required_keys__ | (shape.__optional_keys__ & {"reason", "name"})

@@ -32,6 +32,8 @@ def find(data: bytes, *secrets: str) -> set[str]:
     found = set()
     for secret in secrets:
         for form, pattern in _forms(secret.encode()):
+            if pattern not in data:  # much quicker than the search
+                continue
             for hit in re.finditer(re.escape(pattern) + rb"([a-z]*)", data):
                 found.add(f"{secret[:12]}{hit[1].decode()} ({form})")
     return found
