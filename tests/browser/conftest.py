@@ -192,13 +192,14 @@ def portal_pages(
 
     def visit(**options: Any) -> Iterator[tuple[str, Page, str]]:
         stranger, customer, newcomer = (new_page(None, at=branded, **options) for _ in range(3))
-        # Streams of pages just left may still fill the tenant's share.
-        for refusal in (f"status 429: {branded.url}/portal/s/", "a status of 429"):
-            customer.allow(refusal)  # type: ignore[attr-defined]
         for page, tenant in ((customer, "acme"), (newcomer, TENANT)):
             page.goto(portal_link(branded.stage, tenant))
             page.get_by_role("button", name="Continue").click()
             page.wait_for_url("**/subscriptions")
+        # Streams of pages just left may still fill the tenant's share.
+        stream = customer.url.removesuffix("subscriptions") + "live"
+        for refusal in (f"status 429: {stream}", "a status of 429"):
+            customer.allow(refusal)  # type: ignore[attr-defined]
         for name, paths in portal_places.items():
             for number, path in enumerate(paths, 1):
                 yield f"{name}-{number}", stranger if name in FOR_STRANGERS else customer, path
