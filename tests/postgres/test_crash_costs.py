@@ -14,6 +14,7 @@ from fencepost.deliveries import crashes
 from fencepost.deliveries.models import ErrorClass, Reply
 from fencepost.deliveries.retry import PRESETS, RetryPolicy
 from fencepost.deliveries.states import Cause
+from fencepost.errors import DatabaseUnavailableError
 from fencepost.store.leases import reap_expired
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import SUSPECT_SECONDS
@@ -61,6 +62,13 @@ def freeze_until_reaped(world, _worker):
         world.workers[1].steps[step]()
 
 
+def cut_off_until_reaped(world, worker):
+    """The worker's session ends, as in a crash of the database."""
+    with worker.link.use() as conn:
+        conn.pgconn.exec_(b"SET ROLE NONE; SELECT pg_terminate_backend(pg_backend_pid())")
+    freeze_until_reaped(world, worker)
+
+
 def freeze_until_the_deadline(world, worker):
     worker.steps["stalls"]()
     world.wait(LEASE / 2)
@@ -83,7 +91,9 @@ def live(world, worker):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", [kill, freeze_until_reaped, freeze_until_the_deadline])
+@pytest.mark.parametrize(
+    "fault", [kill, cut_off_until_reaped, freeze_until_reaped, freeze_until_the_deadline]
+)
 @pytest.mark.parametrize("moment", sorted(hooks.MOMENTS))
 def test_a_fault_at_any_moment_costs_no_attempt_and_no_place(world, moment, fault):
     for terms in TERMS:
@@ -105,9 +115,12 @@ def test_a_fault_at_any_moment_costs_no_attempt_and_no_place(world, moment, faul
             return world.workers[1] is not other
 
         hooks.listen(moment, strike)
-        with suppress(CrashError):
+        with suppress(CrashError, DatabaseUnavailableError):
             live(world, worker)
         assert len(times) == 1, f"no worker gets to {moment!r} here"
+        for step in ("heartbeat", "heartbeat", "reaper"):  # reconnect, which holds reaping back
+            with suppress(DatabaseUnavailableError):
+                world.workers[0].steps[step]()
     world.calm_down()
     world.check()
     ends = world.root.execute(
