@@ -11,5 +11,5 @@ down_revision = "0057"
 
 def upgrade() -> None:
     """Add the tables, which stay empty on a single database."""
-    execute_sql("0058_holds.sql", "0058_direct_leases.sql", "0058_publish_calls.sql")
+    execute_sql("0058_holds.sql", "0058_publish_calls.sql")
     execute_in_views("0058_hold_views.sql")
