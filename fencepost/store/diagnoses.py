@@ -39,7 +39,7 @@ _PARAMS: Final[dict[str, Any]] = {
 }
 
 
-class Hold(NamedTuple):
+class Released(NamedTuple):
     """A delivery that a worker gave back."""
 
     delivery_id: UUID
@@ -111,24 +111,24 @@ def count_subscriptions(conn: Connection[Any]) -> Totals:
     return cast("Totals", fetch_one(conn, Totals, _SQL.count_subscriptions))
 
 
-def note_holds(conn: Connection[Any], holds: Sequence[Hold]) -> None:
+def note_releases(conn: Connection[Any], releases: Sequence[Released]) -> None:
     """Record why these deliveries were given back. Pass one for each subscription and reason."""
 
-    def write(some: Sequence[Hold]) -> Sequence[Hold]:
+    def write(some: Sequence[Released]) -> Sequence[Released]:
         params = {
             "ids": uuids(each.delivery_id for each in some),
             "reasons": texts(each.reason for each in some),
             "messages": texts(each.message for each in some),
         }
-        conn.execute(_SQL.note_holds, _PARAMS | params)
+        conn.execute(_SQL.note_releases, _PARAMS | params)
         return some
 
     # A refused note is dropped: the next release brings another.
-    write_batch(conn, holds, write)
+    write_batch(conn, releases, write)
 
 
 def forget_signs(conn: Connection[Any]) -> None:
-    """Delete the holds and recoveries that are over."""
+    """Delete the releases and recoveries that are over."""
     conn.execute(_SQL.forget_signs, _PARAMS)
 
 

@@ -118,7 +118,7 @@ SELECT h.subscription_id AS id, h.reason, h.since, h.message, h.example_id
   FROM subs s
  CROSS JOIN LATERAL (SELECT * FROM webhook_releases h WHERE h.subscription_id = s.id OFFSET 0) h
  CROSS JOIN LATERAL (SELECT * FROM webhook_deliveries d WHERE d.id = h.example_id OFFSET 0) d
- -- A hold applies while its example waits or is being tried again, and is not overdue. Workers note only some of their
+ -- A note applies while its example waits or is being tried again, and is not overdue. Workers note only some of their
  -- releases, so a fresh note outlasts further ones.
  WHERE d.next_attempt_at IS NOT NULL AND h.due_at > (SELECT late FROM t)
    AND (d.seq = h.seq OR (d.worker_id IS NOT NULL AND d.seq <= h.seq + 2) OR h.noted_at > (SELECT now FROM t) - %(fresh)s)
@@ -203,7 +203,7 @@ SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL)
          CROSS JOIN LATERAL (SELECT FROM webhook_subscriptions s WHERE s.tenant = n.id AND s.removed_at IS NULL OFFSET 0) s
          WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL) AS tenant_paused
 
--- name: note_holds
+-- name: note_releases
 -- "since" starts anew if the last example was not given back again soon after it fell due.
 INSERT INTO webhook_releases AS h (subscription_id, reason, message, example_id, seq, due_at, since, noted_at)
 SELECT d.subscription_id, i.reason, i.message, d.id, d.seq, d.next_attempt_at, t.now, t.now

@@ -20,7 +20,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer
 from fencepost.stats.alerts import RULES, AlertKind
 from fencepost.store import alerts, fanout
-from fencepost.store.diagnoses import Hold, note_holds
+from fencepost.store.diagnoses import Released, note_releases
 from fencepost.store.workers import Beat, beat
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.upkeep import Alerts
@@ -155,7 +155,7 @@ def keyless(conn: Connection[Any], sub: UUID, event_type: str) -> Trouble:
     try:
         while True:
             settle(conn, lease(conn, [id_])[0], Cause.RELEASE, delay=timedelta(seconds=30))
-            note_holds(conn, [Hold(id_, "key_unavailable", "no key k1")])
+            note_releases(conn, [Released(id_, "key_unavailable", "no key k1")])
             yield
     finally:
         deliver(conn, [id_])

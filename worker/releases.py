@@ -11,7 +11,7 @@ from psycopg import Connection
 from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.reasons import Source, Whose, reason_of
 from fencepost.deliveries.states import Cause, State
-from fencepost.store.diagnoses import NOTE_EVERY, Hold, note_holds
+from fencepost.store.diagnoses import NOTE_EVERY, Released, note_releases
 from fencepost.store.settlements import Settlement
 
 
@@ -22,7 +22,7 @@ def is_about_receiver(item: Settlement) -> bool:
     return item.state is State.ATTEMPTED and not (item.is_ours or item.was_aborted)
 
 
-class Holds:
+class ReleaseNotes:
     """Writes at most one note for a subscription and reason within ``NOTE_EVERY``."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -36,13 +36,13 @@ class Holds:
         """Note the releases and local failures among settlements that were just written."""
         if (now := self._clock()) >= self._until:
             self._noted, self._until = set(), now + NOTE_EVERY.total_seconds()
-        holds = []
+        releases = []
         for item, owner in zip(done, owners, strict=True):
             if not (item.is_ours or item.cause is Cause.RELEASE) or item.was_aborted or not owner:
                 continue
             reason = item.reason or ErrorClass.LOCAL_ERROR
             if (owner, reason) not in self._noted and reason_of(reason).source is not Source.PAUSE:
                 self._noted.add((owner, reason))
-                holds.append(Hold(item.lease.delivery_id, reason, item.message))
-        if holds:
-            note_holds(conn, holds)
+                releases.append(Released(item.lease.delivery_id, reason, item.message))
+        if releases:
+            note_releases(conn, releases)
