@@ -28,8 +28,12 @@ from fencepost.store.rollups import EVERYTHING
 
 _SQL = load("alerts.sql")
 
-INTERVAL: Final = timedelta(seconds=30)
-"""The time between evaluations, across all workers."""
+INTERVAL: Final = timedelta(seconds=20)
+"""The time between evaluations, across all workers.
+
+Workers of 0.3.0 wait for 30 seconds, so they get no turn beside a newer one. They would delete the
+unopened alerts that they do not know.
+"""
 
 _READ: Final = {
     AlertKind.DLQ_GROWING: _SQL.dlq_growing,
