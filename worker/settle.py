@@ -28,10 +28,10 @@ from fencepost.store.settlements import (
     settle_many,
 )
 from fencepost.worker import hooks, metrics
-from fencepost.worker.holds import Holds, is_about_receiver
 from fencepost.worker.in_flight import InFlight, Throughput
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.prepare import KEY_UNAVAILABLE
+from fencepost.worker.releases import ReleaseNotes, is_about_receiver
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +84,7 @@ class Settle:
         self._batch: Sequence[Settlement] = ()
         self._deferred: dict[Lease, Deferred] = {}
         self._health: dict[UUID, tuple[bool, float]] = {}
-        self._holds = Holds(clock)
+        self._releases = ReleaseNotes(clock)
         self._still_to_pause: set[UUID] = set()
         self.is_well = True
         """Whether the last batch was written. Nothing is claimed while this is False."""
@@ -139,7 +139,7 @@ class Settle:
                 if item.reason == KEY_UNAVAILABLE
             }:
                 note_keyless(conn, keyless)
-            self._holds.note(conn, done, owners)
+            self._releases.note(conn, done, owners)
             self._note_health(conn, self._health_changes(done, owners))
 
     def _note_health(self, conn: Connection[Any], health: Mapping[UUID, bool]) -> None:
