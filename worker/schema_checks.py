@@ -26,8 +26,8 @@ from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)
 
-CHECK_SECONDS = 3.0
-"""Processor time for one event."""
+FIRST_SECONDS, CHECK_SECONDS = 0.02, 3.0
+"""Processor time for an event. Those that need more than the first go after all others."""
 
 BATCH: Final = 50
 IDLE_SECONDS: Final = 60.0
@@ -46,6 +46,7 @@ class SchemaChecks:
         self._clock = clock
         self._sandbox = Sandbox(is_gentle=True)
         self._taken: list[tuple[Unchecked, Job]] = []
+        self._is_slow = False
         self._worked_at = -math.inf
 
     def __call__(self) -> float:
@@ -56,15 +57,7 @@ class SchemaChecks:
             return IDLE_SECONDS
         self._worked_at = self._clock()
         if self._taken:
-            jobs = [job for _, job in self._taken]
-            done = self._sandbox.run_some(jobs, budget=0.25, limit=CHECK_SECONDS)
-            checked = [
-                (event, _finding(result))
-                for (event, _), (result, _) in zip(self._taken, done, strict=False)
-                if not isinstance(result, Postponed)  # these come due again
-            ]
-            del self._taken[: len(done)]
-            self._finish(checked)
+            self._check()
         return 0
 
     def close(self) -> None:
@@ -72,10 +65,27 @@ class SchemaChecks:
         self._db.close()
         self._sandbox.close()
 
+    def _check(self) -> None:
+        limit = CHECK_SECONDS if self._is_slow else FIRST_SECONDS
+        done = self._sandbox.run_some([job for _, job in self._taken], budget=0.25, limit=limit)
+        checked, slow = [], []
+        for (event, _), (result, _) in zip(self._taken, done, strict=False):
+            if result is TOO_SLOW and not self._is_slow:
+                slow.append(event.id)
+            elif not isinstance(result, Postponed):  # these come due again
+                checked.append((event, _finding(result)))
+        del self._taken[: len(done)]
+        self._finish(checked)
+        if slow:
+            with self._db.use() as conn:
+                schema_checks.put_off_checks(conn, slow)
+
     def _take(self) -> bool:
         """Make jobs of the next events. Return whether there were any."""
         with self._db.use() as conn:
-            if not (events := schema_checks.take_checks(conn, BATCH)):
+            events = schema_checks.take_checks(conn, BATCH, is_slow=False)
+            self._is_slow = not events
+            if not (events := events or schema_checks.take_checks(conn, 1, is_slow=True)):
                 return False
             schemas = schema_checks.read_schemas(conn, {event.event_type for event in events})
         skipped: list[tuple[Unchecked, str | None]] = []

@@ -33,9 +33,14 @@ def queue_checks(conn: Connection[Any], event_ids: Collection[UUID]) -> None:
     conn.execute(_SQL.queue_checks, {"ids": uuids(event_ids)})
 
 
-def take_checks(conn: Connection[Any], batch: int) -> list[Unchecked]:
+def take_checks(conn: Connection[Any], batch: int, *, is_slow: bool) -> list[Unchecked]:
     """Return the oldest events, which other workers then leave alone for a while."""
-    return run(conn, _SQL.take_checks, {"batch": batch}, args_row(Unchecked))
+    return run(conn, _SQL.take_checks, {"batch": batch, "is_slow": is_slow}, args_row(Unchecked))
+
+
+def put_off_checks(conn: Connection[Any], event_ids: Collection[UUID]) -> None:
+    """Give events back as slow."""
+    conn.execute(_SQL.put_off_checks, {"ids": uuids(event_ids)})
 
 
 def read_schemas(conn: Connection[Any], event_types: Collection[str]) -> dict[str, str]:

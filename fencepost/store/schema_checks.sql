@@ -8,7 +8,7 @@ INSERT INTO webhook_unchecked_events (event_id) SELECT unnest(%(ids)s::uuid[]) O
 WITH
 due AS MATERIALIZED (
     SELECT u.event_id FROM webhook_unchecked_events u
-     WHERE u.due_at <= (SELECT fencepost_now())
+     WHERE u.due_at <= (SELECT fencepost_now()) AND u.is_slow = %(is_slow)s
      ORDER BY u.event_id LIMIT %(batch)s
        FOR UPDATE SKIP LOCKED
 ),
@@ -20,6 +20,9 @@ SELECT e.id, e.event_type, e.tenant, e.created_at, e.content_type,
        (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = e.id)
   FROM due d
  CROSS JOIN LATERAL (SELECT * FROM webhook_events e WHERE e.id = d.event_id OFFSET 0) e;
+
+-- name: put_off_checks
+UPDATE webhook_unchecked_events u SET is_slow = true, due_at = fencepost_now() WHERE u.event_id = ANY (%(ids)s::uuid[]);
 
 -- name: read_schemas
 SELECT t.name, t.schema::text FROM webhook_event_types t WHERE t.name = ANY (%(types)s::text[]) AND t.validation <> 'off';

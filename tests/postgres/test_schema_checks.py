@@ -39,6 +39,7 @@ SCHEMA = {"properties": {"total": {"type": "integer"}}, "required": ["total"]}
 GOOD, BAD = b'{"total":7}', b'{"total":"secret"}'
 FINDING = '$.total: the value is not of type "integer" (rule: type)'
 SECOND = 10**9
+BACKTRACKING = r"^(a|aa)+\1(?=c)"
 
 
 @pytest.fixture
@@ -214,7 +215,7 @@ def test_what_a_producer_cannot_refuse_is_noted_until_it_expires(
 def test_a_check_that_cannot_run_says_so_and_holds_nothing_up(
     db, producer, keyring, monkeypatch, lacking
 ):
-    backtracking = {"items": {"not": {"pattern": r"^(a|aa)+\1(?=c)"}}}
+    backtracking = {"items": {"not": {"pattern": BACKTRACKING}}}
     schema = {"key": SCHEMA, "schema": {"type": 7}, "time": backtracking}[lacking]
     describe(db, schema=schema, validation="note" if lacking == "time" else "refuse")
     payload = ["a" * 16] * 10_000 if lacking == "time" else GOOD
@@ -223,6 +224,16 @@ def test_a_check_that_cannot_run_says_so_and_holds_nothing_up(
     fan_out(db, Keyring([("other", bytes(range(32)))]) if lacking == "key" else keyring)
     assert read_finding(db, event_id).startswith("not checked: ")
     assert get_event(db, event_id).is_fanned_out
+
+
+def test_a_slow_check_goes_after_the_others(db, producer, keyring, monkeypatch, caplog):
+    describe(
+        db, schema={"type": "array", "items": {"not": {"pattern": BACKTRACKING}}}, validation="note"
+    )
+    slow, quick = (publish(db, TYPE, each, producer=producer) for each in (["a" * 16] * 10_000, {}))
+    monkeypatch.setattr(schema_checks, "CHECK_SECONDS", 0.01)
+    fan_out(db, keyring)
+    assert [each.args[1] for each in caplog.records if "findings" in each.msg] == [quick, slow]
 
 
 @pytest.mark.slow
