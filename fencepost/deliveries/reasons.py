@@ -137,7 +137,8 @@ _ALL: Final = (
     Reason("kms_away", Whose.SENDER, Source.QUEUE, End.FIX, "queue.old",
            "no worker can get its keys", "check AWS KMS, and the workers' rights to it"),
     _late("fan_out", Whose.SENDER, "events wait for their fan-out", _LOGS),
-    _late("busy", Whose.SENDER, "workers are behind", "add workers"),
+    _late("busy", Whose.SENDER, "workers are behind",
+          "add workers, or simplify the filter or transformation if it is slow"),
 
     _late("slowed", Whose.RECEIVER, "fewer requests are sent at a time after failures",
           "each success speeds it up again"),
