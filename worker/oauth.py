@@ -188,6 +188,7 @@ class Tokens:
         if since > now:
             longest = self._transport.deadline + (one.endpoint.sealed.deadline_seconds or 0)
             self._in_flight.extend(one.claimed.lease, until=now + longest + LATEST)
+        one.has_waited = True
         self.waiting.append((one, min(since, now)))
 
     def _ask_if_due(self, one: Prepared, grant: _Grant, now: float) -> None:

@@ -236,6 +236,18 @@ def test_a_proxy_that_refuses_our_login_costs_no_attempt(sending, tmp_path):
     assert (sending.attempts_used(), sending.rows("DLQ", 0)) == (0, [])
 
 
+def test_an_edit_applies_to_deliveries_that_wait_for_a_token(sending):
+    with token_server() as server, Receiver() as receiver, sending.worker():
+        server.is_open.clear()
+        subscription, _ = sending.subscribe(f"{receiver.url}/before", oauth2=server.client)
+        publish(sending.db, "invoice.paid")
+        eventually(lambda: server.forms)
+        sending.change(subscription, url=f"{receiver.url}/after")
+        server.is_open.set()
+        sending.rows("DELIVERED")
+    assert [got.target for got in receiver.requests] == ["/after"]
+
+
 def test_waiting_deliveries_block_neither_others_nor_the_drain(sending):
     with token_server() as server, Receiver() as receiver:
         server.is_open.clear()
