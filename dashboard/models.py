@@ -9,7 +9,7 @@ from uuid import UUID
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import BindParameter, ColumnElement, DateTime, Select, Text, bindparam, func, select
 from sqlalchemy.dialects.postgresql import ARRAY
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, registry
+from sqlalchemy.orm import DeclarativeBase, Mapped, column_property, mapped_column, registry
 
 from fencepost.dashboard.pools import NodeSession, session_scope
 from fencepost.deliveries.models import COUNT_CAP
@@ -103,8 +103,9 @@ class Delivery(Base):
     worker_id: Mapped[str | None]
     fencing_token: Mapped[int]
     lease_expires_at: Mapped[datetime | None]
-    last_status: Mapped[int | None]
-    last_error: Mapped[str | None]
+    last_status: Mapped[int | None] = mapped_column()
+    stored_error: Mapped[str | None] = mapped_column("last_error")
+    last_error: Mapped[str | None] = column_property(func.webhook_error(stored_error, last_status))
     dead_reason: Mapped[str | None]
     dead_at: Mapped[datetime | None]
     discarded_at: Mapped[datetime | None]

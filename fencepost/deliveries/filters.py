@@ -178,8 +178,13 @@ class DeliveryFilter:
         """Return the form that bulk actions store and ``from_json`` parses."""
         hashes = [str(value) for value in self.ref_hash]
         same = self
-        if self.err == (ErrorClass.TOKEN_UNAVAILABLE,) and self.code in {(), (NO_ANSWER,)}:
-            same = replace(self, err=self.stored_err, code=(NO_ANSWER,))  # as 0.3.0 can read it
+        if ErrorClass.TOKEN_UNAVAILABLE in self.err:  # stored as 0.3.0 can read it
+            if len(self.err) > 1 or self.code not in {(), (NO_ANSWER,)}:
+                message = (
+                    "token_unavailable needs an action of its own: remove other errors and codes"
+                )
+                raise InvalidInputError("err", message)
+            same = replace(self, err=self.stored_err, code=(NO_ANSWER,))
         return same.to_params() | ({"ref_hash": hashes} if hashes else {})
 
     @property

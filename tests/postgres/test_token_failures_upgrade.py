@@ -6,11 +6,16 @@ from functools import partial
 
 import pytest
 import requests
+from sqlalchemy import select
 
+from fencepost.dashboard.models import Delivery
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.store import backlog
+from fencepost.stats.alerts import AlertKind
+from fencepost.store import alerts, backlog
 from fencepost.store.diagnoses import read_diagnoses
 from support.dashboard import form_token, free_port, portal_link, start, stop
+from support.factories import pass_time
+from support.moves import roll
 from support.programs import Program, of_release
 from support.receiver import Receiver
 from support.sending import Sending
@@ -51,12 +56,13 @@ def dashboard(environ, db_url, stage, tmp_path):
         session.trust_env = False
 
         def ask(path, method="GET", **options):
+            is_ok = options.pop("is_ok", True)
             if path.startswith("/api"):
                 options["headers"] = {"Authorization": f"Bearer {token}"}
             elif not path.startswith("/portal"):
                 options["cookies"] = {"fencepost_session": cookie}
             response = session.request(method, url + path, **options)
-            assert response.ok, (release, path, response.text[:500])
+            assert response.ok is is_ok, (release, path, response.text[:500])
             assert not response.history or "/login" not in response.url
             return response
 
@@ -82,6 +88,8 @@ def test_both_releases_read_them(failed, dashboard, stage, environ, db_url, tmp_
     for page in ("/dlq", "/subscriptions", f"/subscriptions/{failed}"):
         assert "token_unavailable" in new(page).text, page
 
+    mixed = {"filter": {"err": ["token_unavailable", "dns"]}, "reason": "mended"}
+    assert new("/api/v1/replays", "POST", json=mixed, is_ok=False).json()["field"] == "err"
     wanted = {"filter": {"err": "token_unavailable", "state": "dlq"}, "reason": "mended"}
     replay = new("/api/v1/replays", "POST", json=wanted).json()["id"]
     ids = [id_ for (id_,) in stage.conn.execute("SELECT id FROM webhook_deliveries")]
@@ -117,3 +125,23 @@ def test_health_and_counted_groups_tell_them_from_a_503(failed, stage, monkeypat
         groups = backlog.read_groups(stage.conn, scope)
         assert groups.as_of
         assert [(row.error, row.count) for row in groups.rows] == [(error, 1)]
+    rows = stage.conn.execute(str(select(Delivery.last_error))).fetchall()
+    assert sorted(rows) == [("http_5xx",), ("token_unavailable",), ("token_unavailable",)]
+
+
+@pytest.mark.usefixtures("failed")
+def test_the_operator_is_alerted_and_the_customer_told(stage):
+    db = stage.conn
+    retried = stage.value("SELECT id FROM webhook_subscriptions WHERE name = 'retried'")
+    roll(db)
+    for seconds in (900, 1800, 2700):
+        pass_time(db, seconds)
+        with db.transaction():
+            alerts.follow(db, alerts.read_wrong(db))
+    (alert,) = (one for one in alerts.read_open(db) if one.subscription_id == retried)
+    assert alert.kind is AlertKind.SUBSCRIPTION_FAILING
+    assert "OAuth2 token" in alert.note
+    with db.transaction():
+        notices = alerts.claim_notices(db)
+    told = [one.event_type for one in notices if one.payload["endpoint"]["id"] == str(retried)]
+    assert told == ["fencepost.endpoint.failing"]
