@@ -367,6 +367,7 @@ class Claim:
     def _advance(self, conn: Connection[Any], made: Direct | None = None) -> None:
         if self._taken:
             self._prepare(conn, made)
+        self._release_edited(conn)
         if self._ready:
             self._send(conn)
 
@@ -405,6 +406,16 @@ class Claim:
         evaluated, ended = self._expressions.admit(batch)
         self._end(ended)
         self._ready += self._tokens.admit(evaluated)
+
+    def _release_edited(self, conn: Connection[Any]) -> None:
+        """Release the deliveries whose subscription changed while they waited for a token."""
+        if not (waited := [one for one in self._ready if one.has_waited]):
+            return
+        current = read_endpoints(conn, {one.claimed.subscription_id for one in waited})
+        for one in waited:
+            if current.get(one.claimed.subscription_id) != one.endpoint.sealed:
+                self._ready.remove(one)
+                self._end([release(one.claimed, "edited", delay=timedelta())])
 
     def _send(self, conn: Connection[Any]) -> None:
         """Record the attempts, then send their requests.

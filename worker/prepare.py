@@ -80,6 +80,7 @@ class Prepared:
     body: bytes = field(repr=False)
     traceparent: str | None = None
     named_tenant: str | None = None  # the event's, if the subscription is for every tenant
+    has_waited: bool = False  # for a token, so its subscription may have been edited since
     failure: Reply | None = None  # the attempt's outcome, if it fails before its request
     jobs: list[Job] = field(default_factory=list, repr=False)
     """Its filter and its transformation, until ``Expressions`` has evaluated them."""

@@ -85,6 +85,7 @@ _RELEASED: Final[Mapping[str, str]] = {
     "expression_postponed": "its filter or transformation had to wait",
     "unstored": "its transformed body could not be stored",
     "token_unavailable": "there is no OAuth2 token for its endpoint",
+    "edited": "its subscription was edited while it waited for an OAuth2 token",
     "draining": "the worker is stopping",
 }
 

@@ -116,6 +116,8 @@ _ALL: Final = (
           "find it in pg_stat_activity", End.ITSELF),
     _ours("stalled", Source.RELEASE, "workers keep freezing during requests",
           "look for swapping or paused machines", End.ITSELF),
+    _ours("edited", Source.RELEASE, "the endpoint keeps changing while deliveries wait for a token",
+          "find out what edits it in the audit log", End.ITSELF),
     _ours("draining", Source.RELEASE, "workers keep stopping", _LOGS, End.ITSELF),
     _ours(ErrorClass.PAYLOAD_UNDECRYPTABLE, Source.FAILURE, "stored data cannot be decrypted",
           "restore it from a backup, then replay", End.DLQ),
