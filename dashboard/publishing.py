@@ -32,6 +32,10 @@ class TenantMovingError(DatabaseUnavailableError):
     """No node took a tenant's events in time."""
 
 
+class NodeBehindError(DatabaseUnavailableError):
+    """A tenant's node lacks the subscription that a request names."""
+
+
 def at_homes(tenants: Collection[str | None], publish: Callable[[Homes], T]) -> T:
     """Call ``publish`` with the tenants' nodes, and again while it raises WrongNodeError."""
     until, homes = time.monotonic() + MOVE_SECONDS, _find_homes(tenants)
@@ -61,15 +65,13 @@ def at_homes(tenants: Collection[str | None], publish: Callable[[Homes], T]) -> 
 
 
 def _require_subscriptions(homes: Homes) -> None:
-    """Raise DatabaseUnavailableError if a node may just not have a new subscription yet."""
+    """Raise NodeBehindError if a node may just not have a new subscription yet."""
     db.session.close()
     for tenant, node in homes.items():
         if node is not None and not node.is_owner:
             with fleet.on(node), pools().borrow(node) as conn:
                 if edits.are_events_held(conn, tenant):
-                    raise DatabaseUnavailableError(
-                        "A recent change is still on its way. Try again shortly."
-                    )
+                    raise NodeBehindError("A recent change is still on its way. Try again shortly.")
 
 
 def send_test(subscription_id: UUID, event_type: str | None) -> UUID:
