@@ -38,7 +38,8 @@ After a 429 or 503 nothing was changed, and `Retry-After` has the number of seco
 **Publishing and creating** with an idempotency key are safe to retry: they take effect once.
 
 **In a fleet**, an answer that lacks the data of a node has the header `Fencepost-Nodes-Away`. It
-lists their names, or is `*` for a token that is bound to a tenant.
+lists their names, or is `*` for a token that is bound to a tenant. Likewise,
+`Fencepost-Not-In-Force` names the nodes on which an edit that was saved is not in force yet.
 """
 _HEADERS: Final[Mapping[int, Document]] = {
     201: {"Location": ("URL of the new resource", {"type": "string", "format": "uri-reference"})},
