@@ -165,7 +165,9 @@ def use_people(fencepost: Fencepost) -> None:
     assert users.get(id_)["sessions"] == []
     made = tokens.create("shop", role="operator", scopes=["events"], days=30)
     assert made["token"].startswith("fp_")
-    assert tokens.revoke(made["id"]) in tokens.all()
+    revoked = tokens.revoke(made["id"])
+    assert revoked.pop("children") == []
+    assert revoked in tokens.all()
 
 
 def use_tenants(fencepost, tenant):
