@@ -1,0 +1,20 @@
+"""Publishing over HTTP holds no connection while it waits for AWS KMS."""
+
+from __future__ import annotations
+
+from fencepost.dashboard import create_app
+from fencepost.dashboard.models import db
+from fencepost.encryption.kms import Kms
+from support.dashboard import Api
+
+
+def test_the_key_is_fetched_before_the_transaction(settings, db_url, stage, monkeypatch):
+    app, make, held = create_app(settings(db_url, keys="aws-kms:alias/one")), Kms.make, []
+    with app.app_context():
+        engine = db.engine
+    monkeypatch.setattr(Kms, "make", lambda *a: held.append(engine.pool.checkedout()) or make(*a))
+    try:
+        Api(app.test_client(), {"admin": stage.token("admin")}).publish("a.b", b"{}")
+    finally:
+        engine.dispose()
+    assert held == [0]
