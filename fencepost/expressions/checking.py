@@ -18,7 +18,7 @@ from fencepost.expressions.signatures import (
     Types,
     result_of,
 )
-from fencepost.expressions.syntax import LOOPS, ExpressionError, Node, ungrouped
+from fencepost.expressions.syntax import LOOPS, ExpressionError, Node, uint_keys, ungrouped
 from fencepost.expressions.values import to_json
 
 _BOOL, _STRING = Types({"bool"}), Types({"string"})
@@ -53,7 +53,7 @@ def check(purpose: str, text: str) -> None:
     _try_constants(tree)
 
 
-def _infer(node: Node, variables: Mapping[str, Types]) -> Types:  # noqa: C901, PLR0911
+def _infer(node: Node, variables: Mapping[str, Types]) -> Types:  # noqa: C901, PLR0911, PLR0912
     """Return the types that a node may have."""
     if node.kind == "loop":
         return _loop(node, variables)
@@ -62,7 +62,11 @@ def _infer(node: Node, variables: Mapping[str, Types]) -> Types:  # noqa: C901, 
             usage = "has(payload.a), or payload.lines.exists(line, line.total > 1)"
             raise ExpressionError(f"{node.name}() is used as in {usage}", node.at)
         raise advice.unknown(node, "function", _FUNCTIONS)
-    types = tuple(_infer(part, variables) for part in node.parts)
+    deciding = {"&&": "false", "||": "true"}.get(node.name)
+    if any(part.text == deciding for part in node.parts) and _is_constant(node):
+        return _BOOL  # whatever the other operands are
+    keys = uint_keys(node)
+    types = tuple(Types({"int"}) if p in keys else _infer(p, variables) for p in node.parts)
     match node.kind:
         case "literal":
             return Types({node.name})

@@ -174,6 +174,7 @@ _PUBLIC: Final[dict[str, Callable[..., Any]]] = {
 FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     **{name: _checked(name, function) for name, function in _PUBLIC.items()},
     "_size": len,
+    "_position": list.index,
     "_string": _string,
     "_timestamp": _timestamp_text,
     "_is_duration_text": _is_duration_text,

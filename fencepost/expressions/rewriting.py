@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
-from fencepost.expressions.syntax import ORDERINGS, Node, splice
+from fencepost.expressions.syntax import ORDERINGS, Node, splice, uint_keys
+
+_EXTREMES: Final = frozenset({"min", "max", "math.least", "math.greatest"})
 
 
 def rewrite(node: Node, *, has_large: bool = False) -> str:
@@ -13,6 +16,8 @@ def rewrite(node: Node, *, has_large: bool = False) -> str:
     ``has_large`` is for a payload with wrapped integers, which the library cannot compare.
     """
     parts = {part.start: rewrite(part, has_large=has_large) for part in node.parts}
+    for key in uint_keys(node):  # it tells them from equal ints
+        parts[key.start] = f"({key.text} <= 9223372036854775807u ? int({key.text}) : {key.text})"
     if has_large and node.kind in {"call", "operator"} and node.name in {"+", "size", "bytes"}:
         # These would take a wrapped integer for bytes.
         parts = {
@@ -49,6 +54,9 @@ def _corrected(node: Node, texts: list[str]) -> str | None:  # noqa: C901, PLR09
             # It appends a map's keys to a list.
             checked = _let(node.parts[1], right, lambda v: f"type({v}) == type({{}}) ? 1 / 0 : {v}")
             return f"{left} + {checked}"
+        case "call", name, _ if name in _EXTREMES and any(map(_is_uint, node.parts)):
+            # Python would return a uint as an int.
+            return f"[[{', '.join(texts)}]].map(_v, _v[_position(_v, {name}(_v))])[0]"
         case "map", _, [_, _, _, *_] if any(key.kind != "literal" for key in node.parts[::2]):
             entries = ", ".join(map("{}: {}".format, texts[::2], texts[1::2]))
             return f"(_are_distinct([{', '.join(texts[::2])}]) ? {{{entries}}} : null)"
@@ -68,6 +76,10 @@ def _with_large(node: Node, texts: list[str]) -> str | None:
             return _let(node.parts[0], value, lambda v: f"_is_large({v}) ? type(0) : type({v})")
         case _:
             return None
+
+
+def _is_uint(node: Node) -> bool:
+    return node.name == "uint" and node.kind in {"literal", "call"}
 
 
 def _may_be_map(node: Node) -> bool:

@@ -19,7 +19,7 @@ CALENDAR: Final = (
 )
 _ARITHMETIC: Final = "int int: int, uint uint: uint, double double: double"
 
-# Python sees a uint as an int, so functions that are written in Python take none.
+# Python sees a uint as an int, so most functions that are written in Python take none.
 _TABLE: Final = {
     "!": "bool: bool",
     "?": "bool any any: any",
@@ -63,7 +63,8 @@ _TABLE: Final = {
     "first last": "list: any",
     "lists.range": "int: list",
     "sets.contains sets.equivalent sets.intersects": "list list: bool",
-    "min max sum math.greatest math.least": "list|int|double|string|timestamp|duration...: any",
+    "min max math.greatest math.least": "list|int|uint|double|string|timestamp|duration...: any",
+    "sum": "list|int|double|duration...: any",
     "math.abs math.sign": "int: int, double: double",
     "math.ceil math.floor math.round math.trunc math.sqrt": "int|double: double",
     "math.isNaN math.isInf math.isFinite": "int|double: bool",

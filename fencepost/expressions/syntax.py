@@ -216,6 +216,13 @@ def ungrouped(node: Node) -> Node:
     return node
 
 
+def uint_keys(node: Node) -> list[Node]:
+    """Return the ``uint`` literals that a node uses as keys of a map."""
+    keys = {"[]": node.parts[1:], "in": node.parts[:1]}.get(node.name, ())
+    keys = node.parts[::2] if node.kind == "map" else keys
+    return [key for key in keys if key[:2] == ("literal", "uint")]
+
+
 def splice(node: Node, write: Callable[[Node], str]) -> str:
     """Return a node's text, with what ``write`` makes of each of its parts in their places."""
     pieces, done = [], node.start
