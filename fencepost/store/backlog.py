@@ -27,7 +27,7 @@ from fencepost.store import lists
 from fencepost.store.deliveries import count_capped, find_reach, rows_looked_at
 from fencepost.store.diagnoses import read_survey
 from fencepost.store.each import add_capped, earliest, latest, merge_by_key
-from fencepost.store.figures import read_sources
+from fencepost.store.figures import read_figures, read_sources
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value, read_clock
 from fencepost.store.queries import load
 
@@ -367,7 +367,12 @@ def count_fenced(
 ) -> Fenced:
     """Count the stale writes that fencing refused within ``LATELY``."""
     params = {"sub": sub, "tenant": tenant, "most": CAP_OF_EACH + 1, "lately": LATELY}
-    return cast("Fenced", fetch_one(conn, Fenced, _SQL.count_fenced, params))
+    found = cast("Fenced", fetch_one(conn, Fenced, _SQL.count_fenced, params))
+    if (sub or tenant) and count_fenced(conn).count > CAP_OF_EACH:  # those of others fill the cap
+        now = read_clock(conn)
+        rolled = read_figures(conn, Window(now - LATELY, now), sub, of=(), tenant=tenant).fenced
+        return replace(found, count=min(max(found.count, rolled), CAP_OF_EACH + 1))
+    return found
 
 
 def count_answers(conn: Connection[Any], sub: UUID, window: Window) -> Sequence[Answers]:

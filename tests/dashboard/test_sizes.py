@@ -12,6 +12,7 @@ import pytest
 from fencepost.stats.alerts import Alert, AlertKind
 from fencepost.store import alerts, backlog, refused, settlements
 from support.factories import make_deliveries, make_subscription
+from support.moves import roll
 
 
 def test_the_gauge_goes_on_beyond_what_is_counted(viewer, stage, monkeypatch):
@@ -55,3 +56,17 @@ def test_an_alert_says_when_it_has_not_counted_all_dead_letters(stage, monkeypat
     alert = Alert(uuid4(), reading.kind, None, None, reading.value, reading.note, now, now, None)
     assert alert.summary.startswith("109 or more deliveries")
     assert replace(alert, note=None).summary.startswith("109 deliveries")
+
+
+def test_fenced_writes_of_others_do_not_hide_those_of_a_subscription(stage, monkeypatch):
+    monkeypatch.setattr(backlog, "CAP_OF_EACH", 3)
+    ours, theirs = make_subscription(stage.conn), make_subscription(stage.conn)
+    for sub, count in ((ours, 2), (theirs, 5)):
+        stage.conn.execute(
+            "INSERT INTO webhook_fenced_writes"
+            " (delivery_id, worker_id, fencing_token, would_write, noted_at)"
+            " SELECT unnest(%s::uuid[]), 'w', 1, 'DELIVERED', fencepost_now()",
+            (make_deliveries(stage.conn, sub, count),),
+        )
+    roll(stage.conn)
+    assert backlog.count_fenced(stage.conn, ours).count == 2

@@ -115,6 +115,7 @@ def test_a_rule_pages_when_the_database_all_workers_or_all_dashboards_are_gone(
 
     eventually(lambda: query("fencepost_workers > 0") and query("fencepost_worker_ready"))
     pages_for()
+    assert len(query('max by (health) (fencepost_subscriptions{health!="healthy"})')) == 4
     name = fencepost.db.info.dbname
     with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as postgres:
         postgres.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
@@ -126,6 +127,10 @@ def test_a_rule_pages_when_the_database_all_workers_or_all_dashboards_are_gone(
         pages_for("FencepostDown", "FencepostWorkersCutOff")
         postgres.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
     pages_for()
+    fencepost.run("subscription", "add", "shop", "https://shop.example.test", "--tenant", "acme")
+    fencepost.rows("INSERT INTO webhook_residents VALUES ('acme', 'leaving') RETURNING tenant")
+    pages_for("FencepostDeliveriesBlocked")
+    fencepost.rows("DELETE FROM webhook_residents RETURNING tenant")
     programs.worker.send(signal.SIGTERM)
     pages_for("FencepostNoWorker")
     programs.dashboard.close()
