@@ -92,7 +92,8 @@ def read_key() -> str | None:
 def claim(conn: Connection[Any]) -> None:
     """Take the request's key, if it has one. Raise RepeatError, or for a form ConflictError."""
     if request.endpoint in CREATING and (text := read_key()):
-        key = answers.Key(g.actor.tenant, text)
+        # A customer must not use up the keys of the backend that acts for the same tenant.
+        key = answers.Key(g.actor.tenant, f"customer {text}" if g.actor.is_customer else text)
         request.environ[_CLAIM] = _Claim(key, current_node())
         if not answers.claim(conn, key):
             raise RepeatError

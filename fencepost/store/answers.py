@@ -40,9 +40,7 @@ class Key:
 def claim(conn: Connection[Any], key: Key) -> bool:
     """Take a key for this transaction's work. Return False if another has committed with it."""
     need_transaction(conn)
-    is_new = conn.execute(_SQL.claim, key.params).rowcount == 1
-    conn.execute(_SQL.drop_expired, key.params)
-    return is_new
+    return conn.execute(_SQL.claim, key.params).rowcount == 1
 
 
 def save(conn: Connection[Any], keyring: Keyring, key: Key, answer: bytes) -> None:
@@ -57,3 +55,8 @@ def read(conn: Connection[Any], keyring: Keyring, key: Key) -> tuple[bytes | Non
     """
     sealed, age = conn.execute(_SQL.read, key.params).fetchone() or (None, timedelta(0))
     return sealed and keyring.open(sealed, context=key.context), age
+
+
+def forget_answers(conn: Connection[Any]) -> None:
+    """Delete the keys that have expired, and their answers."""
+    conn.execute(_SQL.forget_answers, {"life": LIFE})

@@ -13,7 +13,5 @@ INSERT INTO webhook_answers (tenant, key_hash, answer, created_at) VALUES (%(ten
 -- name: read
 SELECT answer, fencepost_now() - created_at FROM webhook_answers WHERE tenant = %(tenant)s AND key_hash = %(key_hash)s
 
--- name: drop_expired
-DELETE FROM webhook_answers
- WHERE (tenant, key_hash) IN (SELECT tenant, key_hash FROM webhook_answers WHERE created_at <= (SELECT fencepost_now()) - %(life)s
-                               LIMIT 100 FOR UPDATE SKIP LOCKED)
+-- name: forget_answers
+DELETE FROM webhook_answers WHERE created_at <= (SELECT fencepost_now()) - %(life)s

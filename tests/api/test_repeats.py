@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from uuid import uuid4
 
 import pytest
@@ -10,6 +11,8 @@ import pytest
 from fencepost.client import Fencepost
 from fencepost.dashboard import repeats
 from fencepost.dashboard.api.openapi import describe_api
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.upkeep import Upkeep
 from support.dashboard import Api
 from support.receiver import Answer, Receiver, in_turn
 
@@ -139,14 +142,29 @@ def test_only_its_creator_gets_a_token_again(api):
     send(with_token(api, days=1), key, "/tokens", json=body, status=409)
 
 
-def test_answers_are_encrypted_and_expire(api, owner):
+def test_answers_are_encrypted_and_expire(api, owner, database):
     key = name()
     first = send(api, key, status=201).json
     for (answer,) in owner.execute("SELECT answer FROM webhook_answers"):
         assert first["secret"].encode() not in answer
     owner.execute("UPDATE webhook_answers SET created_at = created_at - interval '24 hours'")
     assert send(api, key, status=201).json["id"] != first["id"]
+    with closing(StepConnection(database, schema="public", name="upkeep")) as db:
+        Upkeep(db)()
     assert count(owner, "answers") == 1
+
+
+def test_a_customer_cannot_use_up_the_backends_keys(api):
+    key = name()
+    send(with_token(api, tenant="acme", role="customer"), key, status=201)
+    send(with_token(api, tenant="acme"), key, json={"name": "other", "url": URL}, status=201)
+
+
+def test_a_removed_tenants_answers_are_deleted(api, owner):
+    tenant, before = name(), count(owner, "answers")
+    send(with_token(api, tenant=tenant), name(), status=201)
+    api.call("DELETE", f"/tenants/{tenant}", status=202)
+    assert count(owner, "answers") == before
 
 
 def test_a_call_whose_answer_was_lost_is_not_made_again(api, owner):

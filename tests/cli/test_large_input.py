@@ -9,7 +9,9 @@ import pytest
 
 from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.api.events import read_entries
+from fencepost.errors import SettingsError
 from fencepost.files import TooLargeError, read_at_most
+from fencepost.settings import Settings
 
 ADD = ("subscription", "add", "shop", "https://127.0.0.1:9009/")
 
@@ -36,6 +38,13 @@ def test_every_file_is_read_only_up_to_its_limit(fencepost, tmp_path):
             assert tracemalloc.get_traced_memory()[1] < 128 * 2**20, command
         finally:
             tracemalloc.stop()
+
+
+def test_a_huge_logo_is_refused_at_startup(environ, tmp_path):
+    with (tmp_path / "logo.png").open("wb") as file:
+        file.truncate(2**30)
+    with pytest.raises(SettingsError, match=r"PORTAL_LOGO.*larger"):
+        Settings.load(environ(portal_logo=file.name), require=("secret_key",))
 
 
 def test_the_limit_is_exact():

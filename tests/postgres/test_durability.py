@@ -14,6 +14,7 @@ from fencepost.store import people
 from fencepost.store.connections import connect, connect_as_login, prepare_for_migration
 from support.commands import Commands
 from support.dashboard import Api
+from support.postgres import pooling
 
 URL = "http://127.0.0.1:9009/hook"
 PUBLISH = "SELECT webhook_publish_json('a.b', '{}'::jsonb, tenant => %s)"
@@ -104,6 +105,17 @@ def test_a_session_that_cannot_be_configured_still_commits_durably(conn):
         conn.execute("SET LOCAL synchronous_commit = off")
         conn.execute(statement)
         assert setting(conn) == "on", statement
+
+
+@pytest.mark.programs
+@pytest.mark.usefixtures("off")
+def test_publishing_through_a_pooler_is_durable_and_leaves_nothing_behind(stage, db_url, keyring):
+    commits = note_commits(stage.conn, "webhook_events")
+    with pooling(db_url, connections=1) as pooler, psycopg.connect(pooler.url("fencepost")) as conn:
+        publish(conn, "a.b", {}, producer=Producer(keyring))
+        conn.commit()
+        assert commits() == {"on"}
+        assert setting(conn) == "off"
 
 
 @pytest.mark.slow
