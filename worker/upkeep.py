@@ -16,6 +16,7 @@ from fencepost.publish import Producer, publish_own
 from fencepost.settings import Settings
 from fencepost.stats.alerts import Notice, Reading
 from fencepost.store import alerts, backlog, fanout, rollups, tenants, workers
+from fencepost.store.answers import forget_answers
 from fencepost.store.connections import begin_batch, connect, errors_as_ours, limit_statements
 from fencepost.store.diagnoses import forget_signs
 from fencepost.store.fleet import Node, read_fleet
@@ -103,6 +104,7 @@ class Upkeep:
     def __call__(self) -> float:
         """Run every task. An error is raised only after the remaining tasks have run."""
         with self._db.use() as conn, ExitStack() as afterwards:
+            afterwards.callback(forget_answers, conn)
             for forget in (forget_refused, forget_keyless, forget_signs, workers.forget_workers):
                 afterwards.callback(forget, conn)
             if made := fanout.ensure_partitions(conn):

@@ -258,7 +258,6 @@ def check_server(conn: Connection[Any]) -> Iterator[Finding]:
         yield Finding("problem", "database", "it is older than PostgreSQL 15", "upgrade it")
     required = {
         "fsync": (server.fsync, "a server crash can corrupt the database"),
-        "synchronous_commit": (server.synchronous_commit, "a crash can lose committed events"),
         "autovacuum": (server.autovacuum, "the tables will keep growing"),
     }
     for name, (value, risk) in required.items():

@@ -379,9 +379,12 @@ def _not_set(name: str) -> str:
 
 
 def _missing_logo(logo: str | None) -> list[str]:
-    if not logo or "://" in logo or (os.access(logo, os.R_OK) and Path(logo).is_file()):
+    if not logo or "://" in logo:
         return []
-    return [f"{PREFIX}PORTAL_LOGO: cannot read {logo!r}"]
+    if not (os.access(logo, os.R_OK) and Path(logo).is_file()):
+        return [f"{PREFIX}PORTAL_LOGO: cannot read {logo!r}"]
+    is_large = Path(logo).stat().st_size > 16 * 2**20
+    return [f"{PREFIX}PORTAL_LOGO: {logo!r} is larger than 16 MiB"] if is_large else []
 
 
 def _missing_for_oidc(texts: Collection[str]) -> list[str]:

@@ -16,6 +16,7 @@ from fencepost.store.schema import ROLES, migrate
 
 WORKER = {
     "DELETE": {
+        "webhook_answers",
         "webhook_alerts",
         "webhook_bodies",
         "webhook_dead_groups",
