@@ -147,7 +147,7 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
         """Enforce timeouts. gunicorn calls this at least once a second."""
         self._short_path.pass_on_slow_clients()
         if not self.alive:  # clients that have not sent a byte would delay the shutdown
-            for conn in self.pending_conns:
+            for conn in getattr(self, "pending_conns", ()):  # gunicorn 25.1 has none
                 conn.timeout = 0
         super().murder_keepalived(*args, **options)
 
