@@ -23,11 +23,11 @@ _VARIABLES: Final = {
     "sslcert": "PGSSLCERT",
     "sslkey": "PGSSLKEY",
     "sslcrl": "PGSSLCRL",
-    "passfile": "PGPASSFILE",
 }
-"""Where libpq looks for a parameter that the URL lacks."""
+"""Where libpq looks for a parameter that the URL lacks. ``PGPASSFILE`` may be another program's."""
 _FILES: Final = ("sslrootcert", "sslcert", "sslkey", "sslcrl", "passfile")
-_NO_FILE: Final = re.compile(r"sslrootcert=system|sslkey=\w+:.*")  # the latter is in an engine
+_NO_FILE: Final = re.compile(r"sslrootcert=system|passfile=/dev/null|sslkey=\w+:.*")
+"""The system's certificates, no passwords, and a key in an OpenSSL engine."""
 _OPEN_TO_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 

@@ -164,6 +164,7 @@ def test_an_endless_file_is_refused(name):
         ("passfile=missing", "warned", "No such file"),
         ("sslmode=verify-full&sslrootcert=open", "fine", ""),
         ("sslrootcert=system", "fine", ""),
+        ("passfile=/dev/null", "fine", ""),
         ("sslmode=disable&sslrootcert=closed", "fine", ""),
         ("sslmode=verify-full&sslrootcert=closed&host=/run/postgresql", "fine", ""),
         ("password=s3cret&passfile=closed", "fine", ""),
