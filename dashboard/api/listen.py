@@ -21,11 +21,10 @@ from itsdangerous import BadData, URLSafeSerializer
 from psycopg import Connection
 
 from fencepost import __version__, events, shapes
-from fencepost.dashboard import fleet
+from fencepost.dashboard import cursors, fleet
 from fencepost.dashboard.api.requests import accepts
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import own_tenant, requires
-from fencepost.dashboard.cursors import TenantCursors
 from fencepost.dashboard.database import connection, transaction
 from fencepost.dashboard.pools import current_node
 from fencepost.dashboard.runtime import runtime
@@ -129,13 +128,12 @@ def _signer() -> URLSafeSerializer:
 
 
 def _write_cursor(cursor: Cursor) -> str:
-    text, cursors = str(_signer().dumps(msgspec.to_builtins(cursor))), runtime().cursors()
-    return cursors.hide(text) if isinstance(cursors, TenantCursors) else text
+    text = str(_signer().dumps(msgspec.to_builtins(cursor)))
+    return text if g.actor.tenant is None else cursors.hide(runtime().secret, text)
 
 
 def _read_cursor(text: str) -> Cursor:
-    if isinstance(cursors := runtime().cursors(), TenantCursors):
-        text = cursors.show(text)
+    text = cursors.show(runtime().secret, text)
     try:
         return msgspec.convert(_signer().loads(text), Cursor, str_keys=True)
     except (BadData, msgspec.ValidationError):
