@@ -58,6 +58,28 @@ BEGIN
                 THEN '{*}' ELSE held END;
 END $$;
 
+-- The position in the outboxes before which all events are held, or NULL if all are. One index lookup for each tenant, so that
+-- a held backlog does not slow down the others.
+CREATE FUNCTION webhook_first_unheld() RETURNS bigint
+    LANGUAGE plpgsql STABLE SET search_path FROM CURRENT
+    AS $$
+DECLARE
+    held CONSTANT text[] := webhook_held_tenants();
+BEGIN
+    IF held = '{}' THEN
+        RETURN 0;
+    END IF;
+    RETURN (WITH RECURSIVE firsts AS (
+                SELECT '' COLLATE "C" AS tenant, NULL::bigint AS id
+                UNION ALL
+                SELECT o.* FROM firsts f
+                 CROSS JOIN LATERAL (SELECT o.tenant, o.id FROM webhook_tenant_outbox o WHERE o.tenant > f.tenant
+                                      ORDER BY o.tenant, o.id LIMIT 1) o)
+            SELECT least((SELECT min(f.id) FROM firsts f WHERE NOT held && ARRAY[f.tenant, '*']),
+                         (SELECT o.id FROM webhook_tenant_outbox o WHERE o.tenant IS NULL ORDER BY o.tenant, o.id LIMIT 1),
+                         (SELECT min(o.id) FROM webhook_outbox o)));
+END $$;
+
 CREATE VIEW webhook_held_requests AS
 SELECT h.subject::uuid AS subscription_id, h.told_at FROM webhook_holds h WHERE h.kind = 'subscription'
 UNION ALL

@@ -12,7 +12,7 @@ from fencepost.publish import Producer, publish_own
 from fencepost.shapes import NOT_IN_FORCE
 from fencepost.store import fanout, missed, nodes, subscriptions
 from fencepost.store import fleet as store_fleet
-from fencepost.store.connections import connect
+from fencepost.store.connections import connect, prefer_indexes
 from fencepost.store.leases import Room, claim_due
 from fencepost.store.schema import migrate
 from fencepost.worker.fleet import Report
@@ -72,6 +72,27 @@ def test_subscriptions_without_a_tenant_or_for_all_concern_every_node(shared, ap
             publish_own(conn, [("fencepost.alert", {})], producer=Producer(keyring))
         assert free_to_fan_out(shared.b) == [(None, "fencepost.alert")]
     assert len(free_to_fan_out(shared.b)) == 3
+
+
+def test_fan_out_does_not_read_a_held_backlog(shared, api, tenant):
+    for each in (tenant, other := f"other-{tenant}"):
+        shared.tenant(each, "b")
+    read = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = %s"
+    with shared.stalled(), connect(shared.b.url, role="worker") as conn:
+        api.subscribe(tenant=tenant)
+        burst = (
+            "SELECT webhook_publish_json('a.b', '{}', tenant => %s) FROM generate_series(1, 1000)"
+        )
+        shared.b.rows(burst, tenant)
+        shared.b.publish(tenant=other)
+        shared.b.rows("ANALYZE webhook_tenant_outbox")
+        prefer_indexes(conn)
+        with conn.transaction():
+            assert fanout.look(conn).is_waiting
+            fanout.take_fan_out(conn)
+            rows, _ = fanout.add_turns(conn, fanout.lock_outbox(conn, 200), after="")
+            assert [row.tenant for row in rows] == [other]
+            assert conn.execute(read, ("webhook_tenant_outbox",)).fetchone()[0] < 100
 
 
 def test_no_tenant_overtakes_a_held_one_at_an_ordered_subscription_for_all(shared, api, tenant):
@@ -217,6 +238,9 @@ def test_a_revoked_token_works_neither_on_the_short_path_nor_without_the_owner(
 def test_an_edit_that_has_arrived_survives_a_crash_of_the_node(servers, environ):
     servers.start("b", wal_writer_delay="10s")
     fleet = servers.join("b")
+    name = fleet.b.value("SELECT subname FROM pg_subscription")
+    fleet.b.rows(f"ALTER SUBSCRIPTION {name} SET (synchronous_commit = off)")  # as 0.3 made it
+    fleet.catch_up()
     Commands(environ, fleet.a.url).run("subscription", "add", "shop", "http://127.0.0.1/")
     fleet.a.crash()
     fleet.b.crash()
