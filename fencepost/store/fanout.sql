@@ -19,7 +19,7 @@ SELECT setval('webhook_asleep_until', 0);
 SELECT EXISTS (
        SELECT FROM webhook_outboxes o
         WHERE o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
-          AND {is_not_held}
+          AND o.id >= (SELECT webhook_first_unheld()) AND {is_not_held}
        ) AS is_waiting,
        (SELECT s.last_value > 0 FROM webhook_asleep_until s) AS is_marked,
        pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS oldest_running;
@@ -130,7 +130,7 @@ SELECT o.id, o.event_id, e.payload_bytes AS size,
 -- name: lock_outbox
 SELECT * FROM ({in_outbox} ORDER BY o.id LIMIT %(batch)s FOR UPDATE OF o SKIP LOCKED) o
 UNION ALL
-SELECT * FROM ({in_tenant_outbox} ORDER BY o.id LIMIT %(batch)s FOR UPDATE OF o SKIP LOCKED) o
+SELECT * FROM ({in_tenant_outbox} AND o.id >= (SELECT webhook_first_unheld()) ORDER BY o.id LIMIT %(batch)s FOR UPDATE OF o SKIP LOCKED) o
  ORDER BY id
  LIMIT %(batch)s;
 
@@ -163,6 +163,7 @@ SELECT * FROM (
      CROSS JOIN LATERAL (
            {in_tenant_outbox} AND o.tenant BETWEEN t.tenant AND t.tenant
             ORDER BY o.tenant, o.id LIMIT (SELECT %(each)s) FOR UPDATE OF o SKIP LOCKED) o
+     WHERE t.tenant <> ALL ((SELECT webhook_held_tenants())::text[])
     UNION ALL
     (SELECT * FROM ({in_outbox} ORDER BY o.id LIMIT %(each)s FOR UPDATE OF o SKIP LOCKED) o
      UNION ALL
