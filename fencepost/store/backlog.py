@@ -271,9 +271,10 @@ def read_backlog(
     *,
     tenant: str | None = None,
     counts_dead: bool = True,
-    cap: int = COUNT_CAP,
+    cap: int | None = None,
 ) -> Backlog:
-    """Return the backlog. A count of ``cap + 1`` means more than ``cap``."""
+    """Return the backlog. Counts stop one above ``cap``, which is ``COUNT_CAP`` by default."""
+    most = (cap or COUNT_CAP) + 1
     scope = by_time = sql.SQL(_SQL.everything if sub is None else _SQL.of_one).format()
     lanes, lane = sql.SQL(_SQL.busy_lanes), sql.SQL("lane")
     if tenant is not None:
@@ -287,8 +288,8 @@ def read_backlog(
         "sub": sub,
         "tenant": tenant,
         "subs": list(read_sources(conn, sub, tenant)),
-        "most": cap + 1,
-        "most_dead": cap + 1 if counts_dead else 0,
+        "most": most,
+        "most_dead": most if counts_dead else 0,
         "lately": LATELY,
         "few": _DISCARDED_SCAN_LIMIT,
     }
