@@ -20,6 +20,7 @@ from fencepost.worker.expressions import Expressions
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.oauth import Tokens
+from fencepost.worker.payloads import Payloads
 from fencepost.worker.prepare import Preparer
 from fencepost.worker.send import Sender
 from fencepost.worker.transport import make_transport
@@ -54,6 +55,7 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[Claim]:
             endpoint_keyring=endpoint_keyring,
             clock=lambda: 0.0,
         ),
+        payloads=Payloads(in_flight, budget=chosen.max_bytes_in_flight),
         expressions=Expressions(
             Lanes(),
             keyring=chosen.keyring(),
