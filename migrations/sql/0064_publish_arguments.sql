@@ -31,7 +31,7 @@ CREATE FUNCTION webhook_publish_json(
     event_type anycompatible, payload json, tenant anyelement, idempotency_key text DEFAULT NULL,
     content_type text DEFAULT NULL, refs jsonb DEFAULT NULL, subscription uuid DEFAULT NULL)
 RETURNS uuid
-    LANGUAGE plpgsql
+    LANGUAGE plpgsql SET search_path FROM CURRENT
     AS $$
 BEGIN
     RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value',

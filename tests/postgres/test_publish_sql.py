@@ -276,12 +276,14 @@ def test_a_callers_search_path_changes_nothing(producer: Connection[Any]) -> Non
 
 def test_every_door_runs_as_the_owner_with_a_fixed_path(conn: Connection[Any]) -> None:
     rows = conn.execute(
-        "SELECT proname, prosecdef, proconfig, proowner::regrole::text FROM pg_proc"
+        "SELECT proname, prosecdef, proconfig, proowner::regrole::text,"
+        " proargtypes[0] IN ('bpchar'::regtype, 'anycompatible'::regtype) FROM pg_proc"
         " WHERE proname ~ '^webhook_publish|^fencepost_take_in'"
     ).fetchall()
-    assert len(rows) == 13
-    for name, is_definer, config, owner in rows:
-        assert is_definer == name.startswith("webhook_publish")
+    assert len(rows) == 16
+    assert [row[0] for row in rows if row[-1]] == ["webhook_publish_json"] * 3
+    for name, is_definer, config, owner, only_converts in rows:
+        assert is_definer == (name.startswith("webhook_publish") and not only_converts)
         assert [each for each in config if "search_path" in each] == ["search_path=public, pg_temp"]
         assert owner == "fencepost_owner"
 
