@@ -53,6 +53,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @unhurried
 @given(value=VALUES, spaces=st.tuples(SPACE, SPACE, SPACE, SPACE, SPACE), first=st.booleans())
 def test_the_payload_is_the_source_of_its_value(
@@ -66,6 +67,7 @@ def test_the_payload_is_the_source_of_its_value(
     assert entry.payload == value.encode()
 
 
+@pytest.mark.slow
 @unhurried
 @given(text=st.one_of(VALUES, st.text(alphabet='{}[]":,\\ua1.e-+ tNnul\ud800', max_size=24)))
 def test_the_scanner_accepts_what_json_accepts_and_nothing_else(text: str) -> None:

@@ -124,6 +124,7 @@ def test_a_client_that_says_nothing_is_given_up_and_others_are_served(
     assert count_events() == before
 
 
+@pytest.mark.slow
 def test_a_chunked_body_is_taken_in_byte_for_byte(web: Server, owner: Connection[Any]) -> None:
     head = web.head("Content-Type: text/plain", "Transfer-Encoding: chunked")
     response, answer = web.send(head + b"3\r\nabc\r\n2;x=y\r\n\r\n\r\n0\r\n\r\n")

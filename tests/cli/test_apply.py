@@ -333,6 +333,7 @@ def run_command(environ, db_url, path):
     return done.stdout.splitlines()[-1], time.monotonic() - began
 
 
+@pytest.mark.slow
 def test_concurrent_runs_take_turns(environ, db_url, db, tmp_path):
     (path := tmp_path / "webhooks.yaml").write_text(listing("name: a"))
     waiting = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"

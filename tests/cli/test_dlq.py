@@ -111,6 +111,7 @@ def test_without_a_worker_the_replay_waits_and_says_so(fencepost: Commands, stag
     assert counts(stage) == {"DLQ": 2}
 
 
+@pytest.mark.slow
 def test_discarding_keeps_the_letters_and_takes_them_out_of_the_list(
     fencepost: Commands, stage: Stage
 ) -> None:

@@ -33,6 +33,7 @@ def test_the_api_has_the_portals_actions(app):
             assert rule.endpoint in customers.ROUTES.values()
 
 
+@pytest.mark.slow
 def test_every_other_route_is_closed(app, stage, token):
     factories.describe(stage.conn, "a.b")
     ids = furnish(app, stage, "ours", "acme") | {"prefix": "ours"}

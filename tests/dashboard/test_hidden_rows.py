@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from psycopg import sql
 
 from fencepost.publish import publish
@@ -47,6 +48,7 @@ def test_every_column_that_a_view_replaces_was_reviewed(stage):
     assert found == BLANKED
 
 
+@pytest.mark.slow
 def test_an_event_for_an_operators_subscription_is_in_no_view_and_no_answer(app, stage, token):
     own, state = furnish(app, stage, "ours", "acme"), app.extensions["fencepost"]
     archive = stage.subscription("archive", tenant="*").id

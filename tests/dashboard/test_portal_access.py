@@ -115,6 +115,7 @@ def test_an_old_tab_works_until_another_tenant_logs_in(app, stage):
     assert stage.value("SELECT array_agg(tenant) FROM webhook_subscriptions") == ["acme"]
 
 
+@pytest.mark.slow
 def test_other_routes_are_missing_and_read_only_changes_nothing(app, stage):
     client = portal_client(app, stage, read_only=True)
     for route in routes(app):

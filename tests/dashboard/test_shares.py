@@ -91,6 +91,7 @@ def test_publishing_and_probes_go_on_while_pages_have_all_they_may(app, stage):
     api.get("/subscriptions")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by", ["token", "session"])
 def test_no_route_holds_a_connection_while_an_expression_runs(app, stage, token, monkeypatch, by):
     with app.app_context():

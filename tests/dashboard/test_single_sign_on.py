@@ -146,6 +146,7 @@ def test_an_access_token_is_used_however_soon_it_expires(log_in, provider):
         assert is_in(log_in()[0]), tokens
 
 
+@pytest.mark.slow
 def test_people_of_one_name_stay_apart(log_in, provider, stage):
     stage.user("Dana", "admin")
     provider.person("u2", preferred_username="dana", groups=["support"])

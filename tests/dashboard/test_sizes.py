@@ -15,6 +15,7 @@ from support.factories import make_deliveries, make_subscription
 from support.moves import roll
 
 
+@pytest.mark.slow
 def test_the_gauge_goes_on_beyond_what_is_counted(viewer, stage, monkeypatch):
     def scrape():
         lines = viewer.get("/metrics").text.splitlines()

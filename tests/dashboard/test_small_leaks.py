@@ -28,6 +28,7 @@ def decoded(text):
     return b"\n".join(found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("by", "role"), [("token", "admin"), ("token", "customer"), ("session", "")]
 )

@@ -180,6 +180,7 @@ def test_a_test_event_is_for_one_subscription(
     assert stored(conn, keyring) == [b'{"hello":"world"}']
 
 
+@pytest.mark.slow
 def test_another_schema_has_events_of_its_own(db_url: str, keyring: Keyring) -> None:
     migrate(db_url, "hooks")
     with psycopg.connect(db_url) as conn:

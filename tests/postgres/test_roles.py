@@ -177,6 +177,7 @@ def shop(server: Embedded) -> Iterator[str]:
         conn.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
 
 
+@pytest.mark.slow
 def test_it_moves_in_beside_the_producers_tables_and_reads_none_of_them(
     server: Embedded, shop: str
 ) -> None:
@@ -189,6 +190,7 @@ def test_it_moves_in_beside_the_producers_tables_and_reads_none_of_them(
             assert row == (False,)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("template")
 def test_roles_that_exist_need_no_right_to_create_any(server: Embedded, shop: str) -> None:
     with psycopg.connect(server.superuser_url(shop), autocommit=True) as conn:

@@ -201,6 +201,7 @@ def test_a_claim_reads_neither_all_tenants_nor_all_subscriptions_of_one(own):
         assert buffers < 2500
 
 
+@pytest.mark.slow
 def test_a_claim_does_not_read_the_backlog_of_a_lone_subscription(own):
     endpoints(own, "acme", each=10_000)
     own.execute("ANALYZE webhook_deliveries, webhook_subscriptions")
