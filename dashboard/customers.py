@@ -9,11 +9,16 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from flask import g, request
+from psycopg import Connection
 from werkzeug.exceptions import Forbidden
 
+from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
+from fencepost.errors import ConflictError
+from fencepost.store.subscriptions import find_duplicate
 from fencepost.subscriptions import signing
+from fencepost.subscriptions.spec import SubscriptionSpec
 
 ROUTES: Final[Mapping[str, str]] = {
     "api.list_subscriptions": "subscriptions.index",
@@ -74,6 +79,14 @@ def check_subscription(fields: Mapping[str, Any]) -> None:
             raise Forbidden(f"Customers cannot set {name!r}; leave it out, or contact support.")
     if fields.get("signature_scheme") not in (None, *signing.STANDARD_SCHEMES):
         raise Forbidden(f"Customers sign with {' or '.join(signing.STANDARD_SCHEMES)}.")
+
+
+def refuse_twin(conn: Connection[Any], spec: SubscriptionSpec) -> None:
+    """Raise ConflictError if a customer adds an endpoint with the name and URL of one it has."""
+    if g.actor.is_customer and find_duplicate(conn, runtime().endpoint_keyring, spec):
+        raise ConflictError(
+            "You already have this endpoint. To add it again, give it another name."
+        )
 
 
 def check_overlap(seconds: float) -> None:

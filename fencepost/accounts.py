@@ -21,6 +21,7 @@ ROLES: Final = ("viewer", "operator", "admin")
 
 CUSTOMER: Final = "customer"
 """The role of a token that has the portal's powers for its tenant, and no others."""
+CUSTOMER_SCOPES: Final = ("deliveries", "replays", "subscriptions", "event-types")
 TOKEN_ROLES: Final = (*ROLES, CUSTOMER)
 
 SCOPES: Final = (

@@ -21,6 +21,7 @@ from fencepost.dashboard.auth import own_tenant, requires
 from fencepost.dashboard.database import transaction
 from fencepost.dashboard.names import read_id
 from fencepost.deliveries.models import User
+from fencepost.errors import InvalidInputError
 from fencepost.shapes.convert import new_token_json, token_json, user_json, user_with_sessions_json
 from fencepost.store import logins, people
 
@@ -145,17 +146,22 @@ def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
     It has at most the scopes of the token that creates it, and expires with that at the latest.
     """
     days = body.get("days")
-    with acting("token.create", asked=body) as (conn, actor):
-        token, text = people.create_token(
-            conn,
-            body["name"],
-            role=body["role"],
-            scopes=body.get("scopes"),
-            life=None if days is None else timedelta(days=days),
-            tenant=own_tenant(body.get("tenant")),
-            actor=actor,
-            parent=g.actor.token,
-        )
+    try:
+        with acting("token.create", asked=body) as (conn, actor):
+            token, text = people.create_token(
+                conn,
+                body["name"],
+                role=body["role"],
+                scopes=body.get("scopes"),
+                life=None if days is None else timedelta(days=days),
+                tenant=own_tenant(body.get("tenant")),
+                actor=actor,
+                parent=g.actor.token,
+            )
+    except InvalidInputError as error:
+        if error.field != "life":
+            raise
+        raise InvalidInputError("days", str(error)) from None
     return new_token_json(token, text), 201, location("/api/v1/tokens")
 
 

@@ -6,6 +6,7 @@ sessions. An unknown user id raises NotFoundError, and an invalid value InvalidI
 
 from __future__ import annotations
 
+import math
 import re
 import secrets
 import unicodedata
@@ -20,6 +21,7 @@ from psycopg import Connection, sql
 
 from fencepost.accounts import (
     CUSTOMER,
+    CUSTOMER_SCOPES,
     LONGEST_NAME,
     LONGEST_TOKEN_DAYS,
     PORTAL_LINK_SECONDS,
@@ -35,7 +37,7 @@ from fencepost.deliveries.retry import clean_text
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant
 from fencepost.store.audit import log_action, log_change, need_transaction
-from fencepost.store.lists import fetch_all, fetch_column, fetch_one
+from fencepost.store.lists import fetch_all, fetch_column, fetch_one, read_clock
 from fencepost.store.logins import make_login_link, session_key, shut_out
 from fencepost.store.queries import load
 from fencepost.text import check_line
@@ -249,11 +251,20 @@ def create_token(
         )
     if role == CUSTOMER and tenant is None:
         raise InvalidInputError("tenant", f"the role {CUSTOMER} needs a tenant")
+    scopes = _check_scopes(scopes, parent)
+    if role == CUSTOMER and scopes is not None and set(scopes).isdisjoint(CUSTOMER_SCOPES):
+        needed = ", ".join(CUSTOMER_SCOPES)
+        message = f"a {CUSTOMER} can do nothing with {', '.join(scopes)}; it needs one of {needed}"
+        raise InvalidInputError("scopes", message)
+    if life and parent and parent.expires_at:
+        days = math.ceil((parent.expires_at - read_clock(conn)) / timedelta(days=1))
+        if life > timedelta(days=days):
+            raise InvalidInputError("life", f"your token expires sooner; give at most {days} d")
     secret = secrets.token_urlsafe(32)
     params = {
         "name": check_line(name, field="name", longest=LONGEST_NAME),
         "role": check_role(role, TOKEN_ROLES),
-        "scopes": _check_scopes(scopes, parent),
+        "scopes": scopes,
         "secret_hash": _hash_secret(secret, role),
         "life": life,
         "tenant": None if tenant is None else check_tenant(tenant),

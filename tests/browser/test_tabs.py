@@ -99,7 +99,9 @@ def test_tabs_without_javascript_or_tls_stay_their_tenants(new_page, sender):
     press(first, "Log out")
     assert add_endpoint(second, stage, "fifth") == "umbrella"
     bookmark.goto("/portal/subscriptions")
+    bookmark.set_viewport_size({"width": 360, "height": 740})
     expect(bookmark.locator(".who")).to_have_text("umbrella")
+    expect(bookmark.locator(".who")).to_be_in_viewport(ratio=1)
 
 
 def test_a_dashboard_page_does_not_act_for_the_next_user(new_page, sender):

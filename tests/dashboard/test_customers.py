@@ -61,6 +61,11 @@ def test_the_fields_are_those_of_the_portals_form(app, stage, customer):
     assert portal_client(app, stage).post("/portal/subscriptions", data=form).status_code == 403
 
 
+def test_a_twin_is_refused_as_in_the_portal(customer):
+    for name, status in (("one", 201), ("one", 409), ("two", 201)):
+        customer.post("/subscriptions", json={"name": name, "url": URL}, status=status)
+
+
 def test_what_was_discarded_or_delivered_is_not_replayed_in_bulk(stage, customer):
     discarded, dead = stage.dead(stage.subscription(tenant="acme").id, 2)
     stage.discard(discarded)

@@ -58,8 +58,12 @@ def test_a_token_passes_on_fewer_scopes_and_a_shorter_life(app, stage):
     api = api_of(app, stage.token("admin", scopes=["tokens", "stats"], life=timedelta(days=9)))
     (own,), wish = api.get("/tokens")["data"], {"name": "n", "role": "admin"}
     assert api.post("/tokens", json=wish | {"scopes": ["users"]}, status=422)["field"] == "scopes"
-    long = api.post("/tokens", json=wish | {"days": 10, "scopes": None}, status=201)
-    assert (long["scopes"], long["expires_at"]) == (own["scopes"], own["expires_at"])
+    assert api.post("/tokens", json=wish | {"days": 10}, status=422)["field"] == "days"
+    useless = wish | {"role": "customer", "tenant": "acme"}
+    assert api.post("/tokens", json=useless, status=422)["field"] == "scopes"
+    for days in (None, 9):
+        long = api.post("/tokens", json=wish | {"days": days, "scopes": None}, status=201)
+        assert (long["scopes"], long["expires_at"]) == (own["scopes"], own["expires_at"])
     short = api.post("/tokens", json=wish | {"days": 1, "scopes": ["stats"]}, status=201)
     assert short["scopes"] == ["stats"]
     assert short["expires_at"] < own["expires_at"]
