@@ -69,6 +69,7 @@ def create_subscription(body: dict[str, Any]) -> Created[shapes.SubscriptionWith
     body["tenant"] = own_tenant(body.get("tenant"))
     spec = read_spec(body, actions.endpoint_rules())
     with acting("subscription.add") as (conn, actor):
+        customers.refuse_twin(conn, spec)
         actions.reserve_endpoint(conn)
         added, secret = subscriptions.add_subscription(
             conn, runtime().endpoint_keyring, spec, actor=actor

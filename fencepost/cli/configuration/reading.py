@@ -254,7 +254,10 @@ class File:
                 return os.environ.get(name) or default
             return self._variable(name, text.line, f", or give a default: ${{{name}:-…}}")
 
-        return _VARIABLE.sub(replace, str(text))
+        expanded = _VARIABLE.sub(replace, str(text))
+        if text.strip() and not expanded.strip():
+            raise self._refuse(text.line, f"{text} is blank; set the variable, or remove the field")
+        return expanded
 
     def _variable(self, name: str, line: int, advice: str = "") -> str:
         if value := os.environ.get(name):
