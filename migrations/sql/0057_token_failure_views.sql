@@ -7,7 +7,8 @@ SELECT delivery_id, seq, state, NULL::text AS worker_id, NULL::bigint AS fencing
             WHEN state <> 'FAILED' THEN NULL
             WHEN detail ->> 'class' IN ('filter_failed', 'transform_failed') THEN error_message
             WHEN detail ->> 'class' = 'token_unavailable' THEN      -- without an answer, addresses follow the colon
-                 CASE WHEN error_message ^@ 'the token server answered ' THEN error_message ELSE split_part(error_message, ':', 1) END
+                 CASE WHEN error_message ^@ 'the token server answered ' THEN error_message
+                      WHEN error_message ^@ 'the token server ' THEN split_part(error_message, ':', 1) END
             WHEN error_message ~ '^the server (rejected the|requires a) client certificate' THEN error_message
             WHEN http_status_code IS NOT NULL THEN split_part(split_part(error_message, ';', 1), ' to ', 1)
             WHEN detail ->> 'class' = 'connect' THEN substring(error_message FROM '^\S+ port \d+: (.*)')
