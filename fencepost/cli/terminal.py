@@ -121,7 +121,7 @@ def confirm(what: str, answer: str, *, yes: bool, hint: str = "") -> None:
 
 @contextmanager
 def progress(what: str, total: int) -> Iterator[Show]:
-    """Show progress from 0 to ``total`` on stderr."""
+    """Show progress from 0 to ``total``, which may be an estimate, on stderr."""
     if not sys.stderr.isatty():
         yield _plain(what, total)
         return
@@ -131,7 +131,7 @@ def progress(what: str, total: int) -> Iterator[Show]:
     columns = BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
     with Progress("{task.description}", *columns, console=Console(stderr=True)) as bar:
         task = bar.add_task(what, total=total)
-        yield lambda done: bar.update(task, completed=done)
+        yield lambda done: bar.update(task, completed=done, total=max(done, total))
 
 
 def _plain(what: str, total: int) -> Show:
@@ -140,9 +140,9 @@ def _plain(what: str, total: int) -> Show:
     def show(done: int) -> None:
         nonlocal printed_at
         now = time.monotonic()
-        if done < total and now - printed_at < _PROGRESS_SECONDS:
+        if done != total and now - printed_at < _PROGRESS_SECONDS:
             return
         printed_at = now
-        say(f"{what}: {done} of {total}")
+        say(f"{what}: {done}" if done > total else f"{what}: {done} of {total}")
 
     return show
