@@ -23,6 +23,13 @@ def add(fencepost: Commands, name: str = "shop", *options: str) -> Any:
     return fencepost.json("subscription", "add", name, URL, *options)
 
 
+def test_delays_that_a_preset_overrides_are_marked(fencepost):
+    add(fencepost, "preset")
+    add(fencepost, "own", "--max-attempts", "3")
+    assert "3600 (ignored" in fencepost.run("subscription", "show", "preset").stdout
+    assert "ignored" not in fencepost.run("subscription", "show", "own").stdout
+
+
 def test_what_is_added_is_listed_and_shown_without_its_secrets(
     fencepost: Commands, tmp_path: Path
 ) -> None:

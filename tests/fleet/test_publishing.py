@@ -9,7 +9,9 @@ import requests
 
 from fencepost.dashboard import publishing
 from fencepost.dashboard.actions import TESTS_PER_MINUTE
+from fencepost.store.fleet import STALE_COPY
 from support import dashboard
+from support.commands import Commands
 from support.dashboard import Api
 from support.waiting import eventually
 
@@ -86,6 +88,22 @@ def test_a_failure_between_the_commits_of_a_batch_names_the_lines(shared, api, k
     assert (answer.status_code, answer.json["code"]) == (status, "partly_published")
     assert answer.json["lines"] == [1, 3]
     assert where(shared, event_type) == [[], ["globex"]]
+
+
+def test_a_node_that_has_not_heard_of_its_tenant_is_not_taken_for_a_move(
+    shared, new_app, environ, monkeypatch
+):
+    token = shared.a.stage.token("admin")
+    api = Api(new_app(shared.a).test_client(), {"admin": token})
+    monkeypatch.setattr(publishing, "MOVE_SECONDS", 0.1)
+    with shared.stalled():
+        shared.a.rows("INSERT INTO webhook_tenants (id, node) VALUES ('unheard', 'b')")
+        answer = api.call("POST", "/events/a.b?tenant=unheard", json={}, status=503).json
+        command = Commands(environ, shared.a.url).run(
+            "publish", "a.b", "--data", "{}", "--tenant", "unheard", status=1
+        )
+    assert (answer["code"], answer["detail"]) == ("database_unavailable", STALE_COPY)
+    assert STALE_COPY in command.stderr
 
 
 def test_a_publisher_waits_for_a_moving_tenant_but_not_forever(shared, api, monkeypatch):
