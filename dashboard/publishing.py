@@ -17,7 +17,7 @@ from fencepost.dashboard.models import Tenant, db
 from fencepost.dashboard.pools import current_node, pools, refresh_fleet
 from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
 from fencepost.store import edits
-from fencepost.store.fleet import Node
+from fencepost.store.fleet import STALE_COPY, Node, is_from_stale_copy
 from fencepost.store.subscriptions import get_subscription
 
 T = TypeVar("T")
@@ -33,7 +33,7 @@ class TenantMovingError(DatabaseUnavailableError):
 
 
 class NodeBehindError(DatabaseUnavailableError):
-    """A tenant's node lacks the subscription that a request names."""
+    """A tenant's node lacks the tenant, or the subscription that a request names."""
 
 
 def at_homes(tenants: Collection[str | None], publish: Callable[[Homes], T]) -> T:
@@ -47,8 +47,7 @@ def at_homes(tenants: Collection[str | None], publish: Callable[[Homes], T]) -> 
                 pools().homes.pop(stale, None)
             named = _find_node(error.node)
             if named is None or time.monotonic() > until:
-                message = "Events cannot be accepted right now. Try again shortly."
-                raise TenantMovingError(str(error) if sees_nodes() else message) from error
+                raise _not_taken(error) from error
             db.session.close()  # do not hold a connection while waiting
             threading.Event().wait(_POLL_SECONDS)
             # The refusal is newer than any list, but does not say which tenant it is about.
@@ -62,6 +61,13 @@ def at_homes(tenants: Collection[str | None], publish: Callable[[Homes], T]) -> 
                 if tenant and node:
                     pools().note_home(tenant, node)
             return result
+
+
+def _not_taken(refusal: WrongNodeError) -> DatabaseUnavailableError:
+    message = "Events cannot be accepted right now. Try again shortly."
+    if is_from_stale_copy(refusal):
+        return NodeBehindError(STALE_COPY if sees_nodes() else message)
+    return TenantMovingError(str(refusal) if sees_nodes() else message)
 
 
 def _require_subscriptions(homes: Homes) -> None:

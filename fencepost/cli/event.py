@@ -26,6 +26,7 @@ from fencepost.cli.terminal import (
     yes_option,
 )
 from fencepost.errors import (
+    DatabaseUnavailableError,
     KeyUnavailableError,
     NotFoundError,
     SettingsError,
@@ -39,7 +40,7 @@ from fencepost.shapes.convert import event_json
 from fencepost.store.bodies import list_filtered
 from fencepost.store.deliveries import list_of_event
 from fencepost.store.events import erase_event, get_event, read_finding, read_refs
-from fencepost.store.fleet import Node, read_fleet
+from fencepost.store.fleet import STALE_COPY, Node, is_from_stale_copy, read_fleet
 
 
 @click.group("event", cls=Group)
@@ -193,8 +194,7 @@ def publish_command(
         try:
             published = _publish(db, event)
         except WrongNodeError as refusal:
-            with db.at(_right_node(db, refusal)) as there:
-                published = _publish(there, event)
+            published = _publish_at(db, _right_node(db, refusal), event)
     if as_json:
         print_json({"id": str(published.id), "duplicate": published.duplicate})
     else:
@@ -204,6 +204,16 @@ def publish_command(
 def _publish(db: Session, event: NewEvent) -> Published:
     with db.transaction():
         return publish_sealed_many(db.conn, [event], producer=Producer.of(db.settings))[0]
+
+
+def _publish_at(db: Session, node: Node, event: NewEvent) -> Published:
+    try:
+        with db.at(node) as there:
+            return _publish(there, event)
+    except WrongNodeError as refusal:
+        if is_from_stale_copy(refusal):
+            raise DatabaseUnavailableError(STALE_COPY) from refusal
+        raise
 
 
 def _right_node(db: Session, refusal: WrongNodeError) -> Node:

@@ -73,7 +73,10 @@ def join(name: str, url: str, replication_url: str | None, **options: str | None
         name, at_address(owner_url, url), owner_url, replication_url, **options
     )
     keeps_all_wal = membership.join(new, in_schema=schema, actor=actor())
-    click.echo(f"Node {name} has joined, and its copies are up to date. Start workers on it.")
+    click.echo(
+        f"Node {name} is in the fleet, and its copies are up to date."
+        " If it has no workers yet, start some."
+    )
     if keeps_all_wal:
         say("Set max_slot_wal_keep_size on the owner, or a node that is away can fill its disk.")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import logging
 import sys
 from collections.abc import Sequence
 from typing import Any, Final, NoReturn, cast
@@ -14,6 +15,8 @@ from fencepost import __version__
 from fencepost.cli.blanks import refuse_blank_options
 from fencepost.errors import FencepostError, InvalidInputError, SettingsError
 from fencepost.service import Service
+
+_NO_LOG: Final = logging.NullHandler()
 
 COMMANDS: Final = {
     "demo": ("demo", "Run a demo with sample receivers and traffic."),
@@ -107,6 +110,8 @@ class Root(Group):
     def main(self, *args: Any, **options: Any) -> NoReturn:  # noqa: ANN401 - click's
         """Run a command and exit with 0, ``FAILED`` or ``MISUSED``."""
         options["standalone_mode"] = False
+        # After a signal it warns that it could not roll back, which the server does anyway.
+        logging.getLogger("psycopg").addHandler(_NO_LOG)
         try:
             sys.exit(super().main(*args, **options) or 0)
         except click.exceptions.NoArgsIsHelpError as error:

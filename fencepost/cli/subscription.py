@@ -354,6 +354,9 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         "certificate_expires_at": sub.certificate_expires_at,
         "public_key": public_keys or None,
     }
+    if sub.retry_preset:
+        for name in ("backoff_base_seconds", "backoff_cap_seconds"):
+            facts[name] = f"{getattr(sub, name):g} (ignored: the preset has its own delays)"
     print_facts({name.replace("_", " "): value for name, value in facts.items()})
     states = (f"{count} {state}" for state, count in counts.items() if count)
     click.echo(f"deliveries: {', '.join(states) or 'none'}")

@@ -373,6 +373,15 @@ def _read_ids(file: BinaryIO) -> list[str]:
         raise click.BadParameter(str(error), param_hint="--file") from None
 
 
+def _interrupted(mover: moves.Mover, tenant: str, *, is_unfinished: bool) -> click.ClickException:
+    if is_unfinished:
+        return click.ClickException(f"interrupted while moving {tenant}")
+    home = store.get_tenant(mover.owner, tenant).node or mover.fleet.owner.name
+    return click.ClickException(
+        f"interrupted; {tenant} lives on node {home}, and nothing is left unfinished"
+    )
+
+
 def _move(mover: moves.Mover, tenant: str, to: str) -> bool:
     """Move a tenant and print the result. Return False if something of its own is in the way."""
     transfer, shown_at = None, time.monotonic()
@@ -395,6 +404,8 @@ def _move(mover: moves.Mover, tenant: str, to: str) -> bool:
             )
         if isinstance(error, ConflictError):
             return False
+        if isinstance(error, KeyboardInterrupt):
+            raise _interrupted(mover, tenant, is_unfinished=is_unfinished) from None
         raise
     if transfer is None:
         click.echo(f"{tenant} already lives on node {to}.")

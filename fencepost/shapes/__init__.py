@@ -775,6 +775,7 @@ HeaderName: TypeAlias = Annotated[str, Meta(max_length=spec.MAX_NAME_CHARACTERS,
 CustomHeaders: TypeAlias = Annotated[
     dict[HeaderName, Annotated[str, Meta(pattern=spec.VALUE)]], Meta(max_length=spec.MAX_HEADERS)
 ]
+_UNLESS_PRESET = Meta(description="ignored while there is a `retry_preset`, with its own delays")
 Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=spec.LONGEST_WAIT)]
 Preset: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*retry.PRESETS]})]
 Statuses: TypeAlias = Annotated[
@@ -883,8 +884,8 @@ class Terms(Limits, Expressions, total=False):
         Meta(description="added to every request; masked values stay unchanged"),
     ]
     max_attempts: Annotated[int, Meta(ge=1, le=spec.MOST_ATTEMPTS)] | None
-    backoff_base_seconds: Seconds | None
-    backoff_cap_seconds: Seconds | None
+    backoff_base_seconds: Annotated[Seconds | None, _UNLESS_PRESET]
+    backoff_cap_seconds: Annotated[Seconds | None, _UNLESS_PRESET]
     retry_preset: Annotated[
         Preset | None,
         Meta(
@@ -983,8 +984,8 @@ class Subscription(TypedDict):
     signature_header: str | None
     headers: dict[str, str]
     max_attempts: int
-    backoff_base_seconds: float
-    backoff_cap_seconds: float
+    backoff_base_seconds: Annotated[float, _UNLESS_PRESET]
+    backoff_cap_seconds: Annotated[float, _UNLESS_PRESET]
     retry_preset: str | None
     retry_statuses: list[int]
     no_retry_statuses: list[int]

@@ -14,7 +14,7 @@ from psycopg import Connection
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.rows import dict_row
 
-from fencepost.errors import DatabaseUnavailableError, NotFoundError
+from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
 from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import load
 
@@ -137,3 +137,14 @@ def send_reports(conn: Connection[Any], owner: Connection[Any]) -> int:
         owner.execute(_SQL.take_report, report)
         conn.execute(_SQL.forget_report, report)
     return len(reports)
+
+
+STALE_COPY = (
+    "the tenant's node has not yet learned from the owner that the tenant lives there;"
+    " try again shortly, or see: fencepost doctor"
+)
+
+
+def is_from_stale_copy(refusal: WrongNodeError) -> bool:
+    """Return whether a refusal by the node that a tenant was sent to is not due to a move."""
+    return str(refusal).startswith("this tenant lives on")

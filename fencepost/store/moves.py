@@ -29,6 +29,7 @@ from uuid import UUID, uuid4
 
 import psycopg
 from psycopg import Connection, sql
+from psycopg.pq import TransactionStatus
 
 from fencepost.errors import ConflictError, DatabaseUnavailableError, FencepostError, SchemaError
 from fencepost.store import bulk, connections, leases, missed, rollups, schema
@@ -179,6 +180,8 @@ class Mover:
     def at(self, name: str, purpose: str = "") -> Connection[Any]:
         """Return a connection to a node. Each ``purpose`` has its own."""
         conn = self._connections.get((name, purpose))
+        if conn is not None and conn.info.transaction_status == TransactionStatus.ACTIVE:
+            conn.close()  # a signal came in the middle of a statement
         if conn is None or conn.closed:
             node = self.fleet.named(name)
             try:

@@ -65,10 +65,16 @@ def test_a_signal_undoes_a_move_like_ctrl_c(shared, tenant, environ, number):
         command.send_signal(number)
         assert command.wait(LIMIT) == 1
     if number == signal.SIGTERM:
-        assert b"interrupted" in os.read(terminal, 1000)
+        assert b"on node a, and nothing is left unfinished" in os.read(terminal, 1000)
         os.close(terminal)
     assert states(shared, tenant) == ["here", "gone"]
     assert not moves.list_moves(shared.a.stage.conn)
+
+
+def test_a_connection_that_a_signal_left_busy_is_replaced(shared):
+    with closing(moves.Mover(shared.a.url, in_schema="public", actor="test")) as mover:
+        mover.owner.pgconn.send_query(b"SELECT 1")
+        assert not moves.list_moves(mover.owner, "nobody")
 
 
 def test_a_killed_move_is_an_alert_until_a_worker_has_finished_it(
