@@ -160,6 +160,7 @@ def _examine_node(reached: Reached, node: Node, settings: Settings) -> Iterator[
         settings if node.is_here else replace(settings, replica_url=None),
         our_slots=[slot_of(each) for each in reached.fleet],
         with_configuration=node.is_here,
+        owner=reached.conns.get(reached.fleet.owner.name),
     )
     yield from check_node(conn, node, reached.fleet)
 
@@ -170,6 +171,7 @@ def _examine_database(
     *,
     our_slots: Collection[str] = (),
     with_configuration: bool = True,
+    owner: Connection[Any] | None = None,
 ) -> Iterator[Finding]:
     yield from check_encryption(conn)
     yield from check_server(conn)
@@ -183,7 +185,7 @@ def _examine_database(
     yield from check_work(conn)
     yield from check_refused(conn)
     yield from check_egress(conn)
-    yield from check_health(conn, with_pauses=with_configuration)
+    yield from check_health(conn, with_pauses=with_configuration, owner=owner)
     if with_configuration:  # it is the same on every node
         yield from check_tenant_endpoints(conn, settings)
         yield from check_certificates(conn)
@@ -357,9 +359,16 @@ def check_refused(conn: Connection[Any]) -> Iterator[Finding]:
         yield Finding("problem", "set aside", message, each.advice)
 
 
-def check_health(conn: Connection[Any], *, with_pauses: bool = True) -> Iterator[Finding]:
+def check_health(
+    conn: Connection[Any], *, with_pauses: bool = True, owner: Connection[Any] | None = None
+) -> Iterator[Finding]:
     """Report each reason why deliveries fail or wait. Only the sender's own are problems."""
     survey, totals = diagnoses.read_survey(conn, most=None), diagnoses.count_subscriptions(conn)
+    if owner is not None and owner is not conn:  # this node's copies may lack a pause or a name
+        current = diagnoses.read_diagnoses(owner, survey.found)
+        active = {id_: one.name for id_, one in current.items() if one.health != "paused"}
+        found = {id_: replace(survey.found[id_], name=name) for id_, name in active.items()}
+        survey = replace(survey, found=found)
     for reason, hit in survey.by_reason().items():
         example, problem = hit[0]
         name = example.name if example.tenant is None else f"{example.tenant}/{example.name}"
@@ -410,7 +419,9 @@ def check_work(conn: Connection[Any]) -> Iterator[Finding]:
             "problem",
             "outbox",
             f"an event has waited {format_duration(waited * 1000)} for its fan-out",
-            "start a worker, or check the log of the running one",
+            REASONS["node_behind"].advice
+            if diagnoses.lacks_edits(conn)
+            else "start a worker, or check the log of the running one",
         )
     else:
         yield Finding("ok", "outbox", "no event is stuck")

@@ -77,7 +77,7 @@ _ERRORS: Final[Mapping[str | None, tuple[str, str]]] = {
         "Correct the transformation, then replay.",
     ),
     ErrorClass.TOKEN_UNAVAILABLE: (
-        "Nothing was sent, because your token server gave us no OAuth2 token",
+        "Your token server gave us no OAuth2 token",
         "Check that it is running, and the endpoint's token URL, client id and secret.",
     ),
     ErrorClass.PAYLOAD_ERASED: ("The payload was erased", ""),

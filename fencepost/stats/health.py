@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries.models import Tenant
+from fencepost.deliveries.plain import EXPRESSION_ERRORS
 from fencepost.deliveries.reasons import OUR_SIDE, REASONS, End, Reason, Source, Whose
 
 RECENT: Final = timedelta(minutes=5)
@@ -73,6 +74,8 @@ class Signs:
         minutes: those within ``RECENT`` and ``RECOVERY`` together.
         failing_since: the first failure after the last success, as workers noted it.
         failure: the latest failure among its newest unsuccessful deliveries.
+        changed_at: when it was last edited or resumed.
+        is_overtaken: a later event than that failure's was delivered.
         is_own: that failure was of an alert or a notice.
         is_retrying: one of those deliveries will be tried again.
         waits: why its deliveries are given back or not taken.
@@ -87,6 +90,8 @@ class Signs:
     recovered_at: datetime | None = None
     succeeded_at: datetime | None = None
     failure: Problem | None = None
+    changed_at: datetime | None = None
+    is_overtaken: bool = False
     is_dead: bool = False
     is_own: bool = False
     is_retrying: bool = False
@@ -148,10 +153,13 @@ def diagnose(signs: Signs) -> Diagnosis:
     now, failure = signs.now, signs.failure
     failed, delivered, dead = _add_up(signs.minutes, now)
     failed_at = failure.since if failure else None
+    is_broken = _is_broken(signs)
     has_succeeded = signs.succeeded_at is not None and all(
         at < signs.succeeded_at for at in (failed_at, signs.failing_since) if at
     )
-    is_down = signs.failing_since is not None and not has_succeeded
+    if is_broken:  # it is refused at once, so the request of an earlier event may end after it
+        has_succeeded = signs.is_overtaken
+    is_down = (signs.failing_since is not None or is_broken) and not has_succeeded
     is_over = has_succeeded and (failed_at is None or now - failed_at >= QUIET)
     fails_often = failed > DEGRADED_SHARE * (failed + delivered)
     # One delivery that we lose is a problem, however many arrive.
@@ -164,23 +172,32 @@ def diagnose(signs: Signs) -> Diagnosis:
 
     if (_mostly_fails(failed, delivered) and not is_over) or (is_stopped and not delivered):
         health = Health.FAILING
-    elif _was_failing(signs):
+    elif _was_failing(signs) and not is_broken:
         health = Health.RECOVERING
-    elif fails_often or is_lost_by_us or waits:
+    elif fails_often or is_lost_by_us or is_broken or waits:
         health = Health.DEGRADED
     else:
         return Diagnosis(Health.HEALTHY, (), signs.name, signs.tenant, failed, delivered, dead)
 
     causes = []
-    if is_down or is_lost_by_us or fails_often:
+    if is_down or is_lost_by_us or is_broken or fails_often:
         cause = failure or Problem(REASONS["failed"])
-        causes = [replace(cause, since=signs.failing_since if is_down else None)]
+        causes = [replace(cause, since=(signs.failing_since or failed_at) if is_down else None)]
     problems = _ranked([*waits, *causes])
     theirs = [one for one in problems if one.reason.whose is Whose.RECEIVER and one.reason.stops]
     return Diagnosis(
         health, problems, signs.name, signs.tenant, failed, delivered, dead,
         fault=theirs[0] if _persists(signs, health, theirs, is_down=is_down) else None,
     )  # fmt: skip
+
+
+def _is_broken(signs: Signs) -> bool:
+    """Return whether an expression has lost an event, and has not been edited since."""
+    failure = signs.failure
+    if not (failure and failure.since and signs.is_dead):
+        return False
+    is_edited = signs.changed_at is not None and signs.changed_at > failure.since
+    return failure.reason.code in EXPRESSION_ERRORS and not is_edited
 
 
 def _add_up(minutes: Iterable[Minute], until: datetime) -> tuple[int, int, int]:
@@ -231,9 +248,11 @@ def _persists(signs: Signs, health: Health, theirs: Sequence[Problem], *, is_dow
     is_held = any(each.reason.source is Source.RELEASE for each in theirs)
     if dead or (health is Health.FAILING and (is_held or failed + delivered >= MANY)):
         return True
-    if not (is_down and signs.failure and signs.failing_since) or signs.is_own:
+    if not (is_down and signs.failure) or signs.is_own:
         return False
-    return signs.is_retrying or (signs.failure.since or signs.now) - signs.failing_since >= RECENT
+    latest = signs.failure.since or signs.now
+    has_recurred = latest - (signs.failing_since or latest) >= RECENT
+    return signs.is_retrying or has_recurred or _is_broken(signs)
 
 
 def diagnose_tenants(

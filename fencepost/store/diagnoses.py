@@ -17,7 +17,7 @@ from fencepost.stats import health
 from fencepost.stats.figures import MINUTE, OURS
 from fencepost.stats.health import Diagnosis, Health, Minute, Problem, Signs, Survey
 from fencepost.store.each import merge_by_key
-from fencepost.store.lists import fetch_column, fetch_one
+from fencepost.store.lists import fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load, texts, uuids
 from fencepost.store.refused import write_batch
 
@@ -106,6 +106,11 @@ def list_tenants_on(conn: Connection[Any], nodes: Collection[str]) -> set[str]:
     return set(fetch_column(conn, _SQL.list_tenants_on, {"nodes": list(nodes)}))
 
 
+def lacks_edits(conn: Connection[Any]) -> bool:
+    """Return whether this node holds work back until edits reach it."""
+    return bool(fetch_value(conn, _SQL.lacks_edits))
+
+
 def count_subscriptions(conn: Connection[Any]) -> Totals:
     """Count the subscriptions that were not removed."""
     return cast("Totals", fetch_one(conn, Totals, _SQL.count_subscriptions))
@@ -143,11 +148,15 @@ def _read_batch(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, Diagno
         waits[id_].append(Problem(reason_of(code), *about))
     with conn.cursor(row_factory=namedtuple_row) as cur:
         rows: Sequence[Any] = cur.execute(_composed(_SQL.read_signs), params).fetchall()
-    found = {}
-    for row in rows:
-        diagnosis = health.diagnose(_signs(row, waits[row.id]))
-        found[row.id] = diagnosis.for_customer() if row.is_confined else diagnosis
-    return found
+    signs = {row.id: (_signs(row, waits[row.id]), row.is_confined) for row in rows}
+    if len(signs) < len(ids):
+        for id_, tenant, since, is_confined in conn.execute(_composed(_SQL.read_absent), params):
+            behind = Problem(reason_of("node_behind"), since)
+            signs[id_] = Signs(since, str(id_), tenant, waits=[behind]), is_confined
+    return {
+        id_: health.diagnose(each).for_customer() if is_confined else health.diagnose(each)
+        for id_, (each, is_confined) in signs.items()
+    }
 
 
 def _signs(row: Any, waits: Sequence[Problem]) -> Signs:  # noqa: ANN401 - a row of read_signs
@@ -162,6 +171,8 @@ def _signs(row: Any, waits: Sequence[Problem]) -> Signs:  # noqa: ANN401 - a row
         recovered_at=row.recovered_at,
         succeeded_at=row.succeeded_at,
         failure=row.error and Problem(reason_of(row.error), row.failed_at, None, row.failure_id),
+        changed_at=row.changed_at,
+        is_overtaken=bool(row.is_overtaken),
         is_dead=bool(row.is_dead),
         is_own=bool(row.is_own),
         is_retrying=bool(row.is_retrying),

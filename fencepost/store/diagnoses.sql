@@ -2,18 +2,14 @@
 -- a subscription, and finding the unhealthy ones costs nothing for those that are idle.
 
 -- name: read_signs
--- The times of failures and successes are not indexed, so search the newest deliveries, and only if something has failed.
+-- The times of failures and successes are not indexed, so search the newest deliveries, and only if something may have failed.
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now, current_user = 'fencepost_tenant' AS is_confined)
 SELECT s.id, t.now, t.is_confined, s.name, s.tenant,
        CASE WHEN n.paused_reason IS NOT NULL THEN 'tenant_paused' WHEN s.state = 'paused' THEN 'paused' END AS pause,
        CASE WHEN n.paused_reason IS NOT NULL THEN n.paused_at ELSE s.paused_at END AS paused_at,
        m.starts, m.failed, m.delivered, m.dead, f.since AS failing_since,
        (SELECT r.at FROM webhook_recoveries r WHERE r.subscription_id = s.id) AS recovered_at,
-       CASE WHEN f.since IS NOT NULL OR m.has_failed THEN (
-            SELECT max(d.updated_at)
-              FROM (SELECT d.updated_at, d.current_state, d.event_type FROM webhook_deliveries d
-                     WHERE d.subscription_id = s.id ORDER BY d.id DESC LIMIT %(newest)s) d
-             WHERE d.current_state = 'DELIVERED' AND d.event_type NOT LIKE 'fencepost.test%%') END AS succeeded_at,
+       g.at AS succeeded_at, g.newest > d.id AS is_overtaken, s.updated_at AS changed_at,
        d.id AS failure_id, d.last_error AS error, d.at AS failed_at, d.is_dead, d.is_own, d.is_retrying
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN t
@@ -39,11 +35,18 @@ SELECT s.id, t.now, t.is_confined, s.name, s.tenant,
               d.dead_at IS NOT NULL AND d.discarded_at IS NULL AS is_dead,
               bool_or(d.next_attempt_at IS NOT NULL AND d.event_type NOT LIKE 'fencepost.%%') OVER () AS is_retrying
          FROM (SELECT * FROM webhook_deliveries d
-                WHERE d.subscription_id = s.id AND d.last_error IS NOT NULL AND (f.since IS NOT NULL OR m.has_failed)
+                WHERE d.subscription_id = s.id AND d.last_error IS NOT NULL
+                  AND (f.since IS NOT NULL OR m.has_failed OR s.filter IS NOT NULL OR s.transform IS NOT NULL)
                 ORDER BY d.id DESC LIMIT %(newest)s) d
         WHERE d.event_type NOT LIKE 'fencepost.test%%' AND (d.last_error <> 'lease_expired' OR d.dead_at IS NOT NULL)
-        ORDER BY is_own, at DESC
+        ORDER BY is_own, at DESC, d.id DESC
         LIMIT 1) d ON true
+ CROSS JOIN LATERAL (
+       SELECT max(g.updated_at) AS at, (max(ARRAY[g.id]))[1] AS newest   -- uuid has no max
+         FROM (SELECT g.id, g.updated_at, g.current_state, g.event_type FROM webhook_deliveries g
+                WHERE g.subscription_id = s.id AND (f.since IS NOT NULL OR m.has_failed OR d.id IS NOT NULL)
+                ORDER BY g.id DESC LIMIT %(newest)s) g
+        WHERE g.current_state = 'DELIVERED' AND g.event_type NOT LIKE 'fencepost.test%%') g
 
 -- name: failed
 -- Attempts and refusals. A lease that expired is not held against the endpoint, unless the delivery died of it.
@@ -137,6 +140,14 @@ SELECT l.id, coalesce(o.reason, b.reason, l.reason), l.since, o.message, l.examp
   LEFT JOIN LATERAL (SELECT 'node_behind' AS reason FROM behind b
                       WHERE b.tenant IN (coalesce(l.tenant, ''), '*') OR l.tenant = '*' LIMIT 1) b ON true
 
+-- name: read_absent
+-- The subscriptions that have not reached this node, while events wait for them.
+WITH {stuck}
+SELECT a.id, nullif(a.tenant, '') AS tenant, min(u.since) AS since, current_user = 'fencepost_tenant' AS is_confined
+  FROM webhook_absent_subscriptions a JOIN unfanned u ON u.whose = a.tenant
+ WHERE a.id = ANY (%(subs)s::uuid[])
+ GROUP BY a.id, a.tenant
+
 -- name: list_suspects
 -- A superset of the subscriptions that are neither healthy nor paused. Those that wait come first: their reasons are
 -- few and the operator's. The order of the others says nothing about them, so any part of it is a sample.
@@ -177,20 +188,29 @@ suspects (id, rank) AS (
     UNION ALL
     SELECT r.subscription_id, 1 FROM webhook_recoveries r
     UNION ALL
+    SELECT g.subscription_id, 1 FROM webhook_dead_groups g WHERE g.error IN ('filter_failed', 'transform_failed')
+    UNION ALL
+    SELECT a.id, 0 FROM webhook_absent_subscriptions a
+    UNION ALL
     SELECT r.subscription_id, 1 FROM webhook_rollups r
      WHERE r.minutes = 1 AND r.starts_at >= (SELECT now FROM t) - %(period)s AND {failed} > 0
 )
 SELECT o.id
   FROM (SELECT o.id, min(o.rank) AS rank FROM suspects o GROUP BY o.id) o
- WHERE (SELECT s.state = 'active' AND s.removed_at IS NULL FROM webhook_subscriptions s WHERE s.id = o.id)
+ WHERE (SELECT s.state = 'active' AND s.removed_at IS NULL FROM webhook_subscriptions s WHERE s.id = o.id) IS NOT FALSE
  ORDER BY o.rank, uuid_hash(o.id)
 
 -- name: list_of_tenants
 SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = ANY (%(tenants)s) AND s.removed_at IS NULL
+UNION ALL
+SELECT a.id FROM webhook_absent_subscriptions a WHERE a.tenant = ANY (%(tenants)s)
 
 -- name: list_tenants_on
 SELECT t.id FROM webhook_tenants t
  WHERE coalesce(t.node, (SELECT o.name FROM webhook_nodes o WHERE o.is_owner)) = ANY (%(nodes)s)
+
+-- name: lacks_edits
+SELECT EXISTS (SELECT FROM webhook_tenants_behind)
 
 -- name: count_subscriptions
 -- All of them, those that are paused themselves, and those whose tenant is.

@@ -7,17 +7,19 @@ from datetime import timedelta
 
 import pytest
 
-from fencepost.deliveries.models import Tenant
+from fencepost.deliveries.models import ErrorClass, Tenant
+from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer
 from fencepost.stats.alerts import AlertKind, readings_of
 from fencepost.stats.health import Diagnosis, Health, diagnose_tenants
-from fencepost.store import diagnoses
+from fencepost.store import backlog, diagnoses
 from fencepost.store.publishing import publish_test
 from fencepost.store.settlements import note_health
 from fencepost.worker.worker import Worker
+from support.dashboard import portal_client
 from support.factories import publish, stop_time, subscribe
-from support.moves import roll
+from support.moves import roll, settle
 from support.receiver import Receiver
 from support.stage import add_minute
 from support.waiting import eventually
@@ -109,6 +111,42 @@ def test_one_rejection_is_failing_but_alerts_only_if_it_happens_again(stage, at)
     send(stage, sub, 404)
     at(30)
     assert alerted(stage) == [AlertKind.SUBSCRIPTION_FAILING]
+
+
+def test_a_broken_filter_shows_until_it_is_edited(app, as_role, stage, at):
+    at(0)
+    sub = stage.subscription(tenant="acme", filter="payload.coupon.code == 'X'").id
+    (good,) = stage.deliveries(sub)
+    at(0.01)
+    for id_ in stage.deliveries(sub, 2):
+        settle(stage.conn, stage.claim(id_), Cause.REFUSE, error=ErrorClass.FILTER_FAILED)
+    at(0.02)
+    send(stage, sub, 200, good)  # the earlier event's request ends last
+    with stage.conn.transaction():
+        backlog.recount(stage.conn)
+    for minute in (1, 7, 60):
+        at(minute)
+        assert seen(stage, sub) == ("failing", "filter_failed")
+        assert alerted(stage) == [AlertKind.SUBSCRIPTION_FAILING]
+    for page in (
+        as_role("viewer").get("/subscriptions"),
+        portal_client(app, stage).get("/portal/subscriptions"),
+    ):
+        assert "the filter cannot be evaluated" in page.text
+    send(stage, sub, 200)
+    at(61)
+    assert seen(stage, sub) == ("degraded", "filter_failed")
+    stage.conn.execute("UPDATE webhook_subscriptions SET updated_at = fencepost_now()")
+    assert seen(stage, sub) == ("healthy",)
+
+
+def test_a_customer_reads_the_token_servers_answer(app, stage):
+    sub = stage.subscription(tenant="acme").id
+    lease = stage.claim(stage.deliveries(sub)[0])
+    stage.attempt(lease)
+    said = "the token server answered 401 (invalid_client)"
+    settle(stage.conn, lease, Cause.RETRY, error=ErrorClass.TOKEN_UNAVAILABLE, message=said)
+    assert said in portal_client(app, stage).get(f"/portal/subscriptions/{sub}").text
 
 
 def test_a_failure_that_a_worker_forgot_to_clear_is_not_failing(stage, at):

@@ -1,5 +1,6 @@
 """Health says so when deliveries wait for an edit to reach their node."""
 
+from fencepost.cli import doctor
 from fencepost.dashboard import fleet as dashboard_fleet
 from support.dashboard import Api
 
@@ -16,7 +17,7 @@ def test_a_node_that_lacks_an_edit_is_the_reason(fleet, new_app, monkeypatch):
     fleet.b.stage.beat()
     fleet.b.rows("UPDATE webhook_workers SET beat_at = '2100-01-01'")
 
-    def seen(role):
+    def seen(role, id_=id_):
         found = api.get(f"/subscriptions/{id_}", role=role)
         return found["health"], *(each["code"] for each in found["problems"])
 
@@ -24,4 +25,16 @@ def test_a_node_that_lacks_an_edit_is_the_reason(fleet, new_app, monkeypatch):
         api.call("PATCH", f"/subscriptions/{id_}", json={"url": "https://new.example.test/in"})
         assert seen("admin") == ("failing", "node_behind")
         assert seen("viewer") == ("failing", "sender")
-    assert seen("admin") == ("degraded", "busy")
+        new = api.subscribe(name="new", tenant="acme")["id"]
+        fleet.b.rows("SELECT webhook_publish('invoice.paid', '{}', tenant => 'acme')")
+        fleet.b.rows("UPDATE webhook_tenant_outbox SET created_at = now() - interval '2 minutes'")
+        assert seen("admin", new) == ("failing", "node_behind")
+        assert seen("viewer", new) == ("failing", "sender")
+        api.post(f"/subscriptions/{id_}/pause")
+        owner, node = fleet.a.stage.conn, fleet.b.stage.conn
+        (found,) = doctor.check_health(node, with_pauses=False, owner=owner)
+        assert found.message.startswith("acme/new is failing: ")
+        (stuck,) = (one for one in doctor.check_work(node) if one.subject == "outbox")
+        assert "node list" in stuck.mend
+    assert seen("admin", new) == ("degraded", "fan_out")
+    assert seen("admin") == ("paused", "paused")
