@@ -19,6 +19,7 @@ from fencepost.dashboard.exchange import encoding_of, quote
 from fencepost.dashboard.models import db
 from fencepost.dashboard.runtime import is_portal, runtime
 from fencepost.deliveries import plain
+from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.states import Fact
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
@@ -193,7 +194,8 @@ def _read_last_failure(sub: UUID) -> LastFailure | None:
         rows, attempt = [], None
     said = next((row.error_message for row in rows if row.state == Fact.FAILED), None)
     if is_portal():
-        said = plain.outcome(found.status, found.error)
+        answer = f": {said}" if said and found.error == ErrorClass.TOKEN_UNAVAILABLE else ""
+        said = plain.outcome(found.status, found.error) + answer
     return LastFailure(
         found.delivery_id,
         attempt,
