@@ -170,6 +170,7 @@ SELECT e.id AS event_id, e.subscription_id
         <= e.created_at - %(grace)s::interval
         -- On a node that the subscription reached late, its event types count from when they were set on the owner.
         OR (SELECT l.since <= e.created_at FROM webhook_late_subscriptions l WHERE l.subscription_id = e.subscription_id)
+           AND (SELECT s.types_since > e.created_at FROM webhook_subscriptions s WHERE s.id = e.subscription_id) IS NOT TRUE
            AND (SELECT true FROM webhook_backfill_events b WHERE b.id = e.id))
    AND NOT EXISTS (SELECT FROM met d WHERE d.event_id = e.id AND d.subscription_id = e.subscription_id)
    AND NOT EXISTS (SELECT FROM waiting o WHERE o.event_id = e.id)

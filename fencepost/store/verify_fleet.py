@@ -31,7 +31,7 @@ COPY_SECONDS: Final = 10.0
 _PER_NODE: Final[Mapping[str, set[str]]] = {
     "webhook_nodes": {"mark", "marked_at"},
     "webhook_tenants": {"erased_at"},
-    "webhook_subscriptions": {"created_at", "updated_at", "tenant_since"},
+    "webhook_subscriptions": {"created_at", "updated_at", "tenant_since", "types_since"},
     "webhook_sessions": {"last_seen_at"},
     "webhook_api_tokens": {"last_used_at"},
     "webhook_tenant_tokens": {"last_used_at"},

@@ -131,6 +131,26 @@ def test_a_backlog_waits_too_and_the_hold_shows(shared, api, tenant, environ, mo
     assert not shared.b.rows("SELECT FROM webhook_waiting_for_copies")
 
 
+def test_held_events_keep_the_types_of_their_time_through_a_repair(shared, api, tenant):
+    shared.tenant(tenant, "b")
+    path = f"/subscriptions/{api.subscribe(tenant=tenant, event_types=['a.*'])['id']}"
+    with shared.stalled():
+        wanted = set()
+        for prefix in "ba":
+            api.call("PATCH", path, json={"event_types": [f"{prefix}.*"]}, status=200)
+            wanted.add(
+                {each: shared.b.publish(f"{each}.x", tenant=tenant) for each in "ab"}[prefix]
+            )
+        shared.join("b")
+    conn, sealed = shared.b.stage.conn, fanout.Sealed("k", b"sealed", None)
+    with conn.transaction():
+        fanout.fan_out(conn, [(row, sealed) for row in fanout.lock_outbox(conn, 10)], worker_id="w")
+    while missed.make_up(conn):
+        pass
+    made = shared.b.rows("SELECT event_id FROM webhook_deliveries WHERE tenant = %s", tenant)
+    assert {id_ for (id_,) in made} == wanted
+
+
 def test_a_new_endpoint_is_not_unknown_while_it_is_on_its_way(shared, api, tenant):
     shared.tenant(tenant, "b")
     with shared.stalled():
