@@ -72,13 +72,15 @@ BEGIN
           FROM unnest((SELECT event_types::text[])) AS k(event_type)
     ),
     matches AS MATERIALIZED (
-        SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
+        SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
+               s.filter IS NOT NULL AS has_filter
           FROM kinds k
          CROSS JOIN LATERAL (
                SELECT s.* FROM webhook_subscriptions s
                 WHERE s.removed_at IS NULL AND s.event_type_patterns @> ARRAY[k.pattern]) s
         UNION
-        SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
+        SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
+               s.filter IS NOT NULL AS has_filter
           FROM webhook_subscriptions s
           JOIN kinds k
             ON CASE WHEN k.is_ours THEN EXISTS (
@@ -96,12 +98,21 @@ BEGIN
                SELECT s.id, s.max_attempts, s.ordered, nullif(s.tenant, '*') AS tenant, s.has_filter
                  FROM (SELECT m.id, m.created_at, m.max_attempts, m.ordered, m.tenant, m.tenant_since, m.has_filter
                          FROM matches m
-                        WHERE m.event_type = e.event_type AND e.only_subscription_id IS NULL
+                        WHERE m.event_type = e.event_type AND e.only_subscription_id IS NULL AND (m.types_since > e.created_at) IS NOT TRUE
+                       UNION ALL
+                       SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
+                         -- A closed range, and no condition on the tenant, so that only the index of changed types looks cheap.
+                         FROM (SELECT * FROM webhook_subscriptions s
+                                WHERE s.types_since > e.created_at AND s.types_since < 'infinity' AND s.tenant_patterns IS NULL OFFSET 0) s
+                        WHERE e.only_subscription_id IS NULL AND s.removed_at IS NULL AND coalesce(s.tenant, '*') = '*'
+                          AND fencepost_took_type(s.former_types, e.created_at, e.event_type)
                        UNION ALL
                        SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
                          FROM (SELECT * FROM webhook_subscriptions s WHERE s.tenant BETWEEN e.tenant AND e.tenant OFFSET 0) s
                         WHERE e.tenant IS NOT NULL AND e.only_subscription_id IS NULL
-                          AND s.removed_at IS NULL AND e.event_type LIKE ANY (s.tenant_patterns)
+                          AND s.removed_at IS NULL
+                          AND CASE WHEN s.types_since > e.created_at THEN fencepost_took_type(s.former_types, e.created_at, e.event_type)
+                                   ELSE e.event_type LIKE ANY (s.tenant_patterns) END
                        UNION ALL
                        SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
                          FROM (SELECT * FROM webhook_subscriptions s WHERE s.id = e.only_subscription_id OFFSET 0) s

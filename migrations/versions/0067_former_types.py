@@ -5,10 +5,10 @@ Locks: ACCESS EXCLUSIVE on subscriptions, which are read once for an index that 
 
 from fencepost.store.schema import execute_sql
 
-revision = "0070"
-down_revision = "0069"
+revision = "0067"
+down_revision = "0066"
 
 
 def upgrade() -> None:
-    """Keep each subscription's former types, and use them in the direct fan-out."""
-    execute_sql("0070_former_types.sql", "0070_direct_leases.sql")
+    """Keep former types, and restate the direct fan-out, which also declines large payloads."""
+    execute_sql("0067_former_types.sql", "0067_direct_leases.sql")
