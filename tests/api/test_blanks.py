@@ -35,11 +35,14 @@ def test_apply_refuses_blank_text_that_would_select_a_default(field, tmp_path):
 
 
 @pytest.mark.parametrize("section", SECTIONS)
-def test_apply_refuses_a_blank_that_comes_from_a_variable(section, tmp_path):
+def test_apply_treats_a_blank_from_a_variable_like_any_other(section, tmp_path):
     for name, kind in SECTIONS[section].items():
-        if kind not in ("json", "headers") and isinstance(kind, str):
-            with pytest.raises(SettingsError, match=r"file:2: \S+ is blank"):
-                read(f"{section}:\n  - {name}: ${{NOT_SET_HERE:-}}\n", tmp_path)
+        text = f"{section}:\n  - {name}: ${{NOT_SET_HERE:-}}\n"
+        if name in {"description", "group"}:
+            assert read(text, tmp_path)[section][0].fields == {name: ""}
+        elif kind != "json":
+            with pytest.raises(SettingsError, match=f"file:2: {name} is blank"):
+                read(text, tmp_path)
 
 
 def test_apply_takes_null_for_the_default(tmp_path):

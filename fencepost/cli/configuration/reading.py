@@ -194,13 +194,18 @@ class File:
             try:
                 if key not in kinds:
                     self.report(key.line, _unknown("field", key, kinds))
-                elif _is_left_blank(key, value, kinds[key]):
+                elif _is_left_blank(key, self._expanded(value, kinds[key]), kinds[key]):
                     self.report(key.line, f"{key} is blank; give it a value, or remove the field")
                 else:
                     fields[str(key)] = self._value(key, value, kinds[key])
             except _ReportedError:
                 continue
         return fields
+
+    def _expanded(self, value: object, kind: object) -> object:
+        if kind == "json" or not isinstance(value, Scalar):
+            return value
+        return Scalar(self._expand(value), value.line, is_plain=value.is_plain)
 
     def _value(self, key: Scalar, value: object, kind: str | Mapping[str, str]) -> object:
         if kind == "json" or (isinstance(value, Scalar) and typed(value) is None):
@@ -254,10 +259,7 @@ class File:
                 return os.environ.get(name) or default
             return self._variable(name, text.line, f", or give a default: ${{{name}:-…}}")
 
-        expanded = _VARIABLE.sub(replace, str(text))
-        if text.strip() and not expanded.strip():
-            raise self._refuse(text.line, f"{text} is blank; set the variable, or remove the field")
-        return expanded
+        return _VARIABLE.sub(replace, str(text))
 
     def _variable(self, name: str, line: int, advice: str = "") -> str:
         if value := os.environ.get(name):
