@@ -34,9 +34,9 @@ OTHERS = {
     "fencepost/expressions/sandbox.py": "talks to its child process",
     "fencepost/subscriptions/egress.py": "looks up where Fencepost itself listens",
     "fencepost/publish.py": "seals in a thread of a producer's own loop",
+    "fencepost/service.py": "talks to systemd",
     "fencepost/settings/__init__.py": "reads this machine's name",
     "worker/metrics.py": "listens for probes",
-    "worker/worker.py": "talks to systemd",
 }
 
 
