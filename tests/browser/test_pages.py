@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from playwright.sync_api import Page, expect
 
+from support.browser import BETWEEN_REFRESHES, log_out
 from support.dashboard import Site
 from support.stage import PASSWORD
 
@@ -30,7 +31,7 @@ def test_a_person_logs_in_and_comes_back_to_where_they_were_going(
     page.get_by_label("Password").fill(PASSWORD)
     page.get_by_role("button", name="Log in").click()
     page.wait_for_url("**/dlq?code=503")
-    page.get_by_role("button", name="Log out").click()
+    log_out(page)
     page.wait_for_url("**/login")
     page.go_back()
     expect(page).to_have_title(re.compile("^Log in"))
@@ -42,7 +43,9 @@ def test_a_page_that_is_logging_out_refreshes_nothing(site, new_page):
     page.get_by_role("button", name="Log in").click()
     page.wait_for_url("**/overview")
     asked = page.evaluate(
-        """async () => {
+        "async () => {"
+        + BETWEEN_REFRESHES
+        + """
           addEventListener("submit", (event) => event.preventDefault());  // a slow logout
           document.querySelector('[action$="/logout"]').requestSubmit();
           const asked = [];

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from playwright.sync_api import expect
 
-from support.browser import ELSEWHERE
+from support.browser import ELSEWHERE, log_out
 from support.dashboard import portal_link
 from support.receiver import Answer, Receiver, in_turn
 
@@ -60,7 +60,7 @@ def test_frames_on_another_site_stay_their_tenants(browser, sender, product):
         expect(reader.get_by_test_id("read-only")).to_be_visible()
         expect(acme.get_by_test_id("read-only")).to_have_count(0)
 
-        press(reader, "Log out")
+        log_out(reader)
         expect(reader.get_by_test_id("entrance")).to_have_attribute("data-state", "out")
 
         sub = stage.value("SELECT id FROM webhook_subscriptions WHERE tenant = 'acme'")
@@ -96,7 +96,7 @@ def test_tabs_without_javascript_or_tls_stay_their_tenants(new_page, sender):
     assert add_endpoint(first, stage, "third") == "initech"
     assert add_endpoint(bookmark, stage, "fourth") == "initech"
 
-    press(first, "Log out")
+    log_out(first)
     assert add_endpoint(second, stage, "fifth") == "umbrella"
     bookmark.goto("/portal/subscriptions")
     bookmark.set_viewport_size({"width": 360, "height": 740})

@@ -77,6 +77,18 @@ def browser(playwright: Playwright) -> Iterator[Browser]:
     found.close()
 
 
+BETWEEN_REFRESHES = (
+    'while (document.querySelector(".htmx-request")) await new Promise((go) => setTimeout(go));'
+)
+"""A script's line before it logs out, which aborts refreshes under way: htmx would log that."""
+
+
+def log_out(frame) -> None:
+    button = frame.get_by_role("button", name="Log out", exact=True)
+    with frame.expect_navigation():
+        button.evaluate(f"async (button) => {{ {BETWEEN_REFRESHES} button.click(); }}")
+
+
 # axe-core, which finds what people who see, hear or move otherwise would stumble over.
 
 _TAGS: Final = ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa"]
