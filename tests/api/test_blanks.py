@@ -71,6 +71,7 @@ def test_every_command_refuses_a_blank_option():
     assert {"--tenant", "--from", "--filter", "--subscription", "--node"} <= tried
 
 
+@pytest.mark.slow
 def test_every_route_refuses_a_blank_parameter(app, api):
     for path, methods in describe_api(app)["paths"].items():
         for method, operation in methods.items():

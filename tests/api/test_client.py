@@ -263,6 +263,7 @@ def test_a_token_is_stripped_and_never_quoted() -> None:
     assert secret not in "".join(traceback.format_exception(told.value))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", [502, 504, Answer(end="in_head"), Answer(end="before_head")])
 def test_what_reads_or_has_a_key_is_asked_again(answer: Any) -> None:
     body = Answer(200, body=b'{"id": "1", "duplicate": true}')

@@ -105,6 +105,7 @@ def test_interleaved_transactions_are_heard_exactly_once(bound, database, tenant
     assert sorted(heard) == sorted(committed)
 
 
+@pytest.mark.slow
 def test_a_listener_hears_what_it_asked_for(api, subscribe, bound, owner, tenant):
     sub = subscribe(name=tenant, tenant=tenant, event_types=["a.*"], filter="payload.n > 1")
     other = subscribe(tenant=tenant, event_types=["z"])

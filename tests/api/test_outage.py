@@ -223,6 +223,7 @@ def test_a_read_that_takes_too_long_is_stopped_with_advice(
     api.get("/deliveries")
 
 
+@pytest.mark.slow
 def test_no_transaction_is_left_open(api: Api, superuser: Connection[Any], name: str) -> None:
     for method, path, options in REQUESTS:
         api.call(method, path, **options)

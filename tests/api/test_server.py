@@ -154,6 +154,7 @@ def test_a_chunked_body_over_the_limit_ends_the_connection(
     assert count_events() == before
 
 
+@pytest.mark.slow
 @pytest.mark.bad_input(2)
 def test_a_body_that_announces_too_much_is_refused_before_it_comes(web: Server) -> None:
     head = web.head("Content-Type: text/plain", f"Content-Length: {LIMIT + 1}")
@@ -211,6 +212,7 @@ def test_a_body_without_a_length_is_empty(web: Server) -> None:
     assert (response.status, problem["code"]) == (400, "empty_body")
 
 
+@pytest.mark.slow
 @pytest.mark.bad_input(23)
 def test_fifty_at_once_with_one_key_are_one_event(web: Server, owner: Connection[Any]) -> None:
     def post(_number: int) -> tuple[HTTPResponse, Any]:

@@ -117,6 +117,7 @@ def listing(*items, section="subscriptions"):
     return f"{section}:\n" + "".join(f"  - {{url: '{URL}', {item}}}\n" for item in items)
 
 
+@pytest.mark.slow
 def test_every_field_is_applied_and_a_second_run_writes_nothing(
     apply, fencepost, db, endpoint_keyring
 ):
@@ -164,6 +165,7 @@ def test_a_plain_export_has_no_secret_and_applies_without_a_change(apply, fencep
     assert "oauth2: a masked value" in apply(moved, status=2).stderr
 
 
+@pytest.mark.slow
 def test_a_sealed_export_opens_only_on_its_installation(
     apply, fencepost, environ, fresh_database, db_url, endpoint_keyring
 ):
@@ -226,6 +228,7 @@ def test_omitted_fields_return_to_their_defaults_but_pause_and_secret_stay(apply
     assert fencepost.run("subscription", "reveal-secret", "fresh").stdout.strip() == SECRET
 
 
+@pytest.mark.slow
 def test_prune_keeps_other_sections_and_other_customers(apply, fencepost):
     limits = "tenants: [{id: globex, max_in_flight: 2}, {id: acme, max_in_flight: 3}]\n"
     subs = (

@@ -57,6 +57,7 @@ def test_a_dry_run_counts_and_changes_nothing(fencepost: Commands, stage: Stage)
     assert stage.value("SELECT count(*) FROM webhook_replays") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("worker")
 def test_a_replay_sends_again_what_matches_and_nothing_else(
     fencepost: Commands, stage: Stage
@@ -82,6 +83,7 @@ def test_a_dry_run_says_why_some_cannot_be_sent(fencepost: Commands, stage: Stag
     }  # fmt: skip
 
 
+@pytest.mark.slow
 def test_one_that_pauses_itself_ends_the_watching_and_says_why(
     fencepost: Commands, stage: Stage
 ) -> None:
@@ -176,6 +178,7 @@ def test_a_list_has_reason_and_moment_of_entry(fencepost: Commands, stage: Stage
     assert fencepost.json("dlq", "list", "--to", "-1h")["data"] == []
 
 
+@pytest.mark.slow
 def test_what_comes_in_after_the_count_is_left_alone(fencepost: Commands, stage: Stage) -> None:
     shop = stage.subscription("shop")
     stage.dead(shop.id, 2)

@@ -74,6 +74,7 @@ def test_the_first_steps_lead_to_a_delivered_event(
     assert set(modes.values()) == {0o600}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("include_schemas", [False, True])
 def test_alembic_with_the_recipe_changes_only_the_applications_tables(db_url, include_schemas):
     models = sa.MetaData()

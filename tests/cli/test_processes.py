@@ -156,6 +156,7 @@ def test_exits_in_words() -> None:
     assert describe_exit(1) == "ended with status 1"
 
 
+@pytest.mark.slow
 def test_our_programs_are_not_shadowed_by_the_current_folder(tmp_path: Path) -> None:
     (tmp_path / "worker.py").write_text("raise SystemExit(77)")
     argv = module_argv("fencepost.worker", "--help")

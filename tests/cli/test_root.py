@@ -90,6 +90,7 @@ def test_help_needs_no_database_and_none_of_the_heavy_packages() -> None:
     subprocess.run([sys.executable, "-c", code], check=True, capture_output=True)
 
 
+@pytest.mark.slow
 def test_a_list_that_nobody_reads_to_its_end_is_no_error(fencepost: Commands) -> None:
     env = fencepost.environ(fencepost.db_url)
     line = f"{sys.executable} -m fencepost subscription list --json | true"

@@ -1,5 +1,9 @@
 """``fencepost tenant``, and subscriptions of tenants."""
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 ADD = ("subscription", "add", "shop", "http://127.0.0.1:8999/", "--if-missing")
 
 

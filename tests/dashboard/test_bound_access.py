@@ -209,6 +209,7 @@ def test_the_database_refuses_writes_for_others(stage, subs):
                 stage.conn.execute(f"INSERT INTO webhook_{statement}")
 
 
+@pytest.mark.slow
 def test_a_schema_of_any_length_has_its_own_views(db_url, subs):
     schema = "s" * 63
     migrate(db_url, schema)

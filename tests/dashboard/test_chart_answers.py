@@ -37,6 +37,7 @@ def listed(page):
     return re.findall(r'<tr id="row-([^"]+)"', page)
 
 
+@pytest.mark.slow
 def test_a_bar_and_its_row_open_the_same_deliveries(viewer, stage, sub, now):
     for minutes, count in ((9, 1), (5, 3)):
         stop_time(stage.conn, now - minutes * MINUTE)
@@ -100,6 +101,7 @@ def test_the_backlog_is_drawn_for_any_window_and_the_one_before(viewer, stage, s
     assert rows == [["37", "0"], ["17", "37"], ["17", "37"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vs", ["previous", "day", "week"])
 def test_any_window_can_be_compared(viewer, stage, sub, now, vs):
     stage.deliveries(sub)

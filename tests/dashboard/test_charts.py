@@ -35,6 +35,7 @@ def trace(*values: float | None) -> Lines:
     )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 10**7), st.integers(0, 10**7)), min_size=1, max_size=60))
 def test_bars_stand_on_each_other_as_high_as_their_numbers(pairs: list[tuple[int, int]]) -> None:
     chart = stack(*pairs)

@@ -87,6 +87,7 @@ def cut(stage: Stage) -> Callable[[], None]:
     return end
 
 
+@pytest.mark.slow
 def test_a_restart_of_the_server_costs_no_request(
     viewer: FlaskClient, cut: Callable[[], None]
 ) -> None:

@@ -25,6 +25,7 @@ def expire_drafts(stage: Stage) -> None:
     stage.conn.execute("UPDATE webhook_discards SET expires_at = fencepost_now()")
 
 
+@pytest.mark.slow
 @either
 def test_all_that_match_are_counted_exactly_and_started_by_their_number_and_a_reason(
     operator: FlaskClient, post: Post, draft: Draft, stage: Stage, thing: str

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from support.commands import Commands
 
 URL = "http://127.0.0.1:9009/hook"
 
 
+@pytest.mark.slow
 def test_a_reloaded_form_makes_no_twin(admin, post, stage):
     for path, fields in (
         ("/subscriptions", {"name": "shop", "url": URL}),

@@ -27,6 +27,7 @@ def api_of(app, text):
     return Api(app.test_client(), {"admin": text})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "terms",
     [{"life": LIFE}, {"scopes": [each for each in SCOPES if each != "deliveries"]}],

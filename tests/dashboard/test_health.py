@@ -113,6 +113,7 @@ def test_one_rejection_is_failing_but_alerts_only_if_it_happens_again(stage, at)
     assert alerted(stage) == [AlertKind.SUBSCRIPTION_FAILING]
 
 
+@pytest.mark.slow
 def test_a_broken_filter_shows_until_it_is_edited(app, as_role, stage, at):
     at(0)
     sub = stage.subscription(tenant="acme", filter="payload.coupon.code == 'X'").id

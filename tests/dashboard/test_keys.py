@@ -35,6 +35,7 @@ def give_back(stage: Stage) -> Callable[[UUID], None]:
     return act
 
 
+@pytest.mark.slow
 def test_the_overview_says_what_waits_for_a_key_and_since_when(
     viewer: FlaskClient, stage: Stage, give_back: Callable[[UUID], None]
 ) -> None:

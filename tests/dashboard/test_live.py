@@ -79,6 +79,7 @@ def test_a_login_that_ends_takes_its_streams_along(hub: Hub, stage: Stage) -> No
     assert not hub.wait(stays, seconds=0.2).is_over
 
 
+@pytest.mark.slow
 def test_a_watched_delivery_is_told_by_state_and_by_refused_write(hub: Hub, stage: Stage) -> None:
     watched, other = stage.deliveries(stage.subscription().id, 2)
     viewer = join(hub, f"delivery:{watched}")
@@ -156,6 +157,7 @@ def events(answer: Any) -> Iterator[tuple[str, Any]]:
                 yield name, json.loads(rest)
 
 
+@pytest.mark.slow
 def test_a_stream_carries_signals_and_no_content(
     app: Flask, viewer: FlaskClient, stage: Stage
 ) -> None:
@@ -207,6 +209,7 @@ def test_a_stream_needs_a_login(app: Flask) -> None:
     assert answer.status_code == 401
 
 
+@pytest.mark.slow
 @pytest.mark.bad_input(92)
 def test_a_stream_holds_no_database_connection(viewer: FlaskClient, stage: Stage) -> None:
     answers = [viewer.get("/live?t=overview", buffered=False) for _ in range(3)]

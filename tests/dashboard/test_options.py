@@ -131,6 +131,7 @@ def test_options_are_removed(user, sub, stored):
     assert stored(sub)[0].transform == "slack"
 
 
+@pytest.mark.slow
 def test_an_error_is_at_its_field_and_loses_nothing(user, sub, stored):
     before = stored(sub)
     for field, typed in (
@@ -193,6 +194,7 @@ def test_a_key_pair_is_rotated_in_its_own_words(user, stage, sub):
     assert re.findall(r"whpk_[^<]+", user.read(f"/subscriptions/{sub.id}")) == keys
 
 
+@pytest.mark.slow
 def test_deliveries_say_what_an_option_did(user, stage, sub):
     ids = play(stage, sub.id)
     page = {name: user.read(f"/deliveries/{id_}") for name, id_ in ids.items()}

@@ -281,6 +281,7 @@ def test_a_subscription_fails_by_the_rule_that_stands_beside_it(
     assert "50% or more of the attempts" in page
 
 
+@pytest.mark.slow
 def test_whose_replays_succeed_fails_no_more(viewer: FlaskClient, stage: Stage) -> None:
     stage.beat()
     sub, other = (stage.subscription(name).id for name in ("it was down", "it is down"))
@@ -301,6 +302,7 @@ def test_whose_replays_succeed_fails_no_more(viewer: FlaskClient, stage: Stage) 
     assert "it was down" not in page.split('id="charts"')[0].split('data-testid="sentence"')[1]
 
 
+@pytest.mark.slow
 def test_a_region_is_rendered_again_only_when_something_happened(
     viewer: FlaskClient, stage: Stage, busy: UUID
 ) -> None:
@@ -319,6 +321,7 @@ def test_a_region_is_rendered_again_only_when_something_happened(
     assert [again(path) for path in paths] == [200, 200, 200]
 
 
+@pytest.mark.slow
 def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, stage: Stage) -> None:
     sub = stage.subscription("shop").id
     stage.dead(sub, 2)

@@ -133,6 +133,7 @@ def test_the_api_names_addresses_below_the_prefix(proxy, admin, stage):
     assert admin.get("/openapi.json").json["servers"] == [{"url": "/"}]
 
 
+@pytest.mark.slow
 def test_the_client_takes_a_url_with_a_path(proxy, stage):
     stage.subscription("orders")
     with make_server("127.0.0.1", 0, proxy) as server:

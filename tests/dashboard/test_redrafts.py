@@ -27,6 +27,7 @@ def batch(stage, url, limit=100):
     return {row[0] for row in conn.execute(query, (id_,))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_portal", [False, True])
 def test_the_rest_is_exactly_what_was_not_reached(app, operator, post, stage, in_portal):
     sub = stage.subscription(tenant="acme").id

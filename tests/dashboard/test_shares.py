@@ -36,6 +36,7 @@ def api_of(app, stage, tenant):
     return Api(app.test_client(), {"admin": stage.token("admin", tenant=tenant)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by", ["token", "session"])
 def test_every_route_counts_against_the_tenants_share(app, stage, token, state, by):
     ids = furnish(app, stage, "ours", "acme") | {"prefix": "ours"}

@@ -237,6 +237,7 @@ def test_only_the_browser_that_began_a_login_finishes_it_and_only_once(app, prov
     assert not is_in(other)
 
 
+@pytest.mark.slow
 def test_each_tab_reaches_its_own_page(app, provider):
     client = app.test_client()
     urls = [client.get(f"/login/sso?next=/search?q={number}").location for number in range(40)]
@@ -291,6 +292,7 @@ def test_metadata_that_cannot_be_used_gets_a_page_that_says_why(app, provider):
         assert reason in answer.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["cannot be reached", "did not answer"])
 def test_passwords_work_while_the_provider_is_down(
     make_app, registered, stage, post, monkeypatch, reason

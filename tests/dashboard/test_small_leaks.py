@@ -57,6 +57,7 @@ def test_a_tenants_cursors_work_but_cannot_be_read(app, stage):
         api.get(f"/audit?after={after[1:]}", status=422)
 
 
+@pytest.mark.slow
 def test_a_tenants_stream_neither_tells_nor_takes_a_position(app, stage):
     now = stage.value("SELECT pg_current_xact_id()::text")
     for tenant in (None, "acme"):

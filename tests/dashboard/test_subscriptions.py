@@ -104,6 +104,7 @@ def test_only_those_of_a_state_are_shown(viewer: FlaskClient, three: Any, stage:
         assert f'data-field="{field}"' in answer.text
 
 
+@pytest.mark.slow
 def test_more_than_a_table_holds_are_paged_through_by_age(
     viewer: FlaskClient, stage: Stage
 ) -> None:
@@ -122,6 +123,7 @@ def test_more_than_a_table_holds_are_paged_through_by_age(
     assert seen == [row[0] for row in rows]
 
 
+@pytest.mark.slow
 def test_its_page_counts_what_sql_counts_and_what_its_lists_count(
     viewer: FlaskClient, stage: Stage
 ) -> None:
@@ -154,6 +156,7 @@ def test_its_page_counts_what_sql_counts_and_what_its_lists_count(
     assert [(row[1], row[2]) for row in rates] == [("0.0 %", "6")]
 
 
+@pytest.mark.slow
 def test_its_page_begins_with_how_it_failed_last(
     operator: FlaskClient, viewer: FlaskClient, stage: Stage
 ) -> None:

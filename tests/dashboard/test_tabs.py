@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from support.access import routes
 from support.dashboard import form_token, portal_link
 
@@ -20,6 +22,7 @@ def log_in(client, stage, tenant="acme", **terms):
     return root, form_token(client.get(f"{root}/subscriptions").text)
 
 
+@pytest.mark.slow
 def test_every_route_of_a_login_ignores_the_later_ones(app, stage):
     client = app.test_client()
     reader, token = log_in(client, stage, read_only=True)

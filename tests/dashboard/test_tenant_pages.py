@@ -12,6 +12,8 @@ from fencepost.dashboard.views import subscriptions
 from support.dashboard import matches, tiles
 from support.moves import roll
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def customers(stage):

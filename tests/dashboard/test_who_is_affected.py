@@ -113,6 +113,7 @@ def test_a_customer_learns_why_a_delivery_waits(app, stage):
     assert str(waiting) in customer.get(link, follow_redirects=True).text
 
 
+@pytest.mark.slow
 def test_one_fault_is_one_row_that_opens_and_replays_its_deliveries(operator, post, stage):
     for number in range(4):
         sub = stage.subscription(f"s{number}", url=f"https://h{number}.example.test/").id

@@ -12,6 +12,8 @@ from flask.testing import FlaskClient
 from fencepost.encryption.keyring import Keyring
 from support.stage import Stage
 
+pytestmark = pytest.mark.slow
+
 TOKEN = "T0kenInThePath123"
 URL = f"https://hooks.example.test/in/{TOKEN}?key={TOKEN}"
 MASKED = "https://hooks.example.test/in/***?***"

@@ -238,6 +238,7 @@ def test_what_passes_soon_opens_none(watch: Watch) -> None:
     assert watch.look(15) == []
 
 
+@pytest.mark.slow
 def test_what_comes_back_before_it_was_well_for_long_is_the_same_alert(watch: Watch) -> None:
     sub = make_subscription(watch.conn)
     trouble = waits(watch.conn, sub, "invoice.paid")

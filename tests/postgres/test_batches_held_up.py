@@ -87,6 +87,7 @@ def noted(db):
     return [(each.step, each.error, each.count, each.example) for each in read_refused(db)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["trigger", "constraint", "lock"])
 def test_an_event_that_cannot_be_fanned_out_waits_alone(db, other, link, keyring, fault):
     def fanned_out():

@@ -85,6 +85,7 @@ def test_backlogs_that_fill_all_slots_still_take_turns(db: Connection[Any]) -> N
     assert min(served[sub] for sub in subs) >= max(served.values()) // 2
 
 
+@pytest.mark.slow
 def test_a_million_of_one_subscription_would_not_delay_another(db: Connection[Any]) -> None:
     big, small = make_subscription(db), make_subscription(db)
     make_deliveries(db, big, 5_000, due="fencepost_now() - interval '1 hour'")

@@ -228,6 +228,7 @@ def test_an_insert_after_the_mark_rings_however_late_it_commits(
     assert sleeper.look() is None
 
 
+@pytest.mark.slow
 def test_an_insert_while_another_worker_is_awake_is_that_workers(
     sleeper: Sleeper, db: Connection[Any], connect: Connect, ear: Connection[Any]
 ) -> None:

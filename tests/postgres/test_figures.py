@@ -220,6 +220,7 @@ def test_what_comes_late_is_in_every_window_that_it_belongs_to(
             assert found[subs[1]] == was[subs[1]]
 
 
+@pytest.mark.slow
 def test_what_is_forgotten_is_in_no_window(db: Connection[Any], subs: list[UUID]) -> None:
     chance = random.Random(15)
     scatter(db, subs, chance)

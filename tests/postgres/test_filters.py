@@ -116,6 +116,7 @@ def replay(db):
         replay_delivery(db, only_delivery(db)[0], actor="dana")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("tenant", "owner"), [(None, None), ("acme", "acme"), ("acme", "*")])
 def test_a_filter_decides_who_gets_a_delivery(db, add, send, work, tenant, owner):
     filtered, plain = add(name="large", filter=LARGE, tenant=owner), add(tenant=owner)
@@ -149,6 +150,7 @@ def test_the_direct_fan_out_declines_only_what_meets_a_filter(db, add, send):
     assert only_delivery(db)
 
 
+@pytest.mark.slow
 def test_payloads_are_opened_only_where_a_filter_reads_them(add, send, worker, monkeypatch):
     add(tenant="plain"), add(tenant="typed", filter="event.type == 'a'")
     add(tenant="deep", filter=LARGE), add(tenant="deep", filter="has(payload.a)")
@@ -170,6 +172,7 @@ def test_without_expressions_no_process_is_started(add, send, work, monkeypatch)
     assert len(work()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("field", "wrong", "right", "body"),
     [
@@ -194,6 +197,7 @@ def test_a_failed_expression_leads_to_the_dlq_and_is_replayed(
     check(db)
 
 
+@pytest.mark.slow
 def test_a_delivery_that_the_fan_out_did_not_filter_is_discarded_unsent(db, add, send, work):
     add(filter=LARGE)
     send({"total": 1})
@@ -249,6 +253,7 @@ def test_others_are_served_while_no_slow_expression_ever_ends(db, add, send, wor
     check(db)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["drain", "overdue"])
 def test_a_delivery_that_waits_for_its_expression_is_released(db, add, send, worker, clock, ending):
     add(tenant="slow", filter=ENDLESS), send(list(range(1000)), tenant="slow")
@@ -265,6 +270,7 @@ def test_a_delivery_that_waits_for_its_expression_is_released(db, add, send, wor
     assert not worker.in_flight.to_renew()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["transform", "removal", "none"])
 def test_what_changed_while_a_delivery_waited_is_obeyed(db, add, send, work, worker, clock, change):
     add(transform="[1]"), send({})
@@ -280,6 +286,7 @@ def test_what_changed_while_a_delivery_waited_is_obeyed(db, add, send, work, wor
     assert sent == {"transform": [b"[2]"], "none": [b"[1]"]}.get(change, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("later", ["[payload.id]", None])
 def test_retries_send_the_same_bytes_and_a_replay_starts_afresh(
     db, add, send, work, keyring, later
@@ -310,6 +317,7 @@ def test_a_transformation_that_is_added_leaves_retries_as_they_were(db, add, sen
     assert [request.body for request in work()] == [first.body]
 
 
+@pytest.mark.slow
 def test_what_a_filter_leaves_out_of_a_backfill_is_no_failure(db, add, send, work):
     for number in range(100):
         send({"total": 1 if number % 10 else 500})
@@ -340,6 +348,7 @@ def test_only_the_holder_of_the_lease_stores_a_body(db, add, send, keyring):
     assert bodies.read_body(db, keyring, id_) == sent
 
 
+@pytest.mark.slow
 def test_a_body_that_cannot_be_stored_is_not_sent_and_holds_up_no_other(db, add, send, work):
     add(transform=PAID)
     refused = send({"id": "a"})
@@ -349,6 +358,7 @@ def test_a_body_that_cannot_be_stored_is_not_sent_and_holds_up_no_other(db, add,
     check(db)
 
 
+@pytest.mark.slow
 def test_a_body_is_sealed_rotated_and_erased_with_its_payload(
     db, add, send, work, keyring, environ
 ):

@@ -53,6 +53,7 @@ def test_only_the_last_twenty_are_kept(db):
     assert [each["patterns"] for each in former] == [[str(number)] for number in range(5, 25)]
 
 
+@pytest.mark.slow
 def test_the_search_for_changed_types_reads_no_other_subscription(db, keyring):
     read = (
         "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables"

@@ -72,6 +72,7 @@ def test_backlogs_of_several_do_not_starve_the_last(db: Connection[Any], slots: 
     assert max(got.values()) - min(got.values()) <= 2 * slots
 
 
+@pytest.mark.slow
 def test_replays_get_their_fifth_also_when_slots_are_what_is_short(db: Connection[Any]) -> None:
     subs = [make_subscription(db) for _ in range(5)]
     lanes: dict[UUID, int] = {}

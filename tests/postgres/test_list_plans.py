@@ -30,6 +30,8 @@ from fencepost.store.timelines import read_timelines
 from support.factories import make_subscription, stop_time
 from support.postgres import Explained
 
+pytestmark = pytest.mark.slow  # its database takes long to fill
+
 ROWS = 300_000
 FILL = """
     INSERT INTO webhook_deliveries
@@ -296,7 +298,6 @@ def test_a_capped_count_stops_at_its_cap(explained: Explained) -> None:
     assert explained.whole_tables() == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sub", [None, 0, 7])
 def test_batches_of_a_replay_do_not_grow_with_what_is_done(
     explained: Explained, sub: int | None

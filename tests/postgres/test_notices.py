@@ -110,6 +110,7 @@ def test_each_pause_is_told_once_unless_it_is_the_customers_own(db, sub):
     assert [due(db), due(db)] == [[("paused", "failing")], []]
 
 
+@pytest.mark.slow
 def test_a_quiet_endpoint_is_reported_once_if_it_still_fails_after_an_hour(db, sub):
     for start in (0, 10 * HOUR):
         fail_at(db, sub, start)

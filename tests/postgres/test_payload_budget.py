@@ -40,6 +40,7 @@ def test_the_deliveries_of_an_event_share_one_copy(site):
     assert len({id(request.body) for request in site.sent}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sealed", [True, False])
 @pytest.mark.parametrize("tenant", [None, "big"])
 def test_large_payloads_wait_for_their_share_and_others_do_not(site, tenant, is_sealed):

@@ -24,6 +24,8 @@ from fencepost.store.queries import load
 from support.factories import make_deliveries, make_subscription
 from support.moves import deliver
 
+pytestmark = pytest.mark.slow  # its database takes long to fill
+
 WAITING = 300_000
 BATCH = 200
 LONG_AGO = datetime(2000, 1, 1, tzinfo=UTC)

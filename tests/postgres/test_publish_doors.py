@@ -156,6 +156,7 @@ def test_roll_back_and_it_never_was(url: str, door: doors.Door) -> None:
     assert rows(url, "SELECT FROM orders") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", doors.DOORS)
 def test_a_producer_killed_before_its_commit_publishes_nothing(url: str, name: str) -> None:
     with subprocess.Popen(
@@ -360,6 +361,7 @@ def test_a_rotated_keyring_still_knows_its_idempotency_keys(url: str) -> None:
             publish(conn, "order.paid", b"[22]", idempotency_key="k", producer=forgotten)
 
 
+@pytest.mark.slow
 def test_a_key_from_the_sql_function_holds_here_too(url: str) -> None:
     with psycopg.connect(url) as conn:
         row = conn.execute(

@@ -59,6 +59,7 @@ def publish_alone(url: str, producer: Producer, payload: bytes = b"[1]") -> UUID
         return publish(conn, "order.paid", payload, idempotency_key="k", producer=producer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", ["python", "sql", "both"])
 def test_fifty_at_once_are_one_event(
     db_url: str, producer: Producer, threads: ThreadPoolExecutor, through: str
@@ -79,6 +80,7 @@ def test_fifty_at_once_are_one_event(
     assert count(db_url, "events") == count(db_url, "outbox") == 1
 
 
+@pytest.mark.slow
 def test_of_fifty_different_ones_one_is_published(
     db_url: str, producer: Producer, threads: ThreadPoolExecutor
 ) -> None:

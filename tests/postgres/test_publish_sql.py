@@ -334,6 +334,7 @@ INVALID_JSON = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["UTF8", "LATIN1"])
 def test_json_is_checked_as_in_python_in_a_database_of_any_encoding(superuser_url, encoding):
     name, statement = f"json_{uuid4().hex}", "SELECT webhook_publish('a', %s)"

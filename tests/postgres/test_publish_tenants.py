@@ -238,6 +238,7 @@ def test_the_migration_keeps_what_was_granted_and_revoked(fresh_database, enviro
         conn.execute("EXECUTE earlier")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["SQL_ASCII", "LATIN1"])
 def test_tenants_are_the_same_text_in_other_encodings(server, producer, encoding):
     name, text = f"test_{uuid4().hex}", "ß" * 128

@@ -19,6 +19,8 @@ from fencepost.store.deliveries import Matches, count_in_reach, list_deliveries
 from support.factories import make_deliveries, make_subscription
 from support.moves import bury, deliver, fail
 
+pytestmark = pytest.mark.slow  # its database takes long to fill
+
 JUDGED: list[Mapping[str, list[str]]] = [
     {"type": ["rare.*"]},
     {"type": ["rare.*"], "state": ["dlq"]},

@@ -89,6 +89,7 @@ def walkers(db: Connection[Any], sub: UUID, count: int, chance: random.Random) -
     return [Walker(row[0], now - timedelta(days=9 * chance.random()), chance) for row in rows]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_figures_are_those_of_the_trails_in_whatever_order_they_were_committed(
     db: Connection[Any], connect: Connect, seed: int

@@ -17,6 +17,8 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.store.refused import read_refused
 from support.world import LEASE, World
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world(

@@ -176,6 +176,7 @@ def test_a_repeat_gets_its_first_answer_under_a_stricter_schema(db, keyring, ten
         send(BAD, "globex")
 
 
+@pytest.mark.slow
 def test_a_noted_event_is_delivered_and_only_checked_types_are_decrypted(db, producer, keyring):
     make_subscription(db)
     describe(db, schema=SCHEMA, validation="note")
@@ -192,6 +193,7 @@ def test_a_noted_event_is_delivered_and_only_checked_types_are_decrypted(db, pro
     assert db.execute("SELECT FROM webhook_deliveries").rowcount == 3
 
 
+@pytest.mark.slow
 def test_what_a_producer_cannot_refuse_is_noted_until_it_expires(
     db, producer, keyring, monkeypatch, caplog
 ):
@@ -226,6 +228,7 @@ def test_a_check_that_cannot_run_says_so_and_holds_nothing_up(
     assert get_event(db, event_id).is_fanned_out
 
 
+@pytest.mark.slow
 def test_a_slow_check_goes_after_the_others(db, producer, keyring, monkeypatch, caplog):
     describe(
         db, schema={"type": "array", "items": {"not": {"pattern": BACKTRACKING}}}, validation="note"

@@ -61,6 +61,7 @@ def test_two_tenants_in_one_batch_leave_slots_to_a_third(site):
     assert 20 <= len(site.sent) < 30
 
 
+@pytest.mark.slow
 def test_subscriptions_without_room_keep_their_place(site):
     site = site(concurrency=6)
     site.subscribe("big", None, 12)

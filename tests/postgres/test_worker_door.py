@@ -15,6 +15,8 @@ from fencepost.worker import metrics
 from fencepost.worker.worker import Worker
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as taken:

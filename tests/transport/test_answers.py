@@ -211,6 +211,7 @@ def test_bytes_of_any_kind_in_headers_can_be_stored(
     json.dumps(reply.headers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [

@@ -239,6 +239,7 @@ def test_a_connection_is_kept_for_as_long_as_the_receiver_says(
     assert server.connections == connections
 
 
+@pytest.mark.slow
 def test_what_was_cut_off_is_not_used_again(hasty: Client, serve: Serve) -> None:
     def play(peer: Peer) -> None:
         while peer.read_request():

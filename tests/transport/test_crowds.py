@@ -72,6 +72,7 @@ def test_receivers_that_hang_get_their_requests_at_once_and_delay_no_other(
     assert not any(one.is_done for one in hung)
 
 
+@pytest.mark.slow
 def test_no_request_arrives_twice_however_its_connection_dies(
     make_client: MakeClient, serve: Serve
 ) -> None:

@@ -62,6 +62,7 @@ def test_a_connection_is_closed_as_soon_as_the_other_side_does(serve: Serve) -> 
     client.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line", [b"no colon", b"X-Nul: \0", b"Content-Length: 2, 3", b"Content-Length : 2"]
 )

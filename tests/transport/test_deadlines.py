@@ -61,6 +61,7 @@ def hinting(peer: Peer) -> None:
         peer.send(b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n")
 
 
+@pytest.mark.slow
 @pytest.mark.bad_input(99)
 @pytest.mark.parametrize(
     "play",
@@ -80,6 +81,7 @@ def test_no_head_in_time_is_a_timeout(hasty: Client, serve: Serve, play: object)
     assert_ended_at_the_deadline(reply, ErrorClass.TIMEOUT)
 
 
+@pytest.mark.slow
 @pytest.mark.bad_input(121)
 def test_a_receiver_that_never_reads_is_a_timeout(hasty: Client, serve: Serve) -> None:
     reply = hasty.post(serve(silent).url, body=b"x" * (32 << 20))
@@ -87,6 +89,7 @@ def test_a_receiver_that_never_reads_is_a_timeout(hasty: Client, serve: Serve) -
     assert_ended_at_the_deadline(reply, ErrorClass.TIMEOUT)
 
 
+@pytest.mark.slow
 @pytest.mark.bad_input(100)
 @pytest.mark.parametrize("status", [200, 503])
 @pytest.mark.parametrize(
@@ -136,6 +139,7 @@ def test_a_tcp_connection_that_is_not_taken_is_a_timeout(make_client: MakeClient
     assert 290 <= reply.latency_ms < 1500
 
 
+@pytest.mark.slow
 def test_the_deadline_begins_before_the_look_up(make_client: MakeClient, serve: Serve) -> None:
     def slowly() -> list[str]:
         threading.Event().wait(0.3)

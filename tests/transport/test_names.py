@@ -144,6 +144,7 @@ def test_the_next_address_is_tried_when_one_refuses(make_client: MakeClient, ser
     assert len(server.requests) == 1
 
 
+@pytest.mark.slow
 def test_an_address_that_swallows_everything_leaves_time_for_the_next(
     make_client: MakeClient, serve: Serve
 ) -> None:

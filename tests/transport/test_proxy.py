@@ -150,6 +150,7 @@ ANSWERS = [
 ]
 
 
+@pytest.mark.slow
 def test_each_proxys_answer_is_taken_as_it_is_meant(make_client, serve):
     server = serve(lambda peer: scripted([], ANSWERS[peer.number - 1][0])(peer))
     client = make_client(proxy=Proxy.parse(server.url, resolves=True))

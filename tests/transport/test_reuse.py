@@ -59,6 +59,7 @@ def test_a_connection_that_only_the_library_gave_up_costs_no_attempt(
     assert (len(server.requests), server.connections) == (2, 2)
 
 
+@pytest.mark.slow
 def test_an_idle_connection_is_closed_in_time(client: Client, serve: Serve) -> None:
     server = serve(answering(b"HTTP/1.1 204 No Content\r\nKeep-Alive: timeout=1\r\n\r\n"))
     began = time.monotonic()

@@ -218,6 +218,7 @@ def test_plain_http_to_a_tls_port_is_a_bad_response(
     assert reply.error in {ErrorClass.BAD_RESPONSE, ErrorClass.RESET}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("drip", [b"", b"\x16\x03\x03\x40\x00\x02\x00\x3f\xfc" + b"\x00" * 10_000])
 def test_a_handshake_that_hangs_or_drips_ends_in_time(
     make_client: MakeClient, trusted: Path, serve: Serve, drip: bytes
@@ -232,6 +233,7 @@ def test_a_handshake_that_hangs_or_drips_ends_in_time(
     assert 390 <= reply.latency_ms < 1500
 
 
+@pytest.mark.slow
 def test_the_total_deadline_holds_within_tls(
     make_client: MakeClient, trusted: Path, serve: Serve, valid: ssl.SSLContext
 ) -> None:

@@ -19,6 +19,7 @@ positions = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(positions, st.text(max_size=30))
 def test_a_position_comes_back_as_it_was_written(position: Position, scope: str) -> None:
     text = CURSORS.write(position, scope=scope)

@@ -224,6 +224,7 @@ def test_large_payloads_go_in_several_messages(sandbox):
     assert [result.data for result in results] == [b"[%d]" % n for n in range(10)]
 
 
+@pytest.mark.slow
 def test_a_process_that_was_killed_is_replaced_and_never_had_our_keys(monkeypatch):
     monkeypatch.setenv("FENCEPOST_KEYS", "key1:SECRET")
     job = Job("filter", "true", subject())
@@ -238,6 +239,7 @@ def test_a_process_that_was_killed_is_replaced_and_never_had_our_keys(monkeypatc
         assert sandbox.run([job]) == [Matched()]
 
 
+@pytest.mark.slow
 def test_a_fork_that_is_killed_from_outside_fails_no_expression():
     job = Job("filter", SLOW, subject(NUMBERS))
     with closing(Sandbox()) as sandbox, ThreadPoolExecutor() as pool:

@@ -38,6 +38,7 @@ def test_percentiles_are_within_the_stated_error(durations: list[float]) -> None
         )
 
 
+@pytest.mark.slow
 @given(DURATIONS, DURATIONS, DURATIONS)
 def test_merged_histograms_are_as_one_that_saw_everything(
     one: list[float], two: list[float], three: list[float]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 import threading
 
+import pytest
+
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.worker.loop import LONGEST_PAUSE, Loop, pause_after
 
@@ -46,6 +48,7 @@ def test_a_wake_up_ends_a_wait_even_when_it_came_during_the_step() -> None:
     assert loop.join(LIMIT)
 
 
+@pytest.mark.slow
 def test_it_outlives_an_outage_and_a_defect() -> None:
     faults = [DatabaseUnavailableError("away"), ZeroDivisionError("ours")]
     recovered = threading.Event()

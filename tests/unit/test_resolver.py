@@ -160,6 +160,7 @@ def test_one_tenants_names_leave_threads_to_other_tenants(names: Names) -> None:
     assert all(lookup.is_answered.wait(10) for lookup in lookups)
 
 
+@pytest.mark.slow
 def test_names_that_hung_leave_half_of_the_threads_to_others(names: Names) -> None:
     resolver = Resolver(RULES, look_up=names, max_lookups=4, budget=0.05, keep=0)
     hosts = [f"hang{number}.test" for number in range(4)]

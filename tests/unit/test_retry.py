@@ -198,6 +198,7 @@ def test_unreadable_and_past_values_are_ignored(text: str | None) -> None:
     assert parse_retry_after(text, NOW) is None
 
 
+@pytest.mark.slow
 @given(
     st.one_of(st.text(), st.from_regex(r"[A-Za-z]{3}, \d\d [A-Za-z]{3} \d{4} \d\d:\d\d:\d\d GMT"))
 )

@@ -308,6 +308,7 @@ anything = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from((*FIELDS, "secret")), anything, max_size=4))
 def test_no_body_is_a_defect(fields: dict[str, object]) -> None:
     for read in (lambda: spec(**fields), lambda: change(**fields)):
