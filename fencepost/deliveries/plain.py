@@ -207,6 +207,8 @@ def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) ->
         is_explained = last.state == Fact.RELEASED or result_of(last)[1] in explained
         if last.error_message and is_explained:
             state = f"{state}: {one_line(last.error_message)}"
+        if result_of(last)[1] == ErrorClass.TOKEN_UNAVAILABLE:
+            state = f"Nothing was sent. {state}"
     hints = [advice] if advice else []
     if unanswered(timeline):
         hints.append("It may have arrived more than once. Ignore a webhook-id that you have seen.")
