@@ -51,7 +51,7 @@ class Preset:
 
     max_attempts: int
     delays: tuple[timedelta, ...]  # after each attempt; the last one repeats
-    horizon: timedelta | None = None  # latest retry, measured from the first attempt
+    horizon: timedelta | None = None  # the most that its delays and requests add up to
     jitter: tuple[float, float] = (0.5, 1.0)  # range of the random factor applied to each delay
     retries_all_but_gone: bool = False  # retry every status except 2xx and 410
 

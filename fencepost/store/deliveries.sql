@@ -219,7 +219,7 @@ moved AS (
            next_attempt_at = t.now + j.place * interval '1 microsecond',   -- preserves the order of "picked"
            -- "Send now" keeps the retry budget and lane. A replay starts over, behind live traffic.
            budget_start = CASE WHEN j.from_state = 'RETRIED' THEN d.budget_start ELSE d.attempt_count END,
-           first_attempt_at = CASE WHEN j.from_state = 'RETRIED' THEN d.first_attempt_at END,
+           first_attempt_at = CASE WHEN j.from_state = 'RETRIED' THEN d.first_attempt_at + greatest(t.now - d.next_attempt_at, '0') END,
            max_attempts = CASE WHEN j.from_state = 'RETRIED' THEN d.max_attempts ELSE j.max_attempts END,
            expiries = CASE WHEN j.from_state = 'RETRIED' THEN d.expiries ELSE 0 END,
            lane = CASE WHEN j.from_state = 'RETRIED' THEN d.lane ELSE 1 END,

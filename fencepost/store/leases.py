@@ -396,7 +396,8 @@ class Attempted:
 
     Attributes:
         attempt_count: includes this attempt.
-        first_attempt_at: the start of the current retry budget.
+        first_attempt_at: the start of the current retry budget, moved forward by the waits
+            that do not count toward it.
         now: database time of the ATTEMPTED row, used as the request's timestamp.
         is_repeat: an earlier try wrote the row, but its result was lost. Refund the attempt.
         is_locked: another session has locked the delivery. Release the lease.

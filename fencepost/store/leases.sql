@@ -5,6 +5,8 @@
 -- LIMIT (SELECT NULL::int) limits nothing, but makes a generic plan expect one row of an array. Expecting ten, it would
 -- scan a table that is still small, and look so costly that every small batch would be planned again.
 -- No index mentions the state: a waiting delivery has a due time and no worker, a held one has a worker.
+-- A retry schedule ends a fixed time after first_attempt_at. Only requests and the schedule's own delays use that time, so
+-- each write moves first_attempt_at forward by any other wait: for a worker, a pause, a limit, or after a fault of ours.
 
 -- name: attempt_many
 -- Validate and renew each lease and count the attempt before sending. "details" has the trail's JSON for a first attempt
@@ -27,7 +29,8 @@ held AS MATERIALIZED (
 moved AS (
     UPDATE webhook_deliveries d
        SET current_state = 'ATTEMPTED', attempt_count = d.attempt_count + 1, seq = d.seq + 1,
-           lease_expires_at = h.now + %(lease)s, first_attempt_at = coalesce(d.first_attempt_at, h.now),
+           lease_expires_at = h.now + %(lease)s,
+           first_attempt_at = coalesce(d.first_attempt_at + greatest(h.now - d.next_attempt_at, '0'), h.now),
            moved_in = pg_current_xact_id(), updated_at = h.now
       FROM held h
      WHERE d.ctid = h.place
@@ -160,7 +163,8 @@ moved AS (
        SET current_state = CASE WHEN e.reason IS NULL THEN 'RETRIED' ELSE 'DLQ' END,
            worker_id = NULL, lease_expires_at = NULL, seq = d.seq + 2, expiries = d.expiries + 1,
            budget_start = d.budget_start + (e.from_state = 'ATTEMPTED')::int,
-           first_attempt_at = d.first_attempt_at + (e.now - d.updated_at),
+           first_attempt_at = d.first_attempt_at + greatest(
+               e.now + e.delay - CASE e.from_state WHEN 'LEASED' THEN d.next_attempt_at ELSE d.updated_at END, '0'),
            lane = CASE WHEN d.expiries + 1 >= %(suspect_from)s THEN 2 ELSE d.lane END,
            next_attempt_at = e.now + e.delay,
            dead_at = CASE WHEN e.reason IS NOT NULL THEN e.now END, dead_reason = e.reason,

@@ -66,6 +66,10 @@ moved AS (
            seq = d.seq + CASE WHEN h.fact IS NULL THEN 1 ELSE 2 END,
            next_attempt_at = t.now + make_interval(secs => h.delay),
            budget_start = d.budget_start + h.refund,
+           -- A release or a local failure takes no time from the retry schedule.
+           first_attempt_at = d.first_attempt_at + greatest(
+               t.now + make_interval(secs => h.delay)
+               - CASE WHEN h.from_state = 'LEASED' THEN d.next_attempt_at WHEN h.refund = 1 THEN d.updated_at END, '0'),
            expiries = CASE WHEN h.is_outcome THEN 0 ELSE d.expiries END,
            lane = CASE WHEN h.is_outcome AND d.lane = 2 THEN 0 ELSE d.lane END,
            last_status = CASE WHEN h.is_outcome THEN h.status ELSE d.last_status END,

@@ -9,12 +9,16 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from psycopg.rows import namedtuple_row
 
 from fencepost.deliveries import crashes
+from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import ErrorClass, Reply
 from fencepost.deliveries.retry import PRESETS, RetryPolicy
 from fencepost.deliveries.states import Cause
 from fencepost.errors import DatabaseUnavailableError
+from fencepost.store.backlog import DeadGroups, read_causes
+from fencepost.store.deliveries import replay_delivery
 from fencepost.store.leases import reap_expired
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import SUSPECT_SECONDS
@@ -136,6 +140,100 @@ def test_a_fault_at_any_moment_costs_no_attempt_and_no_place(world, moment, faul
     assert overtakers.fetchall() == []
 
 
+AWAY = 4 * 86400
+
+
+def retry_of(world):
+    query = "SELECT * FROM webhook_deliveries WHERE subscription_id = %s"
+    with world.root.cursor(row_factory=namedtuple_row) as cur:
+        return cur.execute(query, (list(world.witness.secrets)[-1],)).fetchone()
+
+
+def fail_once(world, reply):
+    """Send the last subscription's delivery when it is due, and let the others succeed."""
+    world.wait(max(0, (retry_of(world).next_attempt_at - world.now).total_seconds()))
+    worker = world.workers[0]
+    world.work(worker)
+    for lease in list(worker.desk.open):
+        worker.desk.answer(lease, reply if lease.delivery_id == retry_of(world).id else Reply(200))
+    worker.steps["settle"]()
+
+
+def no_worker(world):
+    world.wait(AWAY)
+
+
+def paused(world):
+    world.root.execute("UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x'")
+    world.wait(AWAY)
+    world.root.execute("UPDATE webhook_subscriptions SET state = 'active', paused_reason = NULL")
+
+
+def sent_now_after_an_outage(world):
+    world.wait(AWAY)
+    with world.people.transaction():
+        replay_delivery(world.people, retry_of(world).id, actor="test")
+
+
+def given_back(world, cause, **more):
+    world.wait(AWAY / 2)
+    (held,) = claim(world.root)
+    if cause is Cause.RETRY:
+        attempt_claimed(world.root, held)
+    world.wait(AWAY / 4)
+    settle(world.root, held.lease, cause, delay=timedelta(seconds=AWAY / 4), **more)
+    world.wait(AWAY / 4)
+
+
+def released(world):
+    given_back(world, Cause.RELEASE, reason="key_unavailable")
+
+
+def failed_locally(world):
+    given_back(world, Cause.RETRY, error=ErrorClass.LOCAL_ERROR, is_ours=True)
+
+
+def claimed_and_killed(world, *, attempts=False):
+    world.wait(AWAY / 2)
+    (held,) = claim(world.root)
+    if attempts:
+        attempt_claimed(world.root, held)
+    world.wait(AWAY / 2)
+    assert reap_expired(world.root, worker_id="r")
+
+
+def attempted_and_killed(world):
+    claimed_and_killed(world, attempts=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "wait",
+    [
+        no_worker,
+        paused,
+        sent_now_after_an_outage,
+        released,
+        failed_locally,
+        claimed_and_killed,
+        attempted_and_killed,
+    ],
+)
+def test_a_wait_that_the_receiver_did_not_cause_leaves_the_rest_of_the_schedule(world, wait):
+    """The receiver asks for 23 hours each time, so three days hold exactly four attempts."""
+    busy = Reply(503, headers=(("Retry-After", str(23 * 3600)),))
+    world.subscribe(retry_preset="three-days", max_attempts=24)
+    world.publish(1)
+    world.workers[0].steps["fanout"]()
+    fail_once(world, busy)
+    world.wait(23 * 3600)
+    wait(world)
+    while (row := retry_of(world)).current_state != "DLQ":
+        world.root.execute("DELETE FROM webhook_failing_subscriptions")  # or it would be paused
+        fail_once(world, busy)
+    assert (row.attempt_count - row.budget_start, row.dead_reason) == (4, "budget_spent")
+
+
 def test_a_failure_without_a_stall_still_counts(world):
     worker = world.workers[0]
     world.publish(1)
@@ -247,6 +345,18 @@ def test_the_time_without_a_worker_is_given_back_to_the_schedule(db):
     reap_expired(db, worker_id="r")
     row = row_of(db, id_)
     assert (row["current_state"], row["first_attempt_at"]) == ("RETRIED", row["updated_at"])
+
+
+def test_a_cause_began_at_its_first_attempt_although_the_schedule_has_moved(db):
+    make_deliveries(db, make_subscription(db))
+    times = []
+    for _ in range(2):
+        (held,) = claim(db)
+        times += [row.now for row in attempt_claimed(db, held).values()]
+        settle(db, held.lease, Cause.RETRY, status=503, error=ErrorClass.HTTP_5XX)
+        pass_time(db, AWAY)
+    (cause,) = read_causes(db, DeliveryFilter(), DeadGroups([])).rows
+    assert cause.first_at == times[0]
 
 
 def test_a_group_of_suspects_halves_with_each_crash(db):
