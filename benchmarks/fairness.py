@@ -1,175 +1,108 @@
-"""Measure a small tenant's queue wait, alone and beside a large backlog or heavy expressions.
+"""Measure what one tenant's load costs another, with a worker and a dashboard at their defaults.
 
-python benchmarks/fairness.py --endpoints 1000 --backlog 1000000 [--hanging]
-python benchmarks/fairness.py --expressions
+Two bystanders publish over HTTP with their own tokens: one has a plain subscription, one a light
+filter and transformation. The run fails if a bystander's median delay, from call to receiver, is
+over 5 times what it is alone, or if one of its events is refused or does not arrive.
+
+python benchmarks/fairness.py [--parts expressions subscriptions tenant-subscriptions flood]
 """
 
 from __future__ import annotations
 
 import argparse
-import random
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
-from uuid import UUID
+import math
+import resource
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import closing
 
-from psycopg import Connection
+import disturbances
+from bystanders import Bystanders, Delays
+from disturbances import Disturbance, Installation
 
-from fencepost.bench.database import Database, Processes, own_database, workers
-from fencepost.bench.figures import HANGING, WELL, Plan
-from fencepost.bench.receivers import receivers
-from fencepost.publish import Producer, publish
-from fencepost.store import fanout
-from fencepost.store.subscriptions import add_subscription, pause_subscription
-from fencepost.subscriptions.spec import read_spec
+from fencepost.bench.database import own_database, services
+from fencepost.bench.figures import Plan
+from fencepost.bench.receivers import free_port, is_listening, receivers
 
-PAYLOAD = {"text": "x" * 500}
-WARM_UP_SECONDS = 3.0
-ORDER = {"lines": [{"sku": f"A{n}", "quantity": n, "text": "x" * 40} for n in range(150)]}
-MAPPED = 'payload.lines.map(line, {"sku": line.sku, "n": line.quantity})'
-HEAVY = {
-    "transformations": {"transform": MAPPED},
-    "filters": {"filter": f"size({MAPPED}) > 0"},
-    "filters that are killed": {
-        "filter": "payload.lines.all(a, payload.lines.all(b, payload.lines.all(c, c.sku != '')))"
-    },
-}
-LIGHT = {"plain": {}, "light": {"filter": "payload.text != ''", "transform": "[payload.text]"}}
-WAITS = """
-SELECT percentile_cont(ARRAY[0.5, 0.99])
-       WITHIN GROUP (ORDER BY date_part('epoch', a.created_at - e.created_at) * 1000)
-  FROM webhook_deliveries d
-  JOIN webhook_events e ON e.id = d.event_id
-  JOIN webhook_delivery_attempts a ON a.delivery_id = d.id AND a.state = %s
- WHERE d.subscription_id = %s AND d.created_at >= %s"""
+PARTS = ("expressions", "subscriptions", "tenant-subscriptions", "flood")
+BOUND = 5.0
+WARM_UP_SECONDS = 2.0
 
 
-def subscribe(db: Database, conn: Connection[Any], tenant: str, url: str, **more: str) -> UUID:
-    """Add an endpoint for all events of a tenant."""
-    fields = {"name": tenant, "url": url, "tenant": tenant, **more}
-    spec = read_spec(fields, db.settings.endpoint_rules)
-    return add_subscription(conn, db.settings.endpoint_keyring(), spec, actor="bench")[0].id
+def prepare(at: Installation, args: argparse.Namespace) -> Iterator[Disturbance]:
+    """Set up the chosen disturbances, each when the one before it is over."""
+    if "expressions" in args.parts:
+        for kind in disturbances.HEAVY:
+            yield disturbances.expressions(at, kind, rate=args.heavy_rate)
+    if "subscriptions" in args.parts:
+        yield disturbances.subscriptions(at, args.subscriptions, tenant=None)
+    if "tenant-subscriptions" in args.parts:
+        yield disturbances.subscriptions(at, args.subscriptions, tenant="wide")
+    if "flood" in args.parts:
+        for connections in args.connections:
+            yield disturbances.flood(at, connections)
 
 
-def unfinished(conn: Connection[Any], tenant: str) -> int:
-    """Count a tenant's events before fan-out and its deliveries without an outcome."""
-    ((count,),) = conn.execute(
-        "SELECT count(*) + (SELECT count(*) FROM webhook_tenant_outbox WHERE tenant = %(tenant)s)"
-        " FROM webhook_deliveries WHERE tenant = %(tenant)s AND next_attempt_at IS NOT NULL",
-        {"tenant": tenant},
+def report(alone: Mapping[str, Delays], beside: Mapping[str, Delays]) -> bool:
+    """Print a line for each bystander, and return whether all are within the bounds."""
+    verdicts = []
+    for name, calm in alone.items():
+        busy = beside[name]
+        ratio = busy.median / calm.median if math.isfinite(calm.median) else math.inf
+        statuses, lost = calm.statuses + busy.statuses, calm.lost + busy.lost
+        verdicts.append(ratio <= BOUND and statuses.keys() == {"202"} and not lost)
+        print(
+            f"  {name}: median {calm.median:.1f} ms alone, {busy.median:.1f} ms beside it,"
+            f" {ratio:.2f} times; longest {max(busy.ms):.0f} ms;"
+            f" statuses {disturbances.tally(statuses)}; {lost} did not arrive:"
+            f" {'ok' if verdicts[-1] else 'MISSED'}",
+            flush=True,
+        )
+    return all(verdicts)
+
+
+def read_arguments() -> argparse.Namespace:
+    """Parse the command line."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    return int(count)
+    add = parser.add_argument
+    add("--parts", nargs="+", choices=PARTS, default=PARTS)
+    add("--expressions", dest="parts", action="store_const", const=PARTS[:1], help="only that part")
+    add("--seconds", type=float, default=10, help="of each measurement")
+    add("--rate", type=float, default=10, help="events a second of each bystander")
+    add("--heavy-rate", type=float, default=10, help="events a second of each heavy tenant")
+    add("--subscriptions", type=int, default=10_000, help="that get the same event")
+    add("--connections", type=int, nargs="+", default=(30, 300), help="of each flood")
+    add("--workers", type=int, default=1)
+    return parser.parse_args()
 
 
-def trickle(
-    db: Database, pool: Processes, tenant: str = "small", *, rate: float, seconds: float
-) -> None:
-    """Publish a small tenant's events at random moments, and wait until they are delivered."""
-    producer, chance, tick = Producer.of(db.settings), random.SystemRandom(), threading.Event()
-    with db.connect("owner") as conn:
-        for _ in range(max(1, round(rate * seconds))):
-            with conn.transaction():
-                publish(conn, "bench.small", PAYLOAD, tenant=tenant, producer=producer)
-            tick.wait(chance.expovariate(rate))
-        while unfinished(conn, tenant):
-            pool.check()
-            tick.wait(0.1)
-
-
-@contextmanager
-def orders(db: Database, tenants: list[str], *, rate: float) -> Iterator[None]:
-    """Meanwhile publish ``rate`` large events a second for each of these tenants."""
-    producer, stop = Producer.of(db.settings), threading.Event()
-
-    def keep_publishing() -> None:
-        with db.connect("owner") as conn:
-            while not stop.wait(1 / rate):
-                with conn.transaction():
-                    for tenant in tenants:
-                        publish(conn, "bench.order", ORDER, tenant=tenant, producer=producer)
-
-    thread = threading.Thread(target=keep_publishing)
-    thread.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        thread.join()
-
-
-def beside_expressions(db: Database, url: str, args: argparse.Namespace) -> None:
-    """Print the waits of a plain and of a light subscription beside twelve heavy tenants."""
-    with db.connect("owner") as conn, workers(db, args.workers) as pool:
-        with conn.transaction():
-            small = {name: subscribe(db, conn, name, url, **more) for name, more in LIGHT.items()}
-        alone: dict[str, float] = {}
-        for kind, (label, heavy) in enumerate({"nothing": {}, **HEAVY}.items()):
-            tenants = [f"heavy-{kind}-{n}" for n in range(12 if heavy else 0)]
-            with conn.transaction():
-                ids = [subscribe(db, conn, tenant, url, **heavy) for tenant in tenants]
-            with orders(db, tenants, rate=args.heavy_rate):
-                for name, id_ in small.items():
-                    trickle(db, pool, name, rate=args.rate, seconds=WARM_UP_SECONDS)
-                    ((since,),) = conn.execute("SELECT fencepost_now()")
-                    trickle(db, pool, name, rate=args.rate, seconds=args.seconds)
-                    (((p50, p99),),) = conn.execute(WAITS, ("ATTEMPTED", id_, since))
-                    print(
-                        f"{name} beside {label}: publishing to attempt p50 {p50:.1f} ms"
-                        f" ({p50 / alone.setdefault(name, p50):.2f} times), p99 {p99:.1f} ms"
-                    )
-            with conn.transaction():
-                for id_ in ids:
-                    pause_subscription(conn, id_, actor="bench")
-
-
-def main() -> None:
-    """Run both measurements on a temporary database and print them."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--endpoints", type=int, default=1000, help="of the big tenant")
-    parser.add_argument("--backlog", type=int, default=1_000_000, help="its due deliveries")
-    parser.add_argument("--hanging", action="store_true", help="its receivers never answer")
-    parser.add_argument("--expressions", action="store_true", help="twelve heavy tenants instead")
-    parser.add_argument("--heavy-rate", type=float, default=10, help="events a second of each")
-    parser.add_argument("--rate", type=float, default=50, help="the small tenant's events a second")
-    parser.add_argument("--seconds", type=float, default=30, help="of each measurement")
-    parser.add_argument("--workers", type=int, default=1)
-    args = parser.parse_args()
-    plan = Plan(hanging=float(args.hanging))
+def main() -> int:
+    """Run the parts on a temporary database. Return 1 if a bound was missed."""
+    args, plan, port, missed = read_arguments(), Plan(), free_port(), []
+    most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     with (
         own_database(plan, say=print) as db,
         receivers(plan, db.folder) as to,
+        services(db, args.workers, port) as programs,
         db.connect("owner") as conn,
     ):
-        if args.expressions:
-            beside_expressions(db, to.url(WELL), args)
-            return
-
-        def measure(label: str) -> float:
-            with workers(db, args.workers) as pool:
-                trickle(db, pool, rate=args.rate, seconds=WARM_UP_SECONDS)
-                ((since,),) = conn.execute("SELECT fencepost_now()")
-                trickle(db, pool, rate=args.rate, seconds=args.seconds)
-            (((p50, p99),),) = conn.execute(WAITS, ("LEASED", small, since))
-            print(f"{label}: publishing to lease p50 {p50:.1f} ms, p99 {p99:.1f} ms")
-            return float(p99)
-
-        with conn.transaction():
-            small = subscribe(db, conn, "small", to.url(WELL))
-            for n in range(args.endpoints):
-                subscribe(db, conn, "big", f"{to.url(HANGING if args.hanging else WELL)}/{n}")
-        alone, producer = measure("alone"), Producer.of(db.settings)
-        for _ in range(args.backlog // args.endpoints):
-            with conn.transaction():
-                publish(conn, "bench.big", PAYLOAD, tenant="big", producer=producer)
-                rows = fanout.lock_outbox(conn, 1)
-                fanout.fan_out(conn, [(row, None) for row in rows], worker_id="bench")
-        conn.execute("VACUUM ANALYZE webhook_deliveries, webhook_subscriptions")
-        beside = measure("beside the big tenant")
-        if not (left := unfinished(conn, "big")):
-            raise SystemExit("the backlog ran out too early: raise --backlog")
-        print(f"p99 is {beside / alone:.2f} times as long; {left:,} of the backlog remain")
+        # For the flood's sockets. The programs have started, so they keep their own limit.
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+        programs.wait_for("the dashboard to start", lambda: is_listening(port))
+        at = Installation(db, conn, programs, port, to)
+        with closing(Bystanders(at, rate=args.rate)) as bystanders:
+            for disturbance in prepare(at, args):
+                print(f"Beside {disturbance.label}", flush=True)
+                alone = bystanders.measure(args.seconds, warm_up=WARM_UP_SECONDS)
+                with disturbances.meanwhile(at, disturbance):
+                    beside = bystanders.measure(args.seconds, warm_up=WARM_UP_SECONDS)
+                if not report(alone, beside):
+                    missed.append(disturbance.label)
+    print(f"Missed beside {'; '.join(missed)}" if missed else "All bounds hold.")
+    return 1 if missed else 0
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())
