@@ -60,6 +60,9 @@ _LATE = timedelta(seconds=1)
 _DEPTH, _ANY_DEPTH = 16, 2**31 - 1
 """How many subscriptions with due deliveries a tenant's turn visits, and if none starts."""
 
+_SKIPS = 32
+"""How many subscriptions with nothing due a tenant's turn passes before it searches by due time."""
+
 _SEARCHED_ROWS = 10_000
 """How many deliveries one search for live ones reads, over all its subscriptions."""
 
@@ -197,6 +200,7 @@ def claim_due(
         "tenant_cursor": after_tenant or "",
         "common_room": room.common_room,
         "depth": _DEPTH,
+        "skips": _SKIPS,
         "visits": visits,
         "turn": turn,
         "slots": room.slots,

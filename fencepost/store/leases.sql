@@ -530,14 +530,15 @@ tenants AS MATERIALIZED (
         ON h.tenant = v.tenant
      WHERE v.first_id IS NOT NULL AND s.paused_reason IS NULL
 ),
--- A tenant's turn goes once around its subscriptions, or until it has found "depth" of them with something due.
--- A tenant without room costs the same however many it has.
+-- A tenant's turn goes once around its subscriptions, or until it has found "depth" of them with something due, or
+-- has passed "skips" of them with nothing. A tenant without room costs the same however many it has.
 circled AS (
     SELECT tenant, n, first_id, first_due_at, served AS subscription_id, NULL::uuid AS start_id,
-           NULL::timestamptz AS due_at, false AS is_due, 0 AS k
+           NULL::timestamptz AS due_at, false AS is_due, 0 AS k, 0 AS skipped
       FROM tenants WHERE room > 0
     UNION ALL
-    SELECT v.tenant, v.n, v.first_id, v.first_due_at, s.id, coalesce(v.start_id, s.id), s.due_at, s.is_due, v.k + s.is_due::int
+    SELECT v.tenant, v.n, v.first_id, v.first_due_at, s.id, coalesce(v.start_id, s.id), s.due_at, s.is_due, v.k + s.is_due::int,
+           v.skipped + (NOT s.is_due)::int
       FROM circled v
       LEFT JOIN LATERAL (
            SELECT d.tenant, d.subscription_id, d.next_attempt_at AS due_at FROM webhook_deliveries d
@@ -551,7 +552,37 @@ circled AS (
                   s.removed_at IS NOT NULL OR s.state = 'active'
                   AND (coalesce(f.due_at, v.first_due_at) <= (SELECT now FROM t) OR s.tenant_since IS NOT NULL) AS is_due
              FROM webhook_subscriptions s WHERE s.id = coalesce(f.subscription_id, v.first_id) OFFSET 0) s
-     WHERE v.k < %(depth)s AND s.id IS DISTINCT FROM v.start_id
+     WHERE v.k < %(depth)s AND v.skipped < %(skips)s AND s.id IS DISTINCT FROM v.start_id
+),
+-- The turns that passed too many. The next turn goes on from here, so every subscription is still reached.
+stopped AS MATERIALIZED (
+    SELECT v.tenant, v.n, v.k, v.subscription_id,
+           (SELECT d.next_attempt_at FROM webhook_deliveries d
+             WHERE d.worker_id IS NULL AND isfinite(d.next_attempt_at) AND d.tenant = v.tenant
+               AND d.next_attempt_at > (SELECT now FROM t)
+             ORDER BY d.next_attempt_at LIMIT 1) AS next_due_at
+      FROM circled v WHERE v.skipped = %(skips)s
+),
+-- They also visit the subscriptions of the tenant's oldest and newest due deliveries, in an order that changes with each turn.
+found AS (
+    SELECT n, k, tenant, subscription_id FROM circled WHERE is_due
+    UNION ALL
+    SELECT v.n, v.k + e.k::int, v.tenant, e.subscription_id
+      FROM stopped v
+     CROSS JOIN LATERAL (
+           SELECT e.subscription_id,
+                  row_number() OVER (ORDER BY uuid_hash_extended(
+                      e.subscription_id, (SELECT f.version FROM tenants f WHERE f.tenant = v.tenant))) AS k
+             FROM ((SELECT d.subscription_id FROM webhook_deliveries d
+                     WHERE d.worker_id IS NULL AND isfinite(d.next_attempt_at) AND d.tenant = v.tenant
+                       AND d.next_attempt_at <= (SELECT now FROM t)
+                     ORDER BY d.next_attempt_at LIMIT %(skips)s)
+                   UNION
+                   (SELECT d.subscription_id FROM webhook_deliveries d
+                     WHERE d.worker_id IS NULL AND isfinite(d.next_attempt_at) AND d.tenant = v.tenant
+                       AND d.next_attempt_at <= (SELECT now FROM t)
+                     ORDER BY d.next_attempt_at DESC LIMIT %(skips)s)) e
+            WHERE e.subscription_id NOT IN (SELECT c.subscription_id FROM circled c WHERE c.is_due)) e
 ),
 visited AS (
     SELECT n, 0 AS k, NULL AS tenant, subscription_id, lane, due_at
@@ -562,12 +593,11 @@ visited AS (
               FROM webhook_subscriptions s WHERE s.id = v.subscription_id) IS NULL
     UNION ALL
     SELECT v.n, v.k, v.tenant, v.subscription_id, d.lane, d.next_attempt_at
-      FROM circled v
+      FROM found v
      CROSS JOIN LATERAL (
            SELECT d.lane, d.next_attempt_at FROM webhook_deliveries d
             WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = v.subscription_id
             ORDER BY d.lane, d.next_attempt_at LIMIT 1) d
-     WHERE v.is_due
 )
 
 -- name: able_with_tenants
@@ -593,11 +623,14 @@ turns AS MATERIALIZED (
            CASE WHEN v.allowance IS NOT NULL AND f.version IS NULL THEN 0
                 ELSE least(v.room, ceil(%(free)s::float8 / least(8, 1 + count(*) FILTER (WHERE o.wanted > 0) OVER ())))
            END::bigint AS room, o.found, o.wanted
-      FROM (SELECT tenant, count(*) AS found, sum(wanted) AS wanted FROM wanting GROUP BY tenant) o
+      FROM (SELECT tenant, count(*) FILTER (WHERE NOT is_stopped) AS found, sum(wanted) AS wanted, bool_or(is_stopped) AS is_stopped
+              FROM (SELECT tenant, wanted, false FROM wanting UNION ALL SELECT tenant, 0, true FROM stopped) AS o(tenant, wanted, is_stopped)
+             GROUP BY tenant) o
       JOIN tenants v ON v.tenant = o.tenant
       LEFT JOIN LATERAL (
            SELECT f.version FROM webhook_tenant_flows f
-            WHERE f.tenant = v.tenant AND (o.found >= %(depth)s OR o.wanted > 0 AND (o.found > 1 OR v.allowance IS NOT NULL))
+            WHERE f.tenant = v.tenant
+              AND (o.is_stopped OR o.found >= %(depth)s OR o.wanted > 0 AND (o.found > 1 OR v.allowance IS NOT NULL))
               AND f.version = v.version                -- guard: nobody has taken from the tenant since
               FOR NO KEY UPDATE OF f SKIP LOCKED) f ON true
 ),
@@ -613,18 +646,22 @@ able AS MATERIALIZED (
 -- name: summary_with_tenants
 -- What is left of each tenant's limits. Deliveries on their way to the DLQ cost no tokens.
 tenants_left AS MATERIALIZED (
-    SELECT v.tenant, v.rate, v.tokens - coalesce(m.sent, 0) AS tokens, v.allowance - coalesce(m.taken, 0) AS allowance, m.served
+    SELECT v.tenant, v.rate, v.tokens - coalesce(m.sent, 0) AS tokens, v.allowance - coalesce(m.taken, 0) AS allowance, m.served,
+           m.served_k
       FROM tenants v
       LEFT JOIN (SELECT tenant, count(*) AS taken, count(*) FILTER (WHERE isfinite(due_by)) AS sent,
-                        (array_agg(subscription_id ORDER BY k DESC))[1] AS served
+                        (array_agg(subscription_id ORDER BY k DESC))[1] AS served, max(k) AS served_k
                    FROM moved WHERE tenant IS NOT NULL GROUP BY tenant) m ON m.tenant = v.tenant
 ),
 -- A turn that took nothing although slots remained moves on too, past the subscriptions that could not start.
 tenants_spent AS (
     UPDATE webhook_tenant_flows f
        SET version = f.version + 1, tokens = coalesce(l.tokens, f.tokens), refilled_at = (SELECT now FROM t),
-           served = coalesce(l.served, (SELECT o.subscription_id FROM able o WHERE o.tenant = l.tenant
-                                         ORDER BY least(o.wanted, o.allowance) > 0 DESC, o.k DESC LIMIT 1))
+           served = coalesce(
+               (SELECT s.subscription_id FROM stopped s WHERE s.tenant = l.tenant AND (l.served_k <= s.k) IS NOT TRUE),
+               l.served,
+               (SELECT o.subscription_id FROM able o WHERE o.tenant = l.tenant
+                 ORDER BY least(o.wanted, o.allowance) > 0 DESC, o.k DESC LIMIT 1))
       FROM tenants_left l
      WHERE f.tenant = l.tenant AND f.tenant = ANY (ARRAY(SELECT tenant FROM turns WHERE is_locked))
        AND (l.served IS NOT NULL OR %(only)s::uuid[] IS NULL AND (SELECT count(*) FROM picked) < %(slots)s)
@@ -636,7 +673,8 @@ summary AS MATERIALIZED (
            (SELECT max(tenant) FROM walked_tenants) AS last_tenant, (SELECT max(tenant) FROM picked) AS picked_tenant,
            array_agg(tenant) AS tenants, array_agg(CASE WHEN tokens < 1 THEN 'rate' ELSE 'slot' END) AS tenant_reasons,
            least(min((1 - tokens) / rate) FILTER (WHERE tokens < 1),
-                 (SELECT extract(epoch FROM min(due_at - now)) FROM circled, t WHERE due_at > now)) AS tenant_due_in,
+                 (SELECT extract(epoch FROM min(due_at - now)) FROM circled, t WHERE due_at > now),
+                 (SELECT extract(epoch FROM min(next_due_at - now)) FROM stopped, t)) AS tenant_due_in,
            ARRAY(SELECT tenant FROM turns WHERE found >= %(depth)s OR wanted > 0) AS may_have_more, true AS has_tenants
       FROM tenants_left WHERE allowance <= 0
 )

@@ -5,6 +5,7 @@ Alembic and SQLAlchemy take 30 MB, so only the functions that migrate import the
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -25,6 +26,8 @@ from fencepost.store.lists import fetch_value
 
 ROLES = rights.ROLES
 _LOCK = 0x66656E6365  # "fence": one migration at a time in one database
+_INDEX = re.compile(r"^CREATE INDEX (\w+) ON (\w+)([^;]+);", re.MULTILINE)
+_IS_VALID = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(name)s)"
 
 
 def migrate(url: str, schema: str = "public", *, patience: timedelta = timedelta(minutes=1)) -> str:
@@ -189,6 +192,26 @@ def execute_sql(*names: str) -> Connection[Any]:
     for name in names:
         conn.execute((resource("migrations") / "sql" / name).read_bytes())
     return conn
+
+
+def build_indexes(conn: Connection[Any], name: str) -> None:
+    """Commit, and build the missing indexes of a file from ``migrations/sql`` concurrently."""
+    text = (resource("migrations") / "sql" / name).read_text(encoding="utf-8")
+    conn.commit()
+    conn.autocommit = True
+    try:
+        for index, table, definition in _INDEX.findall(text):
+            if fetch_value(conn, _IS_VALID, {"name": index}):
+                continue
+            # A new installation need not wait for the application's transactions.
+            size = fetch_value(conn, "SELECT pg_relation_size(%(table)s)", {"table": table})
+            how, wait = ("CONCURRENTLY", "30s") if size else ("", "2s")
+            conn.execute("SELECT set_config('lock_timeout', %s, false)", (wait,))
+            conn.execute(f"DROP INDEX {how} IF EXISTS {index}".encode())  # left by a failed build
+            conn.execute(f"CREATE INDEX {how} {index} ON {table}{definition}".encode())
+    finally:
+        if not conn.closed:
+            conn.autocommit = False
 
 
 def execute_in_views(name: str) -> None:

@@ -79,6 +79,7 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "tenant_cursor": "",
             "common_room": BATCH,
             "depth": 16,
+            "skips": 32,
             "free": None,
             "tenant_room": BATCH,
             "known_tenants": [],

@@ -156,8 +156,8 @@ def test_a_locked_or_refused_row_does_not_use_up_its_tenants_limit(own, superuse
         assert by_subscription(claim(own)) + by_subscription(claim(own)) == {well: 1}
 
 
-def crowd(db, tenant, count):
-    """Add subscriptions with two due deliveries each. ``tenant`` is an expression of ``n``."""
+def crowd(db, tenant, count, due="now()"):
+    """Add subscriptions with two deliveries each. ``tenant`` is an expression of ``n``."""
     db.execute(
         f"""
         WITH s AS (
@@ -168,7 +168,7 @@ def crowd(db, tenant, count):
             RETURNING id, tenant)
         INSERT INTO webhook_deliveries (id, event_id, subscription_id, tenant, event_type,
                                         current_state, seq, next_attempt_at)
-        SELECT fencepost_uuid7(now()), gen_random_uuid(), id, tenant, 'a', 'ENCRYPTED', 2, now()
+        SELECT fencepost_uuid7(now()), gen_random_uuid(), id, tenant, 'a', 'ENCRYPTED', 2, {due}
           FROM s, generate_series(1, 2);
         ANALYZE webhook_deliveries, webhook_subscriptions, webhook_flows, webhook_tenants,
                 webhook_tenant_flows
@@ -208,6 +208,54 @@ def test_a_claim_does_not_read_the_backlog_of_a_lone_subscription(own):
     for mode in ("force_custom_plan", "force_generic_plan"):
         rows, _ = reads(own, mode, share=32)
         assert rows < 1000
+
+
+@pytest.mark.slow
+def test_a_claim_does_not_read_all_sleeping_retries_of_a_tenant(own):
+    endpoints(own, "acme", each=3000, due=TOMORROW)
+    endpoints(own, "acme", each=3000, state="paused", paused_reason="x")
+    endpoints(own, "acme", each=8)
+    crowd(own, "'acme'", 3000, due=TOMORROW)
+    for mode in ("force_custom_plan", "force_generic_plan"):
+        rows, buffers = reads(own, mode, share=8)
+        assert rows < 1000
+        assert buffers < 2500
+
+
+def among_sleepers(db):
+    """Return the subscriptions of a tenant that has several turns' worth with nothing due."""
+    crowd(db, "'acme'", 150, due=TOMORROW)
+    return [id_ for (id_,) in db.execute("SELECT id FROM webhook_subscriptions ORDER BY id")]
+
+
+def test_what_is_due_or_next_is_found_at_once_among_sleeping_retries(own):
+    subs = among_sleepers(own)
+    make_deliveries(own, subs[-1], due="fencepost_now() + interval '1 hour'")
+    assert claim(own).due_in == pytest.approx(3600, abs=600)
+    for sub in subs[::25]:
+        make_deliveries(own, sub)
+    assert by_subscription(claim(own)) == dict.fromkeys(subs[::25], 1)
+
+
+def test_backlogs_among_sleeping_retries_take_turns(own):
+    busy = among_sleepers(own)[-3:]
+    for sub in busy:
+        make_deliveries(own, sub, 30, due="now() - n * interval '1 second'")
+    served = Counter()
+    for _ in range(20):
+        served += by_subscription(claim(own, Room(slots=1, share=1)))
+    assert (served.total(), served.keys()) == (20, set(busy))
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_turns_go_around_sleeping_retries_to_a_removed_subscription(own, is_busy):
+    subs = among_sleepers(own)
+    own.execute("UPDATE webhook_subscriptions SET removed_at = now() WHERE id = %s", (subs[-1],))
+    served = Counter()
+    for _ in range(6):
+        make_deliveries(own, subs[0], int(is_busy))
+        served += by_subscription(claim(own))
+    assert served == Counter({subs[-1]: 2, subs[0]: 6 * is_busy})
 
 
 # Limits
