@@ -23,6 +23,7 @@ _PARTS: Final = {
     "matches": _SQL.matches,
     "recipients": _SQL.recipients,
     "pairs": _SQL.pairs,
+    "past_held": _SQL.past_held,
     "in_outbox": _SQL.waiting.format(
         outbox="webhook_outbox",
         may_have_refs="false",

@@ -129,7 +129,7 @@ SELECT o.id, o.event_id, e.payload_bytes AS size,
        (SELECT true FROM webhook_subscriptions s WHERE s.filter IS NOT NULL AND s.removed_at IS NULL
          ORDER BY coalesce(s.tenant, '') LIMIT 1) IS TRUE AS may_be_filtered
   FROM {outbox} o
-  JOIN webhook_events e ON e.id = o.event_id
+ CROSS JOIN LATERAL (SELECT * FROM webhook_events e WHERE e.id = o.event_id OFFSET 0) e   -- by key, or all events may be hashed
  WHERE o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
    AND {is_not_held}
 
@@ -138,8 +138,12 @@ SELECT o.id, o.event_id, e.payload_bytes AS size,
 (NOT (SELECT webhook_held_tenants()) && ARRAY[coalesce({tenant}, ''), '*']
  OR {tenant} IS NULL AND (SELECT starts_with(a.event_type, 'fencepost.') FROM webhook_events a WHERE a.id = o.event_id))
 
+-- name: past_held
+-- For events without a tenant: starts the scan behind those that are held.
+o.id >= (SELECT webhook_first_unheld_without_tenant())
+
 -- name: lock_outbox
-SELECT * FROM ({in_outbox} ORDER BY o.id LIMIT %(batch)s FOR UPDATE OF o SKIP LOCKED) o
+SELECT * FROM ({in_outbox} AND {past_held} ORDER BY o.id LIMIT %(batch)s FOR UPDATE OF o SKIP LOCKED) o
 UNION ALL
 SELECT * FROM ({in_tenant_outbox} AND o.id >= (SELECT webhook_first_unheld()) ORDER BY o.id LIMIT %(batch)s FOR UPDATE OF o SKIP LOCKED) o
  ORDER BY id
@@ -176,9 +180,9 @@ SELECT * FROM (
             ORDER BY o.tenant, o.id LIMIT (SELECT %(each)s) FOR UPDATE OF o SKIP LOCKED) o
      WHERE t.tenant <> ALL ((SELECT webhook_held_tenants())::text[])
     UNION ALL
-    (SELECT * FROM ({in_outbox} ORDER BY o.id LIMIT %(each)s FOR UPDATE OF o SKIP LOCKED) o
+    (SELECT * FROM ({in_outbox} AND {past_held} ORDER BY o.id LIMIT %(each)s FOR UPDATE OF o SKIP LOCKED) o
      UNION ALL
-     SELECT * FROM ({in_tenant_outbox} AND o.tenant IS NULL
+     SELECT * FROM ({in_tenant_outbox} AND o.tenant IS NULL AND {past_held}
                      ORDER BY o.tenant, o.id LIMIT %(each)s FOR UPDATE OF o SKIP LOCKED) o
       ORDER BY id LIMIT %(each)s)
     OFFSET 0) o

@@ -95,6 +95,32 @@ def test_fan_out_does_not_read_a_held_backlog(shared, api, tenant):
             assert conn.execute(read, ("webhook_tenant_outbox",)).fetchone()[0] < 100
 
 
+@pytest.mark.parametrize("refs", ["NULL", """'{"order": "1"}'"""], ids=["plain", "with references"])
+def test_fan_out_does_not_read_held_events_without_a_tenant(shared, api, tenant, keyring, refs):
+    shared.tenant(tenant, "b")
+    read = """
+        SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
+         WHERE relname ~ '^webhook_(outbox|tenant_outbox|events)'"""
+    with shared.stalled(), connect(shared.b.url, role="worker") as conn:
+        api.subscribe(name="own")
+        shared.b.rows(
+            f"SELECT webhook_publish_json('a.b', '{{}}', refs => {refs})"
+            " FROM generate_series(1, 1000)"
+        )
+        shared.b.rows("VACUUM ANALYZE webhook_outbox, webhook_tenant_outbox")  # of earlier tests
+        prefer_indexes(conn)
+        with conn.transaction():
+            publish_own(conn, [("fencepost.alert", {})], producer=Producer(keyring))
+        shared.b.publish(tenant=tenant)
+        with conn.transaction():
+            before = conn.execute(read).fetchone()[0]
+            assert fanout.look(conn).is_waiting
+            fanout.take_fan_out(conn)
+            rows, _ = fanout.add_turns(conn, fanout.lock_outbox(conn, 200), after="")
+            assert [row.event_type for row in rows] == ["fencepost.alert", "a.b"]
+            assert conn.execute(read).fetchone()[0] - before < 100
+
+
 def test_no_tenant_overtakes_a_held_one_at_an_ordered_subscription_for_all(shared, api, tenant):
     shared.tenant(tenant, "b")
     api.subscribe(name="archive", tenant="*", ordered=True)
