@@ -29,7 +29,7 @@ class Fault(NamedTuple):
 FAULTS: Final = [
     Fault(
         "a shared commit accepts a revoked token",
-        "migrations/sql/0046_publish_calls.sql",
+        "migrations/sql/0058_publish_calls.sql",
         "WHEN is_allowed IS NOT TRUE",
         "WHEN false",
         ("tests/api/test_short_path.py",),

@@ -138,6 +138,9 @@ _WATCHES: Final = {
     "webhook_outbox_doorbell": ("tests/postgres/test_doorbell.py",),
     "webhook_deliveries_replayed": ("tests/postgres/test_replay_outcomes.py",),
     "webhook_rollups_keep_totals": ("tests/dashboard/test_metrics.py",),
+    "webhook_durable": ("tests/postgres/test_durability.py",),
+    "webhook_subscriptions_types": ("tests/postgres/test_former_types.py",),
+    "webhook_tenants_forget_answers": ("tests/api/test_repeats.py",),
 }
 
 
