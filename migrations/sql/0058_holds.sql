@@ -202,42 +202,6 @@ BEGIN
      WHERE e.mark < excluded.mark;
 END $$;
 
--- Before a subscription's copy is written. It counts from its creation, or from when this node heard of it if the owner's clock
--- is ahead. What was fanned out within a second of the edit may have come before its answer, and is not taken for missed.
-CREATE OR REPLACE FUNCTION webhook_copy_subscription() RETURNS trigger
-    LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT
-    AS $$
-DECLARE
-    edited_at CONSTANT timestamptz := CASE TG_OP WHEN 'INSERT' THEN NEW.created_at ELSE NEW.updated_at END;
-    -- Not webhook_holds: a repair copies the mark first.
-    told_at CONSTANT timestamptz := (SELECT min(e.told_at) FROM webhook_edits e WHERE e.kind = 'events' AND e.subject = NEW.id::text
-                                        AND e.mark >= extract(epoch FROM edited_at) * 1000000);
-    heard_at CONSTANT timestamptz := coalesce(told_at, fencepost_now());
-    is_late CONSTANT boolean := heard_at > edited_at + interval '1 second';
-BEGIN
-    IF TG_OP = 'INSERT' AND EXISTS (SELECT FROM webhook_subscriptions s WHERE s.id = NEW.id) THEN
-        RETURN NEW;   -- a repair, which goes on to update the row
-    END IF;
-    IF (NEW.event_type_patterns, NEW.tenant_patterns, NEW.tenant)
-       IS DISTINCT FROM (OLD.event_type_patterns, OLD.tenant_patterns, OLD.tenant) THEN
-        DELETE FROM webhook_late_subscriptions l WHERE l.subscription_id = NEW.id AND l.last_id IS NULL;
-        INSERT INTO webhook_late_subscriptions (subscription_id, since, last_id)
-        SELECT NEW.id, CASE WHEN is_late THEN edited_at ELSE heard_at END, '00000000-0000-0000-0000-000000000000'
-         WHERE is_late OR told_at IS NOT NULL OR EXISTS (SELECT FROM webhook_late_subscriptions l WHERE l.subscription_id = NEW.id)
-            ON CONFLICT (subscription_id) DO UPDATE SET last_id = excluded.last_id;
-    END IF;
-    NEW.created_at := coalesce(OLD.created_at, least(NEW.created_at, heard_at));
-    IF NEW.tenant_since IS NOT NULL THEN
-        NEW.tenant_since := coalesce(OLD.tenant_since, heard_at);
-    END IF;
-    NEW.updated_at := CASE WHEN NEW.config_version = OLD.config_version THEN greatest(NEW.updated_at, OLD.updated_at)
-                           ELSE fencepost_now() END;
-    IF NEW.resumed_at IS DISTINCT FROM OLD.resumed_at THEN
-        DELETE FROM webhook_failing_subscriptions f WHERE f.subscription_id = NEW.id;
-    END IF;
-    RETURN NEW;
-END $$;
-
 -- Before a tenant's copy is updated. Each node erases its own part of a removed tenant.
 CREATE OR REPLACE FUNCTION webhook_copy_tenant() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT
