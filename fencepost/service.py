@@ -48,6 +48,6 @@ class Service:
             self.notify(*before, f"STATUS={' '.join(status.split())[:500]}")
 
     def fail(self, message: str) -> None:
-        """Say why the program ends, on stderr and in its status."""
+        """Report why the program ends, on stderr and in its status."""
         sys.stderr.write(logs.prioritized(message, logging.ERROR) + "\n")
         self.show(message)

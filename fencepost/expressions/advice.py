@@ -1,4 +1,4 @@
-"""What to tell whoever made a mistake in an expression, when saving it or on an event."""
+"""Error messages for an expression, when it is saved or fails on an event."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ _CALENDAR: Final[dict[str, Callable[[datetime], int]]] = {
 
 
 def _require(condition: object) -> bool:
-    """Fail the expression otherwise. ``explaining.py`` words the message."""
+    """Fail the expression otherwise. ``advice.py`` words the message."""
     if not condition:
         raise ValueError
     return True

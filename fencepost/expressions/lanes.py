@@ -28,7 +28,7 @@ QUICK_SECONDS: Final = 0.005
 """The processor time that a job may take in the quick lane."""
 
 TURN_SECONDS: Final = 0.002
-"""A lane chooses anew after this much processor time, or after one longer job."""
+"""A lane picks the next owner after this much processor time, or after one longer job."""
 
 FREE_SECONDS, DETOUR_SECONDS = 0.0005, 0.01
 """What ``try_quickly`` may spend: about what a delivery costs for each job, and so much more."""
@@ -108,7 +108,7 @@ class _Lane:
 
 
 class Lanes:
-    """A quick and a slow lane, for any thread. Whoever submits tasks also has to call ``step``."""
+    """A quick and a slow lane, for any thread. A caller of ``submit`` must also call ``step``."""
 
     def __init__(self, make_sandbox: Callable[..., Sandbox] = Sandbox) -> None:
         self._lanes = {slow: _Lane(make_sandbox(is_gentle=slow)) for slow in (False, True)}
@@ -188,7 +188,7 @@ class Lanes:
             self.step(is_slow=task.is_slow)
 
     def try_quickly(self, jobs: Sequence[Job]) -> list[Result | None]:
-        """Return the results that can be had at once, and None for the rest."""
+        """Return the results of the jobs that are quick, and None for the rest."""
         results: list[Result | None] = [None] * len(jobs)
         order, put_off, left = deque(range(len(jobs))), set(), DETOUR_SECONDS
         while order and left > 0:

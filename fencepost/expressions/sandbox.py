@@ -233,9 +233,8 @@ class Sandbox:
                 log.error("evaluator.failed status=%s error=%r", status, error)  # noqa: TRY400
                 done += [(BROKEN, 0.0)] * (len(jobs) - len(done))
             except BaseException:
-                _close(
-                    self._running
-                )  # its remaining answers must not be taken for the next batch's
+                # Its remaining answers must not be taken for the next batch's.
+                _close(self._running)
                 raise
         return done
 

@@ -143,7 +143,7 @@ class Reading:
 def readings_of(survey: Survey) -> Sequence[Reading]:
     """Return a reading for each subscription that keeps failing, and each reason that blocks any.
 
-    What is the sender's usually hits many subscriptions at once, and opens only one alert.
+    A fault of the sender usually affects many subscriptions, so each such reason opens one alert.
     """
     readings = [
         Reading(AlertKind.SUBSCRIPTION_FAILING, id_, each.failed_share, each.fault.detail)

@@ -157,7 +157,7 @@ def diagnose(signs: Signs) -> Diagnosis:
     has_succeeded = signs.succeeded_at is not None and all(
         at < signs.succeeded_at for at in (failed_at, signs.failing_since) if at
     )
-    if is_broken:  # it is refused at once, so the request of an earlier event may end after it
+    if is_broken:  # refusing takes no time, so the request of an earlier event may end after it
         has_succeeded = signs.is_overtaken
     is_down = (signs.failing_since is not None or is_broken) and not has_succeeded
     is_over = has_succeeded and (failed_at is None or now - failed_at >= QUIET)
