@@ -23,6 +23,8 @@ TELL_VIOLATIONS = (
 ELSEWHERE = "fencepost.test"
 """A name of this machine that is no loopback address to the browser: it trusts those alone."""
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome")
+SHELL = "chromium-headless-shell"
+"""The same engine without a browser's windows and settings. It takes half the processor time."""
 
 
 @dataclass
@@ -59,8 +61,8 @@ def playwright() -> Iterator[Playwright]:
         yield found
 
 
-def launch_options() -> dict[str, Any]:
-    program = next(filter(None, map(shutil.which, PROGRAMS)), None)
+def launch_options(programs=PROGRAMS) -> dict[str, Any]:
+    program = next(filter(None, map(shutil.which, programs)), None)
     if program is None:
         pytest.fail("There is no Chromium on this machine: apt-get install chromium")
     expect.set_options(timeout=LIMIT * 1000)
@@ -72,7 +74,7 @@ def launch_options() -> dict[str, Any]:
 
 @pytest.fixture(scope="session")
 def browser(playwright: Playwright) -> Iterator[Browser]:
-    found = playwright.chromium.launch(**launch_options())
+    found = playwright.chromium.launch(**launch_options((SHELL, *PROGRAMS)))
     yield found
     found.close()
 
