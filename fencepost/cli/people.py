@@ -17,7 +17,6 @@ from fencepost.cli.terminal import (
     print_json,
     print_table,
     print_with_tenants,
-    say,
     tenant_option,
 )
 from fencepost.deliveries.filters import parse_id
@@ -134,14 +133,13 @@ def set_password(name: str, *, password_stdin: bool) -> None:
 def link(name: str) -> None:
     """Print a one-time login link for a user.
 
-    Append the printed path to the dashboard's URL. It is valid for a day, works even after too many
-    failed logins, and allows the user to choose a new password.
+    It is valid for a day, works even after too many failed logins, and allows the user to choose a
+    new password. It begins with FENCEPOST_PUBLIC_URL, or else with the address in FENCEPOST_BIND.
     """
     with session() as db:
         user = people.find_user(db.conn, name)
         secret = people.make_link(db.conn, user.id, actor=actor())
-    click.echo(f"/login/{secret}")
-    say("Append this path to the dashboard's URL.")
+    click.echo(f"{db.settings.base_url}/login/{secret}")
 
 
 @user_command.command("disable", examples=("fencepost user disable dana",))
