@@ -89,9 +89,18 @@ def read_key() -> str | None:
     return key
 
 
+def _read_creating_key() -> str | None:
+    key, promise = read_key(), request.args.get("idempotent")
+    if promise not in {None, "true"}:
+        raise InvalidInputError("idempotent", "idempotent must be true, or be left out.")
+    if promise and key is None:
+        raise InvalidInputError(HEADER, f"With idempotent=true, send the header {HEADER}.")
+    return key
+
+
 def claim(conn: Connection[Any]) -> None:
     """Take the request's key, if it has one. Raise RepeatError, or for a form ConflictError."""
-    if request.endpoint in CREATING and (text := read_key()):
+    if request.endpoint in CREATING and (text := _read_creating_key()):
         # A customer must not use up the keys of the backend that acts for the same tenant.
         key = answers.Key(g.actor.tenant, f"customer {text}" if g.actor.is_customer else text)
         request.environ[_CLAIM] = _Claim(key, current_node())

@@ -9,13 +9,14 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, wraps
-from typing import IO, Any, Final, NoReturn, TypedDict, TypeVar
+from typing import IO, Annotated, Any, Final, Literal, NoReturn, TypedDict, TypeVar
 
 import msgspec
 from flask import current_app, g, request
 from werkzeug.datastructures import MultiDict
 from werkzeug.exceptions import ClientDisconnected, HTTPException
 
+from fencepost.dashboard import repeats
 from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.security import client_socket
 from fencepost.errors import InvalidInputError
@@ -283,6 +284,15 @@ class Window:
     before: str | None = None
 
 
+class Creating(TypedDict, total=False):
+    """The query parameters of a route that takes an idempotency key."""
+
+    idempotent: Annotated[
+        Literal["true"],
+        msgspec.Meta(description="refuse the call unless its `Idempotency-Key` is honoured"),
+    ]
+
+
 def takes(shape: type[Any]) -> Callable[[View], View]:
     """Declare a route's query parameters as a ``TypedDict``. By default it accepts none."""
 
@@ -295,7 +305,8 @@ def takes(shape: type[Any]) -> Callable[[View], View]:
 
 def parameters_of(view: Callable[..., Any]) -> Mapping[str, Parameter]:
     """Return a route's declared query parameters by name."""
-    return _parameters_of(getattr(view, "query_shape", NoParameters))
+    is_creating = f"api.{view.__name__}" in repeats.CREATING
+    return _parameters_of(getattr(view, "query_shape", Creating if is_creating else NoParameters))
 
 
 @cache

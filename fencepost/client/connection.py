@@ -38,6 +38,7 @@ _LARGEST_PAGE: Final = 100
 _LONGEST_WAIT: Final = timedelta(minutes=1)
 _RETRYABLE: Final = frozenset({429, 502, 503, 504})
 _NOT_PROCESSED: Final = frozenset({429, 503})
+_IDEMPOTENT: Final = "idempotent"  # the query parameter
 
 
 class _SystemTrust(HTTPAdapter):
@@ -76,31 +77,47 @@ class Connection:
         """Close pooled connections."""
         self._session.close()
 
-    def send(self, method: str, path: str, **options: Any) -> requests.Response:  # noqa: ANN401
-        """Send a request, retrying reads, idempotent publishes and requests that had no effect."""
-        is_safe = method == "GET" or path.startswith(f"{PREFIX}/events")
-        attempt = 1
+    def send(
+        self,
+        method: str,
+        path: str,
+        *,
+        is_creating: bool = False,
+        **options: Any,  # noqa: ANN401
+    ) -> requests.Response:
+        """Send a request, retrying reads, publishes, creating calls and what had no effect.
+
+        A creating call has ``?idempotent=true``. A server that would ignore its idempotency key
+        does not know that parameter and refuses the call, so it never takes effect twice, even
+        where one address leads to servers of both kinds.
+        """
+        is_safe = is_creating or method == "GET" or path.startswith(f"{PREFIX}/events")
+        sent = {**options, "params": {_IDEMPOTENT: "true"}} if is_creating else options
+        attempt, is_in_doubt = 1, False
         while True:
             is_last = attempt == self._policy.max_attempts
             retry_after = None
             try:
-                response = self._request(method, path, options)
+                response = self._request(method, path, sent)
             except requests.RequestException as error:
-                if is_last or not (is_safe or _failed_to_connect(error)):
+                is_in_doubt |= not _failed_to_connect(error)
+                if is_last or (is_in_doubt and not is_safe):
                     raise NoAnswerError(f"{method} {path}: {error}") from error
             else:
                 if response.ok and not response.is_redirect:
-                    if method == "GET" and (away := response.headers.get(NODES_AWAY)):
-                        message = f"{path} may be incomplete ({NODES_AWAY}: {away})"
-                        warnings.warn(message, IncompleteWarning, stacklevel=2)
-                    if behind := response.headers.get(NOT_IN_FORCE):
-                        message = f"{method} {path} is not in force yet ({NOT_IN_FORCE}: {behind})"
-                        warnings.warn(message, IncompleteWarning, stacklevel=2)
+                    _warn_if_incomplete(method, path, response)
                     return response
-                if is_last or response.status_code not in (
-                    _RETRYABLE if is_safe else _NOT_PROCESSED
-                ):
-                    raise error_of(response)
+                refusal = error_of(response)
+                if is_creating and _is_from_older_server(refusal):
+                    if not is_in_doubt:
+                        return self.send(method, path, **options)
+                    if is_last:
+                        message = "an answer was lost, and this server cannot repeat it"
+                        raise NoAnswerError(f"{method} {path}: {message}") from refusal
+                elif is_last or refusal.status not in (_RETRYABLE if is_safe else _NOT_PROCESSED):
+                    raise refusal
+                else:
+                    is_in_doubt |= refusal.status not in _NOT_PROCESSED
                 retry_after = parse_retry_after(
                     response.headers.get("Retry-After"), datetime.now(UTC)
                 )
@@ -128,10 +145,13 @@ class Connection:
         return cast("Shape", self.send("GET", _path(segments), params=params).json())
 
     def post(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
-        """POST the fields that are not None. Retries have the same idempotency key."""
-        body = _as_json({name: value for name, value in fields.items() if value is not None})
-        headers = {"Idempotency-Key": uuid.uuid4().hex}
-        return cast("Shape", self.send("POST", _path(segments), json=body, headers=headers).json())
+        """POST the fields that are not None."""
+        return cast("Shape", self.send("POST", _path(segments), **_posting(fields)).json())
+
+    def create(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
+        """Like ``post``, for a route that takes an idempotency key. Lost answers are retried."""
+        response = self.send("POST", _path(segments), is_creating=True, **_posting(fields))
+        return cast("Shape", response.json())
 
     def patch(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
         """PATCH the fields. None resets a field to its default."""
@@ -154,6 +174,25 @@ class Connection:
     def _authorize(self, request: requests.PreparedRequest) -> requests.PreparedRequest:
         request.headers["Authorization"] = f"Bearer {self._token}"
         return request
+
+
+def _warn_if_incomplete(method: str, path: str, response: Response) -> None:
+    if method == "GET" and (away := response.headers.get(NODES_AWAY)):
+        message = f"{path} may be incomplete ({NODES_AWAY}: {away})"
+        warnings.warn(message, IncompleteWarning, stacklevel=3)
+    if behind := response.headers.get(NOT_IN_FORCE):
+        message = f"{method} {path} is not in force yet ({NOT_IN_FORCE}: {behind})"
+        warnings.warn(message, IncompleteWarning, stacklevel=3)
+
+
+def _is_from_older_server(refusal: ApiError) -> bool:
+    return (refusal.status, refusal.field) == (HTTPStatus.UNPROCESSABLE_ENTITY, _IDEMPOTENT)
+
+
+def _posting(fields: dict[str, object]) -> dict[str, Any]:
+    """Return the body without the fields that are None, and a key that all retries share."""
+    body = _as_json({name: value for name, value in fields.items() if value is not None})
+    return {"json": body, "headers": {"Idempotency-Key": uuid.uuid4().hex}}
 
 
 def _as_json(fields: dict[str, object]) -> object:

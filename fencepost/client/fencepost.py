@@ -23,9 +23,10 @@ _NDJSON = "application/x-ndjson"
 class Fencepost:
     """A client for one Fencepost server. Use one instance per thread.
 
-    Reads, publishes and requests known to have had no effect are retried if the server is
-    unavailable or rate limits them. Other requests are sent once. Methods raise ``ApiError`` or a
-    subclass for an error response, and ``NoAnswerError`` if there is no response.
+    Reads, publishes and calls that create something are retried if the server is unavailable, rate
+    limits them or does not answer. Idempotency keys make them take effect once. Other requests are
+    retried only if they are known to have had no effect. Methods raise ``ApiError`` or a subclass
+    for an error response, and ``NoAnswerError`` if there is no response.
 
     Args:
         url: The dashboard's URL without ``/api/v1``, such as ``https://hooks.example.com``.

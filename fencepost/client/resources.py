@@ -89,7 +89,7 @@ class Deliveries(_Resource):
 
     def replay(self, delivery_id: Id, *, reason: str | None = None) -> shapes.Delivery:
         """Send a delivery again."""
-        return self._api.post(shapes.Delivery, "deliveries", delivery_id, "replay", reason=reason)
+        return self._api.create(shapes.Delivery, "deliveries", delivery_id, "replay", reason=reason)
 
     def discard(self, delivery_id: Id, *, reason: str | None = None) -> shapes.Delivery:
         """Discard a delivery."""
@@ -110,7 +110,7 @@ class Replays(_Resource):
         **traits: Unpack[DeliveryTraits],
     ) -> shapes.DetailedReplay:
         """Select and count the deliveries to replay. ``state`` defaults to the DLQ."""
-        return self._api.post(
+        return self._api.create(
             shapes.DetailedReplay,
             "replays",
             filter=scope(since, until, traits),
@@ -149,7 +149,7 @@ class Replays(_Resource):
 
     def redraft(self, replay_id: Id) -> shapes.DetailedReplay:
         """Draft the deliveries that a cancelled or failed replay did not reach."""
-        return self._api.post(shapes.DetailedReplay, "replays", replay_id, "redraft")
+        return self._api.create(shapes.DetailedReplay, "replays", replay_id, "redraft")
 
     def wait(self, replay_id: Id, *, timeout: float) -> shapes.DetailedReplay:
         """Wait for a replay to finish, or raise ``TimeoutError`` after ``timeout`` seconds."""
@@ -171,7 +171,7 @@ class Replays(_Resource):
     ) -> shapes.DetailedReplay:
         """Count the events that a subscription missed. ``start`` sends them."""
         period = scope(since, "-0s" if until is None else until)
-        return self._api.post(
+        return self._api.create(
             shapes.DetailedReplay,
             "subscriptions",
             subscription_id,
@@ -196,7 +196,7 @@ class Discards(_Resource):
     ) -> shapes.Discard:
         """Select and count the deliveries to discard. ``state`` defaults to the DLQ."""
         filter_ = scope(since, until, traits)
-        return self._api.post(shapes.Discard, "discards", filter=filter_, reason=reason)
+        return self._api.create(shapes.Discard, "discards", filter=filter_, reason=reason)
 
     def start(
         self, discard_id: Id, *, reason: str | None = None, confirm: int | None = None
@@ -226,7 +226,7 @@ class Subscriptions(_Resource):
         self, name: str, url: str, *, secret: str | None = None, **terms: Unpack[Terms]
     ) -> shapes.SubscriptionWithSecret:
         """Create a subscription, and return it with its signing secret."""
-        return self._api.post(
+        return self._api.create(
             shapes.SubscriptionWithSecret,
             "subscriptions",
             name=name,
@@ -274,7 +274,7 @@ class Subscriptions(_Resource):
         """Create a signing secret. The old one stays valid for ``overlap``, by default a day."""
         seconds = None if overlap is None else overlap.total_seconds()
         path = ("subscriptions", subscription_id, "rotate-secret")
-        return self._api.post(shapes.SubscriptionWithSecret, *path, overlap_seconds=seconds)
+        return self._api.create(shapes.SubscriptionWithSecret, *path, overlap_seconds=seconds)
 
     def revoke_secret(self, subscription_id: Id) -> shapes.RevokedSecrets:
         """Revoke old secrets that are still valid after a rotation."""
@@ -291,7 +291,7 @@ class Subscriptions(_Resource):
 
     def test(self, subscription_id: Id, *, event_type: str | None = None) -> shapes.Published:
         """Publish a test event, or a described type's example, to this subscription only."""
-        return self._api.post(
+        return self._api.create(
             shapes.Published, "subscriptions", subscription_id, "test", event_type=event_type
         )
 
@@ -309,7 +309,7 @@ class EventTypes(_Resource):
 
     def create(self, name: str, **fields: Unpack[EventTypeChange]) -> shapes.DetailedCatalogueEntry:
         """Describe a type."""
-        return self._api.post(shapes.DetailedCatalogueEntry, "event-types", name=name, **fields)
+        return self._api.create(shapes.DetailedCatalogueEntry, "event-types", name=name, **fields)
 
     def update(self, name: str, **fields: Unpack[EventTypeChange]) -> shapes.DetailedCatalogueEntry:
         """Change the given fields. None removes an example or a schema."""
@@ -353,7 +353,7 @@ class Tenants(_Resource):
 
         In a fleet it lives on ``node``, or else on the owner.
         """
-        return self._api.post(shapes.Tenant, "tenants", tenant=tenant, node=node, **limits)
+        return self._api.create(shapes.Tenant, "tenants", tenant=tenant, node=node, **limits)
 
     def list(self) -> Iterator[shapes.Tenant]:
         """List tenants by id, without removed ones."""
@@ -381,7 +381,7 @@ class Tenants(_Resource):
 
     def portal_link(self, tenant: str, **terms: Unpack[shapes.PortalTerms]) -> shapes.PortalLink:
         """Create a link that logs in to the tenant's portal once."""
-        return self._api.post(shapes.PortalLink, *self._path(tenant), "portal-link", **terms)
+        return self._api.create(shapes.PortalLink, *self._path(tenant), "portal-link", **terms)
 
     def end_sessions(self, tenant: str) -> shapes.Tenant:
         """End the tenant's portal sessions and unused links."""
@@ -397,7 +397,7 @@ class Users(_Resource):
 
     def add(self, name: str, *, role: str) -> shapes.UserWithLogin:
         """Add a user. They set a password at ``login_url``, which is returned only once."""
-        return self._api.post(shapes.UserWithLogin, "users", name=name, role=role)
+        return self._api.create(shapes.UserWithLogin, "users", name=name, role=role)
 
     def all(self) -> list[shapes.User]:
         """List users by name, including disabled ones."""
@@ -413,7 +413,7 @@ class Users(_Resource):
 
     def reset_password(self, user_id: Id) -> shapes.UserWithLogin:
         """Clear a user's password. They set a new one at ``login_url``."""
-        return self._api.post(shapes.UserWithLogin, "users", user_id, "reset-password")
+        return self._api.create(shapes.UserWithLogin, "users", user_id, "reset-password")
 
     def disable(self, user_id: Id) -> shapes.User:
         """Disable a user immediately."""
@@ -433,7 +433,7 @@ class Tokens(_Resource):
 
     def create(self, name: str, *, role: str, **terms: Unpack[TokenTerms]) -> shapes.TokenWithText:
         """Create a token. Its secret text is returned only once."""
-        return self._api.post(shapes.TokenWithText, "tokens", name=name, role=role, **terms)
+        return self._api.create(shapes.TokenWithText, "tokens", name=name, role=role, **terms)
 
     def all(self, *, tenant: str | None = None) -> list[shapes.Token]:
         """List tokens, newest first, including revoked and expired ones."""

@@ -38,7 +38,7 @@ def _asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
     send = HTTPAdapter.send
 
     def noting(self: HTTPAdapter, request: requests.PreparedRequest, **options: Any) -> Any:
-        asked.append((str(request.method).lower(), str(request.path_url).partition("?")[0]))
+        asked.append((str(request.method).lower(), str(request.path_url)))
         return send(self, request, **options)
 
     monkeypatch.setattr(HTTPAdapter, "send", noting)
@@ -61,9 +61,12 @@ def test_every_operation_can_be_reached(
     use_tenants(fencepost, "acme")
     for path, operations in describe_api(app)["paths"].items():
         pattern = re.compile(re.sub(r"\{\w+\}", "[^/]+", path))
-        for method in operations:
-            reached = any(method == verb and pattern.fullmatch(place) for verb, place in asked)
-            assert reached, f"{method} {path}"
+        for method, operation in operations.items():
+            calls = [place.partition("?") for verb, place in asked if verb == method]
+            queries = [query for place, _, query in calls if pattern.fullmatch(place)]
+            assert queries, f"{method} {path}"
+            if any(each["name"] == "idempotent" for each in operation.get("parameters", ())):
+                assert set(queries) == {"idempotent=true"}, path
 
 
 def use_events(fencepost: Fencepost) -> None:
@@ -247,7 +250,7 @@ def test_what_may_have_happened_is_not_done_twice(answer: Answer, made: int) -> 
     script = in_turn(answer, Answer(body=b"{}"))
     with Receiver(script) as server, Fencepost(server.url, "t") as client:
         try:
-            client.deliveries.replay(uuid4())
+            client.deliveries.discard(uuid4())
         except (errors.UnavailableError, errors.NoAnswerError):
             assert made == 1
         assert len(server.requests) == made

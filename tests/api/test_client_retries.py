@@ -1,0 +1,75 @@
+"""The client repeats a creating call whose answer was lost, and never makes twins."""
+
+from __future__ import annotations
+
+import os
+from datetime import timedelta
+from uuid import uuid4
+
+import pytest
+import requests
+from requests.adapters import HTTPAdapter
+
+from fencepost.client import Fencepost, NoAnswerError
+from fencepost.deliveries.retry import RetryPolicy
+from support.dashboard import free_port, start, stop
+from support.programs import of_release
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def old_site(environment, tmp_path_factory):
+    """A dashboard of 0.3.0 on the same database. It ignores the keys of creating calls."""
+    folder, address = tmp_path_factory.mktemp("old"), f"127.0.0.1:{free_port()}"
+    environ = of_release("0.3.0", {**os.environ, **environment, "FENCEPOST_BIND": address}, folder)
+    process = start(environ, folder / "log", f"http://{address}")
+    yield f"http://{address}"
+    stop(process)
+
+
+@pytest.mark.parametrize(
+    ("script", "is_answered", "made"),
+    [
+        ("new-lost new", True, 1),
+        ("new-502 new-lost new", True, 1),
+        ("old old", True, 1),
+        ("old old-lost", False, 1),
+        ("new-lost old new", True, 1),
+        ("new-502 old old", False, 1),
+        ("old-lost new", True, 1),
+        ("old-lost old old", False, 0),
+    ],
+)
+def test_a_creating_call_takes_effect_once_whichever_release_answers(
+    site, old_site, role_tokens, owner, monkeypatch, script, is_answered, made
+):
+    steps, send, name = script.split(), HTTPAdapter.send, uuid4().hex
+
+    def balance(adapter, request, **options):
+        release, _, fate = steps.pop(0).partition("-")
+        request.url = {"new": site, "old": old_site}[release] + request.path_url
+        response = send(adapter, request, **options)
+        if fate == "lost":
+            response.close()
+            raise requests.ConnectionError("the answer was lost")
+        response.status_code = int(fate or response.status_code)
+        return response
+
+    monkeypatch.setattr(HTTPAdapter, "send", balance)
+    monkeypatch.setattr(RetryPolicy, "delay", lambda *_: timedelta())
+    with Fencepost(site, role_tokens["admin"], retries=2) as client:
+        if is_answered:
+            assert client.subscriptions.create(name, "http://127.0.0.1:9009/")["secret"]
+        else:
+            with pytest.raises(NoAnswerError):
+                client.subscriptions.create(name, "http://127.0.0.1:9009/")
+    assert not steps
+    count = "SELECT count(*) FROM webhook_subscriptions WHERE name = %s"
+    assert owner.execute(count, (name,)).fetchone() == (made,)
+
+
+@pytest.mark.parametrize(("value", "field"), [("true", "Idempotency-Key"), ("0", "idempotent")])
+def test_the_parameter_needs_a_key(api, value, field):
+    refusal = api.post(f"/tenants?idempotent={value}", json={"tenant": "a"}, status=422)
+    assert refusal["field"] == field
