@@ -28,7 +28,7 @@ from fencepost.dashboard.database import Replica
 from fencepost.dashboard.live import FleetSource, Hub
 from fencepost.dashboard.models import db
 from fencepost.dashboard.pools import Pools
-from fencepost.dashboard.runtime import Coalescer, Runtime, runtime
+from fencepost.dashboard.runtime import Coalescer, Runtime
 from fencepost.encryption.kms import Purpose, WrappedKey
 from fencepost.resources import resource
 from fencepost.settings import Settings
@@ -70,12 +70,6 @@ class KeyStore:
     def _store(self) -> DatabaseKeyStore:
         settings = replace(self.settings, database_url=self.pools.answering_url())
         return DatabaseKeyStore(settings, "dashboard")
-
-
-def _fetch_sealing_key() -> None:
-    """Wait for AWS KMS before publishing takes a connection. The view reports a failure."""
-    if request.endpoint in admission.PUBLISHING:
-        _ = runtime().keyring.can_seal
 
 
 def _region_delay(hub: Hub) -> float:
@@ -126,7 +120,6 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     errors.init_app(app)
     admission.init_app(app)
     auth.init_app(app)
-    app.before_request(_fetch_sealing_key)
     security.protect_forms(app)
     window.init_app(app)
     layout.init_app(app)

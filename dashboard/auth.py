@@ -20,7 +20,7 @@ from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
 from fencepost.accounts import CUSTOMER, SESSION_SECONDS
-from fencepost.dashboard import admission, customers, fleet, tabs
+from fencepost.dashboard import admission, customers, fleet, keys, tabs
 from fencepost.dashboard.database import bind, connection, transaction
 from fencepost.dashboard.models import db
 from fencepost.dashboard.runtime import (
@@ -224,10 +224,7 @@ def authorize() -> None:
             return
         raise Unauthorized
     fleet.failing_over(partial(fleet.require_current, actor.id, actor.tenant))
-    if actor.tenant is not None:
-        may_publish = actor.role.may(Role.OPERATOR) and not actor.is_customer
-        admission.identify(actor.tenant, may_publish=may_publish)
-        fleet.failing_over(partial(bind, actor.tenant))
+    _admit(actor)
     named = (request.view_args or {}).get("tenant")
     denial = _deny(actor, needed, named)
     if denial is not None:
@@ -239,6 +236,16 @@ def authorize() -> None:
         g.now = fleet.failing_over(_read_time)
     if named is not None:
         check_tenant(named)
+
+
+def _admit(actor: Actor) -> None:
+    """Wait for the tenant's turn and for AWS KMS, then confine the request to the tenant."""
+    if actor.tenant is not None:
+        may_publish = actor.role.may(Role.OPERATOR) and not actor.is_customer
+        admission.identify(actor.tenant, may_publish=may_publish)
+    keys.fetch()
+    if actor.tenant is not None:
+        fleet.failing_over(partial(bind, actor.tenant))
 
 
 def _read_time() -> datetime:

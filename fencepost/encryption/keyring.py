@@ -141,6 +141,11 @@ class Keyring:
         except KeyUnavailableError:
             return False
 
+    def prefetch(self, key_ids: Sequence[str]) -> None:
+        """Load the sealing key and these keys from AWS KMS, so that using them never waits."""
+        if self.wrapped is not None:
+            self.wrapped.prefetch([None, *key_ids] if self.is_kms_first else key_ids)
+
     def __repr__(self) -> str:
         return f"Keyring({', '.join(self.key_ids)})"
 

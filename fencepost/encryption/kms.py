@@ -11,7 +11,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Any, Final, Literal, Protocol, TypeVar
@@ -36,6 +36,7 @@ _TRIES: Final = 2
 _LIMIT_SECONDS: Final = 10  # includes fetching credentials from AWS STS or another program
 _REFRESH_SECONDS: Final = 300.0  # how often to check for a rotated key
 _PAUSE_SECONDS: Final = 5.0  # after a failure, so that not every page and batch waits for KMS
+_RETRY_WAIT_SECONDS: Final = 1.0  # for a prefetch that has failed before
 
 _KEY_HINTS: Final = MappingProxyType(
     {
@@ -211,6 +212,7 @@ class WrappedKeys:
     """The KMS-wrapped keys of one setting. The first of ``kms_keys`` wraps new keys.
 
     Producers have no key store (``key_store``). They read the keys themselves and call ``load``.
+    A process that uses keys inside transactions calls ``prefetch`` before each.
     """
 
     def __init__(
@@ -232,8 +234,16 @@ class WrappedKeys:
         self._primary: set[str] = set()  # ids of opened keys that the first KMS key wraps
         self._newest: WrappedKey | None = None  # the newest of those, used for sealing
         self._refresh_at = clock()
+        self._prefetching: Future[None] | None = None
+        self._is_prefetched = False
+        self._missed: set[str] = set()  # ids that ``find`` could not return
         self._failures: dict[str | None, tuple[float, str]] = {}
         """Retry time and reason by key id. Under None: an outage, or no sealing key."""
+
+    @property
+    def purpose(self) -> Purpose:
+        """What the keys encrypt."""
+        return self._purpose
 
     @property
     def trouble(self) -> str | None:
@@ -255,19 +265,43 @@ class WrappedKeys:
         """Unwrap any new keys. Keys that are already loaded are kept, even on failure."""
         self._refresh(lambda _: stored, None)
 
+    def prefetch(self, wanted: Sequence[str | None]) -> None:
+        """Load the keys with these ids. None stands for the sealing key.
+
+        From now on, only this method refreshes keys and retries failures. It waits only briefly
+        for a retry, which then goes on in the background, because the caller may need no key.
+        """
+        self._is_prefetched = True
+        # A retired KMS key refuses its keys for good, so retry only those that something needs.
+        needless = set(self._failures) - self._missed - {None}
+        due = [each for each in wanted if each not in needless and self._should_refresh(each)]
+        store = self._store
+        if store is None or not due:
+            return
+
+        def fetch() -> None:
+            for each in due:
+                self._refresh(store.read, each)
+
+        is_retry = all(map(self._has_failed, due))
+        running = self._prefetching
+        if running is None or running.done():
+            running = self._prefetching = _in_background(fetch)
+        if wait([running], _RETRY_WAIT_SECONDS if is_retry else None).done:
+            running.result()
+
     def sealing_id(self) -> str:
         """Return the newest key id under the first KMS key, or raise KeyUnavailableError."""
-        if self._store is not None and self._should_refresh(None):
-            self._refresh(self._store.read, None)
+        self._fetch_on_use(None)
         if self._newest is None:
             raise KeyUnavailableError(self.trouble or "this process has not read its keys yet")
         return self._newest.id
 
     def find(self, key_id: str) -> bytes:
         """Return a key, loading it if necessary, or raise KeyUnavailableError."""
-        if self._store is not None and self._should_refresh(key_id):
-            self._refresh(self._store.read, key_id)
+        self._fetch_on_use(key_id)
         if key_id not in self._opened:
+            self._missed.add(key_id)
             _, why = self._failures.get(key_id) or self._failures.get(None) or (0, "put it back")
             raise KeyUnavailableError(f"key {key_id} sealed this and is not here: {why}")
         return self._opened[key_id]
@@ -279,6 +313,17 @@ class WrappedKeys:
         with self._lock:
             self._make(self._store, self._store.read(self._purpose), {})
             return self.sealing_id()
+
+    def _fetch_on_use(self, missing: str | None) -> None:
+        """Fetch a key when it is due. After ``prefetch``, only one that was never asked for."""
+        if self._store is None or not self._should_refresh(missing):
+            return
+        is_cached = missing is None and self._newest is not None
+        if not (self._is_prefetched and (is_cached or self._has_failed(missing))):
+            self._refresh(self._store.read, missing)
+
+    def _has_failed(self, missing: str | None) -> bool:
+        return None in self._failures or missing in self._failures
 
     def _should_refresh(self, missing: str | None) -> bool:
         """Return whether a key is missing or the cache is stale, and no retry pause is active."""
