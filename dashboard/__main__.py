@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import os
 import pickle
+import resource
 import signal
 import socket
 import sys
@@ -41,9 +42,10 @@ if TYPE_CHECKING:
 THREADS: Final = 480  # started on demand; streams and pages leave 80 to publishing and probes
 STREAMS: Final = 80  # per process, leaving the other threads free for requests
 
+_CONNECTIONS: Final = range(900, 10_001)  # per process, as far as the limit on open files allows
+_OTHER_FILES: Final = 124  # database connections, pipes and the like
 _OPTIONS: Final[Mapping[str, object]] = {
     "threads": THREADS,
-    "worker_connections": 1000,
     "timeout": 30,
     "graceful_timeout": 10,
     # Nothing is opened before the fork, and nothing shared after it.
@@ -116,7 +118,10 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
         """Serve until told to stop."""
         from fencepost.dashboard.short_path import ShortPath
 
-        self._short_path = ShortPath(self)
+        # Idle and waiting connections must leave room to accept others, so each get half of those
+        # that threads cannot take.
+        self.max_keepalived = (self.worker_connections - THREADS) // 2
+        self._short_path = ShortPath(self, waiting_places=self.max_keepalived)
         super().run()
 
     def notify(self) -> None:
@@ -146,9 +151,8 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
     def murder_keepalived(self, *args: object, **options: object) -> None:
         """Enforce timeouts. gunicorn calls this at least once a second."""
         self._short_path.pass_on_slow_clients()
-        if not self.alive:  # clients that have not sent a byte would delay the shutdown
-            for conn in getattr(self, "pending_conns", ()):  # gunicorn 25.1 has none
-                conn.timeout = 0
+        if not self.alive:
+            self._short_path.room.clear()
         super().murder_keepalived(*args, **options)
 
 
@@ -161,6 +165,19 @@ def choose_worker(version: tuple[int, ...]) -> object:
         *_NEWEST_GUNICORN,
     )
     return ThreadWorker
+
+
+def allow_connections() -> int:
+    """Raise the limit on open files if possible, and return how many connections fit into it."""
+    wanted = _CONNECTIONS[-1] + _OTHER_FILES
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    files = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    if 0 <= soft < files:
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (files, hard))
+        except (ValueError, OSError):
+            files = soft
+    return max(_CONNECTIONS[0], files - _OTHER_FILES)
 
 
 class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
@@ -217,7 +234,12 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
             "worker_exit": close_pool,
         }
         plan = self._plan
-        chosen = {"bind": plan.bind, "workers": plan.workers, "keepalive": plan.keepalive_seconds}
+        chosen = {
+            "bind": plan.bind,
+            "workers": plan.workers,
+            "keepalive": plan.keepalive_seconds,
+            "worker_connections": allow_connections(),
+        }
         for name, value in {**_OPTIONS, **hooks, **chosen}.items():
             self.cfg.set(name, value)
 

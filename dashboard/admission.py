@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 from flask import Flask, Response, current_app, request
 from werkzeug.exceptions import TooManyRequests
@@ -25,11 +26,26 @@ PROBES: Final = frozenset({"health.healthz", "health.readyz", "health.metrics"})
 
 PAGE_THREADS: Final = 320
 FOR_PAGES: Final = Limits(running=3, admitted=16, part=0.25, delayed=200)
-FOR_PUBLISHING: Final = Limits(running=8, admitted=64)
+FOR_PUBLISHING: Final = Limits(running=8, admitted=64, delayed=40)
+IN_PROGRESS: Final = {False: FOR_PAGES.admitted + 24, True: FOR_PUBLISHING.admitted + 4}
+"""How many of a tenant's requests pass the waiting room, by whether they publish.
+
+Up to 20 of the pages are live streams. Those beyond the share are refused, so the line moves.
+"""
 
 _MOST_KNOWN: Final = 10_000
 _HELD: Final = "fencepost.held"  # in the WSGI environment
 _HAS_TURN: Final = "fencepost.has_turn"
+_TOKEN: Final = re.compile(rb"\r\n(?i:authorization):([^\r]*)")
+_COOKIE: Final = re.compile(rb"fencepost_portal_session=([^;\r]*)")
+_PUBLISHES: Final = re.compile(rb"POST [^ ?]*/api/v1/events[/? ]")
+
+
+class Party(NamedTuple):
+    """A tenant's publishing, or its pages."""
+
+    tenant: str
+    is_publishing: bool
 
 
 @dataclass(slots=True)
@@ -46,6 +62,29 @@ class Admission:
         default_factory=lambda: threading.Semaphore(PAGE_THREADS)
     )
     known: dict[bytes, tuple[str, bool]] = field(default_factory=dict)
+
+    def party_of(self, data: bytes) -> Party | None:
+        """Return whose request begins with these bytes, if it has a known credential."""
+        if not self.known:
+            return None
+        head = data.partition(b"\r\n\r\n")[0]
+        for pattern in (_TOKEN, _COOKIE):
+            for text in pattern.findall(head):
+                key = credential(text.strip().decode("latin-1"), in_portal=pattern is _COOKIE)
+                if found := self.known.get(key):
+                    return Party(found[0], found[1] and _PUBLISHES.match(head) is not None)
+        return None
+
+
+def credential(text: str | None, *, in_portal: bool) -> bytes:
+    """Return the key in ``known`` of an ``Authorization`` header or of the portal's cookie."""
+    return hashlib.blake2s(f"{in_portal} {text}".encode(errors="replace")).digest()
+
+
+def refusal() -> TooManyRequests:
+    """Return the error for a request beyond its tenant's share."""
+    message = "You are sending too many requests at once. Wait a moment, then try again."
+    return TooManyRequests(message, retry_after=1)
 
 
 def init_app(app: Flask) -> None:
@@ -76,7 +115,7 @@ def _state() -> Admission:
 
 def _credential() -> bytes:
     text = tabs.cookie() if is_portal() else request.headers.get("Authorization")
-    return hashlib.blake2s(f"{is_portal()} {text}".encode(errors="replace")).digest()
+    return credential(text, in_portal=is_portal())
 
 
 def _held() -> ExitStack:
@@ -102,8 +141,7 @@ def _take_turn(tenant: str, *, may_publish: bool) -> None:
     try:
         _held().enter_context(shares.turn(tenant))
     except ShareUsedError:
-        message = "You are sending too many requests at once. Wait a moment, then try again."
-        raise TooManyRequests(message, retry_after=1) from None
+        raise refusal() from None
     request.environ[_HAS_TURN] = True
 
 

@@ -6,6 +6,8 @@ does not turn into a new event goes to gunicorn's parser and the view, byte for 
 
 gunicorn's loop reads the calls. One thread commits all that are waiting, and answers them. In a
 fleet each node has such a thread, and the view has shown before which node takes a tenant's events.
+
+Every request of a tenant passes the waiting room first, whichever path it then takes.
 """
 
 from __future__ import annotations
@@ -18,11 +20,11 @@ import selectors
 import socket
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
 from queue import SimpleQueue
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
@@ -35,6 +37,7 @@ from werkzeug.exceptions import HTTPException
 from werkzeug.http import http_date
 
 from fencepost import events
+from fencepost.dashboard import admission
 from fencepost.dashboard.api import errors
 from fencepost.dashboard.api.events import (
     address_in,
@@ -47,6 +50,7 @@ from fencepost.dashboard.auth import Actor
 from fencepost.dashboard.pools import Pools
 from fencepost.dashboard.security import client_socket
 from fencepost.dashboard.shared_commits import Committer
+from fencepost.dashboard.waiting_room import WaitingRoom
 from fencepost.errors import InvalidInputError
 from fencepost.publish import NewEvent
 from fencepost.store.fleet import Node
@@ -176,7 +180,7 @@ class _Queue:
 class ShortPath:
     """Looks at each request before gunicorn gives it a thread."""
 
-    def __init__(self, worker: ThreadWorker) -> None:
+    def __init__(self, worker: ThreadWorker, *, waiting_places: int) -> None:
         self._worker: Final = worker
         self._app: Final[Flask] = worker.wsgi
         self._precedents: Final[dict[bytes, _Precedent]] = {}
@@ -187,29 +191,46 @@ class ShortPath:
         self._queues: Final[dict[Node | None, _Queue]] = {}
         self._kept_alive: Final[Future[bool]] = Future()
         self._kept_alive.set_result(True)
+        self._admission: Final[admission.Admission] = self._app.extensions["fencepost_admission"]
+        self.room: Final = WaitingRoom(
+            admission.IN_PROGRESS, places=waiting_places, turn_away=self._turn_away
+        )
+        with self._app.app_context():
+            refusal = errors.answer(admission.refusal())
+        self._refusal: Final = (
+            f"HTTP/1.1 {refusal.status}\r\nConnection: close\r\n"
+            f"{_format_headers(refusal, without=set())}\r\n"
+        ).encode() + refusal.get_data()
         request_finished.connect(self._note_precedent, self._app)
 
     # In gunicorn's loop, where nothing may block
 
     def begin(self, conn: TConn) -> None:
         """Take a connection that is new or has something to read."""
-        if conn.parser is not None and conn.parser.unreader.buf.getvalue():
-            self._to_view(conn, b"")  # pipelined
+        if conn.parser is not None and (pipelined := conn.parser.unreader.buf.getvalue()):
+            self._enter(conn, pipelined, partial(self._to_view, conn, b""))
         else:
             self._read(conn, b"", time.monotonic() + _PATIENCE_SECONDS)
 
     def end(self, conn: TConn) -> None:
         """Forget a connection's request, which may not have reached the view."""
         self._candidates.pop(conn.sock, None)
+        self.room.leave(conn)
 
     def pass_on_slow_clients(self) -> None:
-        """Move connections whose requests are overdue to the thread pool."""
+        """Move connections whose requests are overdue to the thread pool.
+
+        One that has sent nothing counts as idle, or its request would skip the waiting room.
+        """
         while self._incomplete:
             conn, (data, until) = next(iter(self._incomplete.items()))
             if time.monotonic() < until:
                 break
             self._stop_waiting(conn)
-            self._to_view(conn, data)
+            if data:
+                self._to_view(conn, data)
+            else:
+                self._release([(conn, self._may_keep_alive())])
 
     def _read(self, conn: TConn, data: bytes, until: float) -> None:
         try:
@@ -219,12 +240,29 @@ class ShortPath:
             return
         except OSError:
             more = b""
-        data += more
-        if not data:
+        if more and not data:
+            self._enter(conn, more, partial(self._start, conn, more))
+        elif more:
+            self._route(conn, data + more, until)
+        elif data:
+            self._to_view(conn, data)
+        else:
             self._close(conn)
-            return
+
+    def _enter(self, conn: TConn, data: bytes, proceed: Callable[[], None]) -> None:
+        self.room.enter(conn, self._admission.party_of(data), len(data), proceed)
+
+    def _turn_away(self, conn: TConn) -> None:
+        with suppress(OSError):
+            conn.sock.send(self._refusal, socket.MSG_DONTWAIT)
+        self._close(conn)
+
+    def _start(self, conn: TConn, data: bytes) -> None:
+        self._route(conn, data, time.monotonic() + _PATIENCE_SECONDS)
+
+    def _route(self, conn: TConn, data: bytes, until: float) -> None:
         try:
-            is_taken = bool(more) and self._take(conn, data, until)
+            is_taken = self._take(conn, data, until)
         except Exception:  # or one request would end the process
             log.exception("api.defect")
             is_taken = False
@@ -286,6 +324,11 @@ class ShortPath:
     def _close(self, conn: TConn) -> None:
         self._worker.nr_conns -= 1
         conn.close()
+        self.room.leave(conn)
+
+    def _may_keep_alive(self) -> bool:
+        worker = self._worker
+        return bool(worker.alive and len(worker.keepalived_conns) < worker.max_keepalived)
 
     def _release(self, answered: list[tuple[TConn, bool]]) -> None:
         for conn, keeps_alive in answered:
@@ -339,8 +382,7 @@ class ShortPath:
 
     def _send(self, to: _Request, status: str, headers: str, body: str) -> bool:
         """Respond without blocking, and return whether to keep the connection."""
-        has_room = len(self._worker.keepalived_conns) < self._worker.max_keepalived
-        keeps_alive = to.head.keeps_alive and self._worker.alive and has_room
+        keeps_alive = to.head.keeps_alive and self._may_keep_alive()
         response = (
             f"{to.head.version} {status}\r\nServer: {SERVER}\r\nDate: {_date(int(time.time()))}\r\n"
             f"Connection: {'keep-alive' if keeps_alive else 'close'}\r\n"
