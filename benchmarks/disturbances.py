@@ -185,7 +185,12 @@ def flood(at: Installation, connections: int) -> Disturbance:
 
     async def run(stop: Event) -> str:
         source, statuses = messages(), Counter[str]()
-        tasks = [asyncio.create_task(keep_asking(source, statuses)) for _ in range(connections)]
+        tasks = []
+        for _ in range(connections):
+            tasks.append(asyncio.create_task(keep_asking(source, statuses)))
+            await asyncio.sleep(0)  # or none would send before all have connected
+        if stop.is_set():
+            raise SystemExit("the flood's connections opened too late: raise --seconds")
         await asyncio.to_thread(stop.wait)
         for task in tasks:
             task.cancel()
