@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from flask import request
 
-from fencepost.dashboard import customers, picker
+from fencepost.dashboard import customers, picker, stale_forms
 from fencepost.dashboard.auth import own_tenant
 from fencepost.dashboard.revealing import whole_url
 from fencepost.dashboard.runtime import is_portal
@@ -73,6 +73,7 @@ def read_typed() -> dict[str, str]:
 def read_fields(current: Subscription | None = None) -> dict[str, Any]:
     """Return the submitted fields that differ from ``current``. Cleared ones reset to defaults."""
     shown = show_values(current) if current else {}
+    stale_forms.refuse_stale(shown)
     given = {name: text.strip() for name, text in {**shown, **read_typed()}.items()}
     given["event_types"] = picker.read_patterns(shown.get("event_types", ""))
     given["ordered"] = request.form.get("ordered", "")

@@ -19,6 +19,7 @@ from fencepost.dashboard.errors import answer, status_of
 from fencepost.dashboard.fleet_figures import on_nodes, read
 from fencepost.dashboard.htmx import go, render
 from fencepost.dashboard.models import db
+from fencepost.dashboard.stale_forms import refuse_stale, stamp
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.importer.parsing import parse
 from fencepost.store import event_types
@@ -91,7 +92,7 @@ def new() -> Response:
 def edit(event_type: str) -> Response:
     """Show the form that changes a type."""
     form = _texts(event_types.get_event_type(connection(), event_type))
-    return render("event_types/form.html", form=form, existing=event_type)
+    return render("event_types/form.html", form=form, existing=event_type, was=stamp(form))
 
 
 @blueprint.post("/event-types")
@@ -113,6 +114,7 @@ def change(event_type: str) -> BaseResponse:
     """Change a type."""
     try:
         with acting("event_type.update", event_type) as (conn, actor):
+            refuse_stale(_texts(event_types.get_event_type(conn, event_type)))
             event_types.update_event_type(conn, event_type, _read_form(), actor=actor)
     except InvalidInputError as error:
         return _form_again(error, event_type)
@@ -196,5 +198,6 @@ def _form_again(error: InvalidInputError | ConflictError, existing: str | None) 
         status=status_of(error),
         form=request.form,
         existing=existing,
+        was=request.form.get("was", ""),
         faults={getattr(error, "field", "name"): str(error)},
     )

@@ -11,7 +11,7 @@ from flask import Response, abort, g, request, url_for
 from werkzeug.exceptions import Forbidden
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.dashboard import actions, editing, picker, publishing
+from fencepost.dashboard import actions, editing, picker, publishing, stale_forms
 from fencepost.dashboard import subscription_form as form
 from fencepost.dashboard.acting import acting
 from fencepost.dashboard.auth import in_portal, requires
@@ -241,16 +241,18 @@ def _form(
     trials: Sequence[Trial] | None = None,
 ) -> Response:
     """Render the form with what was just submitted, or else with the saved values."""
+    saved = form.show_values(current) if current else {}
     if request.method == "POST":
         given = form.read_typed()
     else:
-        given = form.show_values(current) if current else {"tenant": request.args.get("tenant", "")}
+        given = saved or {"tenant": request.args.get("tenant", "")}
     schemes = signing.STANDARD_SCHEMES if is_portal() else signing.SCHEMES
     return render(
         "subscriptions/form.html",
         status=422 if fault else 200,
         current=current,
         given=given,
+        was=stale_forms.stamp(saved),
         inputs=form.list_inputs(),
         fixed_tenant=g.actor.tenant or (current and current.tenant),
         faults=form.locate(fault) if fault else {},

@@ -27,6 +27,7 @@ from fencepost.dashboard.models import Subscription, db
 from fencepost.dashboard.names import one_of, subscriptions_of
 from fencepost.dashboard.periods import read_period
 from fencepost.dashboard.runtime import base_url, runtime
+from fencepost.dashboard.stale_forms import refuse_stale, stamp
 from fencepost.dashboard.subscription_form import form_value
 from fencepost.dashboard.views.dlq import read_shown, shown_groups
 from fencepost.dashboard.views.subscriptions import read_table
@@ -187,6 +188,7 @@ def change(tenant: str) -> BaseResponse:
     limits = {name: form_value(name, request.form.get(name, "").strip()) for name in _LIMITS}
     try:
         with acting("tenant.update", tenant) as (conn, actor):
+            refuse_stale(_limits_of(tenants.get_tenant(conn, tenant)))
             tenants.update_tenant(conn, tenant, limits, actor=actor)
     except InvalidInputError as error:
         return _form(tenant, "update", fault=error)
@@ -226,11 +228,17 @@ def end_sessions(tenant: str) -> Response:
     return render("tenants/portal.html", tenant=tenant, ended=ended)
 
 
+def _limits_of(tenant: Tenant) -> dict[str, object]:
+    return {name: getattr(tenant, name) for name in _LIMITS}
+
+
 def _form(id_: str, name: str, *, fault: InvalidInputError | None = None) -> Response:
+    tenant = tenants.get_tenant(connection(), id_)
     return render(
         "tenants/confirm.html",
         status=422 if fault else 200,
-        tenant=tenants.get_tenant(connection(), id_),
+        tenant=tenant,
+        was=stamp(_limits_of(tenant)),
         action=next(each for each in actions.OF_TENANTS if each.name == name),
         limits=_LIMITS if name == "update" else {},
         faults={fault.field: str(fault)} if fault else {},
