@@ -121,7 +121,8 @@ class Keyring:
             if ours in theirs
             else f"the workers do not have key {ours}, but {', '.join(theirs) or 'none like it'}"
         )
-        raise KeyUnavailableError(f"{SETTINGS[purpose]}: {problem}: copy this setting from them")
+        fix = "give both sides the same keys, and keep any that may have encrypted something"
+        raise KeyUnavailableError(f"{SETTINGS[purpose]}: {problem}: {fix}")
 
     @property
     def is_kms_first(self) -> bool:

@@ -212,13 +212,13 @@ def test_keys_that_no_worker_has_are_refused_and_named(
     add = ("subscription", "add", "shop", "http://127.0.0.1/x")
     for command in (("publish", "a.b", "--data", "{}"), add):
         refused = fencepost.run(*command, status=1)
-        assert "copy this setting from them" in refused.stderr
+        assert "give both sides the same keys" in refused.stderr
     told = fencepost.run_quietly("doctor", status=1).stdout
     for setting in ("FENCEPOST_KEYS", "FENCEPOST_ENDPOINT_KEYS"):
         assert f"problem  keys: {setting}: the workers do not have key" in told
     right: dict[str, Any] = {"keys": OLD, "endpoint_keys": OLD_ENDPOINT}
     fencepost.run(*add, **right)
-    assert "copy this setting" not in fencepost.run_quietly("doctor", status=1, **right).stdout
+    assert "give both sides" not in fencepost.run_quietly("doctor", status=1, **right).stdout
 
 
 def test_a_generated_key_can_be_set(fencepost: Commands) -> None:

@@ -60,7 +60,7 @@ def test_nothing_is_published_that_no_worker_could_open(
 ) -> None:
     report_worker(conn, endpoint_keyring, keyring)  # the two settings are swapped
     theirs = endpoint_keyring.sealing_id
-    with pytest.raises(KeyUnavailableError, match=f"but {theirs}: copy this setting from them"):
+    with pytest.raises(KeyUnavailableError, match=f"but {theirs}: give both sides the same"):
         publish_sealed_many(conn, [NewEvent("a.b", b"{}")] * 3, producer=producer)
     with pytest.raises(KeyUnavailableError, match="FENCEPOST_KEYS"):
         publish_test(conn, uuid4(), {}, producer=producer)
