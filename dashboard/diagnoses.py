@@ -14,7 +14,7 @@ from fencepost.dashboard.database import connection, errors_as_ours, sees_nodes
 from fencepost.dashboard.fleet_figures import Reads, find_away
 from fencepost.deliveries.models import Subscription, Tenant
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.stats.health import Diagnosis, Health, diagnose_tenants
+from fencepost.stats.health import Diagnosis, Health, Survey, diagnose_tenants
 from fencepost.store import diagnoses
 
 
@@ -47,6 +47,11 @@ def of_tenants(tenants: Collection[Tenant]) -> Mapping[str, Diagnosis]:
         known = [each for each in tenants if each.id not in away or each.paused_reason]
         return diagnose_tenants(known, found.values())
     return {}
+
+
+def current(survey: Survey) -> Survey:
+    """Return a survey of all nodes without what was paused or removed while one of them lags."""
+    return diagnoses.update_survey(connection(), survey) if fleet.fleet() else survey
 
 
 def _only(tenants: Collection[str | None]) -> str | None:

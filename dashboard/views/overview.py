@@ -20,6 +20,7 @@ from fencepost.dashboard.charts import lines_and_bars
 from fencepost.dashboard.charts.comparison import Comparison
 from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
 from fencepost.dashboard.database import connection
+from fencepost.dashboard.diagnoses import current
 from fencepost.dashboard.errors import home_path
 from fencepost.dashboard.fleet_figures import Reads, read
 from fencepost.dashboard.htmx import render, render_list, render_region, shared
@@ -235,6 +236,7 @@ class SubscriptionCounts:
     affected: Sequence[str]  # the tenants of the failing subscriptions, worst first
     paused_tenants: Sequence[str]  # one more than the page names, at most
     estimated: int = 0  # further failing ones, among those that were not examined
+    degraded: int = 0
 
     @property
     def failing(self) -> int:
@@ -337,6 +339,7 @@ def read_overview(period: Period, now: datetime, course: TimeSeries | None = Non
             read_series, period.window, period.step, sub, begins_at=period.drawn.since,
             of=MEASURES[SegmentKind.IN_FLIGHT], tenant=tenant,
         )()  # fmt: skip
+    unhealthy = current(survey())
     return Overview(
         period=period,
         now=now,
@@ -352,8 +355,9 @@ def read_overview(period: Period, now: datetime, course: TimeSeries | None = Non
         fenced=fenced(),
         workers=read_workers(now),
         census=replace(
-            count_subscriptions(tenant, survey().having(Health.FAILING)),
-            estimated=survey().estimates[Health.FAILING],
+            count_subscriptions(tenant, unhealthy.having(Health.FAILING)),
+            estimated=unhealthy.estimates[Health.FAILING],
+            degraded=unhealthy.count()[Health.DEGRADED],
         ),
         keyless=keyless(),
         refused=refused(),

@@ -364,11 +364,8 @@ def check_health(
 ) -> Iterator[Finding]:
     """Report each reason why deliveries fail or wait. Only the sender's own are problems."""
     survey, totals = diagnoses.read_survey(conn, most=None), diagnoses.count_subscriptions(conn)
-    if owner is not None and owner is not conn:  # this node's copies may lack a pause or a name
-        current = diagnoses.read_diagnoses(owner, survey.found)
-        active = {id_: one.name for id_, one in current.items() if one.health != "paused"}
-        found = {id_: replace(survey.found[id_], name=name) for id_, name in active.items()}
-        survey = replace(survey, found=found)
+    if owner is not None and owner is not conn:
+        survey = diagnoses.update_survey(owner, survey)
     for reason, hit in survey.by_reason().items():
         example, problem = hit[0]
         name = example.name if example.tenant is None else f"{example.tenant}/{example.name}"

@@ -1539,6 +1539,7 @@ class Alert(TypedDict):
     state: Literal["open", "closed"]
     summary: Annotated[str, Meta(description="a human-readable description of the problem")]
     subscription_id: Id | None
+    tenant: Annotated[str | None, Meta(description="the subscription's")]
     node: NotRequired[Annotated[str, Meta(description="the node it is about; only in a fleet")]]
     value: Annotated[
         float, Meta(description="last measurement: seconds, bytes, a count or a fraction")

@@ -12,6 +12,7 @@ from uuid import UUID, uuid5
 
 from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.models import CERTIFICATE_WARNING
+from fencepost.events import EVERY_TENANT
 from fencepost.stats.health import FAILING_SHARE, MANY, Survey
 
 
@@ -140,6 +141,10 @@ class Reading:
     note: str | None = None
 
 
+def _full_name(tenant: str | None, name: str | None) -> str | None:
+    return name if tenant in {None, EVERY_TENANT} else f"{tenant}/{name}"
+
+
 def readings_of(survey: Survey) -> Sequence[Reading]:
     """Return a reading for each subscription that keeps failing, and each reason that blocks any.
 
@@ -153,8 +158,9 @@ def readings_of(survey: Survey) -> Sequence[Reading]:
     for reason, hit in survey.by_reason().items():
         if reason.alert == AlertKind.DELIVERIES_BLOCKED:
             example, problem = hit[0]
+            name = _full_name(example.tenant, example.name)
             others = f" and {len(hit) - 1:,} more" if hit[1:] else ""
-            note = f"{example.name}{others} are blocked, because {problem.detail}"
+            note = f"{name}{others} are blocked, because {problem.detail}"
             key = uuid5(UUID(int=0), reason.code)
             readings.append(Reading(AlertKind.DELIVERIES_BLOCKED, key, float(len(hit)), note))
     return readings
@@ -175,6 +181,8 @@ class Alert:
     closed_at: datetime | None
     node: str | None = None
     """The node that it is about. None on a single database."""
+    tenant: str | None = None
+    """The subscription's. Customers choose their endpoints' names, so two may have the same."""
 
     @property
     def summary(self) -> str:
@@ -184,7 +192,7 @@ class Alert:
             count=f"{self.value:,.0f}{more}",
             share=f"{self.value:.0%}",
             time=format_duration(self.value * 1000),
-            subscription=self.subscription,
+            subscription=_full_name(self.tenant, self.subscription),
             size=f"{self.value / 1024**2:,.0f} MB",
             note=self.note,
             because=f": {self.note}" if self.note else "",

@@ -74,8 +74,7 @@ class Signs:
         minutes: those within ``RECENT`` and ``RECOVERY`` together.
         failing_since: the first failure after the last success, as workers noted it.
         failure: the latest failure among its newest unsuccessful deliveries.
-        changed_at: when it was last edited or resumed.
-        is_overtaken: a later event than that failure's was delivered.
+        is_overtaken: a later event than that failure's has passed its filter and was delivered.
         is_own: that failure was of an alert or a notice.
         is_retrying: one of those deliveries will be tried again.
         waits: why its deliveries are given back or not taken.
@@ -90,7 +89,6 @@ class Signs:
     recovered_at: datetime | None = None
     succeeded_at: datetime | None = None
     failure: Problem | None = None
-    changed_at: datetime | None = None
     is_overtaken: bool = False
     is_dead: bool = False
     is_own: bool = False
@@ -181,7 +179,8 @@ def diagnose(signs: Signs) -> Diagnosis:
 
     causes = []
     if is_down or is_lost_by_us or is_broken or fails_often:
-        cause = failure or Problem(REASONS["failed"])
+        is_past = health is Health.RECOVERING and is_over and not is_lost_by_us
+        cause = failure if failure and not is_past else Problem(REASONS["failed"])
         causes = [replace(cause, since=(signs.failing_since or failed_at) if is_down else None)]
     problems = _ranked([*waits, *causes])
     theirs = [one for one in problems if one.reason.whose is Whose.RECEIVER and one.reason.stops]
@@ -192,12 +191,9 @@ def diagnose(signs: Signs) -> Diagnosis:
 
 
 def _is_broken(signs: Signs) -> bool:
-    """Return whether an expression has lost an event, and has not been edited since."""
+    """Return whether an expression has sent an event to the DLQ, where it still is."""
     failure = signs.failure
-    if not (failure and failure.since and signs.is_dead):
-        return False
-    is_edited = signs.changed_at is not None and signs.changed_at > failure.since
-    return failure.reason.code in EXPRESSION_ERRORS and not is_edited
+    return bool(failure and signs.is_dead and failure.reason.code in EXPRESSION_ERRORS)
 
 
 def _add_up(minutes: Iterable[Minute], until: datetime) -> tuple[int, int, int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from functools import cache
 from typing import Any, Final, LiteralString, NamedTuple, cast
@@ -101,6 +102,15 @@ def merge_surveys(parts: Sequence[Survey]) -> Survey:
     return Survey(merge_diagnoses([part.found for part in parts]), estimates)
 
 
+def update_survey(owner: Connection[Any], survey: Survey) -> Survey:
+    """Apply the pauses, removals and names that the surveyed nodes' copies may still lack."""
+    names = dict(owner.execute(_SQL.name_active, {"subs": uuids(survey.found)}).fetchall())
+    found = {
+        id_: replace(one, name=names[id_]) for id_, one in survey.found.items() if id_ in names
+    }
+    return replace(survey, found=found)
+
+
 def list_tenants_on(conn: Connection[Any], nodes: Collection[str]) -> set[str]:
     """Return the tenants that live on these nodes of a fleet."""
     return set(fetch_column(conn, _SQL.list_tenants_on, {"nodes": list(nodes)}))
@@ -171,7 +181,6 @@ def _signs(row: Any, waits: Sequence[Problem]) -> Signs:  # noqa: ANN401 - a row
         recovered_at=row.recovered_at,
         succeeded_at=row.succeeded_at,
         failure=row.error and Problem(reason_of(row.error), row.failed_at, None, row.failure_id),
-        changed_at=row.changed_at,
         is_overtaken=bool(row.is_overtaken),
         is_dead=bool(row.is_dead),
         is_own=bool(row.is_own),

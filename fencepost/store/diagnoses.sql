@@ -9,7 +9,7 @@ SELECT s.id, t.now, t.is_confined, s.name, s.tenant,
        CASE WHEN n.paused_reason IS NOT NULL THEN n.paused_at ELSE s.paused_at END AS paused_at,
        m.starts, m.failed, m.delivered, m.dead, f.since AS failing_since,
        (SELECT r.at FROM webhook_recoveries r WHERE r.subscription_id = s.id) AS recovered_at,
-       g.at AS succeeded_at, g.newest > d.id AS is_overtaken, s.updated_at AS changed_at,
+       g.at AS succeeded_at, g.newest > d.id AS is_overtaken,
        d.id AS failure_id, d.last_error AS error, d.at AS failed_at, d.is_dead, d.is_own, d.is_retrying
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN t
@@ -42,8 +42,11 @@ SELECT s.id, t.now, t.is_confined, s.name, s.tenant,
         ORDER BY is_own, at DESC, d.id DESC
         LIMIT 1) d ON true
  CROSS JOIN LATERAL (
-       SELECT max(g.updated_at) AS at, (max(ARRAY[g.id]))[1] AS newest   -- uuid has no max
-         FROM (SELECT g.id, g.updated_at, g.current_state, g.event_type FROM webhook_deliveries g
+       SELECT max(g.updated_at) AS at,
+              -- uuid has no max. An event that names its subscription, such as a notice, skips the filter.
+              (max(ARRAY[g.id]) FILTER (WHERE d.is_dead AND (SELECT e.only_subscription_id IS NULL FROM webhook_events e
+                                                              WHERE e.id = g.event_id)))[1] AS newest
+         FROM (SELECT g.id, g.event_id, g.updated_at, g.current_state, g.event_type FROM webhook_deliveries g
                 WHERE g.subscription_id = s.id AND (f.since IS NOT NULL OR m.has_failed OR d.id IS NOT NULL)
                 ORDER BY g.id DESC LIMIT %(newest)s) g
         WHERE g.current_state = 'DELIVERED' AND g.event_type NOT LIKE 'fencepost.test%%') g
@@ -204,6 +207,11 @@ SELECT o.id
 SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = ANY (%(tenants)s) AND s.removed_at IS NULL
 UNION ALL
 SELECT a.id FROM webhook_absent_subscriptions a WHERE a.tenant = ANY (%(tenants)s)
+
+-- name: name_active
+SELECT s.id, s.name FROM webhook_subscriptions s
+ WHERE s.id = ANY (%(subs)s::uuid[]) AND s.removed_at IS NULL AND s.state = 'active'
+   AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL
 
 -- name: list_tenants_on
 SELECT t.id FROM webhook_tenants t

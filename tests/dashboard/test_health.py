@@ -11,9 +11,10 @@ from fencepost.deliveries.models import ErrorClass, Tenant
 from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer
-from fencepost.stats.alerts import AlertKind, readings_of
+from fencepost.shapes.convert import alert_json
+from fencepost.stats.alerts import AlertKind, Reading, readings_of
 from fencepost.stats.health import Diagnosis, Health, diagnose_tenants
-from fencepost.store import backlog, diagnoses
+from fencepost.store import alerts, backlog, diagnoses
 from fencepost.store.publishing import publish_test
 from fencepost.store.settlements import note_health
 from fencepost.worker.worker import Worker
@@ -114,12 +115,12 @@ def test_one_rejection_is_failing_but_alerts_only_if_it_happens_again(stage, at)
 
 
 @pytest.mark.slow
-def test_a_broken_filter_shows_until_it_is_edited(app, as_role, stage, at):
+def test_a_broken_filter_shows_until_its_dead_letters_are_dealt_with(app, as_role, stage, at):
     at(0)
     sub = stage.subscription(tenant="acme", filter="payload.coupon.code == 'X'").id
     (good,) = stage.deliveries(sub)
     at(0.01)
-    for id_ in stage.deliveries(sub, 2):
+    for id_ in (dead := stage.deliveries(sub, 2)):
         settle(stage.conn, stage.claim(id_), Cause.REFUSE, error=ErrorClass.FILTER_FAILED)
     at(0.02)
     send(stage, sub, 200, good)  # the earlier event's request ends last
@@ -134,11 +135,29 @@ def test_a_broken_filter_shows_until_it_is_edited(app, as_role, stage, at):
         portal_client(app, stage).get("/portal/subscriptions"),
     ):
         assert "the filter cannot be evaluated" in page.text
-    send(stage, sub, 200)
+    (notice,) = stage.deliveries(sub, event_type="fencepost.endpoint.failing")
+    stage.conn.execute(
+        "UPDATE webhook_events SET only_subscription_id = %s WHERE event_type ^@ 'fencepost.'",
+        (sub,),
+    )
+    send(stage, sub, 200, notice)  # it skips the filter
     at(61)
+    assert seen(stage, sub) == ("failing", "filter_failed")
+    send(stage, sub, 200)
+    stage.conn.execute("UPDATE webhook_subscriptions SET name = 'b', updated_at = fencepost_now()")
     assert seen(stage, sub) == ("degraded", "filter_failed")
-    stage.conn.execute("UPDATE webhook_subscriptions SET updated_at = fencepost_now()")
+    assert "1 is degraded" in as_role("admin").get("/overview").text
+    for id_ in dead:
+        stage.discard(id_)
     assert seen(stage, sub) == ("healthy",)
+
+
+def test_an_alert_names_the_endpoints_tenant(stage):
+    sub = stage.subscription("hooks", tenant="acme").id
+    with stage.conn.transaction():
+        (alert,) = alerts.follow(stage.conn, [Reading(AlertKind.SUBSCRIPTION_PAUSED, sub, 0, "x")])
+    shown = alert_json(alert)
+    assert (shown["tenant"], shown["summary"]) == ("acme", "acme/hooks is paused: x")
 
 
 def test_a_customer_reads_the_token_servers_answer(app, stage):

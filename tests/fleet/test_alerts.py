@@ -107,12 +107,12 @@ def test_a_subscription_is_spoken_for_by_its_tenants_node_or_the_owner(fleet, lo
         ("a", "certificate.expiring", "of all"),
         ("a", "certificate.expiring", "ours"),
         ("a", "endpoint.paused", "here"),
-        ("a", "subscription.paused", "here is paused: x"),
+        ("a", "subscription.paused", "globex/here is paused: x"),
         ("a", "subscription.paused", "of all is paused: x"),
         ("a", "subscription.paused", "ours is paused: x"),
         ("b", "certificate.expiring", "there"),
         ("b", "endpoint.paused", "there"),
-        ("b", "subscription.paused", "there is paused: x"),
+        ("b", "subscription.paused", "acme/there is paused: x"),
     ]
     assert [one.node for one in alerts.read_open(fleet.b.stage.conn)] == ["b"]
 

@@ -34,6 +34,8 @@ def test_a_node_that_lacks_an_edit_is_the_reason(fleet, new_app, monkeypatch):
         owner, node = fleet.a.stage.conn, fleet.b.stage.conn
         (found,) = doctor.check_health(node, with_pauses=False, owner=owner)
         assert found.message.startswith("acme/new is failing: ")
+        metrics = client.get("/metrics", headers={"Authorization": f"Bearer {tokens['admin']}"})
+        assert 'fencepost_subscriptions{health="failing"} 1.0' in metrics.text
         (stuck,) = (one for one in doctor.check_work(node) if one.subject == "outbox")
         assert "node list" in stuck.mend
     assert seen("admin", new) == ("degraded", "fan_out")
