@@ -17,6 +17,7 @@ from fencepost.cli.terminal import (
     print_json,
     print_table,
     print_with_tenants,
+    say,
     tenant_option,
 )
 from fencepost.deliveries.filters import parse_id
@@ -133,13 +134,14 @@ def set_password(name: str, *, password_stdin: bool) -> None:
 def link(name: str) -> None:
     """Print a one-time login link for a user.
 
-    It is valid for a day, works even after too many failed logins, and allows the user to choose a
-    new password. It begins with FENCEPOST_PUBLIC_URL, or else with the address in FENCEPOST_BIND.
+    Append the printed path to the dashboard's URL. It is valid for a day, works even after too many
+    failed logins, and allows the user to choose a new password.
     """
     with session() as db:
         user = people.find_user(db.conn, name)
         secret = people.make_link(db.conn, user.id, actor=actor())
-    click.echo(f"{db.settings.base_url}/login/{secret}")
+    click.echo(f"/login/{secret}")
+    say(f"Append this path to the dashboard's URL, {db.settings.base_url}")
 
 
 @user_command.command("disable", examples=("fencepost user disable dana",))

@@ -191,8 +191,9 @@ def _is_from_older_server(refusal: ApiError) -> bool:
 
 def _posting(fields: dict[str, object]) -> dict[str, Any]:
     """Return the body without the fields that are None, and a key that all retries share."""
-    body = _as_json({name: value for name, value in fields.items() if value is not None})
-    return {"json": body, "headers": {"Idempotency-Key": uuid.uuid4().hex}}
+    given = {name: value for name, value in fields.items() if value is not None}
+    key = given.pop("idempotency_key", uuid.uuid4().hex)
+    return {"json": _as_json(given), "headers": {"Idempotency-Key": str(key)}}
 
 
 def _as_json(fields: dict[str, object]) -> object:

@@ -223,15 +223,25 @@ class Subscriptions(_Resource):
     """Endpoints and the events they receive."""
 
     def create(
-        self, name: str, url: str, *, secret: str | None = None, **terms: Unpack[Terms]
+        self,
+        name: str,
+        url: str,
+        *,
+        secret: str | None = None,
+        idempotency_key: str | None = None,
+        **terms: Unpack[Terms],
     ) -> shapes.SubscriptionWithSecret:
-        """Create a subscription, and return it with its signing secret."""
+        """Create a subscription, and return it with its signing secret.
+
+        A call with the ``idempotency_key`` of an earlier one, within a day, returns that again.
+        """
         return self._api.create(
             shapes.SubscriptionWithSecret,
             "subscriptions",
             name=name,
             url=url,
             secret=secret,
+            idempotency_key=idempotency_key,
             **terms,
         )
 

@@ -73,3 +73,11 @@ def test_a_creating_call_takes_effect_once_whichever_release_answers(
 def test_the_parameter_needs_a_key(api, value, field):
     refusal = api.post(f"/tenants?idempotent={value}", json={"tenant": "a"}, status=422)
     assert refusal["field"] == field
+
+
+def test_a_restarted_script_can_repeat_a_call_with_its_own_key(site, role_tokens):
+    def create():
+        with Fencepost(site, token=role_tokens["admin"]) as client:
+            return client.subscriptions.create("own", "https://a.test/in", idempotency_key="own")
+
+    assert create() == create()

@@ -109,10 +109,7 @@ def test_a_user_is_looked_at_changed_and_shut_out(fencepost: Commands, db_url: s
     assert fencepost.json("user", "show", "eve")["sessions"][0]["address"] == HERE
     assert HERE in fencepost.run("user", "show", "eve").stdout
     assert fencepost.run("user", "logout", "eve").stdout == "1 session of Eve ended.\n"
-    link = fencepost.run("user", "link", "eve", bind="0.0.0.0:81").stdout
-    assert link.startswith("http://localhost:81/login/")
-    link = fencepost.run("user", "link", "eve", public_url="https://example.com/in").stdout
-    assert link.startswith("https://example.com/in/login/")
+    assert fencepost.run("user", "link", "eve").stdout.startswith("/login/")
     new = ("user", "set-password", "eve", "--password-stdin")
     assert fencepost.run(*new, stdin="another horse battery\n").stdout.startswith("Eve has a new")
     assert "disabled" in fencepost.run("user", "disable", "eve").stdout
