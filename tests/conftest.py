@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import gc
 import ipaddress
 import os
 import shutil
@@ -74,6 +75,7 @@ def _refuse_the_world(event: str, args: tuple[Any, ...]) -> None:
 
 
 sys.addaudithook(_refuse_the_world)
+gc.set_threshold(20_000)  # Python 3.11's 700 costs a tenth of this process's time
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -99,6 +101,11 @@ def pytest_collection_modifyitems(items):
     for item in items:
         if item.path.parent.name in SLOW_FOLDERS:
             item.add_marker(pytest.mark.slow)
+
+
+def pytest_collection_finish():
+    """Keep the garbage collector from walking all modules and tests again and again."""
+    gc.freeze()
 
 
 class Environ(Protocol):

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 def old_site(environment, tmp_path_factory):
     """A dashboard of 0.3.0 on the same database. It ignores the keys of creating calls."""
     folder, address = tmp_path_factory.mktemp("old"), f"127.0.0.1:{free_port()}"
-    environ = of_release("0.3.0", {**os.environ, **environment, "FENCEPOST_BIND": address}, folder)
+    environ = of_release("0.3.0", {**os.environ, **environment, "FENCEPOST_BIND": address})
     process = start(environ, folder / "log", f"http://{address}")
     yield f"http://{address}"
     stop(process)

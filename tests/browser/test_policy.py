@@ -13,12 +13,13 @@ from support.tour import FOR_STRANGERS, Tour
 
 INLINE = "document.querySelectorAll('[style], style, script:not([src])').length"
 OVERFLOW = "document.documentElement.scrollWidth > document.documentElement.clientWidth"
+BACKGROUND = "getComputedStyle(document.body).backgroundColor"
 GROUND = {"light": "rgb(255, 255, 255)", "dark": "rgb(15, 20, 25)"}
 
 pytestmark = pytest.mark.check(1)
 
 
-def look(page: Page, paths: Iterable[str], scheme: str) -> None:
+def look(page: Page, paths: Iterable[str]) -> None:
     """Load each, and see that it stays within its window, however wide that is."""
     too_wide = []
     for path in paths:
@@ -27,32 +28,30 @@ def look(page: Page, paths: Iterable[str], scheme: str) -> None:
         assert answer.status == 200, path
         assert answer.headers["content-security-policy"] == CONTENT_SECURITY_POLICY
         assert page.evaluate(INLINE) == 0, path
-        assert page.evaluate("getComputedStyle(document.body).backgroundColor") == GROUND[scheme]
         for width in (320, 768, 1280):
             page.set_viewport_size({"width": width, "height": 800})
-            too_wide += [f"{path} at {width}"] if page.evaluate(OVERFLOW) else []
+            for scheme, ground in GROUND.items():
+                page.emulate_media(color_scheme=scheme)
+                shown, overflows = page.evaluate(f"[{BACKGROUND}, {OVERFLOW}]")
+                assert shown == ground, path
+                too_wide += [f"{path} at {width}, {scheme}"] if overflows else []
     assert not too_wide
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_every_page_is_clean(new_page: Callable[..., Page], places: Tour, scheme: str) -> None:
-    page = new_page("admin", color_scheme=scheme)
+def test_every_page_is_clean(new_page: Callable[..., Page], places: Tour) -> None:
+    page = new_page("admin")
     ours = [found for name, found in places.items() if name not in FOR_STRANGERS]
-    look(page, chain.from_iterable(ours), scheme)
+    look(page, chain.from_iterable(ours))
     expect(page.locator("#live-pill")).to_have_text("live")
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_a_page_of_strangers_is_clean(
-    new_page: Callable[..., Page], places: Tour, scheme: str
-) -> None:
-    page = new_page(None, color_scheme=scheme)
-    look(page, chain.from_iterable(places[name] for name in FOR_STRANGERS), scheme)
+def test_a_page_of_strangers_is_clean(new_page: Callable[..., Page], places: Tour) -> None:
+    look(new_page(None), chain.from_iterable(places[name] for name in FOR_STRANGERS))
 
 
 def test_the_portal_is_clean(portal_pages):
-    for _, page, path in portal_pages(color_scheme="dark"):
-        look(page, [path], "dark")
+    for _, page, path in portal_pages():
+        look(page, [path])
 
 
 def test_what_is_inserted_by_force_is_blocked(new_page: Callable[..., Page]) -> None:

@@ -55,7 +55,7 @@ class Installation:
     def __init__(self, running, url, superuser_url, environ, folder):
         self.running, self.url, self.folder = running, url, folder
         self.today = lambda **chosen: environ(url, **chosen)
-        self.before = self.today(lease_seconds=6) | of_release("0.3.0", self.today(), folder)
+        self.before = self.today(lease_seconds=6) | of_release("0.3.0", self.today())
         migrate_as(self.before, folder / "migrate.log")
         self.db = running.enter_context(psycopg.connect(superuser_url, autocommit=True))
 

@@ -97,7 +97,7 @@ def test_an_earlier_worker_goes_on_and_either_takes_over_from_the_other(
     ):
         today = environ(url, lease_seconds=2)
         # A heartbeat fails if it waits a third of a lease for a migration's lock.
-        before = of_release(release, environ(url, lease_seconds=6), tmp_path)
+        before = of_release(release, environ(url, lease_seconds=6))
         migrate_as(before, tmp_path / "migrate.log")
         name = str(psycopg.conninfo.conninfo_to_dict(url)["dbname"])
         with psycopg.connect(server.superuser_url(name)) as db:  # before the first event
@@ -176,7 +176,7 @@ def test_a_database_that_0_2_0_filled_is_migrated_and_goes_on(  # noqa: PLR0915 
         Receiver(404) as gone,
         Receiver(503) as busy,
     ):
-        before = of_release("0.2.0", environ(url), tmp_path)
+        before = of_release("0.2.0", environ(url))
         migrate_as(before, tmp_path / "migrate.log")
         add = partial(run_old, "subscription", "add")
         patient = ("--max-attempts=100", "--backoff-base-seconds=1", "--backoff-cap-seconds=2")
@@ -258,7 +258,7 @@ def test_0_2_0_runs_beside_tenants_without_a_wrong_delivery(  # noqa: PLR0915 - 
         Receiver() as receiver,
         ExitStack() as running,
     ):
-        before = of_release("0.2.0", environ(url, bind=address), tmp_path)
+        before = of_release("0.2.0", environ(url, bind=address))
         migrate_as(before, tmp_path / "migrate.log")
         add_old = [*program, "subscription", "add", "plain", f"{receiver.url}/plain"]
         subprocess.check_output(add_old, env=before)
@@ -351,7 +351,7 @@ def test_0_2_0_claims_nothing_that_needs_a_newer_worker(server, db_url, environ,
     with (
         psycopg.connect(server.superuser_url(name), autocommit=True) as db,
         Receiver() as receiver,
-        Program(of_release("0.2.0", environ(db_url), tmp_path), tmp_path / "a.log", name="before"),
+        Program(of_release("0.2.0", environ(db_url)), tmp_path / "a.log", name="before"),
     ):
         for name, fields in options.items():
             spec = read_spec(

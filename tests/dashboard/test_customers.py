@@ -89,7 +89,7 @@ def test_the_role_is_for_tokens_with_a_tenant(app, stage, admin, post):
 @pytest.mark.slow
 def test_a_dashboard_of_0_3_does_not_know_the_token(stage, environ, db_url, tmp_path):
     bind = f"127.0.0.1:{free_port()}"
-    old = of_release("0.3.0", environ(db_url, bind=bind, dashboard_processes=1), tmp_path)
+    old = of_release("0.3.0", environ(db_url, bind=bind, dashboard_processes=1))
     process = start(old, tmp_path / "log", f"http://{bind}")
     try:
         for role, status in (("customer", 401), ("operator", 200)):

@@ -194,7 +194,7 @@ for path in paths:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("sent")
-def test_0_2_0_leaves_alone_what_it_cannot_run(app, stage, environ, db_url, tmp_path):
+def test_0_2_0_leaves_alone_what_it_cannot_run(app, stage, environ, db_url):
     client = client_of(app, stage)
     paths = [
         f"/{kind.thing}s/{start(client, kind, scope)}"
@@ -206,7 +206,7 @@ def test_0_2_0_leaves_alone_what_it_cannot_run(app, stage, environ, db_url, tmp_
     cookie = stage.user(role="admin")
     subprocess.run(
         [sys.executable, "-P", "-c", OLD_PROGRAM, db_url, cookie, "/replays", "/audit", *paths],
-        env=of_release("0.2.0", environ(db_url), tmp_path),
+        env=of_release("0.2.0", environ(db_url)),
         check=True,
     )
 

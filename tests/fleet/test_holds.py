@@ -300,7 +300,7 @@ def test_a_fleet_that_0_3_joined_notes_edits_also_those_of_that_version(servers,
         node = servers.start(name)
         node.rows("CREATE DATABASE old OWNER fencepost")
         urls[name] = node.server.superuser_url("old")
-    old = {name: of_release("0.3.0", environ(url), tmp_path) for name, url in urls.items()}
+    old = {name: of_release("0.3.0", environ(url)) for name, url in urls.items()}
 
     def run_old(*args):
         with Running([sys.executable, "-P", "-m", "fencepost", *args], old["a"], log) as program:

@@ -208,7 +208,7 @@ def test_a_worker_of_the_release_before_runs_on_a_node(fleet, environ, tmp_path)
         fleet.catch_up()
         fleet.b.publish()
         fleet.b.publish()
-        old = of_release("0.2.0", environ(fleet.b.url), tmp_path)
+        old = of_release("0.2.0", environ(fleet.b.url))
         with Program(old, tmp_path / "worker.log", name="old"):
             eventually(lambda: fleet.b.rows("SELECT FROM webhook_reports"))
     report(fleet.b)

@@ -186,7 +186,7 @@ FILL = """
 
 
 @pytest.fixture(scope="module")
-def crowd(server: Any, template: str) -> Iterator[Explained]:
+def crowded(server: Any, template: str) -> Iterator[Explained]:
     """Many dead letters, in 120 groups."""
     _create(server, "test_dead_groups", template)
     with psycopg.connect(server.superuser_url("test_dead_groups"), autocommit=True) as conn:
@@ -198,6 +198,12 @@ def crowd(server: Any, template: str) -> Iterator[Explained]:
         conn.execute(FILL, {"subs": subs, "dead": DEAD})
         conn.execute("VACUUM ANALYZE")
         yield Explained(conn, subs)
+
+
+@pytest.fixture
+def crowd(crowded):
+    crowded.plans.clear()
+    return crowded
 
 
 def test_a_crowd_is_counted_from_the_index_alone(crowd: Explained) -> None:

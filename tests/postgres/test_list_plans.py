@@ -86,6 +86,9 @@ def explained(history: Explained) -> Iterator[Explained]:
     with history.conn.transaction(force_rollback=True):
         history.plans.clear()
         yield history
+        has_written = history.conn.execute("SELECT pg_current_xact_id_if_assigned()").fetchone()[0]
+    if has_written:  # or later tests would read its dead rows
+        history.conn.execute("VACUUM webhook_deliveries")
 
 
 def page(explained: Explained, **params: str | list[str]) -> Callable[..., Any]:

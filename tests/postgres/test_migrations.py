@@ -64,7 +64,7 @@ def test_nothing_that_a_supported_release_uses_is_gone(
     release: str, fresh_database: Fresh, environ: Any, tmp_path: Path
 ) -> None:
     with fresh_database("template0") as url:
-        migrate_as(of_release(release, environ(url), tmp_path), tmp_path / "migrate.log")
+        migrate_as(of_release(release, environ(url)), tmp_path / "migrate.log")
         with _connected(url) as conn:
             before = {what: _read(conn, query) for what, query in USED.items()}
             demanded = _read(conn, DEMANDING)
@@ -102,7 +102,7 @@ def test_a_migration_that_waits_too_long_says_for_whom(
     fresh_database: Fresh, environ: Any, tmp_path: Path
 ) -> None:
     with fresh_database("template0") as url:
-        migrate_as(of_release(RELEASES[0], environ(url), tmp_path), tmp_path / "migrate.log")
+        migrate_as(of_release(RELEASES[0], environ(url)), tmp_path / "migrate.log")
         with _connected(url) as other:
             other.execute("SELECT pg_advisory_lock(%s)", (0x66656E6365,))
             with pytest.raises(SchemaError, match="Another `fencepost migrate` is running"):

@@ -275,7 +275,7 @@ def test_a_worker_of_0_3_0_leaves_new_parameters_to_newer_ones(sending, environ,
         sending.subscribe(f"{receiver.url}/old", name="old", oauth2=server.client)
         sending.subscribe(f"{receiver.url}/new", oauth2=server.client | {"resource": "urn:api"})
         publish(sending.db, "invoice.paid")
-        with Program(of_release("0.3.0", environ(db_url), tmp_path), tmp_path / "log", name="old"):
+        with Program(of_release("0.3.0", environ(db_url)), tmp_path / "log", name="old"):
             sending.rows("DELIVERED")
             sending.rows("RELEASED")
     assert [got.target for got in receiver.requests] == ["/old"]

@@ -389,7 +389,7 @@ def test_a_worker_of_0_2_0_delivers_types_with_slashes_hyphens_and_colons(
 ):
     names = {"orders/create", "pod-created", "customer:created"}
     globs = check_globs(["orders/*", "pod-created", "*:created"], field="event_types", most=3)
-    released = of_release("0.2.0", environ(url), tmp_path)
+    released = of_release("0.2.0", environ(url))
     with (
         psycopg.connect(superuser_url, autocommit=True) as db,
         Receiver() as receiver,

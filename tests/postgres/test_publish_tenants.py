@@ -227,7 +227,7 @@ def test_a_tenants_refused_event_is_set_aside(db, in_sql, step):
 def test_the_migration_keeps_what_was_granted_and_revoked(fresh_database, environ, tmp_path):
     rights = "SELECT unnest(proacl)::text FROM pg_proc WHERE proname = 'webhook_publish' ORDER BY 1"
     with fresh_database("template0") as url, psycopg.connect(url, autocommit=True) as conn:
-        migrate_as(of_release("0.2.0", environ(url), tmp_path), tmp_path / "migrate.log")
+        migrate_as(of_release("0.2.0", environ(url)), tmp_path / "migrate.log")
         conn.execute("GRANT ALL ON FUNCTION webhook_publish TO fencepost_worker WITH GRANT OPTION")
         conn.execute("REVOKE ALL ON FUNCTION webhook_publish FROM fencepost_dashboard")
         before = column(conn, rights)

@@ -50,7 +50,7 @@ def dashboard(environ, db_url, stage, tmp_path):
     def run(release=None):
         url = f"http://{(address := f'127.0.0.1:{free_port()}')}"
         own = environ(db_url, bind=address)
-        own = of_release(release, own, tmp_path) if release else own
+        own = of_release(release, own) if release else own
         started.append(start(own, tmp_path / f"{release}.log", url))
         session = requests.Session()
         session.trust_env = False
@@ -105,7 +105,7 @@ def test_both_releases_read_them(failed, dashboard, stage, environ, db_url, tmp_
 
     new(f"/api/v1/replays/{replay}/start", "POST", json={"confirm": 1})
     log = tmp_path / "worker.log"
-    of_old = of_release("0.3.0", environ(db_url), tmp_path)
+    of_old = of_release("0.3.0", environ(db_url))
     with Program(environ(db_url) | of_old, log, name="old"):
         query = "SELECT count(*) FROM webhook_delivery_attempts WHERE state = 'RELEASED'"
         eventually(lambda: stage.value(query))  # as that release does without a token

@@ -84,7 +84,7 @@ def test_a_producer_may_be_upgraded_before_the_schema(
     release: str, fresh_database: Any, environ: Any, keyring: Keyring, tmp_path: Path
 ) -> None:
     with fresh_database("template0") as url:
-        migrate_as(of_release(release, environ(url), tmp_path), tmp_path / "migrate.log")
+        migrate_as(of_release(release, environ(url)), tmp_path / "migrate.log")
         with psycopg.connect(url) as conn:
             assert publish(conn, "a.b", {}, producer=Producer(keyring), traceparent=TRACED)
 

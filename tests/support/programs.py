@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import atexit
 import base64
 import json
+import shutil
 import signal
 import subprocess
 import sys
 import tarfile
+import tempfile
 import urllib.request
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -156,22 +160,24 @@ RELEASES: Final = tuple(
 )
 
 
-def of_release(release: str, environ: Mapping[str, str], folder: Path) -> dict[str, str]:
-    """Return an environment that runs the programs of an earlier release.
-
-    Args:
-        release: one of ``RELEASES``.
-        environ: of a program of today.
-        folder: where its code goes.
-    """
-    place = folder / release
+@cache
+def unpacked(release: str) -> Path:
+    """Return the code of one of ``RELEASES``. Tests share it, so that it is compiled only once."""
+    folder = tempfile.mkdtemp(prefix="fencepost-release-")
+    atexit.register(shutil.rmtree, folder)
     with tarfile.open(Path(__file__).parents[1] / "releases" / f"{release}.tar.gz") as archive:
         # Named to the method it would be refused by the first patch releases of Python 3.11.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(place)  # noqa: S202 - it is our own
+        archive.extractall(folder)  # noqa: S202 - it is our own
+    return Path(folder)
+
+
+def of_release(release: str, environ: Mapping[str, str]) -> dict[str, str]:
+    """Turn the environment of a program of today into one that runs an earlier release."""
     # It refuses to start with a setting that it does not know.
     known = {name: value for name, value in environ.items() if "_TENANT_" not in name}
-    return {**known, "PYTHONPATH": str(place), "FENCEPOST_TRANSPORT": "requests"}  # their default
+    transport = "requests"  # their default
+    return {**known, "PYTHONPATH": str(unpacked(release)), "FENCEPOST_TRANSPORT": transport}
 
 
 def migrate_as(environ: Mapping[str, str], log: Path) -> None:
