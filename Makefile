@@ -33,12 +33,10 @@ AS_ROOT := $(if $(filter-out 0,$(shell id -u)),sudo -E env PYTHONDONTWRITEBYTECO
 ALSO_WITH_REQUESTS := tests/chaos/test_crashes.py tests/acceptance/test_split_brain.py tests/postgres/test_worker.py
 # The tests that depend most on the versions of Python and libraries.
 ELSEWHERE := tests/unit tests/transport tests/postgres/test_worker.py $(wildcard tests/postgres/test_publish*.py)
-
 # The tests that depend on the version of PostgreSQL.
 OF_THE_SERVER := tests/fleet/test_holds.py tests/fleet/test_membership.py tests/fleet/test_removal.py tests/postgres
-# Those of tests/postgres that do not: they test signing, HTTP, a worker's timing or our tools.
-OF_THE_WORKER := $(patsubst %,tests/postgres/test_%.py,cases changing_keys embedded example_receivers flow history \
-    oauth public_keys request_options retry_cases signatures_sent)
+# What of them is repeated on other versions.
+REPEATED := -m 'versions or not slow'
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo check test test-all test-slow test-shuffled test-pg15 test-lowest test-newest test-servers test-deploy test-systemd conformance model mutants chaos browser soak soak-fleet screenshots lint format docs constraints bench
@@ -88,10 +86,10 @@ test-shuffled: setup ## each file by itself, its tests in random order; SEED=7 r
 	    xargs -n 1 -P 3 $(PYTEST) -q --random-order --random-order-seed $(or $(SEED),$$$$)
 
 test-pg15: setup ## the tests on PostgreSQL again, on the oldest version that is supported, and over TLS
-	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n 2 $(BY_FILE) $(ENCRYPTED) $(OF_THE_SERVER) $(addprefix --ignore=,$(OF_THE_WORKER))
+	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n 2 $(BY_FILE) $(REPEATED) $(ENCRYPTED) $(OF_THE_SERVER)
 
 test-lowest: $(VENV)/lowest/bin/pytest ## a part of the tests with the lowest versions that pyproject.toml allows
-	$(VENV)/lowest/bin/python -m pytest -n auto --maxprocesses 4 $(ELSEWHERE) tests/cli/test_up.py tests/dashboard/test_pages.py tests/api/test_short_path.py
+	$(VENV)/lowest/bin/python -m pytest -n auto --maxprocesses 4 $(REPEATED) $(ELSEWHERE) tests/cli/test_up.py tests/dashboard/test_pages.py tests/api/test_short_path.py
 
 $(VENV)/lowest/bin/pytest: pyproject.toml scripts/lowest.py | $(SETUP)
 	@$(BIN)/python scripts/lowest.py >$(VENV)/lowest.txt

@@ -49,6 +49,28 @@ ENDPOINT_KEYS = Keyring.generate()
 SECRET_KEY = "signs the cookies and cursors of tests"
 TEMPLATE = "fencepost_template"
 SLOW_FOLDERS = {"acceptance", "browser", "chaos", "fleet", "kms"}
+# Their slow tests, too, run again on other versions of PostgreSQL, Python and the libraries.
+DEPEND_ON_VERSIONS = (
+    "api/test_short_path.py",
+    "encrypted/*",
+    "fleet/test_holds.py",
+    "fleet/test_membership.py",
+    "fleet/test_removal.py",
+    "postgres/test_*claims.py",
+    "postgres/test_*plans.py",
+    "postgres/test_database_settings.py",
+    "postgres/test_dead_groups.py",
+    "postgres/test_durability.py",
+    "postgres/test_every_path.py",
+    "postgres/test_migration*.py",
+    "postgres/test_publish*.py",
+    "postgres/test_roles.py",
+    "postgres/test_rollup*.py",
+    "postgres/test_stats.py",
+    "postgres/test_worker.py",
+    "transport/*",
+    "unit/*",
+)
 _OWN_FOLDER = pytest.StashKey[str]()
 
 # What a developer has set for a Fencepost of their own is no business of the tests.
@@ -101,6 +123,8 @@ def pytest_collection_modifyitems(items):
     for item in items:
         if item.path.parent.name in SLOW_FOLDERS:
             item.add_marker(pytest.mark.slow)
+        if any(item.path.match(pattern) for pattern in DEPEND_ON_VERSIONS):
+            item.add_marker(pytest.mark.versions)
 
 
 def pytest_collection_finish():

@@ -139,6 +139,7 @@ def get(url: str, path: str, token: str | None = None) -> tuple[int, bytes]:
     return answer.status, body
 
 
+@pytest.mark.versions
 def test_up_runs_everything_mends_it_and_leaves_nothing(
     environ_of_home: dict[str, str], home: Path
 ) -> None:
