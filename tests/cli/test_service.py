@@ -24,7 +24,6 @@ COMMAND = [sys.executable, "-P", "-m", "fencepost", "worker"]
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.slow
 def test_the_manager_hears_a_worker_start_live_and_stop(
     db_url: str, environ: Any, tmp_path: Path
 ) -> None:

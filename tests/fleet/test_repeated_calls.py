@@ -1,11 +1,8 @@
 """An idempotency key works on whichever node does the work."""
 
-import pytest
-
 from support.dashboard import Api
 
 
-@pytest.mark.slow
 def test_a_repeat_gets_the_first_answer_for_a_tenant_on_another_node(shared, new_app, tenant):
     shared.tenant(tenant, "b")
     client = new_app(shared.a).test_client()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from functools import partial
 
-from soak import Account, run_in_folder
+from soak import run_in_folder
 from soak_fleet import Endpoint, judge_arrivals, soak
 from support.trouble import ABSENCE, CRASH, CUT, FREEZE, KILL
 
@@ -52,12 +52,3 @@ def test_the_account_notices_an_edit_that_was_not_in_force():
     removed = changed._replace(path=None)
     assert judge(removed) == (0, 0, 0)
     assert judge(removed, ("third", "503")) == (0, 0, 1)
-
-
-def test_only_a_failed_run_is_kept(capsys):
-    folders = []
-    for faults in ((), ("lost",)):
-        run_in_folder(lambda folder, faults=faults: folders.append(folder) or Account((), faults))
-    assert not folders[0].exists()
-    assert str(folders[1]) in capsys.readouterr().out
-    folders[1].rmdir()

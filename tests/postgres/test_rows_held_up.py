@@ -97,7 +97,6 @@ def test_a_delivery_that_stays_locked_holds_up_no_other_and_is_sent_once(
     check_that_all_was_sent_once(world)
 
 
-@pytest.mark.slow
 def test_a_delivery_that_is_locked_before_its_attempt_is_sent_once_it_is_free(
     world: World, other: Connection[Any]
 ) -> None:
@@ -111,7 +110,6 @@ def test_a_delivery_that_is_locked_before_its_attempt_is_sent_once_it_is_free(
     check_that_all_was_sent_once(world)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "lock",
     [
