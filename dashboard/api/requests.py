@@ -326,7 +326,7 @@ def refuse_unknown() -> None:
 
 
 def check_parameters(view: Callable[..., Any], args: MultiDict[str, str]) -> None:
-    """Raise ``InvalidInputError`` for unknown, wrongly repeated or missing query parameters."""
+    """Raise ``InvalidInputError`` for unknown, wrongly repeated, blank or missing parameters."""
     known = parameters_of(view)
     for name, values in args.lists():
         parameter = known.get(name)
@@ -336,6 +336,8 @@ def check_parameters(view: Callable[..., Any], args: MultiDict[str, str]) -> Non
             raise InvalidInputError(name, "This parameter may be given once.")
         if any("\0" in value for value in values):
             raise InvalidInputError(name, "This parameter holds a NUL.")
+        if not all(values):
+            raise InvalidInputError(name, f"{name} is blank. Give it a value, or leave it out.")
     for name, parameter in known.items():
         if parameter.is_required and name not in args:
             raise InvalidInputError(name, f"The parameter {name} is missing.")

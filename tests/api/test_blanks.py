@@ -76,15 +76,18 @@ def test_every_route_refuses_a_blank_parameter(app, api):
     for path, methods in describe_api(app)["paths"].items():
         for method, operation in methods.items():
             names = [each["name"] for each in operation["parameters"] if each["in"] == "query"]
+            media = operation.get("requestBody", {}).get("content", {})
+            is_batch = "application/x-ndjson" in media
             for name in names:
                 answer = api.call(
                     method.upper(),
                     path.removeprefix("/api/v1").replace("{event}", "a.b"),
                     query_string={**({"q": "a"} if "q" in names else {}), name: ""},
-                    data=b'{"event_type": "a.b", "payload": 1}' if method == "post" else None,
-                    content_type="application/x-ndjson",
+                    data=b'{"event_type": "a.b", "payload": 1}' if is_batch else b"{}",
+                    content_type="application/x-ndjson" if is_batch else "application/json",
                 )
                 assert answer.status_code == 422, (path, name, answer.text)
+                assert answer.json["field"] == name, (path, answer.text)
 
 
 def test_the_client_does_not_drop_an_empty_list():

@@ -98,6 +98,8 @@ def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> boo
     if not isinstance(failure, RejectedPositiveData):
         return True
     field = response.json().get("field")
+    if field == "Idempotency-Key" and field not in (case.headers or {}):
+        return "idempotent" not in (case.query or {})  # this parameter requires the header
     if any(case.path.startswith(path) and field in own for path, own in OWN_LANGUAGE.items()):
         return False
     is_catalogue = case.path.startswith("/api/v1/event-types")
