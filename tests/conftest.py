@@ -127,11 +127,6 @@ def pytest_collection_modifyitems(items):
             item.add_marker(pytest.mark.versions)
 
 
-def pytest_collection_finish():
-    """Keep the garbage collector from walking all modules and tests again and again."""
-    gc.freeze()
-
-
 class Environ(Protocol):
     """Makes the environment of a Fencepost program."""
 
