@@ -1166,7 +1166,9 @@ class ImportQuery(TypedDict, total=False):
 
     dry_run: Annotated[Literal["0", "1", "false", "true"], Meta(description="save nothing")]
     validation: Annotated[catalogue.Validation, Meta(description="for each type with a schema")]
-    name_from: Annotated[str, Meta(description="the payloads' field that has their type's name")]
+    name_from: Annotated[
+        str, Meta(min_length=1, description="the payloads' field that has their type's name")
+    ]
 
 
 class Imported(TypedDict):
