@@ -95,8 +95,10 @@ def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> boo
     if isinstance(failure, UnsupportedMethodResponse | AllowHeaderMismatch):
         # These are also the paths of a type and of a subscription.
         return case.path not in {"/api/v1/event-types/import", "/api/v1/subscriptions/try"}
-    if not isinstance(failure, RejectedPositiveData):
-        return True
+    return not isinstance(failure, RejectedPositiveData) or _is_refused_wrongly(case, response)
+
+
+def _is_refused_wrongly(case, response):
     field = response.json().get("field")
     if field == "Idempotency-Key" and field not in (case.headers or {}):
         return "idempotent" not in (case.query or {})  # this parameter requires the header
