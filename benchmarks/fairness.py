@@ -29,16 +29,16 @@ BOUND = 5.0
 WARM_UP_SECONDS = 2.0
 
 
-def prepare(at: Installation, args: argparse.Namespace) -> Iterator[Disturbance]:
-    """Set up the chosen disturbances, each when the one before it is over."""
-    if "expressions" in args.parts:
+def prepare(at: Installation, part: str, args: argparse.Namespace) -> Iterator[Disturbance]:
+    """Set up a part's disturbances, each when the one before it is over."""
+    if part == "expressions":
         for kind in disturbances.HEAVY:
             yield disturbances.expressions(at, kind, rate=args.heavy_rate)
-    if "subscriptions" in args.parts:
+    if part == "subscriptions":
         yield disturbances.subscriptions(at, args.subscriptions, tenant=None)
-    if "tenant-subscriptions" in args.parts:
+    if part == "tenant-subscriptions":
         yield disturbances.subscriptions(at, args.subscriptions, tenant="wide")
-    if "flood" in args.parts:
+    if part == "flood":
         for connections in args.connections:
             yield disturbances.flood(at, connections)
 
@@ -78,10 +78,10 @@ def read_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def main() -> int:
-    """Run the parts on a temporary database. Return 1 if a bound was missed."""
-    args, plan, port, missed = read_arguments(), Plan(), free_port(), []
-    most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+def run(part: str, args: argparse.Namespace) -> list[str]:
+    """Run a part on a database of its own, and return the disturbances that broke a bound."""
+    plan, port, missed = Plan(), free_port(), []
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with (
         own_database(plan, say=print) as db,
         receivers(plan, db.folder) as to,
@@ -89,17 +89,26 @@ def main() -> int:
         db.connect("owner") as conn,
     ):
         # For the flood's sockets. The programs have started, so they keep their own limit.
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
         programs.wait_for("the dashboard to start", lambda: is_listening(port))
         at = Installation(db, conn, programs, port, to)
         with closing(Bystanders(at, rate=args.rate)) as bystanders:
-            for disturbance in prepare(at, args):
+            # Before any setting up: subscriptions can cost others time without a single event.
+            alone = bystanders.measure(args.seconds, warm_up=WARM_UP_SECONDS)
+            for disturbance in prepare(at, part, args):
                 print(f"Beside {disturbance.label}", flush=True)
-                alone = bystanders.measure(args.seconds, warm_up=WARM_UP_SECONDS)
                 with disturbances.meanwhile(at, disturbance):
                     beside = bystanders.measure(args.seconds, warm_up=WARM_UP_SECONDS)
                 if not report(alone, beside):
                     missed.append(disturbance.label)
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    return missed
+
+
+def main() -> int:
+    """Run the parts. Return 1 if a bound was missed."""
+    args = read_arguments()
+    missed = [label for part in args.parts for label in run(part, args)]
     print(f"Missed beside {'; '.join(missed)}" if missed else "All bounds hold.")
     return 1 if missed else 0
 
