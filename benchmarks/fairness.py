@@ -68,7 +68,6 @@ def read_arguments() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--parts", nargs="+", choices=PARTS, default=PARTS)
-    add("--expressions", dest="parts", action="store_const", const=PARTS[:1], help="only that part")
     add("--seconds", type=float, default=10, help="of each measurement")
     add("--rate", type=float, default=10, help="events a second of each bystander")
     add("--heavy-rate", type=float, default=10, help="events a second of each heavy tenant")
