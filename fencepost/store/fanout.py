@@ -119,8 +119,11 @@ def _count_deliveries(conn: Connection[Any], rows: Sequence[OutboxRow]) -> dict[
 
 
 def _pairs(rows: Sequence[OutboxRow]) -> dict[str, object]:
-    types, tenants = zip(*{(row.event_type, row.tenant) for row in rows}, strict=True)
-    return {"event_types": texts(set(types)), "types": texts(types), "tenants": texts(tenants)}
+    pairs = {(row.event_type, row.tenant) for row in rows}
+    return {
+        "types": texts(type_ for type_, _ in pairs),
+        "tenants": texts(tenant for _, tenant in pairs),
+    }
 
 
 def _in_turn(rows: Sequence[OutboxRow], sizes: dict[int, int]) -> list[OutboxRow]:
@@ -228,9 +231,8 @@ def fan_out(
 
     Each plaintext row comes paired with its encrypted payload.
     """
-    params = {
+    params = _pairs([row for row, _ in rows]) | {
         "worker_id": worker_id,
-        "event_types": list({row.event_type for row, _ in rows}),
         "outbox_ids": bigints(row.id for row, _ in rows),
         "key_ids": texts(sealed.key_id if sealed else None for _, sealed in rows),
         "sealed": byteas(sealed.sealed if sealed else None for _, sealed in rows),

@@ -32,19 +32,24 @@ SELECT 'webhook_outbox_' || 'webhook_outbox'::regclass::oid AS name;
 SELECT pg_notify('webhook_outbox_' || 'webhook_outbox'::regclass::oid, 'test');
 
 -- name: matches
--- Active and paused subscriptions by event type. Exact patterns use an index, and wildcards are rare. '*' never matches
--- Fencepost's own events. Subscriptions of one tenant are not found here: their event_type_patterns are empty.
+-- Active and paused subscriptions by event type, for events without a tenant and with one. Each list is made when an
+-- event first needs it, so a tenant's events never read the subscriptions that have no tenant. Exact patterns use an
+-- index. The pattern '*' never matches Fencepost's own events. A tenant's own subscriptions are in neither list: their
+-- event_type_patterns are empty.
 kinds AS MATERIALIZED (
-    SELECT k.event_type, replace(k.event_type, '_', '\_') AS pattern, k.event_type LIKE 'fencepost.%%' AS is_ours
-      FROM unnest((SELECT %(event_types)s::text[])) AS k(event_type)
+    SELECT k.event_type, replace(k.event_type, '_', '\_') AS pattern, k.event_type LIKE 'fencepost.%%' AS is_ours,
+           bool_or(k.tenant IS NULL) AS lacks_tenant
+      FROM unnest((SELECT %(types)s::text[]), (SELECT %(tenants)s::text[])) AS k(event_type, tenant)
+     GROUP BY k.event_type
 ),
-matches AS MATERIALIZED (
+without_tenant AS MATERIALIZED (
     SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
            s.filter IS NOT NULL AS has_filter
       FROM kinds k
      CROSS JOIN LATERAL (
            SELECT s.* FROM webhook_subscriptions s
             WHERE s.removed_at IS NULL AND s.event_type_patterns @> ARRAY[k.pattern]) s
+     WHERE k.lacks_tenant
     UNION
     SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
            s.filter IS NOT NULL AS has_filter
@@ -54,14 +59,25 @@ matches AS MATERIALIZED (
                      SELECT FROM unnest(s.event_type_patterns) AS p(pattern)
                       WHERE p.pattern LIKE 'fencepost.%%' AND k.event_type LIKE p.pattern)
                 ELSE k.event_type LIKE ANY (s.event_type_patterns) END
-     WHERE s.removed_at IS NULL AND fencepost_has_wildcard(s.event_type_patterns)
+     WHERE k.lacks_tenant AND s.removed_at IS NULL AND fencepost_has_wildcard(s.event_type_patterns)
+),
+with_tenant AS MATERIALIZED (
+    SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
+           s.filter IS NOT NULL AS has_filter
+      FROM (SELECT * FROM webhook_subscriptions s WHERE s.tenant BETWEEN '*' AND '*' OFFSET 0) s
+      JOIN kinds k
+        ON CASE WHEN k.is_ours THEN EXISTS (
+                     SELECT FROM unnest(s.event_type_patterns) AS p(pattern)
+                      WHERE p.pattern LIKE 'fencepost.%%' AND k.event_type LIKE p.pattern)
+                ELSE k.event_type LIKE ANY (s.event_type_patterns) END
+     WHERE s.removed_at IS NULL
 )
 
 -- name: recipients
 -- The subscriptions that get the event e, by the types that they had when it was published. One that it names gets it regardless.
 SELECT s.id, s.max_attempts, s.ordered, nullif(s.tenant, '*') AS tenant, s.has_filter
   FROM (SELECT m.id, m.created_at, m.max_attempts, m.ordered, m.tenant, m.tenant_since, m.has_filter
-          FROM matches m
+          FROM (SELECT * FROM without_tenant WHERE e.tenant IS NULL UNION ALL SELECT * FROM with_tenant WHERE e.tenant IS NOT NULL) m
          WHERE m.event_type = e.event_type AND e.only_subscription_id IS NULL AND (m.types_since > e.created_at) IS NOT TRUE
         UNION ALL
         SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter

@@ -128,7 +128,8 @@ def verify_events(
     )  # fmt: skip
     params = _bounds(stretch)
     types = fetch_column(conn, _SQL.kinds_of_events.replace("{event_ids}", event_ids), params)
-    params |= {"event_types": types, "grace": grace}
+    # As if none had a tenant: that list has the subscriptions for all tenants, too.
+    params |= {"types": types, "tenants": None, "grace": grace}
     return _find(conn, query, params)
 
 

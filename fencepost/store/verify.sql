@@ -159,7 +159,7 @@ met AS MATERIALIZED (SELECT d.event_id, d.subscription_id, d.tenant FROM webhook
 SELECT e.id AS event_id, e.subscription_id
   FROM (SELECT e.*, m.id AS subscription_id
           FROM e
-          JOIN matches m ON m.event_type = e.event_type AND (e.tenant IS NULL OR m.tenant = '*')
+          JOIN without_tenant m ON m.event_type = e.event_type AND (e.tenant IS NULL OR m.tenant = '*')
         UNION ALL
         SELECT e.*, s.id
           FROM e

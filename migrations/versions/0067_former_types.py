@@ -10,5 +10,5 @@ down_revision = "0066"
 
 
 def upgrade() -> None:
-    """Keep former types, and restate the direct fan-out, which also declines large payloads."""
-    execute_sql("0067_former_types.sql", "0067_direct_leases.sql")
+    """Keep former types."""
+    execute_sql("0067_former_types.sql")

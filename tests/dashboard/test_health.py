@@ -21,6 +21,7 @@ from fencepost.worker.worker import Worker
 from support.dashboard import portal_client
 from support.factories import publish, stop_time, subscribe
 from support.moves import roll, settle
+from support.postgres import rows_read
 from support.receiver import Receiver
 from support.stage import add_minute
 from support.waiting import eventually
@@ -247,12 +248,8 @@ def test_a_survey_reads_no_idle_subscription_and_estimates_what_it_leaves_out(st
         " SELECT id, fencepost_now() FROM webhook_subscriptions LIMIT 100"
     )
     conn.execute("ANALYZE")
-    read = (
-        "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables"
-        " WHERE relname = 'webhook_subscriptions'"
-    )
     with conn.transaction():
-        before = stage.value(read)
+        before = rows_read(conn, "webhook_subscriptions")
         survey = diagnoses.read_survey(conn, most=20)
-        assert stage.value(read) - before < 300
+        assert rows_read(conn, "webhook_subscriptions") - before < 300
     assert (len(survey.found), survey.count()[Health.FAILING]) == (20, 100)

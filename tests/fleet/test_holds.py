@@ -21,6 +21,7 @@ from fencepost.worker.worker import Worker
 from support import dashboard
 from support.commands import WORKER, Commands
 from support.dashboard import Api
+from support.postgres import rows_read
 from support.programs import Running, migrate_as, of_release
 from support.receiver import Receiver
 from support.waiting import eventually
@@ -77,7 +78,6 @@ def test_subscriptions_without_a_tenant_or_for_all_concern_every_node(shared, ap
 def test_fan_out_does_not_read_a_held_backlog(shared, api, tenant):
     for each in (tenant, other := f"other-{tenant}"):
         shared.tenant(each, "b")
-    read = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = %s"
     with shared.stalled(), connect(shared.b.url, role="worker") as conn:
         api.subscribe(tenant=tenant)
         burst = (
@@ -92,7 +92,7 @@ def test_fan_out_does_not_read_a_held_backlog(shared, api, tenant):
             fanout.take_fan_out(conn)
             rows, _ = fanout.add_turns(conn, fanout.lock_outbox(conn, 200), after="")
             assert [row.tenant for row in rows] == [other]
-            assert conn.execute(read, ("webhook_tenant_outbox",)).fetchone()[0] < 100
+            assert rows_read(conn, "webhook_tenant_outbox") < 100
 
 
 @pytest.mark.parametrize("refs", ["NULL", """'{"order": "1"}'"""], ids=["plain", "with references"])

@@ -49,7 +49,7 @@ def test_both_fan_outs_match_subscriptions_with_the_same_sql(conn):
 
     ((source,),) = conn.execute("SELECT pg_get_functiondef('webhook_fan_out_and_lease'::regproc)")
     for part in (load("fanout.sql").matches, load("fanout.sql").recipients):
-        assert words(part % {"event_types": "event_types"}) in words(source)
+        assert words(part % {"types": "event_types", "tenants": "event_tenants"}) in words(source)
 
 
 @pytest.mark.parametrize("tenant", [None, "acme"])

@@ -11,8 +11,12 @@ import pytest
 from psycopg import Connection
 
 from fencepost.events import to_like
+from fencepost.publish import Producer
+from fencepost.publish import publish as publish_sealed
 from fencepost.store import fanout
 from support.factories import make_subscription
+from support.fan_outs import directly, in_general
+from support.postgres import rows_read
 
 
 @pytest.fixture
@@ -109,3 +113,42 @@ def test_a_batch_is_as_large_as_what_its_events_meet_allows(db: Connection[Any])
     publish(db, "popular")
     publish(db, "rare")
     assert [fan_out(db, most=2), fan_out(db, most=2)] == [1, 1]
+
+
+@pytest.mark.parametrize("way", [in_general, directly])
+def test_a_tenants_events_read_no_subscription_without_a_tenant(db, keyring, way):
+    with db.transaction():
+        db.execute(
+            "INSERT INTO webhook_subscriptions"
+            " (id, name, endpoint_sealed, endpoint_origin, endpoint_masked, event_type_patterns)"
+            " SELECT gen_random_uuid(), n, '', 'http://a', 'http://a/', ARRAY[pattern]"
+            " FROM generate_series(1, 1500) n, unnest('{%,a.x}'::text[]) pattern"
+        )
+        wanted = [
+            make_subscription(db, tenant="acme", filter="true" if way is in_general else None),
+            make_subscription(db, tenant="*", event_type_patterns=["a.%"]),
+            make_subscription(db, tenant="*", event_type_patterns=["a.x"]),
+        ]
+        make_subscription(db, tenant="*", event_type_patterns=["b.x"])
+        for _ in range(2):
+            publish_sealed(db, "a.x", {}, tenant="acme", producer=Producer(keyring))
+    db.execute("ANALYZE")
+    with db.transaction():
+        before = rows_read(db, "webhook_subscriptions")
+        way(db)
+        assert rows_read(db, "webhook_subscriptions") - before < 100
+    assert met(db) == sorted(wanted * 2)
+
+
+@pytest.mark.parametrize("way", [in_general, directly])
+def test_events_with_and_without_a_tenant_share_a_batch(db, keyring, way):
+    with db.transaction():
+        whose = {make_subscription(db, tenant=each): each for each in (None, "acme", "*")}
+        for event_type, tenant in (("a", None), ("a", "acme"), ("b", None), ("c", "acme")):
+            publish_sealed(db, event_type, {}, tenant=tenant, producer=Producer(keyring))
+        way(db)
+    made = db.execute("SELECT subscription_id, event_type FROM webhook_deliveries ORDER BY 2")
+    types = dict.fromkeys(whose.values(), "")
+    for id_, event_type in made:
+        types[whose[id_]] += event_type
+    assert types == {None: "ab", "acme": "ac", "*": "aabc"}

@@ -1,29 +1,18 @@
 """An event is matched with the types that a subscription had when it was published."""
 
-from datetime import timedelta
-
 import psycopg
 import pytest
 
 from fencepost.publish import Producer, publish, publish_own
-from fencepost.store import fanout
-from fencepost.store.leases import Room
 from support.factories import make_subscription
+from support.fan_outs import directly, in_general
+from support.postgres import rows_read
 
 
 @pytest.fixture
 def db(superuser_url):
     with psycopg.connect(superuser_url) as conn:
         yield conn
-
-
-def in_general(db):
-    fanout.fan_out(db, [(row, None) for row in fanout.lock_outbox(db, 200)], worker_id="w")
-
-
-def directly(db):
-    terms = {"lease": timedelta(seconds=30), "room": Room(slots=100, share=100), "batch": 200}
-    assert fanout.fan_out_and_lease(db, worker_id="w", **terms).outcome == "done"
 
 
 @pytest.mark.parametrize("fan_out", [in_general, directly])
@@ -55,10 +44,6 @@ def test_only_the_last_twenty_are_kept(db):
 
 @pytest.mark.slow
 def test_the_search_for_changed_types_reads_no_other_subscription(db, keyring):
-    read = (
-        "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables"
-        " WHERE relname = 'webhook_subscriptions'"
-    )
     for number in range(500):
         make_subscription(
             db, tenant=f"t{number}" if number % 2 else None, event_type_patterns=["a"]
@@ -67,7 +52,6 @@ def test_the_search_for_changed_types_reads_no_other_subscription(db, keyring):
     for _ in range(50):
         publish(db, "c", {}, producer=Producer(keyring))
     db.execute("ANALYZE")
-    ((before,),) = db.execute(read)
+    before = rows_read(db, "webhook_subscriptions")
     in_general(db)
-    ((after,),) = db.execute(read)
-    assert after - before < 50 * 50
+    assert rows_read(db, "webhook_subscriptions") - before < 50 * 50

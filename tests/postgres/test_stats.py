@@ -25,6 +25,7 @@ from fencepost.store.lists import read_clock
 from fencepost.store.rollups import EVERYTHING
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import acting_as, bury, deliver, fail, roll
+from support.postgres import rows_read
 
 ACTOR = "user dana"
 
@@ -194,14 +195,10 @@ def test_a_year_is_counted_without_reading_its_deliveries(db, days_of_rollups):
         "SELECT current_state, count(*) FROM webhook_deliveries WHERE event_type = %s GROUP BY 1"
     )
     expected = dict(db.execute(truth, ("invoice.paid",)).fetchall())
-    read = (
-        "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables"
-        " WHERE relname = 'webhook_deliveries'"
-    )
     for whose in ({}, {"sub": sub}, {"tenant": "acme"}):
         with db.transaction():
-            (before,) = db.execute(read).fetchone()
+            before = rows_read(db, "webhook_deliveries")
             found = read_stats(db, since=timedelta(days=365), **whose).states
-            (after,) = db.execute(read).fetchone()
+            after = rows_read(db, "webhook_deliveries")
         assert {state: count for state, count in found.items() if count} == expected
         assert after - before < 200, whose  # of 17,000, and 1,700 dead letters

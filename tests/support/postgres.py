@@ -336,3 +336,9 @@ class Explained:
         """The number of 8 kB pages touched."""
         tops = [plan["Plan"] for plan in self.plans]
         return sum(top["Shared Hit Blocks"] + top["Shared Read Blocks"] for top in tops)
+
+
+def rows_read(conn, table):
+    """Count the rows of a table that this session has read since it last reported them."""
+    read = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = %s"
+    return conn.execute(read, (table,)).fetchone()[0]

@@ -24,6 +24,7 @@ DECLARE
     positions bigint[];
     event_ids uuid[];
     event_types text[];
+    event_tenants text[];
     received timestamptz[];
     are_plain boolean;
     are_fitting boolean;
@@ -39,20 +40,21 @@ BEGIN
         RETURN;
     END IF;
 
-    SELECT count(*), max(o.id), array_agg(o.id), array_agg(o.event_id), array_agg(o.created_at), array_agg(DISTINCT e.event_type),
+    SELECT count(*), max(o.id), array_agg(o.id), array_agg(o.event_id), array_agg(o.created_at),
+           array_agg(e.event_type), array_agg(e.tenant),
            -- The result carries the payloads, all at once.
            (count(*) = 1 OR sum(e.payload_bytes) <= 4194304) AND
            bool_and(o.is_plain
                     AND (SELECT true FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.id = o.event_id) IS NULL
                     AND (SELECT t.validation = 'off' FROM webhook_event_types t WHERE t.name = e.event_type) IS NOT FALSE)
-      INTO events, newest, positions, event_ids, received, event_types, are_plain
+      INTO events, newest, positions, event_ids, received, event_types, event_tenants, are_plain
       FROM (SELECT * FROM (SELECT o.id, o.event_id, o.created_at, o.payload IS NULL AS is_plain
                              FROM webhook_outbox o ORDER BY o.id LIMIT most_events FOR UPDATE SKIP LOCKED) o
             UNION ALL
             SELECT * FROM (SELECT o.id, o.event_id, o.created_at,
                                   o.payload IS NULL AND (SELECT true FROM webhook_references r WHERE r.event_id = o.event_id) IS NULL
                              FROM webhook_tenant_outbox o ORDER BY o.id LIMIT most_events FOR UPDATE SKIP LOCKED) o) o
-     CROSS JOIN LATERAL (SELECT e.event_type, e.payload_bytes FROM webhook_events e WHERE e.id = o.event_id OFFSET 0) e;
+     CROSS JOIN LATERAL (SELECT e.event_type, e.tenant, e.payload_bytes FROM webhook_events e WHERE e.id = o.event_id OFFSET 0) e;
     outcome := CASE WHEN events >= most_events OR NOT are_plain THEN 'declined' ELSE 'done' END;
     IF EXISTS (SELECT FROM webhook_nodes) THEN
         IF webhook_held_tenants() <> '{}' OR webhook_held_subscriptions() <> '{}' THEN
@@ -68,16 +70,19 @@ BEGIN
     -- "matches" and the recipients are those of store/fanout.sql. A test keeps them equal.
     WITH
     kinds AS MATERIALIZED (
-        SELECT k.event_type, replace(k.event_type, '_', '\_') AS pattern, k.event_type LIKE 'fencepost.%' AS is_ours
-          FROM unnest((SELECT event_types::text[])) AS k(event_type)
+        SELECT k.event_type, replace(k.event_type, '_', '\_') AS pattern, k.event_type LIKE 'fencepost.%' AS is_ours,
+               bool_or(k.tenant IS NULL) AS lacks_tenant
+          FROM unnest((SELECT event_types::text[]), (SELECT event_tenants::text[])) AS k(event_type, tenant)
+         GROUP BY k.event_type
     ),
-    matches AS MATERIALIZED (
+    without_tenant AS MATERIALIZED (
         SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
                s.filter IS NOT NULL AS has_filter
           FROM kinds k
          CROSS JOIN LATERAL (
                SELECT s.* FROM webhook_subscriptions s
                 WHERE s.removed_at IS NULL AND s.event_type_patterns @> ARRAY[k.pattern]) s
+         WHERE k.lacks_tenant
         UNION
         SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
                s.filter IS NOT NULL AS has_filter
@@ -87,7 +92,18 @@ BEGIN
                          SELECT FROM unnest(s.event_type_patterns) AS p(pattern)
                           WHERE p.pattern LIKE 'fencepost.%' AND k.event_type LIKE p.pattern)
                     ELSE k.event_type LIKE ANY (s.event_type_patterns) END
-         WHERE s.removed_at IS NULL AND fencepost_has_wildcard(s.event_type_patterns)
+         WHERE k.lacks_tenant AND s.removed_at IS NULL AND fencepost_has_wildcard(s.event_type_patterns)
+    ),
+    with_tenant AS MATERIALIZED (
+        SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
+               s.filter IS NOT NULL AS has_filter
+          FROM (SELECT * FROM webhook_subscriptions s WHERE s.tenant BETWEEN '*' AND '*' OFFSET 0) s
+          JOIN kinds k
+            ON CASE WHEN k.is_ours THEN EXISTS (
+                         SELECT FROM unnest(s.event_type_patterns) AS p(pattern)
+                          WHERE p.pattern LIKE 'fencepost.%' AND k.event_type LIKE p.pattern)
+                    ELSE k.event_type LIKE ANY (s.event_type_patterns) END
+         WHERE s.removed_at IS NULL
     ),
     matched AS MATERIALIZED (
         SELECT fencepost_uuid7(made_at) AS id, o.*, e.event_type, e.node, s.id AS subscription_id, s.max_attempts, s.ordered,
@@ -97,7 +113,7 @@ BEGIN
          CROSS JOIN LATERAL (
                SELECT s.id, s.max_attempts, s.ordered, nullif(s.tenant, '*') AS tenant, s.has_filter
                  FROM (SELECT m.id, m.created_at, m.max_attempts, m.ordered, m.tenant, m.tenant_since, m.has_filter
-                         FROM matches m
+                         FROM (SELECT * FROM without_tenant WHERE e.tenant IS NULL UNION ALL SELECT * FROM with_tenant WHERE e.tenant IS NOT NULL) m
                         WHERE m.event_type = e.event_type AND e.only_subscription_id IS NULL AND (m.types_since > e.created_at) IS NOT TRUE
                        UNION ALL
                        SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
