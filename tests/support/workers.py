@@ -118,10 +118,14 @@ class SteppedWorker(Worker):
         ):
             super().__init__(settings, name=name, transport=self.desk)
 
-    def begin_to_drain(self) -> None:
-        """Claim nothing more, and give back what has not left."""
+    def stop_claiming(self) -> None:
+        """Act on a signal that arrives during a step."""
         self._state = "draining"
         self._is_stopping.set()
+
+    def begin_to_drain(self) -> None:
+        """Claim nothing more, and give back what has not left."""
+        self.stop_claiming()
         self._claim.finish()
 
     def say_goodbye(self) -> None:

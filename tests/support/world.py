@@ -94,6 +94,8 @@ class World:
         self.keys = [Keyring.generate(), Keyring.generate()]
         self.witness = Witness(self.root, lambda: self.now)
         self._links: list[StepConnection] = []
+        self._stalled: SteppedWorker | None = None
+        self._drains_next = False
         for terms in ({"max_attempts": 2}, {"ordered": True}):
             self.subscribe(**terms)
         self.workers = [self._worker(), self._worker()]
@@ -205,7 +207,13 @@ class World:
             meanwhile()
             return found
 
-        return self._meet(who, name, meet)
+        worker = self._stalled = self.workers[who]
+        self._drains_next = False
+        happened = self._meet(who, name, meet)
+        self._stalled = None
+        if self._drains_next:
+            self.drain(worker)
+        return happened
 
     def _give_work(self, name: str) -> None:
         if name == "fanout":
@@ -237,7 +245,14 @@ class World:
             self.workers[self.workers.index(worker)] = self._worker()
 
     def drain(self, worker: SteppedWorker) -> None:
-        """Stop a process in good order, its receivers answering, and start another in its place."""
+        """Stop a process in good order, its receivers answering, and start another in its place.
+
+        As in a real one, a step that has begun ends first.
+        """
+        if worker is self._stalled:
+            worker.stop_claiming()
+            self._drains_next = True
+            return
         worker.begin_to_drain()
         for lease in list(worker.desk.open):
             worker.desk.answer(lease, Reply(200))
