@@ -427,6 +427,7 @@ class AdaptiveLimits:
         self._most = most
         self._half = max(1, concurrency // 2)
         self._known: OrderedDict[UUID, _Limit] = OrderedDict()
+        self._failed: OrderedDict[UUID, _Limit] = OrderedDict()  # those whose last attempt did
         self.first = min(FIRST_SHARE, most)
 
     def succeeded(self, subscription_id: UUID) -> int:
@@ -435,6 +436,7 @@ class AdaptiveLimits:
         if known.share < self._most:
             known.share += 1
         known.is_slow = False
+        self._failed.pop(subscription_id, None)
         return known.share
 
     def failed(self, subscription_id: UUID, *, timed_out: bool, tenant: str | None = None) -> None:
@@ -442,6 +444,8 @@ class AdaptiveLimits:
         known = self._of(subscription_id)
         known.share = max(1, known.share // 2)
         known.is_slow, known.tenant = timed_out, tenant
+        self._failed[subscription_id] = known
+        self._failed.move_to_end(subscription_id)
 
     def of(self, subscription_id: UUID) -> int:
         """Return a subscription's share, regardless of what others hold."""
@@ -455,7 +459,7 @@ class AdaptiveLimits:
         applies again once a request is open.
         """
         shares = {
-            id_: known.share for id_, known in self._known.items() if known.share < self.first
+            id_: known.share for id_, known in self._failed.items() if known.share < self.first
         }
         recent = islice(reversed(self._known.items()), RECENT_SHARES)
         running = ((id_, self._known.get(id_)) for id_ in held)
@@ -473,7 +477,7 @@ class AdaptiveLimits:
 
     def _slow_in_turns(self) -> list[UUID]:
         by_party: dict[Party, list[UUID]] = {}
-        for id_, known in self._known.items():
+        for id_, known in self._failed.items():
             if known.is_slow:
                 by_party.setdefault(known.tenant or id_, []).append(id_)
         places = {id_: place for ids in by_party.values() for place, id_ in enumerate(ids)}
@@ -484,7 +488,7 @@ class AdaptiveLimits:
         if known is None:
             known = self._known[subscription_id] = _Limit(self.first)
             if len(self._known) > MOST_REMEMBERED:
-                self._known.popitem(last=False)
+                self._failed.pop(self._known.popitem(last=False)[0], None)
         self._known.move_to_end(subscription_id)
         return known
 

@@ -153,10 +153,15 @@ def prefer_indexes(conn: Connection[Any]) -> None:
     """Avoid table and bitmap scans on a connection that only repeats statements on a few rows.
 
     A plan that was cached while a table was tiny would otherwise scan or sort it for every row of
-    a burst, until the next ANALYZE. Behind a pooler no plan is cached.
+    a burst, until the next ANALYZE. The one plan is then kept: PostgreSQL compares its cost with
+    that of earlier plans, so after a table has grown it would plan thousands of claims one by one.
+    Behind a pooler no plan is cached.
     """
     if conn.prepare_threshold is not None:
-        conn.execute("SET enable_seqscan = off; SET enable_bitmapscan = off")
+        conn.execute(
+            "SET enable_seqscan = off; SET enable_bitmapscan = off;"
+            " SET plan_cache_mode = force_generic_plan"
+        )
 
 
 def prepare_for_migration(conn: Connection[Any]) -> None:

@@ -43,7 +43,9 @@ _CLAIM = _SQL.claim_due.format(
     by_key="",
 )
 _CLAIM_WITH_TENANTS = _SQL.claim_due.format(
-    visited=_SQL.visited_with_tenants,
+    visited=_SQL.visited_with_tenants.format(
+        waits_with_tenant=_SQL.waits_with_tenant, by_due_time=_SQL.by_due_time
+    ),
     able=_SQL.able_with_tenants,
     summary=_SQL.summary_with_tenants,
     by_key="OFFSET 0",  # or each claim would hash thousands of subscriptions

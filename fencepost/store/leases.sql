@@ -469,6 +469,15 @@ summary AS (
       FROM visited
 )
 
+-- name: waits_with_tenant
+-- Implies the condition of the tenants' indexes, in terms that have no statistics. Those usually say that nothing waits,
+-- and sorting all waiting deliveries then looks as cheap as one probe.
+d.worker_id IS NULL AND isfinite(d.next_attempt_at)::int <> 0 AND length(d.tenant) <> 0
+
+-- name: by_due_time
+-- A tenant's waiting deliveries, in terms that only webhook_deliveries_next_of_tenant can serve.
+coalesce(d.tenant, '') = v.tenant AND coalesce(d.tenant, '') <> '' AND coalesce(d.worker_id, '') = ''
+
 -- name: visited_with_tenants
 -- A subscription that has waiting deliveries of a tenant is left to that tenant's turn.
 walked AS (
@@ -488,7 +497,7 @@ walked AS (
             LIMIT 1) f
       LEFT JOIN LATERAL (
            SELECT d.subscription_id FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.tenant IS NOT NULL
+            WHERE {waits_with_tenant}
               AND (d.tenant, d.subscription_id)
                   >= ((SELECT s.tenant FROM webhook_subscriptions s WHERE s.id = f.subscription_id), f.subscription_id)
             ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
@@ -503,7 +512,7 @@ walked_tenants AS (
       FROM walked_tenants v
      CROSS JOIN LATERAL (
            SELECT d.tenant, d.subscription_id, d.next_attempt_at FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.tenant > v.tenant
+            WHERE {waits_with_tenant} AND d.tenant > v.tenant
             ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
             LIMIT 1) f
      WHERE v.n < %(visits)s
@@ -542,7 +551,7 @@ circled AS (
       FROM circled v
       LEFT JOIN LATERAL (
            SELECT d.tenant, d.subscription_id, d.next_attempt_at AS due_at FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.tenant IS NOT NULL
+            WHERE {waits_with_tenant}
               AND (d.tenant, d.subscription_id) > (v.tenant, v.subscription_id) AND v.subscription_id IS NOT NULL
             ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
             LIMIT 1) f ON f.tenant = v.tenant
@@ -558,8 +567,7 @@ circled AS (
 stopped AS MATERIALIZED (
     SELECT v.tenant, v.n, v.k, v.subscription_id,
            (SELECT d.next_attempt_at FROM webhook_deliveries d
-             WHERE d.worker_id IS NULL AND isfinite(d.next_attempt_at) AND d.tenant = v.tenant
-               AND d.next_attempt_at > (SELECT now FROM t)
+             WHERE {by_due_time} AND d.next_attempt_at > (SELECT now FROM t)
              ORDER BY d.next_attempt_at LIMIT 1) AS next_due_at
       FROM circled v WHERE v.skipped = %(skips)s
 ),
@@ -574,13 +582,11 @@ found AS (
                   row_number() OVER (ORDER BY uuid_hash_extended(
                       e.subscription_id, (SELECT f.version FROM tenants f WHERE f.tenant = v.tenant))) AS k
              FROM ((SELECT d.subscription_id FROM webhook_deliveries d
-                     WHERE d.worker_id IS NULL AND isfinite(d.next_attempt_at) AND d.tenant = v.tenant
-                       AND d.next_attempt_at <= (SELECT now FROM t)
+                     WHERE {by_due_time} AND d.next_attempt_at <= (SELECT now FROM t)
                      ORDER BY d.next_attempt_at LIMIT %(skips)s)
                    UNION
                    (SELECT d.subscription_id FROM webhook_deliveries d
-                     WHERE d.worker_id IS NULL AND isfinite(d.next_attempt_at) AND d.tenant = v.tenant
-                       AND d.next_attempt_at <= (SELECT now FROM t)
+                     WHERE {by_due_time} AND d.next_attempt_at <= (SELECT now FROM t)
                      ORDER BY d.next_attempt_at DESC LIMIT %(skips)s)) e
             WHERE e.subscription_id NOT IN (SELECT c.subscription_id FROM circled c WHERE c.is_due)) e
 ),

@@ -23,6 +23,7 @@ from fencepost.store.leases import _CLAIM, _CLAIM_WITH_TENANTS, FIRST, Room, att
 from fencepost.store.queries import load
 from support.factories import make_deliveries, make_subscription
 from support.moves import deliver
+from support.postgres import Explained
 
 pytestmark = pytest.mark.slow  # its database takes long to fill
 
@@ -33,7 +34,7 @@ LEASE = timedelta(seconds=30)
 
 
 @pytest.fixture(scope="module")
-def crowded(server: Any, template: str) -> Iterator[Connection[Any]]:
+def crowded(server: Any, template: str) -> Iterator[Explained]:
     """A database with 300,000 waiting, of 101 subscriptions; the planner is told by the test."""
     _create(server, "test_plans", template)
     with psycopg.connect(server.superuser_url("test_plans"), autocommit=True) as conn:
@@ -44,14 +45,14 @@ def crowded(server: Any, template: str) -> Iterator[Connection[Any]]:
         for sub in subs[1:]:
             make_deliveries(conn, sub, 100, due="fencepost_now() + interval '1 day' * (n %% 3)")
         make_deliveries(conn, subs[0], WAITING - 10_000)
-        yield conn
+        yield Explained(conn, subs)
 
 
 @pytest.fixture(params=["stale", "fresh"])
-def statistics(request: pytest.FixtureRequest, crowded: Connection[Any]) -> Connection[Any]:
+def statistics(request: pytest.FixtureRequest, crowded: Explained) -> Explained:
     """First as it is: analysed while empty. Then analysed."""
     if request.param == "fresh":
-        crowded.execute("ANALYZE webhook_deliveries")
+        crowded.conn.execute("ANALYZE webhook_deliveries")
     return crowded
 
 
@@ -151,12 +152,6 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
     }[name]
 
 
-def nodes(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    yield plan
-    for child in plan.get("Plans", ()):
-        yield from nodes(child)
-
-
 @pytest.mark.parametrize("mode", ["force_custom_plan", "force_generic_plan"])
 @pytest.mark.parametrize(
     ("file", "name"),
@@ -175,9 +170,9 @@ def nodes(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
     ],
 )
 def test_no_plan_reads_a_table_or_a_whole_index(
-    statistics: Connection[Any], file: str, name: str, mode: str
+    statistics: Explained, file: str, name: str, mode: str
 ) -> None:
-    conn = statistics
+    explained, conn = statistics, statistics.conn
     claims = {"claim_due": _CLAIM, "claim_with_tenants": _CLAIM_WITH_TENANTS}
     text, name = (
         (claims[name], "claim_due") if name in claims else (getattr(load(file), name), name)
@@ -185,12 +180,9 @@ def test_no_plan_reads_a_table_or_a_whole_index(
     with conn.transaction(force_rollback=True):
         params = parameters(conn, name, hold(conn, name))
         conn.execute(f"SET LOCAL plan_cache_mode = {mode}")
-        row = conn.execute(
-            "EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) " + text, params, prepare=True
-        ).fetchone()
-    assert row is not None
-    (explained,) = row[0]
-    for node in nodes(explained["Plan"]):
+        explained.plans.clear()
+        conn.execute(text, params)  # EXPLAIN would plan for the values in either mode
+    for node in explained.nodes():
         if not str(node.get("Relation Name", "")).startswith(
             ("webhook_deliveries", "webhook_delivery_attempts")
         ):
@@ -201,8 +193,7 @@ def test_no_plan_reads_a_table_or_a_whole_index(
         if name not in ("claim_due", "find_live", "find_expired"):
             assert node["Index Name"].endswith("_pkey"), node
     # What is read: some pages for each row of the batch, and nothing that grows with the backlog.
-    touched = explained["Plan"]["Shared Hit Blocks"] + explained["Plan"]["Shared Read Blocks"]
-    assert touched < 60 * BATCH
+    assert 0 < explained.blocks() < 60 * BATCH
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ from psycopg.types.numeric import Int8Dumper
 
 from fencepost.deliveries.explanation import describe
 from fencepost.deliveries.states import Cause
+from fencepost.store.connections import prefer_indexes
 from fencepost.store.leases import FIRST, LiveStart, Room, claim_due, find_live
 from fencepost.store.tenants import remove_tenant
 from fencepost.store.timelines import read_story
@@ -24,7 +25,7 @@ from fencepost.worker.in_flight import LONG_TURN, SHORT_TURN, AdaptiveLimits, In
 from fencepost.worker.prepare import Preparer
 from support import factories
 from support.factories import make_deliveries, make_subscription, pass_time, refuse, stop_time
-from support.moves import LEASE, acting_as
+from support.moves import LEASE, acting_as, deliver
 from support.waiting import eventually
 
 TOMORROW = "fencepost_now() + interval '1 day'"
@@ -156,7 +157,7 @@ def test_a_locked_or_refused_row_does_not_use_up_its_tenants_limit(own, superuse
         assert by_subscription(claim(own)) + by_subscription(claim(own)) == {well: 1}
 
 
-def crowd(db, tenant, count, due="now()"):
+def crowd(db, tenant, count, due="now()", *, is_analysed=True):
     """Add subscriptions with two deliveries each. ``tenant`` is an expression of ``n``."""
     db.execute(
         f"""
@@ -169,11 +170,14 @@ def crowd(db, tenant, count, due="now()"):
         INSERT INTO webhook_deliveries (id, event_id, subscription_id, tenant, event_type,
                                         current_state, seq, next_attempt_at)
         SELECT fencepost_uuid7(now()), gen_random_uuid(), id, tenant, 'a', 'ENCRYPTED', 2, {due}
-          FROM s, generate_series(1, 2);
-        ANALYZE webhook_deliveries, webhook_subscriptions, webhook_flows, webhook_tenants,
-                webhook_tenant_flows
+          FROM s, generate_series(1, 2)
         """
     )
+    if is_analysed:
+        db.execute(
+            "ANALYZE webhook_deliveries, webhook_subscriptions, webhook_flows, webhook_tenants,"
+            " webhook_tenant_flows"
+        )
 
 
 def reads(db, mode, share=2):
@@ -220,6 +224,38 @@ def test_a_claim_does_not_read_all_sleeping_retries_of_a_tenant(own):
         rows, buffers = reads(own, mode, share=8)
         assert rows < 1000
         assert buffers < 2500
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("whose", [None, "acme"])
+@pytest.mark.parametrize("sleepers", [0, 1000])
+def test_a_claim_does_not_read_a_burst_after_statistics_in_which_nothing_waits(
+    own, whose, sleepers
+):
+    own.execute("ALTER TABLE webhook_deliveries SET (autovacuum_enabled = off)")
+    for tenant in (whose, "*"):
+        deliver(own, make_deliveries(own, make_subscription(own, tenant=tenant), 70))
+    own.execute("ANALYZE")
+    prefer_indexes(own)
+    crowd(own, "'acme'", sleepers, due=TOMORROW, is_analysed=False)
+    crowd(own, "'zeta'", 2000, is_analysed=False)
+    endpoints(own, "acme", each=8)
+    for mode in ("force_custom_plan", "force_generic_plan"):
+        rows, _ = reads(own, mode, share=8)
+        assert rows < 1000
+
+
+def test_a_claim_is_planned_once_although_the_table_has_grown(own):
+    endpoints(own, "acme")
+    prefer_indexes(own)
+    for _ in range(12):
+        claim(own)
+    crowd(own, "'zeta'", 2000)
+    plans = "SELECT sum(custom_plans) FROM pg_prepared_statements WHERE statement ~ 'circled AS'"
+    before = own.execute(plans).fetchone()
+    for _ in range(3):
+        claim(own)
+    assert own.execute(plans).fetchone() == before != (None,)
 
 
 def among_sleepers(db):
