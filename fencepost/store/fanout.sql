@@ -131,8 +131,7 @@ SELECT i.id, (SELECT e.created_at FROM webhook_events e WHERE e.id = i.id),
 -- One worker at a time, so that deliveries are created in publishing order.
 -- The statements that follow scan small tables and GIN indexes, so prefer_indexes would distort their costs.
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_ours,
-       set_config('enable_seqscan', NULL, true), set_config('enable_bitmapscan', NULL, true),
-       set_config('plan_cache_mode', NULL, true);
+       set_config('enable_seqscan', NULL, true), set_config('enable_bitmapscan', NULL, true);
 
 -- name: waiting
 -- The rows of one outbox that are not set aside. Statements add their own order, limit and lock.

@@ -60,7 +60,8 @@ _LATE = timedelta(seconds=1)
 """A subscription is behind when one of its deliveries has been due for this long."""
 
 _DEPTH, _ANY_DEPTH = 16, 2**31 - 1
-"""How many subscriptions with due deliveries a tenant's turn visits, and if none starts."""
+"""How many subscriptions with due deliveries a tenant's turn visits, and if none starts. A short
+turn visits half as many: others wait for it, and each endpoint has to be read and decrypted."""
 
 _SKIPS = 32
 """How many subscriptions with nothing due a tenant's turn passes before it searches by due time."""
@@ -201,7 +202,7 @@ def claim_due(
         "cursor": after if after_tenant is None and not is_common_full else _LAST,
         "tenant_cursor": after_tenant or "",
         "common_room": room.common_room,
-        "depth": _DEPTH,
+        "depth": _DEPTH // 2 if room.tenant_room and room.tenant_room <= _DEPTH else _DEPTH,
         "skips": _SKIPS,
         "visits": visits,
         "turn": turn,
