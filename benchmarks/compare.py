@@ -3,24 +3,27 @@
 python benchmarks/compare.py --baseline OTHER_VENV/bin/python
 
 The other environment needs ``fencepost[server,curl]`` on the same Python build. Each release
-migrates and verifies databases of its own. The goals are relative to 0.2.0. Linux only.
+migrates and verifies databases of its own. A ratio is the median of those of runs that followed
+each other, since a shared machine's speed can double within minutes. Linux only.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import os
 import statistics
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from fencepost.bench.api import measure_api
 from fencepost.bench.database import make_log_files, own_database, run_command
-from fencepost.bench.figures import API_PARTS, Plan, machine, versions
+from fencepost.bench.figures import API_PARTS, Part, Plan, machine, versions
 from fencepost.bench.receivers import receivers
 from fencepost.errors import FencepostError
 from fencepost.local.postgres import Embedded
@@ -30,24 +33,26 @@ DRAINS = {
     "one-endpoint": ("--transport=curl", "--subscriptions=1"),
     "default": (),
 }
-PARTS = (*DRAINS, *API_PARTS)
+PARTS = (*DRAINS, "published", "steady", *API_PARTS)
 ROWS = (
-    ("drain", "rate", "Backlog to 100 endpoints, deliveries/s", "≥ 1.5"),
-    ("one-endpoint", "rate", "Backlog to one endpoint, deliveries/s", "≥ 3"),
-    ("http", "rate", "One event per HTTP call, published and delivered, per s", "≥ 8"),
-    ("unsubscribed", "rate", "One event per HTTP call, no subscriber, per s", "≥ 8"),
-    ("latency", "p50", "HTTP call to receiver at {rate:g} events/s, p50 ms", "≤ 0.1"),
-    ("latency", "p99", "HTTP call to receiver at {rate:g} events/s, p99 ms", "≤ 0.1"),
-    ("drain", "cpu", "CPU seconds per 1,000 deliveries, 100 endpoints", "≤ 0.6"),
-    ("one-endpoint", "cpu", "CPU seconds per 1,000 deliveries, one endpoint", "≤ 0.3"),
-    ("http", "cpu", "CPU seconds per 1,000 deliveries, one event per HTTP call", ""),
-    ("http", "rss", "Memory of workers and API, sum of RSS, MB", "≤ 0.4"),
-    ("http", "pss", "Memory of workers and API, PSS, MB", "≤ 0.4"),
-    ("default", "rate", "Default transport, 100 endpoints, deliveries/s", ""),
+    ("drain", "rate", "Backlog to 100 endpoints, deliveries/s"),
+    ("one-endpoint", "rate", "Backlog to one endpoint, deliveries/s"),
+    ("published", "rate", "Published in batches and delivered, per s"),
+    ("steady", "p50", "Wait for a worker at {rate:g} events/s, p50 ms"),
+    ("steady", "p99", "Wait for a worker at {rate:g} events/s, p99 ms"),
+    ("http", "rate", "One event per HTTP call, published and delivered, per s"),
+    ("unsubscribed", "rate", "One event per HTTP call, no subscriber, per s"),
+    ("latency", "p50", "HTTP call to receiver at {rate:g} events/s, p50 ms"),
+    ("latency", "p99", "HTTP call to receiver at {rate:g} events/s, p99 ms"),
+    ("drain", "cpu", "CPU seconds per 1,000 deliveries, 100 endpoints"),
+    ("one-endpoint", "cpu", "CPU seconds per 1,000 deliveries, one endpoint"),
+    ("http", "cpu", "CPU seconds per 1,000 deliveries, one event per HTTP call"),
+    ("http", "rss", "Memory of workers and API, sum of RSS, MB"),
+    ("http", "pss", "Memory of workers and API, PSS, MB"),
+    ("default", "rate", "Default transport, 100 endpoints, deliveries/s"),
 )
 
-Results = Iterator[tuple[str, dict[str, float]]]
-"""Parts, each with its figures by name."""
+Figures = dict[str, float]
 
 
 def log(text: str) -> None:
@@ -55,45 +60,56 @@ def log(text: str) -> None:
     print(text, file=sys.stderr)
 
 
-def drain(python: str, args: argparse.Namespace) -> Results:
-    """Drain backlogs with the release's own ``fencepost bench``, which verifies the data."""
-    common = ("--part=drain", f"--workers={args.workers}", f"--deliveries={args.deliveries}")
-    for part, options in DRAINS.items():
-        if part in args.parts:
-            found = json.loads(
-                run_command(python, os.environ, "bench", "--json", *common, *options)
-            )
-            if found["receiver_is_limit"]:
-                log(f"{part}: the receiver is the bottleneck")
-            if args.deliveries < 1.5 * found["deliveries_per_second"]:
-                log(f"{part}: so short that CPU time may include start-up; raise --deliveries")
-            names = ("worker", "postgres", "receiver")
-            cpu = {name: found[f"{name}_cpu_us"] / 1000 for name in names}
-            yield part, {"rate": found["deliveries_per_second"], "cpu": sum(cpu.values()), **cpu}
+def bench(python: str, args: argparse.Namespace, *options: str) -> dict[str, Any]:
+    """Run the release's own ``fencepost bench``, which verifies the data."""
+    common = ("--json", f"--workers={args.workers}", f"--deliveries={args.deliveries}")
+    found: dict[str, Any] = json.loads(run_command(python, os.environ, "bench", *common, *options))
+    if found["receiver_is_limit"]:
+        log("the receiver is the bottleneck")
+    return found
 
 
-def call(python: str, args: argparse.Namespace) -> Results:
+def drain(python: str, part: str, args: argparse.Namespace) -> Figures:
+    """Drain a backlog."""
+    found = bench(python, args, "--part=drain", *DRAINS[part])
+    if args.deliveries < 1.5 * found["deliveries_per_second"]:
+        log(f"{part}: so short that CPU time may include start-up; raise --deliveries")
+    cpu = {name: found[f"{name}_cpu_us"] / 1000 for name in ("worker", "postgres", "receiver")}
+    return {"rate": found["deliveries_per_second"], "cpu": sum(cpu.values()), **cpu}
+
+
+def call(python: str, part: Part, args: argparse.Namespace) -> Figures:
     """Publish through the release's HTTP API, and verify the data."""
     plan = Plan(
-        parts=tuple(part for part in API_PARTS if part in args.parts),
+        parts=(part,),
         workers=args.workers,
         seconds=args.seconds,
         rate=args.rate,
         connections=args.connections,
     )
-    if not plan.parts:
-        return
     with own_database(plan, say=log, python=python) as db, receivers(plan, db.folder) as to:
-        results = measure_api(db, plan, to)
+        called = measure_api(db, plan, to)[part]
         db.run("verify", "--all")
-    for part, called in results.items():
-        cpu = called.cpu_seconds_per_1000
-        found = {"rate": called.per_second, "cpu": sum(cpu.values()), **cpu}
-        if called.rss_mb and called.pss_mb:
-            found |= {"rss": called.rss_mb, "pss": called.pss_mb}
-        if called.latency_ms:
-            found |= {"p50": called.latency_ms.p50, "p99": called.latency_ms.p99}
-        yield part, found
+    cpu = called.cpu_seconds_per_1000
+    found = {"rate": called.per_second, "cpu": sum(cpu.values()), **cpu}
+    if called.rss_mb and called.pss_mb:
+        found |= {"rss": called.rss_mb, "pss": called.pss_mb}
+    if called.latency_ms:
+        found |= {"p50": called.latency_ms.p50, "p99": called.latency_ms.p99}
+    return found
+
+
+def measure(python: str, part: str, args: argparse.Namespace) -> Figures:
+    """Run one part on a database of its own."""
+    if part in DRAINS:
+        return drain(python, part, args)
+    if part in API_PARTS:
+        return call(python, part, args)
+    options = (f"--part={part}", f"--seconds={args.seconds}")
+    if part == "published":
+        return {"rate": bench(python, args, *options)["published_to_delivered_per_second"]}
+    waits = bench(python, args, *options, f"--rate={args.rate}")["queue_wait_ms"]
+    return {name: waits[name] for name in ("p50", "p99")}
 
 
 def number(value: float) -> str:
@@ -101,16 +117,10 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"  # noqa: PLR2004
 
 
-def cells(old: Sequence[float], new: Sequence[float], goal: str) -> list[str]:
-    """Return each side's median and range, the ratio of the medians, and the goal's outcome."""
-    if not old or not new:
-        return [summary(old), summary(new), "", goal]
-    ratio = statistics.median(new) / statistics.median(old)
-    if goal:
-        sign, bound = goal.split()
-        is_met = ratio >= float(bound) if sign == "≥" else ratio <= float(bound)
-        goal += ": met" if is_met else ": missed"
-    return [summary(old), summary(new), number(ratio), goal]
+def cells(old: Sequence[float], new: Sequence[float]) -> list[str]:
+    """Return the median and range of each side, and of the ratios."""
+    ratios = [this / baseline for baseline, this in zip(old, new, strict=False)]
+    return [summary(old), summary(new), summary(ratios)]
 
 
 def summary(values: Sequence[float]) -> str:
@@ -124,18 +134,17 @@ def summary(values: Sequence[float]) -> str:
 def compare(sides: Mapping[str, str], args: argparse.Namespace) -> None:
     """Measure the sides in turns and print a Markdown table."""
     values: defaultdict[tuple[str, str, str], list[float]] = defaultdict(list)
-    for run in range(args.runs):
-        for measure in (drain, call):
-            for side in sorted(sides, reverse=bool(run % 2)):  # neither always goes first
-                for part, found in measure(sides[side], args):
-                    details = ", ".join(f"{name} {number(value)}" for name, value in found.items())
-                    log(f"run {run + 1}, {side}, {part}: {details}")
-                    for name, value in found.items():
-                        values[side, part, name].append(value)
-    print("| | Baseline | This version | Ratio | Goal |\n|---|---|---|---|---|")
-    for part, name, label, goal in ROWS:
+    for run, part in itertools.product(range(args.runs), args.parts):
+        for side in sorted(sides, reverse=bool(run % 2)):  # neither always goes first
+            found = measure(sides[side], part, args)
+            details = ", ".join(f"{name} {number(value)}" for name, value in found.items())
+            log(f"run {run + 1}, {side}, {part}: {details}")
+            for name, value in found.items():
+                values[side, part, name].append(value)
+    print("| | Baseline | This version | Ratio |\n|---|---|---|---|")
+    for part, name, label in ROWS:
         if part in args.parts:
-            row = cells(values["baseline", part, name], values["this", part, name], goal)
+            row = cells(values["baseline", part, name], values["this", part, name])
             print(f"| {label.format(rate=args.rate)} | {' | '.join(row)} |")
     for side in sides:
         rates = values[side, "http", "rate"]
@@ -157,8 +166,10 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--deliveries", type=int, default=8000, help="enough for 2 s or more")
-    parser.add_argument("--seconds", type=float, default=4.0, help="of each HTTP part")
-    parser.add_argument("--rate", type=float, default=100.0, help="events per second in latency")
+    parser.add_argument("--seconds", type=float, default=4.0, help="of each part but the backlogs")
+    parser.add_argument(
+        "--rate", type=float, default=100.0, help="events a second in latency and steady"
+    )
     parser.add_argument("--connections", type=int, default=Plan().connections)
     args = parser.parse_args()
     sides = {} if args.baseline_only else {"this": sys.executable}
