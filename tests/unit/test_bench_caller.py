@@ -66,6 +66,6 @@ def test_percentiles_are_by_nearest_rank():
     assert Waits.of([7]) == Waits(p50=7, p95=7, p99=7)
 
 
-def test_a_goal_applies_to_the_ratio_of_medians():
-    assert cells([1, 2, 9], [6], "≥ 3") == ["2 (1 to 9)", "6", "3", "≥ 3: met"]
-    assert cells([10], [2], "≤ 0.1")[2:] == ["0.2", "≤ 0.1: missed"]
+def test_a_ratio_is_the_median_of_the_ratios_of_neighbouring_runs():
+    assert cells([1, 2, 10], [3, 8, 5]) == ["2 (1 to 10)", "5 (3 to 8)", "3 (0.5 to 4)"]
+    assert cells([], [3]) == ["", "3", ""]
