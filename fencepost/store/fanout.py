@@ -18,10 +18,11 @@ from fencepost.store.leases import Claimed, Room, SealedPayload
 from fencepost.store.queries import bigints, bools, byteas, load, run, texts, uuids
 
 _SQL = load("fanout.sql")
+MATCHES: Final = _SQL.matches.format(routing=_SQL.routing, takes_kind=_SQL.takes_kind)
 _NOT_HELD: Final = _SQL.is_not_held.format(tenant="o.tenant")
 _PARTS: Final = {
-    "matches": _SQL.matches,
-    "recipients": _SQL.recipients,
+    "matches": MATCHES,
+    "recipients": _SQL.recipients.format(routing=_SQL.routing),
     "pairs": _SQL.pairs,
     "past_held": _SQL.past_held,
     "in_outbox": _SQL.waiting.format(

@@ -31,11 +31,22 @@ SELECT 'webhook_outbox_' || 'webhook_outbox'::regclass::oid AS name;
 -- A test notification on the producers' channel.
 SELECT pg_notify('webhook_outbox_' || 'webhook_outbox'::regclass::oid, 'test');
 
+-- name: routing
+-- The columns that decide who gets an event. Each further one makes a lone event's statement slower to start.
+s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since, s.filter, s.removed_at,
+s.event_type_patterns, s.tenant_patterns, s.former_types
+
+-- name: takes_kind
+-- The pattern '*' never matches Fencepost's own events.
+CASE WHEN k.is_ours THEN EXISTS (
+          SELECT FROM unnest(s.event_type_patterns) AS p(pattern)
+           WHERE p.pattern LIKE 'fencepost.%%' AND k.event_type LIKE p.pattern)
+     ELSE k.event_type LIKE ANY (s.event_type_patterns) END
+
 -- name: matches
 -- Active and paused subscriptions by event type, for events without a tenant and with one. Each list is made when an
 -- event first needs it, so a tenant's events never read the subscriptions that have no tenant. Exact patterns use an
--- index. The pattern '*' never matches Fencepost's own events. A tenant's own subscriptions are in neither list: their
--- event_type_patterns are empty.
+-- index. A tenant's own subscriptions are in neither list: their event_type_patterns are empty.
 kinds AS MATERIALIZED (
     SELECT k.event_type, replace(k.event_type, '_', '\_') AS pattern, k.event_type LIKE 'fencepost.%%' AS is_ours,
            bool_or(k.tenant IS NULL) AS lacks_tenant
@@ -54,22 +65,14 @@ without_tenant AS MATERIALIZED (
     SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
            s.filter IS NOT NULL AS has_filter
       FROM webhook_subscriptions s
-      JOIN kinds k
-        ON CASE WHEN k.is_ours THEN EXISTS (
-                     SELECT FROM unnest(s.event_type_patterns) AS p(pattern)
-                      WHERE p.pattern LIKE 'fencepost.%%' AND k.event_type LIKE p.pattern)
-                ELSE k.event_type LIKE ANY (s.event_type_patterns) END
+      JOIN kinds k ON {takes_kind}
      WHERE k.lacks_tenant AND s.removed_at IS NULL AND fencepost_has_wildcard(s.event_type_patterns)
 ),
 with_tenant AS MATERIALIZED (
     SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
            s.filter IS NOT NULL AS has_filter
-      FROM (SELECT * FROM webhook_subscriptions s WHERE s.tenant BETWEEN '*' AND '*' OFFSET 0) s
-      JOIN kinds k
-        ON CASE WHEN k.is_ours THEN EXISTS (
-                     SELECT FROM unnest(s.event_type_patterns) AS p(pattern)
-                      WHERE p.pattern LIKE 'fencepost.%%' AND k.event_type LIKE p.pattern)
-                ELSE k.event_type LIKE ANY (s.event_type_patterns) END
+      FROM (SELECT {routing} FROM webhook_subscriptions s WHERE s.tenant BETWEEN '*' AND '*' OFFSET 0) s
+      JOIN kinds k ON {takes_kind}
      WHERE s.removed_at IS NULL
 )
 
@@ -82,21 +85,21 @@ SELECT s.id, s.max_attempts, s.ordered, nullif(s.tenant, '*') AS tenant, s.has_f
         UNION ALL
         SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
           -- A closed range, and no condition on the tenant, so that only the index of changed types looks cheap.
-          FROM (SELECT * FROM webhook_subscriptions s
+          FROM (SELECT {routing} FROM webhook_subscriptions s
                  WHERE s.types_since > e.created_at AND s.types_since < 'infinity' AND s.tenant_patterns IS NULL OFFSET 0) s
          WHERE e.only_subscription_id IS NULL AND s.removed_at IS NULL AND coalesce(s.tenant, '*') = '*'
            AND fencepost_took_type(s.former_types, e.created_at, e.event_type)
         UNION ALL
         SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
           -- A range and no other condition, so that no statistics make another path look cheaper than the tenant's index.
-          FROM (SELECT * FROM webhook_subscriptions s WHERE s.tenant BETWEEN e.tenant AND e.tenant OFFSET 0) s
+          FROM (SELECT {routing} FROM webhook_subscriptions s WHERE s.tenant BETWEEN e.tenant AND e.tenant OFFSET 0) s
          WHERE e.tenant IS NOT NULL AND e.only_subscription_id IS NULL
            AND s.removed_at IS NULL
            AND CASE WHEN s.types_since > e.created_at THEN fencepost_took_type(s.former_types, e.created_at, e.event_type)
                     ELSE e.event_type LIKE ANY (s.tenant_patterns) END
         UNION ALL
         SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
-          FROM (SELECT * FROM webhook_subscriptions s WHERE s.id = e.only_subscription_id OFFSET 0) s
+          FROM (SELECT {routing} FROM webhook_subscriptions s WHERE s.id = e.only_subscription_id OFFSET 0) s
          WHERE e.only_subscription_id IS NOT NULL AND s.removed_at IS NULL) s
  WHERE s.created_at <= e.created_at
    AND (s.tenant IS NOT DISTINCT FROM e.tenant OR s.tenant = '*')

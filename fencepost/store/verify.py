@@ -20,11 +20,11 @@ from psycopg.rows import class_row, scalar_row
 
 from fencepost.deliveries.states import FINISHED, HELD, TRANSITIONS, Fact
 from fencepost.publish import uuid7
+from fencepost.store.fanout import MATCHES
 from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load
 
 _SQL: Final = load("verify.sql")
-_MATCHES: Final = load("fanout.sql").matches
 
 GRACE: Final = timedelta(minutes=1)
 """Allows for work in progress, such as a subscription that was uncommitted during a fan-out."""
@@ -121,7 +121,7 @@ def verify_events(
     query = (
         _SQL.events
         .replace("{rules}", _union(Subject.EVENT))
-        .replace("{matches}", _MATCHES)
+        .replace("{matches}", MATCHES)
         .replace("{event_ids}", event_ids)
         .replace("{event_ids_in_outbox}", between.replace("{id}", "o.event_id"))
         .replace("{event_ids_of_deliveries}", between.replace("{id}", "d.event_id"))

@@ -97,7 +97,9 @@ BEGIN
     with_tenant AS MATERIALIZED (
         SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
                s.filter IS NOT NULL AS has_filter
-          FROM (SELECT * FROM webhook_subscriptions s WHERE s.tenant BETWEEN '*' AND '*' OFFSET 0) s
+          FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
+                       s.filter, s.removed_at, s.event_type_patterns, s.tenant_patterns, s.former_types
+                  FROM webhook_subscriptions s WHERE s.tenant BETWEEN '*' AND '*' OFFSET 0) s
           JOIN kinds k
             ON CASE WHEN k.is_ours THEN EXISTS (
                          SELECT FROM unnest(s.event_type_patterns) AS p(pattern)
@@ -109,7 +111,8 @@ BEGIN
         SELECT fencepost_uuid7(made_at) AS id, o.*, e.event_type, e.node, s.id AS subscription_id, s.max_attempts, s.ordered,
                s.tenant, s.has_filter, (SELECT p.key_id FROM webhook_payloads p WHERE p.event_id = e.id) AS key_id
           FROM unnest(positions, event_ids, received) AS o(position, event_id, received_at)
-         CROSS JOIN LATERAL (SELECT * FROM webhook_events e WHERE e.id = o.event_id OFFSET 0) e
+         CROSS JOIN LATERAL (SELECT e.id, e.event_type, e.node, e.tenant, e.only_subscription_id, e.created_at
+                               FROM webhook_events e WHERE e.id = o.event_id OFFSET 0) e
          CROSS JOIN LATERAL (
                SELECT s.id, s.max_attempts, s.ordered, nullif(s.tenant, '*') AS tenant, s.has_filter
                  FROM (SELECT m.id, m.created_at, m.max_attempts, m.ordered, m.tenant, m.tenant_since, m.has_filter
@@ -118,20 +121,26 @@ BEGIN
                        UNION ALL
                        SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
                          -- A closed range, and no condition on the tenant, so that only the index of changed types looks cheap.
-                         FROM (SELECT * FROM webhook_subscriptions s
+                         FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
+                                      s.filter, s.removed_at, s.event_type_patterns, s.tenant_patterns, s.former_types
+                                 FROM webhook_subscriptions s
                                 WHERE s.types_since > e.created_at AND s.types_since < 'infinity' AND s.tenant_patterns IS NULL OFFSET 0) s
                         WHERE e.only_subscription_id IS NULL AND s.removed_at IS NULL AND coalesce(s.tenant, '*') = '*'
                           AND fencepost_took_type(s.former_types, e.created_at, e.event_type)
                        UNION ALL
                        SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
-                         FROM (SELECT * FROM webhook_subscriptions s WHERE s.tenant BETWEEN e.tenant AND e.tenant OFFSET 0) s
+                         FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
+                                      s.filter, s.removed_at, s.event_type_patterns, s.tenant_patterns, s.former_types
+                                 FROM webhook_subscriptions s WHERE s.tenant BETWEEN e.tenant AND e.tenant OFFSET 0) s
                         WHERE e.tenant IS NOT NULL AND e.only_subscription_id IS NULL
                           AND s.removed_at IS NULL
                           AND CASE WHEN s.types_since > e.created_at THEN fencepost_took_type(s.former_types, e.created_at, e.event_type)
                                    ELSE e.event_type LIKE ANY (s.tenant_patterns) END
                        UNION ALL
                        SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
-                         FROM (SELECT * FROM webhook_subscriptions s WHERE s.id = e.only_subscription_id OFFSET 0) s
+                         FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
+                                      s.filter, s.removed_at, s.event_type_patterns, s.tenant_patterns, s.former_types
+                                 FROM webhook_subscriptions s WHERE s.id = e.only_subscription_id OFFSET 0) s
                         WHERE e.only_subscription_id IS NOT NULL AND s.removed_at IS NULL) s
                 WHERE s.created_at <= e.created_at
                   AND (s.tenant IS NOT DISTINCT FROM e.tenant OR s.tenant = '*')
@@ -223,7 +232,7 @@ BEGIN
            CASE WHEN h.position IS DISTINCT FROM lag(h.position) OVER (ORDER BY h.position)
                 THEN (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = h.event_id) END
       FROM held h
-     CROSS JOIN LATERAL (SELECT * FROM webhook_events e WHERE e.id = h.event_id OFFSET 0) e
+     CROSS JOIN LATERAL (SELECT e.content_type, e.traceparent FROM webhook_events e WHERE e.id = h.event_id OFFSET 0) e
      ORDER BY h.position;
     GET DIAGNOSTICS moved = ROW_COUNT;
     IF moved <> cardinality(leased) THEN

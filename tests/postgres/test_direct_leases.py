@@ -13,8 +13,8 @@ from fencepost.deliveries.models import Reply
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.publish import Producer, publish
 from fencepost.store import fanout
+from fencepost.store.fanout import _PARTS
 from fencepost.store.leases import Room
-from fencepost.store.queries import load
 from fencepost.store.refused import read_refused
 from fencepost.store.subscriptions import rotate_secret
 from fencepost.worker import hooks
@@ -48,7 +48,7 @@ def test_both_fan_outs_match_subscriptions_with_the_same_sql(conn):
         return " ".join(re.sub("--.*", "", text).split())
 
     ((source,),) = conn.execute("SELECT pg_get_functiondef('webhook_fan_out_and_lease'::regproc)")
-    for part in (load("fanout.sql").matches, load("fanout.sql").recipients):
+    for part in (_PARTS["matches"], _PARTS["recipients"]):
         assert words(part % {"types": "event_types", "tenants": "event_tenants"}) in words(source)
 
 
