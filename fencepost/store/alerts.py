@@ -207,7 +207,10 @@ def _params(kind: AlertKind) -> dict[str, object]:
 @cache
 def _composed(kind: AlertKind) -> sql.Composed:
     return sql.SQL(_READ[kind]).format(
-        ours=OURS, everything=EVERYTHING, is_ours=sql.SQL(_SQL.is_ours)
+        ours=OURS,
+        everything=EVERYTHING,
+        is_ours=sql.SQL(_SQL.is_ours),
+        waits_with_tenant=sql.SQL(load("leases.sql").waits_with_tenant),
     )
 
 

@@ -103,8 +103,8 @@ SELECT NULL::uuid AS subscription_id, w.seconds AS value,
  CROSS JOIN LATERAL (
        SELECT extract(epoch FROM fencepost_now() - greatest(n.paused_at, d.created_at))::float8 AS seconds
          FROM webhook_deliveries d
-        WHERE d.tenant = n.id AND d.worker_id IS NULL AND isfinite(d.next_attempt_at)::int <> 0   -- see waits_with_tenant
-        ORDER BY d.id
+        WHERE d.tenant BETWEEN n.id AND n.id AND {waits_with_tenant}   -- a range, for statistics that know no tenant
+        ORDER BY d.tenant, d.id
         LIMIT 1) w
  WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL AND w.seconds >= %(least)s
  ORDER BY w.seconds DESC

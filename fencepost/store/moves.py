@@ -41,6 +41,9 @@ from fencepost.store.tenants import erase_batch, get_tenant, is_scanning
 from fencepost.store.verify import GRACE
 
 _SQL: Final = load("moves.sql")
+_LIST_BACKLOG: Final = _SQL.list_backlog.format(
+    waits_with_tenant=load("leases.sql").waits_with_tenant
+)
 
 PATIENCE: Final = timedelta(seconds=3)
 """How long a move waits for something while the tenant cannot publish."""
@@ -362,7 +365,7 @@ class Transfer:
         with _step(self._mover.owner) as owner:
             owner.execute(_SQL.direct_to_target, self.params)
         yield Phase.BACKLOG
-        yield from self._hand_over(_SQL.list_backlog, Phase.BACKLOG)
+        yield from self._hand_over(_LIST_BACKLOG, Phase.BACKLOG)
         self._catch_up()
         self._to.execute(_SQL.start_sending, self.params)
         yield Phase.HISTORY

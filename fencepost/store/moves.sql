@@ -191,8 +191,7 @@ SELECT d.event_id
 
 -- name: list_backlog
 (SELECT d.id, d.event_id FROM webhook_deliveries d
-  WHERE d.tenant = %(tenant)s AND d.id > %(after)s
-    AND d.worker_id IS NULL AND isfinite(d.next_attempt_at)::int <> 0   -- see waits_with_tenant
+  WHERE d.tenant = %(tenant)s AND d.id > %(after)s AND {waits_with_tenant}
   ORDER BY d.id LIMIT %(most)s)
 UNION ALL
 SELECT d.id, d.event_id FROM webhook_deliveries d WHERE d.tenant = %(tenant)s AND d.worker_id IS NOT NULL AND d.id > %(after)s

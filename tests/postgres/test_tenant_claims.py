@@ -17,8 +17,11 @@ from psycopg.types.numeric import Int8Dumper
 
 from fencepost.deliveries.explanation import describe
 from fencepost.deliveries.states import Cause
+from fencepost.stats.alerts import AlertKind
+from fencepost.store.alerts import _composed
 from fencepost.store.connections import prefer_indexes
 from fencepost.store.leases import FIRST, LiveStart, Room, claim_due, find_live
+from fencepost.store.moves import _LIST_BACKLOG
 from fencepost.store.tenants import remove_tenant
 from fencepost.store.timelines import read_story
 from fencepost.worker.in_flight import LONG_TURN, SHORT_TURN, AdaptiveLimits, InFlight
@@ -26,6 +29,7 @@ from fencepost.worker.prepare import Preparer
 from support import factories
 from support.factories import make_deliveries, make_subscription, pass_time, refuse, stop_time
 from support.moves import LEASE, acting_as, deliver
+from support.postgres import rows_read
 from support.waiting import eventually
 
 TOMORROW = "fencepost_now() + interval '1 day'"
@@ -243,6 +247,24 @@ def test_a_claim_does_not_read_a_burst_after_statistics_in_which_nothing_waits(
     for mode in ("force_custom_plan", "force_generic_plan"):
         rows, _ = reads(own, mode, share=8)
         assert rows < 1000
+
+
+@pytest.mark.parametrize("search", ["alert", "move"])
+def test_other_searches_of_a_tenants_backlog_stop_at_their_limit_too(own, search):
+    own.execute("ALTER TABLE webhook_deliveries SET (autovacuum_enabled = off)")
+    deliver(own, make_deliveries(own, make_subscription(own), 70))
+    own.execute("ANALYZE")
+    prefer_indexes(own)
+    crowd(own, "'acme'", 500, is_analysed=False)
+    change(own, "paused_reason = 'operator', paused_at = now()")
+    query, params = {
+        "alert": (_composed(AlertKind.TENANT_PAUSED), {"least": 0}),
+        "move": (_LIST_BACKLOG, {"tenant": "acme", "after": FIRST, "most": 1}),
+    }[search]
+    with own.transaction():
+        before = rows_read(own, "webhook_deliveries")
+        assert len(own.execute(query, params).fetchall()) == 1
+        assert rows_read(own, "webhook_deliveries") - before < 100
 
 
 def test_a_claim_is_planned_once_although_the_table_has_grown(own):
