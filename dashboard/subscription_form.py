@@ -10,10 +10,12 @@ from flask import request
 
 from fencepost.dashboard import customers, picker, stale_forms
 from fencepost.dashboard.auth import own_tenant
+from fencepost.dashboard.database import connection
 from fencepost.dashboard.revealing import whole_url
 from fencepost.dashboard.runtime import is_portal
 from fencepost.deliveries.models import Subscription
 from fencepost.errors import InvalidInputError
+from fencepost.store.subscriptions import read_secret_marks
 from fencepost.subscriptions.chat import TEMPLATES
 from fencepost.subscriptions.spec import MASK
 
@@ -65,6 +67,16 @@ def show_values(found: Subscription) -> dict[str, str]:
     }
 
 
+def watched(found: Subscription, shown: Mapping[str, str]) -> dict[str, str]:
+    """Return the values whose change makes an open form stale, also those that it masks."""
+    defaults = dict.fromkeys(_OAUTH2, "") | {"client_auth": "basic", "transform_kind": ""}
+    values = defaults | dict(shown) | {"event_types": " ".join(sorted(found.event_types))}
+    marks = read_secret_marks(connection(), found.id)
+    values |= {name + stale_forms.UNSEEN: mark for name, mark in marks.items()}
+    hidden = _OF_OPERATORS if is_portal() else ()
+    return {name: text for name, text in values.items() if name not in hidden}
+
+
 def read_typed() -> dict[str, str]:
     """Return the submitted text of each field. Browsers send line breaks as CRLF."""
     return {name: text.replace("\r\n", "\n") for name, text in request.form.items()}
@@ -73,7 +85,9 @@ def read_typed() -> dict[str, str]:
 def read_fields(current: Subscription | None = None) -> dict[str, Any]:
     """Return the submitted fields that differ from ``current``. Cleared ones reset to defaults."""
     shown = show_values(current) if current else {}
-    stale_forms.refuse_stale(shown)
+    if current:
+        chosen = " ".join(sorted(set(picker.read_patterns().split())))
+        stale_forms.refuse_stale(watched(current, shown), event_types=chosen, picked="")
     given = {name: text.strip() for name, text in {**shown, **read_typed()}.items()}
     given["event_types"] = picker.read_patterns(shown.get("event_types", ""))
     given["ordered"] = request.form.get("ordered", "")

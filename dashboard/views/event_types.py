@@ -167,10 +167,11 @@ def import_file() -> Response:
     return render("event_types/import.html", result=result)
 
 
-def _texts(event_type: EventType) -> Mapping[str, object]:
+def _texts(event_type: EventType) -> Mapping[str, str]:
     """Return the form's values."""
-    plain = ("name", "description", "group", "validation", "deprecated")
-    texts = {field: getattr(event_type, field) for field in plain}
+    plain = ("name", "description", "group", "validation")
+    texts = {field: getattr(event_type, field) or "" for field in plain}
+    texts["deprecated"] = "1" if event_type.deprecated else ""
     for field, value in (("example", event_type.example), ("schema", event_type.schema)):
         texts[field] = "" if value is None else json.dumps(value, indent=2, ensure_ascii=False)
     return texts

@@ -252,7 +252,7 @@ def _form(
         status=422 if fault else 200,
         current=current,
         given=given,
-        was=stale_forms.stamp(saved),
+        was=stale_forms.stamp(form.watched(current, saved)) if current else "",
         inputs=form.list_inputs(),
         fixed_tenant=g.actor.tenant or (current and current.tenant),
         faults=form.locate(fault) if fault else {},

@@ -228,8 +228,8 @@ def end_sessions(tenant: str) -> Response:
     return render("tenants/portal.html", tenant=tenant, ended=ended)
 
 
-def _limits_of(tenant: Tenant) -> dict[str, object]:
-    return {name: getattr(tenant, name) for name in _LIMITS}
+def _limits_of(tenant: Tenant) -> dict[str, str]:
+    return {name: f"{value:.9g}" if (value := getattr(tenant, name)) else "" for name in _LIMITS}
 
 
 def _form(id_: str, name: str, *, fault: InvalidInputError | None = None) -> Response:
@@ -238,6 +238,7 @@ def _form(id_: str, name: str, *, fault: InvalidInputError | None = None) -> Res
         "tenants/confirm.html",
         status=422 if fault else 200,
         tenant=tenant,
+        saved=_limits_of(tenant),
         was=stamp(_limits_of(tenant)),
         action=next(each for each in actions.OF_TENANTS if each.name == name),
         limits=_LIMITS if name == "update" else {},

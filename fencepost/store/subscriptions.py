@@ -431,6 +431,14 @@ class Secrets:
     client_certificate: ClientCertificate | None
 
 
+def read_secret_marks(conn: Connection[Any], subscription_id: UUID) -> dict[str, str]:
+    """Return a text for each sealed field, which changes when the field is replaced."""
+    (row,) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
+    names = ("url", "headers", "oauth2", "client_certificate")
+    # A ciphertext ends with its tag, which a key rotation keeps.
+    return {name: (blob or b"")[-16:].hex() for name, blob in zip(names, row, strict=True)}
+
+
 def read_secrets(conn: Connection[Any], keyring: Keyring, subscription_id: UUID) -> Secrets:
     """Decrypt a subscription's secrets, or raise like ``Keyring.open``. The caller logs it."""
     id_ = subscription_id

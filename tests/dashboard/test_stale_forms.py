@@ -1,5 +1,6 @@
 """A form that was left open does not undo what was saved meanwhile."""
 
+import html
 import re
 
 import pytest
@@ -24,7 +25,7 @@ def an_event_type(stage):
 
 def inputs(page):
     found = re.findall(r'<input (?![^>]*checkbox)[^>]*?name="([^"]*)"[^>]*? value="([^"]*)"', page)
-    return {"event_types": "*"} | {k: v for k, v in found if v and k != "csrf_token"}
+    return {"event_types": "*"} | {k: html.unescape(v) for k, v in found if v and k != "csrf_token"}
 
 
 @pytest.mark.parametrize("make", [a_subscription, a_tenant, an_event_type])
@@ -36,7 +37,35 @@ def test_the_second_of_two_open_forms_is_refused(make, admin, post, stage):
     assert refused.status_code == 422
     assert "changed elsewhere" in refused.text
     assert inputs(refused.text)[field] == "8"
-    assert post(admin, save, **inputs(refused.text)).status_code == 422
-    again = inputs(admin.get(url).text)
-    assert again[field] == "7"
-    assert post(admin, save, **again | {field: "8"}).status_code == 303
+    assert field.replace("_", " ") + ". The form" in refused.text
+    assert inputs(admin.get(url).text)[field] == "7"
+    assert post(admin, save, **inputs(refused.text)).status_code == 303
+    assert inputs(admin.get(url).text)[field] == "8"
+
+
+@pytest.mark.parametrize("make", [a_subscription, a_tenant, an_event_type])
+def test_a_refused_form_gets_the_other_edit_where_nothing_was_typed(make, admin, post, stage):
+    url, save, field = make(stage)
+    opened = inputs(admin.get(url).text)
+    post(admin, save, **opened | {field: "7"})
+    refused = post(admin, save, **opened)
+    assert (refused.status_code, inputs(refused.text)[field]) == (422, "7")
+
+
+def test_it_gets_the_other_edits_event_types(admin, post, stage):
+    factories.describe(stage.conn, "invoice.paid", "An invoice was paid.")
+    url, save, _ = a_subscription(stage)
+    post(admin, save, event_types="invoice.paid")
+    opened = inputs(admin.get(url).text) | {"event_types": "", "picked": "invoice.paid"}
+    post(admin, save, event_types="invoice.*")
+    refused = post(admin, save, **opened | {"name": "renamed"}).text
+    assert (inputs(refused)["event_types"], inputs(refused)["name"]) == ("invoice.*", "renamed")
+    assert 'value="invoice.paid" checked' not in refused
+
+
+def test_a_change_behind_a_mask_is_noticed(admin, post, stage):
+    url, save, _ = a_subscription(stage)
+    post(admin, save, event_types="*", headers="X-Key: one")
+    opened = inputs(admin.get(url).text)
+    post(admin, save, event_types="*", headers="X-Key: two")
+    assert "the form: headers. " in post(admin, save, **opened, headers="X-Key: mine").text
