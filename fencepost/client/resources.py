@@ -1,4 +1,7 @@
-"""The client's methods, grouped by API resource."""
+"""The client's methods, grouped by API resource.
+
+A call with the ``idempotency_key`` of an earlier one, within a day, returns that one's result.
+"""
 
 from __future__ import annotations
 
@@ -87,9 +90,18 @@ class Deliveries(_Resource):
         """Return the body that a transformation made. Access is recorded in the audit log."""
         return self._api.post(shapes.Body, "deliveries", delivery_id, "body", "reveal")
 
-    def replay(self, delivery_id: Id, *, reason: str | None = None) -> shapes.Delivery:
+    def replay(
+        self, delivery_id: Id, *, reason: str | None = None, idempotency_key: str | None = None
+    ) -> shapes.Delivery:
         """Send a delivery again."""
-        return self._api.create(shapes.Delivery, "deliveries", delivery_id, "replay", reason=reason)
+        return self._api.create(
+            shapes.Delivery,
+            "deliveries",
+            delivery_id,
+            "replay",
+            reason=reason,
+            idempotency_key=idempotency_key,
+        )
 
     def discard(self, delivery_id: Id, *, reason: str | None = None) -> shapes.Delivery:
         """Discard a delivery."""
@@ -107,6 +119,7 @@ class Replays(_Resource):
         order: Order | None = None,
         since: Bound = None,
         until: Bound = None,
+        idempotency_key: str | None = None,
         **traits: Unpack[DeliveryTraits],
     ) -> shapes.DetailedReplay:
         """Select and count the deliveries to replay. ``state`` defaults to the DLQ."""
@@ -117,6 +130,7 @@ class Replays(_Resource):
             reason=reason,
             rate_per_second=rate_per_second,
             order=order,
+            idempotency_key=idempotency_key,
         )
 
     def start(
@@ -147,9 +161,13 @@ class Replays(_Resource):
         """Cancel a replay or its draft."""
         return self._api.post(shapes.Replay, "replays", replay_id, "cancel")
 
-    def redraft(self, replay_id: Id) -> shapes.DetailedReplay:
+    def redraft(
+        self, replay_id: Id, *, idempotency_key: str | None = None
+    ) -> shapes.DetailedReplay:
         """Draft the deliveries that a cancelled or failed replay did not reach."""
-        return self._api.create(shapes.DetailedReplay, "replays", replay_id, "redraft")
+        return self._api.create(
+            shapes.DetailedReplay, "replays", replay_id, "redraft", idempotency_key=idempotency_key
+        )
 
     def wait(self, replay_id: Id, *, timeout: float) -> shapes.DetailedReplay:
         """Wait for a replay to finish, or raise ``TimeoutError`` after ``timeout`` seconds."""
@@ -168,6 +186,7 @@ class Replays(_Resource):
         until: Bound = None,
         reason: str | None = None,
         rate_per_second: float | None = None,
+        idempotency_key: str | None = None,
     ) -> shapes.DetailedReplay:
         """Count the events that a subscription missed. ``start`` sends them."""
         period = scope(since, "-0s" if until is None else until)
@@ -180,6 +199,7 @@ class Replays(_Resource):
             until=period["to"],
             reason=reason,
             rate_per_second=rate_per_second,
+            idempotency_key=idempotency_key,
         )
 
 
@@ -192,11 +212,18 @@ class Discards(_Resource):
         reason: str | None = None,
         since: Bound = None,
         until: Bound = None,
+        idempotency_key: str | None = None,
         **traits: Unpack[DeliveryTraits],
     ) -> shapes.Discard:
         """Select and count the deliveries to discard. ``state`` defaults to the DLQ."""
         filter_ = scope(since, until, traits)
-        return self._api.create(shapes.Discard, "discards", filter=filter_, reason=reason)
+        return self._api.create(
+            shapes.Discard,
+            "discards",
+            filter=filter_,
+            reason=reason,
+            idempotency_key=idempotency_key,
+        )
 
     def start(
         self, discard_id: Id, *, reason: str | None = None, confirm: int | None = None
@@ -231,10 +258,7 @@ class Subscriptions(_Resource):
         idempotency_key: str | None = None,
         **terms: Unpack[Terms],
     ) -> shapes.SubscriptionWithSecret:
-        """Create a subscription, and return it with its signing secret.
-
-        A call with the ``idempotency_key`` of an earlier one, within a day, returns that again.
-        """
+        """Create a subscription, and return it with its signing secret."""
         return self._api.create(
             shapes.SubscriptionWithSecret,
             "subscriptions",
@@ -279,12 +303,21 @@ class Subscriptions(_Resource):
         )
 
     def rotate_secret(
-        self, subscription_id: Id, *, overlap: timedelta | None = None
+        self,
+        subscription_id: Id,
+        *,
+        overlap: timedelta | None = None,
+        idempotency_key: str | None = None,
     ) -> shapes.SubscriptionWithSecret:
         """Create a signing secret. The old one stays valid for ``overlap``, by default a day."""
         seconds = None if overlap is None else overlap.total_seconds()
         path = ("subscriptions", subscription_id, "rotate-secret")
-        return self._api.create(shapes.SubscriptionWithSecret, *path, overlap_seconds=seconds)
+        return self._api.create(
+            shapes.SubscriptionWithSecret,
+            *path,
+            overlap_seconds=seconds,
+            idempotency_key=idempotency_key,
+        )
 
     def revoke_secret(self, subscription_id: Id) -> shapes.RevokedSecrets:
         """Revoke old secrets that are still valid after a rotation."""
@@ -299,10 +332,21 @@ class Subscriptions(_Resource):
         """Try a filter and a transformation on past events. It is recorded in the audit log."""
         return self._api.post(shapes.Trials, "subscriptions", "try", **trial)
 
-    def test(self, subscription_id: Id, *, event_type: str | None = None) -> shapes.Published:
+    def test(
+        self,
+        subscription_id: Id,
+        *,
+        event_type: str | None = None,
+        idempotency_key: str | None = None,
+    ) -> shapes.Published:
         """Publish a test event, or a described type's example, to this subscription only."""
         return self._api.create(
-            shapes.Published, "subscriptions", subscription_id, "test", event_type=event_type
+            shapes.Published,
+            "subscriptions",
+            subscription_id,
+            "test",
+            event_type=event_type,
+            idempotency_key=idempotency_key,
         )
 
 
@@ -317,9 +361,17 @@ class EventTypes(_Resource):
         """Return a type with its example and schema."""
         return self._api.get(shapes.DetailedCatalogueEntry, *self._path(name))
 
-    def create(self, name: str, **fields: Unpack[EventTypeChange]) -> shapes.DetailedCatalogueEntry:
+    def create(
+        self, name: str, *, idempotency_key: str | None = None, **fields: Unpack[EventTypeChange]
+    ) -> shapes.DetailedCatalogueEntry:
         """Describe a type."""
-        return self._api.create(shapes.DetailedCatalogueEntry, "event-types", name=name, **fields)
+        return self._api.create(
+            shapes.DetailedCatalogueEntry,
+            "event-types",
+            name=name,
+            idempotency_key=idempotency_key,
+            **fields,
+        )
 
     def update(self, name: str, **fields: Unpack[EventTypeChange]) -> shapes.DetailedCatalogueEntry:
         """Change the given fields. None removes an example or a schema."""
@@ -357,13 +409,25 @@ class Tenants(_Resource):
     """Your customers, by your own ids for them."""
 
     def create(
-        self, tenant: str, *, node: str | None = None, **limits: Unpack[Limits]
+        self,
+        tenant: str,
+        *,
+        node: str | None = None,
+        idempotency_key: str | None = None,
+        **limits: Unpack[Limits],
     ) -> shapes.Tenant:
         """Create a tenant, also after a removal, or set the given limits if it exists.
 
         In a fleet it lives on ``node``, or else on the owner.
         """
-        return self._api.create(shapes.Tenant, "tenants", tenant=tenant, node=node, **limits)
+        return self._api.create(
+            shapes.Tenant,
+            "tenants",
+            tenant=tenant,
+            node=node,
+            idempotency_key=idempotency_key,
+            **limits,
+        )
 
     def list(self) -> Iterator[shapes.Tenant]:
         """List tenants by id, without removed ones."""
@@ -389,9 +453,21 @@ class Tenants(_Resource):
         """Resume a paused tenant."""
         return self._api.post(shapes.Tenant, *self._path(tenant), "resume")
 
-    def portal_link(self, tenant: str, **terms: Unpack[shapes.PortalTerms]) -> shapes.PortalLink:
+    def portal_link(
+        self,
+        tenant: str,
+        *,
+        idempotency_key: str | None = None,
+        **terms: Unpack[shapes.PortalTerms],
+    ) -> shapes.PortalLink:
         """Create a link that logs in to the tenant's portal once."""
-        return self._api.create(shapes.PortalLink, *self._path(tenant), "portal-link", **terms)
+        return self._api.create(
+            shapes.PortalLink,
+            *self._path(tenant),
+            "portal-link",
+            idempotency_key=idempotency_key,
+            **terms,
+        )
 
     def end_sessions(self, tenant: str) -> shapes.Tenant:
         """End the tenant's portal sessions and unused links."""
@@ -405,9 +481,13 @@ class Tenants(_Resource):
 class Users(_Resource):
     """Dashboard users."""
 
-    def add(self, name: str, *, role: str) -> shapes.UserWithLogin:
+    def add(
+        self, name: str, *, role: str, idempotency_key: str | None = None
+    ) -> shapes.UserWithLogin:
         """Add a user. They set a password at ``login_url``, which is returned only once."""
-        return self._api.create(shapes.UserWithLogin, "users", name=name, role=role)
+        return self._api.create(
+            shapes.UserWithLogin, "users", name=name, role=role, idempotency_key=idempotency_key
+        )
 
     def all(self) -> list[shapes.User]:
         """List users by name, including disabled ones."""
@@ -421,9 +501,17 @@ class Users(_Resource):
         """Change a user's role and end their sessions."""
         return self._api.post(shapes.User, "users", user_id, "set-role", role=role)
 
-    def reset_password(self, user_id: Id) -> shapes.UserWithLogin:
+    def reset_password(
+        self, user_id: Id, *, idempotency_key: str | None = None
+    ) -> shapes.UserWithLogin:
         """Clear a user's password. They set a new one at ``login_url``."""
-        return self._api.create(shapes.UserWithLogin, "users", user_id, "reset-password")
+        return self._api.create(
+            shapes.UserWithLogin,
+            "users",
+            user_id,
+            "reset-password",
+            idempotency_key=idempotency_key,
+        )
 
     def disable(self, user_id: Id) -> shapes.User:
         """Disable a user immediately."""
@@ -441,9 +529,23 @@ class Users(_Resource):
 class Tokens(_Resource):
     """API tokens."""
 
-    def create(self, name: str, *, role: str, **terms: Unpack[TokenTerms]) -> shapes.TokenWithText:
+    def create(
+        self,
+        name: str,
+        *,
+        role: str,
+        idempotency_key: str | None = None,
+        **terms: Unpack[TokenTerms],
+    ) -> shapes.TokenWithText:
         """Create a token. Its secret text is returned only once."""
-        return self._api.create(shapes.TokenWithText, "tokens", name=name, role=role, **terms)
+        return self._api.create(
+            shapes.TokenWithText,
+            "tokens",
+            name=name,
+            role=role,
+            idempotency_key=idempotency_key,
+            **terms,
+        )
 
     def all(self, *, tenant: str | None = None) -> list[shapes.Token]:
         """List tokens, newest first, including revoked and expired ones."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from datetime import timedelta
 from uuid import uuid4
@@ -10,7 +11,7 @@ import pytest
 import requests
 from requests.adapters import HTTPAdapter
 
-from fencepost.client import Fencepost, NoAnswerError
+from fencepost.client import Fencepost, NoAnswerError, resources
 from fencepost.deliveries.retry import RetryPolicy
 from support.dashboard import free_port, start, stop
 from support.programs import of_release
@@ -75,9 +76,23 @@ def test_the_parameter_needs_a_key(api, value, field):
     assert refusal["field"] == field
 
 
+def test_every_creating_method_takes_a_key():
+    creating = [
+        method
+        for _, resource in inspect.getmembers(resources, inspect.isclass)
+        for method in vars(resource).values()
+        if resource.__module__ == resources.__name__
+        and inspect.isfunction(method)
+        and "_api.create(" in inspect.getsource(method)
+    ]
+    assert len(creating) > 10
+    assert all("idempotency_key=idempotency_key" in inspect.getsource(each) for each in creating)
+
+
 def test_a_restarted_script_can_repeat_a_call_with_its_own_key(site, role_tokens):
     def create():
         with Fencepost(site, token=role_tokens["admin"]) as client:
-            return client.subscriptions.create("own", "https://a.test/in", idempotency_key="own")
+            made = client.subscriptions.create("own", "https://a.test/in", idempotency_key="own")
+            return made, client.subscriptions.rotate_secret(made["id"], idempotency_key="next")
 
     assert create() == create()
