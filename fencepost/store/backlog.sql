@@ -364,9 +364,9 @@ SELECT o.id, f.since AS failing_since,
  CROSS JOIN LATERAL (
        SELECT max(d.updated_at) AS at
          FROM (SELECT d.updated_at
-                 FROM (SELECT d.updated_at, d.current_state FROM webhook_deliveries d
+                 FROM (SELECT d.updated_at, d.current_state, d.event_type FROM webhook_deliveries d
                         WHERE d.subscription_id = o.id ORDER BY d.id DESC LIMIT %(newest)s) d
-                WHERE d.current_state = 'DELIVERED'
+                WHERE d.current_state = 'DELIVERED' AND d.event_type NOT LIKE 'fencepost.test%%'
                 LIMIT 5) d) recent
 
 -- name: count_waiting

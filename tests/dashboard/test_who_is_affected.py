@@ -17,6 +17,7 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.store import backlog
 from fencepost.store.connections import confine
 from fencepost.store.settlements import Settlement, note_health, settle_many
+from fencepost.store.tenants import get_tenant, read_activity
 from fencepost.store.timelines import read_story
 from fencepost.store.workers import read_slowdowns
 from fencepost.worker.worker import Worker
@@ -155,6 +156,14 @@ def test_whose_fault_it_looks_like(error, status, hosts, minutes_apart, verdict)
     ]
     (cause,) = merge(tallies, [], origins)
     assert (cause.verdict[0], cause.first_at) == (verdict, start)
+
+
+def test_a_test_event_is_not_the_last_success(stage):
+    sub = stage.subscription(tenant="acme").id
+    stage.send(*stage.deliveries(sub, event_type="fencepost.test"), 200)
+    roll(stage.conn)
+    assert backlog.read_streaks(stage.conn, [sub])[sub].last_success_at is None
+    assert read_activity(stage.conn, get_tenant(stage.conn, "acme")).last_success_at is None
 
 
 def test_a_last_success_is_found_behind_many_newer_deliveries(viewer, stage):
