@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, cast
@@ -33,7 +33,7 @@ from fencepost.deliveries.models import Keyless, Worker
 from fencepost.deliveries.timeline import SegmentKind
 from fencepost.stats.alerts import Alert, AlertKind
 from fencepost.stats.figures import MEASURES, Figures, Percentiles, TimeSeries, Window
-from fencepost.stats.health import Health
+from fencepost.stats.health import Health, Survey
 from fencepost.store.alerts import read_open
 from fencepost.store.backlog import (
     Backlog,
@@ -339,7 +339,6 @@ def read_overview(period: Period, now: datetime, course: TimeSeries | None = Non
             read_series, period.window, period.step, sub, begins_at=period.drawn.since,
             of=MEASURES[SegmentKind.IN_FLIGHT], tenant=tenant,
         )()  # fmt: skip
-    unhealthy = current(survey())
     return Overview(
         period=period,
         now=now,
@@ -354,11 +353,7 @@ def read_overview(period: Period, now: datetime, course: TimeSeries | None = Non
         in_flight=course.whole.percentiles_of(SegmentKind.IN_FLIGHT),
         fenced=fenced(),
         workers=read_workers(now),
-        census=replace(
-            count_subscriptions(tenant, unhealthy.having(Health.FAILING)),
-            estimated=unhealthy.estimates[Health.FAILING],
-            degraded=unhealthy.count()[Health.DEGRADED],
-        ),
+        census=count_subscriptions(tenant, current(survey())),
         keyless=keyless(),
         refused=refused(),
         alerts=to_notes(alerts()),
@@ -388,7 +383,7 @@ def read_workers(now: datetime) -> Workers:
     return Workers(list(_expected(rows, now)), max(beats, default=None), unserved)
 
 
-def count_subscriptions(tenant: str | None, failing: Sequence[UUID]) -> SubscriptionCounts:
+def count_subscriptions(tenant: str | None, unhealthy: Survey) -> SubscriptionCounts:
     """Count the subscriptions of a tenant, or all."""
     present = names.subscriptions_of(tenant)
     first = select(Subscription.created_at).order_by(Subscription.id).limit(1)
@@ -396,17 +391,20 @@ def count_subscriptions(tenant: str | None, failing: Sequence[UUID]) -> Subscrip
     if tenant is not None:
         first = select(func.min(Subscription.created_at)).where(Subscription.tenant == tenant)
         paused = paused.where(Tenant.id == tenant)
-    named = names_of(failing[:_NAMED])
+    failing = unhealthy.having(Health.FAILING)
+    worst = {id_: unhealthy.found[id_] for id_ in failing[:_NAMED]}
     return SubscriptionCounts(
         total=count_rows(present),
         paused=count_rows(present.where(is_paused())),
         since=db.session.scalar(first),
         ids_failing=failing,
-        worst={each: named[each] for each in failing[:_NAMED] if each in named},
+        worst={id_: each.name if tenant else each.full_name for id_, each in worst.items()},
         affected=list_affected(connection(), failing) if tenant is None else (),
         paused_tenants=db.session.scalars(
             paused.order_by(Tenant.id).limit(_TENANTS_NAMED + 1)
         ).all(),
+        estimated=unhealthy.estimates[Health.FAILING],
+        degraded=unhealthy.count()[Health.DEGRADED],
     )
 
 
@@ -457,10 +455,15 @@ class AlertNote:
 
 
 def to_notes(alerts: Iterable[Alert]) -> Sequence[AlertNote]:
-    """Merge alerts by kind, since one network outage can fail a thousand subscriptions."""
+    """Merge alerts by kind, since one network outage can fail a thousand subscriptions.
+
+    Those that are about to close are left out beside others of their kind that go on.
+    """
     by_kind: dict[AlertKind, list[Alert]] = {}
-    for alert in alerts:
-        by_kind.setdefault(alert.kind, []).append(alert)
+    for alert in sorted(alerts, key=lambda alert: alert.is_quiet):
+        alike = by_kind.setdefault(alert.kind, [])
+        if not alike or alike[0].is_quiet == alert.is_quiet:
+            alike.append(alert)
     return [
         AlertNote(each[0].summary, len(each) - 1, each[0].since, _link(each))
         for kind, each in by_kind.items()

@@ -12,8 +12,7 @@ from uuid import UUID, uuid5
 
 from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.models import CERTIFICATE_WARNING
-from fencepost.events import EVERY_TENANT
-from fencepost.stats.health import FAILING_SHARE, MANY, Survey
+from fencepost.stats.health import FAILING_SHARE, MANY, Survey, full_name
 
 
 class AlertKind(StrEnum):
@@ -88,7 +87,7 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
             FAILING_SHARE,
             _10_MIN,
             _5_MIN,
-            "{share} of the attempts for {subscription} fail{because}",
+            "{share} of the latest attempts for {subscription} fail{because}",
             among=MANY,
         ),
         AlertKind.SUBSCRIPTION_PAUSED: Rule(
@@ -141,10 +140,6 @@ class Reading:
     note: str | None = None
 
 
-def _full_name(tenant: str | None, name: str | None) -> str | None:
-    return name if tenant in {None, EVERY_TENANT} else f"{tenant}/{name}"
-
-
 def readings_of(survey: Survey) -> Sequence[Reading]:
     """Return a reading for each subscription that keeps failing, and each reason that blocks any.
 
@@ -158,9 +153,8 @@ def readings_of(survey: Survey) -> Sequence[Reading]:
     for reason, hit in survey.by_reason().items():
         if reason.alert == AlertKind.DELIVERIES_BLOCKED:
             example, problem = hit[0]
-            name = _full_name(example.tenant, example.name)
             others = f" and {len(hit) - 1:,} more" if hit[1:] else ""
-            note = f"{name}{others} are blocked, because {problem.detail}"
+            note = f"{example.full_name}{others} are blocked, because {problem.detail}"
             key = uuid5(UUID(int=0), reason.code)
             readings.append(Reading(AlertKind.DELIVERIES_BLOCKED, key, float(len(hit)), note))
     return readings
@@ -183,6 +177,8 @@ class Alert:
     """The node that it is about. None on a single database."""
     tenant: str | None = None
     """The subscription's. Customers choose their endpoints' names, so two may have the same."""
+    is_quiet: bool = False
+    """It is open, but no check has found its problem for a minute."""
 
     @property
     def summary(self) -> str:
@@ -192,7 +188,7 @@ class Alert:
             count=f"{self.value:,.0f}{more}",
             share=f"{self.value:.0%}",
             time=format_duration(self.value * 1000),
-            subscription=_full_name(self.tenant, self.subscription),
+            subscription=full_name(self.tenant, self.subscription or ""),
             size=f"{self.value / 1024**2:,.0f} MB",
             note=self.note,
             because=f": {self.note}" if self.note else "",
@@ -200,7 +196,7 @@ class Alert:
         if self.node and not self.kind.is_about_node and self.kind != AlertKind.SUBSCRIPTION_PAUSED:
             text += f" on node {self.node}"
         if self.closed_at is None or self.closed_at == self.opened_at:
-            return text
+            return f"Not seen lately: {text}" if self.is_quiet else text
         lasted = (self.closed_at - self.since).total_seconds()
         return f"Resolved after {format_duration(lasted * 1000)}: {text}"
 

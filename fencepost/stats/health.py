@@ -14,6 +14,7 @@ from uuid import UUID
 from fencepost.deliveries.models import Tenant
 from fencepost.deliveries.plain import EXPRESSION_ERRORS
 from fencepost.deliveries.reasons import OUR_SIDE, REASONS, End, Reason, Source, Whose
+from fencepost.events import EVERY_TENANT
 
 RECENT: Final = timedelta(minutes=5)
 """The attempts that count, from the start of that minute."""
@@ -115,6 +116,11 @@ class Diagnosis:
     fault: Problem | None = None
 
     @property
+    def full_name(self) -> str:
+        """The subscription's name, after its tenant's."""
+        return full_name(self.tenant, self.name)
+
+    @property
     def failed_share(self) -> float:
         """The share of recent attempts that failed. Without any, all do while it is failing."""
         attempts = self.failed + self.delivered
@@ -142,6 +148,11 @@ class Diagnosis:
         )
         problems = _each_once(replace(each, message=None) for each in shown)
         return replace(self, problems=problems, fault=None)
+
+
+def full_name(tenant: str | None, name: str) -> str:
+    """Name a subscription for an operator. Two tenants may use the same name."""
+    return name if tenant in {None, EVERY_TENANT} else f"{tenant}/{name}"
 
 
 def diagnose(signs: Signs) -> Diagnosis:

@@ -188,7 +188,7 @@ SELECT {columns}
 
 -- name: columns
 a.id, a.kind, nullif(a.subscription_id, {everything}) AS subscription_id, s.name AS subscription, a.value, a.note, a.since,
-a.opened_at, a.closed_at, s.tenant
+a.opened_at, a.closed_at, s.tenant, a.closed_at IS NULL AND a.seen_at < fencepost_now() - interval '1 minute' AS is_quiet
 
 -- name: note_past
 -- Records a problem that ended before it could be detected, as an already closed alert.

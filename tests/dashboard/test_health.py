@@ -135,7 +135,7 @@ def test_a_broken_filter_shows_until_its_dead_letters_are_dealt_with(app, as_rol
         as_role("viewer").get("/subscriptions"),
         portal_client(app, stage).get("/portal/subscriptions"),
     ):
-        assert "the filter cannot be evaluated" in page.text
+        assert "the filter could not be evaluated" in page.text
     (notice,) = stage.deliveries(sub, event_type="fencepost.endpoint.failing")
     stage.conn.execute(
         "UPDATE webhook_events SET only_subscription_id = %s WHERE event_type ^@ 'fencepost.'",

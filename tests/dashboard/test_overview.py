@@ -275,7 +275,7 @@ def test_a_subscription_fails_by_the_rule_that_stands_beside_it(
     stage.deliveries(sub)
     add_minute(stage, sub, now - minutes_ago * MINUTE, cells=None, **counts)
     page = viewer.get("/overview").text
-    assert ("1 of 2 subscriptions are failing" in page) is fails
+    assert ("1 of 2 subscriptions is failing" in page) is fails
     first = page.split('class="table subs"')[1].split('<tr id="row-')[1]
     assert ("failing</span>" in first) is fails
     assert "50% or more of the attempts" in page
@@ -298,7 +298,7 @@ def test_whose_replays_succeed_fails_no_more(viewer: FlaskClient, stage: Stage) 
     for id_ in (first, second):
         stage.send(id_, 200)
     page = viewer.get("/overview").text
-    assert "1 of 2 subscriptions are failing" in page
+    assert "1 of 2 subscriptions is failing" in page
     assert "it was down" not in page.split('id="charts"')[0].split('data-testid="sentence"')[1]
 
 
@@ -327,7 +327,7 @@ def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, stage: Sta
     stage.dead(sub, 2)
     kinds = {
         "dlq.growing": (EVERYTHING, 120, "120 deliveries entered the DLQ"),
-        "subscription.failing": (sub, 0.9, "90% of the attempts for shop fail"),
+        "subscription.failing": (sub, 0.9, "90% of the latest attempts for shop fail"),
         "transaction.old": (EVERYTHING, 2400, "has been open for 40 m"),
     }
     for kind, (whose, value, _) in kinds.items():
@@ -345,3 +345,17 @@ def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, stage: Sta
     assert matches(viewer, "/dlq?from=-1h") == "2"
     stage.conn.execute("UPDATE webhook_alerts SET closed_at = fencepost_now()")
     assert 'data-testid="alert"' not in viewer.get("/overview").text
+
+
+def test_an_alert_that_goes_on_is_shown_before_older_ones_that_have_passed(viewer, stage):
+    def note():
+        return re.findall(r'data-testid="alert">(.*?)[.]', viewer.get("/overview").text)
+
+    add = """
+        INSERT INTO webhook_alerts
+        SELECT gen_random_uuid(), 'subscription.failing', %s, 1, NULL, at, at, at
+          FROM (SELECT fencepost_now() - %s AS at) t"""
+    stage.conn.execute(add, (stage.subscription("mended", tenant="acme").id, 3 * MINUTE))
+    assert note()[0].startswith("Not seen lately: 100% of the latest attempts for acme/mended")
+    stage.conn.execute(add, (stage.subscription("broken", tenant="zeta").id, 0 * MINUTE))
+    assert note()[0].startswith("100% of the latest attempts for zeta/broken fail (began")
