@@ -39,7 +39,7 @@ from fencepost.settings.secrets import has_database
 from fencepost.store import diagnoses, health, nodes, people, publishing
 from fencepost.store.connections import is_lent
 from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, mark_copies, read_fleet
-from fencepost.store.keys import DatabaseKeyStore
+from fencepost.store.keys import DatabaseKeyStore, count_newest_payloads
 from fencepost.store.membership import slot_of
 from fencepost.store.moves import list_moves
 from fencepost.store.nodes import Health, Problem, Reached
@@ -54,8 +54,9 @@ _SKEW: Final = 5.0  # seconds, like the next three
 _STUCK: Final = 60.0
 _LONG: Final = 600.0
 _NODE_SKEW: Final = 1.0
-_SAMPLE: Final = 1000  # subscriptions whose URL is decrypted
+_SAMPLE: Final = 1000  # URLs and payloads whose keys are checked
 _OLDEST_SERVER: Final = 150000
+_NAMED: Final = 3
 _SECRETS: Final = ("keys", "endpoint_keys", "secret_key")
 _MEGABYTE: Final = 1024**2
 
@@ -367,12 +368,12 @@ def check_health(
     if owner is not None and owner is not conn:
         survey = diagnoses.update_survey(owner, survey)
     for reason, hit in survey.by_reason().items():
-        example, problem = hit[0]
-        name = example.name if example.tenant is None else f"{example.tenant}/{example.name}"
-        others = f", and {len(hit) - 1:,} more" if hit[1:] else ""
+        _, problem = hit[0]
+        named = ", ".join(f"{each.full_name} is {each.health}" for each, _ in hit[:_NAMED])
+        others = f", and {len(hit) - _NAMED:,} more have this" if hit[_NAMED:] else ""
         see = f" (see: fencepost delivery show {problem.example_id})" if problem.example_id else ""
         is_ours = reason.whose is Whose.SENDER and reason.stops
-        message = f"{name} is {example.health}{others}: {problem.detail}{see}"
+        message = f"{named}{others}: {problem.detail}{see}"
         yield Finding("problem" if is_ours else "warning", "subscriptions", message, reason.advice)
     for code in ("paused", "tenant_paused") if with_pauses else ():
         if count := getattr(totals, code):
@@ -460,7 +461,9 @@ def check_keys(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
         )
         for waiting in read_keyless(conn)
     ]
-    yield from problems or [Finding("ok", "keys", "all endpoints and pending payloads decrypt")]
+    yield from problems or [
+        Finding("ok", "keys", "endpoints, and pending and recent payloads decrypt")
+    ]
     for name, ring in rings.items():
         if ring.can_seal:
             others = ", ".join(key_id for key_id in ring.key_ids if key_id != ring.sealing_id)
@@ -497,6 +500,14 @@ def _missing_keys(
             "keys",
             f"waiting payloads are sealed with keys that are not set: {', '.join(missing)}",
             "append them to FENCEPOST_KEYS",
+        )
+    newest = count_newest_payloads(conn, keyring, _SAMPLE).keys() - missing
+    if lacked := sorted(key for key in newest if key and not keyring.has(key)):
+        yield Finding(
+            "warning",
+            "keys",
+            f"recent payloads are sealed with keys that are not set: {', '.join(lacked)}",
+            "append them to FENCEPOST_KEYS until `fencepost keys rotate` has succeeded",
         )
     unreadable = []
     for endpoint in (endpoints := health.read_sealed_endpoints(conn, most=_SAMPLE)):

@@ -42,7 +42,7 @@ class Keyring:
     an id are each tried. The repr shows only ids, but Python cannot wipe keys from memory.
     """
 
-    __slots__ = ("_by_id", "_first", "_keys", "_mac_keys", "wrapped")
+    __slots__ = ("_by_id", "_first", "_keys", "_mac_keys", "_setting", "wrapped")
 
     def __init__(
         self,
@@ -50,7 +50,9 @@ class Keyring:
         wrapped: WrappedKeys | None = None,
         *,
         is_kms_first: bool = False,
+        setting: str = "the keyring",
     ) -> None:
+        self._setting: Final = setting
         self._keys: Final = tuple(keys)
         self._by_id: Final = {id_: [key for other, key in keys if other == id_] for id_, _ in keys}
         self._first: Final = None if is_kms_first else self._keys[0]
@@ -74,7 +76,7 @@ class Keyring:
         wrapped = None
         if entries.kms_keys:
             wrapped = WrappedKeys(entries.kms_keys, purpose, kms=Kms(), key_store=key_store)
-        return cls(entries.keys, wrapped, is_kms_first=entries.is_kms_first)
+        return cls(entries.keys, wrapped, is_kms_first=entries.is_kms_first, setting=name)
 
     @staticmethod
     def generate() -> str:
@@ -113,7 +115,7 @@ class Keyring:
         for first in self._keys:
             if _check(purpose, *first) in known:
                 others = [key for key in self._keys if key != first]
-                return type(self)([first, *others], self.wrapped)
+                return type(self)([first, *others], self.wrapped, setting=self._setting)
         ours = self._first[0]
         theirs = sorted({check.split(":")[1] for check in known if check.startswith(purpose)})
         problem = (
@@ -221,6 +223,14 @@ class Keyring:
         is_first = len(keys) < 2 or sealing.is_wrapped_by(keys[0], blob)  # noqa: PLR2004
         return key_id if is_first else key_id + _ANOTHER
 
+    def may_lack(self, blob: bytes) -> bool:
+        """Return whether the keys with ``blob``'s key id seem to be others than the one it needs.
+
+        Only trying tells for sure, because the oldest blobs have no check value.
+        """
+        keys = self._by_id.get(sealing.key_id_of(blob), [])
+        return bool(keys) and not any(sealing.is_wrapped_by(key, blob) for key in keys)
+
     def has(self, key_id: str) -> bool:
         """Return whether a key is available."""
         try:
@@ -248,7 +258,10 @@ class Keyring:
         for key in others:
             with suppress(sealing.WrongKeyError):
                 return use(key)
-        return use(last)
+        try:
+            return use(last)
+        except sealing.WrongKeyError as error:
+            raise sealing.WrongKeyError(f"{error}: append that key to {self._setting}") from None
 
     def _named(self, key_id: str) -> Sequence[bytes]:
         if keys := self._by_id.get(key_id):
@@ -256,7 +269,7 @@ class Keyring:
         if self.wrapped is not None:
             return [self.wrapped.find(key_id)]
         raise KeyUnavailableError(
-            f"key {key_id} sealed this and is not in the keyring: put it back"
+            f"key {key_id} sealed this and is not in {self._setting}: put it back"
         )
 
     def _mac_key(self, key_id: str, key: bytes) -> bytes:

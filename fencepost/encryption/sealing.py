@@ -187,9 +187,7 @@ def _unwrap(blob: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
         theirs = int.from_bytes(blob[start : start + _CHECK_BYTES], "big")
         if (ours ^ theirs).bit_count() <= _MOST_FLIPPED_BITS:
             raise UndecryptableError(_DAMAGED) from None
-        raise WrongKeyError(
-            f"another key that is also called {key_id} sealed this: add that one after the first"
-        ) from None
+        raise WrongKeyError(f"another key that is also called {key_id} sealed this") from None
 
 
 def _wrapped_at(blob: bytes) -> int:

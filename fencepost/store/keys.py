@@ -247,8 +247,15 @@ def count_by_key(conn: Connection[Any], kind: Kind, ring: Keyring) -> Counter[st
     """Count all rows by key id. Damaged rows and unknown formats count under None."""
     counts: Counter[str | None] = Counter()
     for rows in _batches(conn, kind, _COUNT_BATCH):
-        counts.update(_key_id(kind, ring, row.head) for row in rows)
+        counts.update(_key_id(kind, ring, row) for row in rows)
     return counts
+
+
+def count_newest_payloads(conn: Connection[Any], ring: Keyring, most: int) -> Counter[str | None]:
+    """Like ``count_by_key``, for the newest payloads only."""
+    with conn.cursor(row_factory=class_row(Sealed), binary=True) as cur:
+        rows = cur.execute(_SQL.read_newest_payloads, {"most": most}).fetchall()
+    return Counter(_key_id(KINDS[0], ring, row) for row in rows)
 
 
 def rewrap(
@@ -268,7 +275,7 @@ def rewrap(
         failures: Counter[str] = Counter()
         rewrapped: list[tuple[Sealed, bytes]] = []
         for row in rows:
-            if _key_id(kind, ring, row.head) == current_id:
+            if _key_id(kind, ring, row) == current_id:
                 continue
             try:
                 rewrapped.append((row, _wrap(ring, kind, row)))
@@ -309,8 +316,14 @@ def _wrap(ring: Keyring, kind: Kind, row: Sealed) -> bytes:
     return ring.rewrap_payload(row.head, event_id=UUID(str(row.id)))[1]
 
 
-def _key_id(kind: Kind, ring: Keyring, head: bytes) -> str | None:
+def _key_id(kind: Kind, ring: Keyring, row: Sealed) -> str | None:
     try:
-        return (kind.key_id_of or ring.key_id_of)(head)
+        if kind.key_id_of:
+            return kind.key_id_of(row.head)
+        if ring.may_lack(row.head) and ring.can_seal:
+            _wrap(ring, kind, row)
+        return ring.key_id_of(row.head)
+    except sealing.WrongKeyError:
+        return f"{sealing.key_id_of(row.head)} (not this one)"
     except (KeyUnavailableError, UndecryptableError):
         return None

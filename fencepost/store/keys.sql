@@ -26,6 +26,9 @@ SELECT event_id AS id, NULL AS part, substring(sealed FOR 98) AS head
  ORDER BY event_id
  LIMIT %(most)s;
 
+-- name: read_newest_payloads
+SELECT event_id AS id, NULL AS part, substring(sealed FOR 98) AS head FROM webhook_payloads ORDER BY event_id DESC LIMIT %(most)s;
+
 -- name: rewrap_payloads
 UPDATE webhook_payloads p
    SET key_id = i.key_id, sealed = i.head || substring(p.sealed FROM 99)

@@ -181,6 +181,18 @@ def test_a_key_replaces_another_with_the_same_id(
     assert open_payload(owner, new, event_id) == BODY
 
 
+@pytest.mark.parametrize("is_namesake", [True, False])
+def test_a_key_that_was_taken_away_too_early_is_missed(fencepost, owner, is_namesake):
+    store_payload(owner)
+    name = OLD.partition(":")[0]
+    keys = f"{name}:{NEW.partition(':')[2]}" if is_namesake else NEW
+    listed = json.loads(fencepost.run_quietly("keys", "list", "--json", keys=keys).stdout)["data"]
+    assert [line["role"] for line in listed if line["wraps"]] == ["missing"]
+    assert "FENCEPOST_KEYS" in fencepost.run_quietly("keys", "rotate", status=1, keys=keys).stderr
+    found = fencepost.run_quietly("doctor", status=1, keys=keys).stdout
+    assert f"recent payloads are sealed with keys that are not set: {name}" in found
+
+
 def test_what_cannot_be_opened_is_told_and_left_alone(
     fencepost: Commands, owner: Connection[Any]
 ) -> None:
@@ -198,7 +210,7 @@ def test_what_cannot_be_opened_is_told_and_left_alone(
 
     waiting = store_payload(owner)
     failed = fencepost.run_quietly("keys", "rotate", status=1, keys=NEW)
-    assert "is not in the keyring: put it back" in failed.stderr
+    assert "is not in FENCEPOST_KEYS: put it back" in failed.stderr
     with pytest.raises(KeyUnavailableError):
         open_payload(owner, NEW, waiting)
     assert open_payload(owner, OLD, waiting) == BODY
