@@ -15,9 +15,10 @@ from fencepost.receiver import NoMatchError, TooOldError, verify
 from fencepost.store.subscriptions import revoke_secret, rotate_secret
 from fencepost.subscriptions.signing import SCHEMES
 from fencepost.worker.worker import Worker
-from support.factories import subscribe
-from support.receiver import Received, Receiver
+from support.factories import pass_time, subscribe
+from support.receiver import Answer, Received, Receiver
 from support.signatures import VERIFIERS
+from support.waiting import eventually
 from support.workers import WorkerThread
 
 pytestmark = pytest.mark.postgres
@@ -74,3 +75,18 @@ def test_it_is_accepted_throughout_a_double_rotation(
                     verify(got.body, got.headers, bad, scheme=scheme)
             with pytest.raises(TooOldError):
                 verify(got.body, got.headers, good, scheme=scheme, now=got.at + 306)
+
+
+@pytest.mark.slow
+def test_a_retry_is_signed_with_its_own_time(db, db_url, settings, endpoint_keyring):
+    with (
+        Receiver(Answer(503, {"Retry-After": "600"})) as receiver,
+        WorkerThread(Worker(settings(db_url))),
+    ):
+        subscribe(db, endpoint_keyring, receiver.url)
+        db.execute("SELECT webhook_publish('invoice.paid', '{}')")
+        retried = "SELECT FROM webhook_deliveries WHERE current_state = 'RETRIED'"
+        eventually(lambda: db.execute(retried).rowcount)
+        pass_time(db, 600)
+        first, second = (int(got.header("webhook-timestamp")) for got in receiver.wait_for(2))
+    assert second - first >= 600
