@@ -551,11 +551,11 @@ def _account(run, shops, operator, troubles, log):
         verifying = threads.submit(run.command, "verify", "--all")
         with log.open() as lines:
             requests = [tuple(map(sys.intern, line.split())) for line in lines]
-        stored, events, rows, wire = _read_nodes(run, requests)
+        stored, events, own, rows, wire = _read_nodes(run, requests)
         verified = verifying.result()
     acknowledged = {event: id_ for shop in shops for event, id_ in shop.acknowledged.items()}
     rolled_back = set().union(*(shop.rolled_back for shop in shops))
-    known = events.keys() | {request[1] for request in requests}
+    known = events.keys() | ({request[1] for request in requests} - own)
     lost, early, unwanted = judge_arrivals(run.endpoints.values(), acknowledged, requests)
     rows = {
         "tenants": len({endpoint.tenant for endpoint in run.endpoints.values()}),
@@ -599,8 +599,8 @@ def _account(run, shops, operator, troubles, log):
 
 
 def _read_nodes(run, requests):
-    """Return the deliveries and events by id, some totals, and the broken rules of the wire."""
-    stored, events, totals, wire = Counter(), Counter(), Counter(), {}
+    """Return the ids of deliveries, events and our own events, totals, and broken wire rules."""
+    stored, events, own, totals, wire = Counter(), Counter(), set(), Counter(), {}
     ended = [endpoint.id for endpoint in run.endpoints.values() if not endpoint.path]
     is_own = "(event_type = ANY (%(own)s) AND idempotency_key IS NULL)"
     params = {"own": OWN_TYPES, "ended": ended}
@@ -618,11 +618,13 @@ def _read_nodes(run, requests):
                 "late writes that fencing refused": "webhook_fenced_writes",
             }.items():
                 totals[name] += conn.execute(f"SELECT count(*) FROM {rows}", params).fetchone()[0]
-            own = f"SELECT 'events ' || event_type FROM webhook_events WHERE {is_own}"
-            totals.update(name for (name,) in conn.execute(own, params))
+            ours = f"SELECT id::text, event_type FROM webhook_events WHERE {is_own}"
+            for id_, event_type in conn.execute(ours, params):
+                own.add(id_)
+                totals[f"events {event_type}"] += 1
             found = broken_on_the_wire(conn, (r[:4] for r in requests if r[0] in here))
             wire |= {f"node {node.name}, {rule}": at for rule, at in found.items()}
-    return stored, events, totals, wire
+    return stored, events, own, totals, wire
 
 
 if __name__ == "__main__":
