@@ -19,7 +19,6 @@ from uuid import UUID
 
 from flask import Response, flash, g, request
 from psycopg import Connection
-from sqlalchemy.exc import SQLAlchemyError
 
 from fencepost.dashboard.database import (
     TENANT_NODES,
@@ -295,14 +294,8 @@ def _visit(node: Node) -> Iterator[None]:
             raise
         raise SchemaError(f"Node {node.name}: {found}" if sees_nodes() else str(found)) from error
     finally:
-        _close_session()
         db.session.remove()
         VISIT.reset(token)
-
-
-def _close_session() -> None:
-    with suppress(SQLAlchemyError):  # the rollback of a broken connection
-        db.session.close()
 
 
 @contextmanager

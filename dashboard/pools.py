@@ -369,3 +369,8 @@ class NodeSession(Session):
         if options.get("bind") is None and (node := current_node()) is not None:
             return pools().engine(node)
         return super().get_bind(*args, **options)
+
+    def close(self) -> None:
+        """Release the connections. One that has broken has nothing left to roll back."""
+        with suppress(SQLAlchemyError):
+            super().close()

@@ -8,7 +8,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from flask import Flask
+from flask import Flask, request_finished
 from flask.testing import FlaskClient
 from psycopg import sql
 
@@ -94,6 +94,12 @@ def test_a_restart_of_the_server_costs_no_request(
     for _ in range(3):
         assert viewer.get("/overview").status_code == 200
         cut()
+
+
+def test_a_connection_that_breaks_after_the_last_query_does_not_spoil_the_answer(app, viewer, cut):
+    with request_finished.connected_to(lambda *_, **__: cut(), app):
+        assert viewer.get("/deliveries").status_code == 200
+    assert viewer.get("/deliveries").status_code == 200
 
 
 def test_a_server_that_comes_back_is_used_again(
