@@ -234,12 +234,13 @@ def _limits_of(tenant: Tenant) -> dict[str, str]:
 
 def _form(id_: str, name: str, *, fault: InvalidInputError | None = None) -> Response:
     tenant = tenants.get_tenant(connection(), id_)
+    saved = _limits_of(tenant)
     return render(
         "tenants/confirm.html",
         status=422 if fault else 200,
         tenant=tenant,
-        saved=_limits_of(tenant),
-        was=stamp(_limits_of(tenant)),
+        saved=saved,
+        was=stamp(saved),
         action=next(each for each in actions.OF_TENANTS if each.name == name),
         limits=_LIMITS if name == "update" else {},
         faults={fault.field: str(fault)} if fault else {},

@@ -355,7 +355,7 @@ def test_an_alert_that_goes_on_is_shown_before_older_ones_that_have_passed(viewe
         INSERT INTO webhook_alerts
         SELECT gen_random_uuid(), 'subscription.failing', %s, 1, NULL, at, at, at
           FROM (SELECT fencepost_now() - %s AS at) t"""
-    stage.conn.execute(add, (stage.subscription("mended", tenant="acme").id, 3 * MINUTE))
-    assert note()[0].startswith("Not seen lately: 100% of the latest attempts for acme/mended")
+    stage.conn.execute(add, (stage.subscription("fixed", tenant="acme").id, 3 * MINUTE))
+    assert note()[0].startswith("Not seen lately: 100% of the latest attempts for acme/fixed")
     stage.conn.execute(add, (stage.subscription("broken", tenant="zeta").id, 0 * MINUTE))
     assert note()[0].startswith("100% of the latest attempts for zeta/broken fail (began")
