@@ -94,7 +94,7 @@
   }
 
   /* Refresh everything after a gap in updates. */
-  function openAnew() {
+  function reopen() {
     last = "";
     open();
   }
@@ -146,7 +146,7 @@
     if (isPaused()) {
       delete kept[PAUSED];
       show("reconnecting");
-      openAnew();
+      reopen();
     } else {
       kept[PAUSED] = "1";
       close();
@@ -166,14 +166,14 @@
     if (document.hidden) after("hidden", HIDDEN, rest);
     else {
       stop("hidden");
-      if (!isOpen()) openAnew();
+      if (!isOpen()) reopen();
     }
   });
   for (const name of ["pointerdown", "keydown", "pointermove", "scroll"]) {
     addEventListener(name, () => (input = Date.now()), { passive: true });
   }
   addEventListener("pagehide", close);
-  addEventListener("pageshow", (event) => event.persisted && openAnew());
+  addEventListener("pageshow", (event) => event.persisted && reopen());
   document.addEventListener("htmx:after:swap", () => {
     if ((source || root.dataset.live === "still") && topics() !== opened) open();
   });
@@ -181,6 +181,12 @@
     if (event.target.closest?.("#live-pill")) toggle();
   });
   document.addEventListener("fencepost:pause", toggle);
+  // A second redirect to the login would abort the first.
+  document.addEventListener("htmx:before:response", (event) => {
+    if (event.detail.ctx.response.status !== 401) return;
+    if (timers.login) event.preventDefault();
+    else after("login", SOON, () => {});
+  });
   // A refresh would meet the ended session, and its redirect would replace the logout's.
   document.addEventListener("submit", ({ target }) => {
     if (!target.matches('[action$="/logout"]')) return;

@@ -57,3 +57,29 @@ def test_a_session_that_ended_is_renewed_and_the_page_is_there_again(
         )
         stage.send(delivery, 503)
         page.wait_for_url("**/login?next=**")
+
+
+def test_only_one_region_goes_to_the_login(site: Site, new_page: Callable[..., Page]) -> None:
+    """A second redirect would abort the first, and the login page would load twice."""
+    page = new_page()
+    page.allow("401")  # type: ignore[attr-defined]
+    page.goto("/overview")
+    expect(page.locator("#live-pill")).to_have_text("live")
+    page.evaluate(
+        """() => {
+            window.visited = [];
+            window.refused = new Set();
+            navigation.onnavigate = (event) => {
+                if (event.destination.sameDocument) return;
+                event.preventDefault();
+                visited.push(new URL(event.destination.url).pathname);
+            };
+            document.addEventListener("htmx:finally:request", ({ detail: { ctx } }) => {
+                if (ctx.response?.status === 401) refused.add(ctx.sourceElement.id);
+            });
+        }"""
+    )
+    page.context.clear_cookies()
+    page.evaluate("document.body.dispatchEvent(new CustomEvent('live:resync'))")
+    page.wait_for_function("() => ['tiles', 'charts', 'tables'].every((id) => refused.has(id))")
+    assert page.evaluate("visited") == ["/login"]
