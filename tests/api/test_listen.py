@@ -27,6 +27,8 @@ from support.programs import Running
 from support.receiver import Answer, Receiver
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def tenant():
@@ -78,7 +80,6 @@ def test_a_late_commit_is_heard_once_and_holds_nothing_up(bound, owner, database
     assert listener.ids() == [late]
 
 
-@pytest.mark.slow
 def test_interleaved_transactions_are_heard_exactly_once(bound, database, tenant, monkeypatch):
     monkeypatch.setattr(listen, "PAGE", 3)
     listener, rng, heard, committed = Listener(bound), random.Random(7), [], []
@@ -105,7 +106,6 @@ def test_interleaved_transactions_are_heard_exactly_once(bound, database, tenant
     assert sorted(heard) == sorted(committed)
 
 
-@pytest.mark.slow
 def test_a_listener_hears_what_it_asked_for(api, subscribe, bound, owner, tenant):
     sub = subscribe(name=tenant, tenant=tenant, event_types=["a.*"], filter="payload.n > 1")
     other = subscribe(tenant=tenant, event_types=["z"])
@@ -220,7 +220,6 @@ def listening(url, token, log, *arguments):
     assert "Traceback" not in log.read_text()
 
 
-@pytest.mark.slow
 def test_requests_are_a_workers_but_for_their_secret(
     api, site, stage, environment, tenant, tmp_path
 ):
@@ -255,7 +254,6 @@ def test_requests_are_a_workers_but_for_their_secret(
     assert again.stdout == f"{secret}\n"
 
 
-@pytest.mark.slow
 def test_it_continues_after_restarts(stage, environment, tenant, tmp_path):
     address, log = f"127.0.0.1:{free_port()}", tmp_path / "log"
     environ = {**os.environ, **environment, "FENCEPOST_BIND": address}
@@ -283,7 +281,6 @@ def test_it_continues_after_restarts(stage, environment, tenant, tmp_path):
     assert [request.header("webhook-id") for request in local.requests] == events
 
 
-@pytest.mark.slow
 def test_each_failure_of_the_local_server_has_its_line(subscribe, site, stage, tenant, tmp_path):
     subscribe(tenant=tenant, signature_scheme="ed25519", failure_text="nope")
     token, log, port = stage.token("operator", tenant=tenant), tmp_path / "log", free_port()

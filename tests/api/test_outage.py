@@ -20,6 +20,8 @@ from fencepost.settings import Settings
 from support.dashboard import Api, Role
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 WEB = "fencepost web"
 
 
@@ -210,7 +212,6 @@ def waiting(superuser: Connection[Any], name: str) -> bool:
     return row is not None and row[0] > 0
 
 
-@pytest.mark.slow
 def test_a_read_that_takes_too_long_is_stopped_with_advice(
     api: Api, owner: Connection[Any]
 ) -> None:
@@ -223,7 +224,6 @@ def test_a_read_that_takes_too_long_is_stopped_with_advice(
     api.get("/deliveries")
 
 
-@pytest.mark.slow
 def test_no_transaction_is_left_open(api: Api, superuser: Connection[Any], name: str) -> None:
     for method, path, options in REQUESTS:
         api.call(method, path, **options)

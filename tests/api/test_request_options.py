@@ -18,6 +18,8 @@ from support.dashboard import Api
 from support.programs import Program
 from support.receiver import Receiver
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def tenant():
@@ -70,7 +72,6 @@ def test_what_is_shown_has_no_secret_and_can_be_sent_back(api, receiver):
     assert (removed["oauth2"], removed["client_certificate"]) == (None, None)
 
 
-@pytest.mark.slow
 def test_an_event_names_who_was_left_out_and_a_body_can_be_read(
     api, environment, receiver, tenant, tmp_path
 ):

@@ -23,6 +23,8 @@ from fencepost.dashboard.api.requests import SILENCE_SECONDS
 from support.dashboard import Role
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 262_144
 
 
@@ -107,7 +109,6 @@ def web(
     assert "Traceback" not in log.read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.bad_input(4)
 def test_a_client_that_says_nothing_is_given_up_and_others_are_served(
     web: Server, count_events: Callable[[], int]
@@ -124,7 +125,6 @@ def test_a_client_that_says_nothing_is_given_up_and_others_are_served(
     assert count_events() == before
 
 
-@pytest.mark.slow
 def test_a_chunked_body_is_taken_in_byte_for_byte(web: Server, owner: Connection[Any]) -> None:
     head = web.head("Content-Type: text/plain", "Transfer-Encoding: chunked")
     response, answer = web.send(head + b"3\r\nabc\r\n2;x=y\r\n\r\n\r\n0\r\n\r\n")
@@ -135,7 +135,6 @@ def test_a_chunked_body_is_taken_in_byte_for_byte(web: Server, owner: Connection
     assert found == (5,)
 
 
-@pytest.mark.slow
 @pytest.mark.bad_input(3)
 def test_a_chunked_body_over_the_limit_ends_the_connection(
     web: Server, count_events: Callable[[], int]
@@ -154,7 +153,6 @@ def test_a_chunked_body_over_the_limit_ends_the_connection(
     assert count_events() == before
 
 
-@pytest.mark.slow
 @pytest.mark.bad_input(2)
 def test_a_body_that_announces_too_much_is_refused_before_it_comes(web: Server) -> None:
     head = web.head("Content-Type: text/plain", f"Content-Length: {LIMIT + 1}")
@@ -212,7 +210,6 @@ def test_a_body_without_a_length_is_empty(web: Server) -> None:
     assert (response.status, problem["code"]) == (400, "empty_body")
 
 
-@pytest.mark.slow
 @pytest.mark.bad_input(23)
 def test_fifty_at_once_with_one_key_are_one_event(web: Server, owner: Connection[Any]) -> None:
     def post(_number: int) -> tuple[HTTPResponse, Any]:

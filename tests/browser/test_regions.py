@@ -59,7 +59,7 @@ def test_a_session_that_ended_is_renewed_and_the_page_is_there_again(
         page.wait_for_url("**/login?next=**")
 
 
-def test_only_one_region_goes_to_the_login(site: Site, new_page: Callable[..., Page]) -> None:
+def test_only_one_region_goes_to_the_login(new_page: Callable[..., Page]) -> None:
     """A second redirect would abort the first, and the login page would load twice."""
     page = new_page()
     page.allow("401")  # type: ignore[attr-defined]

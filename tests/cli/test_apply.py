@@ -23,6 +23,8 @@ from fencepost.subscriptions.spec import FIELDS
 from support.commands import Commands
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 URL = "https://127.0.0.1:8999/hooks"
 SECRET = generate_secret()
 EVERYTHING = f"""
@@ -117,7 +119,6 @@ def listing(*items, section="subscriptions"):
     return f"{section}:\n" + "".join(f"  - {{url: '{URL}', {item}}}\n" for item in items)
 
 
-@pytest.mark.slow
 def test_every_field_is_applied_and_a_second_run_writes_nothing(
     apply, fencepost, db, endpoint_keyring
 ):
@@ -165,7 +166,6 @@ def test_a_plain_export_has_no_secret_and_applies_without_a_change(apply, fencep
     assert "oauth2: a masked value" in apply(moved, status=2).stderr
 
 
-@pytest.mark.slow
 def test_a_sealed_export_opens_only_on_its_installation(
     apply, fencepost, environ, fresh_database, db_url, endpoint_keyring
 ):
@@ -228,7 +228,6 @@ def test_omitted_fields_return_to_their_defaults_but_pause_and_secret_stay(apply
     assert fencepost.run("subscription", "reveal-secret", "fresh").stdout.strip() == SECRET
 
 
-@pytest.mark.slow
 def test_prune_keeps_other_sections_and_other_customers(apply, fencepost):
     limits = "tenants: [{id: globex, max_in_flight: 2}, {id: acme, max_in_flight: 3}]\n"
     subs = (
@@ -336,7 +335,6 @@ def run_command(environ, db_url, path):
     return done.stdout.splitlines()[-1], time.monotonic() - began
 
 
-@pytest.mark.slow
 def test_concurrent_runs_take_turns(environ, db_url, db, tmp_path):
     (path := tmp_path / "webhooks.yaml").write_text(listing("name: a"))
     waiting = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
@@ -349,7 +347,6 @@ def test_concurrent_runs_take_turns(environ, db_url, db, tmp_path):
         assert sorted(run.result()[0][:7] for run in runs) == ["0 added", "1 added"]
 
 
-@pytest.mark.slow
 def test_500_subscriptions_twice(environ, db_url, db, tmp_path):
     items = [
         f"name: s{n}, tenant: t{n % 50}, headers: {{X-Key: k{n}}}"

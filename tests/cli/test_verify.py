@@ -18,6 +18,8 @@ from fencepost.store.verify import RULES, verify, verify_deliveries
 from support.commands import Commands
 from support.factories import fan_out, make_subscription, pass_time, publish
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def owner(superuser_url: str) -> Iterator[Connection[Any]]:

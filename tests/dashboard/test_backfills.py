@@ -16,6 +16,8 @@ from support import factories, moves
 from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, portal_client
 
+pytestmark = pytest.mark.slow
+
 
 def publish(stage, kind="a.b", tenant="acme", *, to=None, count=1, waits=False):
     query = "SELECT webhook_publish(%s, '{}', tenant => %s, subscription => %s)"
@@ -48,7 +50,6 @@ def page(answer, status=200):
     return answer.text
 
 
-@pytest.mark.slow
 def test_a_customer_sends_a_new_endpoint_exactly_what_it_missed(app, stage):
     archive = stage.subscription("archive", tenant="*").id
     publish(stage)
@@ -144,7 +145,6 @@ def test_erasure_retention_and_removal_hold_during_a_backfill(stage, superuser_u
     assert backfilled(stage) == [kept]
 
 
-@pytest.mark.slow
 def test_failed_since_goes_by_the_last_failure_and_includes_retries(app, stage):
     old, dead, retried, fine = stage.deliveries(stage.subscription(tenant="acme").id, 4)
     (foreign,) = stage.deliveries(stage.subscription(tenant="globex").id)
@@ -202,7 +202,6 @@ def test_the_command_counts_before_it_starts(stage, environ, db_url):
     assert fencepost.json(*command, "--from", "-1d", "--yes")["state"] == "RUNNING"
 
 
-@pytest.mark.slow
 def test_replays_and_backfills_share_a_tenants_hourly_limit(make_app, stage):
     app = make_app(tenant_replays_per_hour=2)
     publish(stage)

@@ -14,6 +14,8 @@ from flask.testing import FlaskClient
 
 from support.stage import Stage
 
+pytestmark = pytest.mark.slow
+
 Post = Callable[..., Any]
 Draft = Callable[..., str]
 
@@ -25,7 +27,6 @@ def expire_drafts(stage: Stage) -> None:
     stage.conn.execute("UPDATE webhook_discards SET expires_at = fencepost_now()")
 
 
-@pytest.mark.slow
 @either
 def test_all_that_match_are_counted_exactly_and_started_by_their_number_and_a_reason(
     operator: FlaskClient, post: Post, draft: Draft, stage: Stage, thing: str

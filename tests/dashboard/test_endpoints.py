@@ -16,6 +16,8 @@ from support.dashboard import assert_nothing_internal, portal_client
 from support.factories import describe, stop_time
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 HOME = "/portal/subscriptions"
 URL = "https://acme.test/token-0123456789abcdef/in"
 

@@ -9,6 +9,8 @@ from support.commands import Commands
 from support.dashboard import Api
 from support.factories import describe
 
+pytestmark = pytest.mark.slow
+
 FILE = b"""
 event_types:
   - name: customer:created

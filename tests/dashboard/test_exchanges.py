@@ -17,6 +17,8 @@ from fencepost.events import child_traceparent
 from support.samples import TRACE, VALID
 from support.stage import Stage
 
+pytestmark = pytest.mark.slow
+
 Ask = Callable[..., TestResponse]
 
 

@@ -17,6 +17,8 @@ from support.factories import pass_time
 from support.moves import roll
 from support.stage import Stage
 
+pytestmark = pytest.mark.slow
+
 HX = {"HX-Request": "true"}
 
 
@@ -36,7 +38,6 @@ def region(page: str, name: str) -> str:
     return unescape(found[1])
 
 
-@pytest.mark.slow
 def test_a_row_that_matches_no_longer_stays_and_says_so(viewer: FlaskClient, stage: Stage) -> None:
     one, other = sorted(stage.deliveries(stage.subscription().id, 2))
     page = viewer.get("/deliveries?phase=waiting").text
@@ -205,7 +206,6 @@ def test_what_is_selected_is_replayed_and_nothing_else(
     assert post(operator, "/replays", **chosen).status_code == 422
 
 
-@pytest.mark.slow
 def test_a_list_that_takes_too_long_says_what_to_do(viewer: FlaskClient, stage: Stage) -> None:
     stage.deliveries(stage.subscription().id)
     with stage.conn.transaction():

@@ -19,6 +19,8 @@ from support.receiver import Answer, Receiver
 from support.waiting import eventually
 from support.workers import WorkerThread
 
+pytestmark = pytest.mark.slow
+
 URL = "https://hooks.example.test/in"
 
 
@@ -131,7 +133,6 @@ def test_options_are_removed(user, sub, stored):
     assert stored(sub)[0].transform == "slack"
 
 
-@pytest.mark.slow
 def test_an_error_is_at_its_field_and_loses_nothing(user, sub, stored):
     before = stored(sub)
     for field, typed in (
@@ -194,7 +195,6 @@ def test_a_key_pair_is_rotated_in_its_own_words(user, stage, sub):
     assert re.findall(r"whpk_[^<]+", user.read(f"/subscriptions/{sub.id}")) == keys
 
 
-@pytest.mark.slow
 def test_deliveries_say_what_an_option_did(user, stage, sub):
     ids = play(stage, sub.id)
     page = {name: user.read(f"/deliveries/{id_}") for name, id_ in ids.items()}
@@ -214,7 +214,6 @@ def test_deliveries_say_what_an_option_did(user, stage, sub):
         assert f"{sub.id}/edit#expressions" in user.read("/dlq")
 
 
-@pytest.mark.slow
 def test_pages_match_what_a_worker_did(admin, post, stage, settings, db_url):
     answers = {"/200": Answer(200, body=b"error"), "/409": Answer(409)}
     with Receiver(lambda received: answers[received.target]) as receiver:

@@ -14,6 +14,8 @@ from flask.testing import FlaskClient
 from support.factories import stop_time
 from support.stage import PASSWORD, Stage
 
+pytestmark = pytest.mark.slow
+
 Post = Callable[..., Any]
 NEW = "another correct horse"
 
@@ -47,7 +49,6 @@ def test_an_invited_person_chooses_a_password(app: Flask, admin: FlaskClient, po
     assert post(app.test_client(), link).status_code == 422
 
 
-@pytest.mark.slow
 def test_another_password_needs_the_old_one_and_ends_other_sessions(
     app: Flask, as_role: Callable[[str], FlaskClient], post: Post, stage: Stage
 ) -> None:
@@ -68,7 +69,6 @@ def test_another_password_needs_the_old_one_and_ends_other_sessions(
     assert "Too many attempts" in answer.text
 
 
-@pytest.mark.slow
 def test_people_see_and_end_their_sessions(
     app: Flask, as_role: Callable[[str], FlaskClient], post: Post, stage: Stage
 ) -> None:

@@ -19,6 +19,8 @@ from support.access import routes
 from support.dashboard import Api, assert_nothing_internal, form_token, portal_client, portal_link
 from support.tour import INSIDE, pages, portal_tour
 
+pytestmark = pytest.mark.slow
+
 PRODUCT = "https://app.example.test"
 HOME = "/portal/subscriptions"
 OWN_HOME = r"/portal/s/\w+/subscriptions"
@@ -115,7 +117,6 @@ def test_an_old_tab_works_until_another_tenant_logs_in(app, stage):
     assert stage.value("SELECT array_agg(tenant) FROM webhook_subscriptions") == ["acme"]
 
 
-@pytest.mark.slow
 def test_other_routes_are_missing_and_read_only_changes_nothing(app, stage):
     client = portal_client(app, stage, read_only=True)
     for route in routes(app):
@@ -125,7 +126,6 @@ def test_other_routes_are_missing_and_read_only_changes_nothing(app, stage):
             assert status == (403 if route.in_portal else 404), route
 
 
-@pytest.mark.slow
 def test_no_page_shows_or_links_to_anything_internal(make_app, stage):
     app, places = make_app(environment=INSIDE, node_name=INSIDE), portal_tour(stage)
     endpoints = {name for name, view in app.view_functions.items() if is_in_portal(view)}
@@ -156,7 +156,6 @@ def test_only_the_portal_can_be_framed(make_app, stage):
     assert client.post("/portal/logout", headers={"Origin": PRODUCT}).status_code == 403
 
 
-@pytest.mark.slow
 def test_cookies_are_partitioned_where_browsers_accept_that(make_app, stage):
     app = make_app(portal_origins=PRODUCT, public_url="https://hooks.test")
     for base in ("https://hooks.test", "http://127.0.0.1:8080", "http://hooks.test"):

@@ -17,6 +17,8 @@ from fencepost.store.settlements import Settlement, settle_many
 from support import factories, trails
 from support.dashboard import Api, assert_nothing_internal, portal_client
 
+pytestmark = pytest.mark.slow
+
 INSIDE = "10.1.2.3"  # only ever written to the trail
 HIDDEN = ("worker-a", "worker-b", "web-1", "user dana", "globex owes", INSIDE, "FENCEPOST_")
 BY_OPERATOR = {"actor": "user dana", "reason": "globex owes"}
@@ -111,7 +113,6 @@ def test_the_operators_charts_cannot_be_asked_for_as_a_fragment(guest, sub):
     assert "percentiles" not in read(guest, f"/subscriptions/{sub}")
 
 
-@pytest.mark.slow
 def test_no_step_of_a_troubled_delivery_shows_the_inside(guest, api, stage, sub):
     (id_,) = stage.deliveries(sub)
 

@@ -15,6 +15,8 @@ from fencepost.dashboard.errors import safe_next
 from support.stage import PASSWORD
 from support.tour import FOR_STRANGERS, faults, tour
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 PREFIX = {"X-Forwarded-Prefix": "/webhooks"}
 
@@ -42,7 +44,6 @@ def form_token(page):
     return re.search(r'name="csrf_token" value="([^"]+)"', page.text)[1]
 
 
-@pytest.mark.slow
 def test_every_address_on_every_page_and_region_has_the_prefix(app, admin, stage):
     regions = set()
 
@@ -112,7 +113,6 @@ def test_without_a_proxy_the_prefix_is_ignored(make_app):
     assert "/webhooks" not in make_app().test_client().get("/login", headers=PREFIX).text
 
 
-@pytest.mark.slow
 def test_the_api_names_addresses_below_the_prefix(proxy, admin, stage):
     api, headers = Client(proxy), {"Authorization": f"Bearer {stage.token('admin')}"}
     stage.subscription()
@@ -133,7 +133,6 @@ def test_the_api_names_addresses_below_the_prefix(proxy, admin, stage):
     assert admin.get("/openapi.json").json["servers"] == [{"url": "/"}]
 
 
-@pytest.mark.slow
 def test_the_client_takes_a_url_with_a_path(proxy, stage):
     stage.subscription("orders")
     with make_server("127.0.0.1", 0, proxy) as server:

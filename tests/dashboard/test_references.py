@@ -22,6 +22,8 @@ from support.factories import make_subscription, pass_time
 from support.moves import acting_as, bury
 from support.programs import of_release
 
+pytestmark = pytest.mark.slow
+
 ORDER = "no. 4711"
 
 
@@ -192,7 +194,6 @@ for path in paths:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("sent")
 def test_0_2_0_leaves_alone_what_it_cannot_run(app, stage, environ, db_url):
     client = client_of(app, stage)

@@ -13,6 +13,8 @@ from fencepost.store import bulk
 from support.factories import trail
 from support.stage import Stage
 
+pytestmark = pytest.mark.slow
+
 Post = Callable[..., Any]
 Draft = Callable[..., str]
 
@@ -40,7 +42,6 @@ def test_progress_tells_outcomes_apart_and_names_the_first_failures(
     assert "503" in failures
 
 
-@pytest.mark.slow
 def test_one_that_paused_itself_says_why_wherever_it_is_shown(
     operator: FlaskClient, admin: FlaskClient, post: Post, draft: Draft, stage: Stage
 ) -> None:

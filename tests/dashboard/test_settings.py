@@ -11,8 +11,9 @@ from flask.testing import FlaskClient
 from fencepost.dashboard.layout import PREFERENCES
 from support.stage import Stage
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_what_is_saved_holds_on_every_page(
     viewer: FlaskClient, post: Callable[..., Any], stage: Stage
 ) -> None:

@@ -18,6 +18,8 @@ from fencepost.errors import ConflictError
 from fencepost.store import logins, people
 from support.openid import run_provider
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "a long enough password"
 FAULT = 'data-testid="sso-fault"'
 
@@ -146,7 +148,6 @@ def test_an_access_token_is_used_however_soon_it_expires(log_in, provider):
         assert is_in(log_in()[0]), tokens
 
 
-@pytest.mark.slow
 def test_people_of_one_name_stay_apart(log_in, provider, stage):
     stage.user("Dana", "admin")
     provider.person("u2", preferred_username="dana", groups=["support"])
@@ -197,7 +198,6 @@ def test_such_a_user_gets_no_password_link_or_role_from_us(app, log_in, stage, a
     assert post(app.test_client(), f"/login/{link}").status_code == 422
 
 
-@pytest.mark.slow
 def test_an_id_token_that_is_not_valid_is_refused_and_recorded(log_in, provider, stage):
     offered = {"id_token_signing_alg_values_supported": ["none", "HS256", "RS256"]}
     claims = [
@@ -237,7 +237,6 @@ def test_only_the_browser_that_began_a_login_finishes_it_and_only_once(app, prov
     assert not is_in(other)
 
 
-@pytest.mark.slow
 def test_each_tab_reaches_its_own_page(app, provider):
     client = app.test_client()
     urls = [client.get(f"/login/sso?next=/search?q={number}").location for number in range(40)]
@@ -292,7 +291,6 @@ def test_metadata_that_cannot_be_used_gets_a_page_that_says_why(app, provider):
         assert reason in answer.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["cannot be reached", "did not answer"])
 def test_passwords_work_while_the_provider_is_down(
     make_app, registered, stage, post, monkeypatch, reason
@@ -329,7 +327,6 @@ def test_the_portal_and_a_dashboard_without_a_provider_have_none_of_it(app, make
         assert client.get(f"{root}/login/sso/callback").status_code == 404
 
 
-@pytest.mark.slow
 def test_authlib_is_imported_only_when_it_is_needed():
     code = "import sys, fencepost.dashboard.app, fencepost.cli.doctor; print(*sys.modules)"
     assert "authlib" not in subprocess.check_output([sys.executable, "-c", code], text=True)

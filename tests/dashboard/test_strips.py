@@ -17,6 +17,8 @@ from fencepost.deliveries.timeline import Timeline
 from support.stage import Stage
 from support.trails import Trail, failed_once, fenced_out, taken_in
 
+pytestmark = pytest.mark.slow
+
 ONE, OTHER = uuid4(), uuid4()
 
 

@@ -28,6 +28,8 @@ from support.receiver import Answer, Receiver
 from support.waiting import eventually
 from support.workers import WorkerThread
 
+pytestmark = pytest.mark.slow
+
 
 def part(page, testid):
     found = re.search(rf'<(\w+)[^>]* data-testid="{testid}"[^>]*>(.*?)</\1>', page, re.DOTALL)
@@ -68,7 +70,6 @@ def time_out(stage, sub):
     )
 
 
-@pytest.mark.slow
 def test_a_receiver_that_times_out_is_shown_as_slowed_down_and_failing(
     viewer, stage, db_url, settings, endpoint_keyring
 ):
@@ -114,7 +115,6 @@ def test_a_customer_learns_why_a_delivery_waits(app, stage):
     assert str(waiting) in customer.get(link, follow_redirects=True).text
 
 
-@pytest.mark.slow
 def test_one_fault_is_one_row_that_opens_and_replays_its_deliveries(operator, post, stage):
     for number in range(4):
         sub = stage.subscription(f"s{number}", url=f"https://h{number}.example.test/").id

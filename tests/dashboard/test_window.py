@@ -19,6 +19,8 @@ from fencepost.store import outages
 from support.dashboard import portal_client
 from support.stage import Stage, add_minute
 
+pytestmark = pytest.mark.slow
+
 NAVIGATION = 'aria-label="Main"'
 MINUTE = timedelta(minutes=1)
 
@@ -209,7 +211,6 @@ def test_without_any_success_everything_is_included(viewer: FlaskClient, stage: 
     assert f"row-{dead}" in page.text
 
 
-@pytest.mark.slow
 def test_the_last_success_needs_one_subscription_of_ones_own(
     app: Flask, viewer: FlaskClient, stage: Stage
 ) -> None:
