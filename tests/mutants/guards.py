@@ -106,6 +106,7 @@ _CHECKS: Final = "tests/postgres/test_constraints.py"
 _USES: Final = {
     "webhook_discards": "tests/postgres/test_discards.py",
     "webhook_replays": "tests/postgres/test_replay_step.py",
+    "webhook_users": "tests/dashboard/test_single_sign_on.py",
 }
 """Who notices when what is legal is refused: a CHECK that lacks one of its alternatives."""
 _GUARDS: Final = ("tests/postgres/test_guards.py",)
