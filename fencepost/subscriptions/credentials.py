@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.urls import check_url
+from fencepost.subscriptions.urls import check_new_url
 from fencepost.text import check_line, mask_url
 
 MASK: Final = "••••"
@@ -128,7 +128,7 @@ def read_oauth2(
         for name in given.keys() - {"token_url", "parameters"}:
             given[name] = check_line(given[name], field=name, longest=LONGEST_VALUE)
         if shown is None or given["token_url"] != shown["token_url"]:
-            given["token_url"] = check_url(given["token_url"], rules).url
+            given["token_url"] = check_new_url(given["token_url"], rules).url
     except InvalidInputError as error:
         where = "token_url: " if error.field == "url" else ""
         raise _invalid("oauth2", f"{where}{error}") from None

@@ -23,7 +23,7 @@ from fencepost.subscriptions.credentials import (
     read_oauth2,
 )
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.urls import Endpoint, check_url
+from fencepost.subscriptions.urls import Endpoint, check_new_url, check_url
 from fencepost.text import check_line, keep_lines
 
 FIELDS: Final = (
@@ -146,7 +146,7 @@ def read_spec(fields: object, rules: EndpointRules) -> SubscriptionSpec:
     given = _check_names(fields, (*FIELDS, "secret"))
     name = _name(given.get("name"))
     own_rules = rules.of(read_tenant(given.get("tenant")))
-    endpoint = check_url(given.get("url"), own_rules)
+    endpoint = check_new_url(given.get("url"), own_rules)
     if "retry_preset" not in given and not any(map(given.get, (*_BACKOFF, "ordered"))):
         given = {**given, "retry_preset": retry.DEFAULT_PRESET}
     terms = _terms(given, Terms(name=name), rules)
@@ -180,7 +180,7 @@ def read_change(fields: object, current: Subscription, rules: EndpointRules) -> 
     tenant = _tenant(given.get("tenant", current.tenant), current.tenant)
     endpoint = None
     if given.get("url", current.endpoint_masked) != current.endpoint_masked:
-        endpoint = check_url(given["url"], rules.of(tenant))
+        endpoint = check_new_url(given["url"], rules.of(tenant))
     elif tenant not in (current.tenant, EVERY_TENANT):
         check_url(current.endpoint_origin, rules.of(tenant))
     stored = {key: getattr(current, key) for key in asdict(Terms(name=name))}
@@ -412,10 +412,10 @@ def _headers(value: object, terms: Terms, stored: Iterable[str] = ()) -> Mapping
     if not isinstance(value, Mapping):
         raise InvalidInputError("headers", "headers must be an object of names and values")
     known = {name.lower() for name in stored}
-    unmasked = {
-        name: "" if text == MASK and str(name).lower() in known else text
-        for name, text in value.items()
-    }
+    for name, text in value.items():
+        if text == MASK and is_name(name) and name.lower() not in known:
+            raise _invalid(f"{name} has no saved value to keep; give it one, or leave it out")
+    unmasked = {name: "" if text == MASK else text for name, text in value.items()}
     check_headers(unmasked, signature_header=header)
     return dict(value)
 

@@ -20,6 +20,7 @@ _AUTHORITY: Final = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[^\[\]:@%]+)(?::(?P
 # Looser than RFC 1123, because Docker Compose and internal DNS names can contain underscores.
 _LABEL: Final = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 _NUMERIC_LABEL: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
+_MASK: Final = re.compile(r"[/?]\*\*\*")
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
 # These are not looked up, whatever a hosts file says (RFC 6761). Servers listen on either address.
@@ -93,6 +94,14 @@ def check_url(text: object, rules: EndpointRules) -> Endpoint:
     if port in _FORBIDDEN_PORTS:
         raise _invalid(f"port {port} belongs to another service, not to a webhook receiver")
     return _endpoint(parsed, scheme, host, port)
+
+
+def check_new_url(text: object, rules: EndpointRules) -> Endpoint:
+    """Like ``check_url``, but refuse a URL that was copied or edited from its masked form."""
+    endpoint = check_url(text, rules)
+    if _MASK.search(endpoint.url):
+        raise _invalid("*** stands for a hidden part of a URL; enter the whole URL")
+    return endpoint
 
 
 def read_own_url(text: str) -> Endpoint:

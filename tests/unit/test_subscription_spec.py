@@ -269,8 +269,19 @@ def test_null_gives_the_default_back() -> None:
 def test_a_mask_stands_for_a_stored_header_alone() -> None:
     kept = change(headers={"x-team": MASK, "X-New": "1"})
     assert kept.headers == {"x-team": MASK, "X-New": "1"}
-    with pytest.raises(InvalidInputError, match="X-New"):
+    with pytest.raises(InvalidInputError, match="X-New has no saved value to keep"):
         change(headers={"X-Team": MASK, "X-New": MASK})
+
+
+@pytest.mark.parametrize("rest", ["/hook/***", "/***/v2", "/hook?***", "/hook?***&v=2"])
+def test_a_masked_url_is_not_saved_as_the_url(rest):
+    url = f"https://example.org{rest}"
+    oauth2 = {"token_url": url, "client_id": "id", "client_secret": "secret"}
+    for fields in ({"url": url}, {"oauth2": oauth2}):
+        with pytest.raises(InvalidInputError, match="enter the whole URL"):
+            change(**fields)
+        with pytest.raises(InvalidInputError, match="enter the whole URL"):
+            read_spec(REQUIRED | fields, EndpointRules())
 
 
 def test_leaving_a_preset_leaves_its_attempts() -> None:
