@@ -24,7 +24,7 @@ from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.models import COUNT_CAP, SILENT_AFTER, ErrorClass
 from fencepost.deliveries.reasons import REASONS, Whose
 from fencepost.encryption.keyring import Keyring
-from fencepost.encryption.kms import Purpose
+from fencepost.encryption.kms import SETTINGS, Purpose
 from fencepost.errors import (
     FencepostError,
     InvalidInputError,
@@ -46,7 +46,7 @@ from fencepost.store.nodes import Health, Problem, Reached
 from fencepost.store.refused import read_refused
 from fencepost.store.schema import check_revision, head, revision
 from fencepost.store.settlements import read_keyless
-from fencepost.store.workers import keyring_for_workers
+from fencepost.store.workers import find_workers_without_key, keyring_for_workers
 from fencepost.subscriptions.urls import check_url
 from fencepost.text import format_moment
 
@@ -488,6 +488,14 @@ def _unknown_to_workers(
         except KeyUnavailableError as error:
             message, _, fix = str(error).rpartition(": ")
             yield Finding("problem", "keys", message, fix)
+        else:
+            if lacking := find_workers_without_key(conn, ring, purpose):
+                yield Finding(
+                    "warning",
+                    "keys",
+                    f"worker {lacking[0]} lacks key {ring.sealing_id}, which comes first here",
+                    f"add it to the {SETTINGS[purpose]} of every worker, and restart them",
+                )
 
 
 def _missing_keys(

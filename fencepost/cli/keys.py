@@ -16,6 +16,7 @@ from fencepost.cli.root import Group
 from fencepost.cli.session import Session, actor, connected, session
 from fencepost.cli.terminal import json_option, print_json, print_table, progress
 from fencepost.encryption.keyring import Keyring
+from fencepost.encryption.kms import SETTINGS
 from fencepost.encryption.transfer import Recipient
 from fencepost.errors import ConflictError, KeyUnavailableError
 from fencepost.store.audit import log_action
@@ -31,6 +32,7 @@ from fencepost.store.keys import (
     rewrap,
 )
 from fencepost.store.nodes import Reached, read_residents
+from fencepost.store.workers import find_workers_without_key
 
 _NEEDED: Final = ("keys", "endpoint_keys")
 _Conns = Sequence[Connection[Any]]
@@ -81,8 +83,8 @@ def list_keys(*, as_json: bool) -> None:
     Scans every encrypted row. The role `seals` marks the key that encrypts, `opens` one that only
     decrypts, and `missing` one that is in use but not configured; its deliveries wait for it.
 
-    Idempotency keys are not rotated. If you remove an old key, publishing again with an idempotency
-    key that depends on it is rejected until you restore the key.
+    Events' idempotency keys are not rotated, and expire with their events. Without their key, a
+    repeated publish is compared only by its event type, content type and length.
     """
     with _every_node() as (db, conns, _):
         rings = _rings(db, is_for_looking=True)
@@ -104,16 +106,18 @@ def list_keys(*, as_json: bool) -> None:
 def rotate(*, as_json: bool) -> None:
     """Rewrap all stored data with the first key of each setting.
 
-    Only the data keys of payloads, references, URLs, headers, signing secrets and responses are
-    re-encrypted. With AWS KMS a new key is created first, and every process picks it up.
+    Only the data keys of payloads, references, URLs, headers, signing secrets, responses and the
+    API's kept answers are re-encrypted. With AWS KMS a new key is created first, and every process
+    picks it up.
 
-    Works in batches while workers run, and is safe to interrupt and rerun. Requires the privileges
-    of the tables' owner.
+    Works in batches while workers run, and is safe to interrupt and rerun. It refuses to start
+    while a running worker lacks the new key. Requires the privileges of the tables' owner.
     """
     failures: Counter[str] = Counter()
     done: dict[str, int] = {}
     with _every_node() as (db, conns, reached):
         rings = _rings(db)
+        _require_workers_keys(conns, rings)
         counts = {kind: _count(conns, kind, rings[kind.setting]) for kind in KINDS}
         for setting, ring in rings.items():
             _renew(db, ring, [counts[kind] for kind in KINDS if kind.setting == setting])
@@ -173,6 +177,16 @@ def _read_homes(reached: Reached) -> set[tuple[str, str]]:
             if one.state == "here":
                 homes.add((name, one.tenant))
     return homes
+
+
+def _require_workers_keys(conns: _Conns, rings: Mapping[str, Keyring]) -> None:
+    for purpose, setting in SETTINGS.items():
+        for conn in conns:
+            if lacking := find_workers_without_key(conn, rings[setting], purpose):
+                raise ConflictError(
+                    f"worker {lacking[0]} lacks key {rings[setting].sealing_id}, so it could not"
+                    f" send what is rewrapped; add that key to its {setting} and restart it"
+                )
 
 
 def _wait_for_copies(db: Session, reached: Reached) -> None:

@@ -26,15 +26,19 @@ class Key:
     text: str
 
     @property
+    def key_hash(self) -> bytes:
+        """The form in which it is stored."""
+        return hashlib.sha256(self.text.encode()).digest()
+
+    @property
     def params(self) -> dict[str, object]:
         """The parameters that name its row."""
-        key_hash = hashlib.sha256(self.text.encode()).digest()
-        return {"tenant": self.tenant or "", "key_hash": key_hash, "life": LIFE}
+        return {"tenant": self.tenant or "", "key_hash": self.key_hash, "life": LIFE}
 
     @property
     def context(self) -> tuple[str, ...]:
-        """What its answer is bound to."""
-        return "answer", self.tenant or "", self.text
+        """What its answer is bound to. A key rotation reads both parts from the row."""
+        return "answer", self.tenant or "", self.key_hash.hex()
 
 
 def claim(conn: Connection[Any], key: Key) -> bool:

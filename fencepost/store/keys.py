@@ -114,7 +114,8 @@ def _add_wrapped_key(conn: Connection[Any], purpose: Purpose, key: WrappedKey) -
 class Sealed:
     """The first bytes of a sealed value, and the key of its row.
 
-    ``part`` is a secret's subscription, a response's attempt or an idempotency key's tenant.
+    ``part`` is a secret's subscription, a response's attempt, an idempotency key's tenant or an
+    answer's key.
     """
 
     id: UUID | str
@@ -135,6 +136,7 @@ class Kind:
         first: a value that sorts before every id.
         is_optional: reports leave it out while there is none.
         is_copied: in a fleet, only the owner may change it.
+        first_part: a value that sorts before every part.
     """
 
     name: str
@@ -146,6 +148,7 @@ class Kind:
     first: UUID | str = _LOWEST
     is_optional: bool = False
     is_copied: bool = False
+    first_part: int | str = 0
 
 
 def _statements(
@@ -231,6 +234,16 @@ KINDS: Final = (
         _SQL.rewrap_responses,
         lambda row: ("response", str(row.id), str(row.part)),
     ),
+    Kind(
+        "answers to API calls",
+        _ENDPOINT_KEYS,
+        _SQL.read_answers,
+        _SQL.rewrap_answers,
+        lambda row: ("answer", str(row.id), str(row.part)),
+        first="",
+        first_part="",
+        is_optional=True,
+    ),
 )
 """The kinds that can be rewrapped."""
 
@@ -300,7 +313,7 @@ def _write_heads(
 
 
 def _batches(conn: Connection[Any], kind: Kind, most: int) -> Iterator[list[Sealed]]:
-    after: dict[str, object] = {"id": kind.first, "part": 0}
+    after: dict[str, object] = {"id": kind.first, "part": kind.first_part}
     while True:
         with conn.cursor(row_factory=class_row(Sealed), binary=True) as cur:
             rows = cur.execute(kind.read, {**after, "most": most}).fetchall()

@@ -66,6 +66,20 @@ UPDATE webhook_responses r
  WHERE r.delivery_id = i.id AND r.attempt = i.part
    AND substring(r.sealed FOR 98) = i.was;      -- unless a concurrent rotation changed it
 
+-- name: read_answers
+SELECT tenant AS id, encode(key_hash, 'hex') AS part, substring(answer FOR 98) AS head
+  FROM webhook_answers
+ WHERE (tenant, key_hash) > (%(id)s, decode(%(part)s, 'hex')) AND answer IS NOT NULL
+ ORDER BY tenant, key_hash
+ LIMIT %(most)s;
+
+-- name: rewrap_answers
+UPDATE webhook_answers a
+   SET answer = i.head || substring(a.answer FROM 99)
+  FROM unnest(%(ids)s::text[], %(parts)s::text[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, part, was, head)
+ WHERE a.tenant = i.id AND a.key_hash = decode(i.part, 'hex')
+   AND substring(a.answer FOR 98) = i.was;      -- unless a new call or a concurrent rotation changed it
+
 -- name: read_fingerprints
 -- Fingerprints cannot be recomputed without the payload. They expire with their idempotency keys.
 (SELECT key AS id, '' AS part, mac AS head

@@ -14,7 +14,7 @@ from psycopg.types.json import Jsonb
 from fencepost.deliveries.models import SILENT_AFTER, FencedWrite, Slowdown, Worker
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import Purpose
-from fencepost.store.lists import fetch_all
+from fencepost.store.lists import fetch_all, fetch_column
 from fencepost.store.queries import load, uuids
 
 _SQL = load("workers.sql")
@@ -119,6 +119,16 @@ def read_slowdowns(
 def forget_workers(conn: Connection[Any], *, after: timedelta = timedelta(days=7)) -> None:
     """Delete workers whose last heartbeat is older than ``after``."""
     conn.execute(_SQL.forget_workers, {"after": after})
+
+
+def find_workers_without_key(
+    conn: Connection[Any], keyring: Keyring, purpose: Purpose
+) -> list[str]:
+    """Return the running workers that lack the sealing key. They load KMS keys by themselves."""
+    if keyring.is_kms_first:
+        return []
+    params = {"check": keyring.checks(purpose)[0], "silence": SILENT_AFTER}
+    return fetch_column(conn, _SQL.find_workers_without_key, params)
 
 
 def keyring_for_workers(conn: Connection[Any], keyring: Keyring, purpose: Purpose) -> Keyring:

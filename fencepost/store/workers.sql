@@ -67,5 +67,10 @@ DELETE FROM webhook_workers
  WHERE worker_id IN (SELECT w.worker_id FROM webhook_workers w
                       WHERE w.beat_at < fencepost_now() - %(after)s::interval FOR UPDATE SKIP LOCKED);
 
+-- name: find_workers_without_key
+SELECT worker_id FROM webhook_workers
+ WHERE state <> 'stopped' AND beat_at >= fencepost_now() - %(silence)s::interval AND %(check)s <> ALL (key_checks)
+ ORDER BY worker_id;
+
 -- name: read_worker_keys
 SELECT key_checks FROM webhook_worker_keys();

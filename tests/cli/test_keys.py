@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from typing import Any
 from uuid import UUID, uuid4
@@ -13,6 +14,7 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError
+from fencepost.store import answers
 from fencepost.store.keys import KINDS, count_by_key, rewrap
 from support.commands import Commands
 from support.factories import refuse, report_worker, subscribe
@@ -231,6 +233,51 @@ def test_keys_that_no_worker_has_are_refused_and_named(
     right: dict[str, Any] = {"keys": OLD, "endpoint_keys": OLD_ENDPOINT}
     fencepost.run(*add, **right)
     assert "give both sides" not in fencepost.run_quietly("doctor", status=1, **right).stdout
+
+
+def test_a_missing_endpoint_key_is_asked_for_in_its_own_setting(fencepost, owner):
+    store_response(owner, 1)
+    failed = fencepost.run_quietly("keys", "rotate", status=1, endpoint_keys=NEW_ENDPOINT)
+    assert "is not in FENCEPOST_ENDPOINT_KEYS: put it back" in failed.stderr
+
+
+@pytest.mark.parametrize("setting", ["keys", "endpoint_keys"])
+def test_nothing_is_rewrapped_with_a_key_that_a_running_worker_lacks(fencepost, owner, setting):
+    event_id = store_payload(owner)
+    theirs = BOTH | {setting: BOTH[setting].split(",")[1]}
+    report_worker(owner, Keyring.parse(theirs["keys"]), Keyring.parse(theirs["endpoint_keys"]))
+    lacks = f"worker w lacks key {BOTH[setting].partition(':')[0]}"
+    refused = fencepost.run_quietly("keys", "rotate", status=1, **BOTH).stderr
+    assert lacks in refused
+    assert f"FENCEPOST_{setting.upper()} " in refused
+    assert open_payload(owner, OLD, event_id) == BODY
+    assert f"warning  keys: {lacks}" in fencepost.run_quietly("doctor", status=1, **BOTH).stdout
+    owner.execute("UPDATE webhook_workers SET state = 'stopped'")
+    fencepost.run_quietly("keys", "rotate", **BOTH)
+    assert open_payload(owner, NEW, event_id) == BODY
+
+
+def test_the_kept_answers_of_the_api_are_rotated(fencepost, owner):
+    keys = [answers.Key(tenant, text) for tenant in (None, "acme") for text in ("a", "b")]
+    for key in keys:
+        answers.save(owner, Keyring.parse(OLD_ENDPOINT), key, repr(key).encode())
+    fencepost.run_quietly("keys", "rotate", **BOTH)
+    for key in keys:
+        assert answers.read(owner, Keyring.parse(NEW_ENDPOINT), key)[0] == repr(key).encode()
+
+
+def test_every_encrypted_column_is_rotated(owner):
+    not_rewrapped = {"token_hash", "secret_hash", "key_hash", "mac", "payload", "wrapped"}
+    columns = owner.execute(
+        "SELECT attrelid::regclass::text, attname FROM pg_attribute JOIN pg_class c"
+        " ON c.oid = attrelid AND c.relkind = 'r' AND c.relnamespace = 'public'::regnamespace"
+        " WHERE atttypid = 'bytea'::regtype"
+    ).fetchall()
+    rewrapped = {
+        re.search(r"UPDATE (\w+) .*?(\w+) = i\.head", kind.write, re.DOTALL).groups()
+        for kind in KINDS
+    }
+    assert {column for column in columns if column[1] not in not_rewrapped} == rewrapped
 
 
 def test_a_generated_key_can_be_set(fencepost: Commands) -> None:
