@@ -19,6 +19,9 @@ from fencepost.errors import InvalidInputError
 _FIELD: Final = "was"
 UNSEEN: Final = "*"
 """Ends the name of a value that belongs to a field, but is not shown in it."""
+_LISTS: Final = {"event_types": " ", "headers": "\n"}
+"""The fields that are merged item by item, and what separates their items."""
+_LONGEST_QUOTE: Final = 100
 
 
 def stamp(saved: Mapping[str, str]) -> str:
@@ -29,31 +32,63 @@ def stamp(saved: Mapping[str, str]) -> str:
 def refuse_stale(saved: Mapping[str, str], **typed: str) -> None:
     """Raise InvalidInputError if the submitted form was opened with other values than these.
 
-    ``request.form`` then has the newer values in the fields that the user left alone, so that the
+    ``request.form`` then has the newer values wherever the user left the old ones, so that the
     form can be shown and saved again. ``typed`` overrides inputs, to join several in one.
     """
     was = dict(parse_qsl(stamp(saved)))
     form = request.form.to_dict() | typed
 
     def differs(values: Mapping[str, str], name: str) -> bool:
-        return _digest(values.get(name, "")) != was.get(name, _digest(""))
+        return _digest(name, values.get(name, "")) != was.get(name, _digest(name, ""))
 
     if not (changed := [name for name in saved if differs(saved, name)]):
         return
-    form |= {name: saved[name] for name in changed if not differs(form, name)}
+    overruled = []
+    for name in changed:
+        if name in _LISTS:
+            form[name] = _merge(name, was.get(name, ""), form.get(name, ""), saved[name])
+        elif not differs(form, name):
+            form[name] = saved[name]
+        elif not name.endswith(UNSEEN) and form.get(name, "").strip() != saved[name].strip():
+            overruled.append(f" Yours would replace the new {_label(name)}, {_quote(saved[name])}.")
     request.form = ImmutableMultiDict(form | {_FIELD: _stamp(saved)})
-    names = dict.fromkeys(name.removesuffix(UNSEEN).replace("_", " ") for name in changed)
+    names = dict.fromkeys(map(_label, changed))
     raise InvalidInputError(
         _FIELD,
         f"Nothing was saved, because this was changed elsewhere after you opened the form:"
         f" {', '.join(names)}. The form now has the new values, except where you typed your own."
-        " Check it, and save again.",
+        f"{''.join(overruled)} Check it, and save again.",
     )
 
 
+def _merge(name: str, was: str, typed: str, saved: str) -> str:
+    """Return the typed list, less the items that the other edit removed, plus those it added."""
+    old, ours, theirs = set(was.split(".")), _items(name, typed), _items(name, saved)
+    kept = {hash_: item for hash_, item in ours.items() if hash_ in theirs or hash_ not in old}
+    added = {hash_: item for hash_, item in theirs.items() if hash_ not in old}
+    return _LISTS[name].join((kept | added).values())
+
+
+def _items(name: str, text: str) -> dict[str, str]:
+    return {_hash(item): item.strip() for item in text.split(_LISTS[name]) if item.strip()}
+
+
+def _label(name: str) -> str:
+    return name.removesuffix(UNSEEN).replace("_", " ")
+
+
+def _quote(text: str) -> str:
+    rest = "…" if len(text) > _LONGEST_QUOTE else ""
+    return f"“{text[:_LONGEST_QUOTE]}{rest}”" if text else "which is empty"
+
+
 def _stamp(saved: Mapping[str, str]) -> str:
-    return urlencode({name: _digest(text) for name, text in saved.items()})
+    return urlencode({name: _digest(name, text) for name, text in saved.items()})
 
 
-def _digest(text: str) -> str:
+def _digest(name: str, text: str) -> str:
+    return ".".join(sorted(_items(name, text))) if name in _LISTS else _hash(text)
+
+
+def _hash(text: str) -> str:
     return hashlib.sha256(text.replace("\r\n", "\n").strip().encode()).hexdigest()[:12]

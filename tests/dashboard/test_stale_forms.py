@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from fencepost.subscriptions.spec import MASK
 from support import factories
 
 
@@ -38,6 +39,7 @@ def test_the_second_of_two_open_forms_is_refused(make, admin, post, stage):
     assert "changed elsewhere" in refused.text
     assert inputs(refused.text)[field] == "8"
     assert field.replace("_", " ") + ". The form" in refused.text
+    assert f"would replace the new {field.replace('_', ' ')}, “7”" in refused.text
     assert inputs(admin.get(url).text)[field] == "7"
     assert post(admin, save, **inputs(refused.text)).status_code == 303
     assert inputs(admin.get(url).text)[field] == "8"
@@ -61,6 +63,23 @@ def test_it_gets_the_other_edits_event_types(admin, post, stage):
     refused = post(admin, save, **opened | {"name": "renamed"}).text
     assert (inputs(refused)["event_types"], inputs(refused)["name"]) == ("invoice.*", "renamed")
     assert 'value="invoice.paid" checked' not in refused
+
+
+def test_lists_are_merged_item_by_item(admin, post, stage):
+    url, save, _ = a_subscription(stage)
+    post(admin, save, event_types="a.a a.b", warned="a.a a.b", headers="X-Kept: 1\nX-Gone: 2")
+    opened = inputs(admin.get(url).text)
+    theirs = {"event_types": "a.a a.c", "headers": f"X-Kept: {MASK}\nX-Theirs: 3"}
+    assert post(admin, save, **theirs, warned="a.c").status_code == 303
+    ours = {"event_types": "a.b a.d", "headers": f"X-Kept: {MASK}\nX-Gone: {MASK}\nX-Ours: 4"}
+    refused = post(admin, save, **opened | ours).text
+    headers = re.search(r'<textarea [^>]*name="headers"[^>]*>([^<]*)', refused)[1]
+    again = inputs(refused) | {"headers": headers, "warned": "a.d"}
+    assert post(admin, save, **again).status_code == 303
+    types, names = stage.conn.execute(
+        "SELECT event_types, header_names FROM webhook_subscriptions"
+    ).fetchone()
+    assert (set(types), set(names)) == ({"a.c", "a.d"}, {"X-Kept", "X-Ours", "X-Theirs"})
 
 
 def test_a_change_behind_a_mask_is_noticed(admin, post, stage):
