@@ -84,7 +84,7 @@ def protect_forms(app: Flask) -> None:
     app.jinja_env.globals["csrf_token"] = _form_token
     app.context_processor(lambda: {"csrf_token": _form_token})
     app.before_request(_check_token)
-    app.register_error_handler(CSRFError, _refuse_token)
+    app.register_error_handler(CSRFError, refuse_token)
 
 
 def refuse_foreign_origins() -> None:
@@ -141,12 +141,13 @@ def _uses_portal_link() -> bool:
     return is_portal() and request.endpoint == "session.use_link" and request.method == "POST"
 
 
-def _refuse_token(_error: CSRFError) -> Response:
+def refuse_token(_error: CSRFError) -> Response:
+    """Answer a request whose CSRF token is missing, or belongs to another login."""
     if _uses_portal_link():
         return entrance("blocked", 403)
     if is_portal() or request.method in _SAFE_METHODS:
         return answer(403, "This page is from an earlier login, so nothing changed. Reload it.")
-    return answer(403, "This form is out of date. Reload the page and try again.")
+    return answer(403, "This form is out of date, so nothing changed. Go back and reload it.")
 
 
 def add_headers(app: Flask) -> None:

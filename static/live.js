@@ -181,12 +181,6 @@
     if (event.target.closest?.("#live-pill")) toggle();
   });
   document.addEventListener("fencepost:pause", toggle);
-  // A second redirect to the login would abort the first.
-  document.addEventListener("htmx:before:response", (event) => {
-    if (event.detail.ctx.response.status !== 401) return;
-    if (timers.login) event.preventDefault();
-    else after("login", SOON, () => {});
-  });
   // A refresh would meet the ended session, and its redirect would replace the logout's.
   document.addEventListener("submit", ({ target }) => {
     if (!target.matches('[action$="/logout"]')) return;

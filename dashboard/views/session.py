@@ -6,15 +6,18 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from flask import Blueprint, Response, make_response, redirect, render_template, request, url_for
+from flask_wtf.csrf import CSRFError
 from werkzeug.exceptions import NotFound
 from werkzeug.wrappers import Response as BaseResponse
 
+from fencepost.accounts import fold_name
 from fencepost.dashboard import auth, fleet, layout, tabs
 from fencepost.dashboard.auth import in_portal, public
 from fencepost.dashboard.database import NodeAwayError, connection, transaction
 from fencepost.dashboard.errors import answer, entrance, safe_next
 from fencepost.dashboard.pools import current_node
 from fencepost.dashboard.runtime import cookie_options, is_portal, portal_root, runtime
+from fencepost.dashboard.security import refuse_token
 from fencepost.deliveries.models import User
 from fencepost.deliveries.retry import clean_text
 from fencepost.settings import Settings
@@ -63,6 +66,17 @@ def log_in() -> BaseResponse:
     if result.user is None or result.session is None:
         return _form(_WRONG, 422)
     return _enter(result.user, result.session)
+
+
+@blueprint.errorhandler(CSRFError)
+def renew_form(error: CSRFError) -> BaseResponse:
+    """Answer a login form that was opened before a login or logout in another tab."""
+    if request.endpoint != "session.log_in" or is_portal():
+        return refuse_token(error)
+    actor = auth.by_session()
+    if actor and fold_name(actor.name) == fold_name(request.form.get("name", "")):
+        return redirect(_next_page(), 303)
+    return _form("This form was out of date. Enter your password again.", 403)
 
 
 @blueprint.get("/login/sso")

@@ -83,3 +83,17 @@ def test_only_one_region_goes_to_the_login(new_page: Callable[..., Page]) -> Non
     page.evaluate("document.body.dispatchEvent(new CustomEvent('live:resync'))")
     page.wait_for_function("() => ['tiles', 'charts', 'tables'].every((id) => refused.has(id))")
     assert page.evaluate("visited") == ["/login"]
+
+
+def test_an_ended_session_leaves_what_was_typed_on_the_screen(
+    site: Site, new_page: Callable[..., Page]
+) -> None:
+    page = new_page("admin")
+    page.allow("401")  # type: ignore[attr-defined]
+    page.goto(f"/subscriptions/{site.stage.subscription().id}/edit")
+    expect(page.locator("#live-pill")).to_have_text("live")
+    page.locator("#name").fill("renamed")
+    page.context.clear_cookies()
+    page.evaluate("document.body.dispatchEvent(new CustomEvent('live:resync'))")
+    expect(page.locator("#alerts")).to_contain_text("Your session has ended")
+    expect(page.locator("#name")).to_have_value("renamed")

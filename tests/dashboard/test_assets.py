@@ -31,6 +31,7 @@ BUDGETS = {
     "regions.js": (2_000, 1_000),
     "selection.css": (2_300, 1_000),
     "selection.js": (5_000, 2_000),
+    "session.js": (1_300, 800),
     "subscriptions.css": (2_000, 800),
 }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -24,6 +25,22 @@ def test_a_right_password_opens_a_session(app: Flask, stage: Stage, post: Post) 
     answer = post(client, "/login", name=" dana ", password=PASSWORD)
     assert (answer.status_code, answer.location) == (303, "/overview")
     assert client.get("/overview").status_code == 200
+
+
+def test_a_login_form_from_before_another_tabs_login_still_leads_on(app, stage, post, token):
+    stage.user()
+    stage.user("eve", "viewer")
+    client = app.test_client()
+    opened = {"csrf_token": token(client), "password": PASSWORD}
+    post(client, "/login", name="dana", password=PASSWORD)
+    same = client.post("/login?next=/dlq", data=opened | {"name": "Dana"})
+    assert (same.status_code, same.location) == (303, "/dlq")
+    other = client.post("/login", data=opened | {"name": "eve"})
+    assert other.status_code == 403
+    assert "dana" in client.get("/overview").text
+    renewed = re.search(r'name="csrf_token" value="([^"]+)"', other.text)[1]
+    client.post("/login", data={"csrf_token": renewed, "name": "eve", "password": PASSWORD})
+    assert ">eve<" in client.get("/overview").text
 
 
 def test_a_login_leads_back_to_what_was_asked_for(app: Flask, stage: Stage, post: Post) -> None:

@@ -1,0 +1,23 @@
+/* When a session ends, the server redirects each live region to the login. */
+"use strict";
+
+(() => {
+  let typedIn = null;
+  let redirected = -Infinity;
+
+  document.addEventListener("input", ({ target }) => {
+    if (target.form?.method === "post" && !target.matches("[type=checkbox]")) typedIn = target;
+  });
+
+  document.addEventListener("htmx:before:response", (event) => {
+    const { response, sourceElement } = event.detail.ctx;
+    if (response.status !== 401) return;
+    if (typedIn?.offsetParent && "asOf" in sourceElement.dataset) {
+      event.preventDefault();
+      document.getElementById("alerts").textContent =
+        "Your session has ended, so this form cannot be saved. Copy what you typed, then reload.";
+    } else if (event.timeStamp - redirected < 5_000) {
+      event.preventDefault(); // a second redirect would abort the first
+    } else redirected = event.timeStamp;
+  });
+})();
