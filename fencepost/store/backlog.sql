@@ -316,7 +316,7 @@ SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
                  WHERE d.dead_at IS NOT NULL AND d.subscription_id = o.id
                  ORDER BY d.dead_at DESC
                  LIMIT 1)) d
-        WHERE d.last_error IS NOT NULL AND d.current_state IN ('RETRIED', 'DLQ')
+        WHERE d.last_error IS NOT NULL AND d.current_state IN ('RETRIED', 'DLQ') AND d.event_type NOT LIKE 'fencepost.test%%'
           AND d.attempt_count > d.budget_start      -- ignore failures from before a replay
         ORDER BY coalesce(d.dead_at, d.updated_at) DESC
         LIMIT 1) f

@@ -15,6 +15,7 @@ from fencepost.shapes.convert import alert_json
 from fencepost.stats.alerts import AlertKind, Reading, readings_of
 from fencepost.stats.health import Diagnosis, Health, diagnose_tenants
 from fencepost.store import alerts, backlog, diagnoses
+from fencepost.store.backlog import read_last_failures
 from fencepost.store.publishing import publish_test
 from fencepost.store.settlements import note_health
 from fencepost.worker.worker import Worker
@@ -234,6 +235,7 @@ def test_a_failed_test_event_counts_nowhere(
     roll(stage.conn)
     assert seen(stage, sub) == ("healthy",)
     assert stage.value("SELECT count(*) FROM webhook_failing_subscriptions") == 0
+    assert read_last_failures(stage.conn, [sub]) == {}
 
 
 def test_a_survey_reads_no_idle_subscription_and_estimates_what_it_leaves_out(stage):
