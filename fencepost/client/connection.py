@@ -126,6 +126,9 @@ class Connection:
             attempt += 1
 
     def _request(self, method: str, path: str, options: dict[str, Any]) -> requests.Response:
+        for name, value in options.get("headers", {}).items():
+            if not (value.isascii() and value.isprintable()):
+                raise InvalidInputError(name, f"{name} must be printable ASCII")
         options = {"timeout": _TIMEOUTS, "allow_redirects": False, **options}
         if _LOOPBACK.fullmatch(host := urlsplit(self._url).hostname or ""):
             options["proxies"] = {"no_proxy": host}  # a proxy would reach its own machine

@@ -331,3 +331,12 @@ def test_the_client_publishes_any_event_type_and_python_values(fencepost, name):
         assert fencepost.event(published["id"])["event_type"] == name
     with pytest.raises(InvalidInputError, match="idempotency_key must be a str"):
         fencepost.publish(name, {}, idempotency_key=7)
+
+
+@pytest.mark.parametrize("key", ["5€", "two\nlines"])
+def test_a_key_that_no_header_can_carry_is_refused_at_once(fencepost, asked, key):
+    with pytest.raises(InvalidInputError, match="Idempotency-Key must be printable ASCII"):
+        fencepost.publish("a.b", {}, idempotency_key=key)
+    with pytest.raises(InvalidInputError, match="Idempotency-Key must be printable ASCII"):
+        fencepost.tenants.create("acme", idempotency_key=key)
+    assert asked == []
