@@ -554,8 +554,7 @@ class Transfer:
     def _pack(self, events: Sequence[UUID]) -> int:
         """Put the events that are ready into a parcel, and return how many that were."""
         source = self._from
-        ((locked, deliveries, _),) = source.execute(_SQL.lock_events, {"events": uuids(events)})
-        ids = {"events": locked, "deliveries": deliveries}
+        ids = self._lock(events)
         ((count, ids["events"], ids["deliveries"]),) = source.execute(_SQL.list_ready, ids)
         if not count:
             return 0
@@ -569,6 +568,20 @@ class Transfer:
             source.execute(query, params | {"table": table, "columns": self._columns_of(table)})
         self.events += count
         return int(count)
+
+    def _lock(self, events: Sequence[UUID]) -> dict[str, str]:
+        """Lock the events and their deliveries, except those that a worker holds.
+
+        A worker cannot send or settle a locked delivery. If it has just claimed one, all locks are
+        released and taken again, or the move and the worker would wait for each other.
+        """
+        source, params = self._from, {"events": uuids(events)}
+        while True:
+            with source.transaction():
+                ((_, locked, deliveries, is_held),) = source.execute(_SQL.lock_events, params)
+                if not is_held:
+                    return {"events": locked, "deliveries": deliveries}
+                raise psycopg.Rollback
 
     def _unpack(self, conn: Connection[Any], parcel: UUID) -> None:
         params = {**self.params, "parcel": parcel}

@@ -211,11 +211,18 @@ SELECT array_agg(e.id)
  GROUP BY div(e.weight, 2000) ORDER BY div(e.weight, 2000)
 
 -- name: lock_events
-WITH e AS MATERIALIZED (SELECT e.id FROM webhook_events e WHERE e.id = ANY (%(events)s) FOR UPDATE SKIP LOCKED)
-SELECT ARRAY(SELECT id FROM e)::text,
-       ARRAY(SELECT d.id FROM webhook_deliveries d
-              WHERE d.event_id = ANY (ARRAY(SELECT id FROM e)) AND coalesce(d.worker_id, '') = '' FOR UPDATE SKIP LOCKED)::text,
-       ARRAY(SELECT true FROM webhook_references r WHERE r.event_id = ANY (ARRAY(SELECT id FROM e)) FOR UPDATE)
+-- A delivery that a worker claims during this statement is locked even if a WHERE then rejects it. So the deliveries are
+-- chosen first and locked second, and the last column says whether one of them is now held.
+WITH
+e AS MATERIALIZED (SELECT e.id FROM webhook_events e WHERE e.id = ANY (%(events)s) FOR UPDATE SKIP LOCKED),
+d AS MATERIALIZED (
+    SELECT d.id, d.worker_id FROM webhook_deliveries d
+     WHERE d.id = ANY (ARRAY(SELECT f.id FROM webhook_deliveries f
+                              WHERE f.event_id = ANY (ARRAY(SELECT id FROM e)) AND coalesce(f.worker_id, '') = ''))
+       FOR UPDATE SKIP LOCKED
+)
+SELECT ARRAY(SELECT true FROM webhook_references r WHERE r.event_id = ANY (ARRAY(SELECT id FROM e)) FOR UPDATE),
+       ARRAY(SELECT id FROM e)::text, ARRAY(SELECT id FROM d)::text, EXISTS (SELECT FROM d WHERE d.worker_id IS NOT NULL)
 
 -- name: list_ready
 -- The events whose deliveries are all locked, and counted in this node's statistics.

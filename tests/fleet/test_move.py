@@ -3,6 +3,7 @@
 import itertools
 import json
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 
@@ -405,6 +406,35 @@ def test_the_target_sends_nothing_until_a_lease_has_ended_and_its_holder_is_fenc
     assert not a.stage.settle(lease, 200)
     assert ids(b, tenant)[:2] == [first, second]
     assert b.stage.claim(first).fencing_token == lease.fencing_token + 1
+
+
+def test_a_delivery_that_is_claimed_while_the_move_locks_it_is_still_sent(shared, tenant, keyring):
+    a, b = shared
+    a.stage.subscription("raced", tenant="*", event_types=["raced.claim"], ordered=True)
+    a.stage.subscription(tenant, tenant=tenant, event_types=["other"])
+    shared.catch_up()
+    with psycopg.connect(a.url) as conn:
+        event = fencepost.publish(
+            conn, "raced.claim", {}, tenant=tenant, refs={"order": "4711"},
+            producer=Producer(keyring=keyring),
+        )  # fmt: skip
+    fan_out(a)
+    delivery = a.value("SELECT id FROM webhook_deliveries WHERE event_id = %s", event)
+    waiting = "SELECT FROM pg_locks WHERE NOT granted"
+    with ThreadPoolExecutor() as pool:
+        with psycopg.connect(a.url) as blocker:  # stops the move after its snapshot
+            blocker.execute(
+                "SELECT FROM webhook_references WHERE event_id = %s FOR UPDATE", [event]
+            )
+            moved = pool.submit(move, shared, tenant, "b")
+            eventually(lambda: moved.done() or a.rows(waiting))
+            lease = a.stage.claim(delivery)
+        eventually(lambda: not a.rows(waiting))
+        eventually(lambda: a.stage.attempt(lease) or a.stage.settle(lease, 200))
+        moved.result()
+    assert b.value("SELECT current_state FROM webhook_deliveries WHERE id = %s", delivery) == (
+        "DELIVERED"
+    )
 
 
 def test_waiting_events_reach_a_subscription_that_is_newer_on_the_target(servers, tenant):
