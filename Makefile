@@ -162,7 +162,7 @@ format: setup ## fix and format with ruff
 	$(BIN)/ruff check --fix $(CODE)
 	$(BIN)/ruff format $(CODE)
 
-docs: setup ## regenerate the docs' tables and diagrams
+docs: setup ## regenerate the docs' tables and diagrams, and migrations/schema
 	$(BIN)/python scripts/generated.py
 
 bench: setup ## measure throughput and latency on this machine

@@ -1,4 +1,4 @@
-"""Regenerate the tables and diagrams in docs/ from the code.
+"""Regenerate the tables and diagrams in docs/, and the files in migrations/schema/.
 
 With ``--check``, write nothing and exit with 1 if any is out of date.
 """
@@ -12,6 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
+import schema_files
 from flask import g
 from prometheus_client import Counter, Gauge
 from prometheus_client.core import Metric
@@ -97,15 +98,19 @@ def rewritten(text: str, document: str) -> str:
 
 def main() -> int:
     """Rewrite the documents, or check them."""
-    stale = 0
+    current = schema_files.files()
+    spare = set(schema_files.FOLDER.glob("*.sql")) - current.keys()
     for document in PARTS:
         path = ROOT / document
-        text = path.read_text(encoding="utf-8")
-        current = rewritten(text, document)
-        stale += text != current
-        if "--check" not in sys.argv[1:]:
-            path.write_text(current, encoding="utf-8")
-    return int("--check" in sys.argv[1:] and stale > 0)
+        current[path] = rewritten(path.read_text(encoding="utf-8"), document)
+    stale = [p for p, text in current.items() if not p.exists() or p.read_text("utf-8") != text]
+    if "--check" in sys.argv[1:]:
+        return int(bool(stale or spare))
+    for path in stale:
+        path.write_text(current[path], encoding="utf-8")
+    for path in spare:
+        path.unlink()
+    return 0
 
 
 if __name__ == "__main__":

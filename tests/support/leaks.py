@@ -11,7 +11,7 @@ from typing import Final
 
 import requests
 
-from fencepost.local.postgres import Embedded, _packaged_bin_dir
+from fencepost.local.postgres import Embedded, packaged_bin_dir
 from fencepost.settings.secrets import DATA_FOLDER
 from support.installation import Fencepost, HttpApi
 
@@ -75,7 +75,7 @@ def look(
     events of type ``cleartype`` and run a failing statement containing ``clearliteral``.
     """
     dump = [
-        str(_packaged_bin_dir() / "pg_dump"),
+        str(packaged_bin_dir() / "pg_dump"),
         "--data-only",
         f"--dbname={server.superuser_url()}",
     ]

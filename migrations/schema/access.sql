@@ -1,0 +1,281 @@
+-- Written by `make docs`, for reading. To change the schema, add a migration.
+
+-- The dashboard's users.
+CREATE TABLE webhook_users (
+    id uuid NOT NULL,
+    name text NOT NULL,
+    name_key text NOT NULL,
+    password_hash text NOT NULL,
+    role text NOT NULL,
+    disabled_at timestamp with time zone,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    issuer text,
+    subject text,
+    CONSTRAINT identity_is_whole CHECK (((issuer IS NULL) = (subject IS NULL))),
+    CONSTRAINT single_sign_on_has_no_password CHECK (((issuer IS NULL) OR (password_hash = '!'::text))),
+    CONSTRAINT webhook_users_role_check CHECK ((role = ANY (ARRAY['viewer'::text, 'operator'::text, 'admin'::text])))
+);
+ALTER TABLE ONLY webhook_users
+    ADD CONSTRAINT one_user_per_identity UNIQUE (issuer, subject);
+ALTER TABLE ONLY webhook_users
+    ADD CONSTRAINT webhook_users_name_key_key UNIQUE (name_key);
+ALTER TABLE ONLY webhook_users
+    ADD CONSTRAINT webhook_users_pkey PRIMARY KEY (id);
+GRANT SELECT,INSERT,UPDATE ON TABLE webhook_users TO fencepost_dashboard;
+
+
+-- Their sessions, by the hash of the cookie.
+CREATE TABLE webhook_sessions (
+    token_hash bytea NOT NULL,
+    user_id uuid NOT NULL,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    last_seen_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    id uuid DEFAULT gen_random_uuid() NOT NULL,
+    address text,
+    agent text,
+    by_link boolean DEFAULT false NOT NULL
+);
+ALTER TABLE ONLY webhook_sessions
+    ADD CONSTRAINT webhook_sessions_pkey PRIMARY KEY (token_hash);
+CREATE TRIGGER webhook_durable BEFORE INSERT OR DELETE ON webhook_sessions FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
+ALTER TABLE webhook_sessions ENABLE ALWAYS TRIGGER webhook_durable;
+ALTER TABLE ONLY webhook_sessions
+    ADD CONSTRAINT webhook_sessions_user_id_fkey FOREIGN KEY (user_id) REFERENCES webhook_users(id) ON DELETE CASCADE;
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_sessions TO fencepost_dashboard;
+
+
+-- Links that log a user in once.
+CREATE TABLE webhook_login_links (
+    token_hash bytea NOT NULL,
+    user_id uuid NOT NULL,
+    expires_at timestamp with time zone NOT NULL
+);
+ALTER TABLE ONLY webhook_login_links
+    ADD CONSTRAINT webhook_login_links_pkey PRIMARY KEY (token_hash);
+ALTER TABLE ONLY webhook_login_links
+    ADD CONSTRAINT webhook_login_links_user_id_fkey FOREIGN KEY (user_id) REFERENCES webhook_users(id) ON DELETE CASCADE;
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_login_links TO fencepost_dashboard;
+
+
+-- Failed logins of a name or an address, for throttling.
+CREATE TABLE webhook_login_failures (
+    subject text NOT NULL,
+    failures integer NOT NULL,
+    last_at timestamp with time zone NOT NULL
+);
+ALTER TABLE ONLY webhook_login_failures
+    ADD CONSTRAINT webhook_login_failures_pkey PRIMARY KEY (subject);
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_login_failures TO fencepost_dashboard;
+
+
+-- API tokens that are bound to no tenant.
+CREATE TABLE webhook_api_tokens (
+    id uuid NOT NULL,
+    name text NOT NULL,
+    secret_hash bytea NOT NULL,
+    role text NOT NULL,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    expires_at timestamp with time zone,
+    revoked_at timestamp with time zone,
+    last_used_at timestamp with time zone,
+    scopes text[],
+    tenant text COLLATE pg_catalog."C",
+    created_by text,
+    parent_id uuid,
+    CONSTRAINT scopes_name_something CHECK ((cardinality(scopes) > 0)),
+    CONSTRAINT token_is_unbound CHECK ((tenant IS NULL)),
+    CONSTRAINT webhook_api_tokens_role_check CHECK ((role = ANY (ARRAY['viewer'::text, 'operator'::text, 'admin'::text])))
+);
+ALTER TABLE ONLY webhook_api_tokens
+    ADD CONSTRAINT webhook_api_tokens_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY webhook_api_tokens
+    ADD CONSTRAINT webhook_api_tokens_secret_hash_key UNIQUE (secret_hash);
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_api_tokens TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_api_tokens AS
+ SELECT id,
+    name,
+    secret_hash,
+    role,
+    created_at,
+    expires_at,
+    revoked_at,
+    last_used_at,
+    scopes,
+    tenant,
+    created_by,
+    parent_id
+   FROM webhook_api_tokens
+  WHERE (tenant = fencepost_tenant())
+  WITH CASCADED CHECK OPTION;
+ALTER TABLE ONLY public_fencepost_tenant.webhook_api_tokens ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_api_tokens TO fencepost_tenant;
+GRANT UPDATE (revoked_at)
+    ON TABLE public_fencepost_tenant.webhook_api_tokens TO fencepost_tenant;
+
+
+-- API tokens that are bound to one tenant.
+CREATE TABLE webhook_tenant_tokens (
+    id uuid CONSTRAINT webhook_api_tokens_id_not_null NOT NULL,
+    name text CONSTRAINT webhook_api_tokens_name_not_null NOT NULL,
+    secret_hash bytea CONSTRAINT webhook_api_tokens_secret_hash_not_null NOT NULL,
+    role text CONSTRAINT webhook_api_tokens_role_not_null NOT NULL,
+    created_at timestamp with time zone DEFAULT fencepost_now() CONSTRAINT webhook_api_tokens_created_at_not_null NOT NULL,
+    expires_at timestamp with time zone,
+    revoked_at timestamp with time zone,
+    last_used_at timestamp with time zone,
+    scopes text[],
+    tenant text NOT NULL COLLATE pg_catalog."C",
+    created_by text,
+    parent_id uuid,
+    CONSTRAINT scopes_name_something CHECK ((cardinality(scopes) > 0))
+);
+ALTER TABLE webhook_tenant_tokens
+    ADD CONSTRAINT webhook_api_tokens_role_check CHECK ((role = ANY (ARRAY['viewer'::text, 'operator'::text, 'admin'::text, 'customer'::text]))) NOT VALID;
+ALTER TABLE ONLY webhook_tenant_tokens
+    ADD CONSTRAINT webhook_tenant_tokens_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY webhook_tenant_tokens
+    ADD CONSTRAINT webhook_tenant_tokens_secret_hash_key UNIQUE (secret_hash);
+CREATE INDEX webhook_tenant_tokens_of ON webhook_tenant_tokens USING btree (tenant, id);
+CREATE TRIGGER webhook_tenant_tokens_admit BEFORE INSERT ON webhook_tenant_tokens FOR EACH ROW EXECUTE FUNCTION webhook_admit_tenant();
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_tenant_tokens TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_tenant_tokens AS
+ SELECT id,
+    name,
+    secret_hash,
+    role,
+    created_at,
+    expires_at,
+    revoked_at,
+    last_used_at,
+    scopes,
+    tenant,
+    created_by,
+    parent_id
+   FROM webhook_tenant_tokens
+  WHERE (tenant = fencepost_tenant())
+  WITH CASCADED CHECK OPTION;
+ALTER TABLE ONLY public_fencepost_tenant.webhook_tenant_tokens ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
+GRANT SELECT,INSERT ON TABLE public_fencepost_tenant.webhook_tenant_tokens TO fencepost_tenant;
+GRANT UPDATE (revoked_at)
+    ON TABLE public_fencepost_tenant.webhook_tenant_tokens TO fencepost_tenant;
+
+
+-- Portal links. Using one replaces its hash and makes it a session.
+CREATE TABLE webhook_tenant_sessions (
+    token_hash bytea NOT NULL,
+    id uuid DEFAULT gen_random_uuid() NOT NULL,
+    tenant text NOT NULL COLLATE pg_catalog."C",
+    role text NOT NULL,
+    opened_at timestamp with time zone,
+    expires_at timestamp with time zone NOT NULL,
+    session_life interval DEFAULT '12:00:00'::interval NOT NULL,
+    ends_by timestamp with time zone,
+    CONSTRAINT role_known CHECK ((role = ANY (ARRAY['viewer'::text, 'operator'::text, 'admin'::text])))
+);
+ALTER TABLE ONLY webhook_tenant_sessions
+    ADD CONSTRAINT webhook_tenant_sessions_pkey PRIMARY KEY (token_hash);
+CREATE INDEX webhook_tenant_sessions_expiry ON webhook_tenant_sessions USING btree (expires_at);
+CREATE INDEX webhook_tenant_sessions_of ON webhook_tenant_sessions USING btree (tenant);
+CREATE TRIGGER webhook_durable BEFORE DELETE OR UPDATE ON webhook_tenant_sessions FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
+ALTER TABLE webhook_tenant_sessions ENABLE ALWAYS TRIGGER webhook_durable;
+CREATE TRIGGER webhook_tenant_sessions_admit BEFORE INSERT ON webhook_tenant_sessions FOR EACH ROW EXECUTE FUNCTION webhook_admit_tenant();
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_tenant_sessions TO fencepost_dashboard;
+
+
+-- Encrypted answers to requests with an Idempotency-Key. The row commits with the request's work, and gets its answer afterwards.
+CREATE TABLE webhook_answers (
+    tenant text NOT NULL COLLATE pg_catalog."C",
+    key_hash bytea NOT NULL,
+    answer bytea,
+    created_at timestamp with time zone NOT NULL
+);
+ALTER TABLE ONLY webhook_answers
+    ADD CONSTRAINT answer_once PRIMARY KEY (tenant, key_hash);
+CREATE INDEX webhook_answers_age ON webhook_answers USING btree (created_at);
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_answers TO fencepost_dashboard;
+GRANT DELETE ON TABLE webhook_answers TO fencepost_worker;
+GRANT SELECT (created_at)
+    ON TABLE webhook_answers TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_answers AS
+ SELECT tenant,
+    key_hash,
+    answer,
+    created_at
+   FROM webhook_answers
+  WHERE (tenant = fencepost_tenant())
+  WITH CASCADED CHECK OPTION;
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE public_fencepost_tenant.webhook_answers TO fencepost_tenant;
+
+
+-- Deletes a tenant's answers, so that a new tenant with its id cannot get them.
+CREATE FUNCTION webhook_forget_answers() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    DELETE FROM webhook_answers WHERE tenant = NEW.id;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_forget_answers() FROM PUBLIC;
+
+
+-- The audit log. An entry commits with its change; refusals are logged too.
+CREATE TABLE webhook_operator_actions (
+    id bigint NOT NULL,
+    actor text NOT NULL,
+    action text NOT NULL,
+    target text NOT NULL,
+    params jsonb,
+    affected bigint,
+    outcome text NOT NULL,
+    request_id text,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    address text,
+    tenant text COLLATE pg_catalog."C",
+    CONSTRAINT webhook_operator_actions_outcome_check CHECK ((outcome = ANY (ARRAY['done'::text, 'denied'::text, 'refused'::text])))
+);
+ALTER TABLE ONLY webhook_operator_actions
+    ADD CONSTRAINT webhook_operator_actions_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_operator_actions_of_tenant ON webhook_operator_actions USING btree (tenant, id) WHERE (tenant IS NOT NULL);
+CREATE INDEX webhook_operator_actions_on ON webhook_operator_actions USING btree (target, id);
+CREATE INDEX webhook_operator_actions_replays ON webhook_operator_actions USING btree (tenant, created_at) WHERE ((tenant IS NOT NULL) AND (action = ANY (ARRAY['delivery.replay'::text, 'replay.start'::text])) AND (outcome = 'done'::text));
+CREATE TRIGGER webhook_durable BEFORE INSERT ON webhook_operator_actions FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
+ALTER TABLE webhook_operator_actions ENABLE ALWAYS TRIGGER webhook_durable;
+GRANT SELECT,INSERT ON TABLE webhook_operator_actions TO fencepost_worker;
+GRANT SELECT,INSERT ON TABLE webhook_operator_actions TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_operator_actions AS
+ SELECT id,
+    actor,
+    action,
+    target,
+    params,
+    affected,
+    outcome,
+    request_id,
+    created_at,
+    address,
+    tenant
+   FROM webhook_operator_actions
+  WHERE (tenant = fencepost_tenant())
+  WITH CASCADED CHECK OPTION;
+ALTER TABLE ONLY public_fencepost_tenant.webhook_operator_actions ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
+GRANT SELECT,INSERT ON TABLE public_fencepost_tenant.webhook_operator_actions TO fencepost_tenant;
+
+
+-- Numbers the entries.
+ALTER TABLE webhook_operator_actions ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME webhook_operator_actions_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);

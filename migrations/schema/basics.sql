@@ -1,0 +1,74 @@
+-- Written by `make docs`, for reading. To change the schema, add a migration.
+
+-- The schema, unless FENCEPOST_SCHEMA names another. The role fencepost_owner owns Fencepost's objects in it.
+GRANT ALL ON SCHEMA public TO fencepost_owner;
+GRANT USAGE ON SCHEMA public TO fencepost_worker;
+GRANT USAGE ON SCHEMA public TO fencepost_dashboard;
+GRANT USAGE ON SCHEMA public TO fencepost_producer;
+GRANT USAGE ON SCHEMA public TO fencepost_tenant;
+
+
+-- The schema's revision. Programs that need a revision below serves_from refuse to start.
+CREATE TABLE fencepost_schema_version (
+    version_num character varying(32) NOT NULL,
+    serves_from character varying(32) DEFAULT '0001'::character varying NOT NULL
+);
+ALTER TABLE ONLY fencepost_schema_version
+    ADD CONSTRAINT fencepost_schema_version_pkc PRIMARY KEY (version_num);
+GRANT SELECT ON TABLE fencepost_schema_version TO fencepost_worker;
+GRANT SELECT ON TABLE fencepost_schema_version TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.fencepost_schema_version AS
+ SELECT version_num,
+    serves_from
+   FROM fencepost_schema_version;
+GRANT SELECT ON TABLE public_fencepost_tenant.fencepost_schema_version TO fencepost_tenant;
+
+
+-- The clock of all leases, due times and signatures.
+CREATE FUNCTION fencepost_now() RETURNS timestamp with time zone
+    LANGUAGE sql STABLE PARALLEL SAFE
+    AS $$SELECT clock_timestamp()$$;
+COMMENT ON FUNCTION fencepost_now() IS 'The only clock. STABLE so that it may be an index condition; statements take it once, in a CTE.';
+
+
+-- Returns a UUIDv7, which PostgreSQL lacks before version 18.
+CREATE FUNCTION fencepost_uuid7(at timestamp with time zone) RETURNS uuid
+    LANGUAGE sql PARALLEL SAFE
+    AS $$
+    SELECT encode(
+        set_bit(set_bit(
+            overlay(uuid_send(gen_random_uuid())
+                    PLACING substring(int8send(floor(extract(epoch FROM at) * 1000)::bigint) FROM 3)
+                    FROM 1 FOR 6),
+            52, 1), 53, 1),
+        'hex')::uuid
+    $$;
+
+
+-- Returns the smallest UUIDv7 of a moment, to select ids by time.
+CREATE FUNCTION fencepost_uuid7_floor(at timestamp with time zone) RETURNS uuid
+    LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    AS $$
+    SELECT (encode(substring(int8send(floor(extract(epoch FROM at) * 1000)::bigint) FROM 3), 'hex')
+            || repeat('0', 20))::uuid
+    $$;
+
+
+-- Whether a text is valid as a tenant's id or a reference, in any server encoding.
+CREATE FUNCTION fencepost_is_short_text(value text) RETURNS boolean
+    LANGUAGE sql STABLE PARALLEL SAFE
+    AS $$ SELECT btrim(value) <> '' AND length(convert_to(value, 'UTF8'), 'UTF8') <= 128
+             AND encode(convert_to(value, 'UTF8'), 'hex') !~ '^(?:..)*(?:[01]|7f|c2[89]|e280a[89a-e]|e281a[6-9])' $$;
+
+
+-- Turns synchronous_commit on for this transaction if it is off, so that nothing is acknowledged before it is on disk.
+CREATE FUNCTION webhook_commit_durably() RETURNS trigger
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    PERFORM pg_catalog.set_config('synchronous_commit', 'on', true);
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_commit_durably() FROM PUBLIC;

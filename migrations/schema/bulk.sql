@@ -1,0 +1,313 @@
+-- Written by `make docs`, for reading. To change the schema, add a migration.
+
+-- Bulk replays and backfills. The filter and the snapshot fix which deliveries a draft covers.
+CREATE TABLE webhook_replays (
+    id uuid NOT NULL,
+    state text DEFAULT 'DRAFT'::text NOT NULL,
+    filter jsonb NOT NULL,
+    snapshot pg_snapshot NOT NULL,
+    reason text,
+    rate_per_second double precision,
+    matched bigint NOT NULL,
+    eligible bigint NOT NULL,
+    requeued bigint DEFAULT 0 NOT NULL,
+    skipped bigint DEFAULT 0 NOT NULL,
+    last_id uuid,
+    failure text,
+    created_by text NOT NULL,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    expires_at timestamp with time zone NOT NULL,
+    started_by text,
+    started_at timestamp with time zone,
+    next_batch_at timestamp with time zone,
+    finished_at timestamp with time zone,
+    is_newest_first boolean DEFAULT false NOT NULL,
+    not_eligible jsonb DEFAULT '{}'::jsonb NOT NULL,
+    already_delivered bigint DEFAULT 0 NOT NULL,
+    delivered bigint DEFAULT 0 NOT NULL,
+    failed bigint DEFAULT 0 NOT NULL,
+    passed_on bigint DEFAULT 0 NOT NULL,
+    recent boolean[] DEFAULT '{}'::boolean[] NOT NULL,
+    first_failures uuid[] DEFAULT '{}'::uuid[] NOT NULL,
+    paused_reason text,
+    tenant text COLLATE pg_catalog."C",
+    scope jsonb,
+    is_hidden boolean DEFAULT false NOT NULL,
+    true_state text GENERATED ALWAYS AS (
+CASE
+    WHEN is_hidden THEN 'RUNNING'::text
+    ELSE state
+END) STORED NOT NULL,
+    nodes jsonb,
+    CONSTRAINT webhook_replays_rate_per_second_check CHECK ((rate_per_second > (0)::double precision)),
+    CONSTRAINT webhook_replays_state_check CHECK ((state = ANY (ARRAY['DRAFT'::text, 'RUNNING'::text, 'PAUSED'::text, 'CANCELLED'::text, 'DONE'::text, 'FAILED'::text])))
+);
+ALTER TABLE ONLY webhook_replays
+    ADD CONSTRAINT webhook_replays_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_replays_of_tenant ON webhook_replays USING btree (tenant, id) WHERE (tenant IS NOT NULL);
+CREATE INDEX webhook_replays_running ON webhook_replays USING btree (id) WHERE (state = 'RUNNING'::text);
+CREATE INDEX webhook_replays_truly_running ON webhook_replays USING btree (id) WHERE (true_state = 'RUNNING'::text);
+CREATE TRIGGER webhook_replays_hidden BEFORE INSERT OR UPDATE OF state ON webhook_replays FOR EACH ROW EXECUTE FUNCTION webhook_hide_bulk_action();
+GRANT SELECT ON TABLE webhook_replays TO fencepost_worker;
+GRANT SELECT,INSERT,UPDATE ON TABLE webhook_replays TO fencepost_dashboard;
+GRANT UPDATE (state, requeued, skipped, last_id, failure, next_batch_at, finished_at, delivered, failed, passed_on, recent, first_failures, paused_reason)
+    ON TABLE webhook_replays TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_replays AS
+ SELECT id,
+    state,
+    filter,
+    snapshot,
+    reason,
+    rate_per_second,
+    matched,
+    eligible,
+    requeued,
+    skipped,
+    last_id,
+    failure,
+    created_by,
+    created_at,
+    expires_at,
+    started_by,
+    started_at,
+    next_batch_at,
+    finished_at,
+    is_newest_first,
+    not_eligible,
+    already_delivered,
+    delivered,
+    failed,
+    passed_on,
+    recent,
+    first_failures,
+    paused_reason,
+    tenant,
+    scope,
+    is_hidden,
+    true_state,
+    nodes
+   FROM webhook_replays
+  WHERE (tenant = fencepost_tenant())
+  WITH CASCADED CHECK OPTION;
+ALTER TABLE ONLY public_fencepost_tenant.webhook_replays ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
+GRANT SELECT,INSERT,UPDATE ON TABLE public_fencepost_tenant.webhook_replays TO fencepost_tenant;
+
+
+-- A replay's position and pace for each subscription.
+CREATE TABLE webhook_replay_parts (
+    replay_id uuid NOT NULL,
+    subscription_id uuid NOT NULL,
+    eligible bigint NOT NULL,
+    requeued bigint DEFAULT 0 NOT NULL,
+    last_at timestamp with time zone,
+    last_id uuid,
+    next_batch_at timestamp with time zone DEFAULT '-infinity'::timestamp with time zone,
+    fraction double precision DEFAULT 1 NOT NULL
+)
+WITH (fillfactor='50');
+ALTER TABLE ONLY webhook_replay_parts
+    ADD CONSTRAINT webhook_replay_parts_pkey PRIMARY KEY (replay_id, subscription_id);
+CREATE INDEX webhook_replay_parts_next ON webhook_replay_parts USING btree (replay_id, next_batch_at) WHERE (next_batch_at IS NOT NULL);
+ALTER TABLE ONLY webhook_replay_parts
+    ADD CONSTRAINT webhook_replay_parts_replay_id_fkey FOREIGN KEY (replay_id) REFERENCES webhook_replays(id);
+GRANT SELECT ON TABLE webhook_replay_parts TO fencepost_worker;
+GRANT SELECT,INSERT ON TABLE webhook_replay_parts TO fencepost_dashboard;
+GRANT UPDATE (fraction)
+    ON TABLE webhook_replay_parts TO fencepost_dashboard;
+GRANT UPDATE (requeued, last_at, last_id, next_batch_at)
+    ON TABLE webhook_replay_parts TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_replay_parts AS
+ SELECT replay_id,
+    subscription_id,
+    eligible,
+    requeued,
+    last_at,
+    last_id,
+    next_batch_at,
+    fraction
+   FROM webhook_replay_parts
+  WHERE ((subscription_id IN ( SELECT webhook_subscriptions.id
+           FROM public_fencepost_tenant.webhook_subscriptions)) AND fencepost_owns_replay(replay_id))
+  WITH CASCADED CHECK OPTION;
+GRANT SELECT,INSERT ON TABLE public_fencepost_tenant.webhook_replay_parts TO fencepost_tenant;
+GRANT UPDATE (fraction)
+    ON TABLE public_fencepost_tenant.webhook_replay_parts TO fencepost_tenant;
+
+
+-- What became of replayed deliveries, until a worker adds it to their replay. Inserting here waits for no lock.
+CREATE TABLE webhook_replay_outcomes (
+    id bigint NOT NULL,
+    replay_id uuid NOT NULL,
+    delivery_id uuid NOT NULL,
+    delivered smallint NOT NULL,
+    failed smallint NOT NULL,
+    passed_on smallint NOT NULL,
+    is_failure boolean
+)
+WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='2000', autovacuum_vacuum_cost_delay='0');
+GRANT SELECT,DELETE ON TABLE webhook_replay_outcomes TO fencepost_worker;
+
+
+-- Orders them.
+ALTER TABLE webhook_replay_outcomes ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME webhook_replay_outcomes_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+
+
+-- Writes such a row when a replayed delivery moves.
+CREATE FUNCTION webhook_note_replayed() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+DECLARE
+    is_ours CONSTANT int := (NEW.replay_id IS NOT DISTINCT FROM OLD.replay_id)::int;
+    is_filtered CONSTANT boolean := NEW.dead_reason IS NOT DISTINCT FROM 'filtered';
+    filtered CONSTANT int := is_filtered::int - (OLD.dead_reason IS NOT DISTINCT FROM 'filtered')::int;
+BEGIN
+    INSERT INTO webhook_replay_outcomes (replay_id, delivery_id, delivered, failed, passed_on, is_failure)
+    SELECT OLD.replay_id, OLD.id, n.delivered, n.failed, n.passed_on, n.is_failure
+      FROM (SELECT is_ours * ((NEW.current_state = 'DELIVERED')::int - (OLD.current_state = 'DELIVERED')::int) AS delivered,
+                   is_ours * ((NEW.current_state = 'DLQ')::int - (OLD.current_state = 'DLQ')::int - filtered) AS failed,
+                   CASE WHEN is_ours = 0 THEN (OLD.next_attempt_at IS NOT NULL)::int ELSE filtered END AS passed_on,
+                   -- An answer, or none in time; not a lease that ran out, and not a fault of our own.
+                   CASE WHEN OLD.worker_id IS NOT NULL AND NEW.expiries = 0 AND NEW.budget_start = OLD.budget_start
+                         AND (OLD.current_state = 'ATTEMPTED' OR NEW.current_state = 'DLQ') AND NOT is_filtered
+                        THEN NEW.current_state <> 'DELIVERED' END AS is_failure) n
+     WHERE (n.delivered, n.failed, n.passed_on) <> (0, 0, 0) OR n.is_failure IS NOT NULL;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_note_replayed() FROM PUBLIC;
+
+
+-- The events that a backfill may send: no tests, and none of Fencepost's own.
+CREATE VIEW webhook_backfill_events AS
+ SELECT id,
+    event_type,
+    tenant,
+    created_at
+   FROM webhook_events e
+  WHERE ((only_subscription_id IS NULL) AND (event_type !~~ 'fencepost.%'::text) AND (erased_at IS NULL) AND (NOT (EXISTS ( SELECT
+           FROM webhook_outbox o
+          WHERE (o.event_id = e.id)))) AND (NOT (EXISTS ( SELECT
+           FROM webhook_tenant_outbox o
+          WHERE (o.event_id = e.id)))) AND (NOT (EXISTS ( SELECT
+           FROM webhook_erasures q
+          WHERE (q.event_id = e.id)))) AND (NOT (EXISTS ( SELECT
+           FROM webhook_tenants t
+          WHERE ((t.id = e.tenant) AND (t.removed_at IS NOT NULL))))));
+GRANT SELECT ON TABLE webhook_backfill_events TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_backfill_events TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_backfill_events AS
+ SELECT id,
+    event_type,
+    tenant,
+    created_at
+   FROM webhook_backfill_events
+  WHERE (tenant = fencepost_tenant());
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_backfill_events TO fencepost_tenant;
+
+
+-- Bulk discards of dead letters.
+CREATE TABLE webhook_discards (
+    id uuid NOT NULL,
+    state text DEFAULT 'DRAFT'::text NOT NULL,
+    filter jsonb NOT NULL,
+    snapshot pg_snapshot NOT NULL,
+    reason text,
+    matched bigint NOT NULL,
+    eligible bigint NOT NULL,
+    discarded bigint DEFAULT 0 NOT NULL,
+    skipped bigint DEFAULT 0 NOT NULL,
+    last_id uuid,
+    failure text,
+    created_by text NOT NULL,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    expires_at timestamp with time zone NOT NULL,
+    started_by text,
+    started_at timestamp with time zone,
+    finished_at timestamp with time zone,
+    tenant text COLLATE pg_catalog."C",
+    scope jsonb,
+    is_hidden boolean DEFAULT false NOT NULL,
+    true_state text GENERATED ALWAYS AS (
+CASE
+    WHEN is_hidden THEN 'RUNNING'::text
+    ELSE state
+END) STORED NOT NULL,
+    nodes jsonb,
+    CONSTRAINT a_started_discard_says_why CHECK (((started_at IS NULL) OR (reason IS NOT NULL))),
+    CONSTRAINT webhook_discards_state_check CHECK ((true_state = ANY (ARRAY['DRAFT'::text, 'RUNNING'::text, 'CANCELLED'::text, 'DONE'::text, 'FAILED'::text])))
+);
+ALTER TABLE ONLY webhook_discards
+    ADD CONSTRAINT webhook_discards_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_discards_of_tenant ON webhook_discards USING btree (tenant, id) WHERE (tenant IS NOT NULL);
+CREATE INDEX webhook_discards_running ON webhook_discards USING btree (id) WHERE (state = 'RUNNING'::text);
+CREATE INDEX webhook_discards_truly_running ON webhook_discards USING btree (id) WHERE (true_state = 'RUNNING'::text);
+CREATE TRIGGER webhook_discards_hidden BEFORE INSERT OR UPDATE OF state ON webhook_discards FOR EACH ROW EXECUTE FUNCTION webhook_hide_bulk_action();
+GRANT SELECT ON TABLE webhook_discards TO fencepost_worker;
+GRANT SELECT,INSERT,UPDATE ON TABLE webhook_discards TO fencepost_dashboard;
+GRANT UPDATE (state, discarded, skipped, last_id, failure, finished_at)
+    ON TABLE webhook_discards TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_discards AS
+ SELECT id,
+    state,
+    filter,
+    snapshot,
+    reason,
+    matched,
+    eligible,
+    discarded,
+    skipped,
+    last_id,
+    failure,
+    created_by,
+    created_at,
+    expires_at,
+    started_by,
+    started_at,
+    finished_at,
+    tenant,
+    scope,
+    is_hidden,
+    true_state,
+    nodes
+   FROM webhook_discards
+  WHERE (tenant = fencepost_tenant())
+  WITH CASCADED CHECK OPTION;
+ALTER TABLE ONLY public_fencepost_tenant.webhook_discards ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
+GRANT SELECT,INSERT,UPDATE ON TABLE public_fencepost_tenant.webhook_discards TO fencepost_tenant;
+
+
+-- Stores a running bulk action as PAUSED, with its filter in scope, if workers of 0.2 would misread that filter.
+CREATE FUNCTION webhook_hide_bulk_action() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    IF NEW.scope IS NULL AND (
+           NEW.tenant IS NOT NULL OR NEW.filter ?| ARRAY['tenant', 'ref_hash', 'failed_since', 'missed_since']
+           OR EXISTS (SELECT FROM webhook_tenant_idempotency_keys k WHERE TG_OP = 'INSERT' AND k.key = NEW.filter #>> '{q,0}')) THEN
+        -- Naming the tenant tells operators whose deliveries these are, also when they repeat an expired draft.
+        NEW.scope := CASE WHEN NEW.tenant IS NULL THEN '{}' ELSE jsonb_build_object('tenant', ARRAY[NEW.tenant]) END || NEW.filter;
+        NEW.filter := '{"q": ["(shown and run by newer versions of Fencepost)"]}';
+    END IF;
+    NEW.is_hidden := NEW.scope IS NOT NULL AND NEW.state = 'RUNNING';
+    IF NEW.is_hidden THEN
+        NEW.state := 'PAUSED';
+    END IF;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_hide_bulk_action() FROM PUBLIC;

@@ -1,0 +1,360 @@
+-- Written by `make docs`, for reading. To change the schema, add a migration.
+
+-- One event for one subscription, in its current state. Triggers allow only the moves of fencepost/deliveries/states.py.
+--   seq            the number of its newest trail row
+--   budget_start   attempt_count at its last replay; the attempts since then count toward max_attempts
+--   lane           0 live, 1 replayed, 2 suspected of crashing a worker
+--   fencing_token  raised by each claim; a write with an older token is refused
+--   expiries       how many leases in a row ended without an outcome
+--   moved_in       the transaction of its last move, which bulk actions compare with their snapshot
+CREATE TABLE webhook_deliveries (
+    id uuid NOT NULL,
+    event_id uuid NOT NULL,
+    subscription_id uuid NOT NULL,
+    event_type text NOT NULL,
+    current_state text NOT NULL,
+    seq integer NOT NULL,
+    attempt_count integer DEFAULT 0 NOT NULL,
+    max_attempts integer DEFAULT 5 NOT NULL,
+    budget_start integer DEFAULT 0 NOT NULL,
+    first_attempt_at timestamp with time zone,
+    next_attempt_at timestamp with time zone,
+    lane smallint DEFAULT 0 NOT NULL,
+    worker_id text,
+    lease_expires_at timestamp with time zone,
+    fencing_token bigint DEFAULT 0 NOT NULL,
+    expiries integer DEFAULT 0 NOT NULL,
+    last_status integer,
+    last_error text,
+    dead_reason text,
+    dead_at timestamp with time zone,
+    discarded_at timestamp with time zone,
+    replay_id uuid,
+    moved_in xid8 DEFAULT pg_current_xact_id() NOT NULL,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    updated_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    "position" bigint,
+    is_ordered boolean DEFAULT false NOT NULL,
+    tenant text COLLATE pg_catalog."C",
+    CONSTRAINT budget_in_count CHECK (((budget_start >= 0) AND (budget_start <= attempt_count))),
+    CONSTRAINT dead_says_why CHECK ((((current_state = 'DLQ'::text) = (dead_at IS NOT NULL)) AND ((dead_at IS NULL) = (dead_reason IS NULL)))),
+    CONSTRAINT discarded_is_dead CHECK (((discarded_at IS NULL) OR (dead_at IS NOT NULL))),
+    CONSTRAINT held_has_lease CHECK ((((current_state = ANY (ARRAY['ATTEMPTED'::text, 'LEASED'::text])) = (worker_id IS NOT NULL)) AND ((worker_id IS NULL) = (lease_expires_at IS NULL)))),
+    CONSTRAINT lane_known CHECK ((lane = ANY (ARRAY[0, 1, 2]))),
+    CONSTRAINT state_known CHECK ((current_state = ANY (ARRAY['ATTEMPTED'::text, 'DELIVERED'::text, 'DLQ'::text, 'ENCRYPTED'::text, 'LEASED'::text, 'RECEIVED'::text, 'RETRIED'::text]))),
+    CONSTRAINT unfinished_has_due CHECK (((current_state = ANY (ARRAY['ATTEMPTED'::text, 'ENCRYPTED'::text, 'LEASED'::text, 'RETRIED'::text])) = (next_attempt_at IS NOT NULL)))
+)
+WITH (autovacuum_vacuum_scale_factor='0.01', autovacuum_vacuum_threshold='1000', autovacuum_vacuum_cost_delay='0', autovacuum_analyze_scale_factor='0.05', fillfactor='50');
+ALTER TABLE ONLY webhook_deliveries
+    ADD CONSTRAINT webhook_deliveries_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_deliveries_dead ON webhook_deliveries USING btree (dead_at, id, last_status, last_error) WHERE (dead_at IS NOT NULL);
+CREATE INDEX webhook_deliveries_dead_of ON webhook_deliveries USING btree (subscription_id, dead_at, id, last_status, last_error) WHERE (dead_at IS NOT NULL);
+CREATE INDEX webhook_deliveries_dead_of_group ON webhook_deliveries USING btree (subscription_id, COALESCE(last_error, ''::text), COALESCE(last_status, 0), dead_at, id) INCLUDE (last_error, last_status) WHERE ((dead_at IS NOT NULL) AND (discarded_at IS NULL));
+CREATE INDEX webhook_deliveries_dead_of_tenant ON webhook_deliveries USING btree (tenant, dead_at, id, last_status, last_error) WHERE ((tenant IS NOT NULL) AND (dead_at IS NOT NULL));
+CREATE INDEX webhook_deliveries_due ON webhook_deliveries USING btree (subscription_id, lane, next_attempt_at) WHERE ((worker_id IS NULL) AND (next_attempt_at IS NOT NULL));
+CREATE INDEX webhook_deliveries_due_of_tenant ON webhook_deliveries USING btree (tenant, subscription_id, next_attempt_at) WHERE ((tenant IS NOT NULL) AND (worker_id IS NULL) AND (next_attempt_at IS NOT NULL));
+CREATE INDEX webhook_deliveries_failed ON webhook_deliveries USING btree (id, last_status, last_error) WHERE (last_error IS NOT NULL);
+CREATE INDEX webhook_deliveries_failed_of ON webhook_deliveries USING btree (subscription_id, id, last_status, last_error) WHERE (last_error IS NOT NULL);
+CREATE INDEX webhook_deliveries_failed_of_tenant ON webhook_deliveries USING btree (tenant, id, last_status, last_error) WHERE ((tenant IS NOT NULL) AND (last_error IS NOT NULL));
+CREATE INDEX webhook_deliveries_held_of ON webhook_deliveries USING btree (subscription_id, id) WHERE (worker_id IS NOT NULL);
+CREATE INDEX webhook_deliveries_held_of_tenant ON webhook_deliveries USING btree (tenant) WHERE ((tenant IS NOT NULL) AND (worker_id IS NOT NULL));
+CREATE INDEX webhook_deliveries_in_order ON webhook_deliveries USING btree (subscription_id, "position", id) WHERE (is_ordered AND (next_attempt_at IS NOT NULL));
+CREATE INDEX webhook_deliveries_next_of_tenant ON webhook_deliveries USING btree (COALESCE(tenant, ''::text), next_attempt_at) WHERE ((COALESCE(tenant, ''::text) <> ''::text) AND (COALESCE(worker_id, ''::text) = ''::text) AND (next_attempt_at IS NOT NULL));
+CREATE UNIQUE INDEX webhook_deliveries_of_event ON webhook_deliveries USING btree (event_id, subscription_id);
+CREATE INDEX webhook_deliveries_of_replay ON webhook_deliveries USING btree (replay_id, id) WHERE (replay_id IS NOT NULL);
+CREATE INDEX webhook_deliveries_of_subscription ON webhook_deliveries USING btree (subscription_id, id);
+CREATE INDEX webhook_deliveries_of_tenant ON webhook_deliveries USING btree (tenant, id) WHERE (tenant IS NOT NULL);
+CREATE INDEX webhook_deliveries_own ON webhook_deliveries USING btree (id) WHERE (event_type ~~ 'fencepost.%'::text);
+CREATE INDEX webhook_deliveries_waiting_of_tenant ON webhook_deliveries USING btree (tenant, id) WHERE ((tenant IS NOT NULL) AND (worker_id IS NULL) AND (next_attempt_at IS NOT NULL));
+CREATE STATISTICS webhook_deliveries_owner (dependencies) ON subscription_id, tenant FROM webhook_deliveries;
+CREATE TRIGGER webhook_deliveries_legal_end BEFORE DELETE ON webhook_deliveries FOR EACH ROW WHEN ((old.current_state <> ALL (ARRAY['DELIVERED'::text, 'DLQ'::text]))) EXECUTE FUNCTION webhook_refuse_move();
+ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_end;
+CREATE TRIGGER webhook_deliveries_legal_move AFTER UPDATE ON webhook_deliveries FOR EACH ROW WHEN ((((((((old.current_state || '>'::text) || new.current_state) || '+'::text) || ((new.seq - old.seq))::text) <> ALL ('{ATTEMPTED>DELIVERED+1,ATTEMPTED>DLQ+2,ATTEMPTED>RETRIED+2,DELIVERED>RETRIED+2,DLQ>DLQ+2,DLQ>RETRIED+2,ENCRYPTED>DLQ+2,ENCRYPTED>LEASED+1,LEASED>ATTEMPTED+1,LEASED>DLQ+2,LEASED>RETRIED+2,RECEIVED>ENCRYPTED+1,RETRIED>DLQ+2,RETRIED>LEASED+1,RETRIED>RETRIED+2}'::text[])) AND ((new.current_state <> old.current_state) OR (new.seq <> old.seq))) OR (new.fencing_token <> (old.fencing_token + (((new.current_state = 'LEASED'::text) AND (old.current_state <> 'LEASED'::text)))::integer)) OR (new.attempt_count <> (old.attempt_count + (((new.current_state = 'ATTEMPTED'::text) AND (old.current_state <> 'ATTEMPTED'::text)))::integer)) OR (new.worker_id <> old.worker_id))) EXECUTE FUNCTION webhook_refuse_move();
+ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_move;
+CREATE TRIGGER webhook_deliveries_legal_start BEFORE INSERT ON webhook_deliveries FOR EACH ROW WHEN (((new.current_state <> ALL (ARRAY['ENCRYPTED'::text, 'RECEIVED'::text])) OR (new.attempt_count <> 0) OR (new.fencing_token <> 0) OR (new.budget_start <> 0) OR (new.expiries <> 0) OR (new.seq <>
+        CASE new.current_state
+            WHEN 'RECEIVED'::text THEN 1
+            ELSE 2
+        END))) EXECUTE FUNCTION webhook_refuse_move();
+ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_start;
+CREATE TRIGGER webhook_deliveries_legal_values AFTER UPDATE OF budget_start, id, event_id, subscription_id, event_type, created_at ON webhook_deliveries FOR EACH ROW WHEN (((new.budget_start < old.budget_start) OR (new.id <> old.id) OR (new.event_id <> old.event_id) OR (new.subscription_id <> old.subscription_id) OR (new.event_type <> old.event_type) OR (new.created_at <> old.created_at))) EXECUTE FUNCTION webhook_refuse_move();
+ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_values;
+CREATE TRIGGER webhook_deliveries_replayed AFTER UPDATE ON webhook_deliveries FOR EACH ROW WHEN (((old.replay_id IS NOT NULL) AND (new.worker_id IS NULL) AND ((new.current_state <> old.current_state) OR (new.replay_id IS DISTINCT FROM old.replay_id)))) EXECUTE FUNCTION webhook_note_replayed();
+ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_replayed;
+CREATE TRIGGER webhook_durable BEFORE UPDATE OF attempt_count, last_status ON webhook_deliveries FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
+ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_durable;
+GRANT SELECT,INSERT ON TABLE webhook_deliveries TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_deliveries TO fencepost_dashboard;
+GRANT UPDATE (current_state, seq, max_attempts, budget_start, first_attempt_at, next_attempt_at, lane, expiries, dead_reason, dead_at, discarded_at, replay_id, moved_in, updated_at, is_ordered)
+    ON TABLE webhook_deliveries TO fencepost_dashboard;
+GRANT UPDATE (current_state, seq, attempt_count, max_attempts, budget_start, first_attempt_at, next_attempt_at, lane, worker_id, lease_expires_at, fencing_token, expiries, last_status, last_error, dead_reason, dead_at, discarded_at, replay_id, moved_in, updated_at, is_ordered)
+    ON TABLE webhook_deliveries TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_deliveries AS
+ SELECT id,
+    event_id,
+    subscription_id,
+    event_type,
+    current_state,
+    seq,
+    attempt_count,
+    max_attempts,
+    budget_start,
+    first_attempt_at,
+    next_attempt_at,
+    lane,
+    worker_id,
+    lease_expires_at,
+    fencing_token,
+    expiries,
+    last_status,
+    last_error,
+    dead_reason,
+    dead_at,
+    discarded_at,
+    replay_id,
+    moved_in,
+    created_at,
+    updated_at,
+    "position",
+    is_ordered,
+    tenant
+   FROM webhook_deliveries
+  WHERE (tenant = fencepost_tenant())
+  WITH CASCADED CHECK OPTION;
+ALTER TABLE ONLY public_fencepost_tenant.webhook_deliveries ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_deliveries TO fencepost_tenant;
+GRANT UPDATE (current_state, seq, max_attempts, budget_start, first_attempt_at, next_attempt_at, lane, expiries, dead_reason, dead_at, discarded_at, replay_id, moved_in, updated_at, is_ordered)
+    ON TABLE public_fencepost_tenant.webhook_deliveries TO fencepost_tenant;
+
+
+-- Raises the error for an illegal move. The triggers' WHEN clauses do the checking.
+CREATE FUNCTION webhook_refuse_move() RETURNS trigger
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    IF TG_OP <> 'UPDATE' AND current_setting('role') = 'fencepost_owner' AND current_setting('fencepost.moving', true) = 'on'
+       AND coalesce(NEW.worker_id, OLD.worker_id) IS NULL THEN
+        RETURN coalesce(NEW, OLD);
+    END IF;
+    IF TG_OP = 'INSERT' THEN
+        RAISE EXCEPTION 'a delivery cannot begin as % (seq %, attempt_count %, fencing_token %)',
+            NEW.current_state, NEW.seq, NEW.attempt_count, NEW.fencing_token
+            USING ERRCODE = 'check_violation', CONSTRAINT = TG_NAME, TABLE = TG_TABLE_NAME;
+    END IF;
+    IF TG_OP = 'DELETE' THEN
+        RAISE EXCEPTION 'delivery % is %: only a finished one may be deleted', OLD.id, OLD.current_state
+            USING ERRCODE = 'check_violation', CONSTRAINT = TG_NAME, TABLE = TG_TABLE_NAME;
+    END IF;
+    RAISE EXCEPTION 'illegal move of delivery %: % -> %, seq % -> %, fencing_token % -> %, attempt_count % -> %, worker_id % -> %',
+        OLD.id, OLD.current_state, NEW.current_state, OLD.seq, NEW.seq, OLD.fencing_token, NEW.fencing_token,
+        OLD.attempt_count, NEW.attempt_count, coalesce(OLD.worker_id, '-'), coalesce(NEW.worker_id, '-')
+        USING ERRCODE = 'check_violation', CONSTRAINT = TG_NAME, TABLE = TG_TABLE_NAME;
+END $$;
+
+
+-- A subscription's rate limit state. A claim locks the row, so that one worker at a time applies its limits and order.
+CREATE TABLE webhook_flows (
+    subscription_id uuid NOT NULL,
+    version bigint DEFAULT 0 NOT NULL,
+    tokens double precision DEFAULT 1 NOT NULL,
+    refilled_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
+)
+WITH (fillfactor='50');
+ALTER TABLE ONLY webhook_flows
+    ADD CONSTRAINT webhook_flows_pkey PRIMARY KEY (subscription_id);
+ALTER TABLE ONLY webhook_flows
+    ADD CONSTRAINT webhook_flows_subscription_id_fkey FOREIGN KEY (subscription_id) REFERENCES webhook_subscriptions(id);
+GRANT SELECT ON TABLE webhook_flows TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_flows TO fencepost_dashboard;
+GRANT UPDATE (version, tokens, refilled_at)
+    ON TABLE webhook_flows TO fencepost_worker;
+
+
+-- Keeps a row of webhook_flows for each subscription that has a tenant, a limit or an order.
+CREATE FUNCTION webhook_keep_flow() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    IF NEW.tenant <> '*' OR NEW.removed_at IS NULL
+       AND (NEW.ordered OR NEW.max_in_flight IS NOT NULL OR NEW.rate_limit_per_second IS NOT NULL) THEN
+        INSERT INTO webhook_flows (subscription_id) VALUES (NEW.id) ON CONFLICT (subscription_id) DO NOTHING;
+    ELSE
+        DELETE FROM webhook_flows WHERE subscription_id = NEW.id;
+    END IF;
+    IF NEW.ordered AND (TG_OP = 'INSERT' OR NOT OLD.ordered) THEN
+        PERFORM pg_advisory_xact_lock(hashtextextended('webhook_fan_out', 0));
+        UPDATE webhook_deliveries SET is_ordered = true
+         WHERE subscription_id = NEW.id AND NOT is_ordered
+           AND current_state IN ('ENCRYPTED', 'RETRIED', 'LEASED', 'ATTEMPTED');
+    END IF;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_keep_flow() FROM PUBLIC;
+
+
+-- The same for a tenant, with the subscription after which its next turn starts.
+CREATE TABLE webhook_tenant_flows (
+    tenant text NOT NULL COLLATE pg_catalog."C",
+    version bigint DEFAULT 0 NOT NULL,
+    tokens double precision DEFAULT 1 NOT NULL,
+    refilled_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    served uuid
+)
+WITH (fillfactor='50');
+ALTER TABLE ONLY webhook_tenant_flows
+    ADD CONSTRAINT webhook_tenant_flows_pkey PRIMARY KEY (tenant);
+ALTER TABLE ONLY webhook_tenant_flows
+    ADD CONSTRAINT webhook_tenant_flows_tenant_fkey FOREIGN KEY (tenant) REFERENCES webhook_tenants(id) ON DELETE CASCADE;
+GRANT SELECT ON TABLE webhook_tenant_flows TO fencepost_worker;
+GRANT UPDATE (version, tokens, refilled_at, served)
+    ON TABLE webhook_tenant_flows TO fencepost_worker;
+
+
+-- Adds that row for a new tenant.
+CREATE FUNCTION webhook_add_tenant_flow() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    INSERT INTO webhook_tenant_flows (tenant) VALUES (NEW.id);
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_add_tenant_flow() FROM PUBLIC;
+
+
+-- Encrypted results of transformations, so that retries send the same bytes.
+CREATE TABLE webhook_bodies (
+    delivery_id uuid NOT NULL,
+    event_id uuid NOT NULL,
+    content_type text NOT NULL,
+    sealed bytea NOT NULL
+);
+ALTER TABLE ONLY webhook_bodies ALTER COLUMN sealed SET STORAGE EXTERNAL;
+ALTER TABLE ONLY webhook_bodies
+    ADD CONSTRAINT webhook_bodies_pkey PRIMARY KEY (delivery_id);
+CREATE INDEX webhook_bodies_of_event ON webhook_bodies USING btree (event_id);
+ALTER TABLE ONLY webhook_bodies
+    ADD CONSTRAINT body_of_payload FOREIGN KEY (event_id) REFERENCES webhook_payloads(event_id) ON DELETE CASCADE;
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_bodies TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_bodies TO fencepost_dashboard;
+GRANT UPDATE (content_type, sealed)
+    ON TABLE webhook_bodies TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_bodies AS
+ SELECT delivery_id,
+    event_id,
+    content_type,
+    sealed
+   FROM webhook_bodies r
+  WHERE ( SELECT true
+           FROM public_fencepost_tenant.webhook_deliveries d
+          WHERE (d.id = r.delivery_id));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_bodies TO fencepost_tenant;
+
+
+-- Encrypted responses of receivers; by default only the failures.
+CREATE TABLE webhook_responses (
+    delivery_id uuid NOT NULL,
+    attempt integer NOT NULL,
+    sealed bytea NOT NULL,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
+);
+ALTER TABLE ONLY webhook_responses
+    ADD CONSTRAINT webhook_responses_pkey PRIMARY KEY (delivery_id, attempt);
+GRANT INSERT ON TABLE webhook_responses TO fencepost_worker;
+GRANT SELECT,DELETE ON TABLE webhook_responses TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_responses AS
+ SELECT delivery_id,
+    attempt,
+    sealed,
+    created_at
+   FROM webhook_responses r
+  WHERE ( SELECT true
+           FROM public_fencepost_tenant.webhook_deliveries d
+          WHERE (d.id = r.delivery_id));
+GRANT SELECT,DELETE ON TABLE public_fencepost_tenant.webhook_responses TO fencepost_tenant;
+
+
+-- Returns a delivery's error class. For dashboards of 0.3.0, token_unavailable is stored as http_5xx without a status.
+CREATE FUNCTION webhook_error(last_error text, last_status integer) RETURNS text
+    LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    AS $$ SELECT CASE WHEN last_error = 'http_5xx' AND coalesce(last_status, 0) = 0 THEN 'token_unavailable' ELSE last_error END $$;
+
+
+-- One row for each start of a worker, with its last heartbeat.
+CREATE TABLE webhook_workers (
+    worker_id text NOT NULL,
+    node text NOT NULL,
+    version text NOT NULL,
+    transport text NOT NULL,
+    concurrency integer NOT NULL,
+    in_flight integer DEFAULT 0 NOT NULL,
+    state text DEFAULT 'running'::text NOT NULL,
+    started_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    beat_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    attempts_per_minute double precision,
+    p95_ms double precision,
+    trouble text,
+    trouble_since timestamp with time zone,
+    clock_ahead double precision,
+    key_checks text[],
+    CONSTRAINT webhook_workers_state_check CHECK ((state = ANY (ARRAY['running'::text, 'draining'::text, 'stopped'::text])))
+);
+ALTER TABLE ONLY webhook_workers
+    ADD CONSTRAINT webhook_workers_pkey PRIMARY KEY (worker_id);
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_workers TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_workers TO fencepost_dashboard;
+GRANT UPDATE (in_flight, state, beat_at, attempts_per_minute, p95_ms, trouble, trouble_since, clock_ahead)
+    ON TABLE webhook_workers TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_workers AS
+ SELECT NULL::text AS worker_id,
+    NULL::text AS node,
+    NULL::text AS trouble,
+    state,
+    started_at,
+    beat_at
+   FROM webhook_workers;
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_workers TO fencepost_tenant;
+
+
+-- Rows that the database refused to write. They are retried later, so that the rest of their batch goes on.
+CREATE TABLE webhook_refused_rows (
+    step text NOT NULL,
+    id uuid NOT NULL,
+    error text NOT NULL,
+    since timestamp with time zone NOT NULL,
+    refused_at timestamp with time zone NOT NULL,
+    retry_at timestamp with time zone NOT NULL,
+    bulk_ids uuid[] DEFAULT '{}'::uuid[] NOT NULL,
+    is_locked boolean DEFAULT false NOT NULL
+);
+ALTER TABLE ONLY webhook_refused_rows
+    ADD CONSTRAINT webhook_refused_rows_pkey PRIMARY KEY (step, id);
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_refused_rows TO fencepost_worker;
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_refused_rows TO fencepost_dashboard;
+GRANT UPDATE (error, refused_at, retry_at, bulk_ids, is_locked)
+    ON TABLE webhook_refused_rows TO fencepost_dashboard;
+GRANT UPDATE (error, refused_at, retry_at, bulk_ids, is_locked)
+    ON TABLE webhook_refused_rows TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_refused_rows AS
+ SELECT step,
+    id,
+    error,
+    since,
+    refused_at,
+    retry_at,
+    bulk_ids,
+    is_locked
+   FROM webhook_refused_rows
+  WHERE false;
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_refused_rows TO fencepost_tenant;

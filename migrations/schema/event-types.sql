@@ -1,0 +1,146 @@
+-- Written by `make docs`, for reading. To change the schema, add a migration.
+
+-- The event catalogue. json rather than jsonb keeps the author's order of keys.
+CREATE TABLE webhook_event_types (
+    name text NOT NULL COLLATE pg_catalog."C",
+    description text DEFAULT ''::text NOT NULL,
+    group_name text DEFAULT ''::text NOT NULL,
+    example json,
+    schema json,
+    validation text DEFAULT 'off'::text NOT NULL,
+    deprecated boolean DEFAULT false NOT NULL,
+    updated_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    CONSTRAINT validation_known CHECK ((validation = ANY (ARRAY['off'::text, 'note'::text, 'refuse'::text]))),
+    CONSTRAINT validation_needs_schema CHECK (((validation = 'off'::text) OR (schema IS NOT NULL)))
+);
+ALTER TABLE ONLY webhook_event_types
+    ADD CONSTRAINT webhook_event_types_pkey PRIMARY KEY (name);
+CREATE INDEX webhook_event_types_checked ON webhook_event_types USING btree (validation, name) WHERE (validation <> 'off'::text);
+CREATE TRIGGER webhook_event_types_version BEFORE INSERT OR DELETE OR UPDATE ON webhook_event_types FOR EACH STATEMENT EXECUTE FUNCTION webhook_change_catalogue_version();
+GRANT SELECT ON TABLE webhook_event_types TO fencepost_worker;
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_event_types TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_event_types AS
+ SELECT name,
+    description,
+    group_name,
+    example,
+    schema,
+    validation,
+    deprecated,
+    updated_at
+   FROM webhook_event_types;
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_event_types TO fencepost_tenant;
+
+
+-- A random version, under which producers cache schemas.
+CREATE TABLE webhook_catalogue_version (
+    version uuid NOT NULL
+);
+ALTER TABLE ONLY webhook_catalogue_version
+    ADD CONSTRAINT webhook_catalogue_version_pkey PRIMARY KEY (version);
+
+
+-- Replaces that version at every edit.
+CREATE FUNCTION webhook_change_catalogue_version() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    UPDATE webhook_catalogue_version SET version = gen_random_uuid();
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_change_catalogue_version() FROM PUBLIC;
+
+
+-- Returns the version if any type refuses invalid payloads, and this type's schema if it does.
+CREATE FUNCTION webhook_refusing_schema(event_type text, OUT version text, OUT schema text) RETURNS record
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    SELECT v.version INTO version FROM webhook_catalogue_version v
+     WHERE EXISTS (SELECT FROM webhook_event_types t WHERE t.validation = 'refuse');
+    IF event_type IS NOT NULL THEN
+        SELECT t.schema INTO schema FROM webhook_event_types t WHERE t.name = event_type AND t.validation = 'refuse';
+    END IF;
+END $$;
+REVOKE ALL ON FUNCTION webhook_refusing_schema(event_type text, OUT version text, OUT schema text) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_refusing_schema(event_type text, OUT version text, OUT schema text) TO fencepost_producer;
+GRANT ALL ON FUNCTION webhook_refusing_schema(event_type text, OUT version text, OUT schema text) TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_refusing_schema(event_type text, OUT version text, OUT schema text) TO fencepost_tenant;
+
+
+-- Events whose schema check is still to run. Fan-out only queues it, since a payload can make it slow.
+CREATE TABLE webhook_unchecked_events (
+    event_id uuid NOT NULL,
+    due_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    is_slow boolean DEFAULT false NOT NULL
+);
+ALTER TABLE ONLY webhook_unchecked_events
+    ADD CONSTRAINT webhook_unchecked_events_pkey PRIMARY KEY (event_id);
+ALTER TABLE ONLY webhook_unchecked_events
+    ADD CONSTRAINT unchecked_event FOREIGN KEY (event_id) REFERENCES webhook_events(id) ON DELETE CASCADE;
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_unchecked_events TO fencepost_worker;
+GRANT UPDATE (due_at, is_slow)
+    ON TABLE webhook_unchecked_events TO fencepost_worker;
+
+
+-- Why an event does not fit its schema. The message has nothing of the payload.
+CREATE TABLE webhook_schema_findings (
+    event_id uuid NOT NULL,
+    event_type text NOT NULL COLLATE pg_catalog."C",
+    message text NOT NULL,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
+);
+ALTER TABLE ONLY webhook_schema_findings
+    ADD CONSTRAINT webhook_schema_findings_pkey PRIMARY KEY (event_id);
+CREATE INDEX webhook_schema_findings_of_type ON webhook_schema_findings USING btree (event_type, event_id);
+ALTER TABLE ONLY webhook_schema_findings
+    ADD CONSTRAINT finding_of_event FOREIGN KEY (event_id) REFERENCES webhook_events(id) ON DELETE CASCADE;
+GRANT INSERT ON TABLE webhook_schema_findings TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_schema_findings TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_schema_findings AS
+ SELECT event_id,
+    event_type,
+    message,
+    created_at
+   FROM webhook_schema_findings
+  WHERE false;
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_schema_findings TO fencepost_tenant;
+
+
+-- When each event type was last published.
+CREATE TABLE webhook_published_types (
+    name text NOT NULL COLLATE pg_catalog."C",
+    last_published_at timestamp with time zone NOT NULL
+);
+ALTER TABLE ONLY webhook_published_types
+    ADD CONSTRAINT webhook_published_types_pkey PRIMARY KEY (name);
+GRANT SELECT ON TABLE webhook_published_types TO fencepost_dashboard;
+GRANT SELECT,INSERT ON TABLE webhook_published_types TO fencepost_worker;
+GRANT UPDATE (last_published_at)
+    ON TABLE webhook_published_types TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_published_types AS
+ SELECT name,
+    last_published_at
+   FROM webhook_published_types
+  WHERE false;
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_published_types TO fencepost_tenant;
+
+
+-- The positions of the scans that fill that table. The later ones find events that were committed late.
+CREATE TABLE webhook_type_passes (
+    lag interval NOT NULL,
+    last_id uuid NOT NULL
+);
+ALTER TABLE ONLY webhook_type_passes
+    ADD CONSTRAINT webhook_type_passes_pkey PRIMARY KEY (lag);
+GRANT SELECT ON TABLE webhook_type_passes TO fencepost_worker;
+GRANT UPDATE (last_id)
+    ON TABLE webhook_type_passes TO fencepost_worker;

@@ -1,0 +1,231 @@
+-- Written by `make docs`, for reading. To change the schema, add a migration.
+
+-- One row for each published event.
+--   sealed_by             who encrypted the payload; NULL while it waits in clear in an outbox
+--   only_subscription_id  the event goes to this subscription alone
+--   written_in            the publishing transaction, recorded only while somebody listens
+CREATE TABLE webhook_events (
+    id uuid NOT NULL,
+    event_type text NOT NULL,
+    content_type text NOT NULL,
+    payload_bytes integer NOT NULL,
+    idempotency_key text,
+    node text NOT NULL,
+    sealed_by text,
+    only_subscription_id uuid,
+    erased_at timestamp with time zone,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    traceparent text DEFAULT "substring"(current_setting('fencepost.traceparent'::text, true), '^(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?=-|$)'::text),
+    tenant text COLLATE pg_catalog."C",
+    written_in bigint DEFAULT 
+CASE
+    WHEN ((pg_sequence_last_value('webhook_listened_until'::regclass))::double precision > date_part('epoch'::text, now())) THEN ((pg_current_xact_id())::text)::bigint
+    ELSE NULL::bigint
+END,
+    CONSTRAINT webhook_events_payload_bytes_check CHECK ((payload_bytes >= 0)),
+    CONSTRAINT webhook_events_sealed_by_check CHECK ((sealed_by = ANY (ARRAY['producer'::text, 'fan-out'::text])))
+);
+ALTER TABLE webhook_events
+    ADD CONSTRAINT event_type_form CHECK (((length(event_type) <= 128) AND (event_type ~ '^[A-Za-z0-9_:-]+([./][A-Za-z0-9_:-]+)*$'::text))) NOT VALID;
+ALTER TABLE ONLY webhook_events
+    ADD CONSTRAINT webhook_events_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_events_erased ON webhook_events USING btree (id) WHERE (erased_at IS NOT NULL);
+CREATE INDEX webhook_events_of_tenant ON webhook_events USING btree (tenant, id) WHERE (tenant IS NOT NULL);
+CREATE INDEX webhook_events_own ON webhook_events USING btree (id) WHERE ((tenant IS NULL) AND (event_type ~~ 'fencepost.%'::text));
+CREATE INDEX webhook_events_written ON webhook_events USING btree (written_in, id) WHERE (written_in IS NOT NULL);
+CREATE TRIGGER webhook_durable BEFORE INSERT ON webhook_events FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
+ALTER TABLE webhook_events ENABLE ALWAYS TRIGGER webhook_durable;
+CREATE TRIGGER webhook_events_references BEFORE UPDATE OF erased_at ON webhook_events FOR EACH ROW EXECUTE FUNCTION webhook_erase_references();
+CREATE TRIGGER webhook_events_shared BEFORE UPDATE OF erased_at ON webhook_events FOR EACH ROW WHEN ((fencepost_tenant() IS NOT NULL)) EXECUTE FUNCTION webhook_keep_shared_payload();
+GRANT SELECT ON TABLE webhook_events TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_events TO fencepost_dashboard;
+GRANT UPDATE (erased_at)
+    ON TABLE webhook_events TO fencepost_dashboard;
+GRANT UPDATE (sealed_by)
+    ON TABLE webhook_events TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_events AS
+ SELECT id,
+    event_type,
+    content_type,
+    payload_bytes,
+    idempotency_key,
+    ''::text AS node,
+    sealed_by,
+    erased_at,
+    created_at,
+    traceparent,
+    tenant,
+    only_subscription_id,
+    written_in
+   FROM webhook_events e
+  WHERE ((tenant = fencepost_tenant()) AND ((only_subscription_id IS NULL) OR ( SELECT true
+           FROM public_fencepost_tenant.webhook_subscriptions s
+          WHERE (s.id = e.only_subscription_id))));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_events TO fencepost_tenant;
+GRANT UPDATE (erased_at)
+    ON TABLE public_fencepost_tenant.webhook_events TO fencepost_tenant;
+
+
+-- Encrypted payloads, kept apart so that lists of events do not read them.
+CREATE TABLE webhook_payloads (
+    event_id uuid NOT NULL,
+    key_id text NOT NULL,
+    sealed bytea NOT NULL
+);
+ALTER TABLE ONLY webhook_payloads ALTER COLUMN sealed SET STORAGE EXTERNAL;
+ALTER TABLE ONLY webhook_payloads
+    ADD CONSTRAINT webhook_payloads_pkey PRIMARY KEY (event_id);
+GRANT SELECT,INSERT ON TABLE webhook_payloads TO fencepost_worker;
+GRANT SELECT,DELETE ON TABLE webhook_payloads TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_payloads AS
+ SELECT event_id,
+    key_id,
+    sealed
+   FROM webhook_payloads r
+  WHERE ( SELECT true
+           FROM public_fencepost_tenant.webhook_events e
+          WHERE (e.id = r.event_id));
+GRANT SELECT,DELETE ON TABLE public_fencepost_tenant.webhook_payloads TO fencepost_tenant;
+
+
+-- An event's references, such as an order number: in clear from SQL until fan-out, otherwise encrypted.
+CREATE TABLE webhook_references (
+    event_id uuid NOT NULL,
+    clear jsonb,
+    sealed bytea,
+    retry_at timestamp with time zone,
+    CONSTRAINT clear_or_sealed CHECK (((clear IS NULL) <> (sealed IS NULL)))
+);
+ALTER TABLE ONLY webhook_references
+    ADD CONSTRAINT webhook_references_pkey PRIMARY KEY (event_id);
+CREATE INDEX webhook_references_missed ON webhook_references USING btree (retry_at) WHERE (retry_at IS NOT NULL);
+GRANT SELECT ON TABLE webhook_references TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_references TO fencepost_dashboard;
+GRANT UPDATE (clear, sealed, retry_at)
+    ON TABLE webhook_references TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_references AS
+ SELECT event_id,
+    clear,
+    sealed,
+    retry_at
+   FROM webhook_references r
+  WHERE ( SELECT true
+           FROM public_fencepost_tenant.webhook_events e
+          WHERE (e.id = r.event_id));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_references TO fencepost_tenant;
+
+
+-- Keyed hashes for the search, two for each reference: of "4711" and of "order:4711".
+CREATE TABLE webhook_reference_hashes (
+    hash uuid NOT NULL,
+    event_id uuid NOT NULL,
+    tenant text COLLATE pg_catalog."C"
+);
+ALTER TABLE ONLY webhook_reference_hashes
+    ADD CONSTRAINT webhook_reference_hashes_pkey PRIMARY KEY (hash, event_id);
+CREATE INDEX webhook_reference_hashes_of_event ON webhook_reference_hashes USING btree (event_id);
+CREATE INDEX webhook_reference_hashes_of_tenant ON webhook_reference_hashes USING btree (tenant, hash, event_id) WHERE (tenant IS NOT NULL);
+ALTER TABLE ONLY webhook_reference_hashes
+    ADD CONSTRAINT hash_has_reference FOREIGN KEY (event_id) REFERENCES webhook_references(event_id) ON DELETE CASCADE;
+GRANT SELECT,INSERT ON TABLE webhook_reference_hashes TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_reference_hashes TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_reference_hashes AS
+ SELECT hash,
+    event_id,
+    tenant
+   FROM webhook_reference_hashes r
+  WHERE ((tenant = fencepost_tenant()) AND ( SELECT true
+           FROM public_fencepost_tenant.webhook_events e
+          WHERE (e.id = r.event_id)));
+ALTER TABLE ONLY public_fencepost_tenant.webhook_reference_hashes ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_reference_hashes TO fencepost_tenant;
+
+
+-- The keys of those hashes, encrypted with the payload keys so that a rotation changes no hash.
+CREATE TABLE webhook_reference_keys (
+    id uuid NOT NULL,
+    sealed bytea NOT NULL
+);
+ALTER TABLE ONLY webhook_reference_keys
+    ADD CONSTRAINT webhook_reference_keys_pkey PRIMARY KEY (id);
+GRANT SELECT,INSERT ON TABLE webhook_reference_keys TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_reference_keys TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_reference_keys AS
+ SELECT id,
+    sealed
+   FROM webhook_reference_keys;
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_reference_keys TO fencepost_tenant;
+
+
+-- Deletes an event's references when it is erased. Skips the erasure if the event is not fanned out yet.
+CREATE FUNCTION webhook_erase_references() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    IF EXISTS (SELECT FROM webhook_tenant_outbox o WHERE o.event_id = NEW.id) THEN
+        RETURN NULL;   -- refused: fan-out would store its payload again
+    END IF;
+    DELETE FROM webhook_references r WHERE r.event_id = NEW.id;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_erase_references() FROM PUBLIC;
+
+
+-- Keeps a tenant from erasing a payload that a delivery to a subscription for every tenant still needs.
+CREATE FUNCTION webhook_keep_shared_payload() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    IF (SELECT bool_or(d.current_state <> 'DELIVERED' AND d.discarded_at IS NULL)
+          FROM (SELECT * FROM webhook_deliveries WHERE event_id = NEW.id AND tenant IS NULL ORDER BY id FOR SHARE) d) THEN
+        RAISE object_in_use USING MESSAGE = format('Event %s is still needed; nothing was erased. Try again later.', NEW.id);
+    END IF;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_keep_shared_payload() FROM PUBLIC;
+
+
+-- Until when, in Unix time, events record written_in. A sequence, because older snapshots must see it too.
+CREATE SEQUENCE webhook_listened_until
+    START WITH 0
+    INCREMENT BY 1
+    MINVALUE 0
+    NO MAXVALUE
+    CACHE 1;
+
+
+-- Keeps events recording written_in for a day, and returns the last transaction that a poll of `fencepost listen` reads.
+CREATE FUNCTION webhook_listen(p_from bigint, p_xmax bigint) RETURNS bigint
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    SET enable_seqscan TO 'off'
+    SET jit TO 'off'
+    AS $$
+DECLARE
+    v_until bigint := date_part('epoch', now() + interval '24 hours');
+BEGIN
+    IF (SELECT last_value FROM webhook_listened_until) < v_until THEN
+        PERFORM setval('webhook_listened_until', v_until + 3600);
+    END IF;
+    IF p_from IS NULL THEN
+        RETURN (SELECT max(written_in) FROM webhook_events WHERE written_in < p_xmax);
+    END IF;
+    RETURN (SELECT max(written_in)
+              FROM (SELECT written_in FROM webhook_events WHERE written_in >= p_from AND written_in < p_xmax
+                     ORDER BY written_in LIMIT 20000) e);
+END $$;
+REVOKE ALL ON FUNCTION webhook_listen(p_from bigint, p_xmax bigint) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_listen(p_from bigint, p_xmax bigint) TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_listen(p_from bigint, p_xmax bigint) TO fencepost_tenant;

@@ -1,0 +1,320 @@
+-- Written by `make docs`, for reading. To change the schema, add a migration.
+
+-- The subscriptions that have failed since their last success.
+CREATE TABLE webhook_failing_subscriptions (
+    subscription_id uuid NOT NULL,
+    since timestamp with time zone NOT NULL
+);
+ALTER TABLE ONLY webhook_failing_subscriptions
+    ADD CONSTRAINT webhook_failing_subscriptions_pkey PRIMARY KEY (subscription_id);
+ALTER TABLE ONLY webhook_failing_subscriptions
+    ADD CONSTRAINT webhook_failing_subscriptions_subscription_id_fkey FOREIGN KEY (subscription_id) REFERENCES webhook_subscriptions(id);
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_failing_subscriptions TO fencepost_worker;
+GRANT SELECT,DELETE ON TABLE webhook_failing_subscriptions TO fencepost_dashboard;
+GRANT UPDATE (since)
+    ON TABLE webhook_failing_subscriptions TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_failing_subscriptions AS
+ SELECT subscription_id,
+    GREATEST(since, ( SELECT s.tenant_since
+           FROM public_fencepost_tenant.webhook_subscriptions s
+          WHERE (s.id = webhook_failing_subscriptions.subscription_id))) AS since
+   FROM webhook_failing_subscriptions
+  WHERE (subscription_id IN ( SELECT webhook_subscriptions.id
+           FROM public_fencepost_tenant.webhook_subscriptions));
+GRANT SELECT,DELETE ON TABLE public_fencepost_tenant.webhook_failing_subscriptions TO fencepost_tenant;
+
+
+-- When a subscription's last long run of failures ended.
+CREATE TABLE webhook_recoveries (
+    subscription_id uuid NOT NULL,
+    at timestamp with time zone NOT NULL
+);
+ALTER TABLE ONLY webhook_recoveries
+    ADD CONSTRAINT webhook_recoveries_pkey PRIMARY KEY (subscription_id);
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_recoveries TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_recoveries TO fencepost_dashboard;
+GRANT UPDATE (at)
+    ON TABLE webhook_recoveries TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_recoveries AS
+ SELECT subscription_id,
+    at
+   FROM webhook_recoveries r
+  WHERE ( SELECT true
+           FROM public_fencepost_tenant.webhook_subscriptions s
+          WHERE (s.id = r.subscription_id));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_recoveries TO fencepost_tenant;
+
+
+-- Why workers give a subscription's deliveries back. A row counts until its example delivery moves on.
+CREATE TABLE webhook_releases (
+    subscription_id uuid NOT NULL,
+    reason text NOT NULL,
+    message text,
+    example_id uuid NOT NULL,
+    seq integer NOT NULL,
+    due_at timestamp with time zone NOT NULL,
+    since timestamp with time zone NOT NULL,
+    noted_at timestamp with time zone NOT NULL
+);
+ALTER TABLE ONLY webhook_releases
+    ADD CONSTRAINT webhook_releases_pkey PRIMARY KEY (subscription_id, reason);
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_releases TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_releases TO fencepost_dashboard;
+GRANT UPDATE (message, example_id, seq, due_at, since, noted_at)
+    ON TABLE webhook_releases TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_releases AS
+ SELECT subscription_id,
+    reason,
+    NULL::text AS message,
+    example_id,
+    seq,
+    due_at,
+    since,
+    noted_at
+   FROM webhook_releases h
+  WHERE ( SELECT true
+           FROM public_fencepost_tenant.webhook_deliveries d
+          WHERE (d.id = h.example_id));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_releases TO fencepost_tenant;
+
+
+-- Deliveries that wait for a key. A row counts while its seq is the delivery's.
+CREATE TABLE webhook_keyless_deliveries (
+    delivery_id uuid NOT NULL,
+    seq integer NOT NULL,
+    why text NOT NULL,
+    since timestamp with time zone NOT NULL,
+    noted_at timestamp with time zone NOT NULL
+);
+ALTER TABLE ONLY webhook_keyless_deliveries
+    ADD CONSTRAINT webhook_keyless_deliveries_pkey PRIMARY KEY (delivery_id);
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_keyless_deliveries TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_keyless_deliveries TO fencepost_dashboard;
+GRANT UPDATE (seq, why, since, noted_at)
+    ON TABLE webhook_keyless_deliveries TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_keyless_deliveries AS
+ SELECT delivery_id,
+    seq,
+    why,
+    since,
+    noted_at
+   FROM webhook_keyless_deliveries
+  WHERE false;
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_keyless_deliveries TO fencepost_tenant;
+
+
+-- Which workers have slowed down for a subscription. Only pages read it; workers decide from memory.
+CREATE TABLE webhook_slowdowns (
+    subscription_id uuid NOT NULL,
+    worker_id text NOT NULL,
+    since timestamp with time zone NOT NULL,
+    share integer NOT NULL,
+    error text NOT NULL,
+    status integer,
+    has_retry_after boolean DEFAULT false NOT NULL,
+    noted_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
+);
+ALTER TABLE ONLY webhook_slowdowns
+    ADD CONSTRAINT webhook_slowdowns_pkey PRIMARY KEY (subscription_id, worker_id);
+CREATE INDEX webhook_slowdowns_of_worker ON webhook_slowdowns USING btree (worker_id);
+ALTER TABLE ONLY webhook_slowdowns
+    ADD CONSTRAINT slowdown_has_worker FOREIGN KEY (worker_id) REFERENCES webhook_workers(worker_id) ON DELETE CASCADE;
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_slowdowns TO fencepost_worker;
+GRANT UPDATE (since, share, error, status, has_retry_after, noted_at)
+    ON TABLE webhook_slowdowns TO fencepost_worker;
+
+
+-- Those of workers that have not stopped.
+CREATE VIEW webhook_reported_slowdowns AS
+ SELECT r.subscription_id,
+    r.since,
+    r.share,
+    r.error,
+    r.status,
+    r.has_retry_after,
+    r.noted_at,
+    w.beat_at
+   FROM (webhook_slowdowns r
+     JOIN webhook_workers w USING (worker_id))
+  WHERE (w.state <> 'stopped'::text);
+GRANT SELECT ON TABLE webhook_reported_slowdowns TO fencepost_dashboard;
+GRANT SELECT ON TABLE webhook_reported_slowdowns TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_reported_slowdowns AS
+ SELECT r.subscription_id,
+    GREATEST(r.since, s.tenant_since) AS since,
+    r.share,
+    r.error,
+    r.status,
+    r.has_retry_after,
+    r.noted_at,
+    r.beat_at
+   FROM (webhook_reported_slowdowns r
+     JOIN public_fencepost_tenant.webhook_subscriptions s ON ((s.id = r.subscription_id)));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_reported_slowdowns TO fencepost_tenant;
+
+
+-- Each subscription's next live delivery and next crash suspect.
+CREATE VIEW webhook_queue_heads AS
+ SELECT s.id AS subscription_id,
+    l.lane,
+    d.id,
+    d.next_attempt_at,
+    d.updated_at
+   FROM ((webhook_subscriptions s
+     CROSS JOIN ( VALUES (0), (2)) l(lane))
+     CROSS JOIN LATERAL ( SELECT d_1.id,
+            d_1.next_attempt_at,
+            d_1.updated_at
+           FROM webhook_deliveries d_1
+          WHERE ((d_1.worker_id IS NULL) AND (d_1.next_attempt_at IS NOT NULL) AND (d_1.subscription_id = s.id) AND (d_1.lane = l.lane))
+          ORDER BY d_1.next_attempt_at
+         LIMIT 1) d);
+GRANT SELECT ON TABLE webhook_queue_heads TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_queue_heads TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_queue_heads AS
+ SELECT subscription_id,
+    lane,
+    id,
+    next_attempt_at,
+    updated_at
+   FROM webhook_queue_heads h
+  WHERE ( SELECT true
+           FROM public_fencepost_tenant.webhook_deliveries d
+          WHERE (d.id = h.id));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_queue_heads TO fencepost_tenant;
+
+
+-- What holds up the deliveries of one tenant or, without a tenant, of all.
+CREATE VIEW webhook_obstacles AS
+ SELECT (NULL::text COLLATE "C") AS tenant,
+        CASE count(*)
+            WHEN 0 THEN 'no_worker'::text
+            ELSE 'kms_away'::text
+        END AS reason,
+    max(w.trouble) AS message
+   FROM webhook_workers w
+  WHERE ((w.state <> 'stopped'::text) AND (w.beat_at > (fencepost_now() - '00:00:30'::interval)))
+ HAVING (count(*) = count(w.trouble))
+UNION ALL
+ SELECT m.tenant,
+    'moving'::text AS reason,
+    NULL::text AS message
+   FROM ( SELECT r.tenant
+           FROM webhook_residents r
+          WHERE (r.state = ANY (ARRAY['arriving'::text, 'leaving'::text]))
+        UNION
+         SELECT p.tenant
+           FROM webhook_parcels p) m;
+GRANT SELECT ON TABLE webhook_obstacles TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_obstacles TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_obstacles AS
+ SELECT tenant,
+    reason,
+    NULL::text AS message
+   FROM webhook_obstacles
+  WHERE (fencepost_tenant() = COALESCE(tenant, fencepost_tenant()));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_obstacles TO fencepost_tenant;
+
+
+-- webhook_refused_rows under a name that tenants can read too.
+CREATE VIEW webhook_set_aside AS
+ SELECT step,
+    id,
+    since,
+    refused_at,
+    error
+   FROM webhook_refused_rows;
+GRANT SELECT ON TABLE webhook_set_aside TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_set_aside TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_set_aside AS
+ SELECT step,
+    id,
+    since,
+    refused_at,
+    ''::text AS error
+   FROM webhook_set_aside r
+  WHERE (( SELECT true
+           FROM public_fencepost_tenant.webhook_deliveries d
+          WHERE (d.id = r.id)) OR ( SELECT true
+           FROM public_fencepost_tenant.webhook_events e
+          WHERE (e.id = r.id)));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_set_aside TO fencepost_tenant;
+
+
+-- One row for each problem, from its first sighting. It opens if the problem lasts.
+CREATE TABLE webhook_alerts (
+    id uuid NOT NULL,
+    kind text NOT NULL,
+    subscription_id uuid NOT NULL,
+    value double precision NOT NULL,
+    note text,
+    since timestamp with time zone NOT NULL,
+    seen_at timestamp with time zone NOT NULL,
+    opened_at timestamp with time zone,
+    closed_at timestamp with time zone
+);
+ALTER TABLE ONLY webhook_alerts
+    ADD CONSTRAINT webhook_alerts_pkey PRIMARY KEY (id);
+CREATE UNIQUE INDEX webhook_alerts_once ON webhook_alerts USING btree (kind, subscription_id) WHERE (closed_at IS NULL);
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_alerts TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_alerts TO fencepost_dashboard;
+GRANT UPDATE (value, note, seen_at, opened_at, closed_at)
+    ON TABLE webhook_alerts TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_alerts AS
+ SELECT r.id,
+    r.kind,
+    r.subscription_id,
+    r.value,
+    r.since,
+    r.seen_at,
+    r.opened_at,
+    r.closed_at,
+        CASE
+            WHEN (r.kind = 'subscription.paused'::text) THEN fencepost_pause_reason(s.id, r.note)
+            ELSE r.note
+        END AS note
+   FROM (webhook_alerts r
+     JOIN public_fencepost_tenant.webhook_subscriptions s ON (((s.id = r.subscription_id) AND ((s.tenant_since IS NULL) OR (r.since >= s.tenant_since)))));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_alerts TO fencepost_tenant;
+
+
+-- When a worker last evaluated the alerts.
+CREATE TABLE webhook_alerts_evaluated (
+    is_only_row boolean DEFAULT true NOT NULL,
+    at timestamp with time zone,
+    CONSTRAINT webhook_alerts_evaluated_is_only_row_check CHECK (is_only_row)
+);
+ALTER TABLE ONLY webhook_alerts_evaluated
+    ADD CONSTRAINT webhook_alerts_evaluated_pkey PRIMARY KEY (is_only_row);
+GRANT SELECT ON TABLE webhook_alerts_evaluated TO fencepost_worker;
+GRANT UPDATE (at)
+    ON TABLE webhook_alerts_evaluated TO fencepost_worker;
+
+
+-- The pauses and failures that customers have been told of, so that each is told once.
+CREATE TABLE webhook_notices (
+    subscription_id uuid NOT NULL,
+    kind text NOT NULL,
+    since timestamp with time zone NOT NULL
+);
+ALTER TABLE ONLY webhook_notices
+    ADD CONSTRAINT webhook_notices_pkey PRIMARY KEY (subscription_id, kind);
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_notices TO fencepost_worker;

@@ -1,0 +1,286 @@
+-- Written by `make docs`, for reading. To change the schema, add a migration.
+
+-- An endpoint, the events it receives, and how they are sent. A removed one stays for its history.
+--   tenant               NULL for events without a tenant, '*' for those of every tenant
+--   event_type_patterns  event_types as LIKE patterns, unless it belongs to one tenant
+--   tenant_patterns      the same if it does; they are found by tenant, and stay out of the others' indexes
+--   former_types         its last 20 sets of patterns, for events that were published before an edit
+--   max_in_flight        may be stored negated: see webhook_negate_limit
+--   config_version       raised by every change to what is sent
+CREATE TABLE webhook_subscriptions (
+    id uuid NOT NULL,
+    name text NOT NULL,
+    endpoint_sealed bytea NOT NULL,
+    endpoint_origin text NOT NULL,
+    endpoint_masked text NOT NULL,
+    event_types text[] DEFAULT '{*}'::text[] NOT NULL,
+    event_type_patterns text[] DEFAULT '{%}'::text[] NOT NULL,
+    signature_scheme text DEFAULT 'standard'::text NOT NULL,
+    signature_header text,
+    headers_sealed bytea,
+    header_names text[] DEFAULT '{}'::text[] NOT NULL,
+    max_attempts integer DEFAULT 5 NOT NULL,
+    backoff_base_seconds double precision DEFAULT 15 NOT NULL,
+    backoff_cap_seconds double precision DEFAULT 3600 NOT NULL,
+    retry_preset text,
+    retry_statuses integer[] DEFAULT '{}'::integer[] NOT NULL,
+    no_retry_statuses integer[] DEFAULT '{}'::integer[] NOT NULL,
+    max_in_flight integer,
+    rate_limit_per_second double precision,
+    ordered boolean DEFAULT false NOT NULL,
+    state text DEFAULT 'active'::text NOT NULL,
+    paused_reason text,
+    paused_at timestamp with time zone,
+    resumed_at timestamp with time zone,
+    config_version integer DEFAULT 1 NOT NULL,
+    removed_at timestamp with time zone,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    updated_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    tenant text COLLATE pg_catalog."C",
+    tenant_patterns text[],
+    tenant_since timestamp with time zone,
+    filter text,
+    transform text,
+    keeps_bodies boolean DEFAULT false NOT NULL,
+    deadline_seconds double precision,
+    user_agent text,
+    success_statuses integer[] DEFAULT '{}'::integer[] NOT NULL,
+    success_text text,
+    failure_text text,
+    oauth2 jsonb,
+    oauth2_sealed bytea,
+    certificate_subject text,
+    certificate_expires_at timestamp with time zone,
+    certificate_sealed bytea,
+    types_since timestamp with time zone,
+    former_types jsonb,
+    CONSTRAINT paused_says_why CHECK (((state = 'paused'::text) = (paused_reason IS NOT NULL))),
+    CONSTRAINT webhook_subscriptions_backoff_base_seconds_check CHECK ((backoff_base_seconds > (0)::double precision)),
+    CONSTRAINT webhook_subscriptions_backoff_cap_seconds_check CHECK ((backoff_cap_seconds > (0)::double precision)),
+    CONSTRAINT webhook_subscriptions_max_attempts_check CHECK (((max_attempts >= 1) AND (max_attempts <= 1000))),
+    CONSTRAINT webhook_subscriptions_name_check CHECK ((name <> ''::text)),
+    CONSTRAINT webhook_subscriptions_rate_limit_per_second_check CHECK ((rate_limit_per_second > (0)::double precision)),
+    CONSTRAINT webhook_subscriptions_retry_preset_check CHECK ((retry_preset = ANY (ARRAY['standard-webhooks'::text, 'three-days'::text]))),
+    CONSTRAINT webhook_subscriptions_signature_scheme_check CHECK ((signature_scheme = ANY (ARRAY['standard'::text, 'stripe'::text, 'prefixed'::text, 'ed25519'::text]))),
+    CONSTRAINT webhook_subscriptions_state_check CHECK ((state = ANY (ARRAY['active'::text, 'paused'::text])))
+);
+ALTER TABLE ONLY webhook_subscriptions
+    ADD CONSTRAINT webhook_subscriptions_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_subscriptions_by_name ON webhook_subscriptions USING btree (name, id) WHERE (removed_at IS NULL);
+CREATE INDEX webhook_subscriptions_by_prefix ON webhook_subscriptions USING btree (lower(name) COLLATE "C") WHERE (removed_at IS NULL);
+CREATE INDEX webhook_subscriptions_certified ON webhook_subscriptions USING btree (certificate_expires_at) WHERE ((certificate_expires_at IS NOT NULL) AND (removed_at IS NULL));
+CREATE INDEX webhook_subscriptions_exact ON webhook_subscriptions USING gin (event_type_patterns) WITH (fastupdate=off) WHERE (removed_at IS NULL);
+CREATE INDEX webhook_subscriptions_filtered ON webhook_subscriptions USING btree (COALESCE(tenant, ''::text)) WHERE ((filter IS NOT NULL) AND (removed_at IS NULL));
+CREATE INDEX webhook_subscriptions_of_tenant ON webhook_subscriptions USING btree (tenant, id) WHERE (tenant IS NOT NULL);
+CREATE INDEX webhook_subscriptions_paused ON webhook_subscriptions USING btree (name, id) WHERE ((state = 'paused'::text) AND (removed_at IS NULL));
+CREATE INDEX webhook_subscriptions_retyped ON webhook_subscriptions USING btree (types_since) WHERE ((types_since IS NOT NULL) AND (tenant_patterns IS NULL));
+CREATE INDEX webhook_subscriptions_unowned ON webhook_subscriptions USING btree (id) WHERE ((COALESCE(tenant, '*'::text) = '*'::text) OR (tenant_since IS NOT NULL));
+CREATE INDEX webhook_subscriptions_wild ON webhook_subscriptions USING btree (id) WHERE ((removed_at IS NULL) AND fencepost_has_wildcard(event_type_patterns));
+CREATE TRIGGER webhook_subscriptions_flow AFTER INSERT OR UPDATE OF tenant, max_in_flight, rate_limit_per_second, ordered, removed_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_flow();
+CREATE TRIGGER webhook_subscriptions_limit BEFORE INSERT OR UPDATE ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_negate_limit();
+CREATE TRIGGER webhook_subscriptions_negated_flow AFTER UPDATE ON webhook_subscriptions FOR EACH ROW WHEN (((old.max_in_flight IS NULL) <> (new.max_in_flight IS NULL))) EXECUTE FUNCTION webhook_keep_flow();
+CREATE TRIGGER webhook_subscriptions_redirect AFTER UPDATE OF endpoint_sealed ON webhook_subscriptions FOR EACH ROW WHEN (((old.tenant_since IS NOT NULL) AND (new.endpoint_sealed <> old.endpoint_sealed) AND (CURRENT_USER = 'fencepost_tenant'::name))) EXECUTE FUNCTION webhook_refuse_redirect();
+CREATE TRIGGER webhook_subscriptions_removed_tenant AFTER INSERT OR UPDATE OF tenant ON webhook_subscriptions FOR EACH ROW WHEN ((new.tenant <> '*'::text)) EXECUTE FUNCTION webhook_refuse_removed_tenant();
+CREATE TRIGGER webhook_subscriptions_tenant BEFORE INSERT OR UPDATE OF tenant, event_type_patterns ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_tenant();
+CREATE TRIGGER webhook_subscriptions_types BEFORE UPDATE OF event_type_patterns, tenant_patterns ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_former_types();
+GRANT SELECT ON TABLE webhook_subscriptions TO fencepost_worker;
+GRANT SELECT,INSERT,UPDATE ON TABLE webhook_subscriptions TO fencepost_dashboard;
+GRANT UPDATE (state, paused_reason, paused_at, updated_at)
+    ON TABLE webhook_subscriptions TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_subscriptions AS
+ SELECT id,
+    name,
+    endpoint_sealed,
+    endpoint_origin,
+    endpoint_masked,
+    event_types,
+    event_type_patterns,
+    signature_scheme,
+    signature_header,
+    headers_sealed,
+    header_names,
+    max_attempts,
+    backoff_base_seconds,
+    backoff_cap_seconds,
+    retry_preset,
+    retry_statuses,
+    no_retry_statuses,
+    max_in_flight,
+    rate_limit_per_second,
+    ordered,
+    state,
+    paused_reason,
+    paused_at,
+    resumed_at,
+    config_version,
+    removed_at,
+    created_at,
+    updated_at,
+    tenant,
+    tenant_patterns,
+    tenant_since,
+    filter,
+    transform,
+    keeps_bodies,
+    deadline_seconds,
+    user_agent,
+    success_statuses,
+    success_text,
+    failure_text,
+    oauth2,
+    oauth2_sealed,
+    certificate_subject,
+    certificate_expires_at,
+    certificate_sealed
+   FROM webhook_subscriptions
+  WHERE (tenant = fencepost_tenant())
+  WITH CASCADED CHECK OPTION;
+ALTER TABLE ONLY public_fencepost_tenant.webhook_subscriptions ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
+GRANT SELECT,INSERT,UPDATE ON TABLE public_fencepost_tenant.webhook_subscriptions TO fencepost_tenant;
+
+
+-- Encrypted signing secrets. Several are valid while a rotation overlaps.
+CREATE TABLE webhook_signing_secrets (
+    id uuid NOT NULL,
+    subscription_id uuid NOT NULL,
+    sealed bytea NOT NULL,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    expires_at timestamp with time zone,
+    public_key text
+);
+ALTER TABLE ONLY webhook_signing_secrets
+    ADD CONSTRAINT webhook_signing_secrets_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_signing_secrets_of ON webhook_signing_secrets USING btree (subscription_id, created_at DESC);
+ALTER TABLE ONLY webhook_signing_secrets
+    ADD CONSTRAINT webhook_signing_secrets_subscription_id_fkey FOREIGN KEY (subscription_id) REFERENCES webhook_subscriptions(id);
+GRANT SELECT ON TABLE webhook_signing_secrets TO fencepost_worker;
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_signing_secrets TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_signing_secrets AS
+ SELECT id,
+    subscription_id,
+    sealed,
+    created_at,
+    expires_at,
+    public_key
+   FROM webhook_signing_secrets
+  WHERE fencepost_owns_subscription(subscription_id)
+  WITH CASCADED CHECK OPTION;
+GRANT SELECT,INSERT,UPDATE ON TABLE public_fencepost_tenant.webhook_signing_secrets TO fencepost_tenant;
+
+
+-- Creates a subscription's tenant, moves its patterns to tenant_patterns, and refuses a change of tenant.
+CREATE FUNCTION webhook_keep_tenant() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    IF OLD.tenant IS NOT NULL AND NEW.tenant IS DISTINCT FROM OLD.tenant THEN
+        RAISE EXCEPTION 'the tenant of a subscription cannot be changed'
+            USING ERRCODE = 'check_violation', CONSTRAINT = 'tenant_is_fixed';
+    END IF;
+    IF TG_OP = 'UPDATE' AND OLD.tenant IS NULL AND NEW.tenant IS NOT NULL THEN
+        NEW.tenant_since := fencepost_now();
+    END IF;
+    IF NEW.tenant <> '*' THEN
+        IF OLD.tenant IS NULL THEN   -- in a later edit, this would wait for a removal that waits for this row
+            INSERT INTO webhook_tenants (id) VALUES (NEW.tenant) ON CONFLICT DO NOTHING;
+        END IF;
+        NEW.tenant_patterns := coalesce(nullif(NEW.event_type_patterns, '{}'), NEW.tenant_patterns);
+        NEW.event_type_patterns := '{}';
+    END IF;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_keep_tenant() FROM PUBLIC;
+
+
+-- Records the patterns that an edit replaces.
+CREATE FUNCTION webhook_keep_former_types() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+DECLARE
+    patterns CONSTANT text[] := OLD.event_type_patterns || OLD.tenant_patterns;
+BEGIN
+    IF patterns <> NEW.event_type_patterns || NEW.tenant_patterns THEN
+        NEW.types_since := fencepost_now();
+        NEW.former_types := CASE WHEN jsonb_array_length(OLD.former_types) >= 20 THEN OLD.former_types - 0
+                                 ELSE coalesce(OLD.former_types, '[]') END
+                            || jsonb_build_object('patterns', patterns, 'until', extract(epoch FROM NEW.types_since));
+    END IF;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_keep_former_types() FROM PUBLIC;
+
+
+-- Negates max_in_flight, with 0 for no limit, where workers of 0.2 would ignore a tenant or an option; they then never claim.
+-- Also sets keeps_bodies once a subscription has had a transformation.
+CREATE FUNCTION webhook_negate_limit() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    NEW.keeps_bodies := NEW.transform IS NOT NULL OR OLD.keeps_bodies IS TRUE;   -- retries still send what was transformed
+    IF NEW.tenant <> '*' OR NEW.keeps_bodies OR NEW.signature_scheme = 'ed25519' OR NEW.success_statuses <> '{}'
+       OR num_nonnulls(NEW.filter, NEW.deadline_seconds, NEW.user_agent, NEW.success_text, NEW.failure_text,
+                       NEW.oauth2_sealed, NEW.certificate_sealed) > 0 THEN
+        NEW.max_in_flight := -abs(coalesce(NEW.max_in_flight, 0));
+    ELSIF OLD.max_in_flight <= 0 THEN
+        NEW.max_in_flight := nullif(abs(NEW.max_in_flight), 0);
+    ELSIF NEW.max_in_flight <= 0 THEN
+        RAISE check_violation USING MESSAGE = 'max_in_flight must be positive';
+    END IF;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_negate_limit() FROM PUBLIC;
+
+
+-- Refuses a tenant's change of URL that would redirect deliveries from before the subscription was its own.
+CREATE FUNCTION webhook_refuse_redirect() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    IF EXISTS (SELECT FROM webhook_deliveries d
+                WHERE d.subscription_id = NEW.id AND d.tenant IS NULL
+                  AND (d.worker_id IS NOT NULL OR (d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL))) THEN
+        RAISE EXCEPTION 'The url cannot be changed yet. Try again later, or ask an operator to change it.'
+            USING ERRCODE = 'check_violation', CONSTRAINT = 'earlier_deliveries_keep_url';
+    END IF;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_refuse_redirect() FROM PUBLIC;
+
+
+-- Refuses a subscription for a removed tenant. Its lock decides a race with the removal.
+CREATE FUNCTION webhook_refuse_removed_tenant() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    IF OLD.tenant IS NULL THEN
+        IF (SELECT t.removed_at IS NOT NULL FROM webhook_tenants t WHERE t.id = NEW.tenant FOR SHARE) THEN
+            RAISE EXCEPTION 'This tenant was removed; create it again first.'
+                USING ERRCODE = 'check_violation', CONSTRAINT = 'tenant_is_not_removed';
+        END IF;
+    END IF;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_refuse_removed_tenant() FROM PUBLIC;
+
+
+-- Returns why a subscription is paused, as far as the caller may know.
+CREATE FUNCTION fencepost_pause_reason(subscription uuid, reason text) RETURNS text
+    LANGUAGE plpgsql STABLE STRICT
+    AS $_$
+BEGIN
+    IF fencepost_tenant() IS NULL OR reason ~ '^(the endpoint answered 410 Gone|failing without one success since [-0-9: ]+ UTC)$' THEN
+        RETURN reason;
+    END IF;
+    PERFORM FROM webhook_operator_actions o
+      WHERE o.target = subscription::text AND o.action = 'subscription.pause' AND o.outcome = 'done' AND o.params ->> 'reason' = reason;
+    RETURN CASE WHEN FOUND THEN reason ELSE 'paused by an operator' END;
+END $_$;

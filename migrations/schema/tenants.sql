@@ -1,0 +1,239 @@
+-- Written by `make docs`, for reading. To change the schema, add a migration.
+
+-- A customer's limits, pause and removal. Publishing needs no row; it appears with the first subscription, token or setting.
+CREATE TABLE webhook_tenants (
+    id text NOT NULL COLLATE pg_catalog."C",
+    max_in_flight integer,
+    rate_limit_per_second double precision,
+    paused_reason text,
+    paused_at timestamp with time zone,
+    resumed_at timestamp with time zone,
+    removed_at timestamp with time zone,
+    erased_at timestamp with time zone,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    node text COLLATE pg_catalog."C",
+    former_nodes text[] DEFAULT '{}'::text[] NOT NULL,
+    CONSTRAINT in_flight_is_positive CHECK ((max_in_flight > 0)),
+    CONSTRAINT rate_is_positive CHECK ((rate_limit_per_second > (0)::double precision)),
+    CONSTRAINT tenant_form CHECK (fencepost_is_tenant(id))
+);
+ALTER TABLE ONLY webhook_tenants
+    ADD CONSTRAINT webhook_tenants_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_tenants_paused ON webhook_tenants USING btree (id) WHERE ((paused_reason IS NOT NULL) AND (removed_at IS NULL));
+CREATE TRIGGER webhook_tenants_flow AFTER INSERT ON webhook_tenants FOR EACH ROW EXECUTE FUNCTION webhook_add_tenant_flow();
+CREATE TRIGGER webhook_tenants_forget_answers AFTER UPDATE ON webhook_tenants FOR EACH ROW WHEN ((new.removed_at IS DISTINCT FROM old.removed_at)) EXECUTE FUNCTION webhook_forget_answers();
+ALTER TABLE webhook_tenants ENABLE ALWAYS TRIGGER webhook_tenants_forget_answers;
+CREATE TRIGGER webhook_tenants_removal AFTER UPDATE OF removed_at ON webhook_tenants FOR EACH ROW WHEN ((new.removed_at IS DISTINCT FROM old.removed_at)) EXECUTE FUNCTION webhook_note_removal();
+ALTER TABLE ONLY webhook_tenants
+    ADD CONSTRAINT tenant_node_exists FOREIGN KEY (node) REFERENCES webhook_nodes(name);
+GRANT SELECT ON TABLE webhook_tenants TO fencepost_worker;
+GRANT SELECT,INSERT,UPDATE ON TABLE webhook_tenants TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_tenants AS
+ SELECT id,
+    max_in_flight,
+    rate_limit_per_second,
+    paused_at,
+    resumed_at,
+    removed_at,
+    erased_at,
+    created_at,
+        CASE
+            WHEN (paused_reason IS NOT NULL) THEN 'paused by an operator'::text
+            ELSE NULL::text
+        END AS paused_reason,
+    (NULL::text COLLATE "C") AS node
+   FROM webhook_tenants
+  WHERE (id = fencepost_tenant());
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_tenants TO fencepost_tenant;
+
+
+-- Whether a text may be stored as a tenant's id.
+CREATE FUNCTION fencepost_is_tenant(id text) RETURNS boolean
+    LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    AS $$ SELECT id NOT IN ('', '*') AND octet_length(id) <= 512 $$;
+
+
+-- Returns the tenant that this transaction is bound to, or NULL. Tenants' views show only its rows.
+CREATE FUNCTION fencepost_tenant() RETURNS text
+    LANGUAGE sql STABLE PARALLEL SAFE
+    AS $$ SELECT nullif(nullif(current_setting('fencepost.tenant', true), ''), '*') $$;
+
+
+-- Whether a subscription belongs to that tenant.
+CREATE FUNCTION fencepost_owns_subscription(uuid) RETURNS boolean
+    LANGUAGE sql
+    AS $_$ SELECT EXISTS (SELECT FROM webhook_subscriptions WHERE id = $1 AND tenant = fencepost_tenant()) $_$;
+
+
+-- Whether a replay belongs to that tenant.
+CREATE FUNCTION fencepost_owns_replay(uuid) RETURNS boolean
+    LANGUAGE sql
+    AS $_$ SELECT EXISTS (SELECT FROM webhook_replays WHERE id = $1 AND tenant = fencepost_tenant()) $_$;
+
+
+-- The schema of the tenants' views. Each has the name of a table or view, and is shown after it.
+CREATE SCHEMA public_fencepost_tenant;
+GRANT ALL ON SCHEMA public_fencepost_tenant TO fencepost_owner;
+GRANT USAGE ON SCHEMA public_fencepost_tenant TO fencepost_tenant;
+
+
+-- Creates the tenant of a new token or portal link, and skips the row if that tenant is removed.
+CREATE FUNCTION webhook_admit_tenant() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    INSERT INTO webhook_tenants (id) VALUES (NEW.tenant) ON CONFLICT DO NOTHING;
+    PERFORM FROM webhook_tenants t WHERE t.id = NEW.tenant AND t.removed_at IS NULL FOR SHARE;
+    RETURN CASE WHEN FOUND THEN NEW END;
+END $$;
+REVOKE ALL ON FUNCTION webhook_admit_tenant() FROM PUBLIC;
+
+
+-- How far the search for a removed tenant's events has come.
+CREATE TABLE webhook_removals (
+    tenant text NOT NULL COLLATE pg_catalog."C",
+    last_id uuid,
+    ends_at bigint
+);
+ALTER TABLE ONLY webhook_removals
+    ADD CONSTRAINT webhook_removals_pkey PRIMARY KEY (tenant);
+CREATE INDEX webhook_removals_scanning ON webhook_removals USING btree (tenant) WHERE (last_id IS NOT NULL);
+GRANT SELECT ON TABLE webhook_removals TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_removals TO fencepost_dashboard;
+
+
+-- Starts that search, and deletes the tenant's URLs from the audit log.
+CREATE FUNCTION webhook_note_removal() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    IF NEW.removed_at IS NULL THEN
+        UPDATE webhook_removals SET ends_at = nextval('webhook_outbox_id_seq') WHERE tenant = NEW.id;
+        RETURN NULL;
+    END IF;
+    INSERT INTO webhook_removals (tenant, last_id) VALUES (NEW.id, '00000000-0000-0000-0000-000000000000')
+    ON CONFLICT (tenant) DO UPDATE SET last_id = excluded.last_id, ends_at = NULL;
+    UPDATE webhook_operator_actions SET params = params - '{url,endpoint_origin,endpoint_masked}'::text[]
+     WHERE target = ANY (ARRAY(SELECT s.id::text FROM webhook_subscriptions s WHERE s.tenant = NEW.id))
+       AND params ?| '{url,endpoint_origin,endpoint_masked}';
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_note_removal() FROM PUBLIC;
+
+
+-- The events of removed tenants that are still to be erased.
+CREATE TABLE webhook_erasures (
+    event_id uuid NOT NULL,
+    tenant text NOT NULL COLLATE pg_catalog."C",
+    queued_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    due_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
+);
+ALTER TABLE ONLY webhook_erasures
+    ADD CONSTRAINT webhook_erasures_pkey PRIMARY KEY (event_id);
+CREATE INDEX webhook_erasures_due ON webhook_erasures USING btree (due_at);
+CREATE INDEX webhook_erasures_of_tenant ON webhook_erasures USING btree (tenant, due_at);
+GRANT SELECT ON TABLE webhook_erasures TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_erasures TO fencepost_dashboard;
+
+
+-- Adds the events that are fanned out after their tenant's removal.
+CREATE FUNCTION webhook_queue_erasures() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    INSERT INTO webhook_erasures (event_id, tenant)
+    SELECT g.event_id, g.tenant FROM gone g
+     WHERE (SELECT coalesce(g.id < r.ends_at, true) FROM webhook_removals r WHERE r.tenant = g.tenant)
+    ON CONFLICT (event_id) DO UPDATE SET queued_at = excluded.queued_at, due_at = excluded.due_at;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_queue_erasures() FROM PUBLIC;
+
+
+-- Advances the search and erases one batch. Returns whether more is due.
+CREATE FUNCTION webhook_erase_removed(whose text, most integer) RETURNS boolean
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    SET lock_timeout TO '200ms'
+    SET enable_seqscan TO 'off'
+    SET enable_sort TO 'off'
+    SET plan_cache_mode TO 'force_custom_plan'
+    SET jit TO 'off'
+    AS $$
+DECLARE
+    moment CONSTANT timestamptz := fencepost_now();
+    scanned_to uuid;
+    scanned uuid[];
+    due uuid[];
+    locked uuid[];
+    finished uuid[];
+BEGIN
+    SELECT r.last_id INTO scanned_to FROM webhook_removals r WHERE r.tenant = whose FOR UPDATE SKIP LOCKED;
+    IF NOT FOUND THEN
+        RETURN false;
+    END IF;
+    IF scanned_to IS NOT NULL THEN
+        scanned := ARRAY(SELECT e.id FROM webhook_events e
+                          WHERE (e.tenant, e.id) > (whose, scanned_to) AND e.tenant <= whose   -- rules out the primary key
+                          ORDER BY e.tenant, e.id LIMIT most);
+        INSERT INTO webhook_erasures (event_id, tenant, due_at) SELECT unnest(scanned), whose, moment ON CONFLICT DO NOTHING;
+        scanned_to := scanned[most];
+        UPDATE webhook_removals r SET last_id = scanned_to WHERE r.tenant = whose;
+    END IF;
+    due := ARRAY(SELECT DISTINCT b.event_id FROM (
+               SELECT q.event_id FROM webhook_erasures q
+                 LEFT JOIN LATERAL (SELECT FROM webhook_deliveries d WHERE d.event_id = q.event_id OFFSET 0) d ON true
+                WHERE q.tenant = whose AND q.due_at <= moment
+                ORDER BY q.due_at LIMIT most) b);
+
+    -- Keys do not wait for deliveries: once the tenant is created again, they would swallow its new events.
+    DELETE FROM webhook_tenant_idempotency_keys k USING webhook_events e
+     WHERE e.id = ANY (scanned || due) AND k.key = e.idempotency_key AND k.tenant = e.tenant AND k.event_id = e.id;
+    UPDATE webhook_events e SET idempotency_key = NULL WHERE e.id = ANY (scanned || due) AND e.idempotency_key IS NOT NULL;
+
+    -- The tenant's own deliveries are discarded. The lock keeps those to '*' from being replayed meanwhile.
+    locked := ARRAY(SELECT d.id FROM webhook_deliveries d
+                     WHERE d.event_id = ANY (due)
+                       AND CASE WHEN d.tenant IS NULL THEN d.next_attempt_at IS NULL ELSE d.worker_id IS NULL END
+                       FOR NO KEY UPDATE SKIP LOCKED);
+    WITH moved AS (
+        UPDATE webhook_deliveries d
+           SET current_state = 'DLQ', seq = d.seq + 2, next_attempt_at = NULL, discarded_at = fencepost_now(),
+               dead_at = coalesce(d.dead_at, fencepost_now()), dead_reason = 'discarded: its tenant was removed',
+               moved_in = pg_current_xact_id(), updated_at = fencepost_now()
+         WHERE d.id = ANY (locked) AND coalesce(d.tenant, '') = whose
+           AND d.current_state <> 'DELIVERED' AND d.discarded_at IS NULL
+        RETURNING d.id, d.seq, d.fencing_token, d.dead_reason, d.updated_at
+    )
+    INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, fencing_token, detail, created_at)
+    SELECT m.id, m.seq - 1, 'DISCARDED', m.fencing_token,
+           jsonb_build_object('operator', 'Fencepost', 'reason', 'its tenant was removed'), m.updated_at FROM moved m
+    UNION ALL
+    SELECT m.id, m.seq, 'DLQ', m.fencing_token, jsonb_build_object('reason', m.dead_reason), m.updated_at FROM moved m;
+    DELETE FROM webhook_responses r WHERE r.delivery_id = ANY (locked);
+
+    finished := ARRAY(SELECT unnest(due)
+                      EXCEPT SELECT o.event_id FROM webhook_tenant_outbox o WHERE o.event_id = ANY (due)
+                      EXCEPT SELECT d.event_id FROM webhook_deliveries d WHERE d.event_id = ANY (due) AND d.id <> ALL (locked));
+    UPDATE webhook_events e SET erased_at = moment WHERE e.id = ANY (finished) AND e.erased_at IS NULL;
+    DELETE FROM webhook_payloads p WHERE p.event_id = ANY (finished);
+    DELETE FROM webhook_erasures q WHERE q.event_id = ANY (finished);
+    -- A paused subscription to '*' can hold events for weeks.
+    UPDATE webhook_erasures q SET due_at = moment + least(interval '1 second' + (moment - q.queued_at) / 4, interval '1 hour')
+     WHERE q.event_id = ANY (due);
+
+    IF scanned_to IS NULL AND NOT EXISTS (SELECT FROM webhook_erasures q WHERE q.tenant = whose) THEN
+        UPDATE webhook_tenants t SET erased_at = moment WHERE t.id = whose AND t.removed_at IS NOT NULL;
+    ELSE
+        UPDATE webhook_tenants t SET erased_at = NULL WHERE t.id = whose AND t.erased_at IS NOT NULL;
+    END IF;
+    RETURN scanned_to IS NOT NULL OR EXISTS (SELECT FROM webhook_erasures q WHERE q.tenant = whose AND q.due_at <= moment);
+END $$;
+REVOKE ALL ON FUNCTION webhook_erase_removed(whose text, most integer) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_erase_removed(whose text, most integer) TO fencepost_worker;
+GRANT ALL ON FUNCTION webhook_erase_removed(whose text, most integer) TO fencepost_dashboard;

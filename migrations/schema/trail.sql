@@ -1,0 +1,206 @@
+-- Written by `make docs`, for reading. To change the schema, add a migration.
+
+-- The trail: one immutable row for each step of a delivery.
+-- It has a partition for each day of delivery ids, so that retention drops whole histories. The partitions are not shown.
+CREATE TABLE webhook_delivery_attempts (
+    delivery_id uuid NOT NULL,
+    seq integer NOT NULL,
+    state text NOT NULL,
+    worker_id text,
+    fencing_token bigint,
+    http_status_code integer,
+    latency_ms integer,
+    error_message text,
+    detail jsonb,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    written_in bigint DEFAULT ((pg_current_xact_id())::text)::bigint,
+    CONSTRAINT trail_state_known CHECK ((state = ANY (ARRAY['ATTEMPTED'::text, 'DELIVERED'::text, 'DISCARDED'::text, 'DLQ'::text, 'ENCRYPTED'::text, 'FAILED'::text, 'LEASED'::text, 'LEASE_EXPIRED'::text, 'RECEIVED'::text, 'RELEASED'::text, 'REPLAYED'::text, 'RETRIED'::text]))),
+    CONSTRAINT webhook_delivery_attempts_seq_check CHECK ((seq >= 1))
+)
+PARTITION BY RANGE (delivery_id);
+ALTER TABLE ONLY webhook_delivery_attempts
+    ADD CONSTRAINT webhook_delivery_attempts_pkey PRIMARY KEY (delivery_id, seq);
+CREATE INDEX webhook_delivery_attempts_new ON ONLY webhook_delivery_attempts USING brin (created_at) WITH (autosummarize='on');
+CREATE INDEX webhook_delivery_attempts_written ON ONLY webhook_delivery_attempts USING brin (written_in) WITH (autosummarize='on');
+CREATE TRIGGER webhook_trail_append_only BEFORE DELETE OR UPDATE ON webhook_delivery_attempts FOR EACH ROW EXECUTE FUNCTION webhook_refuse_change();
+ALTER TABLE webhook_delivery_attempts ENABLE ALWAYS TRIGGER webhook_trail_append_only;
+CREATE TRIGGER webhook_trail_no_truncate BEFORE TRUNCATE ON webhook_delivery_attempts FOR EACH STATEMENT EXECUTE FUNCTION webhook_refuse_change();
+ALTER TABLE webhook_delivery_attempts ENABLE ALWAYS TRIGGER webhook_trail_no_truncate;
+GRANT SELECT,INSERT ON TABLE webhook_delivery_attempts TO fencepost_worker;
+GRANT SELECT,INSERT ON TABLE webhook_delivery_attempts TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_delivery_attempts AS
+ SELECT delivery_id,
+    seq,
+    state,
+    NULL::text AS worker_id,
+    NULL::bigint AS fencing_token,
+    http_status_code,
+    latency_ms,
+    created_at,
+    written_in,
+    (detail ->> 'ip'::text) AS address,
+        CASE
+            WHEN ((state = 'RELEASED'::text) AND (error_message ^@ 'the token server '::text)) THEN error_message
+            WHEN (state <> 'FAILED'::text) THEN NULL::text
+            WHEN ((detail ->> 'class'::text) = ANY (ARRAY['filter_failed'::text, 'transform_failed'::text])) THEN error_message
+            WHEN ((detail ->> 'class'::text) = 'token_unavailable'::text) THEN
+            CASE
+                WHEN (error_message ^@ 'the token server answered '::text) THEN error_message
+                WHEN (error_message ^@ 'the token server '::text) THEN split_part(error_message, ':'::text, 1)
+                ELSE NULL::text
+            END
+            WHEN (error_message ~ '^the server (rejected the|requires a) client certificate'::text) THEN error_message
+            WHEN (http_status_code IS NOT NULL) THEN split_part(split_part(error_message, ';'::text, 1), ' to '::text, 1)
+            WHEN ((detail ->> 'class'::text) = 'connect'::text) THEN "substring"(error_message, '^\S+ port \d+: (.*)'::text)
+            WHEN (error_message ~ '^(the certificate is not valid|not an HTTP answer|the (total deadline|time to connect) passed)'::text) THEN error_message
+            ELSE NULL::text
+        END AS error_message,
+        CASE
+            WHEN ((state = 'DISCARDED'::text) AND (detail ? 'condition'::text)) THEN jsonb_build_object('condition', (detail -> 'condition'::text))
+            WHEN (state = 'DLQ'::text) THEN jsonb_build_object('reason', split_part((detail ->> 'reason'::text), ':'::text, 1))
+            WHEN (error_message ~ '^(lease lost|the worker stopped)'::text) THEN '{"class": "local_error"}'::jsonb
+            WHEN (state <> ALL (ARRAY['REPLAYED'::text, 'DISCARDED'::text])) THEN ( SELECT jsonb_object_agg(jsonb_each.key, jsonb_each.value) AS jsonb_object_agg
+               FROM jsonb_each(a.detail) jsonb_each(key, value)
+              WHERE (jsonb_each.key = ANY ('{attempt,url,class,reason,delay_ms,due_at,waited_for,tenant_wait,published_at,reused,dns_ms,connect_ms,tls_ms,first_byte_ms}'::text[])))
+            WHEN ((detail ->> 'operator'::text) IN ( SELECT o.actor
+               FROM public_fencepost_tenant.webhook_operator_actions o
+              WHERE ((o.target = (a.detail ->> 'replay_id'::text)) AND (o.outcome = 'done'::text)))) THEN detail
+            WHEN (((detail ->> 'operator'::text), COALESCE((detail ->> 'reason'::text), ''::text)) IN ( SELECT o.actor,
+                COALESCE((o.params ->> 'reason'::text), ''::text) AS "coalesce"
+               FROM public_fencepost_tenant.webhook_operator_actions o
+              WHERE (o.target = (a.delivery_id)::text)
+            UNION ALL
+             SELECT o.actor,
+                r.reason
+               FROM (public_fencepost_tenant.webhook_discards r
+                 JOIN public_fencepost_tenant.webhook_operator_actions o ON ((o.target = (r.id)::text))))) THEN (detail - 'replay_id'::text)
+            ELSE '{"operator": "an operator"}'::jsonb
+        END AS detail
+   FROM webhook_delivery_attempts a
+  WHERE ( SELECT true
+           FROM public_fencepost_tenant.webhook_deliveries d
+          WHERE (d.id = a.delivery_id));
+CREATE TRIGGER webhook_trail_own INSTEAD OF INSERT ON public_fencepost_tenant.webhook_delivery_attempts FOR EACH ROW EXECUTE FUNCTION webhook_add_to_own_trail();
+GRANT SELECT,INSERT ON TABLE public_fencepost_tenant.webhook_delivery_attempts TO fencepost_tenant;
+
+
+-- Refuses to update, delete or truncate the trail.
+CREATE FUNCTION webhook_refuse_change() RETURNS trigger
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    RAISE EXCEPTION 'the trail is append-only: % of % is refused', TG_OP, TG_TABLE_NAME
+        USING ERRCODE = 'insufficient_privilege', TABLE = TG_TABLE_NAME;
+END $$;
+
+
+-- Creates the missing partitions from yesterday on, and returns how many.
+CREATE FUNCTION webhook_ensure_partitions(days_ahead integer DEFAULT 3) RETURNS integer
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+DECLARE
+    first_day CONSTANT date := (fencepost_now() AT TIME ZONE 'UTC')::date - 1;
+    made integer := 0;
+    part text;
+    born date;
+BEGIN
+    IF days_ahead NOT BETWEEN 0 AND 366 THEN
+        RAISE EXCEPTION 'days_ahead must be between 0 and 366' USING ERRCODE = '22023';
+    END IF;
+    FOR born IN SELECT first_day + n FROM generate_series(0, days_ahead + 1) AS n LOOP
+        part := 'webhook_delivery_attempts_' || to_char(born, 'YYYYMMDD');
+        CONTINUE WHEN to_regclass(part) IS NOT NULL;
+        -- Two workers at midnight: the second waits, then finds it there.
+        PERFORM pg_advisory_xact_lock(hashtextextended('webhook_ensure_partitions', 0));
+        CONTINUE WHEN to_regclass(part) IS NOT NULL;
+        EXECUTE format('CREATE TABLE %I (LIKE webhook_delivery_attempts INCLUDING DEFAULTS INCLUDING CONSTRAINTS)', part);
+        PERFORM webhook_attach_partition(part,
+                                         fencepost_uuid7_floor(born::timestamp AT TIME ZONE 'UTC'),
+                                         fencepost_uuid7_floor((born + 1)::timestamp AT TIME ZONE 'UTC'));
+        made := made + 1;
+    END LOOP;
+    RETURN made;
+END $$;
+REVOKE ALL ON FUNCTION webhook_ensure_partitions(days_ahead integer) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_ensure_partitions(days_ahead integer) TO fencepost_worker;
+
+
+-- Attaches a partition and guards it against TRUNCATE.
+CREATE FUNCTION webhook_attach_partition(part text, low uuid, high uuid) RETURNS void
+    LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    EXECUTE format('CREATE TRIGGER webhook_trail_no_truncate BEFORE TRUNCATE ON %I
+                    FOR EACH STATEMENT EXECUTE FUNCTION webhook_refuse_change()', part);
+    EXECUTE format('ALTER TABLE %I ENABLE ALWAYS TRIGGER webhook_trail_no_truncate', part);
+    EXECUTE format('ALTER TABLE webhook_delivery_attempts ATTACH PARTITION %I FOR VALUES FROM (%L) TO (%L)', part, low, high);
+    -- Cloned triggers keep the parent's ALWAYS on some versions only: say it again.
+    EXECUTE format('ALTER TABLE %I ENABLE ALWAYS TRIGGER webhook_trail_append_only', part);
+END $$;
+REVOKE ALL ON FUNCTION webhook_attach_partition(part text, low uuid, high uuid) FROM PUBLIC;
+
+
+-- Lets a tenant's view insert trail rows, for its own deliveries only.
+CREATE FUNCTION webhook_add_to_own_trail() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, fencing_token, detail, created_at)
+    SELECT d.id, NEW.seq, NEW.state, NEW.fencing_token, NEW.detail, NEW.created_at
+      FROM webhook_deliveries d WHERE d.id = NEW.delivery_id AND d.tenant = fencepost_tenant();
+    IF NOT FOUND THEN
+        RAISE with_check_option_violation;
+    END IF;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_add_to_own_trail() FROM PUBLIC;
+
+
+-- Late writes that fencing refused. They are not part of the trail.
+CREATE TABLE webhook_fenced_writes (
+    id bigint NOT NULL,
+    delivery_id uuid NOT NULL,
+    worker_id text NOT NULL,
+    fencing_token bigint NOT NULL,
+    would_write text NOT NULL,
+    detail jsonb,
+    noted_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    written_in bigint DEFAULT ((pg_current_xact_id())::text)::bigint
+);
+ALTER TABLE ONLY webhook_fenced_writes
+    ADD CONSTRAINT webhook_fenced_writes_once UNIQUE (delivery_id, worker_id, fencing_token);
+ALTER TABLE ONLY webhook_fenced_writes
+    ADD CONSTRAINT webhook_fenced_writes_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_fenced_writes_written ON webhook_fenced_writes USING btree (written_in);
+GRANT SELECT,INSERT ON TABLE webhook_fenced_writes TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_fenced_writes TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_fenced_writes AS
+ SELECT id,
+    delivery_id,
+    worker_id,
+    fencing_token,
+    would_write,
+    detail,
+    noted_at,
+    written_in
+   FROM webhook_fenced_writes
+  WHERE false;
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_fenced_writes TO fencepost_tenant;
+
+
+-- Numbers them.
+ALTER TABLE webhook_fenced_writes ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME webhook_fenced_writes_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
