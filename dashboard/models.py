@@ -152,7 +152,7 @@ class Replay(Base):
     __tablename__ = "webhook_replays"
 
     id: Mapped[UUID] = mapped_column(primary_key=True)
-    state: Mapped[str] = mapped_column("true_state")
+    state: Mapped[str]
     reason: Mapped[str | None]
     rate_per_second: Mapped[float | None]
     matched: Mapped[int]

@@ -26,6 +26,7 @@ from fencepost.store.leases import (
     read_endpoints,
     read_payloads,
 )
+from fencepost.store.schema import head
 from fencepost.store.settlements import Settlement
 from fencepost.store.subscriptions import open_certificate, open_headers, open_oauth2
 from fencepost.subscriptions import chat
@@ -109,7 +110,7 @@ def release(
 
 def filtered(claimed: Claimed, condition: str) -> Settlement:
     """Return the settlement for a delivery whose filter is false because of this condition."""
-    detail = {"operator": "Fencepost", "condition": clean_text(condition)}  # 0.2 shows "operator"
+    detail = {"operator": "Fencepost", "condition": clean_text(condition)}
     return Settlement(claimed.lease, State.LEASED, Cause.FILTER, detail=detail, reason="filtered")
 
 
@@ -247,6 +248,8 @@ class Preparer:
             return release(claimed, "paused")
         if sealed.is_tenant_paused:
             return release(claimed, "tenant_paused")
+        if sealed.needs_revision and sealed.needs_revision > head():  # edited since the claim
+            return release(claimed, "unsupported", "one of its options needs a newer worker")
         if sealed.signature_scheme not in SCHEMES:
             return release(claimed, "unsupported", f"signature scheme {sealed.signature_scheme}")
         try:

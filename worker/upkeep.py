@@ -249,10 +249,7 @@ class Alerts:
 
 
 class Notices:
-    """Tells customers of paused and failing endpoints, and everybody of expiring certificates.
-
-    A step of its own, since a worker of 0.2 may be the one that evaluates the alerts.
-    """
+    """Tells customers of paused and failing endpoints, and everybody of expiring certificates."""
 
     def __init__(self, db: StepConnection, producer: Producer, *, url: str = "") -> None:
         self._db = db

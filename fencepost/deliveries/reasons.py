@@ -133,6 +133,8 @@ _ALL: Final = (
            "`fencepost tenant show` says how far its move is", stops=False),
     _ours("node_behind", Source.QUEUE, "the node waits for an edit that its copies lack",
           "see `fencepost node list`; `fencepost node join` renews the copies"),
+    _ours("workers_too_old", Source.QUEUE, "no running worker knows one of its options",
+          "upgrade a worker, or remove the option"),
     # Alerts are events, so these two can open one only afterwards. Prometheus pages meanwhile.
     Reason("no_worker", Whose.SENDER, Source.QUEUE, End.FIX, "workers.gone",
            "no worker is running", "start one: fencepost worker"),

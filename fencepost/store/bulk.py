@@ -86,8 +86,6 @@ def columns(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
     column = partial(sql.Identifier, *of_table)
     if_own = partial(sql.SQL(_SQL.if_own).format, id=column("id"), started_at=column("started_at"))
     hidden = {
-        "state": sql.SQL("{} AS state").format(column("true_state")),
-        "filter": sql.SQL("coalesce({}, {}) AS filter").format(column("scope"), column("filter")),
         "failure": sql.SQL(_SQL.failure).format(column("failure")),
         "reason": if_own(column=column("reason"), other=None, name=sql.SQL("reason")),
         "started_by": if_own(

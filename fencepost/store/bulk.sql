@@ -1,6 +1,5 @@
 -- Bulk replays and discards. A draft fixes the scope and counts, then workers run it in batches. A batch locks the
 -- action's row: other workers skip it, and a pause or cancel waits for the batch to end.
--- Write "state" and read "true_state": see webhook_hide_bulk_action.
 
 -- name: failure
 CASE WHEN fencepost_tenant() IS NULL OR {0} IS NULL THEN {0} ELSE 'there was a problem on our side' END AS failure
@@ -40,13 +39,13 @@ RETURNING {columns}
 UPDATE {table}
    SET {values}, finished_at = CASE WHEN %(state)s = 'CANCELLED' THEN fencepost_now() END
  WHERE id = %(id)s
-   AND true_state = ANY (%(from_states)s)              -- guard: not finished meanwhile
+   AND state = ANY (%(from_states)s)              -- guard: not finished meanwhile
 RETURNING {columns}
 
 -- name: fail
 UPDATE {table}
    SET state = 'FAILED', failure = %(failure)s, finished_at = fencepost_now()
- WHERE id = %(id)s AND true_state = 'RUNNING'
+ WHERE id = %(id)s AND state = 'RUNNING'
 
 -- name: unmoved_since_draft
 -- The last move must be visible in the draft's snapshot, so an action never exceeds its confirmed count. Restoring a
@@ -100,18 +99,18 @@ SELECT coalesce(%(share_of)s, fencepost_uuid7(t.now)), %(filter)s, pg_current_sn
 RETURNING {columns}
 
 -- name: list_running
-SELECT {columns} FROM {table} WHERE true_state = 'RUNNING' OR {is_stuck} ORDER BY id LIMIT %(most)s
+SELECT {columns} FROM {table} WHERE state = 'RUNNING' OR {is_stuck} ORDER BY id LIMIT %(most)s
 
 -- name: is_stuck
-true_state = 'PAUSED' AND paused_reason IS NOT NULL
+state = 'PAUSED' AND paused_reason IS NOT NULL
 
 -- name: is_any_running
-SELECT EXISTS (SELECT FROM webhook_discards WHERE true_state = 'RUNNING')
+SELECT EXISTS (SELECT FROM webhook_discards WHERE state = 'RUNNING')
 
 -- name: take_running
 SELECT {columns}
   FROM webhook_discards r
- WHERE true_state = 'RUNNING'
+ WHERE state = 'RUNNING'
  -- Those that wait for a locked delivery come last, and take turns.
  ORDER BY CASE WHEN EXISTS (SELECT FROM webhook_refused_rows n WHERE n.is_locked AND r.id = ANY (n.bulk_ids))
                THEN random() END NULLS FIRST, id
@@ -163,13 +162,13 @@ done AS MATERIALIZED (
 UPDATE webhook_discards r
    SET discarded = r.discarded + b.discarded,
        last_id = coalesce(b.last_id, r.last_id),
-       state = CASE WHEN b.is_last THEN 'DONE' ELSE r.true_state END,
+       state = CASE WHEN b.is_last THEN 'DONE' ELSE r.state END,
        finished_at = CASE WHEN b.is_last THEN t.now END,
        -- Deliveries that moved since the draft are never picked, so they are the remainder at the end.
        skipped = CASE WHEN b.is_last THEN r.eligible - r.discarded - b.discarded ELSE r.skipped END
   FROM done b CROSS JOIN t
  WHERE r.id = %(discard_id)s
-   AND r.true_state = 'RUNNING'                        -- guard: not cancelled
+   AND r.state = 'RUNNING'                        -- guard: not cancelled
 RETURNING {columns}
 
 -- name: draft_replay
@@ -254,7 +253,7 @@ SELECT {columns}
         WHERE p.replay_id = r.id AND p.next_batch_at <= fencepost_now()
         ORDER BY p.next_batch_at
         LIMIT 1) p
- WHERE r.true_state = 'RUNNING'
+ WHERE r.state = 'RUNNING'
  ORDER BY p.next_batch_at
  LIMIT 1
    FOR NO KEY UPDATE OF r SKIP LOCKED
@@ -269,7 +268,7 @@ SELECT (SELECT extract(epoch FROM min(p.due_at) - fencepost_now())
                 WHERE p.replay_id = r.id AND p.next_batch_at IS NOT NULL
                 ORDER BY p.next_batch_at
                 LIMIT 1) p
-         WHERE r.true_state = 'RUNNING')::double precision AS due_in,
+         WHERE r.state = 'RUNNING')::double precision AS due_in,
        EXISTS (SELECT FROM webhook_replay_outcomes) AS has_outcomes
 
 -- name: next_part
@@ -359,11 +358,11 @@ ended AS MATERIALIZED (
 )
 UPDATE webhook_replays r
    SET requeued = r.requeued + b.requeued, skipped = r.skipped + p.skipped,
-       state = CASE WHEN e.all_done THEN 'DONE' ELSE r.true_state END,
+       state = CASE WHEN e.all_done THEN 'DONE' ELSE r.state END,
        finished_at = CASE WHEN e.all_done THEN t.now END
   FROM done b CROSS JOIN part p CROSS JOIN ended e CROSS JOIN t
  WHERE r.id = %(replay_id)s
-   AND r.true_state = 'RUNNING'                        -- guard: neither paused nor cancelled
+   AND r.state = 'RUNNING'                        -- guard: neither paused nor cancelled
 RETURNING {columns}
 
 -- name: fold_outcomes
@@ -397,9 +396,9 @@ WITH paused AS (
        SET state = 'PAUSED', paused_reason = f.failures || ' of its last ' || f.attempts || ' attempts failed'
       FROM (SELECT r.id, cardinality(r.recent) AS attempts, (SELECT count(*) FROM unnest(r.recent) AS u(failed) WHERE u.failed) AS failures
               FROM webhook_replays r
-             WHERE r.true_state = 'RUNNING' AND cardinality(r.recent) = %(recent)s
+             WHERE r.state = 'RUNNING' AND cardinality(r.recent) = %(recent)s
                FOR NO KEY UPDATE SKIP LOCKED) f
-     WHERE r.id = f.id AND r.true_state = 'RUNNING'
+     WHERE r.id = f.id AND r.state = 'RUNNING'
        AND f.failures > %(most)s
     RETURNING r.id, r.paused_reason, r.requeued
 )
@@ -569,14 +568,14 @@ UPDATE webhook_replay_parts p SET fraction = f.fraction
 
 -- name: covers
 -- The action may still touch deliveries of the tenant's events. Their snapshot would mean nothing on another node.
-coalesce(coalesce(r.scope, r.filter) -> 'tenant' ? {tenant}, true) AND r.eligible > 0
+coalesce(r.filter -> 'tenant' ? {tenant}, true) AND r.eligible > 0
 AND EXISTS (SELECT FROM webhook_subscriptions s WHERE s.tenant IN ({tenant}, '*') AND {has_subscription})
 
 -- name: replay_has_subscription
 EXISTS (SELECT FROM webhook_replay_parts p WHERE p.replay_id = r.id AND p.subscription_id = s.id AND p.next_batch_at IS NOT NULL)
 
 -- name: discard_has_subscription
-coalesce(coalesce(r.scope, r.filter) -> 'sub' ? s.id::text, true)
+coalesce(r.filter -> 'sub' ? s.id::text, true)
 
 -- name: find_moving
 SELECT m.tenant FROM webhook_residents m JOIN {table} r ON r.id = %(id)s
@@ -585,7 +584,7 @@ SELECT m.tenant FROM webhook_residents m JOIN {table} r ON r.id = %(id)s
 
 -- name: expire_covering
 UPDATE {table} r SET expires_at = fencepost_now()
- WHERE r.true_state = 'DRAFT' AND r.expires_at > fencepost_now() AND {covers}
+ WHERE r.state = 'DRAFT' AND r.expires_at > fencepost_now() AND {covers}
 
 -- name: find_covering
-SELECT {columns} FROM {table} r WHERE r.true_state IN ('RUNNING', 'PAUSED') AND {covers} ORDER BY r.id LIMIT 1
+SELECT {columns} FROM {table} r WHERE r.state IN ('RUNNING', 'PAUSED') AND {covers} ORDER BY r.id LIMIT 1

@@ -90,7 +90,8 @@ WITH
 subs AS MATERIALIZED (
     SELECT s.id, s.tenant, s.ordered, s.event_type_patterns || s.tenant_patterns AS patterns,
            greatest(s.resumed_at, n.resumed_at) AS resumed_at,
-           num_nonnulls(nullif(s.max_in_flight, 0), s.rate_limit_per_second, n.max_in_flight, n.rate_limit_per_second) > 0 AS is_limited
+           s.needs_revision > (SELECT w.newest FROM webhook_worker_revisions() w) AS needs_upgrade,
+           num_nonnulls(s.max_in_flight, s.rate_limit_per_second, n.max_in_flight, n.rate_limit_per_second) > 0 AS is_limited
       FROM unnest(%(subs)s::uuid[]) AS o(id)
      CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s
       LEFT JOIN LATERAL (SELECT * FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
@@ -111,7 +112,8 @@ behind AS MATERIALIZED (SELECT * FROM webhook_tenants_behind),
 -- Everything that is overdue has a reason, if only that workers are behind.
 late AS (
     SELECT h.id, h.tenant, h.due_at AS since, h.head_id AS example_id,
-           CASE WHEN h.ordered THEN 'order'
+           CASE WHEN h.needs_upgrade THEN 'workers_too_old'
+                WHEN h.ordered THEN 'order'
                 WHEN (SELECT true FROM webhook_reported_slowdowns w WHERE w.subscription_id = h.id LIMIT 1) THEN 'slowed'
                 WHEN h.is_limited THEN 'limited' ELSE 'busy' END AS reason
       FROM heads h WHERE h.due_at < (SELECT late FROM t)

@@ -34,6 +34,7 @@ from fencepost.store.queries import (
     uuids,
 )
 from fencepost.store.refused import is_about_no_row, note_refused, write_batch
+from fencepost.store.schema import head
 
 _SQL = load("leases.sql")
 _CLAIM = _SQL.claim_due.format(
@@ -41,14 +42,16 @@ _CLAIM = _SQL.claim_due.format(
     able=_SQL.able_without_tenants,
     summary=_SQL.summary_without_tenants,
     by_key="",
+    is_open=_SQL.is_open,
 )
 _CLAIM_WITH_TENANTS = _SQL.claim_due.format(
     visited=_SQL.visited_with_tenants.format(
-        waits_with_tenant=_SQL.waits_with_tenant, by_due_time=_SQL.by_due_time
+        waits_with_tenant=_SQL.waits_with_tenant, by_due_time=_SQL.by_due_time, is_open=_SQL.is_open
     ),
     able=_SQL.able_with_tenants,
     summary=_SQL.summary_with_tenants,
     by_key="OFFSET 0",  # or each claim would hash thousands of subscriptions
+    is_open=_SQL.is_open,
 )
 
 Party = UUID | str
@@ -205,6 +208,7 @@ def claim_due(
         "depth": _DEPTH // 2 if room.tenant_room and room.tenant_room <= _DEPTH else _DEPTH,
         "skips": _SKIPS,
         "visits": visits,
+        "revision": head(),
         "turn": turn,
         "slots": room.slots,
         "share": room.share,
@@ -618,6 +622,7 @@ class SealedEndpoint:
     oauth2_sealed: bytes | None = field(default=None, repr=False)
     certificate_sealed: bytes | None = field(default=None, repr=False)
     is_for_every_tenant: bool = False
+    needs_revision: str | None = None
 
 
 def read_payloads(

@@ -208,15 +208,15 @@ refused AS MATERIALIZED (
 -- Paused subscriptions are skipped. Deliveries of removed ones are claimed for the DLQ regardless of due time, limits
 -- and order, since nothing is sent. A flow row matters only if the subscription has a limit of its own.
 visitable AS MATERIALIZED (
-    SELECT v.*, s.resumed_at, nullif(abs(s.max_in_flight), 0) AS max_in_flight, s.rate_limit_per_second AS rate,
+    SELECT v.*, s.resumed_at, s.max_in_flight, s.rate_limit_per_second AS rate,
            s.ordered AND s.removed_at IS NULL AS is_ordered,
-           CASE WHEN (s.ordered OR s.max_in_flight <> 0 OR s.rate_limit_per_second IS NOT NULL) AND s.removed_at IS NULL
+           CASE WHEN (s.ordered OR s.max_in_flight IS NOT NULL OR s.rate_limit_per_second IS NOT NULL) AND s.removed_at IS NULL
                 THEN (SELECT f.version FROM webhook_flows f WHERE f.subscription_id = s.id) END AS version,
            CASE WHEN s.removed_at IS NULL THEN t.now ELSE 'infinity' END AS due_by
       FROM visited v
      CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = v.subscription_id {by_key}) s
      CROSS JOIN t
-     WHERE (s.state = 'active' OR s.removed_at IS NOT NULL)
+     WHERE (({is_open}) OR s.removed_at IS NOT NULL)
        AND s.id <> ALL ((SELECT webhook_held_subscriptions())::uuid[])   -- for an edit that this node of a fleet lacks
 ),
 -- An ordered subscription can start only its head, the oldest unfinished delivery.
@@ -437,6 +437,10 @@ SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscr
                    SELECT ARRAY[d.id, p.subscription_id] FROM picked p JOIN webhook_deliveries d ON d.ctid = p.place) END AS picked
          FROM t CROSS JOIN summary v CROSS JOIN kept_back k CROSS JOIN coming c) s ON false;
 
+-- name: is_open
+-- Whether this worker may send for a subscription: it is not paused, and has no option that is newer than the worker.
+s.state = 'active' AND (s.needs_revision > %(revision)s) IS NOT TRUE
+
 -- name: visited_without_tenants
 -- Visits nothing once there is a tenant.
 visited AS (
@@ -558,7 +562,7 @@ circled AS (
       -- Deliveries from before a subscription had its tenant are not in that index, and may be due earlier.
      CROSS JOIN LATERAL (
            SELECT s.id, coalesce(f.due_at, v.first_due_at) AS due_at,
-                  s.removed_at IS NOT NULL OR s.state = 'active'
+                  s.removed_at IS NOT NULL OR {is_open}
                   AND (coalesce(f.due_at, v.first_due_at) <= (SELECT now FROM t) OR s.tenant_since IS NOT NULL) AS is_due
              FROM webhook_subscriptions s WHERE s.id = coalesce(f.subscription_id, v.first_id) OFFSET 0) s
      WHERE v.k < %(depth)s AND v.skipped < %(skips)s AND s.id IS DISTINCT FROM v.start_id
@@ -738,6 +742,7 @@ SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.signature_scheme, s.signatu
        coalesce(s.tenant, '*') <> '*' AS has_tenant,
        s.filter, s.transform, s.keeps_bodies, s.deadline_seconds, s.user_agent, s.success_statuses, s.success_text,
        s.failure_text, s.oauth2_sealed, s.certificate_sealed, s.tenant IS NOT DISTINCT FROM '*' AS is_for_every_tenant,
+       s.needs_revision,
        coalesce((SELECT array_agg(k.id ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k
                   WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())), '{}') AS secret_ids,
        coalesce((SELECT array_agg(k.sealed ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k

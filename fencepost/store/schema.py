@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from typing import Any, cast
 
 import psycopg
@@ -25,9 +25,18 @@ from fencepost.store.connections import connect_as_login, errors_as_ours, prepar
 from fencepost.store.lists import fetch_value
 
 ROLES = rights.ROLES
+GATE = "0073"
+"""From this revision on, workers skip the subscriptions that need a later one."""
+
 _LOCK = 0x66656E6365  # "fence": one migration at a time in one database
 _INDEX = re.compile(r"^CREATE INDEX (\w+) ON (\w+)([^;]+);", re.MULTILINE)
 _IS_VALID = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(name)s)"
+# These versions send a heartbeat every third of a lease, and count a worker as gone after a minute.
+_UNSUPPORTED_WORKERS = """
+    SELECT worker_id, version FROM webhook_workers
+     WHERE left(version, 4) IN ('0.1.', '0.2.') AND state <> 'stopped'
+       AND beat_at > fencepost_now() - interval '1 minute'
+     ORDER BY worker_id"""
 
 
 def migrate(url: str, schema: str = "public", *, patience: timedelta = timedelta(minutes=1)) -> str:
@@ -66,6 +75,7 @@ def migrate(url: str, schema: str = "public", *, patience: timedelta = timedelta
             ) from error
 
 
+@cache
 def head() -> str:
     """Return the revision that this version needs. Each file's name begins with its revision."""
     files = (resource("migrations") / "versions").glob("[0-9]*.py")
@@ -140,6 +150,8 @@ def _upgrade(url: str, schema: str, patience: timedelta) -> str:
         if current is not None and current > head():
             check_revision(raw)
             return current
+        if current is not None:
+            _check_workers(raw)
         connection.commit()
         config = Config()
         config.set_main_option("script_location", str(resource("migrations")).replace("%", "%%"))
@@ -147,6 +159,16 @@ def _upgrade(url: str, schema: str, patience: timedelta) -> str:
         _retry_locks(partial(command.upgrade, config, "head"), connection.rollback, patience)
         connection.commit()
     return head()
+
+
+def _check_workers(conn: Connection[Any]) -> None:
+    """Raise SchemaError while a worker runs that would send what it does not understand."""
+    if workers := conn.execute(_UNSUPPORTED_WORKERS).fetchall():
+        named = ", ".join(f"{worker_id} ({version})" for worker_id, version in workers)
+        raise SchemaError(
+            f"Workers older than 0.3.0 cannot run on the new schema: {named}. Stop them, and run"
+            " `fencepost migrate` again. One that was killed counts for a minute."
+        )
 
 
 @contextmanager

@@ -34,9 +34,11 @@ from fencepost.events import EVERY_TENANT, to_like
 from fencepost.store.audit import log_change, need_transaction
 from fencepost.store.lists import fetch_page, fetch_value
 from fencepost.store.queries import load
-from fencepost.store.workers import keyring_for_workers
+from fencepost.store.schema import head
+from fencepost.store.workers import check_gate, keyring_for_workers
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
+from fencepost.subscriptions.options import newer_options
 from fencepost.subscriptions.spec import (
     LONGEST_NAME,
     MASK,
@@ -65,7 +67,10 @@ def add_subscription(
         ids = cur.execute(_SQL.make_ids).fetchone() or {}
     scheme = spec.terms.signature_scheme
     secret = spec.secret or signing.generate_secret(scheme)
+    newer = newer_options({"oauth2": spec.oauth2 and spec.oauth2.shown})
+    check_gate(conn, newer)
     params = {
+        "needs_revision": max(newer.values(), default=None),
         **ids,
         **_plain(spec.terms),
         **seal_endpoint(endpoint_keyring, ids["id"], spec.endpoint),
@@ -232,8 +237,12 @@ def update_subscription(
     if isinstance(oauth2, OAuth2Client) and oauth2.is_masked(previous.oauth2):
         ((_, _, stored, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
         oauth2 = oauth2.unmasked(open_oauth2(endpoint_keyring, subscription_id, stored))
+    newer = newer_options({"oauth2": previous.oauth2 if oauth2 is ... else oauth2 and oauth2.shown})
+    check_gate(conn, newer.keys() - newer_options(asdict(previous)))
     params = {
         "id": subscription_id,
+        "revision": head(),
+        "needs_revision": max(newer.values(), default=None),
         **_plain(change.terms),
         **seal_endpoint(endpoint_keyring, subscription_id, change.endpoint),
         **seal_headers(endpoint_keyring, subscription_id, headers),

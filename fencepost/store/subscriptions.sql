@@ -3,8 +3,7 @@
 -- name: columns
 id, name, endpoint_origin, endpoint_masked, event_types, signature_scheme, signature_header, header_names,
 max_attempts, backoff_base_seconds, backoff_cap_seconds, retry_preset, retry_statuses, no_retry_statuses,
-nullif(abs(max_in_flight), 0) AS max_in_flight,   -- see webhook_negate_limit
-rate_limit_per_second, ordered, state, fencepost_pause_reason(id, paused_reason) AS paused_reason, created_at, removed_at, tenant,
+max_in_flight, rate_limit_per_second, ordered, state, fencepost_pause_reason(id, paused_reason) AS paused_reason, created_at, removed_at, tenant,
 filter, transform, deadline_seconds, user_agent, success_statuses, success_text, failure_text,
 oauth2, certificate_subject, certificate_expires_at
 
@@ -21,14 +20,15 @@ added AS (
             signature_scheme, signature_header, headers_sealed, header_names, max_attempts, backoff_base_seconds,
             backoff_cap_seconds, retry_preset, retry_statuses, no_retry_statuses, max_in_flight, rate_limit_per_second,
             ordered, tenant, filter, transform, deadline_seconds, user_agent, success_statuses, success_text, failure_text,
-            oauth2, oauth2_sealed, certificate_subject, certificate_expires_at, certificate_sealed, created_at, updated_at)
+            oauth2, oauth2_sealed, certificate_subject, certificate_expires_at, certificate_sealed, needs_revision,
+            created_at, updated_at)
     SELECT %(id)s, %(name)s, %(endpoint_sealed)s, %(endpoint_origin)s, %(endpoint_masked)s, %(event_types)s,
            %(event_type_patterns)s, %(signature_scheme)s, %(signature_header)s, %(headers_sealed)s, %(header_names)s,
            %(max_attempts)s, %(backoff_base_seconds)s, %(backoff_cap_seconds)s, %(retry_preset)s,
            %(retry_statuses)s, %(no_retry_statuses)s, %(max_in_flight)s, %(rate_limit_per_second)s, %(ordered)s,
            %(tenant)s, %(filter)s, %(transform)s, %(deadline_seconds)s, %(user_agent)s, %(success_statuses)s,
            %(success_text)s, %(failure_text)s, %(oauth2)s, %(oauth2_sealed)s, %(certificate_subject)s,
-           %(certificate_expires_at)s, %(certificate_sealed)s, t.now, t.now
+           %(certificate_expires_at)s, %(certificate_sealed)s, %(needs_revision)s, t.now, t.now
       FROM t
     RETURNING {columns}
 ),
@@ -121,6 +121,8 @@ UPDATE webhook_subscriptions
        certificate_subject = CASE WHEN %(keeps_certificate)s THEN certificate_subject ELSE %(certificate_subject)s END,
        certificate_expires_at = CASE WHEN %(keeps_certificate)s THEN certificate_expires_at ELSE %(certificate_expires_at)s END,
        certificate_sealed = CASE WHEN %(keeps_certificate)s THEN certificate_sealed ELSE %(certificate_sealed)s END,
+       -- A later revision than ours is needed for an option that this statement leaves as it is.
+       needs_revision = CASE WHEN needs_revision > %(revision)s THEN needs_revision ELSE %(needs_revision)s END,
        tenant = %(tenant)s, config_version = config_version + 1, updated_at = fencepost_now()
  WHERE id = %(id)s
    AND removed_at IS NULL                              -- guard: not removed

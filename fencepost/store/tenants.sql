@@ -105,7 +105,7 @@ WITH forgotten AS (
 UPDATE webhook_tenants SET paused_reason = NULL, resumed_at = fencepost_now() WHERE id = %(id)s
 
 -- name: erase_endpoints
--- Of the sealed URL only the header stays (see sealing.py), since the key rotation of version 0.2 rewraps every row.
+-- Of the sealed URL only the header stays (see sealing.py), since key rotation reads the key id of every row.
 UPDATE webhook_subscriptions
    SET endpoint_sealed = substring(endpoint_sealed FOR 66 + get_byte(endpoint_sealed, 5)),
        endpoint_origin = '(erased)', endpoint_masked = '(erased)', headers_sealed = NULL, header_names = '{}',
@@ -120,7 +120,7 @@ DELETE FROM webhook_signing_secrets k USING webhook_subscriptions s WHERE s.tena
 -- name: cancel_bulk
 UPDATE {table} SET state = 'CANCELLED', finished_at = fencepost_now()
  WHERE state IN ('DRAFT', 'RUNNING', 'PAUSED')
-   AND (tenant = %(id)s OR scope -> 'tenant' = jsonb_build_array(%(id)s::text))
+   AND (tenant = %(id)s OR filter -> 'tenant' = jsonb_build_array(%(id)s::text))
 
 -- name: remove
 -- A trigger starts the erasure. A pause or a limit would only delay the end of its deliveries.

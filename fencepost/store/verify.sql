@@ -213,14 +213,14 @@ SELECT d.id AS delivery_id, d.worker_id, d.lease_expires_at
 
 -- name: whole_limits
 -- no subscription has more in flight than its limit or its order allows
--- Claims from before the subscription's last change may exceed the limit. A tenant's subscription may store it negated.
+-- Claims from before the subscription's last change may exceed the limit.
 SELECT d.subscription_id, count(*) AS in_flight,
-       least(nullif(abs(s.max_in_flight), 0), CASE WHEN s.ordered THEN 1 END) AS allowed
+       least(s.max_in_flight, CASE WHEN s.ordered THEN 1 END) AS allowed
   FROM webhook_deliveries d
   JOIN webhook_subscriptions s ON s.id = d.subscription_id
- WHERE d.worker_id IS NOT NULL AND s.removed_at IS NULL AND (s.ordered OR s.max_in_flight <> 0)
+ WHERE d.worker_id IS NOT NULL AND s.removed_at IS NULL AND (s.ordered OR s.max_in_flight IS NOT NULL)
  GROUP BY d.subscription_id, s.id
-HAVING count(*) > least(nullif(abs(s.max_in_flight), 0), CASE WHEN s.ordered THEN 1 END)
+HAVING count(*) > least(s.max_in_flight, CASE WHEN s.ordered THEN 1 END)
    AND min(d.updated_at) >= s.updated_at + %(grace)s::interval
 
 -- name: whole_refused

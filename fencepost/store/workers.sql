@@ -32,10 +32,10 @@ SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, f.detail, f.n
 
 -- name: beat
 INSERT INTO webhook_workers AS w (worker_id, node, version, transport, concurrency, in_flight, state, attempts_per_minute, p95_ms,
-                                  trouble, trouble_since, clock_ahead, key_checks, started_at, beat_at)
+                                  trouble, trouble_since, clock_ahead, key_checks, revision, started_at, beat_at)
 VALUES (%(worker_id)s, %(node)s, %(version)s, %(transport)s, %(concurrency)s, %(in_flight)s, %(state)s, %(attempts_per_minute)s, %(p95_ms)s,
         %(trouble)s, CASE WHEN %(trouble)s::text IS NOT NULL THEN fencepost_now() END,
-        %(clock)s - extract(epoch FROM clock_timestamp()), %(key_checks)s, fencepost_now(), fencepost_now())
+        %(clock)s - extract(epoch FROM clock_timestamp()), %(key_checks)s, %(revision)s, fencepost_now(), fencepost_now())
 ON CONFLICT (worker_id) DO UPDATE
    SET in_flight = excluded.in_flight, state = excluded.state, beat_at = excluded.beat_at,
        attempts_per_minute = excluded.attempts_per_minute, p95_ms = excluded.p95_ms, trouble = excluded.trouble,
@@ -71,6 +71,9 @@ DELETE FROM webhook_workers
 SELECT worker_id FROM webhook_workers
  WHERE state <> 'stopped' AND beat_at >= fencepost_now() - %(silence)s::interval AND %(check)s <> ALL (key_checks)
  ORDER BY worker_id;
+
+-- name: read_oldest_revision
+SELECT w.oldest, fencepost_tenant() IS NOT NULL FROM webhook_worker_revisions() w;
 
 -- name: read_worker_keys
 SELECT key_checks FROM webhook_worker_keys();

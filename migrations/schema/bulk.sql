@@ -1,6 +1,7 @@
 -- Written by `make docs`, for reading. To change the schema, add a migration.
 
 -- Bulk replays and backfills. The filter and the snapshot fix which deliveries a draft covers.
+-- Only 0.3.0 reads scope and true_state, which repeat filter and state. is_hidden is always false.
 CREATE TABLE webhook_replays (
     id uuid NOT NULL,
     state text DEFAULT 'DRAFT'::text NOT NULL,
@@ -47,7 +48,7 @@ ALTER TABLE ONLY webhook_replays
 CREATE INDEX webhook_replays_of_tenant ON webhook_replays USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_replays_running ON webhook_replays USING btree (id) WHERE (state = 'RUNNING'::text);
 CREATE INDEX webhook_replays_truly_running ON webhook_replays USING btree (id) WHERE (true_state = 'RUNNING'::text);
-CREATE TRIGGER webhook_replays_hidden BEFORE INSERT OR UPDATE OF state ON webhook_replays FOR EACH ROW EXECUTE FUNCTION webhook_hide_bulk_action();
+CREATE TRIGGER webhook_replays_tenant BEFORE INSERT ON webhook_replays FOR EACH ROW EXECUTE FUNCTION webhook_name_tenant();
 GRANT SELECT ON TABLE webhook_replays TO fencepost_worker;
 GRANT SELECT,INSERT,UPDATE ON TABLE webhook_replays TO fencepost_dashboard;
 GRANT UPDATE (state, requeued, skipped, last_id, failure, next_batch_at, finished_at, delivered, failed, passed_on, recent, first_failures, paused_reason)
@@ -218,7 +219,7 @@ CREATE VIEW public_fencepost_tenant.webhook_backfill_events AS
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_backfill_events TO fencepost_tenant;
 
 
--- Bulk discards of dead letters.
+-- Bulk discards of dead letters, stored in the same way.
 CREATE TABLE webhook_discards (
     id uuid NOT NULL,
     state text DEFAULT 'DRAFT'::text NOT NULL,
@@ -247,14 +248,14 @@ CASE
 END) STORED NOT NULL,
     nodes jsonb,
     CONSTRAINT a_started_discard_says_why CHECK (((started_at IS NULL) OR (reason IS NOT NULL))),
-    CONSTRAINT webhook_discards_state_check CHECK ((true_state = ANY (ARRAY['DRAFT'::text, 'RUNNING'::text, 'CANCELLED'::text, 'DONE'::text, 'FAILED'::text])))
+    CONSTRAINT webhook_discards_state_check CHECK ((state = ANY (ARRAY['DRAFT'::text, 'RUNNING'::text, 'CANCELLED'::text, 'DONE'::text, 'FAILED'::text])))
 );
 ALTER TABLE ONLY webhook_discards
     ADD CONSTRAINT webhook_discards_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_discards_of_tenant ON webhook_discards USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_discards_running ON webhook_discards USING btree (id) WHERE (state = 'RUNNING'::text);
 CREATE INDEX webhook_discards_truly_running ON webhook_discards USING btree (id) WHERE (true_state = 'RUNNING'::text);
-CREATE TRIGGER webhook_discards_hidden BEFORE INSERT OR UPDATE OF state ON webhook_discards FOR EACH ROW EXECUTE FUNCTION webhook_hide_bulk_action();
+CREATE TRIGGER webhook_discards_tenant BEFORE INSERT ON webhook_discards FOR EACH ROW EXECUTE FUNCTION webhook_name_tenant();
 GRANT SELECT ON TABLE webhook_discards TO fencepost_worker;
 GRANT SELECT,INSERT,UPDATE ON TABLE webhook_discards TO fencepost_dashboard;
 GRANT UPDATE (state, discarded, skipped, last_id, failure, finished_at)
@@ -291,23 +292,15 @@ ALTER TABLE ONLY public_fencepost_tenant.webhook_discards ALTER COLUMN tenant SE
 GRANT SELECT,INSERT,UPDATE ON TABLE public_fencepost_tenant.webhook_discards TO fencepost_tenant;
 
 
--- Stores a running bulk action as PAUSED, with its filter in scope, if workers of 0.2 would misread that filter.
-CREATE FUNCTION webhook_hide_bulk_action() RETURNS trigger
-    LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+-- Adds the tenant that drafts a bulk action to its filter, so that an operator who repeats it covers the same.
+CREATE FUNCTION webhook_name_tenant() RETURNS trigger
+    LANGUAGE plpgsql
     AS $$
 BEGIN
-    IF NEW.scope IS NULL AND (
-           NEW.tenant IS NOT NULL OR NEW.filter ?| ARRAY['tenant', 'ref_hash', 'failed_since', 'missed_since']
-           OR EXISTS (SELECT FROM webhook_tenant_idempotency_keys k WHERE TG_OP = 'INSERT' AND k.key = NEW.filter #>> '{q,0}')) THEN
-        -- Naming the tenant tells operators whose deliveries these are, also when they repeat an expired draft.
-        NEW.scope := CASE WHEN NEW.tenant IS NULL THEN '{}' ELSE jsonb_build_object('tenant', ARRAY[NEW.tenant]) END || NEW.filter;
-        NEW.filter := '{"q": ["(shown and run by newer versions of Fencepost)"]}';
+    IF NEW.tenant IS NOT NULL THEN
+        NEW.filter := pg_catalog.jsonb_build_object('tenant', ARRAY[NEW.tenant]) || NEW.filter;
     END IF;
-    NEW.is_hidden := NEW.scope IS NOT NULL AND NEW.state = 'RUNNING';
-    IF NEW.is_hidden THEN
-        NEW.state := 'PAUSED';
-    END IF;
+    NEW.scope := NEW.filter;
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_hide_bulk_action() FROM PUBLIC;
+REVOKE ALL ON FUNCTION webhook_name_tenant() FROM PUBLIC;

@@ -172,14 +172,13 @@ GRANT UPDATE (version, tokens, refilled_at)
     ON TABLE webhook_flows TO fencepost_worker;
 
 
--- Keeps a row of webhook_flows for each subscription that has a tenant, a limit or an order.
+-- Keeps a row of webhook_flows for each subscription that has a limit or an order.
 CREATE FUNCTION webhook_keep_flow() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     AS $$
 BEGIN
-    IF NEW.tenant <> '*' OR NEW.removed_at IS NULL
-       AND (NEW.ordered OR NEW.max_in_flight IS NOT NULL OR NEW.rate_limit_per_second IS NOT NULL) THEN
+    IF NEW.removed_at IS NULL AND (NEW.ordered OR NEW.max_in_flight IS NOT NULL OR NEW.rate_limit_per_second IS NOT NULL) THEN
         INSERT INTO webhook_flows (subscription_id) VALUES (NEW.id) ON CONFLICT (subscription_id) DO NOTHING;
     ELSE
         DELETE FROM webhook_flows WHERE subscription_id = NEW.id;
@@ -287,7 +286,7 @@ CREATE FUNCTION webhook_error(last_error text, last_status integer) RETURNS text
     AS $$ SELECT CASE WHEN last_error = 'http_5xx' AND coalesce(last_status, 0) = 0 THEN 'token_unavailable' ELSE last_error END $$;
 
 
--- One row for each start of a worker, with its last heartbeat.
+-- One row for each start of a worker, with its last heartbeat. Its revision is the newest migration that it knows.
 CREATE TABLE webhook_workers (
     worker_id text NOT NULL,
     node text NOT NULL,
@@ -304,10 +303,12 @@ CREATE TABLE webhook_workers (
     trouble_since timestamp with time zone,
     clock_ahead double precision,
     key_checks text[],
+    revision text,
     CONSTRAINT webhook_workers_state_check CHECK ((state = ANY (ARRAY['running'::text, 'draining'::text, 'stopped'::text])))
 );
 ALTER TABLE ONLY webhook_workers
     ADD CONSTRAINT webhook_workers_pkey PRIMARY KEY (worker_id);
+CREATE TRIGGER webhook_workers_admit BEFORE INSERT ON webhook_workers FOR EACH ROW EXECUTE FUNCTION webhook_admit_worker();
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_workers TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_workers TO fencepost_dashboard;
 GRANT UPDATE (in_flight, state, beat_at, attempts_per_minute, p95_ms, trouble, trouble_since, clock_ahead)
@@ -323,6 +324,35 @@ CREATE VIEW public_fencepost_tenant.webhook_workers AS
     beat_at
    FROM webhook_workers;
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_workers TO fencepost_tenant;
+
+
+-- Refuses the heartbeats of a worker below serves_from, which then stops claiming.
+CREATE FUNCTION webhook_admit_worker() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    NEW.revision := coalesce(NEW.revision, CASE left(NEW.version, 4) WHEN '0.1.' THEN '0001' WHEN '0.2.' THEN '0023' ELSE '0054' END);
+    IF NEW.state = 'running' AND NEW.revision < (SELECT v.serves_from FROM fencepost_schema_version v) THEN
+        RAISE cannot_connect_now USING MESSAGE = format('version %s is too old for this database; upgrade this worker', NEW.version);
+    END IF;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_admit_worker() FROM PUBLIC;
+
+
+-- Returns the lowest and the highest revision of the running workers.
+CREATE FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text) RETURNS record
+    LANGUAGE sql STABLE SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+SELECT min(w.revision), max(w.revision) FROM webhook_workers w
+ WHERE w.state <> 'stopped' AND w.beat_at > fencepost_now() - interval '30 seconds'
+$$;
+REVOKE ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text) TO fencepost_worker;
+GRANT ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text) TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text) TO fencepost_tenant;
 
 
 -- Rows that the database refused to write. They are retried later, so that the rest of their batch goes on.

@@ -275,7 +275,8 @@ BEGIN
           FROM (SELECT subscription_id, tenant, array_agg(id ORDER BY position) AS ids FROM fitting GROUP BY 1, 2 OFFSET 0) m
          CROSS JOIN unnest(m.ids[:coalesce(rooms[array_position(subscriptions, m.subscription_id)], room)])
                WITH ORDINALITY AS f(id, n)
-         WHERE (SELECT s.state = 'active' AND NOT s.ordered AND coalesce(s.max_in_flight, 0) = 0 AND s.rate_limit_per_second IS NULL
+         WHERE (SELECT s.state = 'active' AND NOT s.ordered AND s.max_in_flight IS NULL AND s.rate_limit_per_second IS NULL
+                       AND (s.needs_revision IS NULL OR s.needs_revision <= (SELECT w.revision FROM webhook_workers w WHERE w.worker_id = worker))
                   FROM webhook_subscriptions s WHERE s.id = m.subscription_id)
            AND (SELECT num_nonnulls(t.paused_reason, t.max_in_flight, t.rate_limit_per_second, t.removed_at) = 0
                   FROM webhook_tenants t WHERE t.id = m.tenant) IS NOT FALSE

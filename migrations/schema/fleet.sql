@@ -236,6 +236,8 @@ DECLARE
     heard_at CONSTANT timestamptz := coalesce(told_at, fencepost_now());
     is_late CONSTANT boolean := heard_at > edited_at + interval '1 second';
 BEGIN
+    -- The owner is migrated last. Until then it sends limits negated, and 0 for none.
+    NEW.max_in_flight := nullif(abs(NEW.max_in_flight), 0);
     IF TG_OP = 'INSERT' AND EXISTS (SELECT FROM webhook_subscriptions s WHERE s.id = NEW.id) THEN
         RETURN NEW;   -- a repair, which goes on to update the row
     END IF;
@@ -273,9 +275,9 @@ BEGIN
     NEW.erased_at := CASE WHEN NEW.removed_at = OLD.removed_at THEN OLD.erased_at END;
     IF NEW.removed_at IS NOT NULL AND OLD.removed_at IS NULL THEN
         UPDATE webhook_replays SET state = 'CANCELLED', finished_at = fencepost_now()
-         WHERE state IN ('DRAFT', 'RUNNING', 'PAUSED') AND (tenant = NEW.id OR scope -> 'tenant' = jsonb_build_array(NEW.id));
+         WHERE state IN ('DRAFT', 'RUNNING', 'PAUSED') AND (tenant = NEW.id OR filter -> 'tenant' = jsonb_build_array(NEW.id));
         UPDATE webhook_discards SET state = 'CANCELLED', finished_at = fencepost_now()
-         WHERE state IN ('DRAFT', 'RUNNING', 'PAUSED') AND (tenant = NEW.id OR scope -> 'tenant' = jsonb_build_array(NEW.id));
+         WHERE state IN ('DRAFT', 'RUNNING', 'PAUSED') AND (tenant = NEW.id OR filter -> 'tenant' = jsonb_build_array(NEW.id));
     END IF;
     -- A node that catches up can get a removal and the next creation at once. The removal's scan must end before new events come.
     IF NEW.removed_at IS NULL AND OLD.removed_at IS NOT NULL THEN

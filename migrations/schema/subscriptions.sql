@@ -5,7 +5,8 @@
 --   event_type_patterns  event_types as LIKE patterns, unless it belongs to one tenant
 --   tenant_patterns      the same if it does; they are found by tenant, and stay out of the others' indexes
 --   former_types         its last 20 sets of patterns, for events that were published before an edit
---   max_in_flight        may be stored negated: see webhook_negate_limit
+--   needs_revision       workers of an earlier revision skip it, because they lack one of its options
+--   keeps_bodies         it has had a transformation, whose stored bodies retries still send
 --   config_version       raised by every change to what is sent
 CREATE TABLE webhook_subscriptions (
     id uuid NOT NULL,
@@ -54,6 +55,8 @@ CREATE TABLE webhook_subscriptions (
     certificate_sealed bytea,
     types_since timestamp with time zone,
     former_types jsonb,
+    needs_revision text,
+    CONSTRAINT limit_is_positive CHECK ((max_in_flight > 0)),
     CONSTRAINT paused_says_why CHECK (((state = 'paused'::text) = (paused_reason IS NOT NULL))),
     CONSTRAINT webhook_subscriptions_backoff_base_seconds_check CHECK ((backoff_base_seconds > (0)::double precision)),
     CONSTRAINT webhook_subscriptions_backoff_cap_seconds_check CHECK ((backoff_cap_seconds > (0)::double precision)),
@@ -76,9 +79,10 @@ CREATE INDEX webhook_subscriptions_paused ON webhook_subscriptions USING btree (
 CREATE INDEX webhook_subscriptions_retyped ON webhook_subscriptions USING btree (types_since) WHERE ((types_since IS NOT NULL) AND (tenant_patterns IS NULL));
 CREATE INDEX webhook_subscriptions_unowned ON webhook_subscriptions USING btree (id) WHERE ((COALESCE(tenant, '*'::text) = '*'::text) OR (tenant_since IS NOT NULL));
 CREATE INDEX webhook_subscriptions_wild ON webhook_subscriptions USING btree (id) WHERE ((removed_at IS NULL) AND fencepost_has_wildcard(event_type_patterns));
+CREATE TRIGGER webhook_subscriptions_bodies BEFORE INSERT OR UPDATE OF transform ON webhook_subscriptions FOR EACH ROW WHEN ((new.transform IS NOT NULL)) EXECUTE FUNCTION webhook_keep_bodies();
 CREATE TRIGGER webhook_subscriptions_flow AFTER INSERT OR UPDATE OF tenant, max_in_flight, rate_limit_per_second, ordered, removed_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_flow();
-CREATE TRIGGER webhook_subscriptions_limit BEFORE INSERT OR UPDATE ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_negate_limit();
-CREATE TRIGGER webhook_subscriptions_negated_flow AFTER UPDATE ON webhook_subscriptions FOR EACH ROW WHEN (((old.max_in_flight IS NULL) <> (new.max_in_flight IS NULL))) EXECUTE FUNCTION webhook_keep_flow();
+CREATE TRIGGER webhook_subscriptions_gate AFTER INSERT OR UPDATE ON webhook_subscriptions FOR EACH ROW WHEN (((new.needs_revision IS NOT NULL) AND (new.removed_at IS NULL))) EXECUTE FUNCTION webhook_require_gate();
+ALTER TABLE webhook_subscriptions ENABLE ALWAYS TRIGGER webhook_subscriptions_gate;
 CREATE TRIGGER webhook_subscriptions_redirect AFTER UPDATE OF endpoint_sealed ON webhook_subscriptions FOR EACH ROW WHEN (((old.tenant_since IS NOT NULL) AND (new.endpoint_sealed <> old.endpoint_sealed) AND (CURRENT_USER = 'fencepost_tenant'::name))) EXECUTE FUNCTION webhook_refuse_redirect();
 CREATE TRIGGER webhook_subscriptions_removed_tenant AFTER INSERT OR UPDATE OF tenant ON webhook_subscriptions FOR EACH ROW WHEN ((new.tenant <> '*'::text)) EXECUTE FUNCTION webhook_refuse_removed_tenant();
 CREATE TRIGGER webhook_subscriptions_tenant BEFORE INSERT OR UPDATE OF tenant, event_type_patterns ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_tenant();
@@ -133,7 +137,10 @@ CREATE VIEW public_fencepost_tenant.webhook_subscriptions AS
     oauth2_sealed,
     certificate_subject,
     certificate_expires_at,
-    certificate_sealed
+    certificate_sealed,
+    types_since,
+    former_types,
+    needs_revision
    FROM webhook_subscriptions
   WHERE (tenant = fencepost_tenant())
   WITH CASCADED CHECK OPTION;
@@ -216,26 +223,27 @@ END $$;
 REVOKE ALL ON FUNCTION webhook_keep_former_types() FROM PUBLIC;
 
 
--- Negates max_in_flight, with 0 for no limit, where workers of 0.2 would ignore a tenant or an option; they then never claim.
--- Also sets keeps_bodies once a subscription has had a transformation.
-CREATE FUNCTION webhook_negate_limit() RETURNS trigger
+-- Sets keeps_bodies.
+CREATE FUNCTION webhook_keep_bodies() RETURNS trigger
     LANGUAGE plpgsql
+    AS $$
+BEGIN
+    NEW.keeps_bodies := true;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_keep_bodies() FROM PUBLIC;
+
+
+-- Keeps programs of 0.3.0, which do not read needs_revision, from starting once a subscription has one.
+CREATE FUNCTION webhook_require_gate() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     AS $$
 BEGIN
-    NEW.keeps_bodies := NEW.transform IS NOT NULL OR OLD.keeps_bodies IS TRUE;   -- retries still send what was transformed
-    IF NEW.tenant <> '*' OR NEW.keeps_bodies OR NEW.signature_scheme = 'ed25519' OR NEW.success_statuses <> '{}'
-       OR num_nonnulls(NEW.filter, NEW.deadline_seconds, NEW.user_agent, NEW.success_text, NEW.failure_text,
-                       NEW.oauth2_sealed, NEW.certificate_sealed) > 0 THEN
-        NEW.max_in_flight := -abs(coalesce(NEW.max_in_flight, 0));
-    ELSIF OLD.max_in_flight <= 0 THEN
-        NEW.max_in_flight := nullif(abs(NEW.max_in_flight), 0);
-    ELSIF NEW.max_in_flight <= 0 THEN
-        RAISE check_violation USING MESSAGE = 'max_in_flight must be positive';
-    END IF;
-    RETURN NEW;
+    UPDATE fencepost_schema_version SET serves_from = '0073' WHERE serves_from < '0073';
+    RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_negate_limit() FROM PUBLIC;
+REVOKE ALL ON FUNCTION webhook_require_gate() FROM PUBLIC;
 
 
 -- Refuses a tenant's change of URL that would redirect deliveries from before the subscription was its own.

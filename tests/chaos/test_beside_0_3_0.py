@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack, closing
 from datetime import timedelta
+from functools import partial
 
 import psycopg
 import requests
@@ -16,7 +18,7 @@ from fencepost.store import alerts
 from fencepost.store.schema import migrate
 from support.commands import Commands
 from support.dashboard import form_token, free_port, portal_link, start, stop
-from support.programs import Program, migrate_as, of_release
+from support.programs import Program, migrate_as, of_release, wait_for_workers
 from support.receiver import Answer, Receiver
 from support.stage import Stage
 from support.waiting import eventually
@@ -96,7 +98,6 @@ def store_what_is_new(site, new, admin, receiver):
         return made.json()
 
     client = {"token_url": f"{receiver.url}/down", "client_id": "a", "client_secret": "b"}
-    client |= {"resource": "urn:api", "parameters": {"organization": "org_7"}}
     post("/tenants", "1", tenant="globex")
     post(
         "/subscriptions", "2", name="guarded", url=receiver.url, tenant="globex", oauth2=client,
@@ -160,6 +161,23 @@ def check_rights(site, old_url, new_url, stage, customer):
             assert 300 <= status < 500, path
 
 
+def check_gate(site, new, admin):
+    """An option that 0.3.0 lacks waits until its workers have stopped, and then keeps them away."""
+    client = {"token_url": "https://a.example/token", "client_id": "a", "client_secret": "b"}
+    fields = {"name": "new", "url": "https://a.example", "oauth2": client | {"resource": "urn:a"}}
+    add = partial(new.ask, "/api/v1/subscriptions", "POST", token=admin, json=fields)
+    site.db.execute("DELETE FROM webhook_workers")
+    with site.worker("last", site.before) as worker:
+        wait_for_workers(site.db, 1)
+        assert "while a worker of 0.3.0 runs" in add(status=422).json()["detail"]
+        worker.send(signal.SIGTERM)
+        assert worker.wait() == 0
+    add(status=201)
+    late = site.worker("late", site.before)
+    assert late.wait() != 0
+    assert "upgrade Fencepost" in late.log.read_text()
+
+
 def test_0_3_0_goes_on_beside_all_that_is_new(
     server, fresh_database, environ, endpoint_keyring, tmp_path
 ):
@@ -201,3 +219,4 @@ def test_0_3_0_goes_on_beside_all_that_is_new(
             assert "Traceback" not in log
             assert "level=error" not in log
         Commands(environ, url).run("verify")
+        check_gate(site, new, admin)

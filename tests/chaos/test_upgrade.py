@@ -1,4 +1,4 @@
-"""Workers of an earlier release go on while this one migrates, and work beside its own."""
+"""Workers of the release before go on during a migration. Older ones stop, and their data stays."""
 
 from __future__ import annotations
 
@@ -9,33 +9,25 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractContextManager
 from functools import partial
 from itertools import cycle
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import psycopg
 import pytest
-import requests
-from alembic import command
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import Embedded
 from fencepost.receiver import verify
-from fencepost.settings import Settings
-from fencepost.store import bulk
-from fencepost.store.schema import migrate
-from fencepost.store.subscriptions import add_subscription
-from fencepost.subscriptions.spec import read_spec
+from fencepost.store.schema import migrate, revision
 from support.commands import Commands
-from support.dashboard import free_port
-from support.factories import make_subscription, subscribe
+from support.factories import subscribe
 from support.invariants import check
 from support.postgres import Producer
-from support.programs import RELEASES, Program, Running, migrate_as, of_release
+from support.programs import RELEASES, Program, Running, migrate_as, of_release, wait_for_workers
 from support.receiver import Answer, Received, Receiver, in_turn
 from support.waiting import eventually
 
@@ -81,9 +73,7 @@ class Script:
                 os.waitpid(program.pid, os.WUNTRACED)
 
 
-@pytest.mark.parametrize("release", RELEASES)
 def test_an_earlier_worker_goes_on_and_either_takes_over_from_the_other(
-    release: str,
     server: Embedded,
     fresh_database: Callable[[str], AbstractContextManager[str]],
     environ: Any,
@@ -97,7 +87,7 @@ def test_an_earlier_worker_goes_on_and_either_takes_over_from_the_other(
     ):
         today = environ(url, lease_seconds=2)
         # A heartbeat fails if it waits a third of a lease for a migration's lock.
-        before = of_release(release, environ(url, lease_seconds=6))
+        before = of_release(RELEASES[-1], environ(url, lease_seconds=6))
         migrate_as(before, tmp_path / "migrate.log")
         name = str(psycopg.conninfo.conninfo_to_dict(url)["dbname"])
         with psycopg.connect(server.superuser_url(name)) as db:  # before the first event
@@ -139,6 +129,51 @@ def test_an_earlier_worker_goes_on_and_either_takes_over_from_the_other(
         text = log.read_text()
         # PostgreSQL ends a deadlock with a migration at either side's cost; both try again.
         assert text.count("loop.failed") == text.count("psycopg.errors.DeadlockDetected")
+
+
+@pytest.mark.parametrize("release", RELEASES[:-1])
+def test_an_older_worker_must_stop_first_and_its_producers_go_on(
+    release, server, fresh_database, environ, tmp_path
+):
+    def run_old(*args):
+        command = [sys.executable, "-P", "-m", "fencepost", *args, "--json"]
+        return json.loads(subprocess.check_output(command, env=before))
+
+    def publish():
+        published.append(run_old("publish", "a.b", "--data={}")["id"])
+
+    published = []
+    with (
+        fresh_database("template0") as url,
+        psycopg.connect(
+            server.superuser_url(psycopg.conninfo.conninfo_to_dict(url)["dbname"]), autocommit=True
+        ) as db,
+        Receiver() as receiver,
+    ):
+        before = of_release(release, environ(url))
+        migrate_as(before, tmp_path / "migrate.log")
+        secret = run_old("subscription", "add", "orders", receiver.url)["secret"]
+        with Program(before, tmp_path / "before.log", name="before") as old:
+            publish()
+            wait_for_workers(db, 1)
+            receiver.wait_for(1)
+            at = revision(db)
+            refusal = Commands(environ, url).run("migrate", status=1).stderr
+            assert "cannot run on the new schema: before-" in refusal
+            assert revision(db) == at
+            old.send(signal.SIGTERM)
+            assert old.wait() == 0
+        publish()
+        migrate(url)
+        publish()
+        with Program(before, tmp_path / "again.log", name="again") as again:
+            assert again.wait() != 0
+        with Program(environ(url), tmp_path / "today.log", name="today"):
+            eventually(lambda: count(db, "DELIVERED", "today") == 2)
+        check(db, receiver.requests)
+    for got in receiver.requests:
+        verify(got.body, got.headers, secret)
+    assert sorted(got.header("webhook-id") for got in receiver.requests) == sorted(published)
 
 
 def test_a_database_that_0_2_0_filled_is_migrated_and_goes_on(  # noqa: PLR0915 - one story
@@ -227,152 +262,3 @@ def test_a_database_that_0_2_0_filled_is_migrated_and_goes_on(  # noqa: PLR0915 
             arrived.append((got.header("webhook-id"), got.body))
     assert sorted(arrived) == sorted(published.items())
     assert "loop.failed" not in new.log.read_text()
-
-
-def test_0_2_0_runs_beside_tenants_without_a_wrong_delivery(  # noqa: PLR0915 - one story
-    server, fresh_database, environ, tmp_path
-):
-    program = [sys.executable, "-P", "-m", "fencepost"]
-    published = {None: [], "acme": [], "globex": []}
-    address = f"127.0.0.1:{free_port()}"
-
-    def publish(*tenants):
-        for tenant in tenants:
-            query = "SELECT webhook_publish('invoice.paid', '{}'%s)::text"
-            (id_,) = db.execute(query % (f", tenant => '{tenant}'" if tenant else "")).fetchone()
-            published[tenant].append(id_)
-
-    def arrived(name):
-        return sorted(r.header("webhook-id") for r in receiver.requests if r.target == f"/{name}")
-
-    def ask_old(method, path, token, **options):
-        with suppress(requests.ConnectionError), requests.Session() as session:
-            session.trust_env, session.headers["Authorization"] = False, f"Bearer {token}"
-            return session.request(method, f"http://{address}/api/v1{path}", **options).status_code
-
-    with (
-        fresh_database("template0") as url,
-        psycopg.connect(
-            server.superuser_url(psycopg.conninfo.conninfo_to_dict(url)["dbname"]), autocommit=True
-        ) as db,
-        Receiver() as receiver,
-        ExitStack() as running,
-    ):
-        before = of_release("0.2.0", environ(url, bind=address))
-        migrate_as(before, tmp_path / "migrate.log")
-        add_old = [*program, "subscription", "add", "plain", f"{receiver.url}/plain"]
-        subprocess.check_output(add_old, env=before)
-        db.execute("UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'upgrade'")
-        old = running.enter_context(Program(before, tmp_path / "before.log", name="before"))
-        web = running.enter_context(Running([*program, "dashboard"], before, tmp_path / "web.log"))
-        running.callback(lambda: (web.send(signal.SIGTERM), web.wait()))
-        publish(None, None)
-        eventually(lambda: count(db, "ENCRYPTED", "before") == 2, within=60)
-        eventually(lambda: ask_old("GET", "/deliveries", "none") == 401, within=60)
-
-        upgrade = command.upgrade
-        with patch.object(command, "upgrade", lambda config, _: upgrade(config, "0035")):
-            migrate(url)
-        make_subscription(db, tenant="early")
-        migrate(url)
-
-        limits = "SELECT tenant, max_in_flight FROM webhook_subscriptions, webhook_flows"
-        assert db.execute(f"{limits} WHERE id = subscription_id").fetchall() == [("early", 0)]
-        today = Commands(environ, url)
-        today.run("subscription", "resume", "plain")
-        add = partial(today.json, "subscription", "add", "--event-type=invoice.*")
-        acme = add("acme", f"{receiver.url}/acme", "--tenant=acme")["id"]
-        add("globex", f"{receiver.url}/globex", "--tenant=globex")
-        every = add("all", f"{receiver.url}/all", "--tenant=*")["id"]
-        create_token = partial(today.json, "token", "create", "--role=admin")
-        admin, bound = create_token("ours")["token"], create_token("a", "--tenant=acme")["token"]
-        assert ask_old("GET", "/deliveries", bound) == 401
-        assert ask_old("GET", "/subscriptions", admin) == 200
-        edit = partial(ask_old, "PATCH", f"/subscriptions/{acme}", admin)
-        assert edit(json={"event_types": ["*"]}) == 422, "it rejects the negated limit"
-        assert edit(json={"event_types": ["*"], "max_in_flight": None}) == 200
-        publish("acme", "globex", None)
-        sealed = [*program, "publish", "invoice.paid", "--data={}", "--json"]
-        published[None].append(json.loads(subprocess.check_output(sealed, env=before))["id"])
-        eventually(lambda: count(db, "DELIVERED", "before") == 6, within=60)
-        assert db.execute("SELECT count(*) FROM webhook_deliveries").fetchone() == (6,)
-
-        with db.transaction():  # this backfill waits for the new worker
-            waiting = bulk.draft_backfill(db, every, bulk.read_past(db, "since", "-1h"), actor="t")
-            bulk.start_replay(db, waiting.id, actor="t", reason="late")
-        assert ask_old("GET", f"/replays/{waiting.id}", admin) == 200
-
-        # With only the old worker running, a tenant's due delivery waits while later ones pass it.
-        late = add("late", f"{receiver.url}/late")["id"]
-        today.run("subscription", "pause", "late")
-        publish(None)
-        eventually(lambda: count(db, "DELIVERED", "before") == 8, within=60)
-        db.execute(
-            "UPDATE webhook_subscriptions SET tenant = 'initech', ordered = true WHERE id = %s",
-            (late,),
-        )
-        today.run("subscription", "resume", "late")
-        publish(None)
-        eventually(lambda: count(db, "DELIVERED", "before") == 10, within=60)
-        assert not arrived("late")
-
-        running.enter_context(Program(environ(url), tmp_path / "today.log", name="today"))
-        eventually(lambda: arrived("acme"), within=60)
-        publish(*["acme", "globex", None] * 50)
-        done = "SELECT count(*) FROM webhook_deliveries WHERE current_state = 'DELIVERED'"
-        eventually(lambda: db.execute(done).fetchone() == (317,), within=60)
-        add("second", f"{receiver.url}/second", "--tenant=acme")
-        today.json("subscription", "backfill", "second", "--from=-1h", "--yes")
-        eventually(lambda: db.execute(done).fetchone() == (368,), within=60)
-        assert db.execute(
-            "SELECT DISTINCT split_part(a.worker_id, '-', 1) FROM webhook_delivery_attempts a"
-            " JOIN webhook_deliveries d ON d.id = a.delivery_id AND a.state = 'LEASED'"
-            " JOIN webhook_subscriptions s ON s.id = d.subscription_id AND s.tenant <> '*'"
-        ).fetchall() == [("today",)]
-        assert ask_old("GET", "/deliveries", admin) == 200
-        assert old.is_running
-        check(db, receiver.requests)
-    assert arrived("acme") == arrived("second") == sorted(published["acme"])
-    assert arrived("globex") == sorted(published["globex"])
-    assert arrived("plain") == sorted(published[None])
-    assert arrived("all") == sorted(published[None] + published["acme"] + published["globex"])
-
-
-def test_0_2_0_claims_nothing_that_needs_a_newer_worker(server, db_url, environ, tmp_path):
-    options = {
-        "filtered": {"filter": "payload.total > 100"},
-        "transformed": {"transform": "[payload.total]"},
-        "signed": {"signature_scheme": "ed25519"},
-        "named": {"user_agent": "Shop/1"},
-        "plain": {},
-    }
-    settings = Settings.load(environ(db_url))
-    name = psycopg.conninfo.conninfo_to_dict(db_url)["dbname"]
-    with (
-        psycopg.connect(server.superuser_url(name), autocommit=True) as db,
-        Receiver() as receiver,
-        Program(of_release("0.2.0", environ(db_url)), tmp_path / "a.log", name="before"),
-    ):
-        for name, fields in options.items():
-            spec = read_spec(
-                {"name": name, "url": f"{receiver.url}/{name}", **fields}, settings.endpoint_rules
-            )
-            with db.transaction():
-                add_subscription(db, settings.endpoint_keyring(), spec, actor="dana")
-        for done, total in enumerate((1, 500, 2), start=1):
-            db.execute("SELECT webhook_publish_json('a.b', %s)", [json.dumps({"total": total})])
-            eventually(partial(has_more, db, "before", done - 1))
-        assert count(db, "LEASED", "before") == 3
-        assert {request.target for request in receiver.requests} == {"/plain"}
-
-        with Program(environ(db_url), tmp_path / "b.log", name="today"):
-            unfinished = "SELECT FROM webhook_deliveries WHERE next_attempt_at IS NOT NULL"
-            eventually(lambda: not db.execute(unfinished).rowcount)
-        check(db, receiver.requests)
-
-    def bodies(name):
-        return sorted(r.body for r in receiver.requests if r.target == f"/{name}")
-
-    assert bodies("filtered") == [b'{"total": 500}']
-    assert bodies("transformed") == [b"[1]", b"[2]", b"[500]"]
-    assert len(bodies("signed")) == len(bodies("named")) == 3

@@ -109,7 +109,14 @@ def lack_edit(stage, sub):
     )
 
 
+def need_newer_worker(stage, sub):
+    stage.deliveries(sub.id)
+    query = "UPDATE webhook_subscriptions SET needs_revision = '9999' WHERE id = %s"
+    stage.conn.execute(query, (sub.id,))
+
+
 WAITS = {
+    "workers_too_old": need_newer_worker,
     "node_behind": lack_edit,
     "busy": wait,
     "order": wait,

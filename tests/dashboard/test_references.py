@@ -2,8 +2,6 @@
 
 import html
 import re
-import subprocess
-import sys
 from uuid import UUID
 
 import psycopg
@@ -20,7 +18,6 @@ from fencepost.store.schema import migrate
 from support.commands import Commands
 from support.factories import make_subscription, pass_time
 from support.moves import acting_as, bury
-from support.programs import of_release
 
 pytestmark = pytest.mark.slow
 
@@ -177,39 +174,6 @@ def test_an_expired_draft_is_repeated_with_its_reference(operator, stage, draft,
     (written,) = re.findall(r'name="filter" value="([^"]+)"', operator.get(url).text)
     post(operator, "/replays", all="1", filter=html.unescape(written))
     assert stage.value("SELECT array_agg(matched) FROM webhook_replays") == [2, 2]
-
-
-OLD_PROGRAM = """
-import sys, psycopg
-from dashboard import create_app
-from fencepost.settings import Settings
-from fencepost.store import giving_up, requeue
-url, cookie, *paths = sys.argv[1:]
-with psycopg.connect(url) as conn:
-    assert requeue.take_due(conn) is giving_up.take_running(conn) is None
-client = create_app(Settings.load()).test_client()
-client.set_cookie("fencepost_session", cookie)
-for path in paths:
-    assert client.get(path).status_code == 200, path
-"""
-
-
-@pytest.mark.usefixtures("sent")
-def test_0_2_0_leaves_alone_what_it_cannot_run(app, stage, environ, db_url):
-    client = client_of(app, stage)
-    paths = [
-        f"/{kind.thing}s/{start(client, kind, scope)}"
-        for kind in (Replay, Discard)
-        for scope in ({"tenant": "acme"}, {"q": ORDER}, {"q": "shared"})
-    ]
-    for verb, state in (("pause", "PAUSED"), ("resume", "RUNNING")):
-        assert client.post(f"/api/v1{paths[0]}/{verb}").json["state"] == state
-    cookie = stage.user(role="admin")
-    subprocess.run(
-        [sys.executable, "-P", "-c", OLD_PROGRAM, db_url, cookie, "/replays", "/audit", *paths],
-        env=of_release("0.2.0", environ(db_url)),
-        check=True,
-    )
 
 
 def test_an_interrupted_index_build_is_repeated(stage, db_url, monkeypatch):

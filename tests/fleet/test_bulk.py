@@ -27,7 +27,7 @@ def fleet(new_servers):
 def app(fleet, new_app):
     yield new_app(fleet.a, tenant_replays_per_hour=2)
     for node in fleet:
-        node.rows("UPDATE webhook_replays SET state = 'CANCELLED' WHERE true_state = 'RUNNING'")
+        node.rows("UPDATE webhook_replays SET state = 'CANCELLED' WHERE state = 'RUNNING'")
 
 
 @pytest.fixture

@@ -154,7 +154,7 @@ def test_each_node_erases_its_part_of_a_removed_tenant(fleet):
     tenants.erase_batch(fleet.a.stage.conn, "acme")
     fleet.catch_up()
     assert fleet.b.value("SELECT erased_at FROM webhook_tenants") is None
-    assert fleet.b.value("SELECT true_state FROM webhook_replays") == "CANCELLED"
+    assert fleet.b.value("SELECT state FROM webhook_replays") == "CANCELLED"
     while tenants.erase_batch(fleet.b.stage.conn, "acme"):
         pass
     assert fleet.b.value("SELECT erased_at FROM webhook_tenants")
@@ -208,7 +208,7 @@ def test_a_worker_of_the_release_before_runs_on_a_node(fleet, environ, tmp_path)
         fleet.catch_up()
         fleet.b.publish()
         fleet.b.publish()
-        old = of_release("0.2.0", environ(fleet.b.url))
+        old = of_release("0.3.0", environ(fleet.b.url))
         with Program(old, tmp_path / "worker.log", name="old"):
             eventually(lambda: fleet.b.rows("SELECT FROM webhook_reports"))
     report(fleet.b)

@@ -48,6 +48,7 @@ REFUSED: Final = [
             ("state", "'x'"),
         )
     ),
+    Refused("limit_is_positive", SUBSCRIPTION.format("max_in_flight = 0")),
     Refused("paused_says_why", SUBSCRIPTION.format("state = 'paused'")),
     Refused("event_type_form", EVENT.format("repeat('a', 129), 0, NULL")),
     Refused("event_type_form", EVENT.format("'a b', 0, NULL")),
@@ -207,7 +208,6 @@ def test_what_cannot_be_is_refused(
     [
         "INSERT INTO webhook_event_types (name) VALUES ('a')",
         "INSERT INTO webhook_event_types (name, schema, validation) VALUES ('a', '{}', 'note')",
-        SUBSCRIPTION.format("tenant = 'a', max_in_flight = 0"),
     ],
 )
 def test_either_side_of_a_check_suffices(superuser, statement):

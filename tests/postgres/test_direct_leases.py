@@ -60,6 +60,7 @@ def test_both_fan_outs_match_subscriptions_with_the_same_sql(conn):
         {"max_in_flight": 5},
         {"rate_limit_per_second": 5},
         {"state": "paused", "paused_reason": "operator"},
+        {"needs_revision": "9999"},
     ],
 )
 def test_a_subscription_with_a_pause_limit_or_order_is_left_to_the_claim(conn, send, tenant, terms):

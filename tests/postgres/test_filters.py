@@ -107,7 +107,7 @@ def only_delivery(db):
 
 
 def fan_out_unfiltered(db):
-    """Fan out as version 0.2 does."""
+    """Fan out without evaluating filters."""
     fanout.fan_out(db, [(row, None) for row in fanout.lock_outbox(db, 9)], worker_id="old")
 
 

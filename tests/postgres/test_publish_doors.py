@@ -34,7 +34,7 @@ from fencepost.producer import Producer
 from fencepost.publish import _producer_of_this_process
 from support import doors
 from support.factories import report_worker, subscribe
-from support.programs import Program, of_release
+from support.programs import Program
 from support.receiver import Receiver
 
 pytestmark = pytest.mark.postgres
@@ -384,16 +384,15 @@ def test_an_argument_that_is_no_string_is_named(url, name):
 
 
 @pytest.mark.slow
-def test_a_worker_of_0_2_0_delivers_types_with_slashes_hyphens_and_colons(
+def test_a_worker_delivers_types_with_slashes_hyphens_and_colons(
     url, superuser_url, environ, endpoint_keyring, tmp_path
 ):
     names = {"orders/create", "pod-created", "customer:created"}
     globs = check_globs(["orders/*", "pod-created", "*:created"], field="event_types", most=3)
-    released = of_release("0.2.0", environ(url))
     with (
         psycopg.connect(superuser_url, autocommit=True) as db,
         Receiver() as receiver,
-        Program(released, tmp_path / "worker.log", name="before"),
+        Program(environ(url), tmp_path / "worker.log", name="worker"),
     ):
         subscribe(
             db,

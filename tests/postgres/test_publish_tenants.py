@@ -92,7 +92,7 @@ def test_sql_and_python_accept_alike(db, in_python, in_sql, producer):
         publish_sealed_many(db, [NewEvent("a.b", b"{}", tenant=text, refs=refs)], producer=producer)
         found = testing.published(db, tenant=text, producer=producer)
         assert [(*each, each.tenant, each.refs) for each in found] == [("a.b", {}, text, refs)] * 3
-    assert not column(db, "SELECT id FROM webhook_outbox"), "version 0.2 reads this one"
+    assert not column(db, "SELECT id FROM webhook_outbox")
 
 
 def test_a_tenant_may_come_from_a_column_of_any_collation(db):

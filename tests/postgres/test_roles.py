@@ -145,9 +145,10 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
         "tenant": {
             "webhook_payload_keys", "webhook_worker_keys", "webhook_publish_test",
             "webhook_publish_sealed_many_for", "webhook_refusing_schema", "webhook_is_key_used",
-            "webhook_listen",
+            "webhook_listen", "webhook_worker_revisions",
         },
     }  # fmt: skip
+    allowed["worker"] |= {"webhook_worker_revisions"}
     allowed["dashboard"] = allowed["producer"] | {
         "webhook_publish_test",
         "webhook_erase_removed",
@@ -155,6 +156,7 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
         "webhook_listen",
         "webhook_mark_copies",
         "webhook_take_edits",
+        "webhook_worker_revisions",
     }
     for role, expected in allowed.items():
         rows = superuser.execute(

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import re
-import tarfile
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from uuid import uuid4
 
 import psycopg
 import pytest
-from psycopg.rows import dict_row
 from psycopg.types.numeric import Int8Dumper
 
 from fencepost.deliveries.explanation import describe
@@ -27,7 +23,7 @@ from fencepost.store.timelines import read_story
 from fencepost.worker.in_flight import LONG_TURN, SHORT_TURN, AdaptiveLimits, InFlight
 from fencepost.worker.prepare import Preparer
 from support import factories
-from support.factories import make_deliveries, make_subscription, pass_time, refuse, stop_time
+from support.factories import make_deliveries, make_subscription, refuse, stop_time
 from support.moves import LEASE, acting_as, deliver
 from support.postgres import rows_read
 from support.waiting import eventually
@@ -445,42 +441,3 @@ def test_a_removed_tenant_is_dead_lettered_despite_its_pause_and_limits(own, pre
     change(own, "paused_reason = 'unpaid', max_in_flight = 1, rate_limit_per_second = 0.1")
     _, refused = preparer.prepare(own, claim(own).claimed)
     assert [one.reason for one in refused] == ["subscription_removed"] * 10
-
-
-# Workers of 0.2.0
-
-
-def run_old(db, name, **params):
-    """Run a statement of 0.2.0, with NULL for each parameter that is not given."""
-    with tarfile.open(Path(__file__).parents[1] / "releases/0.2.0.tar.gz") as release:
-        files = (release.extractfile(one) for one in release if one.name.endswith(".sql"))
-        text = "-- name: ".join(file.read().decode() for file in files)
-    statement = text.split(f"-- name: {name}\n")[1].split("-- name: ")[0]
-    params = dict.fromkeys(re.findall(r"%\((\w+)\)s", statement)) | params
-    with acting_as(db, "worker"), db.cursor(row_factory=dict_row) as cur:
-        return cur.execute(statement, params).fetchall()
-
-
-def test_old_workers_claim_nothing_of_a_tenant_and_all_of_the_rest(db):
-    for terms in ({}, {"ordered": True}, {"max_in_flight": 3}, {"rate_limit_per_second": 5}):
-        (sub,) = endpoints(db, "acme", **terms)
-        make_deliveries(db, sub, lane=1)
-        make_deliveries(db, sub, lane=2)
-    query = "UPDATE webhook_subscriptions SET tenant = 'acme' WHERE id = %s"
-    db.execute(query, endpoints(db, None))
-    leased = claim(db).claimed
-    pass_time(db, 60)
-    reaped = run_old(db, "reap_expired", worker_id="old", batch=100, silence=timedelta())
-    assert len(reaped) == len(leased) > 0
-    query = "UPDATE webhook_subscriptions SET removed_at = now() WHERE id = %s"
-    db.execute(query, endpoints(db, "acme"))
-    endpoints(db, "acme")
-    for edited, slots in ((None, 99), (7, 2), (None, 99)):  # what an old dashboard writes
-        others = endpoints(db, None, each=1) + endpoints(db, "*", each=1, ordered=True)
-        rows = run_old(
-            db, "claim_due", worker_id="old", lease=LEASE, cursor=FIRST, visits=200, turn=0,
-            slots=slots, share=9, suspects=1, takes_replays=True,
-        )  # fmt: skip
-        assert {row["subscription_id"] for row in rows} == set(others)
-        assert (rows[0]["ready_in"], rows[0]["due_in"]) == (None, None)
-        db.execute("UPDATE webhook_subscriptions SET max_in_flight = %s", (edited,))

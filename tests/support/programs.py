@@ -174,8 +174,9 @@ def unpacked(release: str) -> Path:
 
 def of_release(release: str, environ: Mapping[str, str]) -> dict[str, str]:
     """Turn the environment of a program of today into one that runs an earlier release."""
-    # It refuses to start with a setting that it does not know.
-    known = {name: value for name, value in environ.items() if "_TENANT_" not in name}
+    known = dict(environ)
+    if release < "0.3":  # these refuse to start with a setting that they do not know
+        known = {name: value for name, value in known.items() if "_TENANT_" not in name}
     transport = "requests"  # their default
     return {**known, "PYTHONPATH": str(unpacked(release)), "FENCEPOST_TRANSPORT": transport}
 

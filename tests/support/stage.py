@@ -24,6 +24,7 @@ from fencepost.stats.histograms import bucket_of
 from fencepost.store import bulk, deliveries, logins, people, subscriptions
 from fencepost.store.leases import Room, attempt_many, claim_due, reap_expired
 from fencepost.store.rollups import EVERYTHING
+from fencepost.store.schema import head
 from fencepost.store.settlements import Settlement, settle_many
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.spec import read_spec
@@ -254,10 +255,10 @@ class Stage:
     def beat(self, worker: str = "worker-a") -> None:
         """Record a worker's heartbeat."""
         self.conn.execute(
-            "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency)"
-            " VALUES (%s, 'node', '1', 'requests', 64)"
+            "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency,"
+            " revision) VALUES (%s, 'node', '1', 'requests', 64, %s)"
             " ON CONFLICT (worker_id) DO UPDATE SET beat_at = fencepost_now()",
-            (worker,),
+            (worker, head()),
         )
 
     def value(self, query: str, *params: object) -> Any:

@@ -1,0 +1,97 @@
+"""A fleet that 0.3.0 made is migrated one node at a time, with its work unfinished."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from fencepost.local.postgres import DATA_FOLDER
+from fencepost.store.schema import GATE, migrate
+from fencepost.worker.worker import Worker
+from support.commands import WORKER, Commands
+from support.fleet import Servers, new_server
+from support.programs import migrate_as, of_release
+from support.receiver import Receiver
+from support.waiting import eventually
+from support.workers import WorkerThread
+
+LIMITS = "SELECT name, max_in_flight FROM webhook_subscriptions"
+
+
+@pytest.fixture
+def old_fleet(node_template, environ, endpoint_keyring, keyring, tmp_path):
+    home = node_template.parents[1] / "0.3.0"
+    home.mkdir(mode=0o711)
+    with new_server(home) as server:
+        migrate_as(of_release("0.3.0", environ(server.url())), tmp_path / "migrate.log")
+    with Servers(home / DATA_FOLDER, (endpoint_keyring, keyring)) as servers:
+        servers.start("a"), servers.start("b")
+        servers.joined.append("b")
+        yield servers
+
+
+def test_limits_and_a_running_replay_come_through(old_fleet, environ, settings):
+    def run_old(*args, url=None):
+        command = [sys.executable, "-P", "-m", "fencepost", *args]
+        return subprocess.check_output(command, env=of_release("0.3.0", environ(url or a.url)))
+
+    a, b = old_fleet
+    run_old("node", "join", "b", b.superuser_url, "--owner-name=a", url=a.superuser_url)
+    run_old("tenant", "create", "acme", "--node=b")
+    with Receiver() as receiver:
+        add = ("subscription", "add", "--tenant=acme", "--json")
+        free = json.loads(run_old(*add, "free", receiver.url))["id"]
+        run_old(*add, "two", receiver.url, "--max-in-flight=2", "--event-type=none")
+        old_fleet.catch_up()
+        for each in b.stage.dead(free, 3):
+            b.stage.give_payload(each, b"{}")
+        b.rows(
+            "INSERT INTO webhook_replays (id, state, filter, snapshot, matched, eligible, tenant,"
+            " created_by, expires_at, started_at) VALUES (gen_random_uuid(), 'RUNNING', %s,"
+            " pg_current_snapshot(), 3, 3, 'acme', 'dana', now(), now())",
+            json.dumps({"state": ["dlq"]}),
+        )
+        b.rows(
+            "INSERT INTO webhook_replay_parts (replay_id, subscription_id, eligible)"
+            " SELECT id, %s, 3 FROM webhook_replays",
+            free,
+        )
+        assert dict(b.rows(LIMITS)) == {"free": 0, "two": -2}
+        assert b.value("SELECT state FROM webhook_replays") == "PAUSED"
+
+        migrate(b.url)
+        run_old(*add, "three", receiver.url, "--max-in-flight=3", "--event-type=none")
+        old_fleet.catch_up()
+        limits = {"free": None, "two": 2, "three": 3}
+        assert dict(b.rows(LIMITS)) == limits, "although the owner still negates them"
+        assert b.rows("SELECT state, filter FROM webhook_replays") == [
+            ("RUNNING", {"state": ["dlq"], "tenant": ["acme"]})
+        ]
+
+        today = Commands(environ, a.url)
+        today.run("migrate", "--all-nodes")
+        old_fleet.catch_up()
+        assert dict(a.rows(LIMITS)) == dict(b.rows(LIMITS)) == limits
+        run_old("publish", "a.b", "--data={}", "--tenant=acme", url=b.url)
+        with WorkerThread(Worker(settings(b.url))):
+            receiver.wait_for(4)
+            eventually(lambda: b.value("SELECT state FROM webhook_replays") == "DONE")
+    today.run("verify", "--all")
+
+
+def test_a_worker_of_0_3_0_on_any_node_holds_back_a_new_option(fleet, environ):
+    add = (
+        "subscription", "add", "new", "https://a.example", "--oauth2-token-url=https://a.example/t",
+        "--oauth2-client-id=a", "--oauth2-client-secret-env=FENCEPOST_KEYS",
+        "--oauth2-resource=urn:a",
+    )  # fmt: skip
+    today = Commands(environ, fleet.a.url)
+    fleet.b.rows(WORKER, "old", "0.3.0", 0)
+    assert "while a worker of 0.3.0 runs" in today.run(*add, status=2).stderr
+
+    fleet.b.rows("UPDATE webhook_workers SET state = 'stopped'")
+    today.run(*add)
+    fleet.catch_up()
+    for node in fleet:
+        assert node.value("SELECT serves_from FROM fencepost_schema_version") == GATE

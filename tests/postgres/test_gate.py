@@ -1,0 +1,122 @@
+"""Workers send only for the subscriptions whose options they know."""
+
+import time
+
+import psycopg
+import pytest
+
+from fencepost.errors import InvalidInputError
+from fencepost.publish import Producer, publish
+from fencepost.store import fanout, subscriptions
+from fencepost.store.connections import confine
+from fencepost.store.leases import Room, claim_due
+from fencepost.store.schema import GATE, head
+from fencepost.subscriptions.spec import read_change
+from fencepost.worker.prepare import Preparer
+from support.commands import WORKER
+from support.moves import LEASE
+
+ROOM = Room(slots=100, share=100)
+CLIENT = {"token_url": "https://a.example/token", "client_id": "a", "client_secret": "b"}
+
+
+def need(stage, sub, revision):
+    query = "UPDATE webhook_subscriptions SET needs_revision = %s WHERE id = %s"
+    stage.conn.execute(query, (revision, sub.id))
+
+
+def claim(stage):
+    return claim_due(stage.conn, worker_id="w", lease=LEASE, room=ROOM).claimed
+
+
+def served_from(stage):
+    return stage.value("SELECT serves_from FROM fencepost_schema_version")
+
+
+def needs(stage):
+    return stage.value("SELECT needs_revision FROM webhook_subscriptions")
+
+
+@pytest.fixture
+def edit(stage, settings, db_url, endpoint_keyring):
+    def update(sub, *, bound_to=None, **fields):
+        with stage.conn.transaction():
+            if bound_to:
+                confine(stage.conn, bound_to, schema="public")
+            change = read_change(fields, sub, settings(db_url).endpoint_rules)
+            return subscriptions.update_subscription(
+                stage.conn, endpoint_keyring, sub.id, change, actor="dana"
+            )
+
+    return update
+
+
+@pytest.mark.parametrize("tenant", [None, "acme"])
+def test_a_claim_skips_what_needs_a_later_revision(stage, tenant):
+    subs = {each: stage.subscription(str(each), tenant=tenant) for each in (None, head(), "9999")}
+    for revision, sub in subs.items():
+        need(stage, sub, revision)
+        stage.deliveries(sub.id)
+    assert {one.subscription_id for one in claim(stage)} == {subs[None].id, subs[head()].id}
+
+    stage.conn.execute("UPDATE webhook_subscriptions SET removed_at = fencepost_now()")
+    assert [one.subscription_id for one in claim(stage)] == [subs["9999"].id], "for the DLQ"
+
+
+def test_the_fan_out_leases_what_the_workers_revision_can_send(stage, keyring):
+    known, newer = stage.subscription("known"), stage.subscription("newer")
+    need(stage, known, head())
+    need(stage, newer, "9999")
+    stage.beat("w")
+    with stage.conn.transaction():
+        publish(stage.conn, "a.b", {}, producer=Producer(keyring))
+    made = fanout.fan_out_and_lease(stage.conn, worker_id="w", lease=LEASE, room=ROOM, batch=9)
+    assert (made.deliveries, [one.subscription_id for one in made.claimed]) == (2, [known.id])
+
+
+def test_an_edit_after_the_claim_releases_the_delivery(
+    stage, settings, db_url, keyring, endpoint_keyring
+):
+    sub = stage.subscription()
+    stage.give_payload(*stage.deliveries(sub.id), b"{}")
+    claimed = claim(stage)
+    need(stage, sub, "9999")
+    preparer = Preparer(
+        settings(db_url), keyring=keyring, endpoint_keyring=endpoint_keyring, clock=time.monotonic
+    )
+    ready, released = preparer.prepare(stage.conn, claimed)
+    assert (ready, [one.reason for one in released]) == ([], ["unsupported"])
+
+
+@pytest.mark.parametrize("option", [{"resource": "urn:a"}, {"parameters": {"a": "b"}}])
+def test_a_new_option_waits_for_workers_of_0_3_0_and_then_shuts_them_out(stage, edit, option):
+    sub = edit(stage.subscription(tenant="acme"), oauth2=CLIENT)
+    stage.conn.execute(WORKER, ("old", "0.3.0", 0))
+    for bound_to, message in ((None, "while a worker of 0.3.0 runs"), ("acme", "try again later$")):
+        with pytest.raises(InvalidInputError, match=f"^oauth2.{min(option)} .*{message}"):
+            edit(sub, oauth2=CLIENT | option, bound_to=bound_to)
+    assert (needs(stage), served_from(stage)) == (None, "0054")
+
+    stage.conn.execute("UPDATE webhook_workers SET beat_at = beat_at - interval '31 s'")
+    sub = edit(sub, oauth2=CLIENT | option, bound_to="acme")
+    assert (needs(stage), served_from(stage)) == (GATE, GATE)
+    with pytest.raises(psycopg.errors.CannotConnectNow, match=r"0\.3\.0 is too old"):
+        stage.conn.execute(WORKER + " ON CONFLICT DO NOTHING", ("old", "0.3.0", 0))
+
+    sub = edit(sub, name="renamed")
+    assert needs(stage) == GATE
+    edit(sub, oauth2=CLIENT)
+    assert needs(stage) is None
+
+
+def test_an_edit_keeps_what_a_later_release_needs(stage, edit):
+    sub = stage.subscription()
+    need(stage, sub, "9999")
+    edit(sub, name="renamed")
+    assert needs(stage) == "9999"
+
+
+@pytest.mark.parametrize("version", ["0.1.0", "0.2.0.dev0"])
+def test_a_worker_that_slept_through_the_migration_gets_no_heartbeat(stage, version):
+    with pytest.raises(psycopg.errors.CannotConnectNow):
+        stage.conn.execute(WORKER, ("old", version, 0))
