@@ -1,27 +1,14 @@
-"""Actions on deliveries, subscriptions and tenants: their buttons, and the limits of tenants."""
+"""Actions on deliveries, subscriptions and tenants, as buttons."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final
-from uuid import UUID
+from typing import Final
 
-from flask import g
-from psycopg import Connection
-from werkzeug.exceptions import TooManyRequests
-
-from fencepost.dashboard.acting import acting
 from fencepost.dashboard.auth import Actor, Role
-from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.models import Subscription, Tenant
 from fencepost.deliveries.states import Cause, State, causes_from
-from fencepost.errors import ConflictError
-from fencepost.store import subscriptions
-from fencepost.store.publishing import publish_test
-from fencepost.subscriptions.egress import EndpointRules
-
-TESTS_PER_MINUTE: Final = 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,42 +142,3 @@ def worded_for(subscription: Subscription, action: Action) -> Action:
     if subscription.signature_scheme != "ed25519":
         return action
     return next((each for each in _OF_KEY_PAIRS if each.name == action.name), action)
-
-
-# What bound sessions and tokens are held to, on pages and in the API
-
-
-def endpoint_rules() -> EndpointRules:
-    """Return the rules for URLs, with refusals worded for the current actor."""
-    return runtime().settings.endpoint_rules.for_actor(g.actor.tenant)
-
-
-def why_full(conn: Connection[Any]) -> str | None:
-    """Return why the current actor cannot add another endpoint, if that is so."""
-    most = runtime().settings.tenant_max_endpoints
-    if g.actor.tenant is None or subscriptions.count_endpoints(conn, g.actor.tenant) < most:
-        return None
-    if not most:
-        return "To add an endpoint, contact support."
-    return f"You have reached your endpoint limit of {most}. Remove one, or contact support."
-
-
-def reserve_endpoint(conn: Connection[Any]) -> None:
-    """Raise ConflictError unless this transaction may add an endpoint."""
-    if g.actor.tenant is not None:
-        subscriptions.lock_allowance(conn, g.actor.tenant)
-    if why := why_full(conn):
-        raise ConflictError(why)
-
-
-def send_test(subscription_id: UUID, event_type: str | None) -> UUID:
-    """Publish a test event and return its id. A tenant that sends too many gets a 429."""
-    with acting("subscription.test", subscription_id) as (conn, actor):
-        if g.actor.tenant is not None:
-            subscriptions.lock_allowance(conn, g.actor.tenant)
-            if subscriptions.count_tests(conn, g.actor.tenant) >= TESTS_PER_MINUTE:
-                message = f"You can send {TESTS_PER_MINUTE} tests a minute. Wait, then try again."
-                raise TooManyRequests(message, retry_after=60)
-        return publish_test(
-            conn, subscription_id, producer=runtime().producer(), actor=actor, event_type=event_type
-        )

@@ -21,6 +21,7 @@ from werkzeug.wrappers import Response
 
 from fencepost.accounts import CUSTOMER, SESSION_SECONDS
 from fencepost.dashboard import admission, customers, fleet, keys, tabs
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import bind, connection, transaction
 from fencepost.dashboard.models import db
 from fencepost.dashboard.runtime import (
@@ -32,7 +33,8 @@ from fencepost.dashboard.runtime import (
 )
 from fencepost.deliveries.models import ApiToken
 from fencepost.deliveries.retry import clean_text
-from fencepost.events import EVERY_TENANT, check_tenant
+from fencepost.events import check_tenant
+from fencepost.operations.context import NOT_YOUR_TENANT, Caller
 from fencepost.store import logins, people
 from fencepost.store.audit import ORIGIN, Origin, log_action
 from fencepost.store.lists import read_clock
@@ -68,7 +70,6 @@ _INSTALLATION: Final = re.compile(
 _GRANTS_A_USER: Final = frozenset(
     {"user.add", "user.enable", "user.reset_password", "user.set_role"}
 )
-_NOT_YOURS: Final = "Your access is limited to one tenant, and does not include this."
 
 
 View = TypeVar("View", bound=Callable[..., Any])
@@ -108,6 +109,11 @@ class Actor:
         """Whether ``role`` applies only to what the portal offers."""
         return self.kind == "guest" or (self.token is not None and self.token.role == CUSTOMER)
 
+    @property
+    def caller(self) -> Caller:
+        """What the operations need to know of it."""
+        return Caller(str(self), self.tenant, self.is_customer, self.scopes)
+
     def __str__(self) -> str:
         """Return the name used in the audit log."""
         return f"{self.kind} {self.name}"
@@ -132,12 +138,7 @@ class TenantConverter(PathConverter):
 
 def own_tenant(asked: str | None, actor: Actor | None = None) -> str | None:
     """Return the tenant to act for. A bound actor gets its own, or 403 if it asks for another."""
-    actor = actor or cast("Actor", g.actor)
-    if actor.tenant is not None and asked not in (None, actor.tenant):
-        if asked != EVERY_TENANT:
-            check_tenant(asked)
-        raise Forbidden(_NOT_YOURS)
-    return actor.tenant or asked
+    return (actor or cast("Actor", g.actor)).caller.own_tenant(asked)
 
 
 def requires(role: str) -> Callable[[View], View]:
@@ -266,7 +267,7 @@ def _deny(actor: Actor, needed: str | None, named: str | None) -> str | None:
     if actor.scopes is not None and _required_scope() not in actor.scopes:
         return f"This token is limited to {', '.join(actor.scopes)}."
     if actor.tenant is not None and (named not in {None, actor.tenant} or _is_for_operators()):
-        return _NOT_YOURS
+        return NOT_YOUR_TENANT
     return _deny_stronger(actor.token) if actor.token and needed is Role.ADMIN else None
 
 
@@ -338,7 +339,7 @@ def begin_session(
     """
     if tenant is None:
         end_session()
-    fleet.wait_for_copies()
+    ctx.put_in_force()
     rights = {"tenant": tenant, "role": role}
     if tenant is None or not rights.items() <= session.items():
         session.clear()

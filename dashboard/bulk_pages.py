@@ -10,7 +10,9 @@ from flask import Response, g, request, url_for
 from werkzeug.exceptions import TooManyRequests
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.dashboard import bulk_actions, presentation
+from fencepost import operations as ops
+from fencepost.dashboard import presentation
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import PREVIEW_TIMEOUT, connection
 from fencepost.dashboard.filters import CONFIRM_FROM, check_typed, in_words, read_scope, read_typed
 from fencepost.dashboard.htmx import go, render
@@ -27,7 +29,7 @@ B = TypeVar("B", bound=BulkAction)
 
 def find(kind: type[B], id_: str) -> B:
     """Return the bulk action with the id from the URL, or raise NotFoundError."""
-    return bulk_actions.find(kind, read_id(id_, kind.thing))
+    return ops.bulk.find(ctx, kind, read_id(id_, kind.thing))
 
 
 def scope_in_words(action: BulkAction) -> str:
@@ -50,7 +52,7 @@ def scope_in_words(action: BulkAction) -> str:
 
 def draft(make: Callable[..., BulkAction]) -> BaseResponse:
     """Create a draft from the submitted form and redirect to its confirmation page."""
-    return to_draft(bulk_actions.draft(make, read_scope(request.form), may_leave_out=True))
+    return to_draft(make(ctx, read_scope(request.form), may_leave_out=True))
 
 
 def to_draft(action: BulkAction) -> BaseResponse:
@@ -96,8 +98,8 @@ def start(
     try:
         check_typed(action.eligible, typed)
         begin = partial(begin, action, reason=reason, confirm=typed)
-        bulk_actions.start(
-            kind, action.id, begin, asked={"reason": reason}, timeout=PREVIEW_TIMEOUT
+        ops.bulk.start(
+            ctx, kind, action.id, begin, asked={"reason": reason}, timeout=PREVIEW_TIMEOUT
         )
     except InvalidInputError as error:
         return show(action, faults={error.field: str(error)}, status=422)
@@ -123,7 +125,7 @@ def confirm_cancel(kind: type[BulkAction], id_: str) -> Response:
 
 def move(kind: type[BulkAction], id_: str, verb: bulk.Move) -> BaseResponse:
     """Pause, resume or cancel a bulk action."""
-    action = bulk_actions.move(kind, read_id(id_, kind.thing), verb)
+    action = ops.bulk.move(ctx, kind, read_id(id_, kind.thing), verb)
     # A cancelled draft has no progress to show.
     return go(_back(action) if action.started_at is None else _url(action))
 

@@ -1,24 +1,12 @@
 """The portal's powers, as they apply to a token with the role ``customer``.
 
-Whatever is not listed here is closed to customers, so a new route or field starts out closed.
+Whatever is not listed here is closed to customers, so a new route starts out closed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
-
-from flask import g, request
-from psycopg import Connection
-from werkzeug.exceptions import Forbidden
-
-from fencepost.dashboard.runtime import runtime
-from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.states import State
-from fencepost.errors import ConflictError
-from fencepost.store.subscriptions import find_duplicate
-from fencepost.subscriptions import signing
-from fencepost.subscriptions.spec import SubscriptionSpec
+from typing import Final
 
 ROUTES: Final[Mapping[str, str]] = {
     "api.list_subscriptions": "subscriptions.index",
@@ -58,44 +46,4 @@ ROUTES: Final[Mapping[str, str]] = {
 SCOPES: Final = ("deliveries", "replays", "subscriptions")
 """The parts of the API whose powers a portal link passes on."""
 
-SUBSCRIPTION_FIELDS: Final = frozenset(
-    {
-        "name", "tenant", "url", "event_types", "signature_scheme", "filter", "transform",
-        "deadline_seconds", "user_agent", "headers", "success_statuses", "success_text",
-        "failure_text", "oauth2", "client_certificate",
-    }
-)  # fmt: skip
-LONGEST_OVERLAP_SECONDS: Final = 86400
 NOT_YOURS: Final = "A customer's access does not include this."
-
-
-def check_subscription(fields: Mapping[str, Any]) -> None:
-    """Raise Forbidden if a customer gives a subscription's field that is the operator's to set."""
-    if not g.actor.is_customer:
-        return
-    for name, value in fields.items():
-        is_default = value is None and request.method == "POST"
-        if name not in SUBSCRIPTION_FIELDS and not is_default:
-            raise Forbidden(f"Customers cannot set {name!r}; leave it out, or contact support.")
-    if fields.get("signature_scheme") not in (None, *signing.STANDARD_SCHEMES):
-        raise Forbidden(f"Customers sign with {' or '.join(signing.STANDARD_SCHEMES)}.")
-
-
-def refuse_twin(conn: Connection[Any], spec: SubscriptionSpec) -> None:
-    """Raise ConflictError if a customer adds an endpoint with the name and URL of one it has."""
-    if g.actor.is_customer and find_duplicate(conn, runtime().endpoint_keyring, spec):
-        raise ConflictError(
-            "You already have this endpoint. To add it again, give it another name."
-        )
-
-
-def check_overlap(seconds: float) -> None:
-    """Raise Forbidden if a customer would keep an old secret longer than the portal offers."""
-    if g.actor.is_customer and seconds > LONGEST_OVERLAP_SECONDS:
-        raise Forbidden(f"An old secret can stay valid for {LONGEST_OVERLAP_SECONDS} s at most.")
-
-
-def check_replay(scope: DeliveryFilter) -> None:
-    """Raise Forbidden if a customer's bulk replay is of more than what failed."""
-    if g.actor.is_customer and (scope.discarded or set(scope.state) - {State.DLQ, State.RETRIED}):
-        raise Forbidden("Customers replay the states dlq and retried in bulk, unless discarded.")

@@ -31,7 +31,7 @@ from fencepost.dashboard.pools import (
     current_node,
     refresh_fleet,
 )
-from fencepost.errors import DatabaseUnavailableError, FencepostError, NotFoundError
+from fencepost.errors import DatabaseUnavailableError, FencepostError, NodeAwayError, NotFoundError
 from fencepost.settings import Settings
 from fencepost.store import connections, health
 from fencepost.store.encodings import unstorable
@@ -62,12 +62,10 @@ class TooSlowError(DatabaseUnavailableError):
     """A query was cancelled by the statement timeout."""
 
 
-class NodeAwayError(DatabaseUnavailableError):
-    """The answer needs a node that cannot be reached. Only operators are told which."""
-
-    def __init__(self, *names: str) -> None:
-        nodes = f"{'Nodes' if names[1:] else 'Node'} {' and '.join(names)}"
-        super().__init__(f"{nodes if sees_nodes() else 'Some data'} cannot be reached right now.")
+def node_away(*names: str) -> NodeAwayError:
+    """Return the error for an answer that needs these nodes. Only operators are told which."""
+    nodes = f"{'Nodes' if names[1:] else 'Node'} {' and '.join(names)}"
+    return NodeAwayError(f"{nodes if sees_nodes() else 'Some data'} cannot be reached right now.")
 
 
 class OwnerAwayError(NodeAwayError):

@@ -16,13 +16,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from werkzeug.exceptions import HTTPException, SecurityError
 
 from fencepost.dashboard import auth, disclosure, layout, window
-from fencepost.dashboard.database import (
-    NodeAwayError,
-    OwnerAwayError,
-    TooSlowError,
-    as_ours,
-    explained,
-)
+from fencepost.dashboard.database import OwnerAwayError, TooSlowError, as_ours, explained
 from fencepost.dashboard.htmx import VARY, is_htmx
 from fencepost.dashboard.models import db
 from fencepost.dashboard.runtime import is_below, is_portal, reword
@@ -30,10 +24,13 @@ from fencepost.errors import (
     ConflictError,
     DatabaseUnavailableError,
     FencepostError,
+    ForbiddenError,
     InvalidInputError,
     KeyUnavailableError,
+    NodeAwayError,
     NotFoundError,
     OverloadedError,
+    RateLimitedError,
     SchemaError,
 )
 from fencepost.text import keep_lines
@@ -63,9 +60,11 @@ _FOR_CUSTOMERS: Final = {
 """These replace messages that may describe the installation."""
 _MISSING: Final = "Some data cannot be reached right now. Try again shortly."
 _STATUS_OF: Final[tuple[tuple[type[FencepostError], int], ...]] = (
+    (ForbiddenError, 403),
     (NotFoundError, 404),
     (ConflictError, 409),
     (InvalidInputError, 422),
+    (RateLimitedError, 429),
     (DatabaseUnavailableError, 503),
     (SchemaError, 503),
     (KeyUnavailableError, 503),
@@ -186,7 +185,10 @@ def _ours(error: FencepostError) -> Response:
         db.session().invalidate()  # SQLAlchemy may not know that the connection is dead
         g.pop("actor", None)
     field = error.field if isinstance(error, InvalidInputError) else None
-    return answer(status, message, field=field)
+    response = answer(status, message, field=field)
+    if isinstance(error, RateLimitedError):
+        response.headers["Retry-After"] = str(error.retry_after)
+    return response
 
 
 def _driver(error: Exception) -> Response:

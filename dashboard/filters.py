@@ -9,40 +9,32 @@ from typing import Any, Final
 from urllib.parse import parse_qsl
 from uuid import UUID
 
-from flask import g, request, url_for
+from flask import request, url_for
 from psycopg import Connection
 from werkzeug.datastructures import MultiDict
 
-from fencepost.dashboard import fleet, names, presentation
-from fencepost.dashboard.database import connection
+from fencepost import operations as ops
+from fencepost.dashboard import names, presentation
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.names import names_of
 from fencepost.dashboard.presentation import Look
-from fencepost.dashboard.runtime import is_portal, runtime, word
+from fencepost.dashboard.runtime import is_portal, word
 from fencepost.dashboard.window import QUICK
-from fencepost.deliveries.filters import DeliveryFilter, ids, moment
+from fencepost.deliveries.filters import PARAMETERS, DeliveryFilter, ids, moment
 from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.states import FINISHED, State
 from fencepost.errors import InvalidInputError
-from fencepost.store.events import hash_ref
-from fencepost.store.fleet import Node
 from fencepost.store.lists import pin
 
 _PLAIN: Final = frozenset({"tenant", "sub", "state", "from", "to"})
-_LABELS: Final = {
-    "id": "id", "sub": "subscription", "state": "state", "phase": "phase", "type": "event type",
-    "from": "since", "to": "to", "code": "response", "err": "error",
-    "min_attempts": "min. attempts", "max_attempts": "max. attempts",
-    "min_ms": "min. duration (ms)",
-    "q": "search", "replay": "replay", "worker": "worker", "fenced": "fenced out",
-    "discarded": "discarded", "tenant": "tenant", "status": "status",
-}  # fmt: skip
+_LABELS: Final = {name: each.label for name, each in PARAMETERS.items()} | {"status": "status"}
 _STATUSES: Final[Mapping[str, set[str]]] = {
     "delivered": {"delivered"},
     "pending": {state.lower() for state in State if state not in FINISHED},
     "failed": {"dlq"},
 }
 """The portal's ``status`` parameter, and the states that it stands for."""
-_IN_PORTAL: Final = ("id", "sub", "type", "from", "to", "code", "q", "replay")
+_IN_PORTAL: Final = [name for name, each in PARAMETERS.items() if each.is_in_portal]
 CONFIRM_FROM: Final = 100  # for this many deliveries or more, the user must type the count
 
 
@@ -58,6 +50,11 @@ class FilterForm:
     def value(self, name: str) -> str:
         """Return a field's first value, or an empty string."""
         return next(iter(self.chosen.get(name, ())), "")
+
+    @property
+    def numbers(self) -> list[tuple[str, str]]:
+        """The name and label of each filter that takes a number."""
+        return [(name, each.label) for name, each in PARAMETERS.items() if each.value == "N"]
 
     @property
     def since(self) -> str:
@@ -148,7 +145,7 @@ def read_filter(source: MultiDict[str, str] | None = None) -> DeliveryFilter:
         given = {name: given[name] for name in _IN_PORTAL if name in given}
         if status := names.one_of("status", ("", *_STATUSES)):
             given |= {"state": list(_STATUSES[status]), "discarded": ["0"]}
-    return for_actor(DeliveryFilter.from_params(given, known_only=True))
+    return ops.deliveries.for_caller(ctx, DeliveryFilter.from_params(given, known_only=True))
 
 
 def to_params(scope: DeliveryFilter) -> dict[str, list[str]]:
@@ -158,20 +155,6 @@ def to_params(scope: DeliveryFilter) -> dict[str, list[str]]:
         params.pop("discarded", None)
         params["status"] = [name for name, group in _STATUSES.items() if group == states]
     return params
-
-
-def for_actor(scope: DeliveryFilter) -> DeliveryFilter:
-    """Add every node's hashes of the reference ``q``, and whether the actor is bound."""
-    scope = replace(scope, is_bound=g.actor.tenant is not None)
-    if (text := scope.q) is None:
-        return scope
-    hashes = fleet.each(lambda: hash_ref(connection(), runtime().keyring, text), nodes_for(scope))
-    return replace(scope, ref_hash=tuple(sorted(set().union(*hashes))))
-
-
-def nodes_for(scope: DeliveryFilter) -> Sequence[Node]:
-    """Return the nodes that may have deliveries that match."""
-    return fleet.nodes(scope.tenant[0] if len(scope.tenant) == 1 else None)
 
 
 def dead_letters(chosen: DeliveryFilter) -> DeliveryFilter:

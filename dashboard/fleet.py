@@ -8,49 +8,40 @@ another node. On a single database, all of this just runs the given code.
 from __future__ import annotations
 
 import contextvars
-import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager, suppress
-from functools import partial
-from typing import Any, Final, TypeVar, cast
+from contextlib import contextmanager, suppress
+from typing import Final, TypeVar, cast
 from uuid import UUID
 
-from flask import Response, flash, g, request
-from psycopg import Connection
+from flask import Response, request
 
 from fencepost.dashboard.database import (
     TENANT_NODES,
-    NodeAwayError,
     OwnerAwayError,
     connection,
     errors_as_ours,
     explained,
+    node_away,
     read_tenant_nodes,
     sees_nodes,
 )
 from fencepost.dashboard.models import db
 from fencepost.dashboard.pools import (
-    FAILURES,
     MAIN,
     VISIT,
     OutageError,
-    Pools,
     Visit,
     current_fleet,
     current_node,
     pools,
 )
-from fencepost.errors import DatabaseUnavailableError, NotFoundError, SchemaError
+from fencepost.errors import DatabaseUnavailableError, NodeAwayError, SchemaError
 from fencepost.events import EVERY_TENANT
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 from fencepost.store import edits
-from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, mark_copies
-
-__all__ = ["NodeAwayError"]
-
-log = logging.getLogger(__name__)
+from fencepost.store.fleet import Fleet, Node
 
 T = TypeVar("T")
 
@@ -91,10 +82,10 @@ def each(work: Callable[[], T], among: Sequence[Node] | None = None) -> list[T]:
     for node in sorted(there, key=lambda node: node != own):
         with suppress(NodeAwayError), _watching(node):
             results[node] = work() if node == own else started[node].result()
-    missing = [node for node in among if node not in results]
-    note_missing(*missing)
+    absent = [node for node in among if node not in results]
+    note_missing(*absent)
     if not results:
-        raise NodeAwayError(*(node.name for node in missing))
+        raise node_away(*(node.name for node in absent))
     return [results[node] for node in among if node in results]
 
 
@@ -107,7 +98,7 @@ def on(node: Node | None) -> Iterator[None]:
         with _watching(node):
             yield
     elif pools().is_away(node):
-        raise NodeAwayError(node.name)
+        raise node_away(node.name)
     else:
         with _watching(node), _visit(node):
             yield
@@ -119,7 +110,7 @@ def use(node: Node | None) -> None:
         return
     if node != current_node():
         if pools().is_away(node):
-            raise NodeAwayError(node.name)
+            raise node_away(node.name)
         db.session.close()
         if not node.is_owner:
             _take_seat(node)
@@ -141,28 +132,6 @@ def leave_seat(_error: BaseException | None = None) -> None:
         seats.release()
 
 
-def locate(has_it: Callable[[], object]) -> Node | None:
-    """Return the first node where ``has_it`` is true and raises no NotFoundError, or None.
-
-    Raises NodeAwayError if a node that is away may have it. Does nothing on a single database.
-    """
-
-    def look() -> Node | None:
-        with suppress(NotFoundError):
-            return current_node() if has_it() else None
-        return None
-
-    if not nodes():
-        return None
-    before = away()
-    found = next(filter(None, each(look)), None)
-    if found is not None:
-        request.environ[_AWAY] = set(before)
-    elif away():
-        raise NodeAwayError(*away())
-    return found
-
-
 def failing_over(work: Callable[[], T], *, may_repeat: bool = True) -> T:
     """Run ``work``, and again on another node if the request's own fails. Raises NodeAwayError."""
     for _ in fleet().nodes[1:] if may_repeat else ():
@@ -180,9 +149,14 @@ def failing_over(work: Callable[[], T], *, may_repeat: bool = True) -> T:
 # Nodes that are away
 
 
-def note_missing(*missing: Node) -> None:
+def missing() -> set[str]:
+    """Return the set that collects the names of the nodes that this request's answer lacks."""
+    return cast("set[str]", request.environ.setdefault(_AWAY, set()))
+
+
+def note_missing(*absent: Node) -> None:
     """Record that this request's answer lacks what these nodes have."""
-    request.environ.setdefault(_AWAY, set()).update(node.name for node in missing)
+    missing().update(node.name for node in absent)
 
 
 def away() -> list[str]:
@@ -199,8 +173,8 @@ def disclose(response: Response) -> Response:
     """Mark a response that lacks a node's data, or whose edit is not in force on one."""
     if behind := request.environ.get(_NOT_IN_FORCE):
         response.headers[NOT_IN_FORCE] = behind
-    if missing := away():
-        response.headers[NODES_AWAY] = ", ".join(missing) if sees_nodes() else "*"
+    if absent := away():
+        response.headers[NODES_AWAY] = ", ".join(absent) if sees_nodes() else "*"
         if "HX-Request" in request.headers:
             response.headers.setdefault("HX-Trigger", "live:nodes")
     return response
@@ -217,48 +191,9 @@ def use_owner() -> None:
         use(known.owner)
 
 
-def wait_for_copies(subjects: Sequence[str] | None = None) -> None:
-    """Put all committed edits in force on the other nodes. This never fails.
-
-    With ``subjects``, the answer says where their edits are not in force. Empty means any edit.
-    """
-    known = fleet()
-    if not known.nodes[1:]:
-        return
-    lend = partial(_lend, pools())
-    try:
-        with lend(known.owner) as owner:
-            mark = mark_copies(owner) or 0
-            owner.commit()
-    except FAILURES as error:
-        log.warning("copies.not_marked error=%r", " ".join(str(error).split()))
-        names = [node.name for node in known.nodes[1:]]
-        outcome = edits.Outcome(names, names)
-    else:
-        outcome = edits.put_in_force(
-            known, lend, mark=mark, subjects=subjects or (), seconds=COPY_SECONDS
-        )
-    for name in outcome.behind:
-        log.warning("copies.behind node=%s", name)
-    if subjects is not None and outcome.not_in_force:
-        _say_not_in_force(outcome.not_in_force)
-
-
-def _lend(known: Pools, node: Node) -> AbstractContextManager[Connection[Any]]:
-    if known.is_away(node):
-        raise OutageError
-    return known.borrow(node)
-
-
-def _say_not_in_force(names: Sequence[str]) -> None:
+def note_not_in_force(names: Sequence[str]) -> None:
+    """Record that this request's edit is not in force on these nodes."""
     request.environ[_NOT_IN_FORCE] = ", ".join(names) if sees_nodes() else "*"
-    if request.blueprint != "api":
-        where = f" on node {' and '.join(names)}" if sees_nodes() else ""
-        flash(
-            f"Your change is saved, but not in force{where} yet. Until it is, webhooks may be"
-            " sent as before.",
-            category=f"for {g.actor.tenant or ''}",  # a browser's portal tabs share the cookie
-        )
 
 
 def require_current(id_: UUID, tenant: str | None) -> None:
@@ -313,4 +248,4 @@ def _watching(node: Node) -> Iterator[None]:
             db.session().invalidate()
             if _CHOSEN not in request.environ:
                 request.environ.pop(MAIN, None)
-        raise NodeAwayError(node.name) from error
+        raise node_away(node.name) from error

@@ -27,17 +27,10 @@ from werkzeug.utils import cached_property  # Python 3.11's has one lock for all
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import __version__
-from fencepost.dashboard import (
-    branding,
-    bulk_actions,
-    dead_letters,
-    filters,
-    fleet,
-    names,
-    presentation,
-    zones,
-)
+from fencepost import operations as ops
+from fencepost.dashboard import branding, filters, fleet, names, presentation, zones
 from fencepost.dashboard.auth import Actor, Role, in_portal, public
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import (
     cookie_options,
     cookie_prefix,
@@ -48,7 +41,7 @@ from fencepost.dashboard.runtime import (
 )
 from fencepost.deliveries.filters import DeliveryFilter, moment
 from fencepost.deliveries.models import Replay
-from fencepost.errors import InvalidInputError
+from fencepost.errors import InvalidInputError, NodeAwayError
 from fencepost.resources import resource
 from fencepost.settings.values import IMAGE_TYPES
 from fencepost.text import keep_lines
@@ -66,8 +59,8 @@ class Navigation:
     @cached_property
     def dead(self) -> int:
         """The number of dead letters, capped."""
-        with suppress(fleet.NodeAwayError):
-            return dead_letters.count(filters.dead_letters(DeliveryFilter()))
+        with suppress(NodeAwayError):
+            return ops.dead_letters.count(ctx, filters.dead_letters(DeliveryFilter()))
         return 0
 
     @cached_property
@@ -78,8 +71,8 @@ class Navigation:
     @cached_property
     def running(self) -> Sequence[Replay]:
         """The bulk replays that are running or were paused automatically."""
-        with suppress(fleet.NodeAwayError):
-            return bulk_actions.list_running(Replay, _MOST_RUNNING)
+        with suppress(NodeAwayError):
+            return ops.bulk.list_running(ctx, Replay, _MOST_RUNNING)
         return ()
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import chain
@@ -14,13 +14,14 @@ from uuid import UUID
 from flask import Response, g, request, stream_with_context, url_for
 from psycopg import Connection
 
+from fencepost import operations as ops
 from fencepost.dashboard import fleet, presentation
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import TooSlowError, connection, transaction
 from fencepost.dashboard.filters import (
     Chip,
     chips,
     dead_letters,
-    nodes_for,
     pinned_url,
     read_filter,
     to_params,
@@ -30,7 +31,6 @@ from fencepost.dashboard.models import db
 from fencepost.dashboard.names import has_tenants, names_of
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import DeliveryFilter, Page, Position
-from fencepost.deliveries.merging import merge_pages
 from fencepost.deliveries.models import COUNT_CAP, Delivery
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
@@ -57,47 +57,6 @@ _HEAD: Final = (
     "delivery_id", "event_id", "event_type", "subscription_id", "subscription", "state", "attempts",
     "last_status", "last_error", "dead_reason", "received_at", "entered_dlq_at", "tenant",
 )  # fmt: skip
-
-
-def list_deliveries(
-    scope: DeliveryFilter,
-    *,
-    limit: int,
-    after: Position | None = None,
-    before: Position | None = None,
-    is_from_end: bool = False,
-    is_oldest_first: bool = False,
-    connect: Callable[[], Connection[Any]] = connection,
-) -> Page[Delivery]:
-    """Return a page of the deliveries of all nodes. See ``store.deliveries.list_deliveries``."""
-    pages = fleet.each(
-        lambda: deliveries.list_deliveries(
-            connect(),
-            scope,
-            limit=limit,
-            after=after,
-            before=before,
-            is_from_end=is_from_end,
-            is_oldest_first=is_oldest_first,
-        ),
-        nodes_for(scope),
-    )
-    return merge_pages(
-        pages,
-        scope.position_of,
-        limit=limit,
-        is_backwards=before is not None or is_from_end,
-        is_oldest_first=is_oldest_first,
-    )
-
-
-def refresh_deliveries(scope: DeliveryFilter, ids: Sequence[UUID]) -> list[tuple[Delivery, bool]]:
-    """Reload deliveries from all nodes, in order, each with whether it still matches."""
-    found = fleet.each(
-        lambda: deliveries.refresh_deliveries(connection(), scope, ids), nodes_for(scope)
-    )
-    latest = {pair[0].id: pair for pair in sorted(chain(*found), key=lambda pair: pair[0].seq)}
-    return [latest[id_] for id_ in ids if id_ in latest]
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +123,8 @@ def read_listing(
     is_from_end = before == END
     params, kept = to_params(chosen), kept or {}
     to_share = pinned_url(conn, endpoint, chosen, kept)
-    page = list_deliveries(
+    page = ops.deliveries.list_page(
+        ctx,
         scope,
         limit=limit,
         after=cursors.read(after or None, scope=mark, field="after"),
@@ -220,7 +180,7 @@ def count_news(scope: DeliveryFilter) -> News:
     """Count the rows newer than the ``top`` cursor, which must belong to this list."""
     top = request.args.get("top") or None
     before = runtime().cursors().read(top, scope=scope.fingerprint(), field="top")
-    page = list_deliveries(scope, limit=MOST_NEW, before=before)
+    page = ops.deliveries.list_page(ctx, scope, limit=MOST_NEW, before=before)
     return News(len(page.rows), top)
 
 
@@ -263,7 +223,9 @@ class ListCount:
 
 def count_list(scope: DeliveryFilter) -> ListCount:
     """Count the deliveries of all nodes that match a filter."""
-    counts = fleet.each(lambda: count_in_reach(connection(), scope, COUNT_CAP), nodes_for(scope))
+    counts = fleet.each(
+        lambda: count_in_reach(connection(), scope, COUNT_CAP), ops.deliveries.nodes_for(ctx, scope)
+    )
     matches = merge_matches(counts, COUNT_CAP)
     if fleet.away():
         return ListCount(matches.count, matches.count > COUNT_CAP)
@@ -289,7 +251,7 @@ def _received(scope: DeliveryFilter) -> int | None:
         conn = connection()
         return sum(read_figures(conn, window, sub, of=(), tenant=tenant).received for sub in subs)
 
-    count = sum(fleet.each(read, nodes_for(scope)))
+    count = sum(fleet.each(read, ops.deliveries.nodes_for(ctx, scope)))
     return round(count, _DIGITS - len(str(count))) if count > COUNT_CAP else None
 
 
@@ -337,13 +299,15 @@ def _count(scope: DeliveryFilter) -> int | None:
             return deliveries.count_capped(conn, scope, _EVERYTHING)
 
     try:
-        return sum(fleet.each(count, nodes_for(scope)))
+        return sum(fleet.each(count, ops.deliveries.nodes_for(ctx, scope)))
     except TooSlowError:
         return None
 
 
 def _read(scope: DeliveryFilter, after: Position | None) -> Page[Delivery]:
-    return list_deliveries(scope, limit=BATCH, after=after, connect=runtime().replica.connection)
+    return ops.deliveries.list_page(
+        ctx, scope, limit=BATCH, after=after, replica=runtime().replica.connection
+    )
 
 
 def _lines(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
@@ -368,4 +332,4 @@ def _lines(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
             return
         page = _read(scope, page.next)
         if fleet.away() != away:  # fail the download, because its name promises more
-            raise fleet.NodeAwayError(*fleet.away())
+            raise ctx.node_away(*fleet.away())

@@ -11,7 +11,9 @@ from uuid import UUID
 from flask import g, request
 from sqlalchemy import Select, select
 
+from fencepost import operations as ops
 from fencepost.dashboard import fleet
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.models import Event, Subscription, Tenant, db
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import InvalidInputError, NotFoundError
@@ -107,3 +109,18 @@ def unpack_ids(text: str) -> list[UUID]:
         ]
     except (ValueError, binascii.Error) as error:
         raise InvalidInputError("ids", "invalid list of ids") from error
+
+
+def locate_delivery(text: str) -> UUID:
+    """Parse a delivery's id, and make its node the request's own. Raises NodeAwayError."""
+    return ops.deliveries.locate(ctx, read_id(text, "delivery"))
+
+
+def locate_event(text: str) -> UUID:
+    """Parse an event's id, and make its node the request's own. Raises NodeAwayError."""
+    return ops.deliveries.locate_event(ctx, read_id(text, "event"))
+
+
+def shown_node() -> str | None:
+    """Return the name of the request's node, unless there is no fleet or the actor is bound."""
+    return ctx.node.name if ctx.node and ctx.sees_nodes else None

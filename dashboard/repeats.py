@@ -137,7 +137,6 @@ def first_answer() -> Response:
     answer = json.loads(_wait_for_answer(request.environ.pop(_CLAIM)))
     if answer["request"] != _fingerprint():
         raise IdempotencyConflictError("This idempotency key was used before, for another request.")
-    fleet.wait_for_copies([])  # a node may still lack the first call's edit
     response = Response(answer["body"], answer["status"], mimetype="application/json")
     response.headers["Idempotent-Replayed"] = "true"
     if answer["location"]:

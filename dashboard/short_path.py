@@ -51,7 +51,7 @@ from fencepost.dashboard.pools import Pools
 from fencepost.dashboard.security import client_socket
 from fencepost.dashboard.shared_commits import Committer
 from fencepost.dashboard.waiting_room import WaitingRoom
-from fencepost.errors import InvalidInputError
+from fencepost.errors import ForbiddenError, InvalidInputError
 from fencepost.publish import NewEvent
 from fencepost.store.fleet import Node
 from fencepost.store.publishing import Call
@@ -137,7 +137,7 @@ def read_call(app: Flask, head: Head, body: bytes, actor: Actor) -> Call | None:
         content_type = type_of_payload(head.headers.get("content-type", events.JSON), body)
         key = head.headers.get("idempotency-key")
         event = NewEvent(head.event_type, body, content_type, key, tenant, refs or None)
-    except (InvalidInputError, HTTPException, LookupError):
+    except (InvalidInputError, ForbiddenError, HTTPException, LookupError):
         return None
     trace = head.headers.get(events.HEADER)
     return Call(actor.id, event, trace if trace and events.is_traceparent(trace) else None)

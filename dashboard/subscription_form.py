@@ -8,8 +8,10 @@ from typing import Any, Final
 
 from flask import request
 
-from fencepost.dashboard import customers, picker, stale_forms
+from fencepost import operations as ops
+from fencepost.dashboard import picker, stale_forms
 from fencepost.dashboard.auth import own_tenant
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.revealing import whole_url
 from fencepost.dashboard.runtime import is_portal
@@ -48,7 +50,7 @@ def show_values(found: Subscription) -> dict[str, str]:
     values = {name: getattr(found, name, None) for name in (*_OF_EVERYONE, *_OF_OPERATORS)}
     values |= found.oauth2 or {}
     values |= {
-        "name": "" if is_portal() and found.name == _default_name(url) else found.name,
+        "name": "" if is_portal() and _is_default_name(found.name, url) else found.name,
         "url": url,
         "event_types": " ".join(found.event_types),
         "ordered": found.ordered and "1",
@@ -95,13 +97,12 @@ def read_fields(current: Subscription | None = None) -> dict[str, Any]:
     shown["transform"] = choose_transform(shown)
     fields: dict[str, Any] = {"name": given.get("name", "")}
     if is_portal() and not fields["name"]:
-        fields["name"] = _default_name(given.get("url", ""))
+        fields["name"] = _choose_name(given.get("url", ""), current)
     for name in (*_OF_EVERYONE, *(() if is_portal() else _OF_OPERATORS)):
         if given.get(name, "") != shown.get(name, ""):
             fields[name] = form_value(name, given[name])
     if tenant := own_tenant(request.form.get("tenant") or None):  # ids are never trimmed
         fields["tenant"] = tenant
-    customers.check_subscription(fields)
     return fields | _read_credentials(given, shown)
 
 
@@ -137,10 +138,14 @@ def _read_parameters(text: str) -> dict[str, str]:
     return parameters
 
 
-def _default_name(url: str) -> str:
-    """Return the host of a URL that may yet turn out to be invalid."""
-    host = re.search(r"://([a-z0-9._-]{1,120})", url.lower())
-    return host[1] if host else "endpoint"
+def _is_default_name(name: str, url: str) -> bool:
+    return re.sub(r" \(\d+\)$", "", name) == ops.subscriptions.host_of(url)
+
+
+def _choose_name(url: str, current: Subscription | None) -> str:
+    if current and _is_default_name(current.name, url):
+        return current.name
+    return ops.subscriptions.default_name(ctx, url, of=current.id if current else None)
 
 
 def form_value(name: str, text: str) -> object:

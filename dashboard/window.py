@@ -12,9 +12,10 @@ from flask import Flask, g, redirect, request, url_for
 from werkzeug.datastructures import MultiDict
 from werkzeug.wrappers import Response as BaseResponse
 
+from fencepost import operations as ops
 from fencepost.dashboard import presentation, zones
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
-from fencepost.dashboard.fleet_figures import on_nodes
 from fencepost.dashboard.runtime import word
 from fencepost.deliveries.filters import ids, moment, moment_texts
 from fencepost.errors import InvalidInputError
@@ -151,9 +152,11 @@ def _last_success(subs: Sequence[str], tenants: Sequence[str]) -> str:
     chosen = ids("sub", filter(None, subs))
     tenants = [check_tenant(each) for each in tenants if each] or [g.actor.tenant]
     if len(chosen) == 1:
-        start = find_start(connection(), chosen[0], on_nodes())
+        start = find_start(connection(), chosen[0], ops.figures.on_nodes(ctx))
     elif not chosen and len(tenants) == 1 and tenants[0]:
-        start = find_start_of_tenant(connection(), tenants[0], on_nodes(tenants[0]))
+        start = find_start_of_tenant(
+            connection(), tenants[0], ops.figures.on_nodes(ctx, tenants[0])
+        )
     else:
         what = word("subscription") + ("" if g.actor.tenant else " or tenant")
         raise InvalidInputError("from", f"Choose one {what} to start from its last success.")

@@ -37,6 +37,18 @@ class ConflictError(FencepostError):
     """The resource's current state does not allow this operation. Nothing was changed."""
 
 
+class ForbiddenError(FencepostError):
+    """The caller may not do this."""
+
+
+class RateLimitedError(FencepostError):
+    """The caller has done this too often, and may try again after ``retry_after`` seconds."""
+
+    def __init__(self, message: str, *, retry_after: int) -> None:
+        super().__init__(message)
+        self.retry_after = retry_after
+
+
 class NotInTransactionError(FencepostError):
     """The connection has no open transaction."""
 
@@ -51,6 +63,10 @@ class OverloadedError(FencepostError):
 
 class DatabaseUnavailableError(FencepostError):
     """The database is unreachable. Uncommitted work was not applied."""
+
+
+class NodeAwayError(DatabaseUnavailableError):
+    """The answer needs a node of the fleet that cannot be reached."""
 
 
 class SchemaError(FencepostError):

@@ -5,15 +5,14 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard import bulk_actions, customers
-from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import Created, Listed, as_page, location, read_positions
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
-from fencepost.dashboard.filters import for_actor
 from fencepost.dashboard.names import read_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import Discard, Replay
@@ -27,8 +26,8 @@ from fencepost.store import bulk
 def list_replays() -> Listed[shapes.Replay]:
     """List replays, newest first, without drafts."""
     window = read_positions("replays")
-    page = bulk_actions.list_started(
-        Replay, limit=window.limit, after=window.after, before=window.before
+    page = ops.bulk.list_started(
+        ctx, Replay, limit=window.limit, after=window.after, before=window.before
     )
     return as_page(page, convert.replay_json, scope="replays")
 
@@ -39,15 +38,14 @@ def list_replays() -> Listed[shapes.Replay]:
 def draft_replay(body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
     """Draft a replay and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
-    customers.check_replay(scope)
-    make = partial(
-        bulk.draft_replay,
+    draft = ops.bulk.draft_replay(
+        ctx,
+        ops.deliveries.for_caller(ctx, scope),
         reason=body.get("reason"),
         rate=body.get("rate_per_second"),
         newest_first=bool(_is_newest_first(body)),
     )
-    with acting("replay.draft"):
-        return _drafted(bulk_actions.draft(make, for_actor(scope)))
+    return _drafted(draft)
 
 
 @blueprint.post("/replays/<replay_id>/redraft")
@@ -55,13 +53,12 @@ def draft_replay(body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
 @accepts()
 def redraft_replay(replay_id: str, body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
     """Draft the deliveries that a cancelled or failed replay did not reach, on the same terms."""
-    id_ = read_id(replay_id, "replay")
-    with acting("replay.draft", id_, asked=body):
-        return _drafted(bulk_actions.redraft(id_))
+    del body
+    return _drafted(ops.bulk.redraft(ctx, read_id(replay_id, "replay")))
 
 
 def _drafted(draft: Replay) -> Created[shapes.DetailedReplay]:
-    shown = convert.detailed_replay_json(draft, bulk_actions.list_parts(draft))
+    shown = convert.detailed_replay_json(draft, ops.bulk.list_parts(ctx, draft))
     return shown, 201, location(f"/api/v1/replays/{draft.id}")
 
 
@@ -75,29 +72,23 @@ def draft_backfill(subscription_id: str, body: dict[str, Any]) -> Created[shapes
     `eligible`, then start the replay.
     """
     id_ = read_id(subscription_id, "subscription")
-    make = partial(
-        bulk.draft_backfill,
-        subscription_id=id_,
+    draft = ops.bulk.draft_backfill(
+        ctx,
+        id_,
         since=bulk.read_past(connection(), "since", body["since"]),
         until=bulk.read_past(connection(), "until", body.get("until", "-0s")),
         reason=body.get("reason"),
         rate=body.get("rate_per_second"),
     )
-    with acting("replay.draft"):
-        draft = bulk_actions.draft(
-            lambda conn, _, **more: make(conn, **more),
-            DeliveryFilter(sub=(id_,)),
-            timeout=bulk_actions.COUNT_TIMEOUT,
-        )
-        return _drafted(draft)
+    return _drafted(draft)
 
 
 @blueprint.get("/replays/<replay_id>")
 @requires("viewer")
 def read_replay(replay_id: str) -> shapes.DetailedReplay:
     """Get a replay, its progress and its largest subscriptions."""
-    replay = bulk_actions.find(Replay, read_id(replay_id, "replay"))
-    return convert.detailed_replay_json(replay, bulk_actions.list_parts(replay))
+    replay = ops.bulk.find(ctx, Replay, read_id(replay_id, "replay"))
+    return convert.detailed_replay_json(replay, ops.bulk.list_parts(ctx, replay))
 
 
 @blueprint.post("/replays/<replay_id>/start")
@@ -114,7 +105,7 @@ def start_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
         newest_first=_is_newest_first(body),
         confirm=body.get("confirm"),
     )
-    return convert.replay_json(bulk_actions.start(Replay, id_, begin, asked=body))
+    return convert.replay_json(ops.bulk.start(ctx, Replay, id_, begin, asked=body))
 
 
 @blueprint.post("/replays/<replay_id>/pause")
@@ -148,7 +139,7 @@ def _is_newest_first(body: dict[str, Any]) -> bool | None:
 
 def _move(verb: bulk.Move, replay_id: str, body: dict[str, Any]) -> shapes.Replay:
     id_ = read_id(replay_id, "replay")
-    return convert.replay_json(bulk_actions.move(Replay, id_, verb, asked=body))
+    return convert.replay_json(ops.bulk.move(ctx, Replay, id_, verb, asked=body))
 
 
 @blueprint.get("/discards")
@@ -157,8 +148,8 @@ def _move(verb: bulk.Move, replay_id: str, body: dict[str, Any]) -> shapes.Repla
 def list_discards() -> Listed[shapes.Discard]:
     """List discards, newest first, without drafts."""
     window = read_positions("discards")
-    page = bulk_actions.list_started(
-        Discard, limit=window.limit, after=window.after, before=window.before
+    page = ops.bulk.list_started(
+        ctx, Discard, limit=window.limit, after=window.after, before=window.before
     )
     return as_page(page, convert.discard_json, scope="discards")
 
@@ -169,9 +160,9 @@ def list_discards() -> Listed[shapes.Discard]:
 def draft_discard(body: dict[str, Any]) -> Created[shapes.Discard]:
     """Draft a discard and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
-    make = partial(bulk.draft_discard, reason=body.get("reason"))
-    with acting("discard.draft"):
-        draft = bulk_actions.draft(make, for_actor(scope))
+    draft = ops.bulk.draft_discard(
+        ctx, ops.deliveries.for_caller(ctx, scope), reason=body.get("reason")
+    )
     return convert.discard_json(draft), 201, location(f"/api/v1/discards/{draft.id}")
 
 
@@ -179,7 +170,7 @@ def draft_discard(body: dict[str, Any]) -> Created[shapes.Discard]:
 @requires("viewer")
 def read_discard(discard_id: str) -> shapes.Discard:
     """Get a discard and its progress."""
-    return convert.discard_json(bulk_actions.find(Discard, read_id(discard_id, "discard")))
+    return convert.discard_json(ops.bulk.find(ctx, Discard, read_id(discard_id, "discard")))
 
 
 @blueprint.post("/discards/<discard_id>/start")
@@ -191,7 +182,7 @@ def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
     begin = partial(
         bulk.start, kind=Discard, id_=id_, reason=body.get("reason"), confirm=body.get("confirm")
     )
-    return convert.discard_json(bulk_actions.start(Discard, id_, begin, asked=body))
+    return convert.discard_json(ops.bulk.start(ctx, Discard, id_, begin, asked=body))
 
 
 @blueprint.post("/discards/<discard_id>/cancel")
@@ -200,4 +191,4 @@ def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
 def cancel_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
     """Cancel a discard or its draft. Deliveries already discarded stay discarded."""
     id_ = read_id(discard_id, "discard")
-    return convert.discard_json(bulk_actions.move(Discard, id_, "cancel", asked=body))
+    return convert.discard_json(ops.bulk.move(ctx, Discard, id_, "cancel", asked=body))

@@ -8,27 +8,22 @@ from typing import Any
 
 from flask import g, request
 
+from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard import dead_letters, fleet, lists
-from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import Listed, as_page, read_positions
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Role, requires
-from fencepost.dashboard.database import PREVIEW_TIMEOUT, connection, transaction
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.database import PREVIEW_TIMEOUT, transaction
 from fencepost.dashboard.exchange import read_exchange
-from fencepost.dashboard.filters import for_actor
-from fencepost.dashboard.locating import locate_delivery
-from fencepost.dashboard.names import read_attempt_number
-from fencepost.dashboard.revealing import read_answer, reveal, reveal_body
-from fencepost.dashboard.runtime import runtime
-from fencepost.deliveries.filters import LONGEST_TEXT, DeliveryFilter
-from fencepost.errors import ConflictError, InvalidInputError
-from fencepost.events import check_tenant
+from fencepost.dashboard.names import locate_delivery, read_attempt_number, read_id
+from fencepost.dashboard.revealing import read_answer
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.errors import InvalidInputError
 from fencepost.shapes import convert
 from fencepost.store import deliveries, timelines
 from fencepost.store.events import get_event
-from fencepost.text import check_line
 
 
 @blueprint.get("/deliveries")
@@ -47,8 +42,9 @@ def list_deliveries() -> Listed[shapes.Delivery]:
     is_oldest_first = order == "oldest"
     cursor_scope = f"{scope.fingerprint()} {order}" if is_oldest_first else scope.fingerprint()
     window = read_positions(cursor_scope)
-    page = lists.list_deliveries(
-        for_actor(scope),
+    page = ops.deliveries.list_page(
+        ctx,
+        ops.deliveries.for_caller(ctx, scope),
         limit=window.limit,
         after=window.after,
         before=window.before,
@@ -82,12 +78,8 @@ def read_timeline(delivery_id: str) -> shapes.Timeline:
 @accepts(shapes.Because)
 def replay_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
     """Send a waiting delivery now, or resend a finished one with a new set of attempts."""
-    id_ = locate_delivery(delivery_id)
-    with acting("delivery.replay", id_, asked=body) as (conn, actor):
-        if g.actor.is_customer and deliveries.get_delivery(conn, id_).discarded_at:
-            raise ConflictError(f"Delivery {id_} was discarded, so it cannot be sent again.")
-        delivery = deliveries.replay_delivery(conn, id_, actor=actor, reason=body.get("reason"))
-    return convert.delivery_json(delivery)
+    id_ = read_id(delivery_id, "delivery")
+    return convert.delivery_json(ops.deliveries.replay(ctx, id_, reason=body.get("reason")))
 
 
 @blueprint.post("/deliveries/<delivery_id>/discard")
@@ -95,10 +87,8 @@ def replay_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
 @accepts(shapes.Because)
 def discard_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
     """Discard a delivery. Nothing is deleted, but bulk replays skip it."""
-    id_ = locate_delivery(delivery_id)
-    with acting("delivery.discard", id_, asked=body) as (conn, actor):
-        delivery = deliveries.discard_delivery(conn, id_, actor=actor, reason=body.get("reason"))
-    return convert.delivery_json(delivery)
+    id_ = read_id(delivery_id, "delivery")
+    return convert.delivery_json(ops.deliveries.discard(ctx, id_, reason=body.get("reason")))
 
 
 @blueprint.get("/deliveries/<delivery_id>/attempts/<number>")
@@ -140,7 +130,7 @@ def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
 def reveal_payload(delivery_id: str, body: dict[str, object]) -> shapes.Payload:
     """Get the original payload. Access is first recorded in the audit log."""
     del body
-    revealed = reveal(locate_delivery(delivery_id))
+    revealed = ops.payloads.reveal(ctx, locate_delivery(delivery_id))
     return {
         "event_id": str(revealed.event.id),
         "event_type": revealed.event.event_type,
@@ -160,7 +150,7 @@ def reveal_transformed_body(delivery_id: str, body: dict[str, object]) -> shapes
     It is not found before the first attempt, without a transformation, or after an erasure.
     """
     del body
-    return convert.body_json(reveal_body(locate_delivery(delivery_id)))
+    return convert.body_json(ops.payloads.reveal_body(ctx, locate_delivery(delivery_id)))
 
 
 def _response_json(response: timelines.Response) -> shapes.Answer:
@@ -178,7 +168,9 @@ def _response_json(response: timelines.Response) -> shapes.Answer:
 def group_dead_letters() -> shapes.DeadGroups:
     """Group dead letters by subscription, error and status, excluding discarded ones."""
     scope = DeliveryFilter.from_params(request.args.to_dict(flat=False))
-    groups = dead_letters.read_groups(for_actor(scope), timeout=PREVIEW_TIMEOUT)
+    groups = ops.dead_letters.read_groups(
+        ctx, ops.deliveries.for_caller(ctx, scope), timeout=PREVIEW_TIMEOUT
+    )
     return convert.dead_groups_json(groups)
 
 
@@ -187,11 +179,5 @@ def group_dead_letters() -> shapes.DeadGroups:
 @takes(shapes.SearchQuery)
 def search() -> shapes.FoundThings:
     """Search by reference, or by id, idempotency key, tenant or name or a prefix of one."""
-    text = check_line(request.args["q"], field="q", longest=LONGEST_TEXT)
-    tenant = check_tenant(request.args["tenant"]) if "tenant" in request.args else None
-    results = fleet.each(
-        lambda: deliveries.find(connection(), text, keyring=runtime().keyring, tenant=tenant),
-        fleet.nodes(tenant),
-    )
-    hits = deliveries.merge_results(results).hits
+    hits = ops.deliveries.search(ctx, request.args["q"], tenant=request.args.get("tenant")).hits
     return {"data": [convert.to_shape(shapes.Found, hit) for hit in hits]}

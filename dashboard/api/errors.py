@@ -20,11 +20,12 @@ from sqlalchemy.exc import TimeoutError as PoolExhaustedError
 from werkzeug.exceptions import HTTPException, MethodNotAllowed, default_exceptions
 
 from fencepost import errors
+from fencepost import operations as ops
 from fencepost.dashboard import disclosure
-from fencepost.dashboard.database import NodeAwayError, TooSlowError, as_ours, explained
+from fencepost.dashboard.database import TooSlowError, as_ours, explained
 from fencepost.dashboard.models import db
-from fencepost.dashboard.publishing import TenantMovingError
 from fencepost.dashboard.runtime import request_id
+from fencepost.errors import NodeAwayError
 from fencepost.events import InvalidJsonError, PayloadTooLargeError
 
 _log = logging.getLogger("fencepost.api")
@@ -176,11 +177,13 @@ _STATUS_BY_ERROR: Final[tuple[tuple[type[Exception], int, str], ...]] = (
     (InvalidJsonError, 400, "invalid_json"),
     (errors.PayloadMismatchError, 422, "schema_mismatch"),
     (errors.InvalidInputError, 422, "invalid"),
+    (errors.ForbiddenError, 403, code_of(403)),
+    (errors.RateLimitedError, 429, code_of(429)),
     (errors.NotFoundError, 404, "not_found"),
     (errors.IdempotencyConflictError, 409, "idempotency_key_reused"),
     (errors.ConflictError, 409, "conflict"),
     (TooSlowError, 503, "too_slow"),
-    (TenantMovingError, 503, "tenant_moving"),
+    (ops.publishing.TenantMovingError, 503, "tenant_moving"),
     (errors.SchemaError, 503, "schema_unknown"),
     (errors.DatabaseUnavailableError, 503, "database_unavailable"),
     (errors.KeyUnavailableError, 503, "key_unavailable"),
@@ -204,14 +207,15 @@ def describe(error: Exception) -> Problem:
 def _from_ours(error: Exception) -> Problem:
     for kind, status, code in _STATUS_BY_ERROR:
         if isinstance(error, kind):
-            retry = {"Retry-After": str(_RETRY_AFTER_SECONDS)}
+            wait = _RETRY_AFTER_SECONDS if status == HTTPStatus.SERVICE_UNAVAILABLE else None
+            wait = error.retry_after if isinstance(error, errors.RateLimitedError) else wait
             return Problem(
                 status,
                 code,
                 disclosure.reason(error),
                 field=error.field if isinstance(error, errors.InvalidInputError) else None,
                 line=error.line if isinstance(error, LineError) else None,
-                headers=retry if status == HTTPStatus.SERVICE_UNAVAILABLE else {},
+                headers={} if wait is None else {"Retry-After": str(wait)},
             )
     return _DEFECT
 

@@ -9,16 +9,16 @@ from urllib.parse import quote
 from flask import g, request
 
 from fencepost import importer, shapes
+from fencepost import operations as ops
 from fencepost.catalogue import Entry
 from fencepost.dashboard import fleet
-from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.api.requests import accepts, carries, read_body, takes
 from fencepost.dashboard.api.responses import Created, Done, location
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
-from fencepost.dashboard.fleet_figures import on_nodes, read
 from fencepost.errors import InvalidInputError
 from fencepost.shapes.convert import entry_json, to_shape
 from fencepost.store import event_types
@@ -32,7 +32,7 @@ def list_event_types() -> shapes.Listing[shapes.CatalogueEntry]:
     Up to 1,000 types that were published but are not described come last, except for bound tokens.
     """
     if g.actor.tenant is None:
-        entries = read(event_types.list_entries)
+        entries = ops.figures.read(ctx, event_types.list_entries)
     else:
         entries = event_types.list_entries(connection())
     data = [to_shape(shapes.CatalogueEntry, each) for each in entries]
@@ -44,7 +44,7 @@ def list_event_types() -> shapes.Listing[shapes.CatalogueEntry]:
 @accepts(shapes.NewEventType)
 def add_event_type(body: dict[str, Any]) -> Created[shapes.DetailedCatalogueEntry]:
     """Describe an event type."""
-    with acting("event_type.add", body["name"]) as (conn, actor):
+    with ctx.acting("event_type.add", body["name"]) as (conn, actor):
         added = event_types.add_event_type(conn, body, actor=actor)
     headers = location(f"/api/v1/event-types/{quote(added.name, safe='')}")
     return entry_json(_read_entry(added.name) if fleet.fleet() else added), 201, headers
@@ -74,7 +74,7 @@ def import_event_types() -> shapes.Imported:
     contents = importer.read_file(
         data, validation=request.args.get("validation"), name_from=request.args.get("name_from")
     )
-    with acting("event_type.import") as (conn, actor):
+    with ctx.acting("event_type.import") as (conn, actor):
         result = event_types.import_event_types(
             conn, contents, actor=actor, dry_run=flag in {"1", "true"}
         )
@@ -93,7 +93,7 @@ def read_event_type(event_type: str) -> shapes.DetailedCatalogueEntry:
 @accepts(shapes.EventTypeChange)
 def update_event_type(event_type: str, body: dict[str, Any]) -> shapes.DetailedCatalogueEntry:
     """Change a described event type. Omitted fields are unchanged."""
-    with acting("event_type.update", event_type) as (conn, actor):
+    with ctx.acting("event_type.update", event_type) as (conn, actor):
         updated = event_types.update_event_type(conn, event_type, body, actor=actor)
     return entry_json(_read_entry(event_type) if fleet.fleet() else updated)
 
@@ -103,12 +103,12 @@ def update_event_type(event_type: str, body: dict[str, Any]) -> shapes.DetailedC
 @accepts()
 def remove_event_type(event_type: str, body: dict[str, Any]) -> Done:
     """Forget an event type's description. Its events are still accepted and delivered."""
-    with acting("event_type.remove", event_type, asked=body) as (conn, actor):
+    with ctx.acting("event_type.remove", event_type, asked=body) as (conn, actor):
         event_types.remove_event_type(conn, event_type, actor=actor)
     return "", 204
 
 
 def _read_entry(name: str) -> Entry:
     if g.actor.tenant is None:
-        return event_types.get_entry(connection(), name, on_nodes())
+        return event_types.get_entry(connection(), name, ops.figures.on_nodes(ctx))
     return event_types.get_entry(connection(), name)  # nothing counts as published for it

@@ -20,9 +20,9 @@ from flask import g, request
 from werkzeug.datastructures import MultiDict
 
 from fencepost import events as payloads
+from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard import fleet, repeats
-from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.errors import (
     LineError,
     PartlyPublishedError,
@@ -34,9 +34,9 @@ from fencepost.dashboard.api.requests import accepts, carries, read_body, takes
 from fencepost.dashboard.api.responses import Accepted
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Actor, own_tenant, requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection, transaction
-from fencepost.dashboard.locating import locate_event
-from fencepost.dashboard.publishing import Homes, at_homes
+from fencepost.dashboard.names import locate_event
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import (
@@ -94,7 +94,7 @@ def read_event(event_id: str) -> shapes.Event:
 def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
     """Permanently delete an event's payload, references and responses. Timelines are kept."""
     id_ = locate_event(event_id)
-    with acting("event.erase", id_, asked=body) as (conn, actor):
+    with ctx.acting("event.erase", id_, asked=body) as (conn, actor):
         event = events.erase_event(conn, id_, actor=actor, reason=body.get("reason"))
         rows = deliveries.list_of_event(conn, id_)
         finding = events.read_finding(conn, id_)
@@ -127,13 +127,13 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
     content_type = type_of_payload(content_type, body)
     event = NewEvent(event_type, body, content_type, key, *address)
 
-    def publish(homes: Homes) -> Published:
+    def publish(homes: ops.publishing.Homes) -> Published:
         with fleet.on(homes[event.tenant]), transaction(timeout=_TIMEOUT) as conn:
             return publish_sealed_many(
                 conn, [event], traceparent=_traceparent(), producer=producer
             )[0]
 
-    return _as_json(at_homes([event.tenant], publish)), 202
+    return _as_json(ops.publishing.at_homes(ctx, [event.tenant], publish)), 202
 
 
 @blueprint.post("/events")
@@ -165,12 +165,14 @@ def publish_batch() -> Accepted[shapes.PublishedBatch]:
     if not entries:
         raise ProblemError(400, "The body is empty; send one event a line.", code="empty_body")
     events = [_event_of(entry, address) for entry in entries]
-    published = at_homes({each.tenant for each in events}, partial(_publish_all, entries, events))
+    published = ops.publishing.at_homes(
+        ctx, {each.tenant for each in events}, partial(_publish_all, entries, events)
+    )
     return {"events": [_as_json(each) for each in published]}, 202
 
 
 def _publish_all(
-    entries: Sequence[Entry], events: Sequence[NewEvent], homes: Homes
+    entries: Sequence[Entry], events: Sequence[NewEvent], homes: ops.publishing.Homes
 ) -> list[Published]:
     """Publish in one transaction on each node. They are nested, so that all write first."""
     committed: dict[int, Published] = {}

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires
-from fencepost.dashboard.nodes import ADVICE, read_health
+from fencepost.dashboard.context import ctx
 from fencepost.store.nodes import Health
 
 
@@ -13,7 +14,7 @@ from fencepost.store.nodes import Health
 @requires("viewer")
 def list_nodes() -> shapes.Nodes:
     """List the nodes of a fleet with their health, the owner first. A single database has none."""
-    return {"data": [_as_json(each) for each in read_health()]}
+    return {"data": [_as_json(each) for each in ops.nodes.read_health(ctx)]}
 
 
 def _as_json(health: Health) -> shapes.Node:
@@ -26,7 +27,7 @@ def _as_json(health: Health) -> shapes.Node:
         "workers": status.workers if status else None,
         "copy_age_seconds": status.mark_age if status else None,
         "problems": [
-            {"code": str(problem), "detail": words, "advice": ADVICE[problem]}
+            {"code": str(problem), "detail": words, "advice": ops.nodes.ADVICE[problem]}
             for problem, words in health.problems.items()
         ],
     }

@@ -8,18 +8,17 @@ from typing import Any
 from flask import g, request
 from psycopg import Connection
 
+from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard import fleet, revealing
 from fencepost.dashboard.api.requests import takes
 from fencepost.dashboard.api.responses import Listed, as_page, read_positions
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.audit_log import list_logged
 from fencepost.dashboard.auth import Role, requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import PREVIEW_TIMEOUT, connection, transaction
-from fencepost.dashboard.fleet_figures import on_nodes, read
 from fencepost.dashboard.periods import first_step, step_of
 from fencepost.dashboard.runtime import runtime
-from fencepost.dashboard.workers import read_workers
 from fencepost.deliveries.filters import ActionFilter, DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.shapes import convert
@@ -67,7 +66,11 @@ def read_steps() -> shapes.Course:
 
 def _nodes(conn: Connection[Any], tenant: str | None) -> Each:
     """Return the nodes to read from with the longer timeout, or on a single database ``conn``."""
-    return on_nodes(tenant, timeout=PREVIEW_TIMEOUT) if fleet.fleet() else each_of(conn)
+    return (
+        ops.figures.on_nodes(ctx, tenant, timeout=PREVIEW_TIMEOUT)
+        if fleet.fleet()
+        else each_of(conn)
+    )
 
 
 def _one_tenant(query: DeliveryFilter) -> str | None:
@@ -81,7 +84,7 @@ def _one_tenant(query: DeliveryFilter) -> str | None:
 @requires("viewer")
 def list_workers() -> shapes.Workers:
     """List workers seen in the last few days and the latest fenced writes."""
-    found = read_workers(read_clock(connection()))
+    found = ops.workers.read_workers(ctx, read_clock(connection()))
     return {
         "data": [
             convert.worker_json(row, health=health, node=node) for row, health, node in found.rows
@@ -97,7 +100,9 @@ def list_workers() -> shapes.Workers:
 @requires("viewer")
 def list_alerts() -> shapes.Alerts:
     """List open and recently closed alerts."""
-    return {"data": [convert.alert_json(each) for each in read(alerts.list_alerts)]}
+    return {
+        "data": [convert.alert_json(each) for each in ops.figures.read(ctx, alerts.list_alerts)]
+    }
 
 
 @blueprint.get("/audit")
@@ -108,7 +113,9 @@ def list_audit() -> Listed[shapes.Action]:
     also = ("limit", "after", "before")
     scope = ActionFilter.from_params(request.args.to_dict(flat=False), also=also)
     window = read_positions(scope.fingerprint())
-    page = list_logged(scope, limit=window.limit, after=window.after, before=window.before)
+    page = ops.audit.list_logged(
+        ctx, scope, limit=window.limit, after=window.after, before=window.before
+    )
     to_json = partial(convert.action_json, with_address=g.actor.role.may(Role.ADMIN))
     return as_page(page, lambda each: to_json(each.row, node=each.node), scope=scope.fingerprint())
 
@@ -117,7 +124,7 @@ def list_audit() -> Listed[shapes.Action]:
 @requires("viewer")
 def list_keys() -> shapes.Keys:
     """List this server's encryption key ids and the deliveries waiting for a key."""
-    waiting = read(read_keyless)
+    waiting = ops.figures.read(ctx, read_keyless)
     return {
         "data": revealing.list_keys(),
         "unavailable": revealing.list_troubles(),

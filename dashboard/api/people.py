@@ -13,11 +13,11 @@ from psycopg import Connection
 
 from fencepost import shapes
 from fencepost.accounts import hash_nothing
-from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import Created, location
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import own_tenant, requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import transaction
 from fencepost.dashboard.names import read_id
 from fencepost.deliveries.models import User
@@ -41,7 +41,7 @@ def list_users() -> shapes.Listing[shapes.User]:
 def add_user(body: dict[str, Any]) -> Created[shapes.UserWithLogin]:
     """Add a user. They set their password through the one-time ``login_url``."""
     unusable_hash = hash_nothing()
-    with acting("user.add", asked=body) as (conn, actor):
+    with ctx.acting("user.add", asked=body) as (conn, actor):
         added = people.add_user(
             conn, body["name"], password_hash=unusable_hash, role=body["role"], actor=actor
         )
@@ -91,7 +91,7 @@ def enable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
 def reset_password(user_id: str, body: dict[str, Any]) -> shapes.UserWithLogin:
     """Clear a user's password and end their sessions. They set a new one at ``login_url``."""
     id_, unusable_hash = read_id(user_id, "user"), hash_nothing()
-    with acting("user.reset_password", id_, asked=body) as (conn, actor):
+    with ctx.acting("user.reset_password", id_, asked=body) as (conn, actor):
         user, link = people.reset_password(conn, id_, unusable_hash, actor=actor)
     return _with_login(user, link)
 
@@ -118,7 +118,7 @@ def _change(
     action: str, user_id: str, change: Callable[..., User], *, asked: dict[str, Any]
 ) -> shapes.User:
     id_ = read_id(user_id, "user")
-    with acting(action, id_, asked=asked) as (conn, actor):
+    with ctx.acting(action, id_, asked=asked) as (conn, actor):
         user = change(conn, id_, actor=actor)
     return user_json(user)
 
@@ -147,7 +147,7 @@ def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
     """
     days = body.get("days")
     try:
-        with acting("token.create", asked=body) as (conn, actor):
+        with ctx.acting("token.create", asked=body) as (conn, actor):
             token, text = people.create_token(
                 conn,
                 body["name"],
@@ -171,7 +171,7 @@ def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
 def revoke_token(token_id: str, body: dict[str, Any]) -> shapes.RevokedToken:
     """Revoke a token immediately. The tokens that it has made stay valid, and are listed."""
     id_ = read_id(token_id, "token")
-    with acting("token.revoke", id_, asked=body) as (conn, actor):
+    with ctx.acting("token.revoke", id_, asked=body) as (conn, actor):
         token = people.revoke_token(conn, id_, actor=actor)
         children = people.list_children(conn, id_)
     return {**token_json(token), "children": [token_json(child) for child in children]}

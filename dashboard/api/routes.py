@@ -10,6 +10,7 @@ from werkzeug.routing import PathConverter
 from fencepost.dashboard import repeats
 from fencepost.dashboard.api.errors import ProblemError, answer, install
 from fencepost.dashboard.api.requests import refuse_unknown
+from fencepost.dashboard.context import ctx
 
 
 class EventTypeConverter(PathConverter):
@@ -34,8 +35,10 @@ blueprint.after_request(repeats.keep_answer)
 @blueprint.errorhandler(repeats.RepeatError)
 def _answer_again(_error: Exception) -> Response:
     try:
-        return repeats.first_answer()
+        first = repeats.first_answer()
     except repeats.AnswerLostError as error:
         return answer(ProblemError(409, str(error), code="answer_lost"))
     except Exception as error:  # noqa: BLE001  # Flask calls no second handler
         return answer(error)
+    ctx.report_lag(ctx.put_in_force())  # a node may still lack the first call's edit
+    return first

@@ -7,9 +7,8 @@ from typing import Any
 
 from flask import request
 
+from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard import actions, customers, diagnoses, editing, publishing
-from fencepost.dashboard.acting import acting
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import (
     Accepted,
@@ -22,10 +21,11 @@ from fencepost.dashboard.api.responses import (
     read_positions,
 )
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import own_tenant, public, requires
+from fencepost.dashboard.auth import public, requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import transaction
 from fencepost.dashboard.names import read_id
-from fencepost.dashboard.revealing import try_expressions, whole_url, whole_urls
+from fencepost.dashboard.revealing import whole_url, whole_urls
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import parse_id
 from fencepost.deliveries.models import Subscription
@@ -33,7 +33,7 @@ from fencepost.errors import NotFoundError
 from fencepost.shapes import convert
 from fencepost.store import subscriptions
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.spec import FIELDS, check_expressions, read_change, read_spec
+from fencepost.subscriptions.spec import FIELDS
 
 
 @blueprint.get("/subscriptions")
@@ -49,7 +49,7 @@ def list_subscriptions() -> Listed[shapes.Subscription]:
             conn, limit=window.limit, after=window.after, before=window.before, tenant=tenant
         )
     urls = whole_urls([row.id for row in page.rows])
-    healths = diagnoses.of_listed(page.rows)
+    healths = ops.health.of_listed(ctx, page.rows)
     return as_page(
         page,
         lambda row: convert.subscription_json(
@@ -65,17 +65,9 @@ def list_subscriptions() -> Listed[shapes.Subscription]:
 def create_subscription(body: dict[str, Any]) -> Created[shapes.SubscriptionWithSecret]:
     """Create a subscription, and return it with its signing secret. Null selects the default."""
     body = {name: value for name, value in body.items() if value is not None or name not in FIELDS}
-    customers.check_subscription(body)
-    body["tenant"] = own_tenant(body.get("tenant"))
-    spec = read_spec(body, actions.endpoint_rules())
-    with acting("subscription.add") as (conn, actor):
-        customers.refuse_twin(conn, spec)
-        actions.reserve_endpoint(conn)
-        added, secret = subscriptions.add_subscription(
-            conn, runtime().endpoint_keyring, spec, actor=actor
-        )
+    added, secret = ops.subscriptions.add(ctx, body, if_exists="add")
     path = f"/api/v1/subscriptions/{added.id}"
-    return {**_as_json(added), "secret": secret}, 201, location(path)
+    return {**_as_json(added), "secret": str(secret)}, 201, location(path)
 
 
 @blueprint.post("/subscriptions/try")
@@ -86,17 +78,7 @@ def try_subscription(body: dict[str, Any]) -> shapes.Trials:
 
     This reveals payloads: it is recorded in the audit log, and needs the scope `deliveries` too.
     """
-    return {
-        "data": [
-            convert.to_shape(
-                shapes.Trial,
-                trial,
-                published_at=trial.created_at,
-                body=trial.body and convert.body_json(trial.body),
-            )
-            for trial in try_expressions(body)
-        ]
-    }
+    return {"data": list(map(convert.trial_json, ops.subscriptions.try_expressions(ctx, body)))}
 
 
 @blueprint.get("/subscriptions/<subscription_id>/public-keys")
@@ -131,16 +113,7 @@ def read_subscription(subscription_id: str) -> shapes.Subscription:
 def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
     """Update the given fields. Null resets a field to its default."""
     id_ = read_id(subscription_id, "subscription")
-    customers.check_subscription(body)
-    body = check_expressions(body)
-    with acting("subscription.update", id_) as (conn, actor):
-        current = subscriptions.lock_subscription(conn, id_)
-        change = read_change(body, current, actions.endpoint_rules())
-        editing.refuse_redirect(id_, change)
-        changed = subscriptions.update_subscription(
-            conn, runtime().endpoint_keyring, id_, change, actor=actor
-        )
-    return _as_json(changed)
+    return _as_json(ops.subscriptions.update(ctx, id_, body))
 
 
 @blueprint.delete("/subscriptions/<subscription_id>")
@@ -149,7 +122,7 @@ def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
 def remove_subscription(subscription_id: str, body: dict[str, Any]) -> Done:
     """Remove a subscription and dead-letter its pending deliveries. History is kept."""
     id_ = read_id(subscription_id, "subscription")
-    with acting("subscription.remove", id_, asked=body) as (conn, actor):
+    with ctx.acting("subscription.remove", id_, asked=body) as (conn, actor):
         subscriptions.remove_subscription(conn, id_, actor=actor)
     return "", 204
 
@@ -160,7 +133,7 @@ def remove_subscription(subscription_id: str, body: dict[str, Any]) -> Done:
 def pause_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
     """Pause a subscription. Its deliveries wait until it is resumed."""
     id_ = read_id(subscription_id, "subscription")
-    with acting("subscription.pause", id_, asked=body) as (conn, actor):
+    with ctx.acting("subscription.pause", id_, asked=body) as (conn, actor):
         sub = subscriptions.pause_subscription(conn, id_, reason=body.get("reason"), actor=actor)
     return _as_json(sub)
 
@@ -171,7 +144,7 @@ def pause_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Sub
 def resume_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
     """Resume a paused subscription."""
     id_ = read_id(subscription_id, "subscription")
-    with acting("subscription.resume", id_, asked=body) as (conn, actor):
+    with ctx.acting("subscription.resume", id_, asked=body) as (conn, actor):
         sub = subscriptions.resume_subscription(conn, id_, actor=actor)
     return _as_json(sub)
 
@@ -182,7 +155,7 @@ def resume_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
 def reveal_secret(subscription_id: str, body: dict[str, Any]) -> shapes.SubscriptionWithSecret:
     """Get the current signing secret. The access is recorded in the audit log."""
     id_ = read_id(subscription_id, "subscription")
-    with acting("subscription.reveal_secret", id_, asked=body) as (conn, actor):
+    with ctx.acting("subscription.reveal_secret", id_, asked=body) as (conn, actor):
         sub, secret = subscriptions.reveal_secret(
             conn, runtime().endpoint_keyring, id_, actor=actor
         )
@@ -198,11 +171,7 @@ def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.Subscrip
     overlap = signing.OVERLAP
     if "overlap_seconds" in body:
         overlap = timedelta(seconds=body["overlap_seconds"])
-    customers.check_overlap(overlap.total_seconds())
-    with acting("subscription.rotate_secret", id_, asked=body) as (conn, actor):
-        sub, secret = subscriptions.rotate_secret(
-            conn, runtime().endpoint_keyring, id_, overlap=overlap, actor=actor
-        )
+    sub, secret = ops.subscriptions.rotate_secret(ctx, id_, overlap)
     return {**_as_json(sub), "secret": secret}
 
 
@@ -212,7 +181,7 @@ def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.Subscrip
 def revoke_secret(subscription_id: str, body: dict[str, Any]) -> shapes.RevokedSecrets:
     """Revoke old secrets that are still valid after a rotation."""
     id_ = read_id(subscription_id, "subscription")
-    with acting("subscription.revoke_secret", id_, asked=body) as (conn, actor):
+    with ctx.acting("subscription.revoke_secret", id_, asked=body) as (conn, actor):
         revoked = subscriptions.revoke_secret(conn, id_, actor=actor)
         sub = subscriptions.get_subscription(conn, id_)
     return {**_as_json(sub), "revoked": revoked}
@@ -224,10 +193,10 @@ def revoke_secret(subscription_id: str, body: dict[str, Any]) -> shapes.RevokedS
 def test_subscription(subscription_id: str, body: dict[str, Any]) -> Accepted[shapes.Published]:
     """Publish a test event to this subscription only. It is delivered like any other."""
     id_ = read_id(subscription_id, "subscription")
-    event_id = publishing.send_test(id_, body.get("event_type"))
+    event_id = ops.subscriptions.send_test(ctx, id_, body.get("event_type"))
     return {"id": str(event_id), "duplicate": False}, 202
 
 
 def _as_json(sub: Subscription) -> shapes.Subscription:
-    url, healths = whole_url(sub.id), diagnoses.of_listed([sub])
+    url, healths = whole_url(sub.id), ops.health.of_listed(ctx, [sub])
     return convert.subscription_json(sub, url=url, diagnosis=healths.get(sub.id))

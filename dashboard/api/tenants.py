@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
 from flask import g
 
+from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard import diagnoses, editing, fleet, fleet_figures
-from fencepost.dashboard.acting import acting
+from fencepost.dashboard import fleet
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import (
     Accepted,
@@ -22,8 +20,9 @@ from fencepost.dashboard.api.responses import (
 )
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import own_tenant, requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import transaction
-from fencepost.dashboard.pools import current_node, refresh_fleet
+from fencepost.dashboard.pools import current_node
 from fencepost.dashboard.runtime import base_url
 from fencepost.deliveries.filters import Page
 from fencepost.deliveries.models import Tenant
@@ -47,7 +46,7 @@ def list_tenants() -> Listed[shapes.Tenant]:
             )
     if not own and (known := fleet.fleet()) and current_node() != known.owner:
         fleet.note_missing(known.owner)  # it alone knows the tenants that have nothing but events
-    healths = diagnoses.of_tenants(page.rows)
+    healths = ops.health.of_tenants(ctx, page.rows)
     return as_page(page, lambda row: tenant_json(row, healths.get(row.id)), scope="tenants")
 
 
@@ -61,12 +60,8 @@ def create_tenant(body: dict[str, Any]) -> Created[shapes.Tenant]:
     does one that is to live on another node than the owner.
     """
     tenant = body.pop("tenant")
-    limits = {name: value for name, value in body.items() if name != "node"}
-    if "node" in body and not fleet.fleet():
-        refresh_fleet()  # it may have begun only just now
-    with acting("tenant.create", tenant, asked=body) as (conn, actor):
-        editing.refuse_early_return(tenant)
-        created = tenants.create_tenant(conn, tenant, limits, node=body.get("node"), actor=actor)
+    node = body.pop("node", None)
+    created = ops.tenants.create(ctx, tenant, body, node=node)
     return _as_json(created), 201, location(f"/api/v1/tenants/{path_segment(tenant)}")
 
 
@@ -74,9 +69,9 @@ def create_tenant(body: dict[str, Any]) -> Created[shapes.Tenant]:
 @requires("viewer")
 def read_tenant(tenant: str) -> shapes.DetailedTenant:
     """Get a tenant with its backlog and failures or, if it was removed, the erasure's progress."""
-    found = fleet_figures.read_tenant(tenant)
-    activity = fleet_figures.read_activity(found)
-    return detailed_tenant_json(found, activity, diagnoses.of_tenants([found]).get(found.id))
+    found = ops.tenants.read(ctx, tenant)
+    activity = ops.tenants.read_activity(ctx, found)
+    return detailed_tenant_json(found, activity, ops.health.of_tenants(ctx, [found]).get(found.id))
 
 
 @blueprint.patch("/tenants/<tenant:tenant>")
@@ -84,7 +79,7 @@ def read_tenant(tenant: str) -> shapes.DetailedTenant:
 @accepts(shapes.Limits)
 def update_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Change the limits that a tenant's subscriptions share. Null lifts one."""
-    with acting("tenant.update", tenant, asked=body) as (conn, actor):
+    with ctx.acting("tenant.update", tenant, asked=body) as (conn, actor):
         updated = tenants.update_tenant(conn, tenant, body, actor=actor)
     return _as_json(updated)
 
@@ -98,17 +93,8 @@ def remove_tenant(tenant: str, body: dict[str, Any]) -> Accepted[shapes.Tenant]:
     Its tokens, sessions and subscriptions end now, and later events are refused. Workers finish the
     erasure, after any deliveries to `*`; `state` then becomes `removed`.
     """
-    with acting("tenant.remove", tenant, asked=body) as (conn, actor):
-        removed = tenants.remove_tenant(conn, tenant, actor=actor)
-
-    def erase() -> None:
-        with transaction() as conn:
-            tenants.erase_batch(conn, tenant)
-
-    fleet.each(erase)
-    with suppress(fleet.NodeAwayError):
-        return tenant_json(fleet_figures.read_tenant(tenant)), 202
-    return tenant_json(replace(removed, erased_at=None)), 202
+    del body
+    return tenant_json(ops.tenants.remove(ctx, tenant)), 202
 
 
 @blueprint.post("/tenants/<tenant:tenant>/pause")
@@ -116,7 +102,7 @@ def remove_tenant(tenant: str, body: dict[str, Any]) -> Accepted[shapes.Tenant]:
 @accepts(shapes.Because)
 def pause_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Pause a tenant. Its own deliveries wait until it is resumed; those to `*` go on."""
-    with acting("tenant.pause", tenant, asked=body) as (conn, actor):
+    with ctx.acting("tenant.pause", tenant, asked=body) as (conn, actor):
         paused = tenants.pause_tenant(conn, tenant, reason=body.get("reason"), actor=actor)
     return _as_json(paused)
 
@@ -126,7 +112,7 @@ def pause_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
 @accepts()
 def resume_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Resume a paused tenant."""
-    with acting("tenant.resume", tenant, asked=body) as (conn, actor):
+    with ctx.acting("tenant.resume", tenant, asked=body) as (conn, actor):
         resumed = tenants.resume_tenant(conn, tenant, actor=actor)
     return _as_json(resumed)
 
@@ -140,7 +126,7 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
     Redirect your customer to it, or show it in a frame. Opening it does not use it up; the button
     on its page does. A token with scopes also needs `subscriptions`, `deliveries` and `replays`.
     """
-    with acting("tenant.portal_link", tenant, asked=body) as (conn, actor):
+    with ctx.acting("tenant.portal_link", tenant, asked=body) as (conn, actor):
         link = people.make_portal_link(
             conn, tenant, base_url=base_url(), actor=actor, parent=g.actor.token, **body
         )
@@ -152,11 +138,11 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
 @accepts()
 def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """End a tenant's portal sessions and unused links."""
-    with acting("tenant.end_sessions", tenant, asked=body) as (conn, actor):
+    with ctx.acting("tenant.end_sessions", tenant, asked=body) as (conn, actor):
         found = tenants.get_tenant(conn, tenant)
         people.end_portal_sessions(conn, tenant, actor=actor)
     return _as_json(found)
 
 
 def _as_json(tenant: Tenant) -> shapes.Tenant:
-    return tenant_json(tenant, diagnoses.of_tenants([tenant]).get(tenant.id))
+    return tenant_json(tenant, ops.health.of_tenants(ctx, [tenant]).get(tenant.id))

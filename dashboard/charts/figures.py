@@ -10,11 +10,12 @@ from typing import Any, Final
 from flask import g, url_for
 from werkzeug.utils import cached_property  # Python 3.11's has one lock for all requests
 
+from fencepost import operations as ops
 from fencepost.dashboard import presentation
 from fencepost.dashboard.charts import lines_and_bars
 from fencepost.dashboard.charts.comparison import Comparison, resolution
 from fencepost.dashboard.charts.lines_and_bars import Bars, Earlier, Format, Lines, whole_number
-from fencepost.dashboard.fleet_figures import Reads
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.periods import COMPARISONS, Period
 from fencepost.deliveries.filters import moment_texts
 from fencepost.deliveries.models import SILENT_AFTER
@@ -103,7 +104,7 @@ class Charts:
     def __init__(self, period: Period) -> None:
         self._period = period
         self.comparison = Comparison(period)
-        self._reads = Reads(period.whose)
+        self._reads = ops.figures.Reads(ctx, period.whose)
 
     @cached_property
     def course(self) -> TimeSeries:

@@ -11,9 +11,10 @@ from uuid import UUID
 
 from flask import Blueprint, Response, g, request, url_for
 
+from fencepost import operations as ops
 from fencepost.dashboard import fleet
-from fencepost.dashboard.audit_log import Logged, list_logged
 from fencepost.dashboard.auth import requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.htmx import render_list
 from fencepost.dashboard.layout import rows_per_page
 from fencepost.dashboard.names import names_of
@@ -44,7 +45,8 @@ def index() -> Response:
     after, before = request.args.get("after"), request.args.get("before")
     if after and before:
         raise InvalidInputError("before", "give either after or before")
-    page = list_logged(
+    page = ops.audit.list_logged(
+        ctx,
         scope,
         limit=rows_per_page(),
         after=cursors.read(after or None, scope=mark, field="after"),
@@ -81,7 +83,7 @@ class Entry:
     params: str
 
 
-def _entry(logged: Logged, names: Mapping[UUID, str]) -> Entry:
+def _entry(logged: ops.audit.Logged, names: Mapping[UUID, str]) -> Entry:
     row = logged.row
     given = {name: value for name, value in (row.params or {}).items() if value is not None}
     reason, kind = given.pop("reason", None), _target_kind(row)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from flask import Blueprint, Response, g, request
 
+from fencepost import operations as ops
 from fencepost.dashboard import filters, layout
 from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
-from fencepost.dashboard.filters import nodes_for, read_filter
+from fencepost.dashboard.filters import read_filter
 from fencepost.dashboard.htmx import render_list, render_region
-from fencepost.dashboard.lists import as_csv, count_news, read_listing, refresh_deliveries
+from fencepost.dashboard.lists import as_csv, count_news, read_listing
 from fencepost.dashboard.names import keys_of, names_of, pack_ids, unpack_ids
 from fencepost.dashboard.runtime import is_portal
 from fencepost.dashboard.views.overview import is_empty
@@ -30,7 +32,9 @@ def index() -> Response:
         url=listing.url,
         listing=listing,
         ids=pack_ids(row.id for row in listing.rows),
-        keys=keys_of({row.event_id for row in listing.rows}, nodes_for(listing.scope)),
+        keys=keys_of(
+            {row.event_id for row in listing.rows}, ops.deliveries.nodes_for(ctx, listing.scope)
+        ),
         gone=frozenset(),
         form=filters.read(listing.params),
         is_new=not listing.rows and is_empty(),
@@ -50,7 +54,7 @@ def export() -> Response:
 def rows() -> Response:
     """Refresh the visible rows by id, so that none moves or disappears when its state changes."""
     scope, shown = read_filter(), request.args.get("ids", "")
-    current = refresh_deliveries(scope, unpack_ids(shown))
+    current = ops.deliveries.refresh(ctx, scope, unpack_ids(shown))
     rows = [row for row, _ in current]
     gone = frozenset(row.id for row, matches in current if not matches)
     return render_region(
@@ -62,7 +66,7 @@ def rows() -> Response:
         ids=shown,
         params=filters.to_params(scope),
         names=names_of({row.subscription_id for row in rows}),
-        keys=keys_of({row.event_id for row in rows}, nodes_for(scope)),
+        keys=keys_of({row.event_id for row in rows}, ops.deliveries.nodes_for(ctx, scope)),
     )
 
 

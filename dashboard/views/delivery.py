@@ -12,11 +12,11 @@ from uuid import UUID
 from flask import Response, abort, g, jsonify, make_response, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
+from fencepost import operations as ops
 from fencepost.dashboard import actions
-from fencepost.dashboard.acting import acting
-from fencepost.dashboard.audit_log import list_logged
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.charts import waterfall
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.exchange import (
     Content,
@@ -27,10 +27,8 @@ from fencepost.dashboard.exchange import (
 )
 from fencepost.dashboard.htmx import go, render, render_region
 from fencepost.dashboard.lists import csv_file, csv_lines
-from fencepost.dashboard.locating import locate_delivery, shown_node
-from fencepost.dashboard.names import one_of, read_attempt_number
-from fencepost.dashboard.revealing import read_answer, read_excerpt, reveal_body
-from fencepost.dashboard.revealing import reveal as open_payload
+from fencepost.dashboard.names import locate_delivery, one_of, read_attempt_number, shown_node
+from fencepost.dashboard.revealing import read_answer, read_excerpt
 from fencepost.dashboard.runtime import is_portal
 from fencepost.dashboard.views.deliveries import blueprint
 from fencepost.deliveries import explanation
@@ -43,7 +41,7 @@ from fencepost.errors import (
 )
 from fencepost.expressions.sandbox import Body
 from fencepost.shapes import convert
-from fencepost.store import deliveries, timelines
+from fencepost.store import timelines
 from fencepost.store.bodies import read_contexts
 from fencepost.store.deliveries import get_delivery, read_trail
 from fencepost.store.events import get_event
@@ -140,14 +138,14 @@ def _read_payload(delivery: Delivery) -> dict[str, Any]:
     context: dict[str, Any] = {"event": event}
     if event.erased_at is None and event.payload_bytes <= MOST_SHOWN:
         try:
-            payload = open_payload(delivery.id).payload
+            payload = ops.payloads.reveal(ctx, delivery.id).payload
             context["content"] = read_content(payload, Encoding(event.content_type))
         except (ConflictError, NotFoundError):
             context["is_unreadable"] = True
     if _is_transformed(delivery.id):
         context["is_transformed"] = True
         with suppress(ConflictError, NotFoundError):
-            body = reveal_body(delivery.id)
+            body = ops.payloads.reveal_body(ctx, delivery.id)
             if len(body.data) <= MOST_SHOWN:
                 context |= _show_body(body)
     return context
@@ -303,7 +301,7 @@ def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
         case _:
             context["lines"] = list(waterfall.lines(story.timeline))
             context["as_json"] = waterfall.as_json
-            logged = list_logged(ActionFilter(target=str(delivery.id)))
+            logged = ops.audit.list_logged(ctx, ActionFilter(target=str(delivery.id)))
             context["acts"] = [each.row for each in logged.rows]
     return context
 
@@ -395,11 +393,9 @@ def act(delivery_id: str, name: str) -> BaseResponse:
     id_ = locate_delivery(delivery_id)
     if is_portal() and (name != "replay" or get_delivery(connection(), id_).discarded_at):
         return _confirmation(id_, name, status=409)
-    do = deliveries.replay_delivery if name == "replay" else deliveries.discard_delivery
-    reason = request.form.get("reason")
+    do = ops.deliveries.replay if name == "replay" else ops.deliveries.discard
     try:
-        with acting(f"delivery.{name}", id_, asked={"reason": reason}) as (conn, actor):
-            do(conn, id_, actor=actor, reason=reason)
+        do(ctx, id_, reason=request.form.get("reason"))
     except InvalidInputError as error:
         return _confirmation(id_, name, faults={error.field: str(error)}, status=422)
     except ConflictError:
@@ -419,8 +415,8 @@ def reveal(delivery_id: str) -> Response:
     try:
         if request.form.get("as") in {"file", "body"}:
             return _download(id_, is_body=request.form["as"] == "body")
-        revealed = open_payload(id_)
-        body = reveal_body(id_) if _is_transformed(id_) else None
+        revealed = ops.payloads.reveal(ctx, id_)
+        body = ops.payloads.reveal_body(ctx, id_) if _is_transformed(id_) else None
     except ConflictError as error:
         context = read_page(id_, ViewOptions(tab="payload"))
         return render("deliveries/payload.html", status=409, fault=str(error), **context)
@@ -456,10 +452,10 @@ def _command(
 
 def _download(delivery_id: UUID, *, is_body: bool) -> Response:
     if is_body:
-        body = reveal_body(delivery_id)
+        body = ops.payloads.reveal_body(ctx, delivery_id)
         data, name = body.data, _file_name(f"body-{delivery_id}", body.content_type)
     else:
-        revealed = open_payload(delivery_id)
+        revealed = ops.payloads.reveal(ctx, delivery_id)
         event = revealed.event
         data, name = revealed.payload, _file_name(f"event-{event.id}", event.content_type)
     response = make_response(data)

@@ -9,6 +9,7 @@ from flask import Blueprint, Response
 from psycopg import Connection
 from werkzeug.wrappers import Response as BaseResponse
 
+from fencepost import operations as ops
 from fencepost.dashboard import bulk_pages
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.htmx import render, render_region
@@ -22,7 +23,7 @@ blueprint = Blueprint("discards", __name__)
 @requires("operator")
 def draft() -> BaseResponse:
     """Create a draft and ask for confirmation."""
-    return bulk_pages.draft(bulk.draft_discard)
+    return bulk_pages.draft(ops.bulk.draft_discard)
 
 
 @blueprint.get("/discards/<discard_id>")

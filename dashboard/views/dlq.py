@@ -12,10 +12,11 @@ from uuid import UUID
 from flask import Blueprint, Response, g, request, url_for
 from sqlalchemy import select
 
-from fencepost.dashboard import bulk_actions, filters, fleet
+from fencepost import operations as ops
+from fencepost.dashboard import filters, fleet
 from fencepost.dashboard.auth import requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
-from fencepost.dashboard.dead_letters import count, count_dead, read_groups_and_causes
 from fencepost.dashboard.filters import chips, dead_letters, pinned_url, read_filter
 from fencepost.dashboard.htmx import render_list, render_region, shared
 from fencepost.dashboard.lists import as_csv, count_news, read_listing
@@ -86,7 +87,7 @@ def _groups() -> Response:
 def _grouped(chosen: DeliveryFilter, before: Sequence[str] = ()) -> dict[str, Any]:
     """Load the groups, keeping the order of those in ``before``."""
     params = chosen.to_params()
-    grouped, causes = read_groups_and_causes(chosen)
+    grouped, causes = ops.dead_letters.read_groups_and_causes(ctx, chosen)
     return {
         "causes": causes,
         "chosen": chosen,
@@ -106,7 +107,7 @@ def _frame(params: Mapping[str, list[str]]) -> dict[str, Any]:
     """Return the context that both views share."""
     return {
         "totals": read_totals(),
-        "running": bulk_actions.list_running(Discard, _MOST_RUNNING),
+        "running": ops.bulk.list_running(ctx, Discard, _MOST_RUNNING),
         "form": filters.read(params),
     }
 
@@ -173,9 +174,9 @@ class Totals:
 
 def read_totals() -> Totals:
     """Count all dead letters, regardless of the filter."""
-    size, as_of = count_dead()
+    size, as_of = ops.dead_letters.count_dead(ctx)
     recent = dead_letters(DeliveryFilter(since=HOUR))
-    return Totals(size, as_of, count(recent) if size else 0)
+    return Totals(size, as_of, ops.dead_letters.count(ctx, recent) if size else 0)
 
 
 @dataclass(frozen=True, slots=True)

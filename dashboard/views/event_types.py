@@ -11,12 +11,12 @@ from werkzeug.exceptions import RequestEntityTooLarge
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import importer
+from fencepost import operations as ops
 from fencepost.catalogue import MOST_COUNTED, EventType, example_problem
-from fencepost.dashboard.acting import acting
 from fencepost.dashboard.auth import requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.errors import answer, status_of
-from fencepost.dashboard.fleet_figures import on_nodes, read
 from fencepost.dashboard.htmx import go, render
 from fencepost.dashboard.models import db
 from fencepost.dashboard.stale_forms import refuse_stale, stamp
@@ -49,7 +49,7 @@ def index() -> Response:
     wanted = request.args.get("find", "").strip()
     entries = [
         each
-        for each in read(event_types.list_entries)
+        for each in ops.figures.read(ctx, event_types.list_entries)
         if wanted.casefold() in f"{each.name} {each.group} {each.description}".casefold()
     ]
     entries.sort(key=lambda each: each.described)
@@ -70,7 +70,7 @@ def index() -> Response:
 @requires("viewer")
 def show(event_type: str) -> Response:
     """Show one type, with the events that last broke its schema."""
-    entry = event_types.get_entry(connection(), event_type, on_nodes())
+    entry = event_types.get_entry(connection(), event_type, ops.figures.on_nodes(ctx))
     return render(
         "event_types/show.html",
         entry=entry,
@@ -101,7 +101,7 @@ def add() -> BaseResponse:
     """Describe a type."""
     name = request.form.get("name", "").strip()
     try:
-        with acting("event_type.add", name) as (conn, actor):
+        with ctx.acting("event_type.add", name) as (conn, actor):
             event_types.add_event_type(conn, {"name": name, **_read_form()}, actor=actor)
     except (InvalidInputError, ConflictError) as error:
         return _form_again(error, None)
@@ -113,7 +113,7 @@ def add() -> BaseResponse:
 def change(event_type: str) -> BaseResponse:
     """Change a type."""
     try:
-        with acting("event_type.update", event_type) as (conn, actor):
+        with ctx.acting("event_type.update", event_type) as (conn, actor):
             refuse_stale(_texts(event_types.get_event_type(conn, event_type)))
             event_types.update_event_type(conn, event_type, _read_form(), actor=actor)
     except InvalidInputError as error:
@@ -133,7 +133,7 @@ def confirm(event_type: str) -> Response:
 @requires("admin")
 def remove(event_type: str) -> BaseResponse:
     """Remove a type from the catalogue."""
-    with acting("event_type.remove", event_type) as (conn, actor):
+    with ctx.acting("event_type.remove", event_type) as (conn, actor):
         event_types.remove_event_type(conn, event_type, actor=actor)
     return go(url_for(".index"))
 
@@ -158,7 +158,7 @@ def import_file() -> Response:
             validation=request.form.get("validation") or None,
             name_from=request.form.get("name_from", "").strip(),
         )
-        with acting("event_type.import") as (conn, actor):
+        with ctx.acting("event_type.import") as (conn, actor):
             result = event_types.import_event_types(
                 conn, contents, actor=actor, dry_run="dry_run" in request.form
             )

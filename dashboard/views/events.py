@@ -7,14 +7,14 @@ from uuid import UUID
 
 from flask import Blueprint, Response, g, request
 
+from fencepost import operations as ops
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.charts import strips
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.exchange import Encoding, read_content
 from fencepost.dashboard.htmx import render, render_region
-from fencepost.dashboard.locating import locate_event, shown_node
-from fencepost.dashboard.names import names_of, one_of
-from fencepost.dashboard.revealing import reveal_event
+from fencepost.dashboard.names import locate_event, names_of, one_of, shown_node
 from fencepost.dashboard.runtime import runtime
 from fencepost.errors import ConflictError, KeyUnavailableError, UndecryptableError
 from fencepost.events import trace_id
@@ -43,7 +43,7 @@ def reveal(event_id: str) -> Response:
     id_ = locate_event(event_id)
     event = events.get_event(connection(), id_)
     try:
-        payload = reveal_event(event.id)
+        payload = ops.payloads.reveal_event(ctx, event.id)
     except ConflictError as error:
         return _page(id_, status=409, fault=str(error))
     if request.form.get("as") == "file":

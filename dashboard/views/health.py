@@ -13,10 +13,11 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 from sqlalchemy import func, select
 
+from fencepost import operations as ops
 from fencepost.dashboard import disclosure, fleet
 from fencepost.dashboard.auth import public, requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection, errors_as_ours
-from fencepost.dashboard.diagnoses import current
 from fencepost.dashboard.models import Delivery, db, is_in
 from fencepost.dashboard.pools import current_node
 from fencepost.dashboard.runtime import runtime
@@ -109,7 +110,9 @@ class Numbers(Collector):
         scrapes = fleet.each(_scrape)
         *others, age = map(_joined, zip(*(each.metrics for each in scrapes), strict=True))
         yield from (*others, _certificates(), age)
-        yield from _healths(current(diagnoses.merge_surveys([each.survey for each in scrapes])))
+        yield from _healths(
+            ops.health.current(ctx, diagnoses.merge_surveys([each.survey for each in scrapes]))
+        )
         yield _percentiles(Figures.added_up(each.lately for each in scrapes))
         yield _gauge("live_streams", "Open streams of this process.", runtime().hub.viewers)
         if fleet.fleet():

@@ -7,11 +7,12 @@ from typing import Any
 
 from flask import Blueprint, Response, request
 
+from fencepost import operations as ops
 from fencepost.dashboard import fleet
 from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.htmx import render, render_region, shared
-from fencepost.dashboard.nodes import ADVICE, read_health
 from fencepost.dashboard.pools import current_node
 from fencepost.store.moves import list_moves
 
@@ -49,6 +50,10 @@ def banner() -> Response:
 
 
 def _read() -> Mapping[str, Any]:
-    rows = read_health()
+    rows = ops.nodes.read_health(ctx)
     has_owner = rows and current_node() == rows[0].node
-    return {"rows": rows, "advice": ADVICE, "moves": list_moves(connection()) if has_owner else ()}
+    return {
+        "rows": rows,
+        "advice": ops.nodes.ADVICE,
+        "moves": list_moves(connection()) if has_owner else (),
+    }

@@ -14,15 +14,15 @@ from flask import Blueprint, Response, g, redirect, request, url_for
 from sqlalchemy import func, select
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.dashboard import fleet, names, workers
+from fencepost import operations as ops
+from fencepost.dashboard import fleet, names
 from fencepost.dashboard.auth import in_portal, public, requires
 from fencepost.dashboard.charts import lines_and_bars
 from fencepost.dashboard.charts.comparison import Comparison
 from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
-from fencepost.dashboard.diagnoses import current
 from fencepost.dashboard.errors import home_path
-from fencepost.dashboard.fleet_figures import Reads, read
 from fencepost.dashboard.htmx import render, render_list, render_region, shared
 from fencepost.dashboard.layout import Navigation
 from fencepost.dashboard.models import Delivery, Subscription, Tenant, count_rows, db
@@ -92,7 +92,7 @@ def index() -> Response:
 def waiting() -> Response:
     """List the deliveries that have been due the longest, except those that are held."""
     period, is_live = read_period(), bool(names.one_of("live", ("", "1")))
-    reads, sub, tenant = Reads(period.whose), period.sub, period.whose
+    reads, sub, tenant = ops.figures.Reads(ctx, period.whose), period.sub, period.whose
     outbox = None if sub or tenant else reads.add(read_outbox_head)
     rows = reads.add(list_overdue, sub, tenant=tenant, is_live=is_live, limit=_OVERDUE_ROWS + 1)()
     return render(
@@ -126,7 +126,9 @@ def charts() -> Response:
     """Refresh the charts and the percentiles."""
     period = read_period()
     frame = _frame(period)
-    pulse = Reads(period.whose).add(read_pulse, period.drawn, period.sub, tenant=period.whose)()
+    pulse = ops.figures.Reads(ctx, period.whose).add(
+        read_pulse, period.drawn, period.sub, tenant=period.whose
+    )()
     version = (period.params(), pulse, _ticks(_MINUTE), frame["is_empty"])
     return render_region(
         "overview/index.html", "charts", version=version, charts=Charts(period), **frame
@@ -141,7 +143,7 @@ def tables() -> Response:
     period = read_period()
     context = _tables_context(period)
     rows = [(worker.worker_id, worker.leases, health) for worker, health in context["workers"].rows]
-    pulse = read(read_pulse, period.window, tenant=period.whose)
+    pulse = ops.figures.read(ctx, read_pulse, period.window, tenant=period.whose)
     version = (period.params(), pulse, rows, _ticks(_MOMENT))
     return render_region(
         "overview/index.html", "tables", version=version, **_frame(period), **context
@@ -321,8 +323,8 @@ class Overview:
 def read_overview(period: Period, now: datetime, course: TimeSeries | None = None) -> Overview:
     """Load the data for the tiles. Pass ``course`` if the time series is already loaded."""
     sub, tenant, is_bound = period.sub, period.whose, g.actor.tenant is not None
-    reads = Reads(tenant)
-    everywhere = Reads() if tenant else reads
+    reads = ops.figures.Reads(ctx, tenant)
+    everywhere = ops.figures.Reads(ctx) if tenant else reads
     keyless, refused, alerts = (
         (tuple, tuple, tuple)
         if is_bound
@@ -353,7 +355,7 @@ def read_overview(period: Period, now: datetime, course: TimeSeries | None = Non
         in_flight=course.whole.percentiles_of(SegmentKind.IN_FLIGHT),
         fenced=fenced(),
         workers=read_workers(now),
-        census=count_subscriptions(tenant, current(survey())),
+        census=count_subscriptions(tenant, ops.health.current(ctx, survey())),
         keyless=keyless(),
         refused=refused(),
         alerts=to_notes(alerts()),
@@ -376,7 +378,7 @@ def read_workers(now: datetime) -> Workers:
     """Load the workers that should be running. A bound user sees none."""
     if g.actor.tenant is not None:
         return Workers((), None)
-    found = workers.read_workers(now, with_fenced=False)
+    found = ops.workers.read_workers(ctx, now, with_fenced=False)
     rows = [(each.row, each.health) for each in found.rows]
     beats = [row.beat_at for row, _ in rows if row.beat_at is not None]
     unserved = [name for name in found.unserved if name]

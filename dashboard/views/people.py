@@ -8,8 +8,8 @@ from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.accounts import ROLES, hash_nothing
-from fencepost.dashboard.acting import acting
 from fencepost.dashboard.auth import requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.htmx import go, render
 from fencepost.dashboard.names import read_id
@@ -34,7 +34,7 @@ def add() -> Response:
     name, role = request.form.get("name", ""), request.form.get("role", "")
     no_password = hash_nothing()
     try:
-        with acting("user.add") as (conn, actor):
+        with ctx.acting("user.add") as (conn, actor):
             added = people.add_user(conn, name, password_hash=no_password, role=role, actor=actor)
             link = people.make_link(conn, added.id, actor=actor)
     except InvalidInputError as error:
@@ -60,7 +60,7 @@ def show(user_id: str) -> Response:
 def reset_password(user_id: str) -> Response:
     """Invalidate a user's password and show a one-time login link."""
     id_, unusable_hash = read_id(user_id, "user"), hash_nothing()
-    with acting("user.reset_password", id_) as (conn, actor):
+    with ctx.acting("user.reset_password", id_) as (conn, actor):
         user, link = people.reset_password(conn, id_, unusable_hash, actor=actor)
     return _show_link(user, link, is_new=False)
 
@@ -70,7 +70,7 @@ def reset_password(user_id: str) -> Response:
 def change(user_id: str, name: str) -> BaseResponse:
     """Change a user's role or status, or end their sessions."""
     id_ = read_id(user_id, "user")
-    with acting(f"user.{name.replace('-', '_')}", id_) as (conn, actor):
+    with ctx.acting(f"user.{name.replace('-', '_')}", id_) as (conn, actor):
         if name == "set-role":
             people.set_role(conn, id_, request.form.get("role", ""), actor=actor)
         elif name == "disable":

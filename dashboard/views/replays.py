@@ -14,8 +14,10 @@ from sqlalchemy import select
 from werkzeug.datastructures import MultiDict
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.dashboard import bulk_actions, bulk_pages, names, window
+from fencepost import operations as ops
+from fencepost.dashboard import bulk_pages, names, window
 from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.filters import read_filter
 from fencepost.dashboard.htmx import render, render_region
@@ -51,7 +53,8 @@ _CUSTOMERS_REASONS: Final = {
 def index() -> Response:
     """List replays, newest first."""
     cursors = runtime().cursors()
-    page = bulk_actions.list_started(
+    page = ops.bulk.list_started(
+        ctx,
         Replay,
         after=cursors.read(request.args.get("after") or None, scope=_SCOPE, field="after"),
         before=cursors.read(request.args.get("before") or None, scope=_SCOPE, field="before"),
@@ -69,7 +72,7 @@ def index() -> Response:
 @requires("operator")
 def draft() -> BaseResponse:
     """Create a draft and ask for confirmation."""
-    return bulk_pages.draft(bulk.draft_replay)
+    return bulk_pages.draft(ops.bulk.draft_replay)
 
 
 @blueprint.route("/replays/new", methods=["GET", "POST"])
@@ -82,8 +85,8 @@ def new() -> BaseResponse:
     chosen = [get_subscription(connection(), each) for each in scope.sub]
     return _draft_since(
         # Retries go on after an outage, so its end limits the time of receipt, not of failure.
-        lambda conn, since, until, **more: bulk.draft_replay(
-            conn, replace(scope, until=until), failed_since=since, **more
+        lambda since, until: ops.bulk.draft_replay(
+            ctx, replace(scope, until=until), failed_since=since, may_leave_out=True
         ),
         scope,
         choices=dict(names.choices()) | {each.id: each.name for each in chosen},
@@ -98,8 +101,8 @@ def backfill(subscription_id: str) -> BaseResponse:
     sub = get_subscription(connection(), names.read_id(subscription_id, "subscription"))
     now = read_clock(connection())
     return _draft_since(
-        lambda conn, since, until, **more: bulk.draft_backfill(
-            conn, sub.id, since, until or now, **more
+        lambda since, until: ops.bulk.draft_backfill(
+            ctx, sub.id, since, until or now, may_leave_out=True
         ),
         DeliveryFilter(sub=(sub.id,)),
         sub=sub,
@@ -107,7 +110,7 @@ def backfill(subscription_id: str) -> BaseResponse:
 
 
 def _draft_since(
-    make: Callable[..., Replay],
+    make: Callable[[datetime, datetime | None], Replay],
     scope: DeliveryFilter,
     **context: Any,  # noqa: ANN401
 ) -> BaseResponse:
@@ -118,13 +121,7 @@ def _draft_since(
     except InvalidInputError as error:
         faults = {error.field: str(error)}
         return render("replays/new.html", status=422, faults=faults, scope=scope, **context)
-    replay = bulk_actions.draft(
-        lambda conn, _, **more: make(conn, since, until, **more),
-        scope,
-        timeout=bulk_actions.COUNT_TIMEOUT,
-        may_leave_out=True,
-    )
-    return bulk_pages.to_draft(replay)
+    return bulk_pages.to_draft(make(since, until))
 
 
 def _read_period(scope: DeliveryFilter) -> tuple[datetime, datetime | None]:
@@ -180,7 +177,7 @@ def running() -> Response:
 @requires("operator")
 def estimate_of(replay_id: str) -> Response:
     """Estimate a draft's duration at the rate being typed."""
-    parts = bulk_actions.measure_parts(bulk_pages.find(Replay, replay_id))
+    parts = ops.bulk.measure_parts(ctx, bulk_pages.find(Replay, replay_id))
     try:
         text = estimate(parts.largest, bulk.check_rate(_rate(request.args.get("rate", ""))))
     except InvalidInputError:
@@ -217,7 +214,8 @@ def move(replay_id: str, verb: bulk.Move) -> BaseResponse:
 @requires("operator")
 def redraft(replay_id: str) -> BaseResponse:
     """Draft what a stopped replay did not reach, or a draft again without its delivered rows."""
-    replay = bulk_actions.redraft(
+    replay = ops.bulk.redraft(
+        ctx,
         names.read_id(replay_id, "replay"),
         without_delivered=request.form.get("without") == "delivered",
         may_leave_out=True,
@@ -244,8 +242,8 @@ def _show(
 ) -> Response:
     if replay.state != "DRAFT":
         return render("replays/show.html", status=status, **_context(replay, _failures(replay)))
-    parts = bulk_actions.measure_parts(replay)
-    shown = bulk_actions.list_parts(replay, limit=_PARTS_SHOWN)
+    parts = ops.bulk.measure_parts(ctx, replay)
+    shown = ops.bulk.list_parts(ctx, replay, limit=_PARTS_SHOWN)
     paused = select(Subscription.name).where(
         Subscription.id.in_([part.subscription_id for part in shown]),
         Subscription.state == "paused",
@@ -298,7 +296,7 @@ def _failures(replay: Replay) -> Sequence[Delivery]:
         return []
     places: dict[UUID, int] = {id_: place for place, id_ in enumerate(replay.first_failures)}
     query = select(Delivery).where(Delivery.id.in_(places))
-    found = bulk_actions.on_shares(replay, lambda: db.session.scalars(query).all())
+    found = ops.bulk.on_shares(ctx, replay, lambda _: db.session.scalars(query).all())
     return sorted((row for rows in found for row in rows), key=lambda row: places[row.id])
 
 
@@ -325,7 +323,7 @@ def _time_left(replay: Replay) -> str | None:
     if replay.state not in ("RUNNING", "PAUSED") or not replay.remaining:
         return None
     if replay.rate_per_second is not None:
-        longest = bulk_actions.measure_parts(replay).longest
+        longest = ops.bulk.measure_parts(ctx, replay).longest
         return about(longest / replay.rate_per_second)
     done = replay.requeued + replay.skipped
     if replay.state == "PAUSED" or replay.started_at is None or not done:

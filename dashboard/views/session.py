@@ -13,13 +13,15 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost.accounts import fold_name
 from fencepost.dashboard import auth, fleet, layout, tabs
 from fencepost.dashboard.auth import in_portal, public
-from fencepost.dashboard.database import NodeAwayError, connection, transaction
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.database import connection, transaction
 from fencepost.dashboard.errors import answer, entrance, safe_next
 from fencepost.dashboard.pools import current_node
 from fencepost.dashboard.runtime import cookie_options, is_portal, portal_root, runtime
 from fencepost.dashboard.security import refuse_token
 from fencepost.deliveries.models import User
 from fencepost.deliveries.retry import clean_text
+from fencepost.errors import NodeAwayError
 from fencepost.settings import Settings
 from fencepost.store import logins, people
 from fencepost.store.audit import log_action
@@ -157,7 +159,7 @@ def logout() -> BaseResponse:
     except NodeAwayError as error:
         response = answer(503, f"{_NOT_ENDED} {error}", for_customers=_NOT_ENDED)
     else:
-        fleet.wait_for_copies()
+        ctx.put_in_force()
     auth.forget_session(response)
     return response
 

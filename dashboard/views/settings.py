@@ -10,6 +10,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost.accounts import hash_password
 from fencepost.dashboard import auth, fleet, layout
 from fencepost.dashboard.auth import requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection, transaction
 from fencepost.dashboard.htmx import go, render
 from fencepost.dashboard.names import read_id
@@ -102,7 +103,7 @@ def end_sessions() -> BaseResponse:
             logins.end_session(conn, g.actor.id, session_id, actor=str(g.actor))
         else:
             logins.end_sessions(conn, g.actor.id, actor=str(g.actor), but=auth.session_key())
-    fleet.wait_for_copies()
+    ctx.put_in_force()
     return go(url_for("settings.index", saved=1))
 
 

@@ -11,17 +11,15 @@ from flask import Response, abort, g, request, url_for
 from werkzeug.exceptions import Forbidden
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.dashboard import actions, editing, picker, publishing, stale_forms
+from fencepost import operations as ops
+from fencepost.dashboard import actions, picker, stale_forms
 from fencepost.dashboard import subscription_form as form
-from fencepost.dashboard.acting import acting
 from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.exchange import read_content
-from fencepost.dashboard.fleet_figures import read
 from fencepost.dashboard.htmx import go, render
-from fencepost.dashboard.models import db
 from fencepost.dashboard.names import read_id
-from fencepost.dashboard.revealing import try_expressions
 from fencepost.dashboard.runtime import is_portal, runtime
 from fencepost.dashboard.views.subscriptions import blueprint
 from fencepost.deliveries.models import Subscription
@@ -30,7 +28,7 @@ from fencepost.errors import InvalidInputError
 from fencepost.store import backlog, subscriptions
 from fencepost.store.bodies import Trial
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.spec import check_expressions, read_change, read_spec
+from fencepost.subscriptions.spec import Terms
 
 _OVERLAPS: Final = {"0": "now", "3600": "in an hour", "86400": "in a day"}
 _USUAL_OVERLAP: Final = f"{signing.OVERLAP.total_seconds():.0f}"
@@ -51,7 +49,7 @@ def act(subscription_id: str, name: str) -> BaseResponse:
     """Pause or resume a subscription."""
     id_ = read_id(subscription_id, "subscription")
     try:
-        with acting(f"subscription.{name}", id_) as (conn, actor):
+        with ctx.acting(f"subscription.{name}", id_) as (conn, actor):
             if name == "pause":
                 reason = request.form.get("reason", "").strip() or None
                 subscriptions.pause_subscription(conn, id_, reason=reason, actor=actor)
@@ -69,7 +67,7 @@ def send_test(subscription_id: str) -> BaseResponse:
     """Send a test event, and go to its result."""
     id_ = read_id(subscription_id, "subscription")
     try:
-        event_id = publishing.send_test(id_, request.form.get("event_type") or None)
+        event_id = ops.subscriptions.send_test(ctx, id_, request.form.get("event_type") or None)
     except InvalidInputError as error:
         return _confirmation(id_, "test", fault=error)
     return go(url_for(".test_result", subscription_id=id_, event_id=event_id))
@@ -81,7 +79,7 @@ def send_test(subscription_id: str) -> BaseResponse:
 def reveal(subscription_id: str) -> Response:
     """Show the signing secret, after recording the access in the audit log."""
     id_ = read_id(subscription_id, "subscription")
-    with acting("subscription.reveal_secret", id_) as (conn, actor):
+    with ctx.acting("subscription.reveal_secret", id_) as (conn, actor):
         subscription, secret = subscriptions.reveal_secret(
             conn, runtime().endpoint_keyring, id_, actor=actor
         )
@@ -98,11 +96,9 @@ def rotate(subscription_id: str) -> Response:
     if seconds not in _OVERLAPS:
         fault = InvalidInputError("overlap_seconds", "Choose when the old secret stops.")
         return _confirmation(id_, "rotate-secret", fault=fault)
-    overlap = timedelta(seconds=int(seconds))
-    with acting("subscription.rotate_secret", id_) as (conn, actor):
-        subscription, secret = subscriptions.rotate_secret(
-            conn, runtime().endpoint_keyring, id_, overlap=overlap, actor=actor
-        )
+    subscription, secret = ops.subscriptions.rotate_secret(
+        ctx, id_, timedelta(seconds=int(seconds))
+    )
     return render(
         "subscriptions/secret.html",
         subscription=subscription,
@@ -117,7 +113,7 @@ def rotate(subscription_id: str) -> Response:
 def administer(subscription_id: str, name: str) -> BaseResponse:
     """Revoke a subscription's old secrets, or remove the subscription."""
     id_ = read_id(subscription_id, "subscription")
-    with acting(f"subscription.{name.replace('-', '_')}", id_) as (conn, actor):
+    with ctx.acting(f"subscription.{name.replace('-', '_')}", id_) as (conn, actor):
         if name == "remove":
             subscriptions.remove_subscription(conn, id_, actor=actor)
         else:
@@ -132,7 +128,9 @@ def _confirmation(id_: UUID, name: str, *, fault: InvalidInputError | None = Non
     if not g.actor.role.may(action.role):
         raise Forbidden(f"This needs the role {action.role}.")
     found = subscriptions.get_subscription(connection(), id_)
-    standing = read(backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=False)
+    standing = ops.figures.read(
+        ctx, backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=False
+    )
     return render(
         "subscriptions/confirm.html",
         status=422 if fault else 200,
@@ -165,17 +163,9 @@ def add() -> Response:
     if "try" in request.form:
         return _try(None)
     try:
-        spec = read_spec(form.read_fields(), actions.endpoint_rules())
-        with acting("subscription.add") as (conn, actor):
-            picker.confirm_unknown(spec.terms.event_types)
-            # Reloading the page that shows the secret submits the form again.
-            if subscriptions.find_duplicate(conn, runtime().endpoint_keyring, spec):
-                message = "You already have this endpoint. To add it again, give it another name."
-                return _form(fault=InvalidInputError("url", message))
-            actions.reserve_endpoint(conn)
-            added, secret = subscriptions.add_subscription(
-                conn, runtime().endpoint_keyring, spec, actor=actor
-            )
+        added, secret = ops.subscriptions.add(ctx, form.read_fields(), review=_confirm_types)
+    except ops.subscriptions.DuplicateError as error:
+        return _form(fault=InvalidInputError("url", str(error)))
     except InvalidInputError as error:
         return _form(fault=error)
     return render(
@@ -204,19 +194,14 @@ def change(subscription_id: str) -> BaseResponse:
         return _try(subscriptions.get_subscription(connection(), id_))
     try:
         fields = form.read_fields(subscriptions.get_subscription(connection(), id_))
-        db.session.close()
-        fields = check_expressions(fields)
-        with acting("subscription.update", id_) as (conn, actor):
-            current = subscriptions.lock_subscription(conn, id_)
-            changes = read_change(fields, current, actions.endpoint_rules())
-            picker.confirm_unknown(changes.terms.event_types, saved=current.event_types)
-            editing.refuse_redirect(id_, changes)
-            subscriptions.update_subscription(
-                conn, runtime().endpoint_keyring, id_, changes, actor=actor
-            )
+        ops.subscriptions.update(ctx, id_, fields, review=_confirm_types)
     except InvalidInputError as error:
         return _form(subscriptions.get_subscription(connection(), id_), fault=error)
     return go(url_for(".show", subscription_id=id_))
+
+
+def _confirm_types(terms: Terms, old: Subscription | None) -> None:
+    picker.confirm_unknown(terms.event_types, saved=old.event_types if old else ())
 
 
 def _try(current: Subscription | None) -> Response:
@@ -228,7 +213,9 @@ def _try(current: Subscription | None) -> Response:
         "filter": typed.get("filter"),
     }
     try:
-        trials = try_expressions(fields | {"transform": form.choose_transform(typed)})
+        trials = ops.subscriptions.try_expressions(
+            ctx, fields | {"transform": form.choose_transform(typed)}
+        )
     except InvalidInputError as error:
         return _form(current, fault=error)
     return _form(current, trials=trials)

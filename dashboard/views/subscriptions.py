@@ -12,19 +12,17 @@ from uuid import UUID
 from flask import Blueprint, Response, g, request, url_for
 from sqlalchemy import ColumnElement, Select, select
 
-from fencepost.dashboard import actions, dead_letters, diagnoses, fleet
-from fencepost.dashboard.audit_log import list_logged
+from fencepost import operations as ops
+from fencepost.dashboard import actions, fleet
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.exchange import encoding_of, read_content
-from fencepost.dashboard.fleet_figures import Reads, find_away, on_nodes, read
 from fencepost.dashboard.htmx import is_htmx, render, render_list, render_region, shared
-from fencepost.dashboard.lists import list_deliveries
-from fencepost.dashboard.locating import locate_event
 from fencepost.dashboard.models import Subscription as SubscriptionRow
 from fencepost.dashboard.models import Tenant, count_rows, db
-from fencepost.dashboard.names import one_of, read_id, subscriptions_of
+from fencepost.dashboard.names import locate_event, one_of, read_id, subscriptions_of
 from fencepost.dashboard.periods import Period, read_period
 from fencepost.dashboard.presentation import minute
 from fencepost.dashboard.revealing import read_answer, read_last_failure, whole_url
@@ -116,7 +114,9 @@ def charts_region(subscription_id: str) -> Response:
     frame = _frame(subscription_id)
     id_, period = frame["id"], frame["period"]
     subscription = subscriptions.get_subscription(connection(), id_, with_removed=True)
-    pulse = Reads(period.whose).add(read_pulse, period.drawn, id_, tenant=period.whose)()
+    pulse = ops.figures.Reads(ctx, period.whose).add(
+        read_pulse, period.drawn, id_, tenant=period.whose
+    )()
     version = (pulse, minute(g.now), period.params())
     return render_region(
         _SHOW, "charts", version=version, subscription=subscription, charts=Charts(period), **frame
@@ -181,11 +181,11 @@ def _list_endpoints() -> dict[str, Any]:
     """Load the portal's list, which has no statistics."""
     page, links = _read_page(g.actor.tenant, partial(url_for, ".index"))
     ids = [row.id for row in page.rows]
-    answers = _completed(read(backlog.read_health, ids), ids)
-    healths = diagnoses.of_subscriptions(ids)
+    answers = _completed(ops.figures.read(ctx, backlog.read_health, ids), ids)
+    healths = ops.health.of_subscriptions(ctx, ids)
     return links | {
         "table": [(row, answers[row.id], healths.get(row.id)) for row in page.rows],
-        "why_full": actions.why_full(connection()),
+        "why_full": ops.subscriptions.why_full(ctx),
     }
 
 
@@ -268,12 +268,14 @@ def read_table(
     having: Sequence[UUID] = ()
     unexamined = 0
     if state and state != Health.PAUSED:
-        survey = read(read_survey, tenant=period.whose)
+        survey = ops.figures.read(ctx, read_survey, tenant=period.whose)
         having, unexamined = survey.having(Health(state)), 0 if name else survey.estimates[state]
         failing = having
     worst = read_failing(period.whose) if failing is None else failing
     if sort == "waiting":
-        worst = [each.id for each in read(backlog.count_waiting, tenant=g.actor.tenant)]
+        worst = [
+            each.id for each in ops.figures.read(ctx, backlog.count_waiting, tenant=g.actor.tenant)
+        ]
     query = _select(period, state, name, having)
     wanted, total = _find(query, worst)
     ids = _sorted(wanted, sort, worst, period)[:limit]
@@ -282,7 +284,7 @@ def read_table(
 
 def read_failing(tenant: str | None) -> Sequence[UUID]:
     """Return the failing subscriptions of a tenant, or all, worst first."""
-    return read(read_survey, tenant=tenant).having(Health.FAILING)
+    return ops.figures.read(ctx, read_survey, tenant=tenant).having(Health.FAILING)
 
 
 def _select(
@@ -324,16 +326,23 @@ def _sorted(
         case "failing" | "waiting":
             scores = {id_: len(worst) - rank for rank, id_ in enumerate(worst)}
         case "retry_rate":
-            figures = read(read_figures_of_each, period.window, ids, of=(), tenant=period.whose)
+            figures = ops.figures.read(
+                ctx, read_figures_of_each, period.window, ids, of=(), tenant=period.whose
+            )
             scores = {id_: each.retry_rate for id_, each in figures.items()}
         case "p95":
-            figures = read(
-                read_figures_of_each, period.window, ids, of=MEASURES[TOTAL], tenant=period.whose
+            figures = ops.figures.read(
+                ctx,
+                read_figures_of_each,
+                period.window,
+                ids,
+                of=MEASURES[TOTAL],
+                tenant=period.whose,
             )
             totals = {id_: each.percentiles_of(TOTAL) for id_, each in figures.items()}
             scores = {id_: total.p95_ms for id_, total in totals.items() if total}
         case "dlq":
-            standing = read(backlog.read_backlogs, ids, tenant=g.actor.tenant)
+            standing = ops.figures.read(ctx, backlog.read_backlogs, ids, tenant=g.actor.tenant)
             scores = {id_: each.dead for id_, each in standing.items()}
         case _:
             return ids
@@ -341,7 +350,7 @@ def _sorted(
 
 
 def _read_rows(ids: Sequence[UUID], period: Period) -> Sequence[Row]:
-    reads = Reads()
+    reads = ops.figures.Reads(ctx)
     asked = (
         reads.add(
             read_figures_of_each, period.window, ids, of=MEASURES[TOTAL], tenant=period.whose
@@ -363,8 +372,8 @@ def _read_rows(ids: Sequence[UUID], period: Period) -> Sequence[Row]:
         SubscriptionRow.created_at,
     ).where(SubscriptionRow.id.in_(ids))
     about = {row.id: row for row in db.session.execute(query)}
-    away = find_away({row.tenant for row in about.values()})
-    healths = diagnoses.of_subscriptions(ids)
+    away = ops.tenants.find_away(ctx, {row.tenant for row in about.values()})
+    healths = ops.health.of_subscriptions(ctx, ids)
     return [
         Row(
             *about[each][:6],
@@ -391,7 +400,7 @@ def read_state(id_: UUID) -> dict[str, Any]:
     """Load a subscription's settings, status and backlog."""
     conn = connection()
     subscription = subscriptions.get_subscription(conn, id_, with_removed=True)
-    reads, tenant = Reads(), subscription.tenant
+    reads, tenant = ops.figures.Reads(ctx), subscription.tenant
     owner = get_tenant(conn, tenant) if tenant and tenant != EVERY_TENANT else None
     healths, streaks = reads.add(backlog.read_health, [id_]), reads.add(backlog.read_streaks, [id_])
     slowdowns = reads.add(read_slowdowns, [id_])
@@ -400,17 +409,19 @@ def read_state(id_: UUID) -> dict[str, Any]:
         backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=not is_portal()
     )()
     health, slowdown = _completed(healths(), [id_])[id_], slowdowns().get(id_)
-    diagnosis = diagnoses.of_subscriptions([id_]).get(id_)
+    diagnosis = ops.health.of_subscriptions(ctx, [id_]).get(id_)
     is_behind = g.now - (standing.oldest_due_at or g.now) > _BEHIND_AFTER
     has_limits = subscription.ordered or any(
         each.rate_limit_per_second or each.max_in_flight
         for each in (subscription, owner or subscription)
     )
-    is_limited = is_behind and has_limits and Reads(tenant).add(backlog.has_workers)()
+    is_limited = (
+        is_behind and has_limits and ops.figures.Reads(ctx, tenant).add(backlog.has_workers)()
+    )
     newest: Sequence[Delivery] = ()
     if subscription.oauth2 or subscription.filter or subscription.transform:
         own = DeliveryFilter(sub=(id_,))
-        newest = list_deliveries(own, limit=_RECENT_DELIVERIES).rows
+        newest = ops.deliveries.list_page(ctx, own, limit=_RECENT_DELIVERIES).rows
     return {
         "subscription": subscription,
         "owner": owner,
@@ -418,13 +429,15 @@ def read_state(id_: UUID) -> dict[str, Any]:
         "health": health,
         "last_success_at": streaks()[id_].last_success_at,
         "slowdown": slowdown,
-        "backlog_in_words": read(read_trend, id_, tenant=g.actor.tenant).in_sentences
+        "backlog_in_words": ops.figures.read(
+            ctx, read_trend, id_, tenant=g.actor.tenant
+        ).in_sentences
         if slowdown or is_limited
         else "",
         "whole_url": whole_url(id_),
         "paused_by": _who_paused(health) if subscription.state == "paused" else None,
         "knows_pauser": not fleet.fleet() or fleet.fleet().owner.name not in fleet.away(),
-        "away": find_away([tenant]).get(tenant),
+        "away": ops.tenants.find_away(ctx, [tenant]).get(tenant),
         "diagnosis": diagnosis,
         "is_failing": diagnosis is not None and diagnosis.health is Health.FAILING,
         "failure": read_last_failure(id_),
@@ -449,16 +462,18 @@ def read_lists(id_: UUID, period: Period) -> dict[str, Any]:
     own = DeliveryFilter(sub=(id_,))
     context: dict[str, Any] = {
         "subscription": subscriptions.get_subscription(connection(), id_, with_removed=True),
-        "rows": list_deliveries(own, limit=_RECENT_DELIVERIES).rows,
+        "rows": ops.deliveries.list_page(ctx, own, limit=_RECENT_DELIVERIES).rows,
     }
     if is_portal():
         return context
-    samples = on_nodes()(lambda node: backlog.count_answers(node, id_, period.window))
+    samples = ops.figures.on_nodes(ctx)(
+        lambda node: backlog.count_answers(node, id_, period.window)
+    )
     sizes = [sum(each.count for each in sample) for sample in samples]
     return context | {
         "answers": backlog.Answers.merged(samples),
         "newest": sum(sizes) if backlog.ANSWERED in sizes else None,
-        "groups": dead_letters.read_groups(own),
+        "groups": ops.dead_letters.read_groups(ctx, own),
     }
 
 
@@ -476,7 +491,7 @@ def _find_release(rows: Sequence[Delivery]) -> Release | None:
     waiting = next((row for row in rows if row.current_state is State.RETRIED), None)
     if waiting is None:
         return None
-    with fleet.on(fleet.locate(lambda: deliveries.get_delivery(connection(), waiting.id))):
+    with fleet.on(ctx.locate(lambda conn: deliveries.get_delivery(conn, waiting.id))):
         story = read_story(connection(), waiting.id, limit=2)
     for row in story.timeline.rows[-2:]:
         reason = str((row.detail or {}).get("reason"))
@@ -490,7 +505,7 @@ def _who_paused(health: backlog.Health) -> str | None:
     pauses = ActionFilter(
         action="subscription.pause", target=str(health.id), outcome="done", since=health.paused_at
     )
-    return next((each.row.actor for each in list_logged(pauses, limit=1).rows), None)
+    return next((each.row.actor for each in ops.audit.list_logged(ctx, pauses, limit=1).rows), None)
 
 
 @dataclass(frozen=True, slots=True)

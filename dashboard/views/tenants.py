@@ -13,14 +13,13 @@ from flask import Blueprint, Response, g, request, url_for
 from sqlalchemy import ColumnElement
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.dashboard import actions, diagnoses, fleet
-from fencepost.dashboard.acting import acting
+from fencepost import operations as ops
+from fencepost.dashboard import actions, fleet
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.charts.figures import CHART_CONTEXT
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
-from fencepost.dashboard.dead_letters import read_groups
 from fencepost.dashboard.filters import dead_letters
-from fencepost.dashboard.fleet_figures import Reads, read, read_tenant
 from fencepost.dashboard.htmx import go, render, render_region
 from fencepost.dashboard.layout import rows_per_page
 from fencepost.dashboard.models import Subscription, db
@@ -35,7 +34,7 @@ from fencepost.deliveries import filters
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter, Page
 from fencepost.deliveries.models import COUNT_CAP, Tenant
-from fencepost.errors import InvalidInputError, NotFoundError
+from fencepost.errors import InvalidInputError, NodeAwayError, NotFoundError
 from fencepost.store import backlog, people, tenants
 from fencepost.store.moves import list_moves
 
@@ -69,7 +68,7 @@ def index() -> Response:
         )
     owners = _owners(Subscription.tenant.in_([row.id for row in page.rows]))
     streaks: dict[str, list[backlog.Streak]] = {row.id: [] for row in page.rows}
-    for id_, streak in read(backlog.read_streaks, owners).items():
+    for id_, streak in ops.figures.read(ctx, backlog.read_streaks, owners).items():
         streaks[owners[id_]].append(streak)
     return render(
         "tenants/list.html",
@@ -79,7 +78,7 @@ def index() -> Response:
         is_cut=is_cut,
         waiting=waiting,
         streaks=streaks,
-        healths=diagnoses.of_tenants(page.rows),
+        healths=ops.health.of_tenants(ctx, page.rows),
         away=fleet.away(),
         next=cursors.write(page.next, scope=_SCOPE),
         prev=cursors.write(page.prev, scope=_SCOPE),
@@ -90,14 +89,17 @@ def _find(part: str | None, first: Sequence[str], limit: int) -> Sequence[Tenant
     """Return the tenants whose id contains ``part``, after the one that has exactly that id."""
     found = tenants.find_tenants(connection(), part or "", first=first, limit=limit)
     with suppress(NotFoundError, InvalidInputError):
-        exact = read_tenant(part or "")
+        exact = ops.tenants.read(ctx, part or "")
         return [exact, *(each for each in found if each.id != exact.id)]
     return found
 
 
 def _count_waiting() -> Counter[str]:
     """Count the due deliveries of each tenant's own subscriptions."""
-    counts = {each.id: each.count for each in read(backlog.count_waiting, tenant=g.actor.tenant)}
+    counts = {
+        each.id: each.count
+        for each in ops.figures.read(ctx, backlog.count_waiting, tenant=g.actor.tenant)
+    }
     waiting: Counter[str] = Counter()
     for id_, tenant in _owners(Subscription.id.in_(list(counts)[:COUNT_CAP])).items():
         waiting[tenant] += counts[id_]
@@ -127,19 +129,19 @@ def region(tenant: str) -> Response:
 
 
 def _read_page(id_: str) -> dict[str, Any]:
-    tenant, period = read_tenant(id_), replace(read_period(), tenant=id_, sub=None)
-    reads = Reads()  # of all nodes, so that it can be paused while its own is away
+    tenant, period = ops.tenants.read(ctx, id_), replace(read_period(), tenant=id_, sub=None)
+    reads = ops.figures.Reads(ctx)  # of all nodes, so that it can be paused while its own is away
     standing = reads.add(backlog.read_backlog, tenant=id_)()
     dead = dead_letters(DeliveryFilter(tenant=(id_,)))
     try:
-        grouped = read_groups(dead, most=_ROWS)
-    except fleet.NodeAwayError:
+        grouped = ops.dead_letters.read_groups(ctx, dead, most=_ROWS)
+    except NodeAwayError:
         grouped = DeadGroups(())
     return {
         "tenant": tenant,
         "period": period,
         "activity": reads.add(tenants.read_activity, tenant, standing)(),  # only its times count
-        "diagnosis": diagnoses.of_tenants([tenant]).get(id_),
+        "diagnosis": ops.health.of_tenants(ctx, [tenant]).get(id_),
         "standing": standing,
         "table": read_table(period, limit=_ROWS),
         "dead": dead.to_params(),
@@ -163,7 +165,7 @@ def confirm(tenant: str, name: str) -> Response:
 def act(tenant: str, name: str) -> BaseResponse:
     """Pause or resume a tenant."""
     try:
-        with acting(f"tenant.{name}", tenant) as (conn, actor):
+        with ctx.acting(f"tenant.{name}", tenant) as (conn, actor):
             if name == "pause":
                 reason = request.form.get("reason", "").strip() or None
                 tenants.pause_tenant(conn, tenant, reason=reason, actor=actor)
@@ -187,7 +189,7 @@ def change(tenant: str) -> BaseResponse:
     """Set the limits. An empty field removes its limit."""
     limits = {name: form_value(name, request.form.get(name, "").strip()) for name in _LIMITS}
     try:
-        with acting("tenant.update", tenant) as (conn, actor):
+        with ctx.acting("tenant.update", tenant) as (conn, actor):
             refuse_stale(_limits_of(tenants.get_tenant(conn, tenant)))
             tenants.update_tenant(conn, tenant, limits, actor=actor)
     except InvalidInputError as error:
@@ -206,7 +208,7 @@ def portal(tenant: str) -> Response:
 @requires("admin")
 def create_link(tenant: str) -> Response:
     """Create a portal link and show it once."""
-    with acting("tenant.portal_link", tenant) as (conn, actor):
+    with ctx.acting("tenant.portal_link", tenant) as (conn, actor):
         link = people.make_portal_link(
             conn,
             tenant,
@@ -222,7 +224,7 @@ def create_link(tenant: str) -> Response:
 @requires("admin")
 def end_sessions(tenant: str) -> Response:
     """End the tenant's portal sessions and unused links."""
-    with acting("tenant.end_sessions", tenant) as (conn, actor):
+    with ctx.acting("tenant.end_sessions", tenant) as (conn, actor):
         tenants.get_tenant(conn, tenant)
         ended = people.end_portal_sessions(conn, tenant, actor=actor)
     return render("tenants/portal.html", tenant=tenant, ended=ended)

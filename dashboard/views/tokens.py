@@ -10,8 +10,8 @@ from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.accounts import SCOPES, TOKEN_ROLES
-from fencepost.dashboard.acting import acting
 from fencepost.dashboard.auth import own_tenant, requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.htmx import go, render
 from fencepost.dashboard.names import read_id
@@ -38,7 +38,7 @@ def create() -> Response:
     """Create a token and show it once."""
     form = request.form
     try:
-        with acting("token.create") as (conn, actor):
+        with ctx.acting("token.create") as (conn, actor):
             made, text = people.create_token(
                 conn,
                 form.get("name", ""),
@@ -60,7 +60,7 @@ def create() -> Response:
 def revoke(token_id: str) -> BaseResponse:
     """Revoke a token immediately, and name the tokens that it has made."""
     wanted = read_id(token_id, "token")
-    with acting("token.revoke", wanted) as (conn, actor):
+    with ctx.acting("token.revoke", wanted) as (conn, actor):
         people.revoke_token(conn, wanted, actor=actor)
         children = people.list_children(conn, wanted)
     return _list(children=children) if children else go(url_for(".index"))

@@ -8,10 +8,11 @@ from typing import Any
 
 from flask import Blueprint, Response, g
 
+from fencepost import operations as ops
 from fencepost.dashboard import fleet
 from fencepost.dashboard.auth import requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.htmx import render, render_region, shared
-from fencepost.dashboard.workers import read_workers
 
 blueprint = Blueprint("workers", __name__)
 
@@ -33,7 +34,7 @@ def table() -> Response:
 
 
 def _read(now: datetime) -> Mapping[str, Any]:
-    workers = read_workers(now)
+    workers = ops.workers.read_workers(ctx, now)
     return {
         "rows": workers.rows,
         "fenced": workers.fenced,

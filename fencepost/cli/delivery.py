@@ -9,17 +9,18 @@ from uuid import UUID
 import click
 from psycopg import Connection
 
+from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.cli.filtering import (
+    all_nodes_option,
+    cover,
+    filter_options,
     page_options,
-    payload_keyring,
     print_deliveries,
-    scope_of,
-    scope_options,
+    read_scope,
 )
 from fencepost.cli.root import Command, Group
-from fencepost.cli.routes import holder_of, home_of, home_of_scope
-from fencepost.cli.session import actor, session
+from fencepost.cli.session import connected
 from fencepost.cli.terminal import (
     cell,
     json_option,
@@ -29,16 +30,13 @@ from fencepost.cli.terminal import (
     tenant_option,
 )
 from fencepost.deliveries.explanation import as_text, format_duration
-from fencepost.deliveries.filters import LONGEST_TEXT
 from fencepost.deliveries.models import Delivery
-from fencepost.deliveries.states import State
 from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
 from fencepost.events import check_tenant
 from fencepost.shapes.convert import delivery_json, timeline_json, to_shape
-from fencepost.store.deliveries import discard_delivery, list_of_event, look_up, replay_delivery
+from fencepost.store.deliveries import get_delivery, list_of_event
 from fencepost.store.timelines import read_story
-from fencepost.text import check_line
 
 _REASON = click.option("--reason", metavar="TEXT", help="Reason to record in the timeline.")
 _ID = click.argument("delivery_id", metavar="ID", type=click.UUID)
@@ -51,16 +49,16 @@ _ID = click.argument("delivery_id", metavar="ID", type=click.UUID)
 )
 @click.argument("text")
 @tenant_option("Search only what belongs to this tenant.")
+@all_nodes_option
 @json_option
-def search_command(text: str, tenant: str | None, *, as_json: bool) -> None:
+def search_command(text: str, tenant: str | None, *, all_nodes: bool, as_json: bool) -> None:
     """Search by reference, id, idempotency key or name.
 
     Also finds events that have no delivery. A reference must match in full.
     """
-    text = check_line(text, field="text", longest=LONGEST_TEXT)
-    tenant = None if tenant is None else check_tenant(tenant)
-    with session(require=("keys",), route=home_of(tenant)) as db:
-        hits = look_up(db.conn, text, keyring=payload_keyring(db), tenant=tenant)
+    with connected(require=("keys",)) as db:
+        cover(db, [] if tenant is None else [check_tenant(tenant)], all_nodes=all_nodes)
+        hits = ops.deliveries.search(db, text, tenant=tenant).hits
     if as_json:
         print_json({"data": [to_shape(shapes.Found, hit) for hit in hits]})
         return
@@ -84,20 +82,13 @@ def delivery_command() -> None:
         "fencepost delivery list --event-type 'invoice.*' --from -1h --error timeout --json",
     ),
 )
-@click.option(
-    "--state",
-    "states",
-    multiple=True,
-    type=click.Choice([state.lower() for state in State], case_sensitive=False),
-    help="Filter by current state. Repeatable.",
-)
-@scope_options
+@filter_options
 @page_options
 @json_option
 def list_(limit: int, after: str | None, before: str | None, *, as_json: bool, **opts: Any) -> None:  # noqa: ANN401
     """List deliveries, newest first."""
-    with session(route=home_of_scope(opts)) as db:
-        scope = scope_of(db, opts)
+    with connected() as db:
+        scope = read_scope(db, opts)
         print_deliveries(db, scope, limit=limit, after=after, before=before, as_json=as_json)
 
 
@@ -111,8 +102,10 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
 
     ID is a delivery id, or the id of an event that has exactly one delivery.
     """
-    with session(is_snapshot=True, route=holder_of(delivery_id)) as db:
-        story = read_story(db.conn, _only_delivery(db.conn, delivery_id))
+    with connected() as db:
+        db.use(db.locate(lambda conn: get_delivery(conn, _only_delivery(conn, delivery_id))))
+        with db.snapshot():
+            story = read_story(db.conn, _only_delivery(db.conn, delivery_id))
     delivery, timeline, subscription = story.delivery, story.timeline, story.about.subscription
     if as_json:
         print_json(
@@ -183,8 +176,8 @@ def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     A scheduled retry becomes due now; a finished delivery starts over. The ids stay the same, so a
     receiver that deduplicates on webhook-id still processes the event only once.
     """
-    with session(route=holder_of(delivery_id)) as db:
-        delivery = replay_delivery(db.conn, delivery_id, actor=actor(), reason=reason)
+    with connected() as db:
+        delivery = ops.deliveries.replay(db, delivery_id, reason=reason)
     _print_result(delivery, "is due now; a worker will send it", as_json=as_json)
 
 
@@ -200,8 +193,8 @@ def discard(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
 
     It is kept in the dead letter queue, and bulk replays skip it.
     """
-    with session(route=holder_of(delivery_id)) as db:
-        delivery = discard_delivery(db.conn, delivery_id, actor=actor(), reason=reason)
+    with connected() as db:
+        delivery = ops.deliveries.discard(db, delivery_id, reason=reason)
     _print_result(delivery, "is discarded; it stays in the DLQ", as_json=as_json)
 
 

@@ -9,12 +9,11 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 import click
-from psycopg import Rollback
 
-from fencepost.cli.filtering import page_options, print_deliveries, scope_of, scope_options
+from fencepost import operations as ops
+from fencepost.cli.filtering import dlq_options, page_options, print_deliveries, read_scope
 from fencepost.cli.root import Command, Group
-from fencepost.cli.routes import home_of, home_of_scope
-from fencepost.cli.session import Session, actor, connected, session
+from fencepost.cli.session import Session, UndoError, connected
 from fencepost.cli.terminal import (
     combine,
     confirm,
@@ -30,9 +29,8 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import BulkAction, Discard, Replay
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError
-from fencepost.shapes.convert import replay_json
+from fencepost.shapes.convert import discard_json, replay_json
 from fencepost.store import bulk
-from fencepost.store.bulk import discard_batch, draft_discard, draft_replay
 from fencepost.store.health import is_worker_alive
 from fencepost.store.subscriptions import find_subscription
 
@@ -41,7 +39,7 @@ _DEFAULT_REASON: Final = "from the command line"
 _POLL_SECONDS: Final = 0.25
 
 _bulk_options = combine(
-    scope_options,
+    dlq_options,
     click.option("--reason", metavar="TEXT", help="Reason to record in each timeline."),
     click.option("--dry-run", is_flag=True, help="Count the matches without changing anything."),
     yes_option,
@@ -56,10 +54,10 @@ def _confirm_and_start(
 
     On a dry run, or if nothing is eligible, the draft is rolled back and returned.
     """
-    with db.conn.transaction():
+    with db.undoable():
         action = draft()
         if dry_run or not action.eligible:
-            raise Rollback
+            raise UndoError
     say(describe(action))
     if dry_run or not action.eligible:
         return action
@@ -67,11 +65,10 @@ def _confirm_and_start(
     try:
         confirm(f"{kind.thing} {count}", str(count), yes=yes, hint="preview with --dry-run, then")
     except (click.ClickException, click.Abort):
-        with db.conn.transaction():
-            bulk.move(db.conn, kind, action.id, "cancel", actor=actor())
+        ops.bulk.move(db, kind, action.id, "cancel")
         raise
-    with db.conn.transaction():
-        return bulk.start(db.conn, kind, action.id, actor=actor(), confirm=count)
+    begin = partial(bulk.start, kind=kind, id_=action.id, confirm=count)
+    return ops.bulk.start(db, kind, action.id, begin, asked={"confirm": count})
 
 
 @click.group("dlq", cls=Group)
@@ -89,7 +86,7 @@ def dlq_command() -> None:
         "fencepost dlq list --tenant acme --from -24h --json",
     ),
 )
-@scope_options
+@dlq_options
 @page_options
 @json_option
 def list_(limit: int, after: str | None, before: str | None, *, as_json: bool, **opts: Any) -> None:  # noqa: ANN401
@@ -98,13 +95,13 @@ def list_(limit: int, after: str | None, before: str | None, *, as_json: bool, *
     --from and --to refer to the time a delivery entered the DLQ. To include discarded deliveries,
     use `fencepost delivery list --state dlq`.
     """
-    with session(route=home_of_scope(opts)) as db:
+    with connected() as db:
         scope = _dead(db, opts)
         print_deliveries(db, scope, limit=limit, after=after, before=before, as_json=as_json)
 
 
 def _dead(db: Session, filters: Mapping[str, Any]) -> DeliveryFilter:
-    return replace(scope_of(db, filters), state=(State.DLQ,), discarded=False)
+    return replace(read_scope(db, filters), state=(State.DLQ,), discarded=False)
 
 
 @dlq_command.command(
@@ -134,15 +131,14 @@ def replay(
     discarded ones are skipped. Workers run the replay, so it continues if you interrupt this
     command.
     """
-    with connected(route=home_of_scope(filters)) as db:
+    with connected() as db:
         draft = partial(
-            draft_replay,
-            db.conn,
+            ops.bulk.draft_replay,
+            db,
             _dead(db, filters),
             reason=reason or _DEFAULT_REASON,
             rate=rate,
             newest_first=newest_first,
-            actor=actor(),
         )
         action = _confirm_and_start(db, draft, _replay_counts, dry_run=dry_run, yes=yes)
         _follow(db, action, as_json=as_json)
@@ -173,26 +169,30 @@ def backfill(*, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None
     These are the retained events that it would get today but has no delivery for. Shows the count
     and asks you to type it to confirm. Workers run it as a replay.
     """
-    with connected(route=home_of(options["tenant"], options["subscription"])) as db:
+    with connected() as db:
         draft = partial(
-            bulk.draft_backfill,
-            db.conn,
+            ops.bulk.draft_backfill,
+            db,
             find_subscription(db.conn, options["subscription"], options["tenant"]).id,
             bulk.read_past(db.conn, "from", options["since"]),
             bulk.read_past(db.conn, "to", options["until"]),
             reason=options["reason"] or _DEFAULT_REASON,
             rate=options["rate"],
-            actor=actor(),
         )
         action = _confirm_and_start(db, draft, _replay_counts, dry_run=dry_run, yes=yes)
         _follow(db, action, as_json=as_json)
 
 
 def _follow(db: Session, action: Replay, *, as_json: bool) -> None:
-    if action.state == "DRAFT":
-        _print_counts(action, as_json=as_json)
+    if action.state != "DRAFT":
+        action = _watch(db, action)
+    if as_json:
+        print_json(replay_json(action))
+    elif action.state == "DRAFT":
+        click.echo(f"0 sent{_again(action)}")
     else:
-        _print_replay(_watch(db, action), as_json=as_json)
+        click.echo(f"replay {action.id}: {action.state}, {action.requeued} sent{_again(action)},"
+                   f" {action.skipped} skipped, {action.remaining} to go")  # fmt: skip
 
 
 def _again(action: Replay) -> str:
@@ -208,24 +208,16 @@ def _replay_counts(draft: Replay) -> str:
     return f"{draft.matched} dead letters match{left}."
 
 
-def _print_counts(draft: Replay, *, as_json: bool) -> None:
-    if as_json:
-        names = ("matched", "eligible", "not_eligible")
-        print_json({name: value for name, value in replay_json(draft).items() if name in names})
-    else:
-        click.echo(f"0 sent{_again(draft)}")
-
-
 def _watch(db: Session, started: Replay) -> Replay:
     """Show progress until the replay ends. Return early if no worker is running."""
     action, tick = started, threading.Event()
     with progress(f"Sending{_again(started)}", started.eligible) as show:
         while action.state in ("RUNNING", "PAUSED"):
-            if not action.requeued and not is_worker_alive(db.conn):
+            if not action.requeued and not any(ops.bulk.on_shares(db, action, is_worker_alive)):
                 say(f"No worker is alive: replay {action.id} will continue when one starts.")
                 break
             tick.wait(_POLL_SECONDS)
-            action = bulk.get(db.conn, Replay, action.id)
+            action = ops.bulk.find(db, Replay, action.id)
             show(action.requeued + action.skipped)
             if action.paused_reason is not None:
                 raise ConflictError(
@@ -235,14 +227,6 @@ def _watch(db: Session, started: Replay) -> Replay:
     if action.state == "FAILED":
         raise ConflictError(f"Replay {action.id} failed: {action.failure}")
     return action
-
-
-def _print_replay(action: Replay, *, as_json: bool) -> None:
-    if as_json:
-        print_json(replay_json(action))
-        return
-    click.echo(f"replay {action.id}: {action.state}, {action.requeued} sent{_again(action)},"
-               f" {action.skipped} skipped, {action.remaining} to go")  # fmt: skip
 
 
 @dlq_command.command(
@@ -259,11 +243,9 @@ def discard(*, reason: str | None, dry_run: bool, yes: bool, as_json: bool, **fi
     Shows the count and asks you to type it to confirm. Discarded deliveries are kept, but bulk
     replays skip them. If you interrupt this command, a worker finishes the job.
     """
-    with connected(route=home_of_scope(filters)) as db:
+    with connected() as db:
         scope = _dead(db, filters)
-        draft = partial(
-            draft_discard, db.conn, scope, reason=reason or _DEFAULT_REASON, actor=actor()
-        )
+        draft = partial(ops.bulk.draft_discard, db, scope, reason=reason or _DEFAULT_REASON)
         action = _confirm_and_start(db, draft, _discard_counts, dry_run=dry_run, yes=yes)
         if action.state != "DRAFT":
             action = _finish(db, action)
@@ -279,10 +261,7 @@ def _finish(db: Session, started: Discard) -> Discard:
     action, tick = started, threading.Event()
     with progress("Discarding", started.eligible) as show:
         while action.state == "RUNNING":
-            with db.conn.transaction():
-                action = before = bulk.lock(db.conn, Discard, action.id)
-                if action.state == "RUNNING":
-                    action = discard_batch(db.conn, action)
+            before, action = action, ops.bulk.advance_discard(db, action)
             show(action.discarded + action.skipped)
             if action.state == "RUNNING" and action == before:  # waiting for locked deliveries
                 tick.wait(_POLL_SECONDS)
@@ -293,7 +272,7 @@ def _finish(db: Session, started: Discard) -> Discard:
 
 def _print_discard(action: Discard, *, as_json: bool) -> None:
     if as_json:
-        print_json({name: getattr(action, name) for name in ("matched", "eligible", "discarded")})
+        print_json(discard_json(action))
     else:
         skipped = f", {action.skipped} skipped" if action.skipped else ""
         click.echo(f"{action.discarded} discarded{skipped}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import stat
 import time
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, replace
 from ipaddress import ip_address
 from itertools import chain
@@ -139,7 +139,8 @@ def _examine_databases(settings: Settings) -> Iterator[Finding]:
         if not fleet:
             yield from _examine_database(conn, resolved)
             return
-        with Session(conn, resolved, "dashboard").nodes() as reached:
+        with closing(Session(conn, resolved, "dashboard")) as db:
+            reached = db.reach()
             for node in fleet:
                 found = _guarded(_examine_node(reached, node, settings_at(resolved, node)))
                 yield from (replace(finding, node=node.name) for finding in found)

@@ -12,10 +12,10 @@ from uuid import UUID
 import click
 
 from fencepost import events
+from fencepost import operations as ops
 from fencepost.cli.filtering import subscription_names
 from fencepost.cli.root import Command, Group
-from fencepost.cli.routes import holder_of
-from fencepost.cli.session import Session, actor, connected, open_connection, session
+from fencepost.cli.session import Session, connected
 from fencepost.cli.terminal import (
     confirm,
     json_option,
@@ -26,21 +26,17 @@ from fencepost.cli.terminal import (
     yes_option,
 )
 from fencepost.errors import (
-    DatabaseUnavailableError,
     KeyUnavailableError,
-    NotFoundError,
     SettingsError,
     UndecryptableError,
-    WrongNodeError,
 )
 from fencepost.events import trace_id
 from fencepost.files import TooLargeError, read_at_most
-from fencepost.publish import NewEvent, Producer, Published, publish_sealed_many
+from fencepost.publish import NewEvent, Published, publish_sealed_many
 from fencepost.shapes.convert import event_json
 from fencepost.store.bodies import list_filtered
 from fencepost.store.deliveries import list_of_event
 from fencepost.store.events import erase_event, get_event, read_finding, read_refs
-from fencepost.store.fleet import STALE_COPY, Node, is_from_stale_copy, read_fleet
 
 
 @click.group("event", cls=Group)
@@ -55,7 +51,8 @@ def event_command() -> None:
 @json_option
 def show(event_id: UUID, *, as_json: bool) -> None:
     """Show an event and its deliveries, without the payload."""
-    with session(is_snapshot=True, route=holder_of(event_id)) as db:
+    with connected() as db:
+        ops.deliveries.locate_event(db, event_id)
         event = get_event(db.conn, event_id)
         deliveries = list_of_event(db.conn, event_id)
         names = subscription_names(db, deliveries)
@@ -104,7 +101,7 @@ def show(event_id: UUID, *, as_json: bool) -> None:
 
 def _readable_refs(db: Session, event_id: UUID) -> dict[str, str]:
     try:
-        return read_refs(db.conn, db.payload_keyring, event_id)
+        return read_refs(db.conn, db.keyring, event_id)
     except SettingsError:  # the rest of an event can be shown without keys
         return {}
     except (KeyUnavailableError, UndecryptableError) as error:
@@ -127,8 +124,10 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
     longer be replayed.
     """
     confirm("erase its payload", str(event_id)[:8], yes=yes)
-    with session(route=holder_of(event_id)) as db:
-        event = erase_event(db.conn, event_id, actor=actor(), reason=reason)
+    with connected() as db:
+        ops.deliveries.locate_event(db, event_id)
+        with db.acting("event.erase", event_id, asked={"reason": reason}) as (conn, actor):
+            event = erase_event(conn, event_id, actor=actor, reason=reason)
         deliveries = list_of_event(db.conn, event_id)
         finding = read_finding(db.conn, event_id)
         left_out = list_filtered(db.conn, event_id)
@@ -191,36 +190,16 @@ def publish_command(
         event = NewEvent(
             event_type, payload, content_type, idempotency_key, tenant, refs, subscription
         )
-        try:
-            published = _publish(db, event)
-        except WrongNodeError as refusal:
-            published = _publish_at(db, _right_node(db, refusal), event)
+
+        def publish(homes: ops.publishing.Homes) -> Published:
+            with db.on(homes[tenant]), db.transaction() as conn:
+                return publish_sealed_many(conn, [event], producer=db.producer())[0]
+
+        published = ops.publishing.at_homes(db, [tenant], publish)
     if as_json:
         print_json({"id": str(published.id), "duplicate": published.duplicate})
     else:
         click.echo(published.id)
-
-
-def _publish(db: Session, event: NewEvent) -> Published:
-    with db.transaction():
-        return publish_sealed_many(db.conn, [event], producer=Producer.of(db.settings))[0]
-
-
-def _publish_at(db: Session, node: Node, event: NewEvent) -> Published:
-    try:
-        with db.at(node) as there:
-            return _publish(there, event)
-    except WrongNodeError as refusal:
-        if is_from_stale_copy(refusal):
-            raise DatabaseUnavailableError(STALE_COPY) from refusal
-        raise
-
-
-def _right_node(db: Session, refusal: WrongNodeError) -> Node:
-    """Return the node that a refusal names. A producer's own role may not read the nodes."""
-    with suppress(SettingsError, NotFoundError), open_connection(db.settings, "dashboard") as conn:
-        return read_fleet(conn).named(refusal.node)
-    raise refusal
 
 
 def _read_payload(data: str, content_type: str, limit: int) -> bytes:

@@ -9,9 +9,10 @@ from typing import BinaryIO
 import click
 
 from fencepost import importer, shapes
+from fencepost import operations as ops
 from fencepost.catalogue import MOST_COUNTED, VALIDATIONS, Entry
 from fencepost.cli.root import Group
-from fencepost.cli.session import actor, session
+from fencepost.cli.session import connected, reading
 from fencepost.cli.terminal import (
     confirm,
     json_option,
@@ -76,8 +77,8 @@ def import_(
         name_from=name_from,
         path=Path(name) if Path(name).is_file() else None,
     )
-    with session() as db:
-        result = store.import_event_types(db.conn, contents, actor=actor(), dry_run=dry_run)
+    with connected() as db, db.acting("event_type.import") as (conn, actor):
+        result = store.import_event_types(conn, contents, actor=actor, dry_run=dry_run)
     if as_json:
         print_json(to_shape(shapes.Imported, result))
         return
@@ -93,8 +94,8 @@ def import_(
 @json_option
 def list_(*, as_json: bool) -> None:
     """List the described types by group, and then those that were only published."""
-    with session() as db, db.everywhere() as nodes:
-        entries = store.merge_entries(nodes(store.list_entries))
+    with reading() as db:
+        entries = ops.figures.read(db, store.list_entries)
     if as_json:
         data = [to_shape(shapes.CatalogueEntry, each) for each in entries]
         print_json({"data": data, "next": None, "prev": None})
@@ -118,8 +119,8 @@ def _about(entry: Entry) -> str:
 @json_option
 def show(name: str, *, as_json: bool) -> None:
     """Show a type with its example and schema."""
-    with session(is_snapshot=True) as db, db.everywhere() as nodes:
-        entry = store.get_entry(db.conn, name, nodes)
+    with reading() as db:
+        entry = store.get_entry(db.conn, name, ops.figures.on_nodes(db))
     _print(entry, as_json=as_json)
     for field, value in (("example", entry.example), ("schema", entry.schema)):
         if value is not None and not as_json:
@@ -143,8 +144,8 @@ def show(name: str, *, as_json: bool) -> None:
 def update(name: str, *, as_json: bool, **options: object) -> None:
     """Change a described type. Import a file to change its example or schema."""
     fields = {field: value for field, value in options.items() if value is not None}
-    with session() as db:
-        entry = store.update_event_type(db.conn, name, fields, actor=actor())
+    with connected() as db, db.acting("event_type.update", name) as (conn, actor):
+        entry = store.update_event_type(conn, name, fields, actor=actor)
     _print(entry, as_json=as_json)
 
 
@@ -166,6 +167,6 @@ def _print(entry: Entry, *, as_json: bool) -> None:
 def remove(name: str, *, yes: bool) -> None:
     """Forget a type's description. Its events are still accepted and delivered."""
     confirm("remove it from the catalogue", name, yes=yes)
-    with session() as db:
-        store.remove_event_type(db.conn, name, actor=actor())
+    with connected() as db, db.acting("event_type.remove", name) as (conn, actor):
+        store.remove_event_type(conn, name, actor=actor)
     click.echo(f"{name} is removed from the catalogue.")

@@ -2,59 +2,57 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 from uuid import UUID
 
 import click
 
+from fencepost import operations as ops
 from fencepost.cli.session import Session
 from fencepost.cli.terminal import combine, print_json, print_with_tenants, say
-from fencepost.deliveries.filters import Cursors, DeliveryFilter
+from fencepost.deliveries.filters import PARAMETERS, Cursors, DeliveryFilter, Parameter
 from fencepost.deliveries.models import Delivery, ErrorClass
-from fencepost.deliveries.states import WAITING
-from fencepost.encryption.keyring import Keyring
+from fencepost.deliveries.states import WAITING, State
 from fencepost.errors import InvalidInputError
+from fencepost.events import EVERY_TENANT
 from fencepost.shapes.convert import delivery_json
-from fencepost.store.deliveries import list_deliveries
-from fencepost.store.events import with_refs
-from fencepost.store.keys import DatabaseKeyStore
 from fencepost.store.subscriptions import find_subscription, get_subscription
 
-scope_options = combine(
-    click.option(
-        "--tenant", "tenants", multiple=True, metavar="ID", help="Filter by tenant. Repeatable."
-    ),
-    click.option(
-        "--search",
-        "--ref",
-        metavar="TEXT",
-        help="Filter by reference (4711 or order:4711), idempotency key or id.",
-    ),
-    click.option(
-        "--subscription",
-        "subscriptions",
-        multiple=True,
-        metavar="NAME|ID",
-        help="Filter by subscription. Repeatable.",
-    ),
-    click.option(
-        "--event-type",
-        "types",
-        multiple=True,
-        metavar="GLOB",
-        help="Filter by event type, such as 'invoice.*'. Repeatable.",
-    ),
-    click.option("--from", "since", metavar="TIME", help="Start: 2026-11-30T16:00Z, -15m or -7d."),
-    click.option("--to", "until", metavar="TIME", help="End (exclusive), in the same format."),
-    click.option(
-        "--error",
-        "errors",
-        multiple=True,
-        type=click.Choice([error.value for error in ErrorClass]),
-        metavar="CLASS",
-        help=f"Filter by last error: {', '.join(ErrorClass)}. Repeatable.",
-    ),
+_CHOICES: Final = {
+    "state": click.Choice([state.lower() for state in State], case_sensitive=False),
+    "err": click.Choice([error.value for error in ErrorClass]),
+}
+
+
+def _flags(parameter: Parameter) -> tuple[str, ...]:
+    return parameter.flags or (f"--{parameter.name.replace('_', '-')}",)
+
+
+def _option(parameter: Parameter) -> Callable[[Any], Any]:
+    flag, *aliases = _flags(parameter)
+    choices = _CHOICES.get(parameter.name)
+    text = parameter.help[0].upper() + parameter.help[1:]
+    text += f": {', '.join(choices.choices)}." if choices else "."
+    if parameter.value == "0|1":
+        return click.option(f"{flag}/--no-{flag[2:]}", parameter.attribute, default=None, help=text)
+    return click.option(
+        flag,
+        *aliases,
+        parameter.attribute,
+        multiple=parameter.is_repeatable,
+        type=choices,
+        metavar=parameter.value,
+        help=f"{text} Repeatable." if parameter.is_repeatable else text,
+    )
+
+
+all_nodes_option = click.option(
+    "--all-nodes", is_flag=True, help="Cover every node of a fleet, not only this one."
+)
+filter_options = combine(*map(_option, PARAMETERS.values()), all_nodes_option)
+dlq_options = combine(
+    *(_option(each) for each in PARAMETERS.values() if each.is_for_dlq), all_nodes_option
 )
 page_options = combine(
     click.option("--limit", type=click.IntRange(1, 200), default=50, help="Rows per page."),
@@ -62,48 +60,40 @@ page_options = combine(
     click.option("--before", metavar="CURSOR", help="Show the page before this cursor."),
 )
 
-_PARAMETERS: Final = {
-    "tenants": "tenant",
-    "search": "q",
-    "states": "state",
-    "types": "type",
-    "errors": "err",
-    "since": "from",
-    "until": "to",
-}
-_OPTIONS: Final = {
-    "from": "--from",
-    "to": "--to",
-    "type": "--event-type",
-    "tenant": "--tenant",
-    "q": "--search",
-}
 _COLUMNS: Final = ("subscription", "event type", "attempts", "last answer")
 
 _CURSOR_KEY: Final = b"a place in a list of the command line"
 """Not a secret: CLI users can read the database anyway, and may not have the dashboard's key."""
 
 
-def scope_of(db: Session, options: Mapping[str, Any]) -> DeliveryFilter:
-    """Build a filter from the values of ``scope_options`` and ``--state``."""
+def read_scope(db: Session, options: Mapping[str, Any]) -> DeliveryFilter:
+    """Build a filter from ``filter_options``, and cover the nodes that it is about."""
+    subs = [find_subscription(db.conn, text, *options["tenant"]) for text in options["sub"]]
     params: dict[str, list[str]] = {}
-    for option, value in options.items():
-        if option == "subscriptions":
-            tenants = options.get("tenants", ())
-            params["sub"] = [str(find_subscription(db.conn, text, *tenants).id) for text in value]
-        elif value or (option == "search" and value is not None):
-            params[_PARAMETERS[option]] = [value] if isinstance(value, str) else list(value)
+    for name, parameter in PARAMETERS.items():
+        value = tuple(sub.id for sub in subs) if name == "sub" else options.get(parameter.attribute)
+        if texts := parameter.write(value):
+            params[name] = texts
     try:
         scope = DeliveryFilter.from_params(params)
     except InvalidInputError as error:
-        hint = _OPTIONS.get(error.field)
+        hint = _flags(PARAMETERS[error.field])[0] if error.field in PARAMETERS else None
         raise click.BadParameter(str(error), param_hint=hint) from error
-    return scope if scope.q is None else with_refs(db.conn, payload_keyring(db), scope)
+    cover(db, scope.tenant or [sub.tenant for sub in subs], all_nodes=options["all_nodes"])
+    return ops.deliveries.for_caller(db, scope)
 
 
-def payload_keyring(db: Session) -> Keyring:
-    """Return the keyring that opens references, or raise SettingsError."""
-    return db.settings.keyring(DatabaseKeyStore(db.settings, db.role, is_for_looking=True))
+def cover(db: Session, tenants: Collection[str | None], *, all_nodes: bool) -> None:
+    """Cover all nodes, or those of the tenants that were named, or else only this one."""
+    if all_nodes or not db.fleet:
+        return
+    named = [each for each in tenants if each and each != EVERY_TENANT]
+    nodes = [node for tenant in named for node in db.nodes(tenant)]
+    if not named or len(named) < len(tenants):
+        nodes.append(db.fleet.here)
+        if others := [node.name for node in db.fleet if node not in nodes]:
+            say(f"This leaves out node {', '.join(others)}. To cover all, add --all-nodes.")
+    db.cover(nodes)
 
 
 def subscription_names(db: Session, deliveries: Iterable[Delivery]) -> dict[UUID, str]:
@@ -125,8 +115,8 @@ def print_deliveries(
     if after is not None and before is not None:
         raise click.UsageError("use --after or --before, not both")
     cursors, fingerprint = Cursors(_CURSOR_KEY), scope.fingerprint()
-    page = list_deliveries(
-        db.conn,
+    page = ops.deliveries.list_page(
+        db,
         scope,
         limit=limit,
         after=cursors.read(after, scope=fingerprint, field="after"),

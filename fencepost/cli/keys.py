@@ -13,7 +13,7 @@ import click
 from psycopg import Connection
 
 from fencepost.cli.root import Group
-from fencepost.cli.session import Session, actor, connected, session
+from fencepost.cli.session import Session, actor, connected
 from fencepost.cli.terminal import json_option, print_json, print_table, progress
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import SETTINGS
@@ -71,7 +71,7 @@ def public() -> None:
 
     It is derived from the current endpoint key, and is no secret.
     """
-    with session(require=("endpoint_keys",)) as db:
+    with connected(require=("endpoint_keys",)) as db:
         click.echo(Recipient.of(db.endpoint_keyring))
 
 
@@ -157,10 +157,10 @@ def _every_node() -> Iterator[tuple[Session, _Conns, Reached]]:
 
     Raises if a tenant moves, since its rows could then be missed on both nodes.
     """
-    with (
-        connected(require=_NEEDED, role="owner", route=lambda _, fleet: fleet.owner) as db,
-        db.nodes() as reached,
-    ):
+    with connected(require=_NEEDED, role="owner") as db:
+        reached = db.reach()
+        if db.fleet:
+            db.use_owner()
         reached.require_all("it may need any of the keys")
         before = _read_homes(reached)
         yield db, list(reached.conns.values()) or [db.conn], reached

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import click
 from psycopg.errors import UndefinedTable
@@ -61,8 +61,9 @@ def _survey(
         with (
             suppress(SchemaError, UndefinedTable),  # not migrated yet, or older than fleets
             open_connection(settings, "owner") as conn,
-            Session(conn, settings, "owner").nodes() as reached,
+            closing(Session(conn, settings, "owner")) as db,
         ):
+            reached = db.reach()
             revisions = {name: revision(each) or "" for name, each in reached.conns.items()}
             return reached.fleet, revisions, reached.away
     except SettingsError:  # migrating grants the role, or explains why it cannot

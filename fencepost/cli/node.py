@@ -88,7 +88,8 @@ def list_nodes(*, as_json: bool) -> None:
 
     The exit status is 0 whatever their state. For a check that fails, use: fencepost doctor
     """
-    with connected() as current, current.nodes() as reached:
+    with connected() as db:
+        reached = db.reach()
         nodes = reached.read_health()
     if as_json:
         print_json([_json(one) for one in nodes])

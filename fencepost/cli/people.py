@@ -10,7 +10,7 @@ import click
 
 from fencepost.accounts import ROLES, SCOPES, SHORTEST, TOKEN_ROLES, hash_password
 from fencepost.cli.root import Group
-from fencepost.cli.session import actor, session
+from fencepost.cli.session import connected
 from fencepost.cli.terminal import (
     json_option,
     print_facts,
@@ -65,8 +65,8 @@ def add(name: str, role: str, *, password_stdin: bool) -> None:
     Prompts for a password of at least 12 characters.
     """
     password_hash = hash_password(_password(from_stdin=password_stdin))
-    with session() as db:
-        user = people.add_user(db.conn, name, password_hash=password_hash, role=role, actor=actor())
+    with connected() as db, db.acting("user.add", asked={"name": name}) as (conn, actor):
+        user = people.add_user(conn, name, password_hash=password_hash, role=role, actor=actor)
     click.echo(f"Added {user.name}, {user.role}.")
 
 
@@ -74,7 +74,7 @@ def add(name: str, role: str, *, password_stdin: bool) -> None:
 @json_option
 def user_list(*, as_json: bool) -> None:
     """List all users, including disabled ones."""
-    with session() as db:
+    with connected() as db:
         users = people.list_users(db.conn)
     if as_json:
         print_json({"data": [user_json(user) for user in users], "next": None, "prev": None})
@@ -93,7 +93,7 @@ def user_list(*, as_json: bool) -> None:
 @json_option
 def show(name: str, *, as_json: bool) -> None:
     """Show a user and their active sessions."""
-    with session() as db:
+    with connected() as db:
         user = people.find_user(db.conn, name)
         logins = list_sessions(db.conn, user.id)
     if as_json:
@@ -111,9 +111,10 @@ def show(name: str, *, as_json: bool) -> None:
 @_ROLE
 def set_role(name: str, role: str) -> None:
     """Change a user's role."""
-    with session() as db:
+    with connected() as db:
         user = people.find_user(db.conn, name)
-        changed = people.set_role(db.conn, user.id, role, actor=actor())
+        with db.acting("user.set_role", user.id) as (conn, actor):
+            changed = people.set_role(conn, user.id, role, actor=actor)
     click.echo(f"{changed.name} is {changed.role}.")
 
 
@@ -123,9 +124,10 @@ def set_role(name: str, role: str) -> None:
 def set_password(name: str, *, password_stdin: bool) -> None:
     """Change a user's password."""
     password_hash = hash_password(_password(from_stdin=password_stdin))
-    with session() as db:
+    with connected() as db:
         user = people.find_user(db.conn, name)
-        people.set_password(db.conn, user.id, password_hash, actor=actor())
+        with db.acting("user.set_password", user.id) as (conn, actor):
+            people.set_password(conn, user.id, password_hash, actor=actor)
     click.echo(f"{user.name} has a new password.")
 
 
@@ -137,9 +139,10 @@ def link(name: str) -> None:
     Append the printed path to the dashboard's URL. It is valid for a day, works even after too many
     failed logins, and allows the user to choose a new password.
     """
-    with session() as db:
+    with connected() as db:
         user = people.find_user(db.conn, name)
-        secret = people.make_link(db.conn, user.id, actor=actor())
+        with db.acting("user.make_link", user.id) as (conn, actor):
+            secret = people.make_link(conn, user.id, actor=actor)
     click.echo(f"/login/{secret}")
     say(f"Append this path to the dashboard's URL, {db.settings.base_url}")
 
@@ -148,9 +151,10 @@ def link(name: str) -> None:
 @_NAME
 def disable(name: str) -> None:
     """Disable a user immediately, keeping their audit history."""
-    with session() as db:
+    with connected() as db:
         user = people.find_user(db.conn, name)
-        people.disable_user(db.conn, user.id, actor=actor())
+        with db.acting("user.disable", user.id) as (conn, actor):
+            people.disable_user(conn, user.id, actor=actor)
     click.echo(f"{user.name} is disabled.")
 
 
@@ -158,9 +162,10 @@ def disable(name: str) -> None:
 @_NAME
 def enable(name: str) -> None:
     """Re-enable a disabled user."""
-    with session() as db:
+    with connected() as db:
         user = people.find_user(db.conn, name)
-        people.enable_user(db.conn, user.id, actor=actor())
+        with db.acting("user.enable", user.id) as (conn, actor):
+            people.enable_user(conn, user.id, actor=actor)
     click.echo(f"{user.name} may log in.")
 
 
@@ -168,9 +173,10 @@ def enable(name: str) -> None:
 @_NAME
 def logout(name: str) -> None:
     """End all of a user's sessions."""
-    with session() as db:
+    with connected() as db:
         user = people.find_user(db.conn, name)
-        ended = end_sessions(db.conn, user.id, actor=actor())
+        with db.acting("user.end_sessions", user.id) as (conn, actor):
+            ended = end_sessions(conn, user.id, actor=actor)
     click.echo(f"{ended} session{'' if ended == 1 else 's'} of {user.name} ended.")
 
 
@@ -228,11 +234,11 @@ def create(
     The token is shown only once. Clients send it as `Authorization: Bearer TOKEN`.
     """
     life = None if days is None else timedelta(days=days)
-    with session() as db:
+    with connected() as db, db.acting("token.create", asked={"name": name}) as (conn, actor):
         token, text = create_token(
-            db.conn, name, role=role, scopes=scopes or None, life=life, tenant=tenant, actor=actor()
+            conn, name, role=role, scopes=scopes or None, life=life, tenant=tenant, actor=actor
         )
-        refuse_twin_token(db.conn, token)
+        refuse_twin_token(conn, token)
     if as_json:
         print_json(new_token_json(token, text))
     else:
@@ -244,7 +250,7 @@ def create(
 @json_option
 def token_list(*, tenant: str | None, as_json: bool) -> None:
     """List all tokens, including revoked and expired ones."""
-    with session() as db:
+    with connected() as db:
         tokens = list_tokens(db.conn, tenant=tenant)
     if as_json:
         print_json({"data": [token_json(token) for token in tokens], "next": None, "prev": None})
@@ -268,7 +274,7 @@ def revoke(which: str, tenant: str | None) -> None:
     If an unbound token has the name, or several tenants use it, a tenant's needs --tenant.
     Tokens that a revoked one has made stay valid, and are listed.
     """
-    with session() as db:
+    with connected() as db, db.acting("token.revoke", which) as (conn, actor):
         listed = list_tokens(db.conn, tenant=tenant)
         named = [token for token in listed if token.id == parse_id(which)]
         named = named or [token for token in listed if token.name == which]
@@ -280,7 +286,7 @@ def revoke(which: str, tenant: str | None) -> None:
         if not tokens:
             raise NotFoundError(f"There is no token {which!r} to revoke.")
         for token in tokens:
-            revoke_token(db.conn, token.id, actor=actor())
+            revoke_token(conn, token.id, actor=actor)
         children = {
             one.id: one for each in tokens for one in people.list_children(db.conn, each.id)
         }

@@ -1,103 +1,196 @@
-"""Settings and database connections for commands."""
+"""A command's settings and connections, as the context of the operations."""
 
 from __future__ import annotations
 
 import getpass
 import os
-from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
+from functools import cached_property
+from typing import Any, TypeVar
 
-from psycopg import Connection, IsolationLevel
+import psycopg
+from psycopg import Connection
 
 from fencepost import logs
 from fencepost.cli.terminal import say
 from fencepost.encryption.keyring import Keyring
-from fencepost.errors import DatabaseUnavailableError, NotFoundError
+from fencepost.errors import (
+    NodeAwayError,
+    NotFoundError,
+    SettingsError,
+)
+from fencepost.events import EVERY_TENANT
 from fencepost.local.postgres import database
+from fencepost.operations.context import Caller, Context
+from fencepost.publish import Producer
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_database
 from fencepost.store import edits
-from fencepost.store.connections import Role, connect, errors_as_ours
-from fencepost.store.each import Each, each_of
-from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, read_fleet
+from fencepost.store.connections import Role, connect, errors_as_ours, is_outage
+from fencepost.store.fleet import Fleet, Node, nodes_of, read_fleet
 from fencepost.store.keys import DatabaseKeyStore
-from fencepost.store.nodes import Reached, mark_if_edited, reach
+from fencepost.store.nodes import Reached, reach
 
-Route = Callable[["Session", Fleet], Node]
-"""Chooses the node that a command works on. Not called on a single database."""
+T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
-class Session:
-    """A command's database connection, with its settings and role."""
+class UndoError(Exception):
+    """Raise it inside ``Session.undoable`` to roll back."""
 
-    conn: Connection[Any]
-    settings: Settings
-    role: Role
+
+class Session(Context):
+    """Starts on the database that the settings name, and connects to other nodes when needed.
+
+    All connections are in autocommit mode, have ``role``, and no limit on statements.
+    """
+
+    def __init__(self, conn: Connection[Any], settings: Settings, role: Role) -> None:
+        self.role = role
+        self._settings = settings
+        self._here = conn
+        self._node: Node | None = None
+        self._fleet: Fleet | None = Fleet() if role == "producer" else None  # it may not read them
+        self._covered: Sequence[Node] | None = None
+        self._others: dict[str, Connection[Any]] = {}
+        self._away: dict[str, str] = {}  # why, by name
+        self._missing: set[str] = set()
+        self._open = ExitStack()
+
+    def close(self) -> None:
+        """Close the connections to the other nodes."""
+        self._open.close()
 
     @property
-    def endpoint_keyring(self) -> Keyring:
-        """The keyring for endpoint URLs, headers and signing secrets."""
-        return self.settings.endpoint_keyring(DatabaseKeyStore(self.settings, self.role))
+    def caller(self) -> Caller:
+        return Caller(actor())
 
     @property
-    def payload_keyring(self) -> Keyring:
-        """The keyring for payloads and references."""
-        return self.settings.keyring(DatabaseKeyStore(self.settings, self.role))
+    def settings(self) -> Settings:
+        return settings_at(self._settings, self._node) if self._node else self._settings
 
-    def nodes(self) -> AbstractContextManager[Reached]:
-        """Connect to the fleet's nodes in this role. This node's connection is ``conn`` itself."""
-        return self._reach(read_fleet(self.conn))
-
-    def _reach(self, fleet: Fleet) -> AbstractContextManager[Reached]:
-        return reach(
-            fleet,
-            self.conn,
-            lambda node: open_connection(settings_at(self.settings, node), self.role),
+    @cached_property
+    def keyring(self) -> Keyring:
+        return self.settings.keyring(
+            DatabaseKeyStore(self.settings, self.role, is_for_looking=True)
         )
 
-    @contextmanager
-    def everywhere(self) -> Iterator[Each]:
-        """Read from this database and then the other nodes, and name those that are away."""
-        with self.nodes() as reached, ExitStack() as stack:
-            others = [conn for conn in reached.conns.values() if conn is not self.conn]
-            for conn in others:
-                conn.isolation_level = self.conn.isolation_level
-                stack.enter_context(conn.transaction())
-            for name in reached.away:
-                say(f"Node {name} is away, so these figures leave it out.")
-            yield each_of(self.conn, *others)
+    @cached_property
+    def endpoint_keyring(self) -> Keyring:
+        return self.settings.endpoint_keyring(DatabaseKeyStore(self.settings, self.role))
+
+    def producer(self) -> Producer:
+        return Producer.of(self.settings)
+
+    @property
+    def conn(self) -> Connection[Any]:
+        return self._here if self._node is None else self._connection(self._node)
 
     @contextmanager
-    def at(self, node: Node) -> Iterator[Session]:
-        """Yield a session on a node of the fleet, in autocommit mode if it is another one."""
-        if node.is_here:
-            yield self
-            return
-        settings = settings_at(self.settings, node)
-        try:
-            conn = open_connection(settings, self.role)
-        except DatabaseUnavailableError as error:
-            raise DatabaseUnavailableError(f"this needs node {node.name}. {error}") from error
-        with conn:
-            yield Session(conn, settings, self.role)
+    def transaction(self, *, timeout: str | None = None) -> Iterator[Connection[Any]]:
+        del timeout
+        with (conn := self.conn).transaction():
+            yield conn
 
     @contextmanager
-    def transaction(self, *, force_rollback: bool = False) -> Iterator[None]:
-        """Run a transaction. If it edits a fleet's configuration, put that in force."""
-        mark, subjects = None, []
-        with self.conn.transaction(force_rollback=force_rollback):
+    def snapshot(self) -> Iterator[None]:
+        """Make all reads of the current node consistent with each other."""
+        with self.transaction() as conn:
+            conn.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
             yield
-            if not force_rollback and self.role != "producer" and (fleet := read_fleet(self.conn)):
-                subjects, mark = edits.list_own(self.conn), mark_if_edited(self.conn)
-        if mark is None:
-            return
-        with self._reach(fleet) as reached:
-            outcome = edits.put_in_force(
-                fleet, reached.lend, mark=mark, subjects=subjects, seconds=COPY_SECONDS
-            )
+
+    @contextmanager
+    def undoable(self) -> Iterator[None]:
+        """Commit what a block writes on ``nodes()`` only at its end, unless it raises UndoError."""
+        self._connect(self.nodes())
+        with suppress(UndoError), ExitStack() as stack:
+            for conn in (self._here, *self._others.values()):
+                stack.enter_context(conn.transaction())
+            yield
+
+    @property
+    def fleet(self) -> Fleet:
+        if self._fleet is None:
+            self._fleet = read_fleet(self._here)
+        return self._fleet
+
+    def refresh_fleet(self) -> Fleet:
+        with suppress(SettingsError), open_connection(self._settings, "dashboard") as conn:
+            self._fleet = read_fleet(conn)
+        return self.fleet
+
+    @property
+    def node(self) -> Node | None:
+        return self._node or (self.fleet.here if self.fleet else None)
+
+    @property
+    def missing(self) -> set[str]:
+        return self._missing
+
+    def cover(self, nodes: Iterable[Node]) -> None:
+        """Limit ``nodes()`` to these."""
+        self._covered = list(dict.fromkeys(nodes))
+
+    def nodes(self, tenant: str | None = None) -> Sequence[Node]:
+        if self.fleet and tenant and tenant != EVERY_TENANT:
+            return nodes_of(self.conn, self.fleet, tenant)
+        return self._covered or self.fleet.nodes
+
+    def each(
+        self, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
+    ) -> list[T]:
+        among = self.nodes() if among is None else among
+        self._connect(among)
+        results = []
+        visited: Sequence[Node | None] = among or (None,)
+        for node in visited:
+            with suppress(NodeAwayError), self.on(node), self.transaction() as conn:
+                results.append(work(conn))
+        absent = [node.name for node in among if node.name in self._away]
+        self._missing.update(absent)
+        if not results:
+            raise self.node_away(*absent)
+        return results
+
+    @contextmanager
+    def on(self, node: Node | None) -> Iterator[None]:
+        before = self._node
+        self.use(node)
+        try:
+            yield
+        except psycopg.Error as error:
+            if node is None or node.is_here or not is_outage(error):
+                raise
+            self._away[node.name] = " ".join(str(error).split())
+            raise self.node_away(node.name) from error
+        finally:
+            self._node = before
+
+    def use(self, node: Node | None) -> None:
+        if node is not None:
+            self._connection(node)
+            self._node = node
+
+    def lender(self) -> edits.Lend:
+        return self._lend
+
+    def _lend(self, node: Node) -> AbstractContextManager[Connection[Any]]:
+        if self.role == "producer":
+            return open_connection(settings_at(self._settings, node), "dashboard")
+        return nullcontext(self._connection(node))
+
+    def node_away(self, *names: str) -> NodeAwayError:
+        why = self._away.get(names[0], "")
+        return NodeAwayError(f"this needs node {' and '.join(names)}, which is away. {why}".strip())
+
+    def report_lag(self, outcome: edits.Outcome) -> None:
         for name in outcome.behind:
             effect = (
                 "so it is not in force there"
@@ -106,30 +199,39 @@ class Session:
             )
             say(f"Node {name} does not have this change yet, {effect}; see: fencepost node list")
 
+    def reach(self) -> Reached:
+        """Connect to every node, for the commands that look after the fleet itself."""
+        self._connect(self.fleet)
+        there = (node for node in self.fleet if node.name not in self._away)
+        away = {node.name: self._away[node.name] for node in self.fleet if node.name in self._away}
+        return Reached(self.fleet, {node.name: self._connection(node) for node in there}, away)
+
+    def _connection(self, node: Node) -> Connection[Any]:
+        self._connect([node])
+        if node.name in self._away:
+            raise self.node_away(node.name)
+        return self._here if node.is_here else self._others[node.name]
+
+    def _connect(self, nodes: Iterable[Node]) -> None:
+        """Connect to those of the nodes that were not tried yet."""
+
+        def open_(node: Node) -> Connection[Any]:
+            return open_connection(settings_at(self._settings, node), self.role)
+
+        tried = self._others.keys() | self._away
+        if new := tuple(node for node in nodes if not node.is_here and node.name not in tried):
+            opening = reach(Fleet(new), self._here, open_, is_producer=self.role == "producer")
+            reached = self._open.enter_context(opening)
+            self._others |= reached.conns
+            self._away |= reached.away
+
 
 @contextmanager
-def session(
-    *,
-    require: Collection[str] = (),
-    role: Role = "dashboard",
-    is_snapshot: bool = False,
-    route: Route | None = None,
-) -> Iterator[Session]:
-    """Like ``connected``, in one transaction. With ``is_snapshot``, all reads are consistent."""
-    with connected(require=require, role=role, route=route) as current:
-        if is_snapshot:
-            current.conn.isolation_level = IsolationLevel.REPEATABLE_READ
-        with current.transaction():
-            yield current
+def connected(*, require: Collection[str] = (), role: Role = "dashboard") -> Iterator[Session]:
+    """Load the settings, including those in ``require``, and connect.
 
-
-@contextmanager
-def connected(
-    *, require: Collection[str] = (), role: Role = "dashboard", route: Route | None = None
-) -> Iterator[Session]:
-    """Load the settings, including those in ``require``, and connect in autocommit mode.
-
-    An embedded database that is not running is started for the duration of the block.
+    An embedded database that is not running is started for the duration of the block. At its end,
+    the user is told of the nodes that the result lacks.
     """
     settings = Settings.load(require=require, program="command")
     if settings.is_embedded and not has_database(settings.home):
@@ -141,13 +243,18 @@ def connected(
         database(settings) as resolved,
         errors_as_ours(),
         open_connection(resolved, role) as conn,
+        closing(Session(conn, resolved, role)) as db,
     ):
-        current = Session(conn, resolved, role)
-        if route and (fleet := read_fleet(conn)):
-            with current.at(route(current, fleet)) as there:
-                yield there
-        else:
-            yield current
+        yield db
+        for name in sorted(db.missing):
+            say(f"Node {name} is away, so this leaves it out.")
+
+
+@contextmanager
+def reading(*, require: Collection[str] = ()) -> Iterator[Session]:
+    """Like ``connected``, in one snapshot."""
+    with connected(require=require) as db, db.snapshot():
+        yield db
 
 
 def open_connection(settings: Settings, role: Role) -> Connection[Any]:

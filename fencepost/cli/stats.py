@@ -7,8 +7,9 @@ from typing import Final
 
 import click
 
+from fencepost import operations as ops
 from fencepost.cli.root import Command
-from fencepost.cli.session import session
+from fencepost.cli.session import reading
 from fencepost.cli.terminal import json_option, print_facts, print_json, print_table, tenant_option
 from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.filters import DeliveryFilter
@@ -63,7 +64,8 @@ def stats_command(
         window = DeliveryFilter.from_params({name: [t] for name, t in bounds.items() if t})
     except InvalidInputError as error:
         raise click.BadParameter(str(error), param_hint=f"--{error.field}") from error
-    with session(is_snapshot=True) as db, db.everywhere() as each:
+    with reading() as db:
+        each = ops.figures.on_nodes(db, tenant)
         sub = None if subscription is None else find_subscription(db.conn, subscription, tenant).id
         stats = add_up_stats(each, read_window(db.conn, window.since, window.until), sub, tenant)
     if as_json:

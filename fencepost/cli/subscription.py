@@ -5,16 +5,17 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
 import click
 
-from fencepost.cli import diagnoses
+from fencepost import operations as ops
+from fencepost.cli import health
 from fencepost.cli.dlq import backfill
 from fencepost.cli.root import Group
-from fencepost.cli.routes import home_of
-from fencepost.cli.session import Session, actor, session
+from fencepost.cli.session import Session, connected, reading
 from fencepost.cli.subscription_fields import (
     expression_options,
     field_options,
@@ -36,27 +37,18 @@ from fencepost.cli.terminal import (
     yes_option,
 )
 from fencepost.deliveries.models import CERTIFICATE_WARNING, Subscription
-from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, SettingsError
-from fencepost.events import check_globs
-from fencepost.publish import Producer
-from fencepost.shapes.convert import new_secret_json, subscription_json
+from fencepost.shapes.convert import subscription_json, trial_json
 from fencepost.store import subscriptions as store
-from fencepost.store.audit import log_action
-from fencepost.store.bodies import MOST_TRIED, TRIED, try_expressions
+from fencepost.store.bodies import MOST_TRIED, TRIED
 from fencepost.store.configuration import all_subscriptions
 from fencepost.store.deliveries import count_by_state
-from fencepost.store.publishing import publish_test
-from fencepost.store.subscriptions import open_urls, revoke_secret, rotate_secret
+from fencepost.store.subscriptions import open_urls, revoke_secret
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.spec import (
     FIELDS,
     MASK,
-    MOST_EVENT_TYPES,
-    read_change,
-    read_expression,
-    read_spec,
-    read_tenant,
+    Terms,
 )
 from fencepost.text import format_moment
 
@@ -104,23 +96,26 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
     A second subscription with the same tenant, name and URL is rejected.
     """
     fields = read_fields(options)
-    with session(require=("endpoint_keys",)) as db:
-        spec = read_spec(fields, db.settings.endpoint_rules)
-        keyring = db.endpoint_keyring
-        if (existing := store.find_duplicate(db.conn, keyring, spec)) is not None:
-            if not if_missing:
-                raise ConflictError(
-                    f"{existing.name!r} already exists with this URL; a second one would send"
-                    f" events twice. Change it with `fencepost subscription edit {existing.id}`,"
-                    " or pass --if-missing to keep it."
-                )
-            _print_existing(db, existing, as_json=as_json)
-            return
-        warn_about(db, [spec.terms])
-        added, secret = store.add_subscription(db.conn, keyring, spec, actor=actor())
-        diagnosis = diagnoses.of_subscriptions(db, [added]).get(added.id) if as_json else None
+    with connected(require=("endpoint_keys",)) as db:
+        try:
+            added, secret = ops.subscriptions.add(
+                db,
+                fields,
+                if_exists="keep" if if_missing else "refuse",
+                review=lambda terms, _: warn_about(db, [terms]),
+            )
+        except ops.subscriptions.DuplicateError as error:
+            raise ConflictError(
+                f"{error.existing.name!r} already exists with this URL; a second one would send"
+                f" events twice. Change it with `fencepost subscription edit {error.existing.id}`,"
+                " or pass --if-missing to keep it."
+            ) from None
+        shown = _as_json(db, added) if as_json else {}
+    if secret is None:
+        _print_existing(added, shown)
+        return
     if as_json:
-        print_json(new_secret_json(added, secret, diagnosis=diagnosis))
+        print_json({**shown, "secret": secret})
     else:
         label = "public key" if added.signature_scheme == "ed25519" else "secret"
         print_facts({"id": added.id, "name": added.name, "tenant": added.tenant, label: secret})
@@ -172,25 +167,35 @@ def edit(
             raise click.UsageError(f"{name} is both set and cleared; choose one")
     if not fields and not remove_header:
         raise click.UsageError("nothing to change; give an option such as --url")
-    with session(require=("endpoint_keys",)) as db:
-        old = store.lock_subscription(db.conn, store.find_subscription(db.conn, which, tenant).id)
-        if fields.get("headers", remove_header):
-            fields["headers"] = _merge_headers(old, fields.get("headers", {}), remove_header)
-        if fields.get("oauth2") and old.oauth2:
-            parameters = old.oauth2.get("parameters", {}) | fields["oauth2"].get("parameters", {})
-            fields["oauth2"] = {**old.oauth2, **fields["oauth2"], "parameters": parameters}
-        change = read_change(fields, old, db.settings.endpoint_rules)
+
+    def review(terms: Terms, _old: Subscription | None) -> None:
         if fields.keys() & {"event_types", "filter", "transform"}:
-            warn_about(db, [change.terms])
-        sub = store.update_subscription(db.conn, db.endpoint_keyring, old.id, change, actor=actor())
-        diagnosis = diagnoses.of_subscriptions(db, [sub]).get(sub.id) if as_json else None
+            warn_about(db, [terms])
+
+    with connected(require=("endpoint_keys",)) as db:
+        old = store.find_subscription(db.conn, which, tenant)
+        merge = partial(_merge, removed_headers=remove_header)
+        sub = ops.subscriptions.update(db, old.id, fields, merge=merge, review=review)
+        shown = _as_json(db, sub) if as_json else {}
     if as_json:
-        print_json(subscription_json(sub, diagnosis=diagnosis))
+        print_json(shown)
     else:
         click.echo(f"{sub.name} is changed.")
     if (old.signature_scheme == "ed25519") != (sub.signature_scheme == "ed25519"):
         say("The receiver needs the new key: see `fencepost subscription reveal-secret`.")
     _warn_expiry([sub])
+
+
+def _merge(
+    fields: dict[str, Any], old: Subscription, *, removed_headers: tuple[str, ...]
+) -> dict[str, Any]:
+    """Complete the headers and OAuth2 values that were given with the stored ones."""
+    if fields.get("headers", removed_headers):
+        fields["headers"] = _merge_headers(old, fields.get("headers", {}), removed_headers)
+    if fields.get("oauth2") and old.oauth2:
+        parameters = old.oauth2.get("parameters", {}) | fields["oauth2"].get("parameters", {})
+        fields["oauth2"] = {**old.oauth2, **fields["oauth2"], "parameters": parameters}
+    return fields
 
 
 def _merge_headers(
@@ -226,39 +231,23 @@ def try_(
     Options replace those of SUBSCRIPTION. The results reveal payloads, so this is audited.
     """
     given = read_fields(options)
-    with session(require=("keys",), route=home_of(tenant, which)) as db:
-        sub = None if which is None else store.find_subscription(db.conn, which, tenant)
-        if sub:
-            given = {name: getattr(sub, name) for name in options} | given
-        asked: dict[str, Any] = {
-            "filter": read_expression("filter", given.get("filter")),
-            "transform": read_expression("transform", given.get("transform")),
-            "event_types": check_globs(
-                given.get("event_types", ["*"]), field="event_types", most=MOST_EVENT_TYPES
-            ),
-            "tenant": sub.tenant if sub else read_tenant(tenant),
-        }
-        if not asked["filter"] and not asked["transform"]:
+    with connected(require=("keys",)) as db:
+        if which is not None:
+            sub = store.find_subscription(db.conn, which, tenant)
+            given, tenant = {name: getattr(sub, name) for name in options} | given, sub.tenant
+        if not any((given.get(name) or "").strip() for name in ("filter", "transform")):
             raise click.UsageError("nothing to try; give --filter or --transform")
-        trials = try_expressions(db.conn, db.payload_keyring, limit=limit, **asked)
-        log_action(
-            db.conn,
-            actor=actor(),
-            action="subscription.try",
-            target=asked["tenant"] or "-",
-            params={"event_ids": [str(trial.event_id) for trial in trials]},
-            affected=0,
-        )
+        trials = ops.subscriptions.try_expressions(db, given | {"tenant": tenant, "limit": limit})
     rows = [
         (each.event_id, each.event_type, each.outcome,
          each.body.data.decode(errors="replace") if each.body else each.message)
         for each in trials
     ]  # fmt: skip
     if as_json:
-        names = ("event_id", "event_type", "outcome", "result")
-        print_json(
-            {"data": [dict(zip(names, (str(id_), *more), strict=True)) for id_, *more in rows]}
-        )
+        data = [
+            {**trial_json(each), "result": row[-1]} for each, row in zip(trials, rows, strict=True)
+        ]
+        print_json({"data": data})
     elif rows:
         print_table(("event", "type", "outcome", "body, condition or error"), rows)
     else:
@@ -276,10 +265,14 @@ def _warn_expiry(subs: Iterable[Subscription]) -> None:
             )
 
 
-def _print_existing(db: Session, existing: Subscription, *, as_json: bool) -> None:
-    if as_json:
-        diagnosis = diagnoses.of_subscriptions(db, [existing]).get(existing.id)
-        print_json(subscription_json(existing, diagnosis=diagnosis))
+def _as_json(db: Session, sub: Subscription) -> Mapping[str, object]:
+    """Return the API's object. The URL stays masked, since scripts log what commands print."""
+    return subscription_json(sub, diagnosis=ops.health.of_listed(db, [sub]).get(sub.id))
+
+
+def _print_existing(existing: Subscription, shown: Mapping[str, object]) -> None:
+    if shown:
+        print_json(shown)
     else:
         print_facts({"id": existing.id, "name": existing.name})
         say("It already exists and was not changed.")
@@ -293,15 +286,15 @@ def _print_existing(db: Session, existing: Subscription, *, as_json: bool) -> No
 @json_option
 def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
     """List subscriptions, newest first."""
-    with session() as db:
+    with connected() as db:
         subs = all_subscriptions(db.conn, tenant=tenant, with_removed=with_removed)
-        healths = diagnoses.of_subscriptions(db, subs)
+        healths = ops.health.of_listed(db, subs)
     _warn_expiry(subs)
     if as_json:
         data = [subscription_json(sub, diagnosis=healths.get(sub.id)) for sub in subs]
         print_json({"data": data, "next": None, "prev": None})
         return
-    words = {sub.id: diagnoses.word(sub, healths.get(sub.id)) for sub in subs}
+    words = {sub.id: health.word(sub, healths.get(sub.id)) for sub in subs}
     print_with_tenants(
         ("name", "health", "event types", "url", "id", "uses"),
         [
@@ -331,12 +324,13 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
 
     The URL is masked unless FENCEPOST_ENDPOINT_KEYS can decrypt it.
     """
-    with session(is_snapshot=True) as db:
+    with reading() as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        counts = _count_deliveries(db, sub.id)
+        parts = db.each(lambda conn: Counter(count_by_state(conn, sub.id)), db.nodes(sub.tenant))
+        counts = {state: sum(part[state] for part in parts) for state in parts[0]}
         url = _unmasked_url(db, sub.id)
         public_keys = [key for key, _ in store.list_public_keys(db.conn, sub.id)]
-        diagnosis = diagnoses.of_subscriptions(db, [sub]).get(sub.id)
+        diagnosis = ops.health.of_listed(db, [sub]).get(sub.id)
     _warn_expiry([sub])
     shown = subscription_json(sub, url=url, diagnosis=diagnosis)
     if as_json:
@@ -344,7 +338,7 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         more = {"deliveries": deliveries, "public_keys": public_keys}
         print_json({**shown, **more})
         return
-    facts = diagnoses.in_words(shown, diagnosis) | {
+    facts = health.in_words(shown, diagnosis) | {
         "headers": sub.header_names or None,
         "created_at": sub.created_at,
         "removed_at": sub.removed_at,
@@ -362,14 +356,6 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
     click.echo(f"deliveries: {', '.join(states) or 'none'}")
 
 
-def _count_deliveries(db: Session, subscription_id: UUID) -> Counter[State]:
-    counts: Counter[State] = Counter()
-    with db.everywhere() as each:
-        for part in each(lambda conn: count_by_state(conn, subscription_id)):
-            counts.update(part)
-    return counts
-
-
 def _unmasked_url(db: Session, subscription_id: UUID) -> str | None:
     try:
         keyring = db.endpoint_keyring
@@ -385,9 +371,10 @@ def _unmasked_url(db: Session, subscription_id: UUID) -> str | None:
 @click.option("--reason", metavar="TEXT", help="Reason for the pause, hidden from its tenant.")
 def pause(which: str, tenant: str | None, reason: str | None) -> None:
     """Hold a subscription's deliveries until it is resumed."""
-    with session() as db:
+    with connected() as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        paused = store.pause_subscription(db.conn, sub.id, reason=reason, actor=actor())
+        with db.acting("subscription.pause", sub.id, asked={"reason": reason}) as (conn, actor):
+            paused = store.pause_subscription(conn, sub.id, reason=reason, actor=actor)
     click.echo(f"{paused.name} is paused: {paused.paused_reason}. Its deliveries are held.")
 
 
@@ -395,9 +382,10 @@ def pause(which: str, tenant: str | None, reason: str | None) -> None:
 @_WHICH
 def resume(which: str, tenant: str | None) -> None:
     """Resume a subscription and send its held deliveries."""
-    with session() as db:
+    with connected() as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        resumed = store.resume_subscription(db.conn, sub.id, actor=actor())
+        with db.acting("subscription.resume", sub.id) as (conn, actor):
+            resumed = store.resume_subscription(conn, sub.id, actor=actor)
     click.echo(f"{resumed.name} is active.")
 
 
@@ -421,13 +409,12 @@ def rotate(which: str, tenant: str | None, overlap_hours: float, *, as_json: boo
 
     During the overlap, requests are signed with both the old and the new secret.
     """
-    with session(require=("endpoint_keys",)) as db:
+    with connected(require=("endpoint_keys",)) as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        keyring, overlap = db.endpoint_keyring, timedelta(hours=overlap_hours)
-        rotated, secret = rotate_secret(db.conn, keyring, sub.id, overlap=overlap, actor=actor())
-        diagnosis = diagnoses.of_subscriptions(db, [sub]).get(sub.id) if as_json else None
+        sub, secret = ops.subscriptions.rotate_secret(db, sub.id, timedelta(hours=overlap_hours))
+        shown = _as_json(db, sub) if as_json else {}
     if as_json:
-        print_json(new_secret_json(rotated, secret, diagnosis=diagnosis))
+        print_json({**shown, "secret": secret})
     else:
         click.echo(secret)
 
@@ -438,9 +425,10 @@ def rotate(which: str, tenant: str | None, overlap_hours: float, *, as_json: boo
 @_WHICH
 def reveal(which: str, tenant: str | None) -> None:
     """Print the signing secret, or the public key for ed25519. This is audited."""
-    with session(require=("endpoint_keys",)) as db:
+    with connected(require=("endpoint_keys",)) as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        _, secret = store.reveal_secret(db.conn, db.endpoint_keyring, sub.id, actor=actor())
+        with db.acting("subscription.reveal_secret", sub.id) as (conn, actor):
+            _, secret = store.reveal_secret(conn, db.endpoint_keyring, sub.id, actor=actor)
     click.echo(secret)
 
 
@@ -450,9 +438,10 @@ def reveal(which: str, tenant: str | None) -> None:
 @_WHICH
 def revoke(which: str, tenant: str | None) -> None:
     """Immediately revoke all signing secrets but the newest."""
-    with session() as db:
+    with connected() as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        ended = revoke_secret(db.conn, sub.id, actor=actor())
+        with db.acting("subscription.revoke_secret", sub.id) as (conn, actor):
+            ended = revoke_secret(conn, sub.id, actor=actor)
     click.echo(f"Revoked {ended} older secret{'' if ended == 1 else 's'} of {sub.name}.")
 
 
@@ -469,14 +458,11 @@ def test(which: str, tenant: str | None, event_type: str | None, *, as_json: boo
 
     Prints the event's id. See the result with `fencepost event show`.
     """
-    with session(require=("keys",), route=home_of(tenant, which, is_quiet=True)) as db:
+    with connected(require=("keys",)) as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        producer = Producer.of(db.settings)
-        event_id = publish_test(
-            db.conn, sub.id, producer=producer, actor=actor(), event_type=event_type
-        )
+        event_id = ops.subscriptions.send_test(db, sub.id, event_type)
     if as_json:
-        print_json({"id": str(event_id)})
+        print_json({"id": str(event_id), "duplicate": False})
     else:
         click.echo(event_id)
 
@@ -489,8 +475,9 @@ def remove(which: str, tenant: str | None, *, yes: bool) -> None:
 
     Its pending deliveries go to the DLQ, and its history is kept.
     """
-    with session() as db:
+    with connected() as db:
         sub = store.find_subscription(db.conn, which, tenant)
         confirm(f"remove it ({sub.endpoint_masked})", sub.name, yes=yes)
-        removed = store.remove_subscription(db.conn, sub.id, actor=actor())
+        with db.acting("subscription.remove", sub.id) as (conn, actor):
+            removed = store.remove_subscription(conn, sub.id, actor=actor)
     click.echo(f"{removed.name} is removed.")

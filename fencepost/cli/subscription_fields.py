@@ -10,19 +10,17 @@ from typing import Any, BinaryIO, Final
 
 import click
 
+from fencepost import operations as ops
 from fencepost.cli.session import Session
 from fencepost.cli.terminal import F, combine, say
 from fencepost.deliveries import retry
-from fencepost.errors import SettingsError
+from fencepost.errors import NodeAwayError, SettingsError
 from fencepost.files import read_at_most
 from fencepost.settings.table import decode
-from fencepost.store.bodies import try_expressions
 from fencepost.store.patterns import warn_unknown
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.credentials import CLIENT_AUTHS, LONGEST_PEM
+from fencepost.subscriptions.credentials import CLIENT_AUTHS, LARGEST_FILE
 from fencepost.subscriptions.spec import Terms
-
-LARGEST_FILE: Final = 4 * LONGEST_PEM  # a certificate and its key, in UTF-16
 
 _FILE: Final = click.File("rb")
 _MOST_TRIALS: Final = 20  # subscriptions of one command; each trial searches the newest events
@@ -225,20 +223,14 @@ def warn_about(db: Session, all_terms: Iterable[Terms]) -> None:
     to_try = [terms for terms in all_terms if terms.filter or terms.transform]
     if not to_try:
         return
-    try:
-        keyring = db.payload_keyring
-    except SettingsError:
-        say("Warning: without FENCEPOST_KEYS, expressions are not tried on recent events.")
-        return
     for terms in to_try[:_MOST_TRIALS]:
-        trials = try_expressions(
-            db.conn,
-            keyring,
-            filter=terms.filter,
-            transform=terms.transform,
-            event_types=terms.event_types,
-            tenant=terms.tenant,
-        )
+        try:
+            trials = ops.subscriptions.run_trials(db, terms)
+        except SettingsError:
+            say("Warning: without FENCEPOST_KEYS, expressions are not tried on recent events.")
+            return
+        except NodeAwayError:
+            continue
         outcomes = Counter(trial.outcome for trial in trials)
         for purpose in ("filter", "transform"):
             if failed := outcomes[f"{purpose}_failed"]:

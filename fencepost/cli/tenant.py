@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
+from contextlib import closing
 from typing import Any, BinaryIO, Final
 
 import click
 import psycopg
 from psycopg import Connection
 
+from fencepost import operations as ops
 from fencepost.accounts import LONGEST_LINK_SECONDS, PORTAL_LINK_SECONDS, SESSION_SECONDS
-from fencepost.cli import diagnoses
+from fencepost.cli import health
 from fencepost.cli.root import Group
-from fencepost.cli.session import Session, actor, connected, session
+from fencepost.cli.session import actor as actor_name
+from fencepost.cli.session import connected, reading
 from fencepost.cli.terminal import (
     combine,
     confirm,
@@ -29,7 +30,6 @@ from fencepost.cli.terminal import (
 from fencepost.deliveries.models import COUNT_CAP, Tenant
 from fencepost.errors import (
     ConflictError,
-    DatabaseUnavailableError,
     FencepostError,
     NotFoundError,
     SettingsError,
@@ -43,14 +43,11 @@ from fencepost.stats.health import Diagnosis
 from fencepost.store import moves, people
 from fencepost.store import tenants as store
 from fencepost.store.connections import errors_as_ours
-from fencepost.store.fleet import nodes_of
 from fencepost.store.subscriptions import list_subscriptions
 
 _BATCHES: Final = 20  # that a removal erases itself; workers do the rest
 _NO_LIMIT: Final = "none"
 _PROGRESS_SECONDS: Final = 5
-
-_Nodes = Callable[[str], Iterator[Connection[Any]]]
 
 
 def _limit(text: str) -> float | str:
@@ -92,17 +89,15 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
     """List tenants by id."""
     with connected() as db:
         tenants = _list_all(db.conn, with_removed=with_removed)
-        if with_removed:
-            with _at_nodes(db) as nodes:
-                tenants = [_with_erasure(each, nodes) for each in tenants]
-        healths = diagnoses.of_tenants(db, tenants)
+        tenants = [ops.tenants.with_erasure(db, each) for each in tenants]
+        healths = ops.health.of_tenants(db, tenants)
     if as_json:
         data = [tenant_json(each, healths.get(each.id)) for each in tenants]
         print_json({"data": data, "next": None, "prev": None})
         return
     columns = ["tenant", "health", "max in flight", "per second"]
     columns += ["node"] if any(each.node for each in tenants) else []
-    words = {each.id: diagnoses.word(each, healths.get(each.id)) for each in tenants}
+    words = {each.id: health.word(each, healths.get(each.id)) for each in tenants}
     rows = [(t.id, words[t.id], t.max_in_flight, t.rate_limit_per_second, t.node) for t in tenants]
     print_table(columns, [row[: len(columns)] for row in rows])
 
@@ -116,60 +111,30 @@ def _list_all(conn: Connection[Any], *, with_removed: bool) -> list[Tenant]:
     return tenants
 
 
-@contextmanager
-def _at_nodes(db: Session) -> Iterator[_Nodes]:
-    """Yield a function that returns a connection to each node of a tenant, its home first."""
-    with db.nodes() as reached:
-
-        def of(tenant: str) -> Iterator[Connection[Any]]:
-            if not reached.fleet:
-                yield db.conn
-                return
-            for node in nodes_of(db.conn, reached.fleet, tenant):
-                if node.name in reached.away:
-                    raise DatabaseUnavailableError(
-                        f"node {node.name} has data of this tenant: {reached.away[node.name]}"
-                    )
-                yield reached.conns[node.name]
-
-        yield of
-
-
-def _with_erasure(tenant: Tenant, nodes: _Nodes) -> Tenant:
-    """Return a tenant as erased only if all its nodes say so."""
-    if tenant.node is None or tenant.removed_at is None:
-        return tenant
-    with suppress(DatabaseUnavailableError, NotFoundError):
-        times = [store.get_tenant(conn, tenant.id).erased_at for conn in nodes(tenant.id)]
-        if all(times):
-            return replace(tenant, erased_at=max(filter(None, times)))
-    return replace(tenant, erased_at=None)
-
-
 @tenant_command.command("show", examples=("fencepost tenant show acme",))
 @_TENANT
 @json_option
 def show(tenant: str, *, as_json: bool) -> None:
     """Show a tenant's endpoints, backlog and failures, or how far its removal is."""
-    with session(is_snapshot=True) as db, _at_nodes(db) as nodes:
-        found = _with_erasure(store.get_tenant(db.conn, tenant), nodes)
+    with reading() as db:
+        found = ops.tenants.read(db, tenant)
         for each in moves.list_moves(db.conn, tenant):
             say(each.summary)
-        activity = store.read_activity(next(nodes(tenant)), found)
-        diagnosis = diagnoses.of_tenants(db, [found]).get(tenant)
+        activity = ops.tenants.read_activity(db, found)
+        diagnosis = ops.health.of_tenants(db, [found]).get(tenant)
         facts = detailed_tenant_json(found, activity, diagnosis)
         subs = list_subscriptions(db.conn, tenant=tenant)
-        healths = diagnoses.of_subscriptions(db, subs.rows)
+        healths = ops.health.of_listed(db, subs.rows)
     if as_json:
         print_json(facts)
         return
     capped: dict[object, str] = {COUNT_CAP + 1: f"more than {COUNT_CAP}"}
-    shown = diagnoses.in_words(facts, diagnosis)
+    shown = health.in_words(facts, diagnosis)
     print_facts({name.replace("_", " "): capped.get(value, value) for name, value in shown.items()})
     if subs.rows:
         click.echo()
         rows = [
-            (sub.name, diagnoses.word(sub, healths.get(sub.id)), sub.endpoint_masked, sub.id)
+            (sub.name, health.word(sub, healths.get(sub.id)), sub.endpoint_masked, sub.id)
             for sub in subs.rows
         ]
         print_table(("name", "health", "url", "id"), rows)
@@ -185,14 +150,9 @@ def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) ->
 
     Only a removed tenant needs this before it can have events and subscriptions.
     """
-    with session() as db:
-        with suppress(NotFoundError):
-            if store.get_tenant(db.conn, tenant).removed_at:
-                with _at_nodes(db) as nodes:
-                    for conn in nodes(tenant):
-                        store.check_scanned(conn, tenant)
-        created = store.create_tenant(db.conn, tenant, _given(limits), node=node, actor=actor())
-        diagnosis = diagnoses.of_tenants(db, [created]).get(tenant)
+    with connected() as db:
+        created = ops.tenants.create(db, tenant, _given(limits), node=node)
+        diagnosis = ops.health.of_tenants(db, [created]).get(tenant)
     _print(created, diagnosis, as_json=as_json)
 
 
@@ -200,9 +160,10 @@ def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) ->
 @combine(_TENANT, _IN_FLIGHT, _RATE, json_option)
 def update(tenant: str, *, as_json: bool, **limits: object) -> None:
     """Change the limits that a tenant's subscriptions share."""
-    with session() as db:
-        updated = store.update_tenant(db.conn, tenant, _given(limits), actor=actor())
-        diagnosis = diagnoses.of_tenants(db, [updated]).get(tenant)
+    with connected() as db:
+        with db.acting("tenant.update", tenant, asked=_given(limits)) as (conn, actor):
+            updated = store.update_tenant(conn, tenant, _given(limits), actor=actor)
+        diagnosis = ops.health.of_tenants(db, [updated]).get(tenant)
     _print(updated, diagnosis, as_json=as_json)
 
 
@@ -219,7 +180,7 @@ def _print(tenant: Tenant, diagnosis: Diagnosis | None, *, as_json: bool) -> Non
     if as_json:
         print_json(facts)
     else:
-        shown = diagnoses.in_words(facts, diagnosis)
+        shown = health.in_words(facts, diagnosis)
         print_facts({name.replace("_", " "): value for name, value in shown.items()})
 
 
@@ -231,8 +192,11 @@ def pause(tenant: str, reason: str | None) -> None:
 
     Its events are still accepted, and still sent to subscriptions for every tenant.
     """
-    with session() as db:
-        paused = store.pause_tenant(db.conn, tenant, reason=reason, actor=actor())
+    with (
+        connected() as db,
+        db.acting("tenant.pause", tenant, asked={"reason": reason}) as (conn, actor),
+    ):
+        paused = store.pause_tenant(conn, tenant, reason=reason, actor=actor)
     click.echo(f"{tenant} is paused: {paused.paused_reason}. Its deliveries are held.")
 
 
@@ -240,8 +204,8 @@ def pause(tenant: str, reason: str | None) -> None:
 @_TENANT
 def resume(tenant: str) -> None:
     """Resume a tenant and send its held deliveries."""
-    with session() as db:
-        store.resume_tenant(db.conn, tenant, actor=actor())
+    with connected() as db, db.acting("tenant.resume", tenant) as (conn, actor):
+        store.resume_tenant(conn, tenant, actor=actor)
     click.echo(f"{tenant} is active.")
 
 
@@ -268,9 +232,9 @@ def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options abov
 
     It begins with FENCEPOST_PUBLIC_URL, or else with the address in FENCEPOST_BIND.
     """
-    with session() as db:
+    with connected() as db, db.acting("tenant.portal_link", tenant, asked=terms) as (conn, actor):
         made = people.make_portal_link(
-            db.conn, tenant, base_url=db.settings.base_url, actor=actor(), **terms
+            conn, tenant, base_url=db.settings.base_url, actor=actor, **terms
         )
     print_json(to_shape(PortalLink, made))
 
@@ -279,9 +243,9 @@ def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options abov
 @_TENANT
 def end_sessions(tenant: str) -> None:
     """End a tenant's portal sessions and unused links."""
-    with session() as db:
-        store.get_tenant(db.conn, tenant)
-        ended = people.end_portal_sessions(db.conn, tenant, actor=actor())
+    with connected() as db, db.acting("tenant.end_sessions", tenant) as (conn, actor):
+        store.get_tenant(conn, tenant)
+        ended = people.end_portal_sessions(conn, tenant, actor=actor)
     click.echo(f"Sessions and unused links ended: {ended}.")
 
 
@@ -298,15 +262,7 @@ def remove(tenant: str, *, yes: bool) -> None:
     with connected() as db:
         store.get_tenant(db.conn, tenant)
         confirm("remove it and erase its data", tenant.strip(), yes=yes)
-        with db.transaction():
-            store.remove_tenant(db.conn, tenant, actor=actor())
-        with _at_nodes(db) as nodes:
-            with suppress(DatabaseUnavailableError):
-                for conn in dict.fromkeys([db.conn, *nodes(tenant)]):  # the owner searches too
-                    for _ in range(_BATCHES):
-                        if not store.erase_batch(conn, tenant):
-                            break
-            removed = _with_erasure(store.get_tenant(db.conn, tenant), nodes)
+        removed = ops.tenants.remove(db, tenant, batches=_BATCHES)
     click.echo(f"{tenant} is removed.")
     if removed.erased_at is None:
         say("Workers will erase the rest of its data. Follow them with `fencepost tenant show`.")
@@ -342,7 +298,7 @@ def move(tenants: Sequence[str], to: str, file: BinaryIO | None, all_from: str |
     settings = Settings.load(program="migrate")
     if settings.database_url is None:
         raise SettingsError("FENCEPOST_DATABASE_URL: is not set; only a fleet has nodes")
-    mover = moves.Mover(settings.database_url, in_schema=settings.schema, actor=actor())
+    mover = moves.Mover(settings.database_url, in_schema=settings.schema, actor=actor_name())
     with closing(mover), errors_as_ours():
         mover.fleet.named(to)
         for tenant in ids:

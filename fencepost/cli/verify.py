@@ -76,12 +76,11 @@ def verify_command(
         check = partial(_verify, since=start, most=None if wants_all else _SAMPLE)
         fleet, nodes = read_fleet(db.conn), []
         if node is not None:
-            with db.at(fleet.named(node)) as there:
-                result, nodes = Verified("all", {}), [node]
-                result.include(node, check(there.conn, node))
+            db.use(fleet.named(node))
+            result, nodes = Verified("all", {}), [node]
+            result.include(node, check(db.conn, node))
         elif fleet:
-            with db.nodes() as reached:
-                result, nodes = _verify_nodes(reached, check)
+            result, nodes = _verify_nodes(db.reach(), check)
             # The other rules compare the nodes with the owner.
             rules |= FLEET_RULES if fleet.owner.name in nodes else {"nodes": FLEET_RULES["nodes"]}
         else:

@@ -9,9 +9,9 @@ import hmac
 import json
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from typing import Final, Generic, Literal, TypeAlias, TypeVar, get_args
+from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, get_args
 from uuid import UUID
 
 from fencepost.deliveries.models import Delivery, ErrorClass
@@ -20,11 +20,6 @@ from fencepost.errors import InvalidInputError
 from fencepost.events import check_globs, check_tenant
 from fencepost.text import check_line
 
-NAMES: Final = (
-    "id", "tenant", "sub", "state", "phase", "type", "from", "to", "code", "err",
-    "min_attempts", "max_attempts", "min_ms", "q", "replay", "worker", "fenced", "discarded",
-)  # fmt: skip
-_REPEATABLE: Final = frozenset({"id", "tenant", "sub", "state", "type", "code", "err"})
 AUDIT_NAMES: Final = ("actor", "action", "target", "outcome", "from", "to")
 
 
@@ -55,9 +50,9 @@ _MAX_CURSOR_LENGTH: Final = 800  # fits the longest tenant id
 class DeliveryFilter:
     """Selects deliveries. Every field that is set must match, on any one of its values.
 
-    ``shapes.DeliveryFilter`` describes the fields. ``since`` (``from``) is inclusive and ``until``
+    ``PARAMETERS`` describes the fields. ``since`` (``from``) is inclusive and ``until``
     (``to``) is exclusive. A timedelta counts back from now. ``ref_hash`` is no parameter: it holds
-    the keyed hashes of ``q`` (see ``store.events.with_refs``), and either of the two may match.
+    the keyed hashes of ``q``, and either of the two may match.
     """
 
     id: tuple[UUID, ...] = ()
@@ -118,31 +113,12 @@ class DeliveryFilter:
 
     @classmethod
     def _from_lists(cls, given: Mapping[str, list[str]]) -> DeliveryFilter:
-        def many(name: str) -> list[str]:
-            return given.get(name, [])
-
-        def one(name: str) -> str | None:
-            return given[name][0] if name in given else None
-
         result = cls(
-            id=ids("id", many("id")),
-            tenant=_each(many("tenant"), check_tenant),
-            sub=ids("sub", many("sub")),
-            state=states("state", many("state")),
-            phase=phase("phase", one("phase")),
-            type=tuple(sorted(check_globs(many("type"), field="type", most=MOST_VALUES))),
-            since=moment("from", one("from")),
-            until=moment("to", one("to")),
-            code=codes("code", many("code")),
-            err=error_classes("err", many("err")),
-            min_attempts=count("min_attempts", one("min_attempts")),
-            max_attempts=count("max_attempts", one("max_attempts")),
-            min_ms=count("min_ms", one("min_ms")),
-            q=text("q", one("q")),
-            replay=next(iter(ids("replay", many("replay"))), None),
-            worker=text("worker", one("worker")),
-            fenced=flag("fenced", one("fenced")),
-            discarded=flag("discarded", one("discarded")),
+            **{
+                each.attribute: each.read(given[name])
+                for name, each in PARAMETERS.items()
+                if name in given
+            }
         )
         if _is_after(result.since, result.until):
             raise InvalidInputError("from", "from is later than to")
@@ -152,27 +128,10 @@ class DeliveryFilter:
 
     def to_params(self) -> dict[str, list[str]]:
         """Return the parameters that are set, in canonical form and order."""
-        lists: dict[str, list[str]] = {
-            "id": [str(value) for value in self.id],
-            "tenant": list(self.tenant),
-            "sub": [str(value) for value in self.sub],
-            "state": [value.lower() for value in self.state],
-            "phase": [] if self.phase is None else [self.phase.value],
-            "type": list(self.type),
-            "from": moment_texts(self.since),
-            "to": moment_texts(self.until),
-            "code": [str(value) for value in self.code],
-            "err": [value.value for value in self.err],
-            "min_attempts": [] if self.min_attempts is None else [str(self.min_attempts)],
-            "max_attempts": [] if self.max_attempts is None else [str(self.max_attempts)],
-            "min_ms": [] if self.min_ms is None else [str(self.min_ms)],
-            "q": [] if self.q is None else [self.q],
-            "replay": [] if self.replay is None else [str(self.replay)],
-            "worker": [] if self.worker is None else [self.worker],
-            "fenced": [] if self.fenced is None else [str(int(self.fenced))],
-            "discarded": [] if self.discarded is None else [str(int(self.discarded))],
+        lists = {
+            name: each.write(getattr(self, each.attribute)) for name, each in PARAMETERS.items()
         }
-        return {name: lists[name] for name in NAMES if lists[name]}
+        return {name: texts for name, texts in lists.items() if texts}
 
     def to_json(self) -> dict[str, list[str]]:
         """Return the form that bulk actions store and ``from_json`` parses."""
@@ -304,9 +263,10 @@ def ids(name: str, texts: Iterable[str]) -> tuple[UUID, ...]:
 
 
 def states(name: str, texts: Iterable[str]) -> tuple[State, ...]:
-    """Parse lowercase state names."""
+    """Parse state names, in lower case or as answers have them."""
     known = {state.lower(): state for state in State}
     expected = f"one of {' '.join(known)}"
+    known |= {state.value: state for state in State}
     return _each(texts, lambda text: _require(name, known.get(text), expected))
 
 
@@ -400,6 +360,106 @@ def _require(name: str, parsed: Value | None, expected: str) -> Value:
 def _each(texts: Iterable[str], parse: Callable[[str], Value]) -> tuple[Value, ...]:
     """Parse, deduplicate and sort, so that equivalent filters compare equal."""
     return tuple(sorted({parse(text) for text in texts}))  # type: ignore[type-var]
+
+
+@dataclass(frozen=True, slots=True)
+class Parameter:
+    """One filter of delivery lists, for query strings, forms and the command line.
+
+    Attributes:
+        parse: takes the name and one text, or all texts if it is repeatable.
+        value: what to write, as in ``--min-attempts N``. ``0|1`` makes it a switch.
+        needs_scan: no index serves it, so a list searches a limited number of rows at a time.
+        is_for_dlq: it can tell dead letters apart.
+    """
+
+    name: str
+    parse: Callable[[str, Any], Any]
+    value: str
+    label: str
+    help: str
+    _: KW_ONLY
+    flags: tuple[str, ...] = ()
+    is_repeatable: bool = False
+    needs_scan: bool = False
+    is_for_dlq: bool = True
+    is_in_portal: bool = False
+
+    @property
+    def attribute(self) -> str:
+        """Its field of ``DeliveryFilter``."""
+        return {"from": "since", "to": "until"}.get(self.name, self.name)
+
+    def read(self, texts: Sequence[str]) -> Any:  # noqa: ANN401 - the field's type
+        """Parse the values that were given, or raise InvalidInputError."""
+        return self.parse(self.name, texts if self.is_repeatable else texts[0])
+
+    def write(self, value: object) -> list[str]:
+        """Invert ``read``."""
+        match value:
+            case None | datetime() | timedelta():
+                return moment_texts(value)
+            case bool():
+                return [str(int(value))]
+            case State():
+                return [value.lower()]
+            case tuple():
+                return [text for each in value for text in self.write(each)]
+            case _:
+                return [str(value)]
+
+
+def _tenants(_name: str, texts: Iterable[str]) -> tuple[str, ...]:
+    return _each(texts, check_tenant)
+
+
+def _globs(name: str, texts: Sequence[str]) -> tuple[str, ...]:
+    return tuple(sorted(check_globs(texts, field=name, most=MOST_VALUES)))
+
+
+def _one_id(name: str, text: str) -> UUID:
+    return ids(name, [text])[0]
+
+
+# fmt: off
+PARAMETERS: Final[Mapping[str, Parameter]] = {each.name: each for each in (
+    Parameter("id", ids, "ID", "id", "the delivery's id", is_repeatable=True, is_in_portal=True),
+    Parameter("tenant", _tenants, "ID", "tenant", "the tenant", is_repeatable=True),
+    Parameter("sub", ids, "NAME|ID", "subscription", "the subscription",
+              flags=("--subscription",), is_repeatable=True, is_in_portal=True),
+    Parameter("state", states, "STATE", "state", "the current state",
+              is_repeatable=True, is_for_dlq=False),
+    Parameter("phase", phase, "PHASE", "phase", f"the current phase: {', '.join(Phase)}",
+              is_for_dlq=False),
+    Parameter("type", _globs, "GLOB", "event type", "the event type, or a pattern: invoice.*",
+              flags=("--event-type",), is_repeatable=True, needs_scan=True, is_in_portal=True),
+    Parameter("from", moment, "TIME", "since", "the start: 2026-11-30T16:00Z, -15m or -7d",
+              is_in_portal=True),
+    Parameter("to", moment, "TIME", "to", "the end, exclusive", is_in_portal=True),
+    Parameter("code", codes, "STATUS", "response", "the last status: 503, 5xx, 400-499 or none",
+              is_repeatable=True, is_in_portal=True),
+    Parameter("err", error_classes, "CLASS", "error", "the class of the last failure",
+              flags=("--error",), is_repeatable=True),
+    Parameter("min_attempts", count, "N", "min. attempts", "at least this many attempts",
+              needs_scan=True),
+    Parameter("max_attempts", count, "N", "max. attempts", "at most this many attempts",
+              needs_scan=True),
+    Parameter("min_ms", count, "N", "min. duration (ms)",
+              "finished, and took at least this many milliseconds", needs_scan=True),
+    Parameter("q", text, "TEXT", "search",
+              "a reference (4711 or order:4711), an idempotency key, or the start of an id",
+              flags=("--search", "--ref"), is_in_portal=True),
+    Parameter("replay", _one_id, "ID", "replay", "the bulk replay that last touched it",
+              is_in_portal=True),
+    Parameter("worker", text, "ID", "worker", "a worker that held it at any time", needs_scan=True),
+    Parameter("fenced", flag, "0|1", "fenced out", "whether fencing refused a write to it"),
+    Parameter("discarded", flag, "0|1", "discarded", "whether an operator discarded it",
+              is_for_dlq=False),
+)}
+"""The filters of delivery lists. ``store/lists.py`` has their SQL."""
+# fmt: on
+NAMES: Final = tuple(PARAMETERS)
+_REPEATABLE: Final = frozenset(name for name, each in PARAMETERS.items() if each.is_repeatable)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

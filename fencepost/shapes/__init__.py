@@ -334,7 +334,7 @@ class DeadTraits(TypedDict, total=False):
 class DeliveryTraits(DeadTraits, total=False):
     """Conditions on deliveries. All must match."""
 
-    state: Many[Annotated[str, Meta(extra_json_schema={"enum": [each.lower() for each in State]})]]
+    state: Many[Annotated[str, Meta(extra_json_schema={"enum": [*map(str.lower, State), *State]})]]
     phase: Annotated[str, Meta(description="current phase", extra_json_schema={"enum": [*Phase]})]
     discarded: Annotated[Flag, Meta(description="whether an operator discarded the delivery")]
 

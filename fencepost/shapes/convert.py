@@ -10,7 +10,7 @@ import base64
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import TypeVar, cast, overload
+from typing import Protocol, TypeVar, cast, overload
 from uuid import UUID
 
 import msgspec
@@ -92,6 +92,21 @@ def event_json(
         schema_finding=schema_finding,
         filtered=[to_shape(shapes.LeftOut, each) for each in filtered],
     )
+
+
+class _Trial(Protocol):
+    """What ``trial_json`` reads of the store's ``Trial``, besides the fields that it copies."""
+
+    @property
+    def created_at(self) -> datetime: ...
+    @property
+    def body(self) -> Body | None: ...
+
+
+def trial_json(trial: _Trial) -> shapes.Trial:
+    """Convert the result of trying expressions on one event."""
+    body = trial.body and body_json(trial.body)
+    return to_shape(shapes.Trial, trial, published_at=trial.created_at, body=body)
 
 
 def body_json(body: Body) -> shapes.Body:

@@ -122,24 +122,6 @@ class Trial:
     body: Body | None = None
 
 
-def try_expressions(
-    conn: Connection[Any],
-    keyring: Keyring,
-    *,
-    filter: str | None,  # noqa: A002 - the field's name
-    transform: str | None,
-    event_types: Sequence[str] = ("*",),
-    tenant: str | None = None,
-    limit: int = TRIED,
-) -> list[Trial]:
-    """Try validated expressions on the newest events that such a subscription would get.
-
-    Nothing is sent or stored. The results reveal payloads, so the caller logs the access.
-    """
-    samples = read_samples(conn, keyring, event_types=event_types, tenant=tenant, limit=limit)
-    return try_samples(samples, filter=filter, transform=transform, owner=tenant or "")
-
-
 def try_samples(
     samples: Sequence[Subject | Trial],
     *,

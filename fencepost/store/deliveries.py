@@ -18,7 +18,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import dict_row, kwargs_row
 
-from fencepost.deliveries.filters import DeliveryFilter, Page, Position
+from fencepost.deliveries.filters import PARAMETERS, DeliveryFilter, Page, Position
 from fencepost.deliveries.models import COUNT_CAP, Delivery, FencedWrite, TrailRow
 from fencepost.deliveries.states import Phase, State
 from fencepost.encryption.keyring import Keyring
@@ -301,17 +301,6 @@ class Found:
     tenant: str | None = None
 
 
-def look_up(
-    conn: Connection[Any], text: str, *, keyring: Keyring | None = None, tenant: str | None = None
-) -> Sequence[Found]:
-    """Search by id, idempotency key, tenant, subscription name, worker name or dashboard URL.
-
-    Prefixes match too (from eight digits for an id), unless there is an exact match. With the
-    payload ``keyring``, whole references match as well.
-    """
-    return find(conn, text, keyring=keyring, tenant=tenant).hits
-
-
 @dataclass(frozen=True, slots=True)
 class Results:
     """The results of a search, and what it left out."""
@@ -481,14 +470,21 @@ def _matches_few(scope: DeliveryFilter) -> bool:
     return bool(scope.id or scope.q or scope.ref_hash)
 
 
+_UNINDEXED: Final[Mapping[str, Any]] = {
+    each.attribute: () if each.is_repeatable else None
+    for each in PARAMETERS.values()
+    if each.needs_scan
+}
+"""The filters that no index serves, each with the value that turns it off."""
+
+
 def _needs_scan(scope: DeliveryFilter) -> bool:
     if _matches_few(scope):
         return False
     are_rare = State.DELIVERED not in scope.state and not lists.are_told(scope.state)
     return (
-        bool(scope.type or scope.discarded or (scope.state and are_rare))
-        or scope.worker is not None
-        or any(each is not None for each in (scope.min_attempts, scope.max_attempts, scope.min_ms))
+        bool(scope.discarded or (scope.state and are_rare))
+        or scope != replace(scope, **_UNINDEXED)
         or any(code.low <= lists.LAST_SUCCESS for code in scope.code)
     )
 
@@ -499,11 +495,7 @@ def _indexed_part(scope: DeliveryFilter) -> DeliveryFilter:
         scope,
         state=scope.state if lists.are_told(scope.state) else (),
         phase=None if scope.phase is Phase.PARKED else scope.phase,
-        type=(),
-        worker=None,
-        min_attempts=None,
-        max_attempts=None,
-        min_ms=None,
+        **_UNINDEXED,
         discarded=None,
         fenced=None,
         code=tuple(code for code in scope.code if code.low > lists.LAST_SUCCESS),

@@ -111,11 +111,6 @@ def update_survey(owner: Connection[Any], survey: Survey) -> Survey:
     return replace(survey, found=found)
 
 
-def list_tenants_on(conn: Connection[Any], nodes: Collection[str]) -> set[str]:
-    """Return the tenants that live on these nodes of a fleet."""
-    return set(fetch_column(conn, _SQL.list_tenants_on, {"nodes": list(nodes)}))
-
-
 def lacks_edits(conn: Connection[Any]) -> bool:
     """Return whether this node holds work back until edits reach it."""
     return bool(fetch_value(conn, _SQL.lacks_edits))

@@ -215,10 +215,6 @@ SELECT s.id, s.name FROM webhook_subscriptions s
  WHERE s.id = ANY (%(subs)s::uuid[]) AND s.removed_at IS NULL AND s.state = 'active'
    AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL
 
--- name: list_tenants_on
-SELECT t.id FROM webhook_tenants t
- WHERE coalesce(t.node, (SELECT o.name FROM webhook_nodes o WHERE o.is_owner)) = ANY (%(nodes)s)
-
 -- name: lacks_edits
 SELECT EXISTS (SELECT FROM webhook_tenants_behind)
 

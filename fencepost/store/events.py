@@ -6,7 +6,7 @@ import hmac
 import secrets
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final
 from uuid import UUID, uuid4
@@ -14,7 +14,6 @@ from uuid import UUID, uuid4
 from psycopg import Connection
 from psycopg.rows import dict_row
 
-from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import Event
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.sealing import KEY_BYTES, open_refs, seal_refs
@@ -167,11 +166,6 @@ def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID
 def hash_ref(conn: Connection[Any], keyring: Keyring, text: str) -> tuple[UUID, ...]:
     """Return the hashes that ``4711`` or ``order:4711`` may be stored under."""
     return tuple(sorted(_hash(key, _term(text)) for key in _hash_keys(conn, keyring)))
-
-
-def with_refs(conn: Connection[Any], keyring: Keyring, scope: DeliveryFilter) -> DeliveryFilter:
-    """Return a filter whose ``q`` also matches references."""
-    return scope if scope.q is None else replace(scope, ref_hash=hash_ref(conn, keyring, scope.q))
 
 
 def find_waiting(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
@@ -85,6 +85,11 @@ def nodes_of(conn: Connection[Any], fleet: Fleet, tenant: str) -> list[Node]:
     name, former = conn.execute(_SQL.read_place, {"tenant": tenant}).fetchone() or (None, [])
     home = fleet.named(name)
     return [home, *(node for node in fleet if node.name in former and node != home)]
+
+
+def read_homes(conn: Connection[Any], tenants: Iterable[str]) -> dict[str, str]:
+    """Return the node of each of these tenants that does not live on the owner."""
+    return dict(conn.execute(_SQL.read_homes, {"tenants": list(tenants)}).fetchall())
 
 
 def address_of(url: str) -> str:

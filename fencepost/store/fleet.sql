@@ -4,6 +4,9 @@
 SELECT n.name, n.id, n.address, n.is_owner, n.name = (SELECT t.name FROM webhook_this_node t) AS is_here
   FROM webhook_nodes n ORDER BY n.is_owner DESC, n.name
 
+-- name: read_homes
+SELECT id, node FROM webhook_tenants WHERE id = ANY (%(tenants)s) AND node IS NOT NULL
+
 -- name: read_place
 SELECT node, former_nodes FROM webhook_tenants WHERE id = %(tenant)s
 

@@ -10,7 +10,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any, Final, Literal, cast
-from uuid import UUID
 
 import psycopg
 from psycopg import Connection
@@ -20,7 +19,7 @@ from fencepost.deliveries.models import SILENT_AFTER
 from fencepost.errors import ConflictError, DatabaseUnavailableError, FencepostError
 from fencepost.store.fleet import Fleet, Node, read_fleet, wait_for_mark
 from fencepost.store.health import MOST_KEPT, list_fleet_triggers
-from fencepost.store.lists import fetch_all, fetch_one, fetch_value
+from fencepost.store.lists import fetch_all, fetch_one
 from fencepost.store.membership import COPIED, NOTED, slot_of
 from fencepost.store.moves import list_moves
 from fencepost.store.queries import load
@@ -152,19 +151,6 @@ def missing_triggers(conn: Connection[Any], node: Node) -> list[str]:
     return sorted(wanted.difference(list_fleet_triggers(conn)))
 
 
-def mark_if_edited(conn: Connection[Any]) -> int | None:
-    """Like ``mark_copies``, but only if this transaction has set out to change the configuration.
-
-    An edit that finds nothing left to change counts too: it may repeat one that a node lacks.
-    """
-    return fetch_value(conn, _SQL.mark_if_edited, {"tables": list(COPIED)})
-
-
-def is_home_of(conn: Connection[Any], id_: UUID) -> bool | None:
-    """Return None unless a node has this event or delivery, and False if its tenant is moving."""
-    return fetch_value(conn, _SQL.is_home_of, {"id": id_})
-
-
 @dataclass(frozen=True, slots=True)
 class Reached:
     """Connections to the nodes that answer, and why the others do not, by name in fleet order."""
@@ -184,13 +170,6 @@ class Reached:
             except psycopg.OperationalError:
                 continue
         return [Health(node, statuses.get(node.name), slots.get(node.name)) for node in self.fleet]
-
-    @contextmanager
-    def lend(self, node: Node) -> Iterator[Connection[Any]]:
-        """Yield a node's connection, or raise DatabaseUnavailableError if it is away."""
-        if node.name in self.away:
-            raise DatabaseUnavailableError(self.away[node.name])
-        yield self.conns[node.name]
 
     def wait_for_mark(self, mark: int, *, seconds: float) -> list[str]:
         """Return the nodes that are away, or whose copies do not reach a mark in time."""
@@ -212,9 +191,16 @@ class Reached:
 
 @contextmanager
 def reach(
-    fleet: Fleet, here: Connection[Any], connect: Callable[[Node], Connection[Any]]
+    fleet: Fleet,
+    here: Connection[Any],
+    connect: Callable[[Node], Connection[Any]],
+    *,
+    is_producer: bool = False,
 ) -> Iterator[Reached]:
-    """Connect to the other nodes, all at the same time, and close those connections afterwards."""
+    """Connect to the other nodes, all at the same time, and close those connections afterwards.
+
+    Each is asked which node it is, except by a producer, whose role cannot read that.
+    """
     conns, away = {}, {}
     with ExitStack() as stack:
 
@@ -223,7 +209,7 @@ def reach(
                 return here
             conn = connect(node)
             stack.callback(conn.close)
-            if not (its := read_fleet(conn)) or its.here.id != node.id:
+            if not is_producer and (not (its := read_fleet(conn)) or its.here.id != node.id):
                 raise ConflictError(f"the database at {node.address} is not this node")
             return conn
 

@@ -15,17 +15,6 @@ SELECT (SELECT version_num FROM fencepost_schema_version) AS revision,
 -- name: read_residents
 SELECT tenant, state, peer FROM webhook_residents ORDER BY tenant
 
--- name: mark_if_edited
--- Sending a test locks its subscription too.
-SELECT webhook_mark_copies()
-  FROM (SELECT array_agg(l.relation::regclass) AS locked FROM pg_locks l WHERE l.pid = pg_backend_pid() AND l.mode <> 'AccessShareLock') l
- WHERE l.locked && %(tables)s::regclass[] AND NOT l.locked && '{webhook_payloads}'::regclass[]
-
--- name: is_home_of
-SELECT coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = e.tenant), true)
-  FROM webhook_events e
- WHERE e.id = coalesce((SELECT d.event_id FROM webhook_deliveries d WHERE d.id = %(id)s), %(id)s)
-
 -- name: read_slots
 SELECT CASE WHEN r.slot_name IS NULL THEN 'missing'
             WHEN r.wal_status = 'lost' THEN 'lost'

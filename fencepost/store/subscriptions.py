@@ -32,10 +32,10 @@ from fencepost.errors import (
 )
 from fencepost.events import EVERY_TENANT, to_like
 from fencepost.store.audit import log_change, need_transaction
-from fencepost.store.lists import fetch_page, fetch_value
+from fencepost.store.lists import fetch_column, fetch_page, fetch_value
 from fencepost.store.queries import load
 from fencepost.store.schema import head
-from fencepost.store.workers import check_gate, keyring_for_workers
+from fencepost.store.workers import keyring_for_workers
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
 from fencepost.subscriptions.options import newer_options
@@ -54,6 +54,7 @@ from fencepost.text import LONGEST_REASON, check_line, format_moment, one_line
 _SQL = load("subscriptions.sql")
 _COLUMNS = sql.SQL(_SQL.columns)
 _LISTS = ("event_types", "retry_statuses", "no_retry_statuses", "success_statuses")
+_MOST_NAMESAKES = 5
 _CONFLICTS = frozenset({"tenant_is_not_removed", "earlier_deliveries_keep_url"})
 
 
@@ -68,7 +69,6 @@ def add_subscription(
     scheme = spec.terms.signature_scheme
     secret = spec.secret or signing.generate_secret(scheme)
     newer = newer_options({"oauth2": spec.oauth2 and spec.oauth2.shown})
-    check_gate(conn, newer)
     params = {
         "needs_revision": max(newer.values(), default=None),
         **ids,
@@ -104,6 +104,11 @@ def find_duplicate(
         if id_ not in urls or urls[id_] == spec.endpoint.url:
             return get_subscription(conn, id_)
     return None
+
+
+def list_named(conn: Connection[Any], name: str, tenant: str | None) -> list[UUID]:
+    """Return the ids of a tenant's subscriptions that have this name."""
+    return fetch_column(conn, _SQL.list_named, {"name": name, "tenant": tenant})
 
 
 def lock_allowance(conn: Connection[Any], tenant: str) -> None:
@@ -164,13 +169,22 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
         raise NotFoundError(f"There is no subscription named {text!r}.") from error
     query = sql.SQL(_SQL.find_by_name).format(columns=_COLUMNS)
     with conn.cursor(row_factory=kwargs_row(_subscription)) as cur:
-        matches = cur.execute(query, {"name": name, "tenants": among or None}).fetchall()
+        params = {"name": name, "tenants": among or None, "most": _MOST_NAMESAKES + 1}
+        matches = cur.execute(query, params).fetchall()
     if not matches:
         raise NotFoundError(f"There is no subscription named {text!r}.")
     if not among:  # a customer chooses its names, and must not make the operator's ambiguous
         matches = [one for one in matches if one.tenant in (None, EVERY_TENANT)] or matches
     if len(matches) > 1:
-        raise ConflictError(f"Several subscriptions are named {text!r}; give the id of one.")
+        listed = ", ".join(
+            f"{one.id} ({f'tenant {one.tenant}' if one.tenant else 'no tenant'})"
+            for one in matches[:_MOST_NAMESAKES]
+        )
+        more = " and others" if matches[_MOST_NAMESAKES:] else ""
+        hint = ", or its tenant" if len({one.tenant for one in matches}) > 1 else ""
+        raise ConflictError(
+            f"Several subscriptions are named {text!r}: {listed}{more}. Give the id of one{hint}."
+        )
     return matches[0]
 
 
@@ -238,7 +252,6 @@ def update_subscription(
         ((_, _, stored, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
         oauth2 = oauth2.unmasked(open_oauth2(endpoint_keyring, subscription_id, stored))
     newer = newer_options({"oauth2": previous.oauth2 if oauth2 is ... else oauth2 and oauth2.shown})
-    check_gate(conn, newer.keys() - newer_options(asdict(previous)))
     params = {
         "id": subscription_id,
         "revision": head(),

@@ -44,7 +44,10 @@ SELECT {columns} FROM webhook_subscriptions WHERE id = %(id)s
 -- name: find_by_name
 SELECT {columns} FROM webhook_subscriptions
  WHERE name = %(name)s AND removed_at IS NULL AND (%(tenants)s::text[] IS NULL OR tenant = ANY (%(tenants)s))
- ORDER BY coalesce(tenant, '*') <> '*', id LIMIT 2
+ ORDER BY coalesce(tenant, '*') <> '*', id LIMIT %(most)s
+
+-- name: list_named
+SELECT id FROM webhook_subscriptions WHERE name = %(name)s AND tenant = %(tenant)s AND removed_at IS NULL
 
 -- name: lock_name
 -- URLs are sealed, so no unique index can compare them.

@@ -14,8 +14,7 @@ from psycopg.types.json import Jsonb
 from fencepost.deliveries.models import SILENT_AFTER, FencedWrite, Slowdown, Worker
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import Purpose
-from fencepost.errors import InvalidInputError
-from fencepost.store.lists import fetch_all, fetch_column
+from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import load, uuids
 from fencepost.store.schema import GATE, head
 
@@ -123,23 +122,9 @@ def forget_workers(conn: Connection[Any], *, after: timedelta = timedelta(days=7
     conn.execute(_SQL.forget_workers, {"after": after})
 
 
-def check_gate(conn: Connection[Any], options: Collection[str]) -> None:
-    """Refuse options that are newer than 0.3.0 while one of its workers runs.
-
-    Later workers skip a subscription that needs a newer one, but those of 0.3.0 would take it.
-    """
-    if not options:
-        return
-    ((oldest, is_customer),) = conn.execute(_SQL.read_oldest_revision)
-    if oldest is not None and oldest < GATE:
-        option = min(options)
-        why = (
-            "is not available yet; try again later"
-            if is_customer
-            else "cannot be used while a worker of 0.3.0 runs, which does not know it; upgrade or"
-            " stop the workers that `fencepost doctor` names"
-        )
-        raise InvalidInputError(option.partition(".")[0], f"{option} {why}")
+def has_workers_without_gate(conn: Connection[Any]) -> bool:
+    """Return whether a worker runs that does not skip the subscriptions that need a newer one."""
+    return bool(fetch_value(conn, _SQL.has_workers_before, {"revision": GATE}))
 
 
 def find_workers_without_key(

@@ -72,8 +72,8 @@ SELECT worker_id FROM webhook_workers
  WHERE state <> 'stopped' AND beat_at >= fencepost_now() - %(silence)s::interval AND %(check)s <> ALL (key_checks)
  ORDER BY worker_id;
 
--- name: read_oldest_revision
-SELECT w.oldest, fencepost_tenant() IS NOT NULL FROM webhook_worker_revisions() w;
+-- name: has_workers_before
+SELECT w.oldest < %(revision)s FROM webhook_worker_revisions() w;
 
 -- name: read_worker_keys
 SELECT key_checks FROM webhook_worker_keys();

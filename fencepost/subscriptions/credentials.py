@@ -26,6 +26,7 @@ MASK: Final = "••••"
 CLIENT_AUTHS: Final = ("basic", "body")
 LONGEST_VALUE: Final = 1000
 LONGEST_PEM: Final = 32_768
+LARGEST_FILE: Final = 4 * LONGEST_PEM  # a certificate and its key, in UTF-16
 MOST_PARAMETERS: Final = 20
 _FEWEST_RSA_BITS: Final = 2048
 _PARAMETER: Final = re.compile(r"[A-Za-z0-9_.:-]{1,100}")

@@ -7,11 +7,11 @@ import pytest
 from click.testing import CliRunner
 
 from fencepost.cli.blanks import MAY_BE_BLANK
-from fencepost.cli.configuration.reading import SECTIONS, File
 from fencepost.cli.root import Command, cli
 from fencepost.client import Fencepost
 from fencepost.dashboard.api.openapi import describe_api
 from fencepost.errors import InvalidInputError, SettingsError
+from fencepost.operations.configuration.reading import SECTIONS, File
 from fencepost.subscriptions.spec import FIELDS
 
 

@@ -160,7 +160,7 @@ def test_a_list_is_filtered_as_on_the_pages(api: Api, owner: Connection[Any], su
     ("query", "field"),
     [
         ("state=XXX", "state"),
-        ("state=DLQ", "state"),
+        ("state=Dlq", "state"),
         ("state=", "state"),
         ("state[]=dlq", "state[]"),
         ("sub=7", "sub"),

@@ -21,7 +21,7 @@ REFUSED: list[tuple[int, str, str]] = [
     (74, "after", "x" * 2000),
     *((75, "sort", text) for text in ("id;drop table webhook_events", "password_hash", "sideways")),
     (76, "state", "XXX"),
-    (76, "state", "DLQ"),
+    (76, "state", "Dlq"),
     (76, "code", "abc"),
     (76, "err", "any"),
     (77, "q", "x" * 10_000),

@@ -46,7 +46,9 @@ def test_a_second_tenant_is_refused(fencepost):
 
 def test_a_draft_hides_a_reference_before_any_is_hashed(stage, keyring):
     stage.dead(stage.subscription().id, 1)
-    scope = events.with_refs(stage.conn, keyring, DeliveryFilter(q="order:4711"))
+    scope = DeliveryFilter(
+        q="order:4711", ref_hash=events.hash_ref(stage.conn, keyring, "order:4711")
+    )
     with stage.conn.transaction(force_rollback=True):
         draft = bulk.draft_discard(stage.conn, scope, actor="test")
         assert "order:4711" not in stage.value(

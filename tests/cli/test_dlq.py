@@ -78,9 +78,8 @@ def test_a_dry_run_says_why_some_cannot_be_sent(fencepost: Commands, stage: Stag
     stage.conn.execute("UPDATE webhook_subscriptions SET removed_at = fencepost_now()")
     done = fencepost.run("dlq", "replay", "--dry-run", "--newest-first")
     assert "2 of them cannot be sent again: 2 subscription removed." in done.stderr
-    assert fencepost.json("dlq", "replay", "--dry-run") == {
-        "matched": 2, "eligible": 0, "not_eligible": {"removed": 2}
-    }  # fmt: skip
+    draft = fencepost.json("dlq", "replay", "--dry-run")
+    assert (draft["matched"], draft["eligible"], draft["not_eligible"]) == (2, 0, {"removed": 2})
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ from fencepost.dashboard import customers
 from fencepost.dashboard.auth import PUBLIC, declared_role, is_in_portal
 from fencepost.dashboard.runtime import IN_PORTAL
 from fencepost.dashboard.subscription_form import list_inputs
+from fencepost.operations.subscriptions import CUSTOMER_FIELDS
 from support import factories
 from support.caller import Caller, address, furnish
 from support.dashboard import Api, free_port, portal_client, start, stop
@@ -48,7 +49,7 @@ def test_the_fields_are_those_of_the_portals_form(app, stage, customer):
     with app.test_request_context(environ_base={IN_PORTAL: "/portal"}):
         offered = {*list_inputs(), "oauth2", "client_certificate", "tenant"}
     fields = shapes.NewSubscription.__annotations__.keys()
-    assert fields & offered == customers.SUBSCRIPTION_FIELDS
+    assert fields & offered == CUSTOMER_FIELDS
     new = {"name": "n", "url": URL}
     path = "/subscriptions/" + customer.subscribe(**new, max_attempts=None)["id"]
     for given in (*({name: 1} for name in fields - offered), {"signature_scheme": "stripe"}):

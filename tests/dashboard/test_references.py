@@ -39,7 +39,7 @@ def index(conn, keyring, *ids):
 
 def found(conn, keyring, text, **more):
     with acting_as(conn, "dashboard"):
-        return {UUID(hit.id) for hit in deliveries.look_up(conn, text, keyring=keyring, **more)}
+        return {UUID(hit.id) for hit in deliveries.find(conn, text, keyring=keyring, **more).hits}
 
 
 @pytest.fixture

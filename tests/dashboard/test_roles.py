@@ -13,7 +13,6 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 import fencepost.store
-from fencepost.dashboard import revealing
 from fencepost.dashboard.auth import PUBLIC, Role, action_name, requires
 from support.access import Route, as_markdown, routes
 from support.stage import Stage
@@ -104,10 +103,9 @@ def test_every_route_is_open_to_those_it_says_and_closed_to_all_others(
 
 
 def test_what_is_denied_has_the_name_of_what_is_done(app: Flask) -> None:
-    folder = Path(str(fencepost.store.__file__)).parent
-    written = " ".join(
-        path.read_text() for path in [*folder.glob("*.py"), Path(revealing.__file__)]
-    )
+    package = Path(str(fencepost.store.__file__)).parents[1]
+    files = [*package.glob("store/*.py"), *package.glob("operations/*.py")]
+    written = " ".join(path.read_text() for path in files)
     known = set(re.findall(r'"([a-z_]+\.[a-z_]+)"', written))
     known |= {f"subscription.{name}_secret" for name in ("rotate", "revoke")} | {"event.publish"}
     known |= {"listen.poll"}

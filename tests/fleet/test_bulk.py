@@ -6,10 +6,11 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from fencepost.dashboard import dead_letters
+from fencepost.dashboard.context import ctx
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import Discard, Replay
 from fencepost.errors import ConflictError
+from fencepost.operations import dead_letters
 from fencepost.store import bulk
 from fencepost.store.moves import Mover
 from support import factories, moves
@@ -308,7 +309,7 @@ def test_other_nodes_replay_while_the_owner_is_away(fleet, api):
 def test_a_group_counts_the_nodes_where_it_is_too_small_to_be_listed(fleet, app, sub):
     scope = DeliveryFilter(sub=(UUID(sub), UUID(subscription(fleet, a=3))))
     with app.test_request_context():
-        groups = dead_letters.read_groups(scope, most=1)
+        groups = dead_letters.read_groups(ctx, scope, most=1)
     assert ([row.count for row in groups.rows], groups.is_cut) == ([8], True)
 
 

@@ -18,7 +18,7 @@ from fencepost.dashboard import pools
 from fencepost.dashboard.app import create_app
 from fencepost.dashboard.database import POOL_SIZE, bind, connection
 from fencepost.dashboard.models import db
-from fencepost.errors import DatabaseUnavailableError
+from fencepost.errors import DatabaseUnavailableError, NodeAwayError
 from fencepost.store import membership
 from support.dashboard import Api
 from support.postgres import data_folder
@@ -66,7 +66,7 @@ def test_a_request_reaches_every_node_that_answers(fleet, new_app):
         name()
         fleet.a.crash()
         assert (nodes.each(name), nodes.away(), name()) == (["b"], ["a"], "b")
-        with pytest.raises(nodes.NodeAwayError):
+        with pytest.raises(NodeAwayError):
             nodes.locate(lambda: False)
     assert answers(app) == ("b", ["b"], ["a"])
     fleet.a.start()

@@ -15,11 +15,10 @@ from uuid import uuid4
 
 import pytest
 
-from fencepost.cli import session
 from fencepost.cli.root import cli
 from fencepost.dashboard import auth
-from fencepost.dashboard import fleet as dashboard_fleet
-from fencepost.dashboard.acting import is_edit
+from fencepost.operations import context
+from fencepost.operations.context import is_edit
 from fencepost.shapes import NOT_IN_FORCE
 from fencepost.store import edits, event_types, people, subscriptions, tenants
 from fencepost.worker.worker import Worker
@@ -289,8 +288,7 @@ def sent(receiver):
 def test_what_is_published_after_an_edit_obeys_it(
     trouble, shared, new_app, environ, settings, endpoint_keyring, monkeypatch
 ):
-    for module in (session, dashboard_fleet):
-        monkeypatch.setattr(module, "COPY_SECONDS", 0)
+    monkeypatch.setattr(context, "COPY_SECONDS", 0)
     shared.a.rows("INSERT INTO webhook_event_types VALUES ('a.b'), ('c.d') ON CONFLICT DO NOTHING")
     doors = Doors(new_app(shared.a), shared.a, environ)
     ways = list(ways_to_edit(doors.app))

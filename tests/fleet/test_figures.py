@@ -11,9 +11,10 @@ from uuid import uuid4
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from fencepost.dashboard.fleet_figures import read_tenant
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.views.health import OF_NODES
 from fencepost.deliveries.states import State
+from fencepost.operations.tenants import read as read_tenant
 from fencepost.stats.figures import WIDTH, Measure, Window
 from fencepost.stats.histograms import bucket_of
 from fencepost.store import backlog, event_types, figures, outages
@@ -222,10 +223,10 @@ def test_a_tenant_is_erased_once_its_node_says_so(fleet, new_app):
     fleet.a.rows("UPDATE webhook_tenants SET removed_at = now(), erased_at = now()")
     fleet.catch_up()
     with new_app(fleet.a).test_request_context():
-        assert read_tenant("acme").state == "removing"
+        assert read_tenant(ctx, "acme").state == "removing"
         fleet.b.rows("ALTER TABLE webhook_tenants DISABLE TRIGGER ALL")
         fleet.b.rows("UPDATE webhook_tenants SET erased_at = now()")
-        assert read_tenant("acme").state == "removed"
+        assert read_tenant(ctx, "acme").state == "removed"
 
 
 def test_the_portal_shows_its_nodes_figures_but_no_node(staged, new_app):

@@ -1,12 +1,12 @@
 """Health says so when deliveries wait for an edit to reach their node."""
 
 from fencepost.cli import doctor
-from fencepost.dashboard import fleet as dashboard_fleet
+from fencepost.operations import context
 from support.dashboard import Api
 
 
 def test_a_node_that_lacks_an_edit_is_the_reason(fleet, new_app, monkeypatch):
-    monkeypatch.setattr(dashboard_fleet, "COPY_SECONDS", 0)
+    monkeypatch.setattr(context, "COPY_SECONDS", 0)
     client = new_app(fleet.a).test_client()
     fleet.tenant("acme", "b")
     tokens = {"admin": fleet.a.stage.token("admin"), "viewer": fleet.a.stage.token(tenant="acme")}

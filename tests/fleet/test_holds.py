@@ -7,7 +7,7 @@ import psycopg
 import pytest
 import requests
 
-from fencepost.dashboard import fleet as dashboard_fleet
+from fencepost.operations import context
 from fencepost.publish import Producer, publish_own
 from fencepost.shapes import NOT_IN_FORCE
 from fencepost.store import fanout, missed, nodes, subscriptions
@@ -32,7 +32,7 @@ LEASE = timedelta(seconds=30)
 
 @pytest.fixture
 def api(shared, new_app, monkeypatch):
-    monkeypatch.setattr(dashboard_fleet, "COPY_SECONDS", 0)
+    monkeypatch.setattr(context, "COPY_SECONDS", 0)
     yield Api(new_app(shared.a).test_client(), {"admin": shared.a.stage.token("admin")})
     shared.a.rows("UPDATE webhook_subscriptions SET removed_at = now() WHERE removed_at IS NULL")
     shared.b.rows("DELETE FROM webhook_outbox; DELETE FROM webhook_tenant_outbox")

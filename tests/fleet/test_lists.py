@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from fencepost.dashboard import lists
-from fencepost.dashboard.fleet import NodeAwayError
 from fencepost.dashboard.names import pack_ids
+from fencepost.errors import NodeAwayError
 from fencepost.publish import Producer, publish
 from fencepost.store import deliveries, events, fanout
 from fencepost.store.audit import log_action

@@ -5,7 +5,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-from fencepost.dashboard import auth, database, dead_letters
+from fencepost.dashboard import auth, database
+from fencepost.operations import dead_letters
 from support.dashboard import Api, portal_client
 
 
@@ -47,12 +48,12 @@ def test_pages_that_hold_one_node_and_need_the_other_do_not_block_each_other(
     cookie, (delivery,) = fleet.a.stage.user("dana", "admin"), fleet.b.stage.deliveries(sub)
     count, together, on_b = dead_letters.count, threading.Barrier(4), threading.Semaphore(0)
 
-    def count_together(scope):  # for the navigation, with a connection in hand
+    def count_together(ctx, scope):  # for the navigation, with a connection in hand
         database.connection()
         on_b.release()
         with suppress(threading.BrokenBarrierError):
             together.wait(2)
-        return count(scope)
+        return count(ctx, scope)
 
     def get(path):
         return log_in(app, cookie).get(path).status_code

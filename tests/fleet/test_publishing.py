@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import requests
 
-from fencepost.dashboard import publishing
-from fencepost.dashboard.actions import TESTS_PER_MINUTE
+from fencepost.operations import publishing
+from fencepost.operations.subscriptions import TESTS_PER_MINUTE
 from fencepost.store.fleet import STALE_COPY
 from support import dashboard
 from support.commands import Commands

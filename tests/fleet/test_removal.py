@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 import pytest
 
-from fencepost.cli import session
+from fencepost.operations import context
 from fencepost.store import tenants
 from support.commands import Commands
 from support.waiting import eventually
@@ -45,7 +45,7 @@ def test_an_earlier_removal_does_not_erase_what_moves_to_a_node(shared, tenant, 
 def test_removals_that_arrive_at_once_erase_only_what_came_before(
     shared, tenant, environ, monkeypatch
 ):
-    monkeypatch.setattr(session, "COPY_SECONDS", 0)
+    monkeypatch.setattr(context, "COPY_SECONDS", 0)
     run, b = Commands(environ, shared.a.url).run, shared.b
     shared.tenant(tenant, "b")
     run("tenant", "remove", tenant, "--yes")

@@ -1,6 +1,6 @@
 """A fleet that 0.3.0 made is migrated one node at a time, with its work unfinished."""
 
-import json
+import signal
 import subprocess
 import sys
 
@@ -11,8 +11,8 @@ from fencepost.store.schema import GATE, migrate
 from fencepost.worker.worker import Worker
 from support.commands import WORKER, Commands
 from support.fleet import Servers, new_server
-from support.programs import migrate_as, of_release
-from support.receiver import Receiver
+from support.programs import Program, migrate_as, of_release
+from support.receiver import Receiver, in_turn
 from support.waiting import eventually
 from support.workers import WorkerThread
 
@@ -31,7 +31,7 @@ def old_fleet(node_template, environ, endpoint_keyring, keyring, tmp_path):
         yield servers
 
 
-def test_limits_and_a_running_replay_come_through(old_fleet, environ, settings):
+def test_limits_and_a_running_replay_come_through(old_fleet, environ, settings, tmp_path):
     def run_old(*args, url=None):
         command = [sys.executable, "-P", "-m", "fencepost", *args]
         return subprocess.check_output(command, env=of_release("0.3.0", environ(url or a.url)))
@@ -39,24 +39,19 @@ def test_limits_and_a_running_replay_come_through(old_fleet, environ, settings):
     a, b = old_fleet
     run_old("node", "join", "b", b.superuser_url, "--owner-name=a", url=a.superuser_url)
     run_old("tenant", "create", "acme", "--node=b")
-    with Receiver() as receiver:
+    with Receiver(404) as receiver:
         add = ("subscription", "add", "--tenant=acme", "--json")
-        free = json.loads(run_old(*add, "free", receiver.url))["id"]
+        run_old(*add, "free", receiver.url)
         run_old(*add, "two", receiver.url, "--max-in-flight=2", "--event-type=none")
         old_fleet.catch_up()
-        for each in b.stage.dead(free, 3):
-            b.stage.give_payload(each, b"{}")
-        b.rows(
-            "INSERT INTO webhook_replays (id, state, filter, snapshot, matched, eligible, tenant,"
-            " created_by, expires_at, started_at) VALUES (gen_random_uuid(), 'RUNNING', %s,"
-            " pg_current_snapshot(), 3, 3, 'acme', 'dana', now(), now())",
-            json.dumps({"state": ["dlq"]}),
-        )
-        b.rows(
-            "INSERT INTO webhook_replay_parts (replay_id, subscription_id, eligible)"
-            " SELECT id, %s, 3 FROM webhook_replays",
-            free,
-        )
+        for _ in range(3):
+            b.publish(tenant="acme")
+        with Program(of_release("0.3.0", environ(b.url)), tmp_path / "old.log", name="old") as old:
+            eventually(lambda: b.value("SELECT count(dead_at) FROM webhook_deliveries") == 3)
+            old.send(signal.SIGTERM)
+            assert old.wait() == 0
+        receiver.script = in_turn(200)
+        run_old("dlq", "replay", "--tenant=acme", "--yes")
         assert dict(b.rows(LIMITS)) == {"free": 0, "two": -2}
         assert b.value("SELECT state FROM webhook_replays") == "PAUSED"
 
@@ -65,8 +60,8 @@ def test_limits_and_a_running_replay_come_through(old_fleet, environ, settings):
         old_fleet.catch_up()
         limits = {"free": None, "two": 2, "three": 3}
         assert dict(b.rows(LIMITS)) == limits, "although the owner still negates them"
-        assert b.rows("SELECT state, filter FROM webhook_replays") == [
-            ("RUNNING", {"state": ["dlq"], "tenant": ["acme"]})
+        assert b.rows("SELECT state, filter -> 'tenant' FROM webhook_replays") == [
+            ("RUNNING", ["acme"])
         ]
 
         today = Commands(environ, a.url)
@@ -75,7 +70,7 @@ def test_limits_and_a_running_replay_come_through(old_fleet, environ, settings):
         assert dict(a.rows(LIMITS)) == dict(b.rows(LIMITS)) == limits
         run_old("publish", "a.b", "--data={}", "--tenant=acme", url=b.url)
         with WorkerThread(Worker(settings(b.url))):
-            receiver.wait_for(4)
+            receiver.wait_for(7)
             eventually(lambda: b.value("SELECT state FROM webhook_replays") == "DONE")
     today.run("verify", "--all")
 

@@ -11,7 +11,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.deliveries import look_up
+from fencepost.store.deliveries import find
 from fencepost.store.events import index_refs, read_refs
 from fencepost.store.keys import KINDS, DatabaseKeyStore, rewrap
 from support.commands import Commands
@@ -144,4 +144,4 @@ def test_references_are_found_after_the_old_key_is_retired(fencepost, db, start,
     assert (done["references"], done["reference hash keys"]) == (1, 1)
     ring, _ = start(new)
     assert read_refs(db, ring, event) == {"order": "4711"}
-    assert [hit.id for hit in look_up(db, "order:4711", keyring=ring)] == [str(event)]
+    assert [hit.id for hit in find(db, "order:4711", keyring=ring).hits] == [str(event)]

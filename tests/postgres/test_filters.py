@@ -16,7 +16,6 @@ from fencepost.store import bodies, bulk, fanout, keys
 from fencepost.store.deliveries import replay_delivery
 from fencepost.store.events import erase_event
 from fencepost.store.leases import Room, claim_due
-from fencepost.store.subscriptions import get_subscription
 from fencepost.worker.loop import StepConnection
 from support import factories
 from support.factories import make_subscription, pass_time, subscribe, trail
@@ -222,6 +221,12 @@ def test_a_filter_holds_back_neither_a_retry_nor_an_event_for_this_subscription(
     assert len(work()) == 2
 
 
+def try_expressions(db, keyring, condition, transform, **options):
+    options = {"event_types": ["*"], "tenant": None, "limit": bodies.TRIED} | options
+    samples = bodies.read_samples(db, keyring, **options)
+    return bodies.try_samples(samples, filter=condition, transform=transform, owner="")
+
+
 def take(worker, *steps):
     for step in ("heartbeat", *steps):
         worker.steps[step]()
@@ -382,7 +387,7 @@ def test_expressions_are_tried_on_the_events_that_the_subscription_would_get(db,
     send({}, tenant="globex"), send({}), send({}, "order.placed", tenant="acme")
 
     def trials(**options):
-        return bodies.try_expressions(db, keyring, filter=LARGE, transform=PAID, **options)
+        return try_expressions(db, keyring, LARGE, PAID, **options)
 
     found = trials(tenant="acme", event_types=["invoice.*"])
     assert [trial.outcome for trial in found] == [
@@ -398,46 +403,14 @@ def test_expressions_are_tried_on_the_events_that_the_subscription_would_get(db,
 def test_a_trial_ends_when_its_time_is_spent(db, send, keyring, monkeypatch):
     monkeypatch.setattr(bodies, "TRIAL_SECONDS", 0)
     send({}), send({})
-    trials = bodies.try_expressions(db, keyring, filter="true", transform=None)
+    trials = try_expressions(db, keyring, "true", None)
     assert [trial.outcome for trial in trials] == ["sent", "not_tried"]
 
 
-@pytest.mark.parametrize(
-    ("column", "value", "default"),
-    [
-        ("filter", "true", None),
-        ("deadline_seconds", 5, None),
-        ("user_agent", "a", None),
-        ("success_statuses", [200], []),
-        ("success_text", "ok", None),
-        ("failure_text", "no", None),
-        ("oauth2_sealed", b"x", None),
-        ("certificate_sealed", b"x", None),
-        ("signature_scheme", "ed25519", "standard"),
-    ],
-)
-def test_0_2_finds_no_room_for_a_subscription_while_it_has_a_newer_option(
-    superuser, column, value, default
-):
-    def stored():
-        return superuser.execute(
-            "SELECT s.max_in_flight, f.version IS NOT NULL FROM webhook_subscriptions s"
-            " LEFT JOIN webhook_flows f ON f.subscription_id = s.id ORDER BY s.name"
-        ).fetchall()
-
-    make_subscription(superuser, name="a")
-    limited = make_subscription(superuser, name="b", max_in_flight=5)
-    edit(superuser, **{column: value})
-    assert stored() == [(0, True), (-5, True)]
-    assert get_subscription(superuser, limited).max_in_flight == 5
-    edit(superuser, **{column: default})
-    assert stored() == [(None, False), (5, True)]
-
-
-def test_0_2_never_again_claims_for_a_subscription_that_was_transformed(superuser):
+def test_a_subscription_that_was_transformed_keeps_its_bodies(superuser):
     make_subscription(superuser, transform="slack")
     edit(superuser, transform=None)
-    assert superuser.execute("SELECT max_in_flight FROM webhook_subscriptions").fetchone() == (0,)
+    assert superuser.execute("SELECT keeps_bodies FROM webhook_subscriptions").fetchone() == (True,)
 
 
 def test_other_subscriptions_still_need_a_positive_limit(superuser):

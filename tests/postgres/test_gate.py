@@ -5,13 +5,14 @@ import time
 import psycopg
 import pytest
 
+from fencepost.cli.session import Session
 from fencepost.errors import InvalidInputError
+from fencepost.operations import subscriptions
+from fencepost.operations.context import Caller
 from fencepost.publish import Producer, publish
-from fencepost.store import fanout, subscriptions
-from fencepost.store.connections import confine
+from fencepost.store import fanout
 from fencepost.store.leases import Room, claim_due
 from fencepost.store.schema import GATE, head
-from fencepost.subscriptions.spec import read_change
 from fencepost.worker.prepare import Preparer
 from support.commands import WORKER
 from support.moves import LEASE
@@ -38,15 +39,11 @@ def needs(stage):
 
 
 @pytest.fixture
-def edit(stage, settings, db_url, endpoint_keyring):
+def edit(stage, settings, db_url, monkeypatch):
     def update(sub, *, bound_to=None, **fields):
-        with stage.conn.transaction():
-            if bound_to:
-                confine(stage.conn, bound_to, schema="public")
-            change = read_change(fields, sub, settings(db_url).endpoint_rules)
-            return subscriptions.update_subscription(
-                stage.conn, endpoint_keyring, sub.id, change, actor="dana"
-            )
+        monkeypatch.setattr(Session, "caller", Caller("dana", bound_to))
+        ctx = Session(stage.conn, settings(db_url), "dashboard")
+        return subscriptions.update(ctx, sub.id, fields)
 
     return update
 

@@ -263,7 +263,7 @@ def test_one_is_found_by_id_or_by_a_name_that_only_it_has(
         with pytest.raises(NotFoundError):
             subscriptions.find_subscription(db, text)
     add(name="crm")
-    with pytest.raises(ConflictError, match="give the id"):
+    with pytest.raises(ConflictError, match=r"\(no tenant\), .*\. Give the id of one\.$"):
         subscriptions.find_subscription(db, "crm")
 
 

@@ -410,7 +410,7 @@ def test_a_removal_and_an_edit_of_a_subscription_do_not_deadlock(own, superuser_
             eventually(lambda: own.execute(waits).fetchone()[0])
             own.execute("UPDATE webhook_subscriptions SET tenant = tenant, max_in_flight = 3")
         removal.result()
-    assert own.execute("SELECT max_in_flight FROM webhook_subscriptions").fetchone() == (-3,)
+    assert own.execute("SELECT max_in_flight FROM webhook_subscriptions").fetchone() == (3,)
 
 
 @pytest.fixture

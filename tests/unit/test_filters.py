@@ -79,7 +79,7 @@ def test_the_same_values_in_another_order_are_the_same_filter() -> None:
         ("sub", ""),
         ("id", "urn:uuid:" + SUB),
         ("state", "XXX"),
-        ("state", "DLQ"),
+        ("state", "Dlq"),
         ("state", "failed"),
         ("phase", "dreaming"),
         ("type", "a b"),
@@ -250,3 +250,8 @@ def test_no_query_string_is_a_defect(params: dict[str, list[str]]) -> None:
         except InvalidInputError:
             continue
         assert DeliveryFilter.from_params(found.to_params()) == found
+
+
+def test_a_state_may_be_written_as_answers_have_it():
+    both = DeliveryFilter.from_params({"state": ["DELIVERED", "delivered"]})
+    assert both.to_params() == {"state": ["delivered"]}

@@ -3,53 +3,55 @@
 from __future__ import annotations
 
 from datetime import datetime
+from typing import Any
 
-from fencepost.dashboard import fleet
-from fencepost.dashboard.database import connection, transaction
-from fencepost.dashboard.filters import nodes_for
+from psycopg import Connection
+
 from fencepost.deliveries.causes import Causes, merge_causes
 from fencepost.deliveries.dead_letters import DeadGroups, merge_counts, merge_groups
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.models import COUNT_CAP
+from fencepost.operations.context import Context
+from fencepost.operations.deliveries import nodes_for
 from fencepost.store import backlog
 from fencepost.store.backlog import MOST_GROUPS, MOST_TALLIES
 from fencepost.store.deliveries import count_capped
 from fencepost.store.each import add_capped
 
 
-def count(scope: DeliveryFilter) -> int:
+def count(ctx: Context, scope: DeliveryFilter) -> int:
     """Count the deliveries in ``scope``. ``COUNT_CAP + 1`` means more than the cap."""
-    counts = fleet.each(lambda: count_capped(connection(), scope, COUNT_CAP), nodes_for(scope))
+    counts = ctx.each(lambda conn: count_capped(conn, scope, COUNT_CAP), nodes_for(ctx, scope))
     return add_capped(counts)
 
 
-def count_dead() -> tuple[int, datetime | None]:
+def count_dead(ctx: Context) -> tuple[int, datetime | None]:
     """Return the size of the DLQ, and when it was counted unless that is now."""
-    return merge_counts(fleet.each(lambda: backlog.count_dead(connection())))
+    return merge_counts(ctx.each(backlog.count_dead))
 
 
 def read_groups(
-    scope: DeliveryFilter, *, most: int = MOST_GROUPS, timeout: str | None = None
+    ctx: Context, scope: DeliveryFilter, *, most: int = MOST_GROUPS, timeout: str | None = None
 ) -> DeadGroups:
     """Return up to ``most`` groups of the matching dead letters."""
-    among = nodes_for(scope)
+    among = nodes_for(ctx, scope)
     tallies = MOST_TALLIES if len(among) > 1 else 0
 
-    def read() -> DeadGroups:
+    def read(conn: Connection[Any]) -> DeadGroups:
         if timeout is None:
-            return backlog.read_groups(connection(), scope, most=most, tallies=tallies)
-        with transaction(timeout=timeout) as conn:
+            return backlog.read_groups(conn, scope, most=most, tallies=tallies)
+        with ctx.transaction(timeout=timeout):
             return backlog.read_groups(conn, scope, most=most, tallies=tallies)
 
-    return merge_groups(fleet.each(read, among), most)
+    return merge_groups(ctx.each(read, among), most)
 
 
-def read_groups_and_causes(scope: DeliveryFilter) -> tuple[DeadGroups, Causes]:
+def read_groups_and_causes(ctx: Context, scope: DeliveryFilter) -> tuple[DeadGroups, Causes]:
     """Return the matching dead letters by subscription, and all matching failures by cause."""
 
-    def read() -> tuple[DeadGroups, Causes]:
-        grouped = backlog.read_groups(connection(), scope, tallies=MOST_TALLIES)
-        return grouped, backlog.read_causes(connection(), scope, grouped)
+    def read(conn: Connection[Any]) -> tuple[DeadGroups, Causes]:
+        grouped = backlog.read_groups(conn, scope, tallies=MOST_TALLIES)
+        return grouped, backlog.read_causes(conn, scope, grouped)
 
-    groups, causes = zip(*fleet.each(read, nodes_for(scope)), strict=True)
+    groups, causes = zip(*ctx.each(read, nodes_for(ctx, scope)), strict=True)
     return merge_groups(groups, MOST_GROUPS), merge_causes(causes, MOST_GROUPS)

@@ -9,21 +9,25 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from uuid import UUID
 
-from fencepost.dashboard import fleet
-from fencepost.dashboard.database import connection, errors_as_ours, sees_nodes
-from fencepost.dashboard.fleet_figures import Reads, find_away
+from psycopg import OperationalError
+
 from fencepost.deliveries.models import Subscription, Tenant
 from fencepost.errors import DatabaseUnavailableError
+from fencepost.operations.context import Context
+from fencepost.operations.figures import Reads
+from fencepost.operations.tenants import find_away
 from fencepost.stats.health import Diagnosis, Health, Survey, diagnose_tenants
 from fencepost.store import diagnoses
 
 
-def of_subscriptions(ids: Collection[UUID], tenant: str | None = None) -> Mapping[UUID, Diagnosis]:
+def of_subscriptions(
+    ctx: Context, ids: Collection[UUID], tenant: str | None = None
+) -> Mapping[UUID, Diagnosis]:
     """Return the health of subscriptions. If they have one ``tenant``, only its nodes are asked."""
-    found = dict(Reads(tenant).add(diagnoses.read_diagnoses, ids)()) if ids else {}
+    found = dict(Reads(ctx, tenant).add(diagnoses.read_diagnoses, ids)()) if ids else {}
     if missing := [id_ for id_ in ids if id_ not in found]:  # their copies may be on the way
-        found |= diagnoses.read_diagnoses(connection(), missing)
-    away = _find_away({each.tenant for each in found.values()})
+        found |= diagnoses.read_diagnoses(ctx.conn, missing)
+    away = _find_away(ctx, {each.tenant for each in found.values()})
     return {
         id_: each
         for id_, each in found.items()
@@ -31,33 +35,33 @@ def of_subscriptions(ids: Collection[UUID], tenant: str | None = None) -> Mappin
     }
 
 
-def of_listed(subs: Collection[Subscription]) -> Mapping[UUID, Diagnosis]:
+def of_listed(ctx: Context, subs: Collection[Subscription]) -> Mapping[UUID, Diagnosis]:
     """Return what can be read of their health. The rest of an answer does not depend on it."""
-    with suppress(DatabaseUnavailableError), errors_as_ours():
-        return of_subscriptions([sub.id for sub in subs], _only({sub.tenant for sub in subs}))
+    with suppress(DatabaseUnavailableError, OperationalError):
+        return of_subscriptions(ctx, [sub.id for sub in subs], _only({sub.tenant for sub in subs}))
     return {}
 
 
-def of_tenants(tenants: Collection[Tenant]) -> Mapping[str, Diagnosis]:
+def of_tenants(ctx: Context, tenants: Collection[Tenant]) -> Mapping[str, Diagnosis]:
     """Return the health of those tenants for which it can be read."""
     ids = [each.id for each in tenants]
-    with suppress(DatabaseUnavailableError), errors_as_ours():
-        found = Reads(_only(ids)).add(diagnoses.read_of_tenants, ids)()
-        away = _find_away(ids)
+    with suppress(DatabaseUnavailableError, OperationalError):
+        found = Reads(ctx, _only(ids)).add(diagnoses.read_of_tenants, ids)()
+        away = _find_away(ctx, ids)
         known = [each for each in tenants if each.id not in away or each.paused_reason]
         return diagnose_tenants(known, found.values())
     return {}
 
 
-def current(survey: Survey) -> Survey:
+def current(ctx: Context, survey: Survey) -> Survey:
     """Return a survey of all nodes without what was paused or removed while one of them lags."""
-    return diagnoses.update_survey(connection(), survey) if fleet.fleet() else survey
+    return diagnoses.update_survey(ctx.conn, survey) if ctx.fleet else survey
 
 
 def _only(tenants: Collection[str | None]) -> str | None:
     return next(iter(tenants)) if len(tenants) == 1 else None
 
 
-def _find_away(tenants: Collection[str | None]) -> Collection[str | None]:
-    # A bound request is not told which node is its own, so it may be any that is away.
-    return tenants if fleet.away() and not sees_nodes() else find_away(tenants)
+def _find_away(ctx: Context, tenants: Collection[str | None]) -> Collection[str | None]:
+    # A bound caller is not told which node is its own, so it may be any that is away.
+    return tenants if ctx.missing and not ctx.sees_nodes else find_away(ctx, tenants)

@@ -9,13 +9,13 @@ from typing import Any
 import yaml
 
 from fencepost.catalogue import EventType
-from fencepost.cli.configuration.applying import ALERTS, section_of, terms_of
-from fencepost.cli.configuration.reading import SECTIONS
-from fencepost.cli.session import Session, actor
 from fencepost.deliveries import retry
 from fencepost.deliveries.models import Subscription
 from fencepost.encryption.transfer import Recipient
 from fencepost.importer.parsing import Scalar, typed
+from fencepost.operations.configuration.applying import ALERTS, section_of, terms_of
+from fencepost.operations.configuration.reading import SECTIONS
+from fencepost.operations.context import Context
 from fencepost.store import configuration
 from fencepost.store.audit import log_change
 from fencepost.store.subscriptions import Secrets, read_secrets
@@ -24,25 +24,27 @@ from fencepost.subscriptions.spec import Terms
 
 
 def read_sections(
-    db: Session, tenant: str | None, recipient: Recipient | None
+    ctx: Context, tenant: str | None, recipient: Recipient | None
 ) -> dict[str, list[dict[str, Any]]]:
     """Return the sections, without default values. Secrets are sealed if there is a recipient."""
     sections: dict[str, list[dict[str, Any]]] = {name: [] for name in SECTIONS}
-    keyring = db.endpoint_keyring if recipient else None
-    subs = configuration.all_subscriptions(db.conn, tenant=tenant)
+    keyring = ctx.endpoint_keyring if recipient else None
+    subs = configuration.all_subscriptions(ctx.conn, tenant=tenant)
     for sub in sorted(subs, key=lambda sub: (sub.tenant or "", sub.name)):
         fields = _subscription(sub)
         if recipient and keyring:
-            _seal(fields, read_secrets(db.conn, keyring, sub.id), recipient.seal)
-            log_change(db.conn, actor(), "subscription.export", sub.id, {"for": str(recipient)})
+            _seal(fields, read_secrets(ctx.conn, keyring, sub.id), recipient.seal)
+            log_change(
+                ctx.conn, ctx.caller.name, "subscription.export", sub.id, {"for": str(recipient)}
+            )
         sections[section_of(sub.event_types)].append(fields)
-    for id_, limits in configuration.all_limits(db.conn).items():
+    for id_, limits in configuration.all_limits(ctx.conn).items():
         if tenant in (None, id_):
             sections["tenants"].append(_without({"id": id_, **limits}, {}))
     if tenant is not None:
         return {name: items for name, items in sections.items() if items or name == "subscriptions"}
     blank = asdict(EventType(""))
-    for each in configuration.all_event_types(db.conn):
+    for each in configuration.all_event_types(ctx.conn):
         sections["event_types"].append(_without(asdict(each) | {"updated_at": None}, blank))
     return sections
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from fencepost.dashboard import fleet
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.pools import current_node
+from psycopg import Connection
+
 from fencepost.deliveries.models import FencedWrite, Worker
+from fencepost.operations.context import Context
 from fencepost.store.workers import health_of, list_fenced, list_workers
 
 _MOST_FENCED: Final = 50
@@ -33,18 +33,17 @@ class Workers:
     unserved: Sequence[str | None]  # the nodes where none is running
 
 
-def read_workers(now: datetime, *, with_fenced: bool = True) -> Workers:
+def read_workers(ctx: Context, now: datetime, *, with_fenced: bool = True) -> Workers:
     """Load the workers of the nodes that answer."""
 
-    def read() -> Workers:
-        conn, node = connection(), current_node()
-        name = node.name if node else None
+    def read(conn: Connection[Any]) -> Workers:
+        name = ctx.node.name if ctx.node else None
         rows = [Seen(row, health_of(row, now), name) for row in list_workers(conn)]
         is_served = any(each.health in {"alive", "late"} for each in rows)
         fenced = list_fenced(conn, limit=_MOST_FENCED) if with_fenced else []
         return Workers(rows, fenced, [] if is_served else [name])
 
-    return _merge(fleet.each(read))
+    return _merge(ctx.each(read))
 
 
 def _merge(parts: Sequence[Workers]) -> Workers:

@@ -10,16 +10,14 @@ import heapq
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
-from flask import g
+from psycopg import Connection
 
-from fencepost.dashboard import fleet
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.pools import current_node
 from fencepost.deliveries.filters import ActionFilter, Page, Position
 from fencepost.deliveries.models import Action
 from fencepost.errors import InvalidInputError
+from fencepost.operations.context import Context
 from fencepost.store.audit import list_actions
 from fencepost.store.fleet import Node
 
@@ -28,13 +26,14 @@ _TOP: Final = 2**63 - 1  # the cut of a node that a cursor does not know
 
 @dataclass(frozen=True, slots=True)
 class Logged:
-    """An entry. ``node`` is None on a single database, and for a bound actor."""
+    """An entry. ``node`` is None on a single database, and for a bound caller."""
 
     row: Action
     node: str | None = None
 
 
 def list_logged(
+    ctx: Context,
     scope: ActionFilter,
     *,
     limit: int = 50,
@@ -42,34 +41,39 @@ def list_logged(
     before: Position | None = None,
 ) -> Page[Logged]:
     """Return a page of entries, newest first. Raises InvalidInputError."""
-    nodes = fleet.fleet().nodes  # also for a tenant, whose edits are logged on the owner
+    nodes = ctx.fleet.nodes  # also for a tenant, whose edits are logged on the owner
     cursor = before or after
     if cursor is not None and isinstance(cursor.id, str) != bool(nodes):
         field = "before" if before else "after"
         raise InvalidInputError(field, f"nodes have joined or left since; leave {field} out")
     if not nodes:
-        page = list_actions(connection(), scope, limit=limit, after=after, before=before)
-        return Page([_show(row) for row in page.rows], page.next, page.prev)
+        page = list_actions(ctx.conn, scope, limit=limit, after=after, before=before)
+        return Page([_show(ctx, row) for row in page.rows], page.next, page.prev)
     cuts = _read_cuts(cursor)
 
-    def read() -> tuple[Node, Page[Action]]:
-        node = current_node() or nodes[0]
+    def read(conn: Connection[Any]) -> tuple[Node, Page[Action]]:
+        node = ctx.node or nodes[0]
         cut = cuts.get(_tag(node), _TOP)
         side = {"before": Position(cut - 1)} if before else {"after": Position(cut)}
-        return node, list_actions(connection(), scope, limit=limit, **side)
+        return node, list_actions(conn, scope, limit=limit, **side)
 
-    return _merge(dict(fleet.each(read, nodes)), cursor, limit=limit, is_backwards=bool(before))
+    return _merge(ctx, dict(ctx.each(read, nodes)), cursor, limit=limit, is_backwards=bool(before))
 
 
-def _show(row: Action, node: str | None = None) -> Logged:
+def _show(ctx: Context, row: Action, node: str | None = None) -> Logged:
     """Number a tenant's entries by their microsecond. The ids count everybody's."""
-    if g.actor.tenant is None:
+    if ctx.caller.tenant is None:
         return Logged(row, node)
     return Logged(replace(row, id=round(row.created_at.timestamp() * 1e6)))
 
 
 def _merge(
-    pages: Mapping[Node, Page[Action]], cursor: Position | None, *, limit: int, is_backwards: bool
+    ctx: Context,
+    pages: Mapping[Node, Page[Action]],
+    cursor: Position | None,
+    *,
+    limit: int,
+    is_backwards: bool,
 ) -> Page[Logged]:
     """Take the entries nearest to the cursor, and move each node's cut past those taken."""
     step = -1 if is_backwards else 1
@@ -86,7 +90,7 @@ def _merge(
         page.prev if is_backwards else page.next for page in pages.values()
     )
     onwards = Position(" ".join(f"{tag}:{cut}" for tag, cut in cuts.items())) if has_more else None
-    rows = [_show(row, node.name) for row, node in taken]
+    rows = [_show(ctx, row, node.name) for row, node in taken]
     return Page(rows[::step], *(onwards, cursor if taken else None)[::step])
 
 

@@ -1,13 +1,14 @@
-"""The state of a fleet's nodes, for their page and the API."""
+"""The state of a fleet's nodes."""
 
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
-from fencepost.dashboard import fleet
-from fencepost.dashboard.database import NodeAwayError, connection
-from fencepost.dashboard.pools import current_node
+from psycopg import Connection
+
+from fencepost.errors import NodeAwayError
+from fencepost.operations.context import Context
 from fencepost.store.fleet import Node
 from fencepost.store.nodes import Health, Problem, Slot, Status, read_slots, read_status
 
@@ -33,19 +34,19 @@ ADVICE: Final = {
 }
 
 
-def read_health() -> list[Health]:
+def read_health(ctx: Context) -> list[Health]:
     """Return each node's state, with the owner first. A single database has no nodes."""
-    known = fleet.fleet()
+    known = ctx.fleet
     statuses: dict[Node | None, Status] = {}
     slots: dict[str, Slot] = {}
 
-    def read() -> None:
-        node = current_node()
-        statuses[node] = read_status(connection())
+    def read(conn: Connection[Any]) -> None:
+        node = ctx.node
+        statuses[node] = read_status(conn)
         if node == known.owner:
-            slots.update(read_slots(connection(), known))
+            slots.update(read_slots(conn, known))
 
     if known:
         with suppress(NodeAwayError):
-            fleet.each(read)
+            ctx.each(read)
     return [Health(node, statuses.get(node), slots.get(node.name)) for node in known]

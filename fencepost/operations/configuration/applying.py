@@ -10,11 +10,12 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from fencepost.catalogue import Contents, EventType, check_fields
-from fencepost.cli.configuration.reading import SECTIONS, Entry, File
-from fencepost.cli.session import Session, actor
 from fencepost.deliveries.models import Subscription
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.events import EVERY_TENANT, check_tenant
+from fencepost.operations.configuration.reading import SECTIONS, Entry, File
+from fencepost.operations.context import Context
+from fencepost.operations.subscriptions import insert, save
 from fencepost.store import configuration, event_types, subscriptions, tenants
 from fencepost.store.subscriptions import Secrets
 from fencepost.subscriptions.credentials import MASK, ClientCertificate
@@ -74,16 +75,17 @@ class Plan:
     tenant's subscriptions. Raises SettingsError with all of the file's problems.
     """
 
-    def __init__(self, db: Session, file: File, *, prune: bool, tenant: str | None) -> None:
+    def __init__(self, ctx: Context, file: File, *, prune: bool, tenant: str | None) -> None:
         self.changes: list[Change] = []
         self.unchanged = 0
         self.new_terms: list[Terms] = []  # of added and updated subscriptions
         self.generated = 0  # signing secrets
-        self._conn, self._file, self._actor = db.conn, file, actor()
-        self._keyring, self._rules = db.endpoint_keyring, db.settings.endpoint_rules
+        self._ctx = ctx
+        self._conn, self._file, self._actor = ctx.conn, file, ctx.caller.name
+        self._keyring, self._rules = ctx.endpoint_keyring, ctx.settings.endpoint_rules
         self._named: dict[tuple[str, str, str | None], int] = {}
-        configuration.lock(db.conn)
-        self._removed = configuration.removed_tenants(db.conn)
+        configuration.lock(ctx.conn)
+        self._removed = configuration.removed_tenants(ctx.conn)
         if "event_types" in file.sections:
             self._plan_event_types(prune=prune and tenant is None)
         if "tenants" in file.sections:
@@ -233,8 +235,7 @@ class Plan:
             blank = Terms(name=terms.name, tenant=terms.tenant, event_types=())
             blank = replace(blank, max_attempts=terms.max_attempts) if terms.retry_preset else blank
             details = _differences(asdict(blank), new, is_new=True)
-            add = subscriptions.add_subscription
-            run = partial(add, self._conn, self._keyring, spec, actor=self._actor)
+            run = partial(insert, self._ctx, spec)
             self.generated += spec.secret is None
         else:
             kept = replace(secrets, secret=secrets.secret if spec.secret else "")
@@ -300,11 +301,12 @@ class Plan:
             oauth2=... if spec.oauth2 == secrets.oauth2 else spec.oauth2,
             client_certificate=... if certificate == secrets.client_certificate else certificate,
         )
-        target = self._conn, self._keyring, old.id
         if change != SubscriptionChange(terms=terms_of(old), endpoint=None, headers=None):
-            subscriptions.update_subscription(*target, change, actor=self._actor)
+            save(self._ctx, old, change)
         if spec.secret not in (None, secrets.secret):
-            subscriptions.rotate_secret(*target, secret=spec.secret, actor=self._actor)
+            subscriptions.rotate_secret(
+                self._conn, self._keyring, old.id, secret=spec.secret, actor=self._actor
+            )
 
 
 def _unmask(name: str, text: str | None, stored: str | None) -> str | None:

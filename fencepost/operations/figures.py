@@ -1,12 +1,11 @@
 """Figures of the whole fleet: the store's reads, run on each node and merged.
 
-Call these outside ``fleet.each``. On a single database they just run the read.
+Call these outside ``Context.each``. On a single database they just run the read.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -15,15 +14,9 @@ from operator import attrgetter
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
 
 from psycopg import Connection
-from sqlalchemy import select
 
-from fencepost.dashboard import fleet
-from fencepost.dashboard.database import connection, sees_nodes, transaction
-from fencepost.dashboard.models import Tenant as TenantRow
-from fencepost.dashboard.models import db
-from fencepost.deliveries.models import Keyless, Slowdown, Tenant, TenantActivity
-from fencepost.errors import NotFoundError
-from fencepost.events import EVERY_TENANT
+from fencepost.deliveries.models import Keyless, Slowdown, TenantActivity
+from fencepost.operations.context import Context
 from fencepost.stats.alerts import Alert
 from fencepost.stats.figures import Figures, TimeSeries
 from fencepost.stats.trends import Trend
@@ -37,17 +30,17 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def on_nodes(tenant: str | None = None, *, timeout: str | None = None) -> Each:
+def on_nodes(ctx: Context, tenant: str | None = None, *, timeout: str | None = None) -> Each:
     """Return the nodes that have a tenant's rows, or all. ``timeout`` is that of a statement."""
 
-    def run(query: Callable[[Connection[Any]], T]) -> T:
+    def run(query: Callable[[Connection[Any]], T], conn: Connection[Any]) -> T:
         if timeout is None:
-            return query(connection())
-        with transaction(timeout=timeout) as conn:
+            return query(conn)
+        with ctx.transaction(timeout=timeout):
             return query(conn)
 
     def each(query: Callable[[Connection[Any]], T], /) -> Sequence[T]:
-        return fleet.each(partial(run, query), fleet.nodes(tenant))
+        return ctx.each(partial(run, query), ctx.nodes(tenant))
 
     return each
 
@@ -55,8 +48,8 @@ def on_nodes(tenant: str | None = None, *, timeout: str | None = None) -> Each:
 class Reads:
     """Reads that share one visit to each node, which is made when the first result is needed."""
 
-    def __init__(self, tenant: str | None = None) -> None:
-        self._each = on_nodes(tenant)
+    def __init__(self, ctx: Context, tenant: str | None = None) -> None:
+        self._each = on_nodes(ctx, tenant)
         self._queries: list[Callable[[Connection[Any]], object]] = []
         self._answers: list[Sequence[object]] = []  # for each query, by node
 
@@ -77,40 +70,14 @@ class Reads:
         return result
 
 
-def read(query: Callable[Concatenate[Connection[Any], P], T], *args: P.args, **more: P.kwargs) -> T:
+def read(
+    ctx: Context,
+    query: Callable[Concatenate[Connection[Any], P], T],
+    *args: P.args,
+    **more: P.kwargs,
+) -> T:
     """Return the merged result of one of the store's reads."""
-    return Reads().add(query, *args, **more)()
-
-
-def read_tenant(id_: str) -> Tenant:
-    """Return a tenant. A removed one counts as erased once every node has erased its part."""
-    tenant = tenants.get_tenant(connection(), id_)
-    if not (tenant.erased_at and fleet.fleet()):
-        return tenant
-
-    def read_copy(conn: Connection[Any]) -> Tenant:
-        with suppress(NotFoundError):
-            return tenants.get_tenant(conn, id_)
-        return tenant
-
-    times = [each.erased_at for each in on_nodes(id_)(read_copy)]
-    is_done = all(times) and len(times) == len(fleet.nodes(id_))
-    return replace(tenant, erased_at=latest(times) if is_done else None)
-
-
-def read_activity(tenant: Tenant) -> TenantActivity:
-    """Return how a tenant's endpoints and any removal are doing."""
-    return Reads(tenant.id).add(tenants.read_activity, tenant)()
-
-
-def find_away(ids: Collection[str | None]) -> Mapping[str | None, str]:
-    """Return the node of each of these tenants whose figures this request could not read."""
-    if not (away := fleet.away()) or not sees_nodes():
-        return {}
-    homes = dict.fromkeys(set(ids) - {None, EVERY_TENANT}, fleet.fleet().owner.name)
-    placed = select(TenantRow.id, TenantRow.node).where(TenantRow.id.in_(homes))
-    homes.update((row.id, row.node) for row in db.session.execute(placed) if row.node)
-    return {id_: name for id_, name in homes.items() if name in away}
+    return Reads(ctx).add(query, *args, **more)()
 
 
 # Merges of the types that have none of their own. Each gets the results of two nodes or more.

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import click
 
-from fencepost.cli.configuration.applying import Plan
-from fencepost.cli.configuration.exporting import dump, read_sections
-from fencepost.cli.configuration.reading import MAX_BYTES, File
 from fencepost.cli.root import Command
-from fencepost.cli.session import connected, session
+from fencepost.cli.session import UndoError, connected, reading
 from fencepost.cli.subscription_fields import warn_about
 from fencepost.cli.terminal import json_option, print_json, say, tenant_option
 from fencepost.encryption.transfer import Recipient, unseal
+from fencepost.operations.configuration.applying import Plan
+from fencepost.operations.configuration.exporting import dump, read_sections
+from fencepost.operations.configuration.reading import MAX_BYTES, File
 from fencepost.subscriptions.spec import read_tenant
 from fencepost.text import one_line
 
@@ -79,10 +80,12 @@ def apply_command(
         name = "stdin" if path == "-" else path
         file = File(data, name, Path(path).parent, partial(unseal, db.endpoint_keyring))
         # A dry run makes the changes too, so that it meets every refusal of a real one.
-        with db.transaction(force_rollback=dry_run):
+        with suppress(UndoError), db.acting("configuration.apply"):
             plan = Plan(db, file, prune=prune, tenant=tenant)
             plan.run()
             warn_about(db, plan.new_terms)
+            if dry_run:
+                raise UndoError
     (_print_json if as_json else _print)(plan, dry_run=dry_run)
     if plan.generated and not dry_run:
         say("Get each generated signing secret with: fencepost subscription reveal-secret NAME")
@@ -127,7 +130,7 @@ def export_command(tenant: str | None, seal_for: str | None) -> None:
     Secrets are masked. Applying a masked value keeps the stored one.
     """
     recipient = None if seal_for is None else Recipient.parse(seal_for.strip())
-    with session(require=("endpoint_keys",) if recipient else (), is_snapshot=True) as db:
+    with reading(require=("endpoint_keys",) if recipient else ()) as db:
         sections = read_sections(db, tenant, recipient)
     click.echo(dump(sections), nl=False)
     subs = sections["subscriptions"] + sections.get("alerts", [])

@@ -10,12 +10,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from fencepost.cli.subscription_fields import LARGEST_FILE
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.files import read_at_most
 from fencepost.importer.parsing import ParseError, Scalar, decode, parse_located, typed
 from fencepost.settings import table
-from fencepost.subscriptions.credentials import MASK
+from fencepost.subscriptions.credentials import LARGEST_FILE, MASK
 from fencepost.subscriptions.spec import FIELDS
 from fencepost.text import one_line
 

@@ -1,0 +1,139 @@
+"""The current request, as the context of the operations."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, Final, TypeVar, cast
+
+from flask import flash, g, request
+from psycopg import Connection
+
+from fencepost.dashboard import database, fleet, repeats
+from fencepost.dashboard.models import db
+from fencepost.dashboard.pools import OutageError, Pools, current_node, pools, refresh_fleet
+from fencepost.dashboard.runtime import runtime
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import NodeAwayError
+from fencepost.operations.context import Caller, Context
+from fencepost.publish import Producer
+from fencepost.settings import Settings
+from fencepost.store import edits
+from fencepost.store.fleet import Fleet, Node
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class RequestContext(Context):
+    """Holds nothing itself. Its connections are the request's session, which confines a tenant."""
+
+    @property
+    def caller(self) -> Caller:
+        return cast("Caller", g.actor.caller)
+
+    @property
+    def settings(self) -> Settings:
+        return runtime().settings
+
+    @property
+    def keyring(self) -> Keyring:
+        return runtime().keyring
+
+    @property
+    def endpoint_keyring(self) -> Keyring:
+        return runtime().endpoint_keyring
+
+    def producer(self) -> Producer:
+        return runtime().producer()
+
+    @property
+    def conn(self) -> Connection[Any]:
+        return database.connection()
+
+    def transaction(self, *, timeout: str | None = None) -> AbstractContextManager[Connection[Any]]:
+        return database.transaction(timeout=timeout)
+
+    def release(self) -> None:
+        db.session.close()
+
+    def refuse_repeat(self, conn: Connection[Any]) -> None:
+        repeats.claim(conn)
+
+    @property
+    def fleet(self) -> Fleet:
+        return fleet.fleet()
+
+    def refresh_fleet(self) -> Fleet:
+        return refresh_fleet()
+
+    @property
+    def node(self) -> Node | None:
+        return current_node()
+
+    @property
+    def missing(self) -> set[str]:
+        return fleet.missing()
+
+    @property
+    def sees_nodes(self) -> bool:
+        return database.sees_nodes()
+
+    def nodes(self, tenant: str | None = None) -> Sequence[Node]:
+        return fleet.nodes(tenant)
+
+    def each(
+        self, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
+    ) -> list[T]:
+        return fleet.each(lambda: work(database.connection()), among)
+
+    def on(self, node: Node | None) -> AbstractContextManager[None]:
+        return fleet.on(node)
+
+    def use(self, node: Node | None) -> None:
+        fleet.use(node)
+
+    def use_owner(self) -> None:
+        fleet.use_owner()
+
+    def lender(self) -> edits.Lend:
+        return partial(_lend, pools())
+
+    def read_copied(self, work: Callable[[Connection[Any]], T]) -> T:
+        return fleet.failing_over(lambda: work(database.connection()))
+
+    def note_homes(self, homes: Mapping[str | None, Node | None]) -> None:
+        for tenant, node in homes.items():
+            if tenant and node:
+                pools().note_home(tenant, node)
+            elif tenant:
+                pools().homes.pop(tenant, None)
+
+    def node_away(self, *names: str) -> NodeAwayError:
+        return database.node_away(*names)
+
+    def report_lag(self, outcome: edits.Outcome) -> None:
+        for name in outcome.behind:
+            log.warning("copies.behind node=%s", name)
+        if not (names := outcome.not_in_force):
+            return
+        fleet.note_not_in_force(names)
+        if request.blueprint != "api":
+            where = f" on node {' and '.join(names)}" if self.sees_nodes else ""
+            flash(
+                f"Your change is saved, but not in force{where} yet. Until it is, webhooks may be"
+                " sent as before.",
+                category=f"for {g.actor.tenant or ''}",  # a browser's portal tabs share the cookie
+            )
+
+
+def _lend(known: Pools, node: Node) -> AbstractContextManager[Connection[Any]]:
+    if known.is_away(node):
+        raise OutageError
+    return known.borrow(node)
+
+
+ctx: Final = RequestContext()

@@ -1,0 +1,23 @@
+"""The health of subscriptions and tenants, in a command's words."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from fencepost.deliveries.models import Subscription, Tenant
+from fencepost.stats.health import Diagnosis
+
+
+def word(thing: Subscription | Tenant, diagnosis: Diagnosis | None) -> str:
+    """Return the one word for a table."""
+    if thing.removed_at:
+        return "removing" if thing.state == "removing" else "removed"
+    return diagnosis.health if diagnosis else "unknown"
+
+
+def in_words(facts: Mapping[str, object], diagnosis: Diagnosis | None) -> dict[str, object]:
+    """Prepare an API object for people: its health replaces its state, and reasons are text."""
+    if diagnosis is None:
+        return {**facts, "problems": None}
+    problems = "; ".join(f"{each.detail} ({each.reason.advice})" for each in diagnosis.problems)
+    return {**facts, "state": None, "problems": problems or None}

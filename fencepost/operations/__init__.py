@@ -1,0 +1,25 @@
+"""The use cases that the API, the pages, the portal and the command line share.
+
+A use case has a function here if it takes several steps or spans the nodes of a fleet. A single
+write needs none: the interface calls the store inside ``Context.acting``.
+"""
+
+from fencepost.operations import (
+    audit,
+    bulk,
+    dead_letters,
+    deliveries,
+    figures,
+    health,
+    nodes,
+    payloads,
+    publishing,
+    subscriptions,
+    tenants,
+    workers,
+)
+
+__all__ = [
+    "audit", "bulk", "dead_letters", "deliveries", "figures", "health", "nodes", "payloads",
+    "publishing", "subscriptions", "tenants", "workers",
+]  # fmt: skip

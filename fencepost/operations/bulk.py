@@ -1,0 +1,438 @@
+"""Reading, drafting, starting and stopping bulk actions on all nodes.
+
+Each node concerned has a share under the same id. Nodes commit one after another, so an action can
+reach only some of them. It then raises an error that says so, and repeating it completes it.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
+from datetime import datetime
+from functools import partial
+from typing import Any, Final, TypeVar
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.deliveries.bulk_shares import fractions, merge_parts, merge_shares
+from fencepost.deliveries.filters import DeliveryFilter, Page, Position
+from fencepost.deliveries.merging import merge_pages
+from fencepost.deliveries.models import BulkAction, Discard, Replay, ReplayPart
+from fencepost.deliveries.states import State
+from fencepost.errors import ConflictError, DatabaseUnavailableError, ForbiddenError, NotFoundError
+from fencepost.operations.context import Context
+from fencepost.publish import uuid7
+from fencepost.store import bulk
+from fencepost.store.fleet import Node
+from fencepost.store.lists import pin, read_clock
+
+B = TypeVar("B", bound=BulkAction)
+T = TypeVar("T")
+DRAFT_TIMEOUT: Final = "5 s"
+COUNT_TIMEOUT: Final = "12 s"  # for everything since a time; a dialog waits 15 s
+_DONE: Final = {"start": "started", "pause": "paused", "resume": "resumed", "cancel": "cancelled"}
+
+
+class PartlyChangedError(DatabaseUnavailableError):
+    """A node did not answer, so its share of a bulk action is as it was."""
+
+
+class _NoMatchError(Exception):
+    """Rolls back the draft of a node that has nothing to add."""
+
+
+# Reading
+
+
+def find(ctx: Context, kind: type[B], id_: UUID) -> B:
+    """Return a bulk action. Raises NotFoundError, or NodeAwayError if it may be a draft."""
+    if not ctx.nodes():
+        return bulk.get(ctx.conn, kind, id_)
+    for action in _gather(ctx, kind, [id_]):
+        if action.started_at is None and action.state == "UNKNOWN":
+            raise ctx.node_away(*action.unread)
+        return action
+    if ctx.missing:
+        raise ctx.node_away(*sorted(ctx.missing))
+    raise NotFoundError(f"There is no {kind.thing} {id_}.")
+
+
+def list_started(
+    ctx: Context,
+    kind: type[B],
+    *,
+    limit: int = 50,
+    after: Position | None = None,
+    before: Position | None = None,
+) -> Page[B]:
+    """List the bulk actions of a kind, the newest first, without drafts."""
+    pages = ctx.each(
+        lambda conn: bulk.list_started(conn, kind, limit=limit, after=after, before=before)
+    )
+    page = merge_pages(
+        pages, lambda row: Position(row.id), limit=limit, is_backwards=before is not None
+    )
+    return replace(page, rows=_as_wholes(ctx, kind, page.rows))
+
+
+def list_running(ctx: Context, kind: type[B], most: int) -> Sequence[B]:
+    """List the bulk actions that are running or have paused themselves, the oldest first."""
+    found = ctx.each(lambda conn: bulk.list_running(conn, kind, most))
+    unique = {row.id: row for rows in found for row in rows}
+    return _as_wholes(ctx, kind, [unique[id_] for id_ in sorted(unique)[:most]])
+
+
+def list_parts(
+    ctx: Context, replay: Replay, *, limit: int = bulk.MOST_PARTS
+) -> Sequence[ReplayPart]:
+    """List a replay's parts, largest first."""
+    found = on_shares(ctx, replay, lambda conn: bulk.list_parts(conn, replay.id, limit=limit))
+    return merge_parts(found, limit)
+
+
+def measure_parts(ctx: Context, replay: Replay) -> bulk.Parts:
+    """Return the number and size of a replay's parts."""
+    found = on_shares(ctx, replay, lambda conn: bulk.measure_parts(conn, replay.id))
+    return bulk.Parts(
+        sum(each.count for each in found),
+        max(each.largest for each in found),
+        max(each.longest for each in found),
+    )
+
+
+def on_shares(ctx: Context, action: BulkAction, work: Callable[[Connection[Any]], T]) -> list[T]:
+    """Return what ``work`` returns on each node that has a share of the action and answers."""
+    return ctx.each(work, _named(ctx, action.shares))
+
+
+def _as_wholes(ctx: Context, kind: type[B], rows: Sequence[B]) -> Sequence[B]:
+    return _gather(ctx, kind, [row.id for row in rows]) if rows and ctx.nodes() else rows
+
+
+def _gather(ctx: Context, kind: type[B], ids: Sequence[UUID]) -> list[B]:
+    found: dict[UUID, dict[str, B]] = {id_: {} for id_ in ids}
+    for name, shares in _by_node(ctx, lambda conn: bulk.get_many(conn, kind, ids)).items():
+        for share in shares:
+            found[share.id][name] = share
+    names = {node.name for node in ctx.fleet}
+    return [merge_shares(shares, names) for shares in found.values() if shares]
+
+
+def _by_node(
+    ctx: Context, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
+) -> dict[str, T]:
+    found = ctx.each(lambda conn: (ctx.node, work(conn)), among)
+    return {node.name: result for node, result in found if node}
+
+
+def _named(ctx: Context, names: Collection[str]) -> list[Node]:
+    return [node for node in ctx.fleet if node.name in names]
+
+
+def _on(ctx: Context, name: str) -> AbstractContextManager[None]:
+    return ctx.on(ctx.fleet.named(name))
+
+
+# Drafting
+
+
+def draft_replay(
+    ctx: Context,
+    scope: DeliveryFilter,
+    *,
+    may_leave_out: bool = False,
+    **terms: Any,  # noqa: ANN401 - those of the store's draft_replay
+) -> Replay:
+    """Count the deliveries that a replay would send. See ``_draft``."""
+    is_failed = not scope.discarded and set(scope.state) <= {State.DLQ, State.RETRIED}
+    if ctx.caller.is_customer and not is_failed:
+        raise ForbiddenError(
+            "Customers replay the states dlq and retried in bulk, unless discarded."
+        )
+    timeout = COUNT_TIMEOUT if "failed_since" in terms else DRAFT_TIMEOUT
+    with ctx.acting("replay.draft"):
+        make = partial(bulk.draft_replay, **terms)
+        return _draft(ctx, make, scope, timeout=timeout, may_leave_out=may_leave_out)
+
+
+def draft_discard(
+    ctx: Context, scope: DeliveryFilter, *, reason: str | None = None, may_leave_out: bool = False
+) -> Discard:
+    """Count the dead letters that a discard would give up on. See ``_draft``."""
+    with ctx.acting("discard.draft"):
+        make = partial(bulk.draft_discard, reason=reason)
+        return _draft(ctx, make, scope, timeout=DRAFT_TIMEOUT, may_leave_out=may_leave_out)
+
+
+def draft_backfill(
+    ctx: Context,
+    subscription_id: UUID,
+    since: datetime,
+    until: datetime,
+    *,
+    may_leave_out: bool = False,
+    **terms: Any,  # noqa: ANN401 - those of the store's draft_backfill
+) -> Replay:
+    """Count the events that a subscription missed. See ``_draft``."""
+    with ctx.acting("replay.draft"):
+        return _draft(
+            ctx,
+            lambda conn, _, **more: bulk.draft_backfill(
+                conn, subscription_id, since, until, **terms, **more
+            ),
+            DeliveryFilter(sub=(subscription_id,)),
+            timeout=COUNT_TIMEOUT,
+            may_leave_out=may_leave_out,
+        )
+
+
+def _draft(
+    ctx: Context,
+    make: Callable[..., B],
+    scope: DeliveryFilter,
+    *,
+    timeout: str,
+    may_leave_out: bool,
+) -> B:
+    """Draft a bulk action by calling ``make(conn, scope, actor=, share_of=)`` on each node.
+
+    Raises NodeAwayError if a node that may have matches is away, unless ``may_leave_out`` is set.
+    Nothing is left out of a customer's draft, since a customer could not be told what is missing.
+    """
+    scope = pin(ctx.conn, scope)
+    if not ctx.nodes():
+        with ctx.transaction(timeout=timeout) as conn:
+            return make(conn, scope, actor=ctx.caller.name)
+    count = partial(
+        _count,
+        ctx,
+        lambda conn, **more: make(conn, scope, **more),
+        _new_id(ctx),
+        timeout=timeout,
+    )
+    counted = _by_node(ctx, count)
+    absent = [node.name for node in ctx.nodes() if node.name not in counted]
+    matched = sum(share.matched for share, _ in filter(None, counted.values()))
+    is_complete = not absent or 0 < len(set(scope.id)) == matched
+    left_out = [] if is_complete else sorted(_may_match(ctx, scope).intersection(absent))
+    if left_out and (ctx.caller.tenant is not None or not may_leave_out):
+        raise ctx.node_away(*left_out)
+    return _join(ctx, counted, count, left_out)
+
+
+def redraft(
+    ctx: Context, id_: UUID, *, without_delivered: bool = False, may_leave_out: bool = False
+) -> Replay:
+    """Draft what a stopped or unstarted replay has not reached. See ``bulk.redraft``."""
+    with ctx.acting("replay.draft", id_):
+        return _redraft(ctx, id_, without_delivered=without_delivered, may_leave_out=may_leave_out)
+
+
+def _redraft(ctx: Context, id_: UUID, *, without_delivered: bool, may_leave_out: bool) -> Replay:
+    make = partial(bulk.redraft, replay_id=id_, without_delivered=without_delivered)
+    if not ctx.nodes():
+        with ctx.transaction(timeout=COUNT_TIMEOUT) as conn:
+            return make(conn, actor=ctx.caller.name)
+    was = find(ctx, Replay, id_)
+    if was.unread:
+        raise ctx.node_away(*was.unread)
+    bulk.check_stopped(was)
+    if bulk.MISSED_SINCE in was.filter:
+        return _draft(
+            ctx,
+            lambda conn, _, **more: bulk.redraft_backfill(conn, was, **more),
+            DeliveryFilter(sub=(UUID(was.filter["sub"][0]),)),
+            timeout=COUNT_TIMEOUT,
+            may_leave_out=may_leave_out,
+        )
+    unfinished = [name for name, share in was.shares.items() if share and share.state != "DONE"]
+    count = partial(
+        _count,
+        ctx,
+        make,
+        _new_id(ctx),
+        timeout=COUNT_TIMEOUT,
+    )
+    counted = _by_node(ctx, count, _named(ctx, unfinished))
+    if absent := [name for name in unfinished if name not in counted]:
+        raise ctx.node_away(*absent)
+    return _join(ctx, counted, count, was.left_out)
+
+
+def _new_id(ctx: Context) -> UUID:
+    return uuid7(int(read_clock(ctx.conn).timestamp() * 1000), secrets.token_bytes(10))
+
+
+def _count(
+    ctx: Context,
+    make: Callable[..., B],
+    id_: UUID,
+    _: Connection[Any],
+    *,
+    timeout: str,
+    keeps_empty: bool = False,
+) -> tuple[B, Mapping[UUID, int]] | None:
+    """Draft this node's share, and return it with its count for each subscription."""
+    with suppress(_NoMatchError), ctx.transaction(timeout=timeout) as conn:
+        share = make(conn, actor=ctx.caller.name, share_of=id_)
+        if not (share.matched or keeps_empty):
+            raise _NoMatchError
+        return share, bulk.count_parts(conn, id_)
+    return None
+
+
+def _may_match(ctx: Context, scope: DeliveryFilter) -> set[str]:
+    """Return the names of the nodes that may have deliveries in a scope."""
+    tenants = scope.tenant or (bulk.sole_tenants(ctx.conn, scope.sub) if scope.sub else [None])
+    return {node.name for tenant in tenants for node in ctx.nodes(tenant)}
+
+
+def _join(
+    ctx: Context,
+    counted: Mapping[str, tuple[B, Mapping[UUID, int]] | None],
+    count: Callable[..., Any],
+    left_out: Iterable[str],
+) -> B:
+    """Record the other shares in each one. Until then, the draft is expired and not logged."""
+    kept = {name: result for name, result in counted.items() if result}
+    if not kept:
+        kept = _by_node(ctx, partial(count, keeps_empty=True), _named(ctx, counted)[:1])
+    nodes = dict.fromkeys(left_out) | {name: share.eligible for name, (share, _) in kept.items()}
+    joined: dict[str, B] = {}
+    for name, (share, parts) in kept.items():
+        with _on(ctx, name), ctx.transaction() as conn:
+            shared = fractions(parts, (each for _, each in kept.values()))
+            joined[name] = bulk.join_share(conn, share, nodes, shared)
+            if len(joined) == len(kept):
+                bulk.log(
+                    conn, merge_shares(joined, nodes), "draft", actor=ctx.caller.name, affected=0
+                )
+    return merge_shares(joined, nodes)
+
+
+# Starting and stopping
+
+
+def start(
+    ctx: Context,
+    kind: type[B],
+    id_: UUID,
+    begin: Callable[..., B],
+    *,
+    asked: Mapping[str, object],
+    timeout: str | None = None,
+) -> B:
+    """Start a draft by calling ``begin(conn, actor=, whole=)`` on one node, then on the others.
+
+    That first commit decides: it checks the whole's count and a tenant's limit, and is logged.
+    """
+    act = partial(ctx.acting, f"{kind.thing}.start", id_, asked=asked, timeout=timeout)
+    if not ctx.nodes():
+        with act() as (conn, actor):
+            return begin(conn, actor=actor)
+    action = find(ctx, kind, id_)
+    if action.unread:
+        raise ctx.node_away(*action.unread)
+    first, *others = action.shares
+    with _on(ctx, first), act() as (conn, actor):
+        _check_not_cancelled(action)
+        started = begin(conn, actor=actor, whole=action)
+    waiting = [name for name in others if name in _in_states(action, ["DRAFT"])]
+    # If it was started before, this request only completes it.
+    logged_as = None if action.started_at is None else "resume"
+    return _spread(
+        ctx, action, "start", waiting, partial(bulk.follow, started=started), logged_as=logged_as
+    )
+
+
+def move(
+    ctx: Context,
+    kind: type[B],
+    id_: UUID,
+    verb: bulk.Move,
+    *,
+    asked: Mapping[str, object] | None = None,
+) -> B:
+    """Pause, resume or cancel a bulk action. Resuming also starts the shares that never started."""
+    act = partial(ctx.acting, f"{kind.thing}.{verb}", id_, asked=asked)
+    if not ctx.nodes():
+        with act() as (conn, actor):
+            return bulk.move(conn, kind, id_, verb, actor=actor)
+    action = find(ctx, kind, id_)
+    from_states, values = bulk.TRANSITIONS[verb]
+    is_restart = verb == "resume" and action.started_at is not None
+    names = _in_states(action, [*from_states, "DRAFT"] if is_restart else from_states)
+    with _on(ctx, next(name for name, share in action.shares.items() if share)), act():
+        if verb == "resume":
+            _check_not_cancelled(action)
+        if not (names or action.unread or action.state == values["state"]):
+            raise bulk.not_available(action)
+
+    def change(conn: Connection[Any]) -> bool:
+        is_started = is_restart and bulk.follow(conn, action)
+        return is_started or bulk.move_share(conn, kind, id_, verb)
+
+    return _spread(ctx, action, verb, names, change, logged_as=verb)
+
+
+def _in_states(action: BulkAction, states: Collection[str]) -> list[str]:
+    return [name for name, share in action.shares.items() if share and share.state in states]
+
+
+def _check_not_cancelled(action: BulkAction) -> None:
+    if "CANCELLED" in action.states:
+        rest = (
+            "draft a new one" if action.state == "CANCELLED" else "cancel it again to finish that"
+        )
+        raise ConflictError(f"This {action.thing} was cancelled; {rest}.")
+
+
+def _spread(
+    ctx: Context,
+    action: B,
+    verb: str,
+    names: Sequence[str],
+    change: Callable[[Connection[Any]], bool],
+    *,
+    logged_as: str | None,
+) -> B:
+    """Change the shares on these nodes, with one audit entry. Raise if any share is not reached."""
+    missed, actor = list(action.unread), ctx.caller.name
+    for place, name in enumerate(names):
+        try:
+            with _on(ctx, name), ctx.transaction() as conn:
+                is_changed = change(conn)
+                if is_changed and logged_as:
+                    rest = names[place:]
+                    affected = sum(each.remaining for each in map(action.shares.get, rest) if each)
+                    bulk.log(conn, action, logged_as, actor=actor, affected=affected, nodes=rest)
+            logged_as = None if is_changed else logged_as
+        except DatabaseUnavailableError:
+            missed.append(name)
+    if not missed:
+        return find(ctx, type(action), action.id)
+    message = f"Part of this {action.thing} could not be {_DONE[verb]}. Try again in a moment."
+    if ctx.caller.tenant is None:
+        message = (
+            f"This {action.thing} was not {_DONE[verb]} on node {' and '.join(sorted(missed))},"
+            f" which did not answer. To finish, {verb} it again when the node is back."
+        )
+    for name in [name for name in action.shares if name not in missed][:1]:
+        with suppress(DatabaseUnavailableError), _on(ctx, name):
+            ctx.log_refusal(f"{action.thing}.{verb}", action.id, message)
+    raise PartlyChangedError(message)
+
+
+def advance_discard(ctx: Context, discard: Discard) -> Discard:
+    """Run one batch of a discard on each of its nodes, as a worker would, and return it."""
+
+    def run(_: Connection[Any]) -> None:
+        with ctx.transaction() as conn:
+            if (share := bulk.lock(conn, Discard, discard.id)).state == "RUNNING":
+                bulk.discard_batch(conn, share)
+
+    on_shares(ctx, discard, run)
+    return find(ctx, Discard, discard.id)

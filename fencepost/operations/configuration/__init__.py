@@ -1,0 +1,1 @@
+"""The file of ``apply`` and ``export``."""

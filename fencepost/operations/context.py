@@ -1,0 +1,306 @@
+"""Who is acting, and on which databases: what every use case needs from its interface."""
+
+from __future__ import annotations
+
+import logging
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+from uuid import UUID
+
+from psycopg import Connection
+from psycopg.errors import ObjectInUse
+
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import (
+    ConflictError,
+    ForbiddenError,
+    NodeAwayError,
+    NotFoundError,
+    RateLimitedError,
+    WrongNodeError,
+)
+from fencepost.events import EVERY_TENANT, check_tenant
+from fencepost.publish import Producer
+from fencepost.settings import Settings
+from fencepost.store import edits
+from fencepost.store.audit import log_action, read_replay_wait
+from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, mark_copies
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+NOT_YOUR_TENANT: Final = "Your access is limited to one tenant, and does not include this."
+
+_CONFIGURATION: Final = (
+    "subscription.", "tenant.", "event_type.", "user.", "token.", "configuration.",
+)  # fmt: skip
+_NO_EDITS: Final = frozenset(
+    {"subscription.test", "subscription.try", "subscription.reveal_secret"}
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """Who is acting. The interface has already checked the role.
+
+    Attributes:
+        name: for the audit log, such as ``user dana`` or ``cli root``.
+        tenant: the only one that the caller can see, or None for an operator.
+        is_customer: the caller may do only what the portal offers.
+        scopes: the parts of the API that its token covers, or None for all.
+    """
+
+    name: str
+    tenant: str | None = None
+    is_customer: bool = False
+    scopes: Sequence[str] | None = None
+
+    def own_tenant(self, asked: str | None) -> str | None:
+        """Return the tenant to act for. A bound caller gets its own, and may name no other."""
+        if self.tenant is not None and asked not in (None, self.tenant):
+            if asked != EVERY_TENANT:
+                check_tenant(asked)
+            raise ForbiddenError(NOT_YOUR_TENANT)
+        return self.tenant or asked
+
+
+class Context(ABC):
+    """A caller's access to one database, or to the nodes of a fleet.
+
+    One node is the current one, which ``conn`` and ``transaction`` use. A single database has no
+    nodes, and every method just uses its connection.
+    """
+
+    @property
+    @abstractmethod
+    def caller(self) -> Caller:
+        """Who is acting."""
+
+    @property
+    @abstractmethod
+    def settings(self) -> Settings:
+        """The program's settings."""
+
+    @property
+    @abstractmethod
+    def keyring(self) -> Keyring:
+        """The keys that open payloads and references."""
+
+    @property
+    @abstractmethod
+    def endpoint_keyring(self) -> Keyring:
+        """The keys for endpoint URLs, headers and signing secrets."""
+
+    @abstractmethod
+    def producer(self) -> Producer:
+        """Return a producer with the program's settings."""
+
+    # The current node
+
+    @property
+    @abstractmethod
+    def conn(self) -> Connection[Any]:
+        """The connection to the current node. A bound caller sees only its tenant's rows."""
+
+    @abstractmethod
+    def transaction(self, *, timeout: str | None = None) -> AbstractContextManager[Connection[Any]]:
+        """Yield ``conn``, then commit. ``timeout`` replaces the limit on statements, if any."""
+
+    def release(self) -> None:  # noqa: B027 - only pools need it
+        """Give up the connections before slow work. They are taken again when needed."""
+
+    def refuse_repeat(self, conn: Connection[Any]) -> None:  # noqa: B027 - only HTTP has repeats
+        """Raise if the request that this transaction serves was already carried out."""
+
+    # The fleet
+
+    @property
+    @abstractmethod
+    def fleet(self) -> Fleet:
+        """All nodes. It is false on a single database."""
+
+    @abstractmethod
+    def refresh_fleet(self) -> Fleet:
+        """Read the nodes again, since one may just have joined."""
+
+    @property
+    @abstractmethod
+    def node(self) -> Node | None:
+        """The current node."""
+
+    @property
+    @abstractmethod
+    def missing(self) -> set[str]:
+        """The names of the nodes that did not answer, whose data the result therefore lacks."""
+
+    @property
+    def sees_nodes(self) -> bool:
+        """Whether the caller may be told the names of nodes."""
+        return self.caller.tenant is None
+
+    @abstractmethod
+    def nodes(self, tenant: str | None = None) -> Sequence[Node]:
+        """Return the nodes that may have the caller's rows, or a tenant's, with its home first."""
+
+    @abstractmethod
+    def each(
+        self, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
+    ) -> list[T]:
+        """Return what ``work`` returns on each of ``nodes()`` that answers, in their order.
+
+        It may run on them at the same time, and needs a ``transaction`` for what it writes. Raises
+        NodeAwayError if no node answers.
+        """
+
+    @abstractmethod
+    def on(self, node: Node | None) -> AbstractContextManager[None]:
+        """Make a node the current one for a block. Raises NodeAwayError."""
+
+    @abstractmethod
+    def use(self, node: Node | None) -> None:
+        """Make a node the current one from now on. Raises NodeAwayError."""
+
+    @abstractmethod
+    def lender(self) -> edits.Lend:
+        """Return a function that lends any thread a connection to a node, with all its rows."""
+
+    @abstractmethod
+    def node_away(self, *names: str) -> NodeAwayError:
+        """Return the error that tells the caller that these nodes are needed."""
+
+    @abstractmethod
+    def report_lag(self, outcome: edits.Outcome) -> None:
+        """Tell the caller which nodes lack its edit."""
+
+    def use_owner(self) -> None:
+        """Make the owner the current node. Raises NodeAwayError."""
+        self.use(self.fleet.owner)
+
+    def read_copied(self, work: Callable[[Connection[Any]], T]) -> T:
+        """Read from the configuration, of which every node has a copy."""
+        return work(self.conn)
+
+    def note_homes(self, homes: Mapping[str | None, Node | None]) -> None:  # noqa: B027 - optional
+        """Remember which node took each tenant's events. None forgets it."""
+
+    def locate(self, has_it: Callable[[Connection[Any]], object]) -> Node | None:
+        """Return the first node where ``has_it`` is true and raises no NotFoundError, or None.
+
+        Raises NodeAwayError if a node that is away may have it.
+        """
+
+        def look(conn: Connection[Any]) -> Node | None:
+            with suppress(NotFoundError):
+                return self.node if has_it(conn) else None
+            return None
+
+        if not self.nodes():
+            return None
+        before = set(self.missing)
+        found = next(filter(None, self.each(look)), None)
+        if found is not None:
+            self.missing.intersection_update(before)
+        elif self.missing:
+            raise self.node_away(*sorted(self.missing))
+        return found
+
+    # Changes
+
+    @contextmanager
+    def acting(
+        self,
+        action: str,
+        target: UUID | str | None = None,
+        *,
+        asked: Mapping[str, object] | None = None,
+        timeout: str | None = None,
+    ) -> Iterator[tuple[Connection[Any], str]]:
+        """Yield a connection in a transaction, and the caller's name.
+
+        The store logs successful actions itself. A ``ConflictError`` is logged here, in a separate
+        transaction, and re-raised. ``asked`` is logged with it, so it must not contain secrets.
+
+        In a fleet, an edit of the configuration runs on the owner, and is then put in force on the
+        other nodes.
+        """
+        caller = self.caller
+        is_copied = is_edit(action) and bool(self.fleet)
+        if is_copied:
+            self.use_owner()
+        try:
+            with self.transaction(timeout=timeout) as conn:
+                self.refuse_repeat(conn)
+                try:
+                    yield conn, caller.name
+                except ObjectInUse as in_use:  # by rows that a bound caller cannot see
+                    raise ConflictError(str(in_use.diag.message_primary)) from in_use
+                if caller.tenant is not None and action in {"delivery.replay", "replay.start"}:
+                    _limit_replays(conn, caller.tenant, self.settings.tenant_replays_per_hour)
+                subjects = edits.list_own(conn) if is_copied else []
+        except WrongNodeError:
+            raise  # the caller follows it
+        except ConflictError as error:
+            self.log_refusal(action, target, str(error), asked)
+            raise
+        if is_copied:  # an edit that changed nothing may repeat one that a node still lacks
+            self.report_lag(self.put_in_force(subjects or [str(target)]))
+
+    def log_refusal(
+        self,
+        action: str,
+        target: UUID | str | None,
+        why: str,
+        asked: Mapping[str, object] | None = None,
+    ) -> None:
+        """Record in the audit log that an action was refused."""
+        with self.transaction() as conn:
+            log_action(
+                conn,
+                actor=self.caller.name,
+                action=action,
+                target="-" if target is None else str(target),
+                params={**(asked or {}), "refused": why},
+                affected=0,
+                outcome="refused",
+            )
+
+    def put_in_force(self, subjects: Sequence[str] = ()) -> edits.Outcome:
+        """Put all committed edits in force on the other nodes. This never fails.
+
+        The outcome is about the edits of ``subjects``, or without any about all that a node lacks.
+        """
+        fleet = self.fleet
+        if not (others := [node.name for node in fleet.nodes[1:]]):
+            return edits.Outcome()
+        lend = self.lender()
+        try:
+            with lend(fleet.owner) as owner:
+                mark = mark_copies(owner) or 0
+                owner.commit()
+        except Exception as error:  # noqa: BLE001 - the edit is committed, and must be answered
+            log.warning("copies.not_marked error=%r", " ".join(str(error).split()))
+            return edits.Outcome(others, others)
+        return edits.put_in_force(fleet, lend, mark=mark, subjects=subjects, seconds=COPY_SECONDS)
+
+
+def is_edit(action: str) -> bool:
+    """Return whether an action changes the configuration, which the nodes of a fleet copy."""
+    return action.startswith(_CONFIGURATION) and action not in _NO_EDITS
+
+
+def _limit_replays(conn: Connection[Any], tenant: str, most: int) -> None:
+    """Refuse the replay that this transaction has logged, if it is one too many."""
+    if not most:
+        raise ForbiddenError("Replays are turned off.")
+    if (wait := read_replay_wait(conn, tenant, most)) is not None:
+        seconds = max(1, math.ceil(wait.total_seconds()))
+        raise RateLimitedError(
+            f"You have reached the limit on replays ({most:,} per hour)."
+            f" Try again in {math.ceil(seconds / 60)} min.",
+            retry_after=seconds,
+        )

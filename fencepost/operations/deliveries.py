@@ -1,0 +1,118 @@
+"""Finding deliveries and events on any node, and acting on single ones."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from itertools import chain
+from typing import Any
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.deliveries.filters import LONGEST_TEXT, DeliveryFilter, Page, Position
+from fencepost.deliveries.merging import merge_pages
+from fencepost.deliveries.models import Delivery
+from fencepost.errors import ConflictError
+from fencepost.events import check_tenant
+from fencepost.operations.context import Context
+from fencepost.store import deliveries
+from fencepost.store.events import get_event, hash_ref
+from fencepost.store.fleet import Node
+from fencepost.text import check_line
+
+
+def locate(ctx: Context, id_: UUID) -> UUID:
+    """Make a delivery's node the current one, and return its id. Raises NodeAwayError."""
+    ctx.use(ctx.locate(lambda conn: deliveries.get_delivery(conn, id_)))
+    return id_
+
+
+def locate_event(ctx: Context, id_: UUID) -> UUID:
+    """Make an event's node the current one, and return its id. Raises NodeAwayError."""
+    ctx.use(ctx.locate(lambda conn: get_event(conn, id_)))
+    return id_
+
+
+def replay(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
+    """Send a waiting delivery now, or a finished one again with a new set of attempts."""
+    with ctx.acting("delivery.replay", locate(ctx, id_), asked={"reason": reason}) as (conn, actor):
+        if ctx.caller.is_customer and deliveries.get_delivery(conn, id_).discarded_at:
+            raise ConflictError(f"Delivery {id_} was discarded, so it cannot be sent again.")
+        return deliveries.replay_delivery(conn, id_, actor=actor, reason=reason)
+
+
+def discard(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
+    """Stop trying to send a delivery. Bulk replays skip it from then on."""
+    asked = {"reason": reason}
+    with ctx.acting("delivery.discard", locate(ctx, id_), asked=asked) as (conn, actor):
+        return deliveries.discard_delivery(conn, id_, actor=actor, reason=reason)
+
+
+def nodes_for(ctx: Context, scope: DeliveryFilter) -> Sequence[Node]:
+    """Return the nodes that may have deliveries that match."""
+    return ctx.nodes(scope.tenant[0] if len(scope.tenant) == 1 else None)
+
+
+def for_caller(ctx: Context, scope: DeliveryFilter) -> DeliveryFilter:
+    """Add every node's hashes of the reference ``q``, and whether the caller is bound."""
+    scope = replace(scope, is_bound=ctx.caller.tenant is not None)
+    if (text := scope.q) is None:
+        return scope
+    hashes = ctx.each(lambda conn: hash_ref(conn, ctx.keyring, text), nodes_for(ctx, scope))
+    return replace(scope, ref_hash=tuple(sorted(set().union(*hashes))))
+
+
+def list_page(
+    ctx: Context,
+    scope: DeliveryFilter,
+    *,
+    limit: int,
+    after: Position | None = None,
+    before: Position | None = None,
+    is_from_end: bool = False,
+    is_oldest_first: bool = False,
+    replica: Callable[[], Connection[Any]] | None = None,
+) -> Page[Delivery]:
+    """Return a page of the deliveries of all nodes. See ``store.deliveries.list_deliveries``."""
+    pages = ctx.each(
+        lambda conn: deliveries.list_deliveries(
+            replica() if replica else conn,
+            scope,
+            limit=limit,
+            after=after,
+            before=before,
+            is_from_end=is_from_end,
+            is_oldest_first=is_oldest_first,
+        ),
+        nodes_for(ctx, scope),
+    )
+    return merge_pages(
+        pages,
+        scope.position_of,
+        limit=limit,
+        is_backwards=before is not None or is_from_end,
+        is_oldest_first=is_oldest_first,
+    )
+
+
+def refresh(
+    ctx: Context, scope: DeliveryFilter, ids: Sequence[UUID]
+) -> list[tuple[Delivery, bool]]:
+    """Reload deliveries from all nodes, in order, each with whether it still matches."""
+    found = ctx.each(
+        lambda conn: deliveries.refresh_deliveries(conn, scope, ids), nodes_for(ctx, scope)
+    )
+    latest = {pair[0].id: pair for pair in sorted(chain(*found), key=lambda pair: pair[0].seq)}
+    return [latest[id_] for id_ in ids if id_ in latest]
+
+
+def search(ctx: Context, text: str, *, tenant: str | None = None) -> deliveries.Results:
+    """Search all nodes by reference, or by id, idempotency key, tenant or name, or a prefix."""
+    text = check_line(text, field="q", longest=LONGEST_TEXT)
+    tenant = None if tenant is None else check_tenant(tenant)
+    results = ctx.each(
+        lambda conn: deliveries.find(conn, text, keyring=ctx.keyring, tenant=tenant),
+        ctx.nodes(tenant),
+    )
+    return deliveries.merge_results(results)

@@ -1,0 +1,74 @@
+"""Decrypting payloads and transformed bodies for people. Every access is audited."""
+
+from __future__ import annotations
+
+from uuid import UUID
+
+from fencepost.errors import (
+    ConflictError,
+    ForbiddenError,
+    KeyUnavailableError,
+    NotFoundError,
+    UndecryptableError,
+)
+from fencepost.expressions.sandbox import Body
+from fencepost.operations.context import Context
+from fencepost.store import bodies
+from fencepost.store.audit import log_action
+from fencepost.store.deliveries import get_delivery, list_of_event
+from fencepost.store.events import read_payload
+from fencepost.store.timelines import Revealed, reveal_payload
+
+
+def reveal(ctx: Context, delivery_id: UUID) -> Revealed:
+    """Decrypt a delivery's payload. The access is audited even if decryption fails.
+
+    Raises NotFoundError if the delivery or payload is gone, ConflictError if decryption fails.
+    """
+    with ctx.acting("payload.reveal", delivery_id) as (conn, actor):
+        try:
+            return reveal_payload(conn, ctx.keyring, delivery_id, actor=actor)
+        except (KeyUnavailableError, UndecryptableError) as error:
+            raise ConflictError(
+                f"The payload cannot be decrypted: {why_sealed(ctx, error)}."
+            ) from error
+
+
+def reveal_event(ctx: Context, event_id: UUID) -> bytes:
+    """Decrypt an event's payload. It needs the same rights as ``reveal``, and is audited alike."""
+    if ctx.caller.scopes is not None and "deliveries" not in ctx.caller.scopes:
+        raise ForbiddenError("To reveal a payload, the token needs the scope deliveries too.")
+    with ctx.acting("payload.reveal", event_id) as (conn, actor):
+        if ctx.caller.tenant is not None and not list_of_event(conn, event_id, limit=1):
+            raise NotFoundError(f"Event {event_id} has no delivery.")
+        try:
+            payload = read_payload(conn, ctx.keyring, event_id)
+        except (KeyUnavailableError, UndecryptableError) as error:
+            raise ConflictError(
+                f"The payload cannot be decrypted: {why_sealed(ctx, error)}."
+            ) from error
+        params = {"event_id": str(event_id), "bytes": len(payload)}
+        log_action(conn, actor=actor, action="payload.reveal", target=str(event_id), params=params)
+    return payload
+
+
+def reveal_body(ctx: Context, delivery_id: UUID) -> Body:
+    """Decrypt a delivery's transformed body. It is audited and raises like ``reveal``."""
+    with ctx.acting("body.reveal", delivery_id) as (conn, actor):
+        delivery = get_delivery(conn, delivery_id)
+        try:
+            body = bodies.read_body(conn, ctx.keyring, delivery_id)
+        except (KeyUnavailableError, UndecryptableError) as error:
+            raise ConflictError(
+                f"The body cannot be decrypted: {why_sealed(ctx, error)}."
+            ) from error
+        if body is None:
+            raise NotFoundError(f"Delivery {delivery_id} has no transformed body.")
+        params = {"event_id": str(delivery.event_id), "bytes": len(body.data)}
+        log_action(conn, actor=actor, action="body.reveal", target=str(delivery_id), params=params)
+    return body
+
+
+def why_sealed(ctx: Context, error: Exception) -> str:
+    """Say why something cannot be decrypted. Tenants are not told the names of keys."""
+    return str(error) if ctx.caller.tenant is None else "there is a problem on our side"

@@ -1,0 +1,92 @@
+"""Publishing on the node of a fleet where a tenant lives, also while it moves."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping
+from typing import Final, TypeVar
+
+from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
+from fencepost.operations.context import Context
+from fencepost.store import edits
+from fencepost.store.fleet import STALE_COPY, Node, is_from_stale_copy, read_homes
+
+T = TypeVar("T")
+Homes = Mapping[str | None, Node | None]
+"""The node of each tenant. Events without one go to the owner. A single database has no node."""
+
+MOVE_SECONDS: Final = 5.0
+_POLL_SECONDS: Final = 0.05
+
+
+class TenantMovingError(DatabaseUnavailableError):
+    """No node took a tenant's events in time."""
+
+
+class NodeBehindError(DatabaseUnavailableError):
+    """A tenant's node lacks the tenant, or the subscription that a request names."""
+
+
+def at_homes(ctx: Context, tenants: Collection[str | None], publish: Callable[[Homes], T]) -> T:
+    """Call ``publish`` with the tenants' nodes, and again while it raises WrongNodeError."""
+    until, homes = time.monotonic() + MOVE_SECONDS, _find_homes(ctx, tenants)
+    while True:
+        try:
+            result = publish(homes)
+        except WrongNodeError as error:
+            ctx.note_homes(dict.fromkeys(tenants))
+            named = _find_node(ctx, error.node)
+            if named is None or time.monotonic() > until:
+                raise _not_taken(ctx, error) from error
+            ctx.release()  # do not hold a connection while waiting
+            threading.Event().wait(_POLL_SECONDS)
+            # The refusal is newer than any list, but does not say which tenant it is about.
+            homes = (
+                dict.fromkeys(tenants, named) if len(tenants) == 1 else _find_homes(ctx, tenants)
+            )
+        except Exception as error:
+            if isinstance(error, NotFoundError) or getattr(error, "field", None) == "subscription":
+                _require_subscriptions(ctx, homes)
+            raise
+        else:
+            ctx.note_homes(homes)
+            return result
+
+
+def _not_taken(ctx: Context, refusal: WrongNodeError) -> DatabaseUnavailableError:
+    message = "Events cannot be accepted right now. Try again shortly."
+    if is_from_stale_copy(refusal):
+        return NodeBehindError(STALE_COPY if ctx.sees_nodes else message)
+    return TenantMovingError(str(refusal) if ctx.sees_nodes else message)
+
+
+def _require_subscriptions(ctx: Context, homes: Homes) -> None:
+    """Raise NodeBehindError if a node may just not have a new subscription yet."""
+    ctx.release()
+    for tenant, node in homes.items():
+        if node is not None and not node.is_owner:
+            with ctx.on(node), ctx.lender()(node) as conn:
+                if edits.are_events_held(conn, tenant):
+                    raise NodeBehindError("A recent change is still on its way. Try again shortly.")
+
+
+def _find_homes(ctx: Context, tenants: Collection[str | None]) -> Homes:
+    if not ctx.fleet:
+        return dict.fromkeys(tenants)
+    if ctx.caller.tenant is not None:  # its view of the table has no nodes
+        return dict.fromkeys(tenants, ctx.nodes()[0])
+    homes: dict[str | None, Node | None] = dict.fromkeys(tenants, ctx.fleet.owner)
+    if named := list(filter(None, tenants)):
+        for tenant, name in ctx.read_copied(lambda conn: read_homes(conn, named)).items():
+            homes[tenant] = _find_node(ctx, name)
+            if homes[tenant] is None:
+                raise ctx.node_away(name)
+        if len({*homes.values(), ctx.node}) > 1:
+            ctx.release()  # do not hold a connection while using another node's
+    return homes
+
+
+def _find_node(ctx: Context, name: str) -> Node | None:
+    known = ctx.fleet if any(node.name == name for node in ctx.fleet) else ctx.refresh_fleet()
+    return next((node for node in known if node.name == name), None)

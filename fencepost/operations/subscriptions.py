@@ -1,0 +1,303 @@
+"""Adding, changing, testing and trying subscriptions, and what a customer may do of that."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import asdict
+from datetime import timedelta
+from typing import Any, Final, Literal, NamedTuple
+from uuid import UUID
+
+from psycopg import OperationalError
+
+from fencepost.deliveries.models import Subscription
+from fencepost.errors import (
+    ConflictError,
+    DatabaseUnavailableError,
+    ForbiddenError,
+    InvalidInputError,
+    RateLimitedError,
+)
+from fencepost.events import check_globs
+from fencepost.operations.context import Context
+from fencepost.operations.publishing import Homes, at_homes
+from fencepost.store import bodies, subscriptions
+from fencepost.store.audit import log_action
+from fencepost.store.publishing import publish_test
+from fencepost.store.workers import has_workers_without_gate
+from fencepost.subscriptions import signing
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.options import newer_options
+from fencepost.subscriptions.spec import (
+    MOST_EVENT_TYPES,
+    SubscriptionChange,
+    SubscriptionSpec,
+    Terms,
+    check_expressions,
+    read_change,
+    read_expression,
+    read_spec,
+    read_tenant,
+)
+
+TESTS_PER_MINUTE: Final = 30
+LONGEST_CUSTOMER_OVERLAP: Final = timedelta(days=1)
+CUSTOMER_FIELDS: Final = frozenset(
+    {
+        "name", "tenant", "url", "event_types", "signature_scheme", "filter", "transform",
+        "deadline_seconds", "user_agent", "headers", "success_statuses", "success_text",
+        "failure_text", "oauth2", "client_certificate",
+    }
+)  # fmt: skip
+
+Review = Callable[[Terms, Subscription | None], object]
+"""Sees the new terms, and the subscription as it was, before they are saved. It may raise."""
+
+
+class DuplicateError(ConflictError):
+    """The tenant has a subscription with this name and URL."""
+
+    def __init__(self, existing: Subscription) -> None:
+        super().__init__("You already have this endpoint. To add it again, give it another name.")
+        self.existing = existing
+
+
+class Added(NamedTuple):
+    """A subscription with its secret or public key, which is None if it existed already."""
+
+    subscription: Subscription
+    secret: str | None
+
+
+def add(
+    ctx: Context,
+    fields: Mapping[str, Any],
+    *,
+    if_exists: Literal["add", "keep", "refuse"] = "refuse",
+    review: Review | None = None,
+) -> Added:
+    """Validate and add a subscription.
+
+    ``if_exists`` applies when the tenant has one with this name and URL. A customer never gets two.
+    """
+    _check_customer(ctx, {name: value for name, value in fields.items() if value is not None})
+    tenant = ctx.caller.own_tenant(fields.get("tenant"))
+    spec = read_spec({**fields, "tenant": tenant}, endpoint_rules(ctx))
+    with ctx.acting("subscription.add") as (conn, _):
+        is_checked = if_exists != "add" or ctx.caller.is_customer
+        if is_checked and (found := subscriptions.find_duplicate(conn, ctx.endpoint_keyring, spec)):
+            if if_exists == "keep":
+                return Added(found, None)
+            raise DuplicateError(found)
+        if review:
+            review(spec.terms, None)
+        return insert(ctx, spec)
+
+
+def update(
+    ctx: Context,
+    id_: UUID,
+    fields: Mapping[str, Any],
+    *,
+    merge: Callable[[dict[str, Any], Subscription], dict[str, Any]] | None = None,
+    review: Review | None = None,
+) -> Subscription:
+    """Validate and save the given fields. ``merge`` completes them from the locked subscription."""
+    _check_customer(ctx, fields)
+    ctx.release()  # checking an expression can take seconds
+    checked = check_expressions(fields)
+    with ctx.acting("subscription.update", id_) as (conn, _):
+        old = subscriptions.lock_subscription(conn, id_)
+        change = read_change(merge(checked, old) if merge else checked, old, endpoint_rules(ctx))
+        if review:
+            review(change.terms, old)
+        return save(ctx, old, change)
+
+
+def insert(ctx: Context, spec: SubscriptionSpec) -> Added:
+    """Add a validated subscription, inside ``acting``."""
+    if ctx.caller.tenant is not None:
+        subscriptions.lock_allowance(ctx.conn, ctx.caller.tenant)
+    if why := why_full(ctx):
+        raise ConflictError(why)
+    added, secret = subscriptions.add_subscription(
+        ctx.conn, ctx.endpoint_keyring, spec, actor=ctx.caller.name
+    )
+    _check_workers(ctx, added, None)
+    return Added(added, secret)
+
+
+def save(ctx: Context, old: Subscription, change: SubscriptionChange) -> Subscription:
+    """Apply a validated change, inside ``acting``."""
+    if ctx.caller.tenant is not None and change.endpoint is not None:
+        _refuse_redirect(ctx, old.id)
+    new = subscriptions.update_subscription(
+        ctx.conn, ctx.endpoint_keyring, old.id, change, actor=ctx.caller.name
+    )
+    _check_workers(ctx, new, old)
+    return new
+
+
+def endpoint_rules(ctx: Context) -> EndpointRules:
+    """Return the rules for URLs, with refusals worded for the caller."""
+    return ctx.settings.endpoint_rules.for_actor(ctx.caller.tenant)
+
+
+def why_full(ctx: Context) -> str | None:
+    """Return why the caller cannot add another endpoint, if that is so."""
+    most, tenant = ctx.settings.tenant_max_endpoints, ctx.caller.tenant
+    if tenant is None or subscriptions.count_endpoints(ctx.conn, tenant) < most:
+        return None
+    if not most:
+        return "To add an endpoint, contact support."
+    return f"You have reached your endpoint limit of {most}. Remove one, or contact support."
+
+
+def host_of(url: str) -> str:
+    """Return the host of a URL that may yet turn out to be invalid."""
+    host = re.search(r"://([a-z0-9._-]{1,110})", url.lower())
+    return host[1] if host else "endpoint"
+
+
+def default_name(ctx: Context, url: str, *, of: UUID | None = None) -> str:
+    """Name a tenant's endpoint after its host, with a number if that name has another URL."""
+    name, numbers = host_of(url), itertools.count(2)
+    while True:
+        others = set(subscriptions.list_named(ctx.conn, name, ctx.caller.tenant)) - {of}
+        urls = subscriptions.open_urls(ctx.conn, ctx.endpoint_keyring, others).values()
+        if not others or (of is None and url in urls):  # adding that is refused as a duplicate
+            return name
+        name = f"{host_of(url)} ({next(numbers)})"
+
+
+def _check_customer(ctx: Context, fields: Mapping[str, Any]) -> None:
+    if not ctx.caller.is_customer:
+        return
+    for name in fields:
+        if name not in CUSTOMER_FIELDS:
+            raise ForbiddenError(
+                f"Customers cannot set {name!r}; leave it out, or contact support."
+            )
+    if fields.get("signature_scheme") not in (None, *signing.STANDARD_SCHEMES):
+        raise ForbiddenError(f"Customers sign with {' or '.join(signing.STANDARD_SCHEMES)}.")
+
+
+def _refuse_redirect(ctx: Context, id_: UUID) -> None:
+    """Keep a tenant from redirecting what was queued before the subscription became its own.
+
+    A trigger does this on a single database. Raises ConflictError or NodeAwayError.
+    """
+    for node in ctx.fleet:
+        with ctx.on(node), ctx.lender()(node) as conn:
+            if not subscriptions.check_redirect(conn, id_):
+                return
+
+
+def _check_workers(ctx: Context, new: Subscription, old: Subscription | None) -> None:
+    """Refuse an option that 0.3.0 lacks while one of its workers runs, on any node.
+
+    Later workers skip a subscription that needs a newer one. A node that is away stops its old
+    workers itself, when the subscription arrives.
+    """
+    options = newer_options(asdict(new)).keys() - (newer_options(asdict(old)) if old else ())
+    if not options:
+        return
+    is_blocked = has_workers_without_gate(ctx.conn)
+    for node in ctx.fleet.nodes[1:]:
+        with suppress(DatabaseUnavailableError, OperationalError), ctx.lender()(node) as conn:
+            is_blocked = is_blocked or has_workers_without_gate(conn)
+    if is_blocked:
+        why = (
+            "is not available yet; try again later"
+            if ctx.caller.tenant is not None
+            else "cannot be used while a worker of 0.3.0 runs, which does not know it; upgrade or"
+            " stop the workers that `fencepost doctor` names"
+        )
+        raise InvalidInputError(min(options).partition(".")[0], f"{min(options)} {why}")
+
+
+def rotate_secret(
+    ctx: Context, id_: UUID, overlap: timedelta = signing.OVERLAP
+) -> tuple[Subscription, str]:
+    """Create a signing secret, and return it. The old one stays valid for ``overlap``."""
+    if ctx.caller.is_customer and overlap > LONGEST_CUSTOMER_OVERLAP:
+        longest = LONGEST_CUSTOMER_OVERLAP.total_seconds()
+        raise ForbiddenError(f"An old secret can stay valid for {longest:.0f} s at most.")
+    with ctx.acting("subscription.rotate_secret", id_) as (conn, actor):
+        return subscriptions.rotate_secret(
+            conn, ctx.endpoint_keyring, id_, overlap=overlap, actor=actor
+        )
+
+
+def send_test(ctx: Context, id_: UUID, event_type: str | None = None) -> UUID:
+    """Publish a test event, and return its id. The tenant's node counts how many it sends."""
+
+    def send(homes: Homes) -> UUID:
+        with ctx.on(homes[tenant]), ctx.acting("subscription.test", id_) as (conn, actor):
+            if ctx.caller.tenant is not None:
+                subscriptions.lock_allowance(conn, ctx.caller.tenant)
+                if subscriptions.count_tests(conn, ctx.caller.tenant) >= TESTS_PER_MINUTE:
+                    why = f"You can send {TESTS_PER_MINUTE} tests a minute. Wait, then try again."
+                    raise RateLimitedError(why, retry_after=60)
+            return publish_test(
+                conn, id_, producer=ctx.producer(), actor=actor, event_type=event_type
+            )
+
+    tenant = subscriptions.get_subscription(ctx.conn, id_).tenant if ctx.fleet else None
+    return at_homes(ctx, [tenant], send)
+
+
+def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Trial]:
+    """Validate the fields of a ``shapes.TrialRequest`` and try them on past events. It is audited.
+
+    The audit log omits the expressions, which may quote a payload or hold a receiver's key.
+    """
+    if ctx.caller.scopes is not None and "deliveries" not in ctx.caller.scopes:
+        raise ForbiddenError(
+            "A trial reveals payloads, so the token needs the scope deliveries too."
+        )
+    tenant = ctx.caller.own_tenant(read_tenant(fields.get("tenant")))
+    types = fields.get("event_types") or ["*"]
+    event_types = check_globs(types, field="event_types", most=MOST_EVENT_TYPES)
+    ctx.release()  # expressions can take seconds
+    terms = Terms(
+        name="",
+        tenant=tenant,
+        event_types=event_types,
+        filter=read_expression("filter", fields.get("filter")),
+        transform=read_expression("transform", fields.get("transform")),
+    )
+    trials = run_trials(ctx, terms, min(fields.get("limit", bodies.TRIED), bodies.MOST_TRIED))
+    with ctx.acting("subscription.try") as (conn, actor):
+        log_action(
+            conn,
+            actor=actor,
+            action="subscription.try",
+            target=tenant or "-",
+            params={"event_ids": [str(trial.event_id) for trial in trials]},
+            affected=0,
+        )
+    return trials
+
+
+def run_trials(ctx: Context, terms: Terms, limit: int = bodies.TRIED) -> list[bodies.Trial]:
+    """Try expressions on the newest events that they would get. The results reveal payloads."""
+    found = ctx.each(
+        lambda conn: bodies.read_samples(
+            conn, ctx.keyring, event_types=terms.event_types, tenant=terms.tenant, limit=limit
+        ),
+        ctx.nodes(terms.tenant),
+    )
+    ctx.release()
+    by_id = {
+        one.event_id if isinstance(one, bodies.Trial) else one.id: one
+        for samples in found
+        for one in samples
+    }
+    newest = [by_id[id_] for id_ in sorted(by_id, reverse=True)[:limit]]
+    return bodies.try_samples(
+        newest, filter=terms.filter, transform=terms.transform, owner=terms.tenant or ""
+    )

@@ -1,0 +1,91 @@
+"""Creating, removing and reading tenants, whose data may be on several nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from psycopg import Connection
+
+from fencepost.deliveries.models import Tenant, TenantActivity
+from fencepost.errors import NodeAwayError, NotFoundError
+from fencepost.events import EVERY_TENANT
+from fencepost.operations.context import Context
+from fencepost.operations.figures import Reads
+from fencepost.store import tenants
+from fencepost.store.each import latest
+from fencepost.store.fleet import read_homes
+
+
+def create(
+    ctx: Context, id_: str, limits: Mapping[str, object], *, node: str | None = None
+) -> Tenant:
+    """Create a tenant, or set the given limits if it exists.
+
+    Raises ConflictError for a removed one while its nodes still look for events to erase.
+    """
+    if node is not None and not ctx.fleet:
+        ctx.refresh_fleet()  # it may have begun only just now
+    asked = {**limits, **({"node": node} if node else {})}
+    with ctx.acting("tenant.create", id_, asked=asked) as (conn, actor):
+        with suppress(NotFoundError):
+            if ctx.fleet and tenants.get_tenant(conn, id_).removed_at:
+                for each in ctx.nodes(id_):
+                    with ctx.on(each):
+                        tenants.check_scanned(ctx.conn, id_)
+        return tenants.create_tenant(conn, id_, limits, node=node, actor=actor)
+
+
+def remove(ctx: Context, id_: str, *, batches: int = 1) -> Tenant:
+    """Remove a tenant, and erase this many batches of its data. Workers erase the rest."""
+    with ctx.acting("tenant.remove", id_) as (conn, actor):
+        removed = tenants.remove_tenant(conn, id_, actor=actor)
+
+    def erase(_: Connection[Any]) -> int:
+        with ctx.transaction() as conn:
+            return tenants.erase_batch(conn, id_)
+
+    with suppress(NodeAwayError):
+        for _ in range(batches):
+            if not any(ctx.each(erase)):
+                break
+        return read(ctx, id_)
+    return replace(removed, erased_at=None)
+
+
+def read(ctx: Context, id_: str) -> Tenant:
+    """Return a tenant. See ``with_erasure``."""
+    return with_erasure(ctx, tenants.get_tenant(ctx.conn, id_))
+
+
+def with_erasure(ctx: Context, tenant: Tenant) -> Tenant:
+    """Return a removed tenant as erased only once each of its nodes has erased its part."""
+    if not (tenant.erased_at and ctx.fleet):
+        return tenant
+
+    def read_copy(conn: Connection[Any]) -> Tenant:
+        with suppress(NotFoundError):
+            return tenants.get_tenant(conn, tenant.id)
+        return tenant
+
+    nodes, times = ctx.nodes(tenant.id), []
+    with suppress(NodeAwayError):
+        times = [each.erased_at for each in ctx.each(read_copy, nodes)]
+    is_done = all(times) and len(times) == len(nodes)
+    return replace(tenant, erased_at=latest(times) if is_done else None)
+
+
+def read_activity(ctx: Context, tenant: Tenant) -> TenantActivity:
+    """Return how a tenant's endpoints and any removal are doing."""
+    return Reads(ctx, tenant.id).add(tenants.read_activity, tenant)()
+
+
+def find_away(ctx: Context, ids: Collection[str | None]) -> Mapping[str | None, str]:
+    """Return the node of each of these tenants whose figures could not be read."""
+    if not ctx.missing or not ctx.sees_nodes:
+        return {}
+    named = [id_ for id_ in ids if id_ and id_ != EVERY_TENANT]
+    homes = dict.fromkeys(named, ctx.fleet.owner.name) | read_homes(ctx.conn, named)
+    return {id_: name for id_, name in homes.items() if name in ctx.missing}
