@@ -7,7 +7,6 @@ from functools import partial
 from typing import Any, TypeVar
 
 from flask import Response, g, request, url_for
-from werkzeug.exceptions import TooManyRequests
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
@@ -20,7 +19,7 @@ from fencepost.dashboard.names import names_of, read_id
 from fencepost.dashboard.runtime import is_portal, word
 from fencepost.deliveries.filters import DeliveryFilter, ids
 from fencepost.deliveries.models import BulkAction
-from fencepost.errors import ConflictError, InvalidInputError
+from fencepost.errors import ConflictError, InvalidInputError, RateLimitedError
 from fencepost.store import bulk
 from fencepost.store.lists import read_clock
 
@@ -103,8 +102,8 @@ def start(
         )
     except InvalidInputError as error:
         return show(action, faults={error.field: str(error)}, status=422)
-    except TooManyRequests as error:
-        response = show(action, faults={"limit": str(error.description)}, status=429)
+    except RateLimitedError as error:
+        response = show(action, faults={"limit": str(error)}, status=429)
         response.headers["Retry-After"] = str(error.retry_after)
         return response
     except ConflictError:

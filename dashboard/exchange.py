@@ -9,11 +9,11 @@ import json
 import re
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from fencepost import __version__, events
 from fencepost.dashboard.database import connection
 from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.models import Delivery, Event, Subscription, TrailRow
@@ -22,7 +22,7 @@ from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.store.bodies import read_body
 from fencepost.store.timelines import Response
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.request import event_headers
+from fencepost.subscriptions.request import request_headers
 from fencepost.subscriptions.spec import MASK
 from fencepost.text import keep_lines, one_line
 
@@ -126,10 +126,7 @@ def read_exchange(
         after=after,
         steps=tuple(_steps(detail)),
         ip=str(detail["ip"]) if detail.get("ip") else None,
-        headers=(
-            *_body_headers(delivery, event),
-            *_headers(sent, number, delivery, event, subscription),
-        ),
+        headers=tuple(_headers(sent, number, delivery, event, subscription)),
         response=response,
         body=read_content(response.body, encoding_of(response)) if response else None,
     )
@@ -151,42 +148,34 @@ def _steps(detail: Mapping[str, object]) -> Iterator[Step]:
             yield Step(name, label, ms)
 
 
-def _body_headers(delivery: Delivery, event: Event) -> Iterator[tuple[str, str]]:
-    try:
-        transformed = read_body(connection(), runtime().keyring, delivery.id)
-    except (KeyUnavailableError, UndecryptableError):
-        return
-    yield "Content-Type", (transformed or event).content_type
-    yield "Content-Length", str(len(transformed.data) if transformed else event.payload_bytes)
-
-
-def _user_agent(subscription: Subscription) -> tuple[str, str]:
-    return "User-Agent", subscription.user_agent or f"Fencepost/{__version__}"
-
-
 def _headers(
     sent: TrailRow, number: int, delivery: Delivery, event: Event, subscription: Subscription
 ) -> Iterator[tuple[str, str]]:
-    """Reconstruct the request headers, masking signatures and custom values."""
-    yield _user_agent(subscription)
-    yield "webhook-id", str(event.id)
-    yield "webhook-timestamp", str(int(sent.created_at.timestamp()))
-    yield signing.header_name(subscription.signature_scheme, subscription.signature_header), MASK
-    yield "Fencepost-Delivery", str(delivery.id)
-    yield "Fencepost-Attempt", str(number)
-    yield "Fencepost-Token", MASK if sent.fencing_token is None else str(sent.fencing_token)
-    yield from _event_headers(delivery, event.tenant)
-    if event.traceparent and events.HEADER not in map(str.lower, subscription.header_names):
-        yield events.HEADER, events.child_traceparent(event.traceparent, delivery.id, number)
-    for name in subscription.header_names:
-        yield name, MASK
-    if subscription.oauth2:
-        yield "Authorization", f"Bearer {MASK}"
+    """Rebuild a request's headers from the subscription as it is now, with secrets masked."""
+    signature = signing.header_name(subscription.signature_scheme, subscription.signature_header)
+    _, *others = request_headers(
+        subscription,
+        content_type=event.content_type,
+        event_id=str(event.id),
+        event_type=delivery.event_type,
+        delivery_id=delivery.id,
+        attempt=number,
+        token=MASK if sent.fencing_token is None else sent.fencing_token,
+        signed=(int(sent.created_at.timestamp()), (signature, MASK)),
+        tenant=None if delivery.tenant else event.tenant,  # one to "*" has no tenant of its own
+        traceparent=event.traceparent,
+        custom=_masked(subscription, MASK),
+    )
+    with suppress(KeyUnavailableError, UndecryptableError):
+        transformed = read_body(connection(), runtime().keyring, delivery.id)
+        yield "Content-Type", (transformed or event).content_type
+        yield "Content-Length", str(len(transformed.data) if transformed else event.payload_bytes)
+    yield from others
 
 
-def _event_headers(delivery: Delivery, tenant: str | None) -> tuple[tuple[str, str], ...]:
-    """A delivery of a tenant's event has no tenant if it is to a subscription for ``*``."""
-    return event_headers(delivery.event_type, None if delivery.tenant else tenant)
+def _masked(subscription: Subscription, mask: str) -> list[tuple[str, str]]:
+    bearer = [("Authorization", f"Bearer {mask}")] if subscription.oauth2 else []
+    return [*((name, mask) for name in subscription.header_names), *bearer]
 
 
 def headers_to_copy(
@@ -196,15 +185,19 @@ def headers_to_copy(
 
     ``tenant`` is the event's.
     """
-    return [
-        ("Content-Type", content_type),
-        _user_agent(subscription),
-        ("Fencepost-Delivery", str(delivery.id)),
-        ("Fencepost-Attempt", str(delivery.attempt_count + 1)),
-        *_event_headers(delivery, tenant),
-        *((name, "***") for name in subscription.header_names),
-        *([("Authorization", "Bearer ***")] if subscription.oauth2 else []),
-    ]
+    headers = request_headers(
+        subscription,
+        content_type=content_type,
+        event_id="",
+        event_type=delivery.event_type,
+        delivery_id=delivery.id,
+        attempt=delivery.attempt_count + 1,
+        token="",
+        signed=None,
+        tenant=None if delivery.tenant else tenant,
+        custom=_masked(subscription, "***"),
+    )
+    return [(name, value) for name, value in headers if value]
 
 
 # Decoding: follow the headers, or guess as a browser would

@@ -19,29 +19,32 @@ from fencepost.deliveries.models import Subscription
 from fencepost.errors import InvalidInputError
 from fencepost.store.subscriptions import read_secret_marks
 from fencepost.subscriptions.chat import TEMPLATES
+from fencepost.subscriptions.options import OPTIONS, Option
 from fencepost.subscriptions.spec import MASK
 
-_OF_OPERATORS: Final = (
-    "signature_header", "retry_preset", "max_attempts", "rate_limit_per_second", "max_in_flight",
-    "ordered",
-)  # fmt: skip
+_IN_FORM: Final = {name: option for name, option in OPTIONS.items() if option.form}
+_OF_OPERATORS: Final = tuple(name for name, option in _IN_FORM.items() if not option.by_customers)
 """The fields that the portal neither shows nor reads."""
-_OF_EVERYONE: Final = (
-    "url", "event_types", "signature_scheme", "filter", "transform", "deadline_seconds",
-    "user_agent", "headers", "success_statuses", "success_text", "failure_text",
-)  # fmt: skip
+_OF_EVERYONE: Final = ("url", "headers", *(name for name in _IN_FORM if name not in _OF_OPERATORS))
 _OAUTH2: Final = (
     "token_url", "client_id", "client_secret", "scope", "audience", "resource", "parameters",
 )  # fmt: skip
-_NUMBERS: Final = frozenset(
-    {"max_attempts", "rate_limit_per_second", "max_in_flight", "deadline_seconds"}
-)
+_FIRST_INPUTS: Final = {"oauth2": "token_url", "client_certificate": "certificate"}
 
 
 def list_inputs() -> tuple[str, ...]:
     """Return the inputs that show their own errors."""
     own = () if is_portal() else ("tenant", *_OF_OPERATORS)
     return ("name", *_OF_EVERYONE, *_OAUTH2, "certificate", "key", *own)
+
+
+def list_options(group: str) -> list[Option]:
+    """Return the options that the form shows in a group."""
+    return [
+        option
+        for option in _IN_FORM.values()
+        if option.form and option.form.group == group and (option.by_customers or not is_portal())
+    ]
 
 
 def show_values(found: Subscription) -> dict[str, str]:
@@ -52,10 +55,7 @@ def show_values(found: Subscription) -> dict[str, str]:
     values |= {
         "name": "" if is_portal() and _is_default_name(found.name, url) else found.name,
         "url": url,
-        "event_types": " ".join(found.event_types),
-        "ordered": found.ordered and "1",
         "headers": "\n".join(f"{name}: {MASK}" for name in found.header_names),
-        "success_statuses": " ".join(map(str, found.success_statuses)),
         "client_secret": None,
         "parameters": "\n".join(map("=".join, (values.get("parameters") or {}).items())),
     }
@@ -63,10 +63,17 @@ def show_values(found: Subscription) -> dict[str, str]:
         values |= {"transform_kind": found.transform, "transform": None}
     elif found.transform:
         values["transform_kind"] = "expression"
-    return {
-        name: f"{value:g}" if isinstance(value, float) else str(value or "")
-        for name, value in values.items()
-    }
+    return {name: _as_text(value) for name, value in values.items()}
+
+
+def _as_text(value: object) -> str:
+    match value:
+        case float():
+            return f"{value:g}"
+        case tuple():
+            return " ".join(map(str, value))
+        case _:
+            return "1" if value is True else str(value or "")
 
 
 def watched(found: Subscription, shown: Mapping[str, str]) -> dict[str, str]:
@@ -92,7 +99,9 @@ def read_fields(current: Subscription | None = None) -> dict[str, Any]:
         stale_forms.refuse_stale(watched(current, shown), event_types=chosen, picked="")
     given = {name: text.strip() for name, text in {**shown, **read_typed()}.items()}
     given["event_types"] = picker.read_patterns(shown.get("event_types", ""))
-    given["ordered"] = request.form.get("ordered", "")
+    for name, option in _IN_FORM.items():
+        if option.kind.written_as == "flag":  # browsers leave out a box that is not checked
+            given[name] = request.form.get(name, "")
     given["transform"] = choose_transform(given)
     shown["transform"] = choose_transform(shown)
     fields: dict[str, Any] = {"name": given.get("name", "")}
@@ -150,17 +159,17 @@ def _choose_name(url: str, current: Subscription | None) -> str:
 
 def form_value(name: str, text: str) -> object:
     """Convert a form field to the type that the API takes."""
-    if name == "ordered":
+    written_as = OPTIONS[name].kind.written_as if name in OPTIONS else name
+    if written_as == "flag":
         return bool(text)
     if not text:
         return None
-    if name == "headers":
+    if written_as == "headers":
         return _read_headers(text)
-    if name == "event_types":
-        return text.replace(",", " ").split()
-    if name == "success_statuses":
-        return [_number(each) for each in text.replace(",", " ").split()]
-    return _number(text) if name in _NUMBERS else text
+    if written_as in {"texts", "numbers"}:
+        words = text.replace(",", " ").split()
+        return words if written_as == "texts" else list(map(_number, words))
+    return _number(text) if written_as == "number" else text
 
 
 def _number(text: str) -> object:
@@ -187,9 +196,4 @@ def locate(fault: InvalidInputError) -> dict[str, str]:
     field, message = fault.field, str(fault)
     if field in {"oauth2", "client_certificate", "filter", "transform"}:
         message = message.removeprefix(f"{field}: ")
-    if field == "oauth2":
-        named = (name for name in _OAUTH2 if message.startswith(name))
-        field = next(named, "client_secret" if "client_secret" in message else "token_url")
-    elif field == "client_certificate":
-        field = "key" if re.search(r"(the|private|RSA) key", message) else "certificate"
-    return {field: message}
+    return {fault.part or _FIRST_INPUTS.get(field, field): message}

@@ -18,11 +18,15 @@ class UndecryptableError(FencepostError):
 
 
 class InvalidInputError(FencepostError):
-    """A value is invalid. ``field`` is the name of the field or parameter, as the user wrote it."""
+    """A value is invalid. ``field`` is the name of the field or parameter, as the user wrote it.
 
-    def __init__(self, field: str, message: str) -> None:
+    If the field is an object, ``part`` names the member that is at fault.
+    """
+
+    def __init__(self, field: str, message: str, *, part: str | None = None) -> None:
         super().__init__(message)
         self.field = field
+        self.part = part
 
 
 class PayloadMismatchError(InvalidInputError):

@@ -305,7 +305,8 @@ def _translate_errors(schema: str) -> Iterator[None]:
                 ) from error
             case "3F000" | "42883":  # no such schema, no such function
                 raise SchemaError(
-                    f"The schema {schema!r} of this database has no Fencepost, or an older one: run"
+                    f"The schema {schema!r} of this database has no Fencepost, or an older one. If"
+                    " it is in another schema, set FENCEPOST_SCHEMA. Otherwise run"
                     " `fencepost migrate`, or in tests `fencepost.testing.install(connection)`."
                     " Nothing was published, and the transaction is aborted: roll it back."
                 ) from error

@@ -28,6 +28,7 @@ from fencepost.local.postgres import database
 from fencepost.receiver import Inbox
 from fencepost.settings import Settings
 from fencepost.store.lists import read_clock
+from fencepost.subscriptions.options import options_as_markdown
 from fencepost.worker import metrics as worker_metrics
 
 ROOT: Final = Path(__file__).resolve().parent.parent
@@ -73,6 +74,7 @@ PARTS: Final[Mapping[str, Mapping[str, Callable[[], str]]]] = {
     "docs/receiving.md": {"inbox": lambda: f"```sql\n{Inbox.ddl}\n```"},
     "docs/reference.md": {
         "settings": settings.as_markdown,
+        "options": options_as_markdown,
         "states": states.states_as_markdown,
         "metrics": _metrics,
     },

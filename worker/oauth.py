@@ -20,14 +20,15 @@ from functools import partial
 from typing import Any, Final, cast
 from urllib.parse import quote, urlencode
 
-from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.deliveries.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
 from fencepost.deliveries.retry import SUCCESSES, clean_text, header, parse_retry_after
 from fencepost.events import tested_type
 from fencepost.store.settlements import Settlement
 from fencepost.subscriptions.credentials import OAuth2Client
+from fencepost.subscriptions.request import user_agent
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.prepare import MOST_OPENED, Prepared, release
-from fencepost.worker.send import USER_AGENT, certificate_of
+from fencepost.worker.send import certificate_of
 from fencepost.worker.transport.base import MAX_BODY_READ, Inspected, Transport
 
 log = logging.getLogger(__name__)
@@ -245,6 +246,10 @@ def _failure(reply: Reply, why: str) -> Reply:
         detail: dict[str, object] = {"proxy": True} if "proxy" in reply.detail else {}
         return Reply(None, reply.error, reply.message, detail=detail)
     detail = {"cause": reply.status or reply.error}
+    if reply.status is None:  # the rest of the message may name addresses
+        detail["summary"] = _unanswered(reply)
+    else:
+        detail["code"] = FailureCode.TOKEN_REFUSED
     return Reply(None, ErrorClass.TOKEN_UNAVAILABLE, clean_text(why), detail=detail)
 
 
@@ -266,7 +271,7 @@ def token_request(one: Prepared) -> Outgoing:
     headers = {
         "Content-Type": "application/x-www-form-urlencoded",
         "Accept": "application/json",
-        "User-Agent": sealed.user_agent or USER_AGENT,
+        "User-Agent": user_agent(sealed),
     }
     if client.client_auth == "body":
         form |= {"client_id": client.client_id, "client_secret": client.client_secret}
@@ -289,14 +294,14 @@ def _basic(client: OAuth2Client) -> str:
     return base64.b64encode(pair.encode()).decode()
 
 
-def read_token(reply: Reply, client: OAuth2Client) -> tuple[str, float]:
-    """Return the access token and its life in seconds, or raise NoTokenError.
+def _unanswered(reply: Reply) -> str:
+    return f"the token server {_UNANSWERED.get(reply.error, 'gave no HTTP answer')}"
 
-    Without an answer, the message has the details after a colon, where tenants' views cut it off.
-    """
+
+def read_token(reply: Reply, client: OAuth2Client) -> tuple[str, float]:
+    """Return the access token and its life in seconds, or raise NoTokenError."""
     if reply.status is None:
-        what = _UNANSWERED.get(reply.error, "gave no HTTP answer")
-        raise NoTokenError(f"the token server {what}: {reply.message}")
+        raise NoTokenError(f"{_unanswered(reply)}: {reply.message}")
     fields: Any = None
     with suppress(ValueError, RecursionError):
         fields = json.loads(reply.body)

@@ -7,14 +7,13 @@ import json
 import logging
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from http import HTTPStatus
 from typing import Final
 
-from fencepost import __version__, events
-from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.deliveries.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
 from fencepost.deliveries.retry import (
     SUCCESSES,
     Outcome,
@@ -23,6 +22,7 @@ from fencepost.deliveries.retry import (
     Verdict,
     classify,
     parse_retry_after,
+    with_phrase,
 )
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
@@ -32,7 +32,7 @@ from fencepost.store.leases import Attempted, SealedEndpoint
 from fencepost.store.settlements import Settlement
 from fencepost.store.workers import Failure
 from fencepost.subscriptions import chat
-from fencepost.subscriptions.request import event_headers
+from fencepost.subscriptions.request import request_headers
 from fencepost.subscriptions.signing import sign
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import InFlight
@@ -50,7 +50,6 @@ UNDECIDED_DELAY = timedelta(minutes=1)
 PROXY_PAUSE_SECONDS: Final = 5.0
 """How long a subscription is not claimed after the proxy failed. It keeps the trail short."""
 
-USER_AGENT = f"Fencepost/{__version__}"
 
 TOKEN_REFUSED: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 """What endpoints answer to a dead OAuth2 token. AWS API Gateway, for one, can use either."""
@@ -88,18 +87,18 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
     return (Inspected if is_read else Outgoing)(
         lease=claimed.lease,
         url=chat.confirming(endpoint.url) if confirms else endpoint.url,
-        headers=(
-            ("Content-Type", prepared.content_type),
-            ("User-Agent", sealed.user_agent or USER_AGENT),
-            ("webhook-id", message_id),
-            ("webhook-timestamp", str(timestamp)),
-            signature,
-            ("Fencepost-Delivery", str(claimed.lease.delivery_id)),
-            ("Fencepost-Attempt", str(attempted.attempt_count)),
-            ("Fencepost-Token", str(claimed.lease.fencing_token)),
-            *event_headers(claimed.event_type, prepared.named_tenant),
-            *_trace(prepared, attempted),
-            *endpoint.headers,
+        headers=request_headers(
+            sealed,
+            content_type=prepared.content_type,
+            event_id=message_id,
+            event_type=claimed.event_type,
+            delivery_id=claimed.lease.delivery_id,
+            attempt=attempted.attempt_count,
+            token=claimed.lease.fencing_token,
+            signed=(timestamp, signature),
+            tenant=prepared.named_tenant,
+            traceparent=prepared.traceparent,
+            custom=endpoint.headers,
         ),
         body=prepared.body,
         is_to_tenant=endpoint.sealed.has_tenant,
@@ -113,17 +112,6 @@ def certificate_of(endpoint: Endpoint) -> tuple[str, str] | None:
     """Return the client certificate and its key as the transport takes them."""
     own = endpoint.certificate
     return None if own is None else (own.certificate, own.key)
-
-
-def _trace(prepared: Prepared, attempted: Attempted) -> tuple[tuple[str, str], ...]:
-    if prepared.traceparent is None:
-        return ()
-    if any(name.lower() == events.HEADER for name, _ in prepared.endpoint.headers):
-        return ()  # the subscription sets its own
-    carried_on = events.child_traceparent(
-        prepared.traceparent, attempted.id, attempted.attempt_count
-    )
-    return ((events.HEADER, carried_on),)
 
 
 def unsent(prepared: Prepared, why: str) -> Settlement:
@@ -302,7 +290,7 @@ def decide(
         latency_ms=None if sent.prepared.failure else reply.latency_ms,
         error=outcome.error,
         message=outcome.message,
-        detail=reply.detail,
+        detail=_with_summary(reply, outcome.message),
         reason=reason,
         is_ours=outcome.error is ErrorClass.LOCAL_ERROR,
         pauses=outcome.pauses and not tested_type(claimed.event_type),
@@ -316,6 +304,17 @@ def _success(sealed: SealedEndpoint) -> Success | None:
     if sealed.transform in chat.TEMPLATES:
         return Success(sealed.success_statuses, says_failed=chat.says_failed)
     return Success(sealed.success_statuses) if sealed.success_statuses else None
+
+
+def _with_summary(reply: Reply, message: str | None) -> Mapping[str, object]:
+    """Add what a tenant may read of an answer's failure: its status, but no redirect or fault."""
+    if reply.status is None:
+        return reply.detail
+    summary = with_phrase(reply.status)
+    return {
+        **reply.detail,
+        **({"code": FailureCode.STATUS} if message == summary else {"summary": summary}),
+    }
 
 
 def _delivered(lease: Lease, reply: Reply) -> Settlement:

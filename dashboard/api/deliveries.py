@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from typing import Any
+from typing import Any, Final
 
 from flask import g, request
 
@@ -24,6 +24,11 @@ from fencepost.errors import InvalidInputError
 from fencepost.shapes import convert
 from fencepost.store import deliveries, timelines
 from fencepost.store.events import get_event
+
+_HEADERS_NOTE: Final = (
+    "Headers are not recorded. The User-Agent, the signature's header and the names of custom"
+    " headers are those of the subscription as it is now, and may have been others at the time."
+)
 
 
 @blueprint.get("/deliveries")
@@ -117,6 +122,7 @@ def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
         "url": exchange.url,
         "ip": exchange.ip,
         "headers": list(exchange.headers),
+        "headers_note": _HEADERS_NOTE,
         "steps": {step.name: step.ms for step in exchange.steps},
         "rows": [convert.row_json(row) for row in rows],
         "response": None if response is None else _response_json(response),

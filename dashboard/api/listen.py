@@ -20,7 +20,7 @@ from flask import g
 from itsdangerous import BadData, URLSafeSerializer
 from psycopg import Connection
 
-from fencepost import __version__, events, shapes
+from fencepost import events, shapes
 from fencepost.dashboard import cursors, fleet
 from fencepost.dashboard.api.requests import accepts
 from fencepost.dashboard.api.routes import blueprint
@@ -43,7 +43,8 @@ from fencepost.store.audit import log_action
 from fencepost.store.bodies import Trial, try_event
 from fencepost.store.events import read_payload
 from fencepost.store.subscriptions import find_subscription
-from fencepost.subscriptions.request import event_headers
+from fencepost.subscriptions.options import Sending
+from fencepost.subscriptions.request import request_headers
 from fencepost.subscriptions.spec import read_tenant
 
 AUDIT_SECONDS: Final = 3600
@@ -208,17 +209,16 @@ def _headers(
     event: listen.NewEvent, body: Body, sub: Subscription | None, tenant: str | None
 ) -> dict[str, str]:
     """Return the headers of a first attempt, for a delivery that does not exist."""
-    delivery_id = uuid4()
-    named = event.tenant if tenant == events.EVERY_TENANT else None
-    headers = {
-        "Content-Type": body.content_type,
-        "User-Agent": (sub and sub.user_agent) or f"Fencepost/{__version__}",
-        "webhook-id": str(event.id),
-        "Fencepost-Delivery": str(delivery_id),
-        "Fencepost-Attempt": "1",
-        "Fencepost-Token": "1",
-        **dict(event_headers(event.event_type, named)),
-    }
-    if event.traceparent:
-        headers[events.HEADER] = events.child_traceparent(event.traceparent, delivery_id, 1)
-    return headers
+    headers = request_headers(
+        sub or Sending(),
+        content_type=body.content_type,
+        event_id=str(event.id),
+        event_type=event.event_type,
+        delivery_id=uuid4(),
+        attempt=1,
+        token=1,
+        signed=None,
+        tenant=event.tenant if tenant == events.EVERY_TENANT else None,
+        traceparent=event.traceparent,
+    )
+    return dict(headers)

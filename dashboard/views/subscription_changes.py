@@ -28,7 +28,7 @@ from fencepost.errors import InvalidInputError
 from fencepost.store import backlog, subscriptions
 from fencepost.store.bodies import Trial
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.spec import Terms
+from fencepost.subscriptions.options import Terms
 
 _OVERLAPS: Final = {"0": "now", "3600": "in an hour", "86400": "in a day"}
 _USUAL_OVERLAP: Final = f"{signing.OVERLAP.total_seconds():.0f}"
@@ -241,6 +241,7 @@ def _form(
         given=given,
         was=stale_forms.stamp(form.watched(current, saved)) if current else "",
         inputs=form.list_inputs(),
+        options_of=form.list_options,
         fixed_tenant=g.actor.tenant or (current and current.tenant),
         faults=form.locate(fault) if fault else {},
         schemes=[

@@ -164,10 +164,10 @@ def confirm(tenant: str, name: str) -> Response:
 @requires("operator")
 def act(tenant: str, name: str) -> BaseResponse:
     """Pause or resume a tenant."""
+    reason = request.form.get("reason", "").strip() or None
     try:
-        with ctx.acting(f"tenant.{name}", tenant) as (conn, actor):
+        with ctx.acting(f"tenant.{name}", tenant, asked={"reason": reason}) as (conn, actor):
             if name == "pause":
-                reason = request.form.get("reason", "").strip() or None
                 tenants.pause_tenant(conn, tenant, reason=reason, actor=actor)
             else:
                 tenants.resume_tenant(conn, tenant, actor=actor)

@@ -7,9 +7,11 @@ from typing import Final
 import click
 from click.core import ParameterSource
 
+from fencepost.subscriptions.options import OPTIONS, Text
+
 MAY_BE_BLANK: Final = frozenset(
-    {"data", "description", "group", "user_agent", "oauth2_scope", "oauth2_audience"}
-    | {"success_text", "failure_text", "reason"}
+    {"data", "description", "group", "reason", "oauth2_scope", "oauth2_audience"}
+    | {name for name, each in OPTIONS.items() if isinstance(each.kind, Text)} - {"signature_header"}
 )
 """The options for which empty text is a value of its own."""
 

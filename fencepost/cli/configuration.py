@@ -133,10 +133,3 @@ def export_command(tenant: str | None, seal_for: str | None) -> None:
     with reading(require=("endpoint_keys",) if recipient else ()) as db:
         sections = read_sections(db, tenant, recipient)
     click.echo(dump(sections), nl=False)
-    subs = sections["subscriptions"] + sections.get("alerts", [])
-    for (name, _), count in Counter((sub["name"], sub.get("tenant")) for sub in subs).items():
-        if count > 1:
-            say(
-                f"Warning: {count} subscriptions are named {name!r}, which apply refuses."
-                " Rename them with `fencepost subscription edit ID --name NAME`."
-            )

@@ -146,7 +146,10 @@ def _one_line(error: Exception) -> str:
 def _reason(error: psycopg.Error) -> str:
     message = " ".join((error.diag.message_primary or str(error)).split())
     if isinstance(error, _NOT_OUR_SCHEMA):
-        return f"the schema is not the one this version needs ({message}); run: fencepost migrate"
+        return (
+            f"the schema is not the one this version needs ({message}); check FENCEPOST_SCHEMA, or"
+            " run: fencepost migrate"
+        )
     return f"the database refused: {message}"
 
 

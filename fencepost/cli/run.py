@@ -42,7 +42,7 @@ from fencepost.store.people import (
     make_link,
     revoke_token,
 )
-from fencepost.subscriptions.spec import LONGEST_DEADLINE
+from fencepost.subscriptions.options import LONGEST_DEADLINE
 
 DRAIN_MARGIN: Final = 30.0
 """Seconds a process gets after the last request's deadline before it is killed."""

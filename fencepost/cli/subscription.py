@@ -45,11 +45,8 @@ from fencepost.store.configuration import all_subscriptions
 from fencepost.store.deliveries import count_by_state
 from fencepost.store.subscriptions import open_urls, revoke_secret
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.spec import (
-    FIELDS,
-    MASK,
-    Terms,
-)
+from fencepost.subscriptions.options import Terms
+from fencepost.subscriptions.spec import FIELDS, MASK
 from fencepost.text import format_moment
 
 _CLEARABLE: Final = [name for name in FIELDS if name not in {"name", "url", "tenant"}]

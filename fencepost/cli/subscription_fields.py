@@ -13,14 +13,22 @@ import click
 from fencepost import operations as ops
 from fencepost.cli.session import Session
 from fencepost.cli.terminal import F, combine, say
-from fencepost.deliveries import retry
 from fencepost.errors import NodeAwayError, SettingsError
 from fencepost.files import read_at_most
 from fencepost.settings.table import decode
 from fencepost.store.patterns import warn_unknown
-from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import CLIENT_AUTHS, LARGEST_FILE
-from fencepost.subscriptions.spec import Terms
+from fencepost.subscriptions.options import (
+    OPTIONS,
+    Choice,
+    Expression,
+    Flag,
+    Number,
+    Option,
+    Patterns,
+    Statuses,
+    Terms,
+)
 
 _FILE: Final = click.File("rb")
 _MOST_TRIALS: Final = 20  # subscriptions of one command; each trial searches the newest events
@@ -91,43 +99,33 @@ def _secret(flag: str, what: str) -> Callable[[F], F]:
     )
 
 
-def _statuses(flag: str, what: str) -> Callable[[F], F]:
-    name = f"{flag[2:]}es".replace("-", "_")
-    return click.option(flag, name, type=int, multiple=True, help=f"{what} Repeatable.")
+def _option(option: Option) -> Callable[[F], F]:
+    kind, flag = option.kind, option.flag
+    match kind:
+        case Flag():
+            flag, settings = f"{flag}/--no-{flag[2:]}", dict[str, Any](default=None)
+        case Choice():
+            settings = {"type": click.Choice(kind.values)}
+        case Number():
+            settings = {"type": int if kind.is_whole else float}
+        case Statuses():
+            settings = {"type": int, "multiple": True}
+        case Patterns():
+            settings = {"metavar": "GLOB", "multiple": True}
+        case Expression():
+            settings = {"metavar": "CEL|@FILE", "callback": text_or_file}
+        case _:
+            settings = {}
+    text = f"{option.help} Repeatable." if "multiple" in settings else option.help
+    return click.option(flag, option.name, help=text, **settings)
 
 
 secret_options = _secret("--secret", "the signing secret to use")
 expression_options = combine(
-    click.option(
-        "--event-type",
-        "event_types",
-        multiple=True,
-        metavar="GLOB",
-        help="Event types to send, such as 'invoice.*'. Repeatable. Default: all.",
-    ),
-    click.option(
-        "--filter",
-        metavar="CEL|@FILE",
-        callback=text_or_file,
-        help="Send only events for which this is true, such as 'payload.total > 100'.",
-    ),
-    click.option(
-        "--transform",
-        metavar="CEL|@FILE",
-        callback=text_or_file,
-        help="Send this instead of the payload: an expression, or slack, teams or discord.",
-    ),
+    *(_option(OPTIONS[name]) for name in ("event_types", "filter", "transform"))
 )
 field_options = combine(
-    expression_options,
-    click.option(
-        "--signature-scheme",
-        type=click.Choice(signing.SCHEMES),
-        help="How requests are signed. Default: Standard Webhooks.",
-    ),
-    click.option(
-        "--signature-header", metavar="NAME", help="Header name, if the scheme allows one."
-    ),
+    *map(_option, OPTIONS.values()),
     click.option(
         "--header",
         "headers",
@@ -135,26 +133,6 @@ field_options = combine(
         callback=_headers,
         metavar="'NAME: VALUE'|@FILE",
         help="Header to send with every request. Repeatable. Put secrets in a file, one per line.",
-    ),
-    click.option("--user-agent", help="The User-Agent header."),
-    click.option("--deadline-seconds", type=float, help="How long a request may take."),
-    _statuses("--success-status", "HTTP status that counts as success, instead of any 2xx."),
-    click.option("--success-text", help="Text that a successful answer must contain."),
-    click.option("--failure-text", help="Text that makes an answer a failure."),
-    click.option("--max-attempts", type=int, help="Attempts before a delivery goes to the DLQ."),
-    click.option("--backoff-base-seconds", type=float, help="Delay after the first failure."),
-    click.option("--backoff-cap-seconds", type=float, help="Maximum delay between attempts."),
-    click.option(
-        "--retry-preset",
-        type=click.Choice(list(retry.PRESETS)),
-        help="Named retry schedule. Default: three-days, unless you set attempts or delays.",
-    ),
-    _statuses("--retry-status", "Extra HTTP status to retry."),
-    _statuses("--no-retry-status", "HTTP status not to retry."),
-    click.option("--max-in-flight", type=int, help="Concurrent requests to the endpoint."),
-    click.option("--rate-limit-per-second", type=float, help="Requests per second."),
-    click.option(
-        "--ordered/--no-ordered", default=None, help="Send one event at a time, in order."
     ),
     click.option(
         "--oauth2-token-url",

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Any, ClassVar, Final, Literal, LiteralString, NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
+from fencepost.subscriptions.options import Terms
 
 COUNT_CAP: Final = 10_000
 """Counting stops here, to keep pages fast. A higher count means "more than this"."""
@@ -55,6 +56,22 @@ class ErrorClass(StrEnum):
     def stored(self) -> ErrorClass:
         """Its form in ``last_error``, which 0.3.0 must know. SQL's ``webhook_error`` inverts it."""
         return ErrorClass.HTTP_5XX if self is ErrorClass.TOKEN_UNAVAILABLE else self
+
+
+class FailureCode(StrEnum):
+    """Which failure of its class it was, where that decides what a tenant may read of it.
+
+    A trail row has it as ``detail.code``, or else its class. Tenants' views show the message of a
+    failure with one of these codes, and of any other only ``detail.summary``.
+    """
+
+    STATUS = "status"  # the message is the status and its standard phrase
+    CERTIFICATE_INVALID = "certificate_invalid"
+    CLIENT_CERTIFICATE = "client_certificate"
+    NOT_HTTP = "not_http"
+    DEADLINE = "deadline"
+    TOKEN_REFUSED = "token_refused"  # noqa: S105 - the token server answered
+    ABORTED = "aborted"  # by the worker; tenants see only that it was the sender's fault
 
 
 class Lease(NamedTuple):
@@ -109,42 +126,26 @@ class Reply:
     """``ip``, ``dns_ms``, ``connect_ms``, ``tls_ms`` and ``first_byte_ms``, where known."""
 
 
-@dataclass(frozen=True, slots=True)
-class Subscription:
-    """A subscription, without its secrets."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Subscription(Terms):
+    """A subscription, without its secrets. The fields are columns of its table."""
 
     id: UUID
-    name: str
     endpoint_origin: str
     endpoint_masked: str
-    event_types: tuple[str, ...]
-    signature_scheme: str
-    signature_header: str | None
     header_names: tuple[str, ...]
-    max_attempts: int
-    backoff_base_seconds: float
-    backoff_cap_seconds: float
-    retry_preset: str | None
-    retry_statuses: tuple[int, ...]
-    no_retry_statuses: tuple[int, ...]
-    max_in_flight: int | None
-    rate_limit_per_second: float | None
-    ordered: bool
     state: str
     paused_reason: str | None
     created_at: datetime
     removed_at: datetime | None
-    tenant: str | None = None  # "*" receives the events of every tenant
-    filter: str | None = None
-    transform: str | None = None  # an expression, or the name of a ready-made one
-    deadline_seconds: float | None = None
-    user_agent: str | None = None
-    success_statuses: tuple[int, ...] = ()  # empty means every 2xx
-    success_text: str | None = None  # an answer's body must contain it
-    failure_text: str | None = None  # an answer's body must not contain it
     oauth2: Mapping[str, Any] | None = field(default=None, hash=False)  # masked
     certificate_subject: str | None = None
     certificate_expires_at: datetime | None = None
+
+    @property
+    def terms(self) -> Terms:
+        """Its name, tenant and options."""
+        return Terms(**{each.name: getattr(self, each.name) for each in fields(Terms)})
 
 
 @dataclass(frozen=True, slots=True)

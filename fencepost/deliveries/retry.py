@@ -13,11 +13,12 @@ from types import MappingProxyType
 from typing import Final
 
 from fencepost.deliveries.models import ErrorClass, Reply
+from fencepost.subscriptions.options import Sending
 from fencepost.text import mask_url
 
-DEFAULT_MAX_ATTEMPTS: Final = 5
-DEFAULT_BASE: Final = timedelta(seconds=15)
-DEFAULT_CAP: Final = timedelta(hours=1)
+DEFAULT_MAX_ATTEMPTS: Final = Sending().max_attempts
+DEFAULT_BASE: Final = timedelta(seconds=Sending().backoff_base_seconds)
+DEFAULT_CAP: Final = timedelta(seconds=Sending().backoff_cap_seconds)
 DEFAULT_PRESET: Final = "three-days"  # for new subscriptions without retry settings
 MAX_RETRY_AFTER: Final = timedelta(hours=24)
 SUCCESSES: Final = frozenset(range(200, 300))
@@ -231,7 +232,7 @@ def classify(
         return Outcome(verdict, error, reply.message, None)
     if status in SUCCESSES or (success and status in success.statuses):
         if success and (objection := success.objection(reply)):
-            message = f"{_with_phrase(status)}, but {objection}"
+            message = f"{with_phrase(status)}, but {objection}"
             kind = ErrorClass.BAD_RESPONSE
             return Outcome(Verdict.RETRY, kind, message, status, _retry_after(reply))
         return Outcome(Verdict.DELIVERED, None, reply.message, status)
@@ -264,7 +265,8 @@ def _class_of(status: int) -> ErrorClass:
             return ErrorClass.BAD_RESPONSE
 
 
-def _with_phrase(status: int) -> str:
+def with_phrase(status: int) -> str:
+    """Return a status with its standard phrase, such as ``503 Service Unavailable``."""
     try:
         return f"{status} {HTTPStatus(status).phrase}"
     except ValueError:
@@ -272,7 +274,7 @@ def _with_phrase(status: int) -> str:
 
 
 def _describe(reply: Reply, status: int, error: ErrorClass) -> str:
-    text = _with_phrase(status)
+    text = with_phrase(status)
     location = header(reply, "location")
     if error is ErrorClass.REDIRECT and location:
         text += f" to {mask_url(location)}, not followed"  # may repeat secrets from our URL

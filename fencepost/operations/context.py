@@ -258,13 +258,14 @@ class Context(ABC):
         asked: Mapping[str, object] | None = None,
     ) -> None:
         """Record in the audit log that an action was refused."""
+        given = {name: value for name, value in (asked or {}).items() if value is not None}
         with self.transaction() as conn:
             log_action(
                 conn,
                 actor=self.caller.name,
                 action=action,
                 target="-" if target is None else str(target),
-                params={**(asked or {}), "refused": why},
+                params={**given, "refused": why},
                 affected=0,
                 outcome="refused",
             )

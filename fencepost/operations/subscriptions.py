@@ -6,7 +6,6 @@ import itertools
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import asdict
 from datetime import timedelta
 from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
@@ -30,12 +29,11 @@ from fencepost.store.publishing import publish_test
 from fencepost.store.workers import has_workers_without_gate
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.options import newer_options
+from fencepost.subscriptions.options import MOST_EVENT_TYPES, OPTIONS, Terms, newer_options
 from fencepost.subscriptions.spec import (
-    MOST_EVENT_TYPES,
+    FIELDS,
     SubscriptionChange,
     SubscriptionSpec,
-    Terms,
     check_expressions,
     read_change,
     read_expression,
@@ -46,12 +44,8 @@ from fencepost.subscriptions.spec import (
 TESTS_PER_MINUTE: Final = 30
 LONGEST_CUSTOMER_OVERLAP: Final = timedelta(days=1)
 CUSTOMER_FIELDS: Final = frozenset(
-    {
-        "name", "tenant", "url", "event_types", "signature_scheme", "filter", "transform",
-        "deadline_seconds", "user_agent", "headers", "success_statuses", "success_text",
-        "failure_text", "oauth2", "client_certificate",
-    }
-)  # fmt: skip
+    name for name in FIELDS if name not in OPTIONS or OPTIONS[name].by_customers
+)
 
 Review = Callable[[Terms, Subscription | None], object]
 """Sees the new terms, and the subscription as it was, before they are saved. It may raise."""
@@ -202,7 +196,9 @@ def _check_workers(ctx: Context, new: Subscription, old: Subscription | None) ->
     Later workers skip a subscription that needs a newer one. A node that is away stops its old
     workers itself, when the subscription arrives.
     """
-    options = newer_options(asdict(new)).keys() - (newer_options(asdict(old)) if old else ())
+    options = newer_options(new, new.oauth2).keys() - (
+        newer_options(old, old.oauth2) if old else ()
+    )
     if not options:
         return
     is_blocked = has_workers_without_gate(ctx.conn)

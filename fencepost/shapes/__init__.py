@@ -37,7 +37,7 @@ from fencepost.deliveries.states import Fact, Phase, State
 from fencepost.deliveries.timeline import SegmentKind, WaitedFor
 from fencepost.stats.alerts import AlertKind
 from fencepost.stats.health import Health
-from fencepost.subscriptions import credentials, signing, spec
+from fencepost.subscriptions import credentials, options, signing, spec
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
 from fencepost.text import LONGEST_REASON
 
@@ -559,7 +559,8 @@ class Attempt(TypedDict):
     attempt: Count
     url: str
     ip: str | None
-    headers: Headers
+    headers: Annotated[Headers, Meta(description="rebuilt, not recorded; see `headers_note`")]
+    headers_note: str
     steps: Annotated[dict[str, float], Meta(description="milliseconds of each step")]
     rows: list[Row]
     response: Annotated[Answer | None, Meta(description="the stored response; operators only")]
@@ -750,7 +751,7 @@ class DetailedReplay(Replay):
 # Subscriptions
 
 SubscriptionName: TypeAlias = Annotated[
-    str, Meta(max_length=spec.LONGEST_NAME, extra_json_schema=LINE, examples=["billing"])
+    str, Meta(max_length=options.LONGEST_NAME, extra_json_schema=LINE, examples=["billing"])
 ]
 Url: TypeAlias = Annotated[
     str,
@@ -766,7 +767,7 @@ EventTypes: TypeAlias = Annotated[
     Meta(
         description="event types to send; `*` matches any characters, including dots",
         min_length=1,
-        max_length=spec.MOST_EVENT_TYPES,
+        max_length=options.MOST_EVENT_TYPES,
         extra_json_schema={"default": ["*"]},
     ),
 ]
@@ -776,15 +777,15 @@ CustomHeaders: TypeAlias = Annotated[
     dict[HeaderName, Annotated[str, Meta(pattern=spec.VALUE)]], Meta(max_length=spec.MAX_HEADERS)
 ]
 _UNLESS_PRESET = Meta(description="ignored while there is a `retry_preset`, with its own delays")
-Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=spec.LONGEST_WAIT)]
+Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=options.LONGEST_WAIT)]
 Preset: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*retry.PRESETS]})]
 Statuses: TypeAlias = Annotated[
-    list[Annotated[int, Meta(ge=300, le=599)]], Meta(max_length=spec.MOST_STATUSES)
+    list[Annotated[int, Meta(ge=300, le=599)]], Meta(max_length=options.MOST_STATUSES)
 ]
 Successes: TypeAlias = Annotated[
-    list[Annotated[int, Meta(ge=200, le=599)]], Meta(max_length=spec.MOST_STATUSES)
+    list[Annotated[int, Meta(ge=200, le=599)]], Meta(max_length=options.MOST_STATUSES)
 ]
-Phrase: TypeAlias = Annotated[str, Meta(max_length=spec.LONGEST_TEXT, extra_json_schema=LINE)]
+Phrase: TypeAlias = Annotated[str, Meta(max_length=options.LONGEST_TEXT, extra_json_schema=LINE)]
 Credential: TypeAlias = Annotated[
     str, Meta(max_length=credentials.LONGEST_VALUE, extra_json_schema=LINE)
 ]
@@ -863,8 +864,10 @@ class Expressions(TypedDict, total=False):
 class Limits(TypedDict, total=False):
     """Limits on requests, across all workers. Null means no limit."""
 
-    max_in_flight: Annotated[int, Meta(ge=1, le=spec.MOST_IN_FLIGHT)] | None
-    rate_limit_per_second: Annotated[float, Meta(ge=spec.LOWEST_RATE, le=spec.HIGHEST_RATE)] | None
+    max_in_flight: Annotated[int, Meta(ge=1, le=options.MOST_IN_FLIGHT)] | None
+    rate_limit_per_second: (
+        Annotated[float, Meta(ge=options.LOWEST_RATE, le=options.HIGHEST_RATE)] | None
+    )
 
 
 class Terms(Limits, Expressions, total=False):
@@ -883,7 +886,7 @@ class Terms(Limits, Expressions, total=False):
         CustomHeaders | None,
         Meta(description="added to every request; masked values stay unchanged"),
     ]
-    max_attempts: Annotated[int, Meta(ge=1, le=spec.MOST_ATTEMPTS)] | None
+    max_attempts: Annotated[int, Meta(ge=1, le=options.MOST_ATTEMPTS)] | None
     backoff_base_seconds: Annotated[Seconds | None, _UNLESS_PRESET]
     backoff_cap_seconds: Annotated[Seconds | None, _UNLESS_PRESET]
     retry_preset: Annotated[
@@ -897,10 +900,10 @@ class Terms(Limits, Expressions, total=False):
     no_retry_statuses: Annotated[Statuses | None, Meta(description="dead-lettered immediately")]
     ordered: Annotated[bool | None, Meta(description="deliver one at a time, in publishing order")]
     deadline_seconds: Annotated[
-        Annotated[float, Meta(ge=spec.SHORTEST_DEADLINE, le=spec.LONGEST_DEADLINE)] | None,
+        Annotated[float, Meta(ge=options.SHORTEST_DEADLINE, le=options.LONGEST_DEADLINE)] | None,
         Meta(description=f"for one request; bound tokens may set {spec.LONGEST_CUSTOMER_DEADLINE}"),
     ]
-    user_agent: Annotated[str, Meta(max_length=spec.LONGEST_TEXT, pattern=spec.VALUE)] | None
+    user_agent: Annotated[str, Meta(max_length=options.LONGEST_TEXT, pattern=spec.VALUE)] | None
     success_statuses: Annotated[Successes | None, Meta(description="empty means every 2xx")]
     success_text: Annotated[Phrase | None, Meta(description="a response's body must contain it")]
     failure_text: Annotated[Phrase | None, Meta(description="a body that contains it is a failure")]

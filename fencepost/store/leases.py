@@ -7,7 +7,7 @@ claim. Records created for every delivery are not frozen, as that makes them slo
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from functools import partial
 from random import Random
@@ -35,6 +35,7 @@ from fencepost.store.queries import (
 )
 from fencepost.store.refused import is_about_no_row, note_refused, write_batch
 from fencepost.store.schema import head
+from fencepost.subscriptions.options import Sending
 
 _SQL = load("leases.sql")
 _CLAIM = _SQL.claim_due.format(
@@ -52,6 +53,9 @@ _CLAIM_WITH_TENANTS = _SQL.claim_due.format(
     summary=_SQL.summary_with_tenants,
     by_key="OFFSET 0",  # or each claim would hash thousands of subscriptions
     is_open=_SQL.is_open,
+)
+_READ_ENDPOINTS = _SQL.read_endpoints.format(
+    options=", ".join(f"s.{each.name}" for each in fields(Sending))
 )
 
 Party = UUID | str
@@ -588,22 +592,14 @@ class SealedPayload:
             self.size = len(self.sealed)
 
 
-@dataclass(frozen=True, slots=True)
-class SealedEndpoint:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SealedEndpoint(Sending):
     """A subscription as the sender needs it, its secrets newest first."""
 
     id: UUID
     endpoint_sealed: bytes = field(repr=False)
     endpoint_masked: str
-    signature_scheme: str
-    signature_header: str | None
     headers_sealed: bytes | None = field(repr=False)
-    max_attempts: int
-    backoff_base_seconds: float
-    backoff_cap_seconds: float
-    retry_preset: str | None
-    retry_statuses: list[int]
-    no_retry_statuses: list[int]
     is_paused: bool
     is_removed: bool
     config_version: int
@@ -611,14 +607,7 @@ class SealedEndpoint:
     secrets_sealed: list[bytes] = field(repr=False)
     is_tenant_paused: bool = False
     has_tenant: bool = False
-    filter: str | None = None
-    transform: str | None = None
     keeps_bodies: bool = False
-    deadline_seconds: float | None = None
-    user_agent: str | None = None
-    success_statuses: list[int] = field(default_factory=list)
-    success_text: str | None = None
-    failure_text: str | None = None
     oauth2_sealed: bytes | None = field(default=None, repr=False)
     certificate_sealed: bytes | None = field(default=None, repr=False)
     is_for_every_tenant: bool = False
@@ -639,5 +628,5 @@ def read_endpoints(
 ) -> dict[UUID, SealedEndpoint]:
     """Read the endpoint configuration of these subscriptions, by subscription id."""
     with conn.cursor(row_factory=class_row(SealedEndpoint), binary=True) as cur:
-        cur.execute(_SQL.read_endpoints, {"subscription_ids": uuids(subscription_ids)})
+        cur.execute(_READ_ENDPOINTS, {"subscription_ids": uuids(subscription_ids)})
         return {row.id: row for row in cur.fetchall()}

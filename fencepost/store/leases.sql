@@ -735,17 +735,13 @@ SELECT i.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e
   LEFT JOIN LATERAL (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = i.id OFFSET 0) p ON true;
 
 -- name: read_endpoints
-SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.signature_scheme, s.signature_header, s.headers_sealed,
-       s.max_attempts, s.backoff_base_seconds, s.backoff_cap_seconds, s.retry_preset,
-       s.retry_statuses, s.no_retry_statuses, s.state = 'paused' AS is_paused, s.removed_at IS NOT NULL AS is_removed,
-       s.config_version, (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL AS is_tenant_paused,
-       coalesce(s.tenant, '*') <> '*' AS has_tenant,
-       s.filter, s.transform, s.keeps_bodies, s.deadline_seconds, s.user_agent, s.success_statuses, s.success_text,
-       s.failure_text, s.oauth2_sealed, s.certificate_sealed, s.tenant IS NOT DISTINCT FROM '*' AS is_for_every_tenant,
-       s.needs_revision,
+SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.headers_sealed, s.oauth2_sealed, s.certificate_sealed, {options},
+       s.keeps_bodies, s.config_version, s.needs_revision, s.state = 'paused' AS is_paused, s.removed_at IS NOT NULL AS is_removed,
+       (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL AS is_tenant_paused,
+       coalesce(s.tenant, '*') <> '*' AS has_tenant, s.tenant IS NOT DISTINCT FROM '*' AS is_for_every_tenant,
        coalesce((SELECT array_agg(k.id ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k
-                  WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())), '{}') AS secret_ids,
+                  WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())), '{{}}') AS secret_ids,
        coalesce((SELECT array_agg(k.sealed ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k
-                  WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())), '{}') AS secrets_sealed
+                  WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())), '{{}}') AS secrets_sealed
   FROM (SELECT unnest(%(subscription_ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id)
   JOIN webhook_subscriptions s ON s.id = i.id;

@@ -99,7 +99,10 @@ def check_revision(conn: Connection[Any]) -> None:
     """
     current, needed = revision(conn), head()
     if current is None:
-        raise SchemaError("This database has no Fencepost schema; run `fencepost migrate`.")
+        raise SchemaError(
+            "This database has no Fencepost schema of this name; check FENCEPOST_SCHEMA, or run"
+            " `fencepost migrate`."
+        )
     if current < needed:
         raise SchemaError(f"The schema is at {current}, this version needs {needed};"
                           " run `fencepost migrate`.")  # fmt: skip

@@ -150,7 +150,7 @@ def _settle(
 def _detail(item: Settlement) -> Mapping[str, object]:
     detail: dict[str, object] = {}
     if item.error is not None:
-        detail["class"] = item.error
+        detail["class"] = detail["code"] = item.error
     if item.cause is Cause.RELEASE:
         detail["reason"] = item.reason
     return {**detail, **item.detail} if detail else item.detail

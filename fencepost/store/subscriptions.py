@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from types import EllipsisType
 from typing import Any, cast
@@ -38,13 +38,11 @@ from fencepost.store.schema import head
 from fencepost.store.workers import keyring_for_workers
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
-from fencepost.subscriptions.options import newer_options
+from fencepost.subscriptions.options import LONGEST_NAME, Terms, newer_options
 from fencepost.subscriptions.spec import (
-    LONGEST_NAME,
     MASK,
     SubscriptionChange,
     SubscriptionSpec,
-    Terms,
     check_headers,
     read_tenant,
 )
@@ -52,8 +50,10 @@ from fencepost.subscriptions.urls import Endpoint
 from fencepost.text import LONGEST_REASON, check_line, format_moment, one_line
 
 _SQL = load("subscriptions.sql")
-_COLUMNS = sql.SQL(_SQL.columns)
-_LISTS = ("event_types", "retry_statuses", "no_retry_statuses", "success_statuses")
+_NAMES = [each.name for each in fields(Terms)]
+_TERMS = sql.SQL(", ").join(map(sql.Identifier, _NAMES))
+_VALUES = sql.SQL(", ").join(map(sql.Placeholder, _NAMES))
+_COLUMNS = sql.SQL(_SQL.columns).format(terms=_TERMS)
 _MOST_NAMESAKES = 5
 _CONFLICTS = frozenset({"tenant_is_not_removed", "earlier_deliveries_keep_url"})
 
@@ -68,7 +68,7 @@ def add_subscription(
         ids = cur.execute(_SQL.make_ids).fetchone() or {}
     scheme = spec.terms.signature_scheme
     secret = spec.secret or signing.generate_secret(scheme)
-    newer = newer_options({"oauth2": spec.oauth2 and spec.oauth2.shown})
+    newer = newer_options(spec.terms, spec.oauth2.shown if spec.oauth2 else None)
     params = {
         "needs_revision": max(newer.values(), default=None),
         **ids,
@@ -251,7 +251,9 @@ def update_subscription(
     if isinstance(oauth2, OAuth2Client) and oauth2.is_masked(previous.oauth2):
         ((_, _, stored, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
         oauth2 = oauth2.unmasked(open_oauth2(endpoint_keyring, subscription_id, stored))
-    newer = newer_options({"oauth2": previous.oauth2 if oauth2 is ... else oauth2 and oauth2.shown})
+    newer = newer_options(
+        change.terms, previous.oauth2 if oauth2 is ... else oauth2.shown if oauth2 else None
+    )
     params = {
         "id": subscription_id,
         "revision": head(),
@@ -314,16 +316,14 @@ def remove_subscription(
 
 
 def _plain(terms: Terms) -> dict[str, Any]:
-    values: dict[str, Any] = asdict(terms)
-    for name in _LISTS:
-        values[name] = list(values[name])
+    values = {name: list(v) if isinstance(v, tuple) else v for name, v in asdict(terms).items()}
     return values | {"event_type_patterns": [to_like(glob) for glob in terms.event_types]}
 
 
 def _subscription(**columns: Any) -> Subscription:  # noqa: ANN401 - a row
-    lists = (*_LISTS, "header_names")
     columns["oauth2"] = columns["oauth2"] and columns["oauth2"] | {"client_secret": MASK}
-    return Subscription(**{**columns, **{name: tuple(columns[name]) for name in lists}})
+    columns |= {name: tuple(value) for name, value in columns.items() if isinstance(value, list)}
+    return Subscription(**columns)
 
 
 def _without_mask(oauth2: Mapping[str, Any]) -> dict[str, Any]:
@@ -332,7 +332,7 @@ def _without_mask(oauth2: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _run(conn: Connection[Any], query: str, params: Mapping[str, Any]) -> Subscription | None:
-    composed = sql.SQL(query).format(columns=_COLUMNS)
+    composed = sql.SQL(query).format(columns=_COLUMNS, terms=_TERMS, values=_VALUES)
     with conn.cursor(row_factory=kwargs_row(_subscription)) as cur:
         try:
             return cur.execute(composed, params).fetchone()

@@ -1,11 +1,9 @@
 -- Subscriptions. Callers lock the row before changing it, so changes are serialized.
+-- {terms} lists the columns of options.Terms, and {values} their parameters.
 
 -- name: columns
-id, name, endpoint_origin, endpoint_masked, event_types, signature_scheme, signature_header, header_names,
-max_attempts, backoff_base_seconds, backoff_cap_seconds, retry_preset, retry_statuses, no_retry_statuses,
-max_in_flight, rate_limit_per_second, ordered, state, fencepost_pause_reason(id, paused_reason) AS paused_reason, created_at, removed_at, tenant,
-filter, transform, deadline_seconds, user_agent, success_statuses, success_text, failure_text,
-oauth2, certificate_subject, certificate_expires_at
+id, {terms}, endpoint_origin, endpoint_masked, header_names, state, fencepost_pause_reason(id, paused_reason) AS paused_reason,
+created_at, removed_at, oauth2, certificate_subject, certificate_expires_at
 
 -- name: make_ids
 -- The ids are needed before the insert, because sealed values are bound to them.
@@ -16,18 +14,11 @@ WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 added AS (
     INSERT INTO webhook_subscriptions
-           (id, name, endpoint_sealed, endpoint_origin, endpoint_masked, event_types, event_type_patterns,
-            signature_scheme, signature_header, headers_sealed, header_names, max_attempts, backoff_base_seconds,
-            backoff_cap_seconds, retry_preset, retry_statuses, no_retry_statuses, max_in_flight, rate_limit_per_second,
-            ordered, tenant, filter, transform, deadline_seconds, user_agent, success_statuses, success_text, failure_text,
+           (id, {terms}, event_type_patterns, endpoint_sealed, endpoint_origin, endpoint_masked, headers_sealed, header_names,
             oauth2, oauth2_sealed, certificate_subject, certificate_expires_at, certificate_sealed, needs_revision,
             created_at, updated_at)
-    SELECT %(id)s, %(name)s, %(endpoint_sealed)s, %(endpoint_origin)s, %(endpoint_masked)s, %(event_types)s,
-           %(event_type_patterns)s, %(signature_scheme)s, %(signature_header)s, %(headers_sealed)s, %(header_names)s,
-           %(max_attempts)s, %(backoff_base_seconds)s, %(backoff_cap_seconds)s, %(retry_preset)s,
-           %(retry_statuses)s, %(no_retry_statuses)s, %(max_in_flight)s, %(rate_limit_per_second)s, %(ordered)s,
-           %(tenant)s, %(filter)s, %(transform)s, %(deadline_seconds)s, %(user_agent)s, %(success_statuses)s,
-           %(success_text)s, %(failure_text)s, %(oauth2)s, %(oauth2_sealed)s, %(certificate_subject)s,
+    SELECT %(id)s, {values}, %(event_type_patterns)s, %(endpoint_sealed)s, %(endpoint_origin)s, %(endpoint_masked)s,
+           %(headers_sealed)s, %(header_names)s, %(oauth2)s, %(oauth2_sealed)s, %(certificate_subject)s,
            %(certificate_expires_at)s, %(certificate_sealed)s, %(needs_revision)s, t.now, t.now
       FROM t
     RETURNING {columns}
@@ -106,19 +97,12 @@ SELECT {columns} FROM webhook_subscriptions WHERE id = %(id)s AND removed_at IS 
 -- name: update_subscription
 -- NULL keeps the current sealed value.
 UPDATE webhook_subscriptions
-   SET name = %(name)s, event_types = %(event_types)s, event_type_patterns = %(event_type_patterns)s,
+   SET ({terms}) = ({values}), event_type_patterns = %(event_type_patterns)s,
        endpoint_sealed = coalesce(%(endpoint_sealed)s, endpoint_sealed),
        endpoint_origin = coalesce(%(endpoint_origin)s, endpoint_origin),
        endpoint_masked = coalesce(%(endpoint_masked)s, endpoint_masked),
        headers_sealed = CASE WHEN %(header_names)s::text[] IS NULL THEN headers_sealed ELSE %(headers_sealed)s END,
        header_names = coalesce(%(header_names)s, header_names),
-       signature_scheme = %(signature_scheme)s, signature_header = %(signature_header)s,
-       max_attempts = %(max_attempts)s, backoff_base_seconds = %(backoff_base_seconds)s,
-       backoff_cap_seconds = %(backoff_cap_seconds)s, retry_preset = %(retry_preset)s,
-       retry_statuses = %(retry_statuses)s, no_retry_statuses = %(no_retry_statuses)s,
-       max_in_flight = %(max_in_flight)s, rate_limit_per_second = %(rate_limit_per_second)s, ordered = %(ordered)s,
-       filter = %(filter)s, transform = %(transform)s, deadline_seconds = %(deadline_seconds)s, user_agent = %(user_agent)s,
-       success_statuses = %(success_statuses)s, success_text = %(success_text)s, failure_text = %(failure_text)s,
        oauth2 = CASE WHEN %(keeps_oauth2)s THEN oauth2 ELSE %(oauth2)s END,
        oauth2_sealed = CASE WHEN %(keeps_oauth2)s THEN oauth2_sealed ELSE %(oauth2_sealed)s END,
        certificate_subject = CASE WHEN %(keeps_certificate)s THEN certificate_subject ELSE %(certificate_subject)s END,
@@ -126,7 +110,7 @@ UPDATE webhook_subscriptions
        certificate_sealed = CASE WHEN %(keeps_certificate)s THEN certificate_sealed ELSE %(certificate_sealed)s END,
        -- A later revision than ours is needed for an option that this statement leaves as it is.
        needs_revision = CASE WHEN needs_revision > %(revision)s THEN needs_revision ELSE %(needs_revision)s END,
-       tenant = %(tenant)s, config_version = config_version + 1, updated_at = fencepost_now()
+       config_version = config_version + 1, updated_at = fencepost_now()
  WHERE id = %(id)s
    AND removed_at IS NULL                              -- guard: not removed
 RETURNING {columns}

@@ -79,7 +79,9 @@ class OAuth2Client:
         """Replace masked values. A stored secret is never sent to another token URL."""
         is_same_url = self.token_url in (stored.token_url, stored.shown["token_url"])
         if self.client_secret == MASK and not is_same_url:
-            raise _invalid("oauth2", "a new token_url needs the client_secret again")
+            raise _invalid(
+                "oauth2", "a new token_url needs the client_secret again", "client_secret"
+            )
         return replace(
             self,
             token_url=stored.token_url if is_same_url else self.token_url,
@@ -123,7 +125,7 @@ def read_oauth2(
         given.setdefault("client_secret", MASK)
     for name in ("token_url", "client_id", "client_secret"):
         if name not in given or (given[name] == MASK and shown is None):
-            raise _invalid("oauth2", f"{name} is missing")
+            raise _invalid("oauth2", f"{name} is missing", name)
     try:
         given["parameters"] = _read_parameters(given.get("parameters", {}))
         for name in given.keys() - {"token_url", "parameters"}:
@@ -132,7 +134,8 @@ def read_oauth2(
             given["token_url"] = check_new_url(given["token_url"], rules).url
     except InvalidInputError as error:
         where = "token_url: " if error.field == "url" else ""
-        raise _invalid("oauth2", f"{where}{error}") from None
+        part = "token_url" if error.field == "url" else error.field.partition(":")[0]
+        raise _invalid("oauth2", f"{where}{error}", part) from None
     client = OAuth2Client.from_json(given)
     if client.client_auth not in CLIENT_AUTHS:
         raise _invalid("oauth2", f"client_auth must be {' or '.join(CLIENT_AUTHS)}")
@@ -175,14 +178,14 @@ def read_certificate(value: object) -> ClientCertificate | None:
     try:
         key = serialization.load_pem_private_key(key_pem, None)
     except TypeError:
-        raise _bad_certificate("the key has a password; remove it with: openssl pkey") from None
+        raise _bad_key("the key has a password; remove it with: openssl pkey") from None
     except (ValueError, UnsupportedAlgorithm):
-        raise _bad_certificate("the certificate's private key is missing; add it as PEM") from None
+        raise _bad_key("the certificate's private key is missing; add it as PEM") from None
     if isinstance(key, rsa.RSAPrivateKey) and key.key_size < _FEWEST_RSA_BITS:
-        raise _bad_certificate(f"an RSA key needs at least {_FEWEST_RSA_BITS} bits")
+        raise _bad_key(f"an RSA key needs at least {_FEWEST_RSA_BITS} bits")
     chain.sort(key=lambda one: one.public_key() != key.public_key())
     if chain[0].public_key() != key.public_key():
-        raise _bad_certificate("the key does not belong to the certificate; use its own")
+        raise _bad_key("the key does not belong to the certificate; use its own")
     encoding = serialization.Encoding.PEM
     plain = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     read = ClientCertificate(
@@ -209,8 +212,12 @@ def _fields(name: str, value: object, known: tuple[str, ...]) -> dict[str, Any]:
 
 
 def _bad_certificate(message: str) -> InvalidInputError:
-    return _invalid("client_certificate", message)
+    return _invalid("client_certificate", message, "certificate")
 
 
-def _invalid(name: str, message: str) -> InvalidInputError:
-    return InvalidInputError(name, f"{name}: {message}")
+def _bad_key(message: str) -> InvalidInputError:
+    return _invalid("client_certificate", message, "key")
+
+
+def _invalid(name: str, message: str, part: str | None = None) -> InvalidInputError:
+    return InvalidInputError(name, f"{name}: {message}", part=part)

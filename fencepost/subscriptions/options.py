@@ -1,14 +1,340 @@
-"""The options of a subscription."""
+"""The options of a subscription, each declared once with its type, check and help.
+
+The SQL column lists, the flags, the form, the file of ``apply`` and the reference are made from
+``OPTIONS``. Rules that concern several options, and the secret fields, are in ``spec.py``.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, Final
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, fields, replace
+from typing import Annotated, Any, ClassVar, Final, NamedTuple, TypeGuard, get_type_hints
 
-_SINCE: Final = {"oauth2.resource": "0073", "oauth2.parameters": "0073"}
+from fencepost.errors import InvalidInputError
+from fencepost.events import check_globs
+from fencepost.text import check_line
+
+LONGEST_NAME: Final = 120
+LONGEST_TEXT: Final = 200
+MOST_ATTEMPTS: Final = 1000
+MOST_EVENT_TYPES: Final = 200
+MOST_STATUSES: Final = 100
+MOST_IN_FLIGHT: Final = 10_000
+LONGEST_WAIT: Final = 7 * 86_400
+LOWEST_RATE: Final = 0.001
+HIGHEST_RATE: Final = 10_000
+SHORTEST_DEADLINE: Final = 0.1
+LONGEST_DEADLINE: Final = 300
+
+_HIGHEST_STATUS: Final = 599
+_PRINTABLE_ASCII: Final = re.compile(r"[ -~]*")
 
 
-def newer_options(values: Mapping[str, Any]) -> dict[str, str]:
+class Kind(ABC):
+    """The type of an option's values, and their check.
+
+    Attributes:
+        written_as: how a file, a form or a flag writes one: as text, texts, number, numbers, flag
+            or expression.
+    """
+
+    written_as: ClassVar[str] = "text"
+
+    @property
+    @abstractmethod
+    def expected(self) -> str:
+        """What a value must be, for errors and the reference."""
+
+    def check(self, name: str, value: object) -> object:
+        """Return a value as it is stored, or raise InvalidInputError. It is never None."""
+        if not self.accepts(value):
+            raise InvalidInputError(name, f"{name} must be {self.expected}")
+        return value
+
+    def accepts(self, value: object) -> bool:
+        """Return whether a value is valid."""
+        return isinstance(value, str)
+
+
+@dataclass(frozen=True)
+class Text(Kind):
+    """One line. Empty text is the same as none."""
+
+    is_ascii: bool = False
+
+    @property
+    def expected(self) -> str:
+        return "printable ASCII" if self.is_ascii else "text"
+
+    def accepts(self, value: object) -> bool:
+        return not self.is_ascii or _PRINTABLE_ASCII.fullmatch(str(value)) is not None
+
+    def check(self, name: str, value: object) -> object:
+        if value == "":
+            return None
+        return super().check(name, check_line(value, field=name, longest=LONGEST_TEXT))
+
+
+@dataclass(frozen=True)
+class Choice(Kind):
+    """One of some words."""
+
+    values: tuple[str, ...]
+
+    @property
+    def expected(self) -> str:
+        return f"one of {', '.join(self.values)}"
+
+    def accepts(self, value: object) -> bool:
+        return value in self.values
+
+
+@dataclass(frozen=True)
+class Number(Kind):
+    """A number from ``lowest`` to ``highest``. A ``lowest`` of 0 is itself left out."""
+
+    written_as = "number"
+
+    lowest: float
+    highest: float
+    is_whole: bool = False
+
+    @property
+    def expected(self) -> str:
+        if not self.lowest:
+            return f"a number above 0 and at most {self.highest}"
+        return f"a {'whole ' * self.is_whole}number from {self.lowest} to {self.highest}"
+
+    def accepts(self, value: object) -> TypeGuard[float]:
+        if isinstance(value, bool) or not isinstance(value, int | float):
+            return False
+        is_in_range = value > 0 and self.lowest <= value <= self.highest  # NaN is in none
+        return is_in_range and (isinstance(value, int) or not self.is_whole)
+
+    def check(self, name: str, value: object) -> object:
+        super().check(name, value)
+        return float(value) if self.accepts(value) and not self.is_whole else value
+
+
+class Flag(Kind):
+    """On or off."""
+
+    written_as = "flag"
+    expected = "true or false"
+
+    def accepts(self, value: object) -> bool:
+        return isinstance(value, bool)
+
+
+@dataclass(frozen=True)
+class Statuses(Kind):
+    """A set of HTTP status codes."""
+
+    written_as = "numbers"
+
+    lowest: int
+
+    @property
+    def expected(self) -> str:
+        return f"a list of up to {MOST_STATUSES} statuses from {self.lowest} to {_HIGHEST_STATUS}"
+
+    def check(self, name: str, value: object) -> object:
+        one = Number(self.lowest, _HIGHEST_STATUS, is_whole=True)
+        if (
+            not isinstance(value, list | tuple)
+            or len(value) > MOST_STATUSES
+            or not all(map(one.accepts, value))
+        ):
+            raise InvalidInputError(name, f"{name} must be {self.expected}")
+        return tuple(sorted(set(value)))
+
+
+class Patterns(Kind):
+    """Event types, in which ``*`` stands for any text."""
+
+    written_as = "texts"
+    expected = "a non-empty list"
+
+    def check(self, name: str, value: object) -> object:
+        if not isinstance(value, list | tuple) or not value:
+            raise InvalidInputError(name, f"{name} must be {self.expected}")
+        return check_globs(value, field=name, most=MOST_EVENT_TYPES)
+
+
+class Expression(Kind):
+    """CEL. ``spec.read_expression`` checks it, which takes a sandbox."""
+
+    written_as = "expression"
+    expected = "an expression, as text"
+
+
+class Input(NamedTuple):
+    """An option's place in the form. Without a ``group`` the template places it by hand."""
+
+    group: str = ""
+    label: str = ""
+    placeholder: str = ""
+
+
+@dataclass(frozen=True)
+class Option:
+    """One option. Its name and default are those of its field.
+
+    Attributes:
+        flag: the command line's, if it is not the name.
+        by_customers: the portal and customers' tokens may set it.
+        since: the revision that added it, if 0.3.0 lacks it. Older workers skip a subscription
+            that has another value than the default.
+    """
+
+    kind: Kind
+    help: str
+    form: Input | None = None
+    _: KW_ONLY
+    flag: str = ""
+    by_customers: bool = False
+    since: str | None = None
+    name: str = ""
+    default: Any = None
+
+    def read(self, value: object) -> Any:  # noqa: ANN401 - the field's type
+        """Validate a value. None restores the default."""
+        return self.default if value is None else self.kind.check(self.name, value)
+
+
+_SECONDS: Final = Number(0, LONGEST_WAIT)
+
+
+# fmt: off
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sending:
+    """The options that a worker reads to make a request and to judge its answer."""
+
+    signature_scheme: Annotated[str, Option(
+        Choice(("standard", "stripe", "prefixed", "ed25519")),
+        "How requests are signed.", Input(), by_customers=True,
+    )] = "standard"
+    signature_header: Annotated[str | None, Option(
+        Text(), "The signature's header, if the scheme allows a choice.", Input(),
+    )] = None
+    retry_preset: Annotated[str | None, Option(
+        Choice(("standard-webhooks", "three-days")),
+        "A named retry schedule. A new subscription gets three-days, unless it sets attempts,"
+        " delays or ordered.", Input(),
+    )] = None
+    max_attempts: Annotated[int, Option(
+        Number(1, MOST_ATTEMPTS, is_whole=True),
+        "Attempts before a delivery goes to the DLQ.", Input("limits", "Attempts", "default"),
+    )] = 5
+    backoff_base_seconds: Annotated[float, Option(
+        _SECONDS, "The delay after the first failure, without a preset.",
+    )] = 15.0
+    backoff_cap_seconds: Annotated[float, Option(
+        _SECONDS, "The longest delay between attempts, without a preset.",
+    )] = 3600.0
+    retry_statuses: Annotated[Sequence[int], Option(
+        Statuses(300), "Further HTTP statuses to retry.", flag="--retry-status",
+    )] = ()
+    no_retry_statuses: Annotated[Sequence[int], Option(
+        Statuses(300), "HTTP statuses not to retry.", flag="--no-retry-status",
+    )] = ()
+    filter: Annotated[str | None, Option(
+        Expression(), "Send only events for which this is true, such as 'payload.total > 100'.",
+        Input(), by_customers=True,
+    )] = None
+    transform: Annotated[str | None, Option(
+        Expression(), "Send this instead of the payload: an expression, slack, teams or discord.",
+        Input(), by_customers=True,
+    )] = None
+    user_agent: Annotated[str | None, Option(
+        Text(is_ascii=True), "The User-Agent header.",
+        Input("request", "User-Agent", "default"), by_customers=True,
+    )] = None
+    deadline_seconds: Annotated[float | None, Option(
+        Number(SHORTEST_DEADLINE, LONGEST_DEADLINE), "How long one attempt may take.",
+        Input("request", "Deadline (seconds)"), by_customers=True,
+    )] = None
+    success_statuses: Annotated[Sequence[int], Option(
+        Statuses(200), "The HTTP statuses that count as success, instead of any 2xx.",
+        Input(), flag="--success-status", by_customers=True,
+    )] = ()
+    success_text: Annotated[str | None, Option(
+        Text(), "Text that a successful answer must contain.",
+        Input("success", "The body must contain"), by_customers=True,
+    )] = None
+    failure_text: Annotated[str | None, Option(
+        Text(), "Text that makes an answer a failure.",
+        Input("success", "The body must not contain"), by_customers=True,
+    )] = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Terms(Sending):
+    """All that is not secret of a subscription's settings. SQL applies the options added here."""
+
+    name: str
+    tenant: str | None = None  # "*" receives the events of every tenant
+    event_types: Annotated[tuple[str, ...], Option(
+        Patterns(), "The event types to send, such as 'invoice.*'.",
+        Input(), flag="--event-type", by_customers=True,
+    )] = ("*",)
+    rate_limit_per_second: Annotated[float | None, Option(
+        Number(LOWEST_RATE, HIGHEST_RATE), "Requests per second, over all workers.",
+        Input("limits", "Requests per second", "no limit"),
+    )] = None
+    max_in_flight: Annotated[int | None, Option(
+        Number(1, MOST_IN_FLIGHT, is_whole=True), "Concurrent requests, over all workers.",
+        Input("limits", "Max. in flight", "no limit"),
+    )] = None
+    ordered: Annotated[bool, Option(
+        Flag(), "Send one event at a time, in publishing order.", Input(),
+    )] = False
+# fmt: on
+
+
+def _read_declarations() -> dict[str, Option]:
+    hints = get_type_hints(Terms, include_extras=True)
+    declared = {
+        each.name: replace(
+            option,
+            name=each.name,
+            default=each.default,
+            flag=option.flag or f"--{each.name.replace('_', '-')}",
+        )
+        for each in fields(Terms)
+        for option in getattr(hints[each.name], "__metadata__", ())
+    }
+    return {"event_types": declared["event_types"], **declared}
+
+
+OPTIONS: Final[Mapping[str, Option]] = _read_declarations()
+_OAUTH2_SINCE: Final = {"resource": "0073", "parameters": "0073"}
+
+
+def newer_options(terms: Terms, oauth2: Mapping[str, Any] | None) -> dict[str, str]:
     """Return the options in use that 0.3.0 lacks, each with the revision that a worker needs."""
-    client = values["oauth2"] or {}
-    return {name: since for name, since in _SINCE.items() if client.get(name.partition(".")[2])}
+    used = {
+        name: option.since
+        for name, option in OPTIONS.items()
+        if option.since and getattr(terms, name) != option.default
+    }
+    client = oauth2 or {}
+    return used | {f"oauth2.{name}": at for name, at in _OAUTH2_SINCE.items() if client.get(name)}
+
+
+def options_as_markdown() -> str:
+    """Render the table for the reference."""
+    lines = [
+        "| Field | Flag | Meaning | Values | Default | Customers |",
+        "|---|---|---|---|---|---|",
+    ]
+    for name, each in OPTIONS.items():
+        default = ", ".join(each.default) if isinstance(each.default, tuple) else each.default
+        shown = "" if default in (None, "") else f"`{str(default).lower().removesuffix('.0')}`"
+        may = "may set it" if each.by_customers else ""
+        lines.append(
+            f"| `{name}` | `{each.flag}` | {each.help} | {each.kind.expected} | {shown} | {may} |"
+        )
+    return "\n".join(lines)

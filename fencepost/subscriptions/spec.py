@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field, replace
 from types import EllipsisType
-from typing import Any, Final, TypeGuard
+from typing import Any, Final, cast
 
 from fencepost.deliveries import retry
 from fencepost.deliveries.models import Subscription
 from fencepost.errors import InvalidInputError
-from fencepost.events import EVERY_TENANT, check_globs, check_tenant
+from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.expressions.sandbox import Purpose
 from fencepost.expressions.saving import check_expression
 from fencepost.subscriptions import chat, signing
@@ -23,31 +23,15 @@ from fencepost.subscriptions.credentials import (
     read_oauth2,
 )
 from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.options import LONGEST_NAME, OPTIONS, SHORTEST_DEADLINE, Number, Terms
 from fencepost.subscriptions.urls import Endpoint, check_new_url, check_url
 from fencepost.text import check_line, keep_lines
 
-FIELDS: Final = (
-    "name", "url", "event_types", "signature_scheme", "signature_header", "headers",
-    "max_attempts", "backoff_base_seconds", "backoff_cap_seconds", "retry_preset",
-    "retry_statuses", "no_retry_statuses", "max_in_flight", "rate_limit_per_second", "ordered",
-    "tenant", "filter", "transform", "deadline_seconds", "user_agent", "success_statuses",
-    "success_text", "failure_text", "oauth2", "client_certificate",
-)  # fmt: skip
+FIELDS: Final = ("name", "url", "tenant", "headers", *OPTIONS, "oauth2", "client_certificate")
 """The writable fields, by their API names. A new subscription also accepts ``secret``."""
 
-LONGEST_NAME: Final = 120
-MOST_ATTEMPTS: Final = 1000
-MOST_EVENT_TYPES: Final = 200
-MOST_STATUSES: Final = 100
-LONGEST_WAIT: Final = 7 * 86_400.0
-MOST_IN_FLIGHT: Final = 10_000
-LOWEST_RATE: Final = 0.001
-HIGHEST_RATE: Final = 10_000
-SHORTEST_DEADLINE: Final = 0.1
-LONGEST_DEADLINE: Final = 300
 LONGEST_CUSTOMER_DEADLINE: Final = 30
 """What a tenant may set itself. A waiting request holds a slot, and delays a worker's restart."""
-LONGEST_TEXT: Final = 200
 MAX_HEADERS: Final = 20
 MAX_HEADER_BYTES: Final = 4096
 MAX_NAME_CHARACTERS: Final = 64
@@ -82,33 +66,6 @@ _RESERVED: Final = frozenset(
     }
 )
 _RESERVED_PREFIXES: Final = ("content-", "fencepost-", "proxy-", "webhook-", "x-forwarded-")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Terms:
-    """A subscription's non-secret settings. The backoff defaults apply when there is no preset."""
-
-    name: str
-    event_types: tuple[str, ...] = ("*",)
-    signature_scheme: str = "standard"
-    signature_header: str | None = None
-    max_attempts: int = retry.DEFAULT_MAX_ATTEMPTS
-    backoff_base_seconds: float = retry.DEFAULT_BASE.total_seconds()
-    backoff_cap_seconds: float = retry.DEFAULT_CAP.total_seconds()
-    retry_preset: str | None = None
-    retry_statuses: tuple[int, ...] = ()
-    no_retry_statuses: tuple[int, ...] = ()
-    max_in_flight: int | None = None
-    rate_limit_per_second: float | None = None
-    ordered: bool = False
-    tenant: str | None = None
-    filter: str | None = None
-    transform: str | None = None
-    deadline_seconds: float | None = None
-    user_agent: str | None = None
-    success_statuses: tuple[int, ...] = ()
-    success_text: str | None = None
-    failure_text: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -183,8 +140,7 @@ def read_change(fields: object, current: Subscription, rules: EndpointRules) -> 
         endpoint = check_new_url(given["url"], rules.of(tenant))
     elif tenant not in (current.tenant, EVERY_TENANT):
         check_url(current.endpoint_origin, rules.of(tenant))
-    stored = {key: getattr(current, key) for key in asdict(Terms(name=name))}
-    terms = _terms(given, Terms(**stored | {"name": name}), rules)
+    terms = _terms(given, replace(current.terms, name=name), rules)
     headers, shown = None, dict.fromkeys(current.header_names, MASK)
     taken = signing.header_name(terms.signature_scheme, terms.signature_header).lower()
     if given.get("headers", shown) != shown:
@@ -234,8 +190,8 @@ def _check_credentials(
 
 def read_limits(fields: object) -> dict[str, float | None]:
     """Validate a tenant's limits, which have the same ranges as a subscription's."""
-    checks = {"max_in_flight": _in_flight, "rate_limit_per_second": _rate}
-    return {name: checks[name](value) for name, value in _check_names(fields, checks).items()}
+    given = _check_names(fields, ("max_in_flight", "rate_limit_per_second"))
+    return {name: OPTIONS[name].read(value) for name, value in given.items()}
 
 
 def _check_names(fields: object, known: Iterable[str]) -> Mapping[str, Any]:
@@ -252,69 +208,41 @@ def _name(value: object) -> str:
 
 
 def _terms(given: Mapping[str, Any], old: Terms, rules: EndpointRules) -> Terms:
-    defaults = Terms(name=old.name)
-
-    def resolve(name: str) -> Any:  # noqa: ANN401 - a field of any type
-        """Return the new value, the default if it is null, or the old value if it is omitted."""
-        value = given.get(name)
-        return value if value is not None else getattr(defaults if name in given else old, name)
-
-    scheme = resolve("signature_scheme")
-    if scheme not in signing.SCHEMES:
-        choices = ", ".join(signing.SCHEMES)
-        raise InvalidInputError("signature_scheme", f"signature_scheme must be one of {choices}")
-    preset = _preset(given.get("retry_preset", old.retry_preset))
+    """Check each option that is given, then the rules that concern several."""
+    deadline = given.get("deadline_seconds")
+    if rules.is_discreet and deadline not in (None, old.deadline_seconds):
+        Number(SHORTEST_DEADLINE, LONGEST_CUSTOMER_DEADLINE).check("deadline_seconds", deadline)
+    new = replace(old, **{name: _read(name, given[name]) for name in OPTIONS if name in given})
+    preset = new.retry_preset
     if "retry_preset" not in given and any(
         given.get(field) not in (None, getattr(old, field)) for field in _BACKOFF
     ):
         preset = None
-    base = _seconds("backoff_base_seconds", resolve("backoff_base_seconds"))
-    cap = _seconds("backoff_cap_seconds", resolve("backoff_cap_seconds"))
-    if cap < base:
+    if new.backoff_cap_seconds < new.backoff_base_seconds:
         raise InvalidInputError(
             "backoff_cap_seconds", "backoff_cap_seconds must not be less than backoff_base_seconds"
         )
-    retried = _statuses("retry_statuses", resolve("retry_statuses"))
-    final = _statuses("no_retry_statuses", resolve("no_retry_statuses"))
-    if both := set(retried) & set(final):
+    if both := set(new.retry_statuses) & set(new.no_retry_statuses):
         raise InvalidInputError(
             "no_retry_statuses", f"no_retry_statuses: {min(both)} is in retry_statuses too"
         )
-    successes = _statuses("success_statuses", resolve("success_statuses"), lowest=200)
-    if both := set(successes) & {*retried, *final}:
+    if both := set(new.success_statuses) & {*new.retry_statuses, *new.no_retry_statuses}:
         raise InvalidInputError(
             "success_statuses", f"success_statuses: {min(both)} is listed as a failure too"
         )
-    deadline = resolve("deadline_seconds")
-    if "deadline_seconds" in given and (deadline != old.deadline_seconds or deadline is True):
-        deadline = _deadline(deadline, rules)
-    return Terms(
-        name=old.name,
-        event_types=_event_types(resolve("event_types")),
-        signature_scheme=scheme,
-        signature_header=_signature_header(given, old, scheme),
+    return replace(
+        new,
+        signature_header=_signature_header(given, old, new.signature_scheme),
         max_attempts=_attempts(given, old, preset),
-        backoff_base_seconds=base,
-        backoff_cap_seconds=cap,
         retry_preset=preset,
-        retry_statuses=retried,
-        no_retry_statuses=final,
-        max_in_flight=_in_flight(given.get("max_in_flight", old.max_in_flight)),
-        rate_limit_per_second=_rate(given.get("rate_limit_per_second", old.rate_limit_per_second)),
-        ordered=_flag("ordered", resolve("ordered")),
         tenant=_tenant(given.get("tenant", old.tenant), old.tenant),
-        filter=read_expression("filter", given["filter"]) if "filter" in given else old.filter,
-        transform=(
-            read_expression("transform", given["transform"])
-            if "transform" in given
-            else old.transform
-        ),
-        deadline_seconds=deadline,
-        user_agent=_user_agent(resolve("user_agent")),
-        success_statuses=successes,
-        success_text=_text("success_text", resolve("success_text")),
-        failure_text=_text("failure_text", resolve("failure_text")),
     )
+
+
+def _read(name: str, value: object) -> Any:  # noqa: ANN401 - the option's type
+    if OPTIONS[name].kind.written_as == "expression":
+        return read_expression(cast("Purpose", name), value)
+    return OPTIONS[name].read(value)
 
 
 class _Checked(str):
@@ -351,29 +279,6 @@ def read_expression(purpose: Purpose, value: object) -> str | None:
     if text:
         check_expression(purpose, text)
     return text or None
-
-
-def _deadline(value: object, rules: EndpointRules) -> float | None:
-    longest = LONGEST_CUSTOMER_DEADLINE if rules.is_discreet else LONGEST_DEADLINE
-    if value is None:
-        return None
-    if not _is_number(value) or not SHORTEST_DEADLINE <= value <= longest:
-        raise InvalidInputError(
-            "deadline_seconds",
-            f"deadline_seconds must be null or from {SHORTEST_DEADLINE} to {longest}",
-        )
-    return float(value)
-
-
-def _user_agent(value: object) -> str | None:
-    text = _text("user_agent", value)
-    if text is not None and not is_value(text):
-        raise InvalidInputError("user_agent", "user_agent must be printable ASCII")
-    return text
-
-
-def _text(name: str, value: object) -> str | None:
-    return None if value in (None, "") else check_line(value, field=name, longest=LONGEST_TEXT)
 
 
 def read_tenant(value: object) -> str | None:
@@ -421,87 +326,18 @@ def _headers(value: object, terms: Terms, stored: Iterable[str] = ()) -> Mapping
 
 
 def _attempts(given: Mapping[str, Any], old: Terms, preset: str | None) -> int:
-    value = given.get("max_attempts")
+    value: int | None = given.get("max_attempts")
     if value is None:
         if preset is not None:
             return retry.PRESETS[preset].max_attempts
         stays = "max_attempts" not in given and old.retry_preset is None
         return old.max_attempts if stays else retry.DEFAULT_MAX_ATTEMPTS
-    if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= MOST_ATTEMPTS:
-        raise InvalidInputError(
-            "max_attempts", f"max_attempts must be a whole number from 1 to {MOST_ATTEMPTS}"
-        )
     if preset is not None and value != retry.PRESETS[preset].max_attempts:
         raise InvalidInputError(
             "max_attempts",
             f"max_attempts: {preset} makes {retry.PRESETS[preset].max_attempts} attempts;"
             " leave it out, or set retry_preset to null",
         )
-    return value
-
-
-def _event_types(value: object) -> tuple[str, ...]:
-    if not isinstance(value, list | tuple) or not value:
-        raise InvalidInputError("event_types", "event_types must be a non-empty list")
-    return check_globs(value, field="event_types", most=MOST_EVENT_TYPES)
-
-
-def _preset(value: object) -> str | None:
-    if value is None:
-        return None
-    if not isinstance(value, str) or value not in retry.PRESETS:
-        choices = ", ".join(retry.PRESETS)
-        raise InvalidInputError("retry_preset", f"retry_preset must be null or one of {choices}")
-    return value
-
-
-def _is_number(value: object) -> TypeGuard[float]:
-    return isinstance(value, int | float) and not isinstance(value, bool)
-
-
-def _seconds(name: str, value: object) -> float:
-    if not _is_number(value) or not 0 < value <= LONGEST_WAIT:  # NaN is in no range
-        raise InvalidInputError(
-            name, f"{name} must be a number above 0 and at most {LONGEST_WAIT:.0f}"
-        )
-    return float(value)
-
-
-def _statuses(name: str, value: object, lowest: int = 300) -> tuple[int, ...]:
-    if not isinstance(value, list | tuple) or len(value) > MOST_STATUSES:
-        raise InvalidInputError(name, f"{name} must be a list of at most {MOST_STATUSES} numbers")
-    for status in value:
-        if isinstance(status, bool) or not isinstance(status, int) or not lowest <= status <= 599:  # noqa: PLR2004
-            raise InvalidInputError(
-                name, f"{name}: each must be a status code from {lowest} to 599"
-            )
-    return tuple(sorted(set(value)))
-
-
-def _in_flight(value: object) -> int | None:
-    if value is None:
-        return None
-    if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= MOST_IN_FLIGHT:
-        raise InvalidInputError(
-            "max_in_flight", f"max_in_flight must be null or from 1 to {MOST_IN_FLIGHT}"
-        )
-    return value
-
-
-def _rate(value: object) -> float | None:
-    if value is None:
-        return None
-    if not _is_number(value) or not LOWEST_RATE <= value <= HIGHEST_RATE:
-        raise InvalidInputError(
-            "rate_limit_per_second",
-            f"rate_limit_per_second must be null or from {LOWEST_RATE} to {HIGHEST_RATE}",
-        )
-    return float(value)
-
-
-def _flag(name: str, value: object) -> bool:
-    if not isinstance(value, bool):
-        raise InvalidInputError(name, f"{name} must be true or false")
     return value
 
 

@@ -42,25 +42,15 @@ CREATE VIEW public_fencepost_tenant.webhook_delivery_attempts AS
     written_in,
     (detail ->> 'ip'::text) AS address,
         CASE
-            WHEN ((state = 'RELEASED'::text) AND (error_message ^@ 'the token server '::text)) THEN error_message
+            WHEN ((detail ? 'code'::text) IS NOT TRUE) THEN fencepost_summary_without_code(state, http_status_code, (detail ->> 'class'::text), error_message)
             WHEN (state <> 'FAILED'::text) THEN NULL::text
-            WHEN ((detail ->> 'class'::text) = ANY (ARRAY['filter_failed'::text, 'transform_failed'::text])) THEN error_message
-            WHEN ((detail ->> 'class'::text) = 'token_unavailable'::text) THEN
-            CASE
-                WHEN (error_message ^@ 'the token server answered '::text) THEN error_message
-                WHEN (error_message ^@ 'the token server '::text) THEN split_part(error_message, ':'::text, 1)
-                ELSE NULL::text
-            END
-            WHEN (error_message ~ '^the server (rejected the|requires a) client certificate'::text) THEN error_message
-            WHEN (http_status_code IS NOT NULL) THEN split_part(split_part(error_message, ';'::text, 1), ' to '::text, 1)
-            WHEN ((detail ->> 'class'::text) = 'connect'::text) THEN "substring"(error_message, '^\S+ port \d+: (.*)'::text)
-            WHEN (error_message ~ '^(the certificate is not valid|not an HTTP answer|the (total deadline|time to connect) passed)'::text) THEN error_message
-            ELSE NULL::text
+            WHEN ((detail ->> 'code'::text) = ANY (ARRAY['status'::text, 'certificate_invalid'::text, 'client_certificate'::text, 'not_http'::text, 'deadline'::text, 'token_refused'::text, 'filter_failed'::text, 'transform_failed'::text])) THEN error_message
+            ELSE (detail ->> 'summary'::text)
         END AS error_message,
         CASE
             WHEN ((state = 'DISCARDED'::text) AND (detail ? 'condition'::text)) THEN jsonb_build_object('condition', (detail -> 'condition'::text))
             WHEN (state = 'DLQ'::text) THEN jsonb_build_object('reason', split_part((detail ->> 'reason'::text), ':'::text, 1))
-            WHEN (error_message ~ '^(lease lost|the worker stopped)'::text) THEN '{"class": "local_error"}'::jsonb
+            WHEN COALESCE(((detail ->> 'code'::text) = 'aborted'::text), (error_message ~ '^(lease lost|the worker stopped)'::text)) THEN '{"class": "local_error"}'::jsonb
             WHEN (state <> ALL (ARRAY['REPLAYED'::text, 'DISCARDED'::text])) THEN ( SELECT jsonb_object_agg(jsonb_each.key, jsonb_each.value) AS jsonb_object_agg
                FROM jsonb_each(a.detail) jsonb_each(key, value)
               WHERE (jsonb_each.key = ANY ('{attempt,url,class,reason,delay_ms,due_at,waited_for,tenant_wait,published_at,reused,dns_ms,connect_ms,tls_ms,first_byte_ms}'::text[])))
@@ -142,6 +132,24 @@ BEGIN
     EXECUTE format('ALTER TABLE %I ENABLE ALWAYS TRIGGER webhook_trail_append_only', part);
 END $$;
 REVOKE ALL ON FUNCTION webhook_attach_partition(part text, low uuid, high uuid) FROM PUBLIC;
+
+
+-- Returns what a tenant may read of a message from a worker before 0077, whose rows have no failure code.
+CREATE FUNCTION fencepost_summary_without_code(state text, status integer, class text, message text) RETURNS text
+    LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    AS $$
+SELECT CASE WHEN state = 'RELEASED' AND message ^@ 'the token server ' THEN message
+            WHEN state <> 'FAILED' THEN NULL
+            WHEN class IN ('filter_failed', 'transform_failed') THEN message
+            WHEN class = 'token_unavailable' THEN
+                 CASE WHEN message ^@ 'the token server answered ' THEN message
+                      WHEN message ^@ 'the token server ' THEN split_part(message, ':', 1) END
+            WHEN message ~ '^the server (rejected the|requires a) client certificate' THEN message
+            WHEN status IS NOT NULL THEN split_part(split_part(message, ';', 1), ' to ', 1)
+            WHEN class = 'connect' THEN substring(message FROM '^\S+ port \d+: (.*)')
+            WHEN message ~ '^(the certificate is not valid|not an HTTP answer|the (total deadline|time to connect) passed)'
+                 THEN message END
+$$;
 
 
 -- Lets a tenant's view insert trail rows, for its own deliveries only.

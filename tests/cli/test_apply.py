@@ -322,7 +322,6 @@ def test_what_the_database_refuses_undoes_the_rest(apply, fencepost):
     assert names(fencepost) == ["old"]
     twin = fencepost.json("subscription", "add", "old", f"{URL}/2")
     assert twin["id"] in apply(listing("name: old"), status=2).stderr
-    assert "apply refuses" in fencepost.run("export").stderr
     fencepost.run("tenant", "create", "gone")
     fencepost.run("tenant", "remove", "gone", "--yes")
     assert "was removed" in apply("tenants: [{id: gone, max_in_flight: 1}]", status=2).stderr
@@ -369,3 +368,22 @@ def test_the_manuals_first_files_apply(apply, monkeypatch):
     monkeypatch.setenv("BILLING_KEY", "hush")
     for text in re.findall(r"```yaml\n(.*?)```", manual, re.DOTALL)[:2]:
         assert "to add" in apply(text, "--dry-run").stdout
+
+
+def test_an_export_with_namesakes_applies_and_each_entry_keeps_to_its_own(fencepost, stage):
+    first, second = (stage.subscription("hook", url=f"https://a.example/{n}") for n in (1, 2))
+    exported = yaml.safe_load(fencepost.run("export").stdout)
+    assert "2 unchanged" in fencepost.run("apply", "-f", "-", stdin=json.dumps(exported)).stdout
+
+    (kept,) = [each for each in exported["subscriptions"] if each["id"] == str(second.id)]
+    file = json.dumps({"subscriptions": [kept | {"max_in_flight": 3}]})
+    fencepost.run("apply", "-f", "-", "--prune", stdin=file)
+    rows = "SELECT id, max_in_flight, removed_at IS NOT NULL FROM webhook_subscriptions"
+    assert set(stage.conn.execute(rows)) == {(first.id, None, True), (second.id, 3, False)}
+
+
+def test_namesakes_from_another_installation_are_added_once(fencepost):
+    entries = [{"name": "hook", "id": str(n), "url": f"https://a.example/{n}"} for n in (1, 2)]
+    for printed in ("2 added", "2 unchanged"):
+        file = json.dumps({"subscriptions": entries})
+        assert printed in fencepost.run("apply", "-f", "-", stdin=file).stdout

@@ -10,6 +10,7 @@ from datetime import timedelta
 
 import pytest
 
+from fencepost import operations as ops
 from fencepost.dashboard import actions
 from fencepost.store import fanout, settlements, subscriptions, tenants
 from support.dashboard import assert_nothing_internal, portal_client
@@ -218,7 +219,7 @@ def test_an_addition_counts_one_that_was_not_yet_committed(make_app, stage):
 
 
 def test_a_tenants_tests_are_limited_per_minute(app, stage, sub, now, monkeypatch):
-    monkeypatch.setattr(actions, "TESTS_PER_MINUTE", 1)
+    monkeypatch.setattr(ops.subscriptions, "TESTS_PER_MINUTE", 1)
     describe(stage.conn, "invoice.paid")
     customer, path = portal_client(app, stage), f"/{sub}/test"
     assert call(app, stage, path, by="acme", event_type="no.such").status_code == 422
@@ -230,3 +231,17 @@ def test_a_tenants_tests_are_limited_per_minute(app, stage, sub, now, monkeypatc
     assert call(app, stage, path, by=None).status_code == 202
     stop_time(stage.conn, now + timedelta(minutes=1))
     assert customer.post(HOME + path).status_code == 303
+
+
+def test_unnamed_endpoints_on_one_host_get_names_of_their_own(customer, stage):
+    def add(path):
+        return customer.post("/portal/subscriptions", data={"url": f"https://a.example/{path}"})
+
+    assert [add(path).status_code for path in ("one", "two", "two", "three")] == [
+        201,
+        201,
+        422,
+        201,
+    ]
+    names = "SELECT array_agg(name ORDER BY name) FROM webhook_subscriptions WHERE name ^@ 'a.'"
+    assert stage.value(names) == ["a.example", "a.example (2)", "a.example (3)"]

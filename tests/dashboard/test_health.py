@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from fencepost.deliveries.models import ErrorClass, Tenant
+from fencepost.deliveries.models import ErrorClass, FailureCode, Tenant
 from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer
@@ -167,7 +167,14 @@ def test_a_customer_reads_the_token_servers_answer(app, stage):
     lease = stage.claim(stage.deliveries(sub)[0])
     stage.attempt(lease)
     said = "the token server answered 401 (invalid_client)"
-    settle(stage.conn, lease, Cause.RETRY, error=ErrorClass.TOKEN_UNAVAILABLE, message=said)
+    settle(
+        stage.conn,
+        lease,
+        Cause.RETRY,
+        error=ErrorClass.TOKEN_UNAVAILABLE,
+        message=said,
+        detail={"code": FailureCode.TOKEN_REFUSED},
+    )
     assert said in portal_client(app, stage).get(f"/portal/subscriptions/{sub}").text
 
 

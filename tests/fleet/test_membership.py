@@ -67,18 +67,20 @@ def test_a_node_gets_what_exists_and_what_follows_with_its_limits(servers, admin
         )
 
 
-def test_a_node_refuses_edits_and_the_events_of_other_nodes(fleet, environ, keyring):
-    sub = fleet.a.stage.subscription()
+def test_a_node_refuses_edits_and_the_events_of_other_nodes(fleet, keyring):
+    fleet.a.stage.subscription()
     fleet.tenant("near", "b")
     fleet.tenant("far", None)
-    on_b = Commands(environ, fleet.b.url)
-    for command in (
-        ("subscription", "pause", sub.id),
-        ("subscription", "add", "new", "https://hooks.example.test/b"),
-        ("tenant", "pause", "near"),
-        ("token", "create", "ci", "--role", "viewer"),
+    for edit in (
+        "UPDATE webhook_subscriptions SET name = 'other'",
+        "UPDATE webhook_tenants SET max_in_flight = 1",
+        "DELETE FROM webhook_signing_secrets",
     ):
-        assert "change it on the owner, node a (" in on_b.run(*command, status=1).stderr
+        with (
+            connect(fleet.b.url, role="dashboard", name="test") as conn,
+            pytest.raises(psycopg.Error, match=r"change it on the owner, node a \("),
+        ):
+            conn.execute(edit)
 
     fleet.b.publish(tenant="near")
     fleet.b.publish()

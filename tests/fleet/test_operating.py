@@ -51,7 +51,7 @@ def test_an_edit_returns_once_the_nodes_have_it_or_names_them(fleet, on, monkeyp
 
     fleet.b.crash()
     assert "Node b does not have this change yet" in add("missed")
-    assert on(fleet.a).run("subscription", "list").stderr == ""
+    assert on(fleet.a).run("subscription", "list").stderr.startswith("Node b is away")
     assert "Node b is away" in on(fleet.a).run("subscription", "show", "shop").stderr
 
 
@@ -69,18 +69,60 @@ def test_commands_find_the_node_of_a_tenant_or_an_id(fleet, on):
     assert a.json("delivery", "show", dead)["state"] == "DLQ"
     assert a.json("subscription", "show", "shop")["deliveries"]["DLQ"] == 1
 
-    assert a.run("dlq", "list").stderr == "This covers only node a, not b.\n"
+    assert a.run("dlq", "list").stderr == "This leaves out node b. To cover all, add --all-nodes.\n"
     assert "1 DLQ" in a.run("stats", "--tenant", "acme").stdout
-    assert (
-        a.run("delivery", "list", "--tenant", "acme").stderr == "This covers only node b, not a.\n"
-    )
+    assert a.run("delivery", "list", "--tenant", "acme").stderr == ""
     assert str(dead) in a.run("dlq", "list", "--subscription", "shop").stdout
-    mixed = a.run("dlq", "replay", "--tenant", "acme", "--tenant", "globex", status=2)
-    assert "nodes a and b" in mixed.stderr
+    assert a.json("dlq", "replay", "--tenant=acme", "--tenant=globex", "--dry-run")["matched"] == 1
     a.run("delivery", "replay", dead)
     assert fleet.b.value("SELECT dead_at FROM webhook_deliveries WHERE id = %s", dead) is None
     assert "node" not in a.run("delivery", "show", uuid4(), status=1).stderr
 
     fleet.b.crash()
-    assert "node b is away" in a.run("delivery", "show", dead, status=1).stderr
+    assert "node b, which is away" in a.run("delivery", "show", dead, status=1).stderr
     assert "needs node b" in a.run("subscription", "test", "shop", status=1).stderr
+
+
+def test_commands_can_cover_all_nodes(fleet, on):
+    sub = fleet.a.stage.subscription("shop")
+    fleet.catch_up()
+    dead = [str(each) for node in fleet for each in node.stage.dead(sub.id, 2)]
+    b = on(fleet.b)
+
+    def ids(*command):
+        return sorted(each["id"] for each in b.json(*command)["data"])
+
+    def drafts():
+        return [node.value("SELECT count(*) FROM webhook_replays") for node in fleet]
+
+    assert ids("dlq", "list") == sorted(dead[2:])
+    assert (
+        ids("dlq", "list", "--all-nodes") == ids("delivery", "list", "--all-nodes") == sorted(dead)
+    )
+    first = b.json("dlq", "list", "--all-nodes", "--limit=3")
+    assert len(b.json("dlq", "list", "--all-nodes", "--after", first["next"])["data"]) == 1
+    assert (ids("search", dead[0]), ids("search", dead[0], "--all-nodes")) == ([], dead[:1])
+
+    assert b.json("dlq", "replay", "--all-nodes", "--dry-run")["eligible"] == 4
+    assert drafts() == [0, 0]
+    chosen = ("--id", dead[0], "--id", dead[2], "--all-nodes", "--yes")
+    assert b.json("dlq", "discard", *chosen)["discarded"] == 2
+    assert b.json("dlq", "replay", "--all-nodes", "--yes")["eligible"] == 2
+    for node in fleet:
+        assert node.rows("SELECT state, eligible FROM webhook_replays") == [("RUNNING", 1)]
+
+    fleet.a.crash()
+    listed = b.run("dlq", "list", "--all-nodes")
+    assert (dead[3] in listed.stdout, listed.stderr) == (
+        True,
+        "Node a is away, so this leaves it out.\n",
+    )
+    assert "needs node a" in b.run("dlq", "discard", "--all-nodes", "--yes", status=1).stderr
+
+
+def test_an_edit_on_any_node_goes_to_the_owner(fleet, on):
+    on(fleet.b).run("subscription", "add", "shop", "https://hooks.example.test/")
+    for node in fleet:
+        assert node.value("SELECT name FROM webhook_subscriptions") == "shop"
+    fleet.a.crash()
+    assert "needs node a" in on(fleet.b).run("subscription", "pause", "shop", status=1).stderr

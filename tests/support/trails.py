@@ -136,12 +136,21 @@ def fenced_out() -> Trail:
 def circumstances(now: float, **more: Any) -> DeliveryContext:
     """A running worker and an active subscription without limits."""
     of_subscription = {
-        name: more.pop(name) for name in list(more) if name in Subscription.__slots__
+        name: more.pop(name) for name in list(more) if name in Subscription.__dataclass_fields__
     }
     subscription = Subscription(
-        DELIVERY_ID, "orders", "https://e.test", "https://e.test/***", ("*",), "standard", None,
-        (), 5, 15.0, 3600.0, None, (), (), None, None, False, "active", None, ORIGIN, None,
-    )  # fmt: skip
+        id=DELIVERY_ID,
+        name="orders",
+        endpoint_origin="https://e.test",
+        endpoint_masked="https://e.test/***",
+        header_names=(),
+        backoff_base_seconds=15.0,
+        backoff_cap_seconds=3600.0,
+        state="active",
+        paused_reason=None,
+        created_at=ORIGIN,
+        removed_at=None,
+    )
     found = DeliveryContext(
         now=at(now),
         subscription=replace(subscription, **of_subscription),

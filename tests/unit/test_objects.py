@@ -23,9 +23,18 @@ AT = datetime(2026, 11, 30, 18, 55, 1, 123457, tzinfo=timezone(timedelta(hours=2
 ID = UUID("0198c9e4-3c5e-7b3a-9d2f-0a1b2c3d4e5f")
 
 SUBSCRIPTION = Subscription(
-    ID, "orders", "https://e.test", "https://e.test/***", ("*",), "standard", None, ("X-A",), 5,
-    15.0, 3600.0, None, (), (), None, None, False, "active", None, AT, None,
-)  # fmt: skip
+    id=ID,
+    name="orders",
+    endpoint_origin="https://e.test",
+    endpoint_masked="https://e.test/***",
+    header_names=("X-A",),
+    backoff_base_seconds=15.0,
+    backoff_cap_seconds=3600.0,
+    state="active",
+    paused_reason=None,
+    created_at=AT,
+    removed_at=None,
+)
 DELIVERY = Delivery(
     ID, ID, "a.b", ID, State.LEASED, 3, 0, 5, 0, None, "w-1", 42, AT, None, None, None, None,
     None, None, AT, AT,

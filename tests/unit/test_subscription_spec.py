@@ -14,12 +14,12 @@ from fencepost.errors import InvalidInputError
 from fencepost.shapes.convert import subscription_json
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.options import Terms
 from fencepost.subscriptions.spec import (
     FIELDS,
     MASK,
     SubscriptionChange,
     SubscriptionSpec,
-    Terms,
     read_change,
     read_spec,
 )

@@ -12,7 +12,6 @@ import os
 import re
 import select
 import socket
-import ssl
 import threading
 from abc import ABC, abstractmethod
 from collections import deque
@@ -233,15 +232,17 @@ class Call:
         status, detail, message = self.status, self.detail.copy(), None
         if error or status is None:
             error = error or TransportError("the connection was closed without an answer")
-            kind, message = errors.describe(error, self.phase, in_handshake=self.phase is Phase.TLS)
-            if isinstance(error, ssl.SSLError) and kind is ErrorClass.TLS:
-                message = errors.with_advice(
-                    message, has_certificate=bool(self.outgoing.certificate)
-                )
-            message = clean_text(message)
+            failure = errors.explain(
+                error,
+                self.phase,
+                in_handshake=self.phase is Phase.TLS,
+                has_certificate=bool(self.outgoing.certificate),
+            )
+            message = clean_text(str(failure))
             if status is None:
                 message += f" (the status line said {self.head.status})" if self.head.status else ""
-                return Reply(None, kind, message, latency_ms=latency, detail=detail)
+                detail |= failure.detail
+                return Reply(None, failure.error_class, message, latency_ms=latency, detail=detail)
         headers = self.head.pairs
         is_truncated = error is not None or self.body_size > self._most_kept
         return Reply(status, None, message, headers, self.body, is_truncated, latency, detail)
@@ -429,7 +430,7 @@ class Transport(ABC):
         with self._lock:
             self._is_closed = True
         for call in [*self._queued, *self._running]:
-            self.finish(call, TransportError(f"the worker stopped while {call.phase}"))
+            self.finish(call, errors.aborted(f"the worker stopped while {call.phase}"))
         for connection in list(self._idle):
             self._discard(connection)
 
@@ -467,7 +468,7 @@ class Transport(ABC):
         leases = {self._lost.popleft() for _ in range(len(self._lost))}
         for call in [*self._queued.copy(), *self._running]:
             if call.outgoing.lease in leases:
-                self.finish(call, TransportError("lease lost"))
+                self.finish(call, errors.aborted("lease lost"))
 
     def _scan(self) -> None:
         """Handle every timeout that is due, and schedule the next scan."""
@@ -611,7 +612,8 @@ class Transport(ABC):
                 reason += f": {refusal.says}" if is_told else ""
             if call.phase is Phase.PROXY:
                 raise proxy.fault(f"could not be reached: {reason}")
-            raise TransportError(f"{failed} port {call.endpoint.port}: {reason}", kind)
+            told = {"summary": clean_text(reason)} if kind is ErrorClass.CONNECT else {}
+            raise TransportError(f"{failed} port {call.endpoint.port}: {reason}", kind, **told)
         self._connect(call)
 
     def _connected(self, call: Call, connection: Connection) -> None:

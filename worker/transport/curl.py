@@ -16,7 +16,6 @@ from typing import IO, Final, cast
 import certifi
 import pycurl
 
-from fencepost.deliveries.models import ErrorClass
 from fencepost.subscriptions.urls import Endpoint
 from fencepost.worker.transport import errors
 from fencepost.worker.transport.base import Call, Connection, Phase, Transport
@@ -165,7 +164,7 @@ class _Client:
             return errors.LocalFaultError(f"libcurl could not be used: {message}")
         if code == pycurl.E_PEER_FAILED_VERIFICATION:
             reason = "Hostname mismatch" if "subject name" in reason else reason.split(": ")[-1]
-            return errors.TransportError(f"the certificate is not valid: {reason}", ErrorClass.TLS)
+            return errors.invalid_certificate(reason)
         if code == pycurl.E_COULDNT_CONNECT and not self.handle.getinfo(pycurl.REQUEST_SIZE):
             return errors.StaleConnectionError("the connection was closed")
         if call.status:

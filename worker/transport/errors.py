@@ -9,7 +9,7 @@ import traceback
 from functools import partial
 from typing import Final
 
-from fencepost.deliveries.models import ErrorClass
+from fencepost.deliveries.models import ErrorClass, FailureCode
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.subscriptions.egress import NOT_PUBLIC, EndpointRules
 
@@ -22,13 +22,14 @@ _CERTIFICATE_ALERT: Final = re.compile(
 
 
 class TransportError(FencepostError):
-    """A failed request. The message is safe to store."""
+    """A failed request. The message is safe to store. ``detail`` has its code or summary."""
 
     error_class = ErrorClass.RESET
 
-    def __init__(self, message: str, error_class: ErrorClass | None = None) -> None:
+    def __init__(self, message: str, error_class: ErrorClass | None = None, **detail: str) -> None:
         super().__init__(message)
         self.error_class = error_class or self.error_class
+        self.detail = detail
 
 
 class StaleConnectionError(TransportError):
@@ -53,7 +54,8 @@ class LocalFaultError(TransportError):
     error_class = ErrorClass.LOCAL_ERROR
 
 
-timeout = partial(TransportError, error_class=ErrorClass.TIMEOUT)
+timeout = partial(TransportError, error_class=ErrorClass.TIMEOUT, code=FailureCode.DEADLINE)
+aborted = partial(TransportError, code=FailureCode.ABORTED)
 
 
 def forbidden(rules: EndpointRules, host: str, in_full: str) -> AddressForbiddenError:
@@ -63,20 +65,42 @@ def forbidden(rules: EndpointRules, host: str, in_full: str) -> AddressForbidden
 
 def bad_response(reason: str) -> TransportError:
     """Create the error for a malformed response. The reason must not quote the receiver."""
-    return TransportError(f"not an HTTP answer: {reason}", ErrorClass.BAD_RESPONSE)
+    return TransportError(
+        f"not an HTTP answer: {reason}", ErrorClass.BAD_RESPONSE, code=FailureCode.NOT_HTTP
+    )
 
 
-def with_advice(message: str, *, has_certificate: bool) -> str:
-    """Reword a TLS error that is about the client certificate."""
-    alert = _CERTIFICATE_ALERT.search(message.partition(" while ")[0].lower())
-    if alert and has_certificate:
-        return f"the server rejected the client certificate: {alert[1].strip()}"
-    if alert:
-        return "the server requires a client certificate; set client_certificate"
+def invalid_certificate(reason: str) -> TransportError:
+    """Create the error for a server's certificate that fails verification."""
+    message = f"the certificate is not valid: {reason}"
+    return TransportError(message, ErrorClass.TLS, code=FailureCode.CERTIFICATE_INVALID)
+
+
+def explain(
+    error: BaseException, phase: str, *, in_handshake: bool, has_certificate: bool
+) -> TransportError:
+    """Translate an exception that was raised during ``phase``."""
+    if isinstance(error, TransportError):
+        return error
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return invalid_certificate(error.verify_message)
+    kind, message = _describe(error, phase, in_handshake=in_handshake)
+    if isinstance(error, ssl.SSLError) and kind is ErrorClass.TLS:
+        return with_advice(message, has_certificate=has_certificate)
+    return TransportError(message, kind)
+
+
+def with_advice(message: str, *, has_certificate: bool) -> TransportError:
+    """Create a TLS error, reworded if it is about the client certificate."""
+    if alert := _CERTIFICATE_ALERT.search(message.partition(" while ")[0].lower()):
+        message = "the server requires a client certificate; set client_certificate"
+        if has_certificate:
+            message = f"the server rejected the client certificate: {alert[1].strip()}"
+        return TransportError(message, ErrorClass.TLS, code=FailureCode.CLIENT_CERTIFICATE)
     if "handshake failure" in message:  # all that TLS 1.2 says when a certificate is missing
         which = "another" if has_certificate else "a"
-        return f"{message}; the server may require {which} client certificate"
-    return message
+        message = f"{message}; the server may require {which} client certificate"
+    return TransportError(message, ErrorClass.TLS)
 
 
 def is_local_fault(error: BaseException) -> bool:
@@ -84,21 +108,17 @@ def is_local_fault(error: BaseException) -> bool:
     return isinstance(error, MemoryError) or getattr(error, "errno", None) in _LOCAL_ERRNOS
 
 
-def describe(error: BaseException, phase: str, *, in_handshake: bool) -> tuple[ErrorClass, str]:  # noqa: PLR0911
+def _describe(error: BaseException, phase: str, *, in_handshake: bool) -> tuple[ErrorClass, str]:
     """Return the error class and message for an exception raised during ``phase``."""
     reason = getattr(error, "strerror", None) or type(error).__name__
     if isinstance(error, ssl.SSLError) and getattr(error, "reason", None):
         reason = error.reason.lower().replace("_", " ")
     match error:
-        case TransportError():
-            return error.error_class, str(error)
         case InvalidInputError():
             is_header = error.field == "headers"
             return ErrorClass.INVALID_HEADER if is_header else ErrorClass.INVALID_URL, str(error)
         case _ if is_local_fault(error):
             return ErrorClass.LOCAL_ERROR, f"this machine is out of resources: {reason}"
-        case ssl.SSLCertVerificationError():
-            return ErrorClass.TLS, f"the certificate is not valid: {error.verify_message}"
         case OSError() if in_handshake:
             return ErrorClass.TLS, f"no TLS connection: {reason}"
         case ssl.SSLEOFError() | ssl.SSLZeroReturnError() | http.client.HTTPException():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -19,10 +19,10 @@ from fencepost.operations.subscriptions import insert, save
 from fencepost.store import configuration, event_types, subscriptions, tenants
 from fencepost.store.subscriptions import Secrets
 from fencepost.subscriptions.credentials import MASK, ClientCertificate
+from fencepost.subscriptions.options import OPTIONS, Terms
 from fencepost.subscriptions.spec import (
     SubscriptionChange,
     SubscriptionSpec,
-    Terms,
     read_limits,
     read_spec,
 )
@@ -63,11 +63,6 @@ def section_of(patterns: Iterable[str]) -> str:
     return "alerts" if all(each.startswith("fencepost.") for each in patterns) else "subscriptions"
 
 
-def terms_of(sub: Subscription) -> Terms:
-    """Return a stored subscription's non-secret settings."""
-    return Terms(**{name: getattr(sub, name) for name in Terms.__dataclass_fields__})
-
-
 class Plan:
     """The changes that a file asks for. Make and run it in one transaction.
 
@@ -83,7 +78,9 @@ class Plan:
         self._ctx = ctx
         self._conn, self._file, self._actor = ctx.conn, file, ctx.caller.name
         self._keyring, self._rules = ctx.endpoint_keyring, ctx.settings.endpoint_rules
-        self._named: dict[tuple[str, str, str | None], int] = {}
+        self._named: dict[tuple[str | None, ...], int] = {}
+        entries = (*file.sections.get("subscriptions", ()), *file.sections.get("alerts", ()))
+        self._ids = {entry.fields.get("id") for entry in entries}
         configuration.lock(ctx.conn)
         self._removed = configuration.removed_tenants(ctx.conn)
         if "event_types" in file.sections:
@@ -126,8 +123,10 @@ class Plan:
                 if name in _PLACEHOLDERS:
                     fields[name] = _PLACEHOLDERS[name]
 
-    def _claim(self, entry: Entry, kind: str, name: str, tenant: str | None = None) -> None:
-        key = kind, name, tenant
+    def _claim(
+        self, entry: Entry, kind: str, name: str, tenant: str | None = None, id_: str | None = None
+    ) -> None:
+        key = kind, name, tenant, id_
         if key in self._named and name != _PLACEHOLDERS["name"]:
             first = self._named[key]
             problem = f"the {kind} {name!r} is also on line {first}; rename or remove one"
@@ -183,7 +182,7 @@ class Plan:
                 self._claim(entry, "tenant", found[0])
                 wanted.append((*found, entry.line))
         if prune:
-            unnamed = (each for each in stored if ("tenant", each, None) not in self._named)
+            unnamed = (each for each in stored if ("tenant", each, None, None) not in self._named)
             wanted += [(each, _NO_LIMITS, 1) for each in unnamed]
         for tenant, limits, line in wanted:
             details = _differences(stored.get(tenant, _NO_LIMITS), limits)
@@ -200,7 +199,7 @@ class Plan:
                 name = " ".join((entry.fields.get("name") or "").split())
                 owner = entry.fields.get("tenant")
                 owners.add(owner)
-                self._plan_subscription(section, entry, stored.pop((name, owner), []))
+                self._plan_subscription(section, entry, self._take(entry, stored[name, owner]))
         for sub in (sub for subs in stored.values() for sub in subs) if prune else ():
             is_covered = sub.tenant in owners if tenant is None else sub.tenant == tenant
             if is_covered and section_of(sub.event_types) in self._file.sections:
@@ -210,15 +209,28 @@ class Plan:
                 details = [f"url: {sub.endpoint_masked}"]
                 self._add(Change("remove", "subscription", sub.name, sub.tenant, details, 1, run))
 
-    def _plan_subscription(self, section: str, entry: Entry, namesakes: list[Subscription]) -> None:
-        if len(namesakes) > 1:
+    def _take(self, entry: Entry, namesakes: list[Subscription]) -> Subscription | None:
+        """Remove and return the stored subscription that an entry stands for, if there is one.
+
+        An entry with an ``id`` is for that one or, on another installation, for one with its URL.
+        """
+        id_, matches = entry.fields.get("id"), namesakes
+        if id_ is not None:
+            urls = subscriptions.open_urls(self._conn, self._keyring, [sub.id for sub in namesakes])
+            free = (sub for sub in reversed(namesakes) if str(sub.id) not in self._ids)
+            matches = [sub for sub in namesakes if str(sub.id) == id_]
+            matches = matches or [
+                sub for sub in free if urls.get(sub.id) == entry.fields.get("url")
+            ]
+        elif len(namesakes) > 1:
             self._file.report(
                 entry.line,
                 f"{len(namesakes)} stored subscriptions are named {namesakes[0].name!r}"
-                f" ({', '.join(str(each.id) for each in namesakes)}); rename all but one with"
-                " `fencepost subscription edit ID --name NAME`",
+                f" ({', '.join(str(each.id) for each in namesakes)}); add `id:` to choose one",
             )
-        old = namesakes[0] if namesakes else None
+        return namesakes.pop(namesakes.index(matches[0])) if matches else None
+
+    def _plan_subscription(self, section: str, entry: Entry, old: Subscription | None) -> None:
         try:
             secrets = subscriptions.read_secrets(self._conn, self._keyring, old.id) if old else None
         except FencepostError as error:
@@ -228,18 +240,20 @@ class Plan:
         if spec is None:
             return
         terms = spec.terms
-        self._claim(entry, "subscription", terms.name, terms.tenant)
+        self._claim(entry, "subscription", terms.name, terms.tenant, entry.fields.get("id"))
         new = _state(terms, spec.endpoint.url, spec)
         run: Callable[[], object]
         if old is None or secrets is None:
             blank = Terms(name=terms.name, tenant=terms.tenant, event_types=())
             blank = replace(blank, max_attempts=terms.max_attempts) if terms.retry_preset else blank
-            details = _differences(asdict(blank), new, is_new=True)
+            details = _differences(
+                {name: getattr(blank, name) for name in OPTIONS}, new, is_new=True
+            )
             run = partial(insert, self._ctx, spec)
             self.generated += spec.secret is None
         else:
             kept = replace(secrets, secret=secrets.secret if spec.secret else "")
-            details = _differences(_state(terms_of(old), secrets.url, kept), new)
+            details = _differences(_state(old.terms, secrets.url, kept), new)
             run = partial(self._update, old, secrets, spec)
             schemes = {old.signature_scheme, terms.signature_scheme}
             self.generated += spec.secret is None and "ed25519" in schemes and len(schemes) > 1
@@ -259,6 +273,7 @@ class Plan:
     ) -> SubscriptionSpec:
         """Validate an entry like a new subscription, with stored values for its masked ones."""
         fields = {**given, "secret": given.get("secret") or None}
+        fields.pop("id", None)
         if section == "alerts" and fields.get("event_types") is None:
             fields["event_types"] = [ALERTS]
         is_same_url = old and secrets and fields["url"] == old.endpoint_masked
@@ -301,7 +316,7 @@ class Plan:
             oauth2=... if spec.oauth2 == secrets.oauth2 else spec.oauth2,
             client_certificate=... if certificate == secrets.client_certificate else certificate,
         )
-        if change != SubscriptionChange(terms=terms_of(old), endpoint=None, headers=None):
+        if change != SubscriptionChange(terms=old.terms, endpoint=None, headers=None):
             save(self._ctx, old, change)
         if spec.secret not in (None, secrets.secret):
             subscriptions.rotate_secret(
@@ -321,7 +336,8 @@ def _unmask(name: str, text: str | None, stored: str | None) -> str | None:
 
 
 def _state(terms: Terms, url: str, secrets: Secrets | SubscriptionSpec) -> dict[str, Any]:
-    state: dict[str, Any] = {"url": _Hidden(url, mask_url(url)), **asdict(terms)}
+    state: dict[str, Any] = {"url": _Hidden(url, mask_url(url))}
+    state |= {name: getattr(terms, name) for name in OPTIONS}
     state |= {f"headers.{name}": _Hidden(text) for name, text in secrets.headers.items()}
     if secrets.secret:
         state["secret"] = _Hidden(secrets.secret)

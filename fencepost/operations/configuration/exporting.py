@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
@@ -13,14 +14,14 @@ from fencepost.deliveries import retry
 from fencepost.deliveries.models import Subscription
 from fencepost.encryption.transfer import Recipient
 from fencepost.importer.parsing import Scalar, typed
-from fencepost.operations.configuration.applying import ALERTS, section_of, terms_of
+from fencepost.operations.configuration.applying import ALERTS, section_of
 from fencepost.operations.configuration.reading import SECTIONS
 from fencepost.operations.context import Context
 from fencepost.store import configuration
 from fencepost.store.audit import log_change
 from fencepost.store.subscriptions import Secrets, read_secrets
 from fencepost.subscriptions.credentials import MASK
-from fencepost.subscriptions.spec import Terms
+from fencepost.subscriptions.options import OPTIONS, Terms
 
 
 def read_sections(
@@ -30,8 +31,11 @@ def read_sections(
     sections: dict[str, list[dict[str, Any]]] = {name: [] for name in SECTIONS}
     keyring = ctx.endpoint_keyring if recipient else None
     subs = configuration.all_subscriptions(ctx.conn, tenant=tenant)
-    for sub in sorted(subs, key=lambda sub: (sub.tenant or "", sub.name)):
+    named = Counter((sub.tenant, sub.name) for sub in subs)
+    for sub in sorted(subs, key=lambda sub: (sub.tenant or "", sub.name, sub.id)):
         fields = _subscription(sub)
+        if named[sub.tenant, sub.name] > 1:
+            fields = {"name": sub.name, "id": str(sub.id), **fields}
         if recipient and keyring:
             _seal(fields, read_secrets(ctx.conn, keyring, sub.id), recipient.seal)
             log_change(
@@ -55,7 +59,7 @@ def _subscription(sub: Subscription) -> dict[str, Any]:
         defaults["event_types"] = (ALERTS,)
     if sub.retry_preset:
         defaults["max_attempts"] = sub.max_attempts
-    terms = asdict(terms_of(sub)) | {"retry_preset": None}
+    terms = {name: getattr(sub, name) for name in OPTIONS} | {"retry_preset": None}
     first = {"name": sub.name, "tenant": sub.tenant, "url": sub.endpoint_masked}
     fields = _without(first | terms, defaults)
     # A preset is implied unless one of these is given: see read_spec.

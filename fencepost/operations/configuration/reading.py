@@ -15,6 +15,7 @@ from fencepost.files import read_at_most
 from fencepost.importer.parsing import ParseError, Scalar, decode, parse_located, typed
 from fencepost.settings import table
 from fencepost.subscriptions.credentials import LARGEST_FILE, MASK
+from fencepost.subscriptions.options import OPTIONS
 from fencepost.subscriptions.spec import FIELDS
 from fencepost.text import one_line
 
@@ -23,13 +24,9 @@ MAX_BYTES: Final = 5_000_000
 # What each field holds. A text field takes its value as written, so `tenant: 007` and `name: no`
 # mean what they say.
 _SUBSCRIPTION: Final[Mapping[str, Any]] = dict.fromkeys(FIELDS, "text") | {
+    "id": "text",
     **dict.fromkeys(("url", "secret"), "secret"),
-    **dict.fromkeys(("filter", "transform"), "expression"),
-    **dict.fromkeys(("retry_statuses", "no_retry_statuses", "success_statuses"), "numbers"),
-    **dict.fromkeys(("max_attempts", "max_in_flight", "rate_limit_per_second"), "number"),
-    **dict.fromkeys(("backoff_base_seconds", "backoff_cap_seconds", "deadline_seconds"), "number"),
-    "event_types": "texts",
-    "ordered": "flag",
+    **{name: option.kind.written_as for name, option in OPTIONS.items()},
     "headers": "headers",
     "oauth2": dict.fromkeys(("token_url", "client_secret"), "secret")
     | dict.fromkeys(("client_id", "scope", "audience", "resource", "client_auth"), "text")

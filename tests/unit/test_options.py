@@ -1,0 +1,33 @@
+"""What is not made from the table of options agrees with it."""
+
+from typing import get_type_hints
+
+import pytest
+
+from fencepost import shapes
+from fencepost.deliveries.filters import PARAMETERS
+from fencepost.deliveries.retry import PRESETS
+from fencepost.subscriptions.options import OPTIONS
+from fencepost.subscriptions.signing import SCHEMES
+
+
+@pytest.mark.parametrize(
+    "shape", [shapes.Subscription, shapes.NewSubscription, shapes.SubscriptionChange]
+)
+def test_the_api_has_every_option(shape):
+    assert OPTIONS.keys() <= get_type_hints(shape).keys()
+
+
+def test_the_choices_are_those_that_workers_know():
+    assert OPTIONS["signature_scheme"].kind.values == SCHEMES
+    assert OPTIONS["retry_preset"].kind.values == tuple(PRESETS)
+
+
+def test_every_default_passes_its_own_check():
+    for option in OPTIONS.values():
+        assert option.read(option.default) == option.default
+
+
+def test_the_dlq_takes_the_same_filters_as_in_the_api():
+    for_dlq = {name for name, each in PARAMETERS.items() if each.is_for_dlq}
+    assert for_dlq == get_type_hints(shapes.DeadQuery).keys()
