@@ -30,9 +30,9 @@ SYSTEMD := tests/systemd
 NOT_APART := $(addprefix --ignore=,$(BROWSER) $(ALONE) $(HOSTS) $(ENCRYPTED) $(DEPLOY) $(SYSTEMD))
 AS_ROOT := $(if $(filter-out 0,$(shell id -u)),sudo -E env PYTHONDONTWRITEBYTECODE=1)
 # These run again with the fallback transport.
-ALSO_WITH_REQUESTS := tests/chaos/test_crashes.py tests/acceptance/test_split_brain.py tests/postgres/test_worker.py
+ALSO_WITH_REQUESTS := tests/chaos/test_crashes.py tests/acceptance/test_split_brain.py tests/postgres/sending/test_worker.py
 # The tests that depend most on the versions of Python and libraries.
-ELSEWHERE := tests/unit tests/transport tests/postgres/test_worker.py $(wildcard tests/postgres/test_publish*.py)
+ELSEWHERE := tests/unit tests/transport tests/postgres/sending/test_worker.py $(wildcard tests/postgres/*/test_publish*.py)
 # The tests that depend on the version of PostgreSQL.
 OF_THE_SERVER := tests/fleet/test_holds.py tests/fleet/test_membership.py tests/fleet/test_removal.py tests/postgres
 # What of them is repeated on other versions.
@@ -62,7 +62,7 @@ demo: $(DEMO) ## run everything on an embedded PostgreSQL, with receivers and tr
 check: setup ## the quick checks: ruff, unit tests, leases and fencing
 	$(BIN)/ruff check $(CODE)
 	$(BIN)/ruff format --check $(CODE)
-	$(PYTEST) -q -n auto --maxprocesses 4 tests/unit tests/postgres/test_leases.py
+	$(PYTEST) -q -n auto --maxprocesses 4 tests/unit tests/postgres/leases/test_leases.py
 
 test: setup ## the tests to run while working, with a real PostgreSQL, worker and Chromium; under five minutes
 	$(CHROMIUM)
@@ -126,7 +126,7 @@ conformance: setup ## fuzz the HTTP API against its OpenAPI document
 	TEST_EXAMPLES=200 $(PYTEST) -s tests/api/test_conformance.py
 
 model: setup ## random sequences of workers, operators and faults; STORIES=300
-	TEST_MODEL='$(or $(STORIES),300)' $(PYTEST) -s tests/postgres/test_model.py
+	TEST_MODEL='$(or $(STORIES),300)' $(PYTEST) -s tests/postgres/sending/test_model.py
 
 mutants: setup ## check that the tests catch injected bugs; SAMPLE=5 for a few
 	PYTHONPATH=tests nice $(BIN)/python -m mutants $(if $(SAMPLE),--sample $(SAMPLE))

@@ -35,9 +35,9 @@ from history_rows import (
     uuid,
 )
 
-from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.states import Fact, State
 from fencepost.deliveries.timeline import SegmentKind, WaitedFor
+from fencepost.models import ErrorClass
 from fencepost.publish import uuid7
 from fencepost.stats.figures import BY_KIND, BY_WAIT, REASONS, Measure
 

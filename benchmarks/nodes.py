@@ -13,7 +13,7 @@ from fencepost.bench.database import Database, environ_for
 from fencepost.bench.figures import Plan
 from fencepost.local.postgres import Embedded
 from fencepost.settings import Settings
-from fencepost.store import membership
+from fencepost.store.fleet import membership
 from fencepost.store.schema import migrate
 
 _KEYS = ("FENCEPOST_KEYS", "FENCEPOST_ENDPOINT_KEYS", "FENCEPOST_SECRET_KEY")

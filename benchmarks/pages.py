@@ -55,9 +55,9 @@ from werkzeug.routing import Rule
 from fencepost.bench.database import own_database
 from fencepost.bench.figures import Plan
 from fencepost.dashboard import create_app
-from fencepost.dashboard.models import db
-from fencepost.dashboard.periods import COMPARISONS
-from fencepost.dashboard.window import LAST_SUCCESS
+from fencepost.dashboard.db.models import db
+from fencepost.dashboard.ui.periods import COMPARISONS
+from fencepost.dashboard.ui.window import LAST_SUCCESS
 from fencepost.deliveries.filters import Cursors, DeliveryFilter, Position
 from fencepost.settings import Settings
 from fencepost.shapes import NODES_AWAY

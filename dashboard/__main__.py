@@ -116,7 +116,7 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
 
     def run(self) -> None:
         """Serve until told to stop."""
-        from fencepost.dashboard.short_path import ShortPath
+        from fencepost.dashboard.server.short_path import ShortPath
 
         # Idle and waiting connections must leave room to accept others, so each get half of those
         # that threads cannot take.

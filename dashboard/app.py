@@ -10,25 +10,17 @@ from typing import Any, Final
 
 from flask import Flask, g, request
 
-from fencepost.dashboard import (
-    admission,
-    auth,
-    branding,
-    database,
-    errors,
-    fleet,
-    layout,
-    security,
-    views,
-    window,
-)
+from fencepost.dashboard import auth, security, views
 from fencepost.dashboard.api import openapi
 from fencepost.dashboard.api.routes import blueprint as api
-from fencepost.dashboard.database import Replica
+from fencepost.dashboard.db import database, fleet
+from fencepost.dashboard.db.database import Replica
+from fencepost.dashboard.db.models import db
+from fencepost.dashboard.db.pools import Pools
 from fencepost.dashboard.live import FleetSource, Hub
-from fencepost.dashboard.models import db
-from fencepost.dashboard.pools import Pools
 from fencepost.dashboard.runtime import Coalescer, Runtime
+from fencepost.dashboard.server import admission
+from fencepost.dashboard.ui import branding, errors, layout, window
 from fencepost.encryption.kms import Purpose, WrappedKey
 from fencepost.resources import resource
 from fencepost.settings import Settings

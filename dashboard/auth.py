@@ -20,10 +20,11 @@ from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
 from fencepost.accounts import CUSTOMER, SESSION_SECONDS
-from fencepost.dashboard import admission, customers, fleet, keys, tabs
+from fencepost.dashboard.access import customers, tabs
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import bind, connection, transaction
-from fencepost.dashboard.models import db
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import bind, connection, transaction
+from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import (
     cookie_name,
     cookie_options,
@@ -31,9 +32,10 @@ from fencepost.dashboard.runtime import (
     is_public_docs,
     request_id,
 )
-from fencepost.deliveries.models import ApiToken
+from fencepost.dashboard.server import admission, keys
 from fencepost.deliveries.retry import clean_text
 from fencepost.events import check_tenant
+from fencepost.models import ApiToken
 from fencepost.operations.context import NOT_YOUR_TENANT, Caller
 from fencepost.store import logins, people
 from fencepost.store.audit import ORIGIN, Origin, log_action

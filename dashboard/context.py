@@ -11,17 +11,17 @@ from typing import Any, Final, TypeVar, cast
 from flask import flash, g, request
 from psycopg import Connection
 
-from fencepost.dashboard import database, fleet, repeats
-from fencepost.dashboard.models import db
-from fencepost.dashboard.pools import OutageError, Pools, current_node, pools, refresh_fleet
+from fencepost.dashboard import repeats
+from fencepost.dashboard.db import database, fleet
+from fencepost.dashboard.db.models import db
+from fencepost.dashboard.db.pools import OutageError, Pools, current_node, pools, refresh_fleet
 from fencepost.dashboard.runtime import runtime
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NodeAwayError
 from fencepost.operations.context import Caller, Context
 from fencepost.publish import Producer
 from fencepost.settings import Settings
-from fencepost.store import edits
-from fencepost.store.fleet import Fleet, Node
+from fencepost.store.fleet import Fleet, Node, edits
 
 log = logging.getLogger(__name__)
 

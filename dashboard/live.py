@@ -22,9 +22,9 @@ from psycopg import Connection as Driver
 from sqlalchemy import Engine, func, select
 from sqlalchemy.engine import Connection
 
-from fencepost.dashboard.database import driver, errors_as_ours
-from fencepost.dashboard.models import Delivery, FencedWrite, Replay
-from fencepost.dashboard.pools import OutageError, Pools
+from fencepost.dashboard.db.database import driver, errors_as_ours
+from fencepost.dashboard.db.models import Delivery, FencedWrite, Replay
+from fencepost.dashboard.db.pools import OutageError, Pools
 from fencepost.errors import FencepostError
 from fencepost.store import changes
 from fencepost.store.changes import Changes

@@ -19,10 +19,10 @@ from typing import Any, Final, NamedTuple
 from flask import Response, g, request
 from psycopg import Connection
 
-from fencepost.dashboard import fleet
-from fencepost.dashboard.database import transaction
-from fencepost.dashboard.models import db
-from fencepost.dashboard.pools import FAILURES, current_node
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import transaction
+from fencepost.dashboard.db.models import db
+from fencepost.dashboard.db.pools import FAILURES, current_node
 from fencepost.dashboard.runtime import runtime
 from fencepost.errors import (
     ConflictError,

@@ -12,8 +12,8 @@ from uuid import uuid4
 
 from flask import Response, current_app, g, has_request_context, request
 
-from fencepost.dashboard.cursors import TenantCursors
-from fencepost.dashboard.database import Replica
+from fencepost.dashboard.access.cursors import TenantCursors
+from fencepost.dashboard.db.database import Replica
 from fencepost.dashboard.live import Hub
 from fencepost.deliveries.filters import Cursors
 from fencepost.encryption.keyring import Keyring

@@ -19,10 +19,8 @@ from werkzeug.middleware.proxy_fix import ProxyFix
 from werkzeug.sansio.utils import host_is_trusted
 
 from fencepost.accounts import SESSION_SECONDS
-from fencepost.dashboard import auth, tabs
-from fencepost.dashboard.branding import logo_origin
-from fencepost.dashboard.errors import answer, entrance
-from fencepost.dashboard.htmx import is_htmx
+from fencepost.dashboard import auth
+from fencepost.dashboard.access import tabs
 from fencepost.dashboard.runtime import (
     PORTAL,
     cookie_name,
@@ -32,6 +30,9 @@ from fencepost.dashboard.runtime import (
     is_public_docs,
     runtime,
 )
+from fencepost.dashboard.ui.branding import logo_origin
+from fencepost.dashboard.ui.errors import answer, entrance
+from fencepost.dashboard.ui.htmx import is_htmx
 
 csrf = CSRFProtect()
 

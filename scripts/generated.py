@@ -20,8 +20,8 @@ from prometheus_client.core import Metric
 from fencepost import settings
 from fencepost.cli.migrate import prepare
 from fencepost.dashboard import create_app
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.models import db
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.models import db
 from fencepost.dashboard.views.health import Numbers
 from fencepost.deliveries import reasons, states
 from fencepost.local.postgres import database

@@ -17,7 +17,7 @@ from typing import Final
 
 from fencepost.local.postgres import Embedded, packaged_bin_dir
 from fencepost.store.connections import views_of
-from fencepost.store.membership import Joining, join
+from fencepost.store.fleet.membership import Joining, join
 from fencepost.store.schema import migrate
 
 FOLDER: Final = Path(__file__).resolve().parent.parent / "migrations" / "schema"

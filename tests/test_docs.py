@@ -10,7 +10,7 @@ import click
 import pytest
 
 from fencepost.cli.root import cli
-from fencepost.deliveries.models import ErrorClass
+from fencepost.models import ErrorClass
 from fencepost.settings import Settings
 from fencepost.stats.alerts import AlertKind
 

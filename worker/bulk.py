@@ -15,8 +15,8 @@ from typing import Any, Final, TypeVar
 import psycopg
 from psycopg import Connection
 
-from fencepost.deliveries.models import BulkAction
 from fencepost.errors import FencepostError
+from fencepost.models import BulkAction
 from fencepost.store import bulk
 from fencepost.store.connections import begin_batch, limit_statements
 from fencepost.worker.claim import ReplayThrottle

@@ -11,12 +11,12 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.retry import clean_text
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.expressions.lanes import Lanes, Task
 from fencepost.expressions.sandbox import Body, Failed, Postponed, Rejected
+from fencepost.models import ErrorClass
 from fencepost.store import bodies
 from fencepost.store.leases import read_endpoints
 from fencepost.store.settlements import Settlement

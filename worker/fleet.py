@@ -11,8 +11,9 @@ import psycopg
 from psycopg.errors import UndefinedTable
 
 from fencepost.errors import DatabaseUnavailableError, FencepostError
-from fencepost.store import edits, fleet, missed, moves
+from fencepost.store import fleet
 from fencepost.store.connections import connect, errors_as_ours
+from fencepost.store.fleet import edits, missed, moves
 from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection
 
-from fencepost.deliveries.models import SILENT_AFTER, Lease
+from fencepost.models import SILENT_AFTER, Lease
 from fencepost.store.connections import is_outage
 from fencepost.store.leases import read_server_start, reap_expired, renew_many
 from fencepost.store.refused import note_refused, write_batch

@@ -13,8 +13,8 @@ from typing import Final, TypeVar
 from uuid import UUID
 
 from fencepost.deliveries.crashes import ALONE_FROM
-from fencepost.deliveries.models import ErrorClass, Lease
 from fencepost.events import tested_type
+from fencepost.models import ErrorClass, Lease
 from fencepost.stats.histograms import Histogram
 from fencepost.store.leases import Claimed, Claims, Party, Room
 from fencepost.store.workers import Failure, Slowed

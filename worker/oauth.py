@@ -20,9 +20,9 @@ from functools import partial
 from typing import Any, Final, cast
 from urllib.parse import quote, urlencode
 
-from fencepost.deliveries.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
 from fencepost.deliveries.retry import SUCCESSES, clean_text, header, parse_retry_after
 from fencepost.events import tested_type
+from fencepost.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
 from fencepost.store.settlements import Settlement
 from fencepost.subscriptions.credentials import OAuth2Client
 from fencepost.subscriptions.request import user_agent

@@ -10,7 +10,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.models import Lease
+from fencepost.models import Lease
 from fencepost.store.leases import Claimed, SealedEndpoint, SealedPayload, read_payloads
 from fencepost.worker.in_flight import InFlight
 

@@ -11,12 +11,12 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.models import ErrorClass, Lease, Reply
 from fencepost.deliveries.retry import clean_text
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
 from fencepost.expressions.sandbox import Job, Subject
+from fencepost.models import ErrorClass, Lease, Reply
 from fencepost.settings import Settings
 from fencepost.store import bodies
 from fencepost.store.leases import (

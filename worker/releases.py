@@ -8,9 +8,9 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.reasons import Source, Whose, reason_of
 from fencepost.deliveries.states import Cause, State
+from fencepost.models import ErrorClass
 from fencepost.store.diagnoses import NOTE_EVERY, Released, note_releases
 from fencepost.store.settlements import Settlement
 

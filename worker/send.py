@@ -13,7 +13,6 @@ from datetime import timedelta
 from http import HTTPStatus
 from typing import Final
 
-from fencepost.deliveries.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
 from fencepost.deliveries.retry import (
     SUCCESSES,
     Outcome,
@@ -28,6 +27,7 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.events import tested_type, trace_id
 from fencepost.logs import Lines
+from fencepost.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
 from fencepost.store.leases import Attempted, SealedEndpoint
 from fencepost.store.settlements import Settlement
 from fencepost.store.workers import Failure

@@ -15,8 +15,8 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection
 
-from fencepost.deliveries.models import Lease
 from fencepost.deliveries.states import Cause
+from fencepost.models import Lease
 from fencepost.store.refused import note_refused, write_batch
 from fencepost.store.settlements import (
     Settled,

@@ -20,7 +20,7 @@ from fencepost.store.answers import forget_answers
 from fencepost.store.connections import begin_batch, connect, errors_as_ours, limit_statements
 from fencepost.store.diagnoses import forget_signs
 from fencepost.store.fleet import Node, read_fleet
-from fencepost.store.nodes import reach
+from fencepost.store.fleet.nodes import reach
 from fencepost.store.refused import forget_refused
 from fencepost.store.retention import expire_events, expire_trail
 from fencepost.store.rollups import Progress

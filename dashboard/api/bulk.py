@@ -12,10 +12,10 @@ from fencepost.dashboard.api.responses import Created, Listed, as_page, location
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.names import read_id
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.ui.names import read_id
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.models import Discard, Replay
+from fencepost.models import Discard, Replay
 from fencepost.shapes import convert
 from fencepost.store import bulk
 

@@ -15,10 +15,10 @@ from fencepost.dashboard.api.responses import Listed, as_page, read_positions
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Role, requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import PREVIEW_TIMEOUT, transaction
-from fencepost.dashboard.exchange import read_exchange
-from fencepost.dashboard.names import locate_delivery, read_attempt_number, read_id
-from fencepost.dashboard.revealing import read_answer
+from fencepost.dashboard.db.database import PREVIEW_TIMEOUT, transaction
+from fencepost.dashboard.ui.exchange import read_exchange
+from fencepost.dashboard.ui.names import locate_delivery, read_attempt_number, read_id
+from fencepost.dashboard.ui.revealing import read_answer
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.shapes import convert

@@ -21,9 +21,9 @@ from werkzeug.exceptions import HTTPException, MethodNotAllowed, default_excepti
 
 from fencepost import errors
 from fencepost import operations as ops
-from fencepost.dashboard import disclosure
-from fencepost.dashboard.database import TooSlowError, as_ours, explained
-from fencepost.dashboard.models import db
+from fencepost.dashboard.access import disclosure
+from fencepost.dashboard.db.database import TooSlowError, as_ours, explained
+from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import request_id
 from fencepost.errors import NodeAwayError
 from fencepost.events import InvalidJsonError, PayloadTooLargeError

@@ -11,14 +11,14 @@ from flask import g, request
 from fencepost import importer, shapes
 from fencepost import operations as ops
 from fencepost.catalogue import Entry
-from fencepost.dashboard import fleet
 from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.api.requests import accepts, carries, read_body, takes
 from fencepost.dashboard.api.responses import Created, Done, location
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection
 from fencepost.errors import InvalidInputError
 from fencepost.shapes.convert import entry_json, to_shape
 from fencepost.store import event_types

@@ -22,7 +22,7 @@ from werkzeug.datastructures import MultiDict
 from fencepost import events as payloads
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard import fleet, repeats
+from fencepost.dashboard import repeats
 from fencepost.dashboard.api.errors import (
     LineError,
     PartlyPublishedError,
@@ -35,9 +35,10 @@ from fencepost.dashboard.api.responses import Accepted
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Actor, own_tenant, requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection, transaction
-from fencepost.dashboard.names import locate_event
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection, transaction
 from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.ui.names import locate_event
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import (
     IdempotencyConflictError,

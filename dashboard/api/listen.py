@@ -21,14 +21,14 @@ from itsdangerous import BadData, URLSafeSerializer
 from psycopg import Connection
 
 from fencepost import events, shapes
-from fencepost.dashboard import cursors, fleet
+from fencepost.dashboard.access import cursors
 from fencepost.dashboard.api.requests import accepts
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import own_tenant, requires
-from fencepost.dashboard.database import connection, transaction
-from fencepost.dashboard.pools import current_node
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection, transaction
+from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import runtime
-from fencepost.deliveries.models import Subscription
 from fencepost.errors import (
     InvalidInputError,
     KeyUnavailableError,
@@ -37,6 +37,7 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.expressions.sandbox import Body, Subject
+from fencepost.models import Subscription
 from fencepost.shapes import convert
 from fencepost.store import listen
 from fencepost.store.audit import log_action

@@ -7,7 +7,7 @@ from fencepost import shapes
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
-from fencepost.store.nodes import Health
+from fencepost.store.fleet.nodes import Health
 
 
 @blueprint.get("/nodes")

@@ -15,7 +15,8 @@ from flask import Blueprint, Flask, Response, current_app, jsonify, request
 from werkzeug.routing import Rule
 
 from fencepost import __version__, events
-from fencepost.dashboard import customers, repeats
+from fencepost.dashboard import repeats
+from fencepost.dashboard.access import customers
 from fencepost.dashboard.api.errors import CODES, MEDIA_TYPE, title_of
 from fencepost.dashboard.api.requests import parameters_of
 from fencepost.dashboard.api.responses import answers_of

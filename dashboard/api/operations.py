@@ -10,15 +10,16 @@ from psycopg import Connection
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard import fleet, revealing
 from fencepost.dashboard.api.requests import takes
 from fencepost.dashboard.api.responses import Listed, as_page, read_positions
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Role, requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import PREVIEW_TIMEOUT, connection, transaction
-from fencepost.dashboard.periods import first_step, step_of
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import PREVIEW_TIMEOUT, connection, transaction
 from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.ui import revealing
+from fencepost.dashboard.ui.periods import first_step, step_of
 from fencepost.deliveries.filters import ActionFilter, DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.shapes import convert

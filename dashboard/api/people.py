@@ -18,10 +18,10 @@ from fencepost.dashboard.api.responses import Created, location
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import own_tenant, requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import transaction
-from fencepost.dashboard.names import read_id
-from fencepost.deliveries.models import User
+from fencepost.dashboard.db.database import transaction
+from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError
+from fencepost.models import User
 from fencepost.shapes.convert import new_token_json, token_json, user_json, user_with_sessions_json
 from fencepost.store import logins, people
 

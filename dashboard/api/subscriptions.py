@@ -23,13 +23,13 @@ from fencepost.dashboard.api.responses import (
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import public, requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import transaction
-from fencepost.dashboard.names import read_id
-from fencepost.dashboard.revealing import whole_url, whole_urls
+from fencepost.dashboard.db.database import transaction
 from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.revealing import whole_url, whole_urls
 from fencepost.deliveries.filters import parse_id
-from fencepost.deliveries.models import Subscription
 from fencepost.errors import NotFoundError
+from fencepost.models import Subscription
 from fencepost.shapes import convert
 from fencepost.store import subscriptions
 from fencepost.subscriptions import signing

@@ -8,7 +8,6 @@ from flask import g
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard import fleet
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import (
     Accepted,
@@ -21,11 +20,12 @@ from fencepost.dashboard.api.responses import (
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import own_tenant, requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import transaction
-from fencepost.dashboard.pools import current_node
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import transaction
+from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import base_url
 from fencepost.deliveries.filters import Page
-from fencepost.deliveries.models import Tenant
+from fencepost.models import Tenant
 from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape
 from fencepost.store import people, tenants
 from fencepost.text import path_segment

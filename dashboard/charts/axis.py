@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from fencepost.dashboard import presentation
+from fencepost.dashboard.ui import presentation
 
 Interval = tuple[int, int]
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from flask import g
 
-from fencepost.dashboard.periods import COMPARISONS, Period
+from fencepost.dashboard.ui.periods import COMPARISONS, Period
 from fencepost.stats.figures import DAY, HOUR, MINUTE, WEEK, Window, ceil, floor
 from fencepost.store.rollups import MINUTES_KEPT
 

@@ -11,15 +11,15 @@ from flask import g, url_for
 from werkzeug.utils import cached_property  # Python 3.11's has one lock for all requests
 
 from fencepost import operations as ops
-from fencepost.dashboard import presentation
 from fencepost.dashboard.charts import lines_and_bars
 from fencepost.dashboard.charts.comparison import Comparison, resolution
 from fencepost.dashboard.charts.lines_and_bars import Bars, Earlier, Format, Lines, whole_number
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.periods import COMPARISONS, Period
+from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.periods import COMPARISONS, Period
 from fencepost.deliveries.filters import moment_texts
-from fencepost.deliveries.models import SILENT_AFTER
 from fencepost.deliveries.timeline import SegmentKind
+from fencepost.models import SILENT_AFTER
 from fencepost.stats import health
 from fencepost.stats.figures import (
     MEASURES,

@@ -8,9 +8,9 @@ from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
-from fencepost.dashboard import presentation
 from fencepost.dashboard.charts.axis import Axis, Cut, Interval, Tick, without
-from fencepost.dashboard.presentation import Look
+from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.presentation import Look
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
 
 _IDLE: Final = frozenset({SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD})

@@ -9,15 +9,15 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Final
 
-from fencepost.dashboard import presentation
 from fencepost.dashboard.charts.axis import Axis, Cut, Interval, Tick, without
-from fencepost.dashboard.presentation import Look
 from fencepost.dashboard.runtime import is_portal
+from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.presentation import Look
 from fencepost.deliveries import explanation, plain
 from fencepost.deliveries.explanation import FENCED_OUT, describe, describe_fenced, format_offset
-from fencepost.deliveries.models import ErrorClass, FencedWrite, TrailRow
 from fencepost.deliveries.states import Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
+from fencepost.models import ErrorClass, FencedWrite, TrailRow
 
 _IDLE: Final = frozenset(
     {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD, SegmentKind.PARKED}

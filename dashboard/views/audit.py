@@ -12,16 +12,16 @@ from uuid import UUID
 from flask import Blueprint, Response, g, request, url_for
 
 from fencepost import operations as ops
-from fencepost.dashboard import fleet
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.htmx import render_list
-from fencepost.dashboard.layout import rows_per_page
-from fencepost.dashboard.names import names_of
+from fencepost.dashboard.db import fleet
 from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.ui.htmx import render_list
+from fencepost.dashboard.ui.layout import rows_per_page
+from fencepost.dashboard.ui.names import names_of
 from fencepost.deliveries.filters import OUTCOMES, ActionFilter, DeliveryFilter, parse_id
-from fencepost.deliveries.models import Action
 from fencepost.errors import InvalidInputError
+from fencepost.models import Action
 
 blueprint = Blueprint("audit", __name__)
 

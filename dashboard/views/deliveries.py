@@ -5,17 +5,17 @@ from __future__ import annotations
 from flask import Blueprint, Response, g, request
 
 from fencepost import operations as ops
-from fencepost.dashboard import filters, layout
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.filters import read_filter
-from fencepost.dashboard.htmx import render_list, render_region
-from fencepost.dashboard.lists import as_csv, count_news, read_listing
-from fencepost.dashboard.names import keys_of, names_of, pack_ids, unpack_ids
+from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import is_portal
+from fencepost.dashboard.ui import filters, layout
+from fencepost.dashboard.ui.filters import read_filter
+from fencepost.dashboard.ui.htmx import render_list, render_region
+from fencepost.dashboard.ui.lists import as_csv, count_news, read_listing
+from fencepost.dashboard.ui.names import keys_of, names_of, pack_ids, unpack_ids
 from fencepost.dashboard.views.overview import is_empty
-from fencepost.deliveries.models import phase_of
+from fencepost.models import phase_of
 
 blueprint = Blueprint("deliveries", __name__)
 

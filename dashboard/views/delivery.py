@@ -13,33 +13,33 @@ from flask import Response, abort, g, jsonify, make_response, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard import actions
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.charts import waterfall
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.exchange import (
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.runtime import is_portal
+from fencepost.dashboard.ui import actions
+from fencepost.dashboard.ui.exchange import (
     Content,
     Encoding,
     headers_to_copy,
     read_content,
     read_exchange,
 )
-from fencepost.dashboard.htmx import go, render, render_region
-from fencepost.dashboard.lists import csv_file, csv_lines
-from fencepost.dashboard.names import locate_delivery, one_of, read_attempt_number, shown_node
-from fencepost.dashboard.revealing import read_answer, read_excerpt
-from fencepost.dashboard.runtime import is_portal
+from fencepost.dashboard.ui.htmx import go, render, render_region
+from fencepost.dashboard.ui.lists import csv_file, csv_lines
+from fencepost.dashboard.ui.names import locate_delivery, one_of, read_attempt_number, shown_node
+from fencepost.dashboard.ui.revealing import read_answer, read_excerpt
 from fencepost.dashboard.views.deliveries import blueprint
 from fencepost.deliveries import explanation
 from fencepost.deliveries.filters import ActionFilter
-from fencepost.deliveries.models import Delivery
 from fencepost.errors import (
     ConflictError,
     InvalidInputError,
     NotFoundError,
 )
 from fencepost.expressions.sandbox import Body
+from fencepost.models import Delivery
 from fencepost.shapes import convert
 from fencepost.store import timelines
 from fencepost.store.bodies import read_contexts

@@ -10,10 +10,10 @@ from psycopg import Connection
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard import bulk_pages
 from fencepost.dashboard.auth import requires
-from fencepost.dashboard.htmx import render, render_region
-from fencepost.deliveries.models import Discard
+from fencepost.dashboard.ui import bulk_pages
+from fencepost.dashboard.ui.htmx import render, render_region
+from fencepost.models import Discard
 from fencepost.store import bulk
 
 blueprint = Blueprint("discards", __name__)

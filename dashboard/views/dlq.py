@@ -13,20 +13,21 @@ from flask import Blueprint, Response, g, request, url_for
 from sqlalchemy import select
 
 from fencepost import operations as ops
-from fencepost.dashboard import filters, fleet
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.filters import chips, dead_letters, pinned_url, read_filter
-from fencepost.dashboard.htmx import render_list, render_region, shared
-from fencepost.dashboard.lists import as_csv, count_news, read_listing
-from fencepost.dashboard.models import Event, Subscription, db
-from fencepost.dashboard.names import names_of
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.models import Event, Subscription, db
+from fencepost.dashboard.ui import filters
+from fencepost.dashboard.ui.filters import chips, dead_letters, pinned_url, read_filter
+from fencepost.dashboard.ui.htmx import render_list, render_region, shared
+from fencepost.dashboard.ui.lists import as_csv, count_news, read_listing
+from fencepost.dashboard.ui.names import names_of
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.models import COUNT_CAP, Delivery, Discard
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
+from fencepost.models import COUNT_CAP, Delivery, Discard
 from fencepost.stats.figures import Window
 from fencepost.store.backlog import read_last_entry
 from fencepost.store.each import latest

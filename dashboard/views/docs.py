@@ -20,10 +20,10 @@ from werkzeug.wrappers import Response
 
 from fencepost.catalogue import EventType
 from fencepost.dashboard.auth import in_portal, requires
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.htmx import render
-from fencepost.dashboard.picker import described_types, event_groups, picker_form
+from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import PORTAL, is_portal, portal_root, runtime
+from fencepost.dashboard.ui.htmx import render
+from fencepost.dashboard.ui.picker import described_types, event_groups, picker_form
 from fencepost.deliveries import retry
 from fencepost.resources import resource
 from fencepost.stats.alerts import MOST_TOLD, Notice

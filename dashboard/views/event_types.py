@@ -15,11 +15,11 @@ from fencepost import operations as ops
 from fencepost.catalogue import MOST_COUNTED, EventType, example_problem
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.errors import answer, status_of
-from fencepost.dashboard.htmx import go, render
-from fencepost.dashboard.models import db
-from fencepost.dashboard.stale_forms import refuse_stale, stamp
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.models import db
+from fencepost.dashboard.ui.errors import answer, status_of
+from fencepost.dashboard.ui.htmx import go, render
+from fencepost.dashboard.ui.stale_forms import refuse_stale, stamp
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.importer.parsing import parse
 from fencepost.store import event_types

@@ -11,11 +11,11 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.charts import strips
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.exchange import Encoding, read_content
-from fencepost.dashboard.htmx import render, render_region
-from fencepost.dashboard.names import locate_event, names_of, one_of, shown_node
+from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.ui.exchange import Encoding, read_content
+from fencepost.dashboard.ui.htmx import render, render_region
+from fencepost.dashboard.ui.names import locate_event, names_of, one_of, shown_node
 from fencepost.errors import ConflictError, KeyUnavailableError, UndecryptableError
 from fencepost.events import trace_id
 from fencepost.store import deliveries, events

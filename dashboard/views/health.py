@@ -14,22 +14,23 @@ from prometheus_client.registry import Collector
 from sqlalchemy import func, select
 
 from fencepost import operations as ops
-from fencepost.dashboard import disclosure, fleet
+from fencepost.dashboard.access import disclosure
 from fencepost.dashboard.auth import public, requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection, errors_as_ours
-from fencepost.dashboard.models import Delivery, db, is_in
-from fencepost.dashboard.pools import current_node
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection, errors_as_ours
+from fencepost.dashboard.db.models import Delivery, db, is_in
+from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import runtime
-from fencepost.deliveries.models import SILENT_AFTER
 from fencepost.deliveries.reasons import REASONS, reason_of
 from fencepost.deliveries.states import State
 from fencepost.errors import FencepostError
+from fencepost.models import SILENT_AFTER
 from fencepost.stats import health as rules
 from fencepost.stats.figures import Figures, Window
-from fencepost.store import alerts, backlog, diagnoses, health, nodes
+from fencepost.store import alerts, backlog, diagnoses, health
 from fencepost.store.figures import read_as_of, read_figures, read_totals
-from fencepost.store.fleet import Node
+from fencepost.store.fleet import Node, nodes
 from fencepost.store.schema import check_revision
 from fencepost.store.settlements import read_keyless
 

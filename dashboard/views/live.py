@@ -14,10 +14,10 @@ from uuid import UUID
 
 from flask import Blueprint, Response, current_app, g, request
 
-from fencepost.dashboard import fleet
 from fencepost.dashboard.auth import access_key, in_portal, requires
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.models import Delivery, Replay, db
 from fencepost.dashboard.live import Hub, Viewer
-from fencepost.dashboard.models import Delivery, Replay, db
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.security import client_socket
 from fencepost.errors import InvalidInputError

@@ -8,13 +8,13 @@ from typing import Any
 from flask import Blueprint, Response, request
 
 from fencepost import operations as ops
-from fencepost.dashboard import fleet
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.htmx import render, render_region, shared
-from fencepost.dashboard.pools import current_node
-from fencepost.store.moves import list_moves
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.pools import current_node
+from fencepost.dashboard.ui.htmx import render, render_region, shared
+from fencepost.store.fleet.moves import list_moves
 
 blueprint = Blueprint("nodes", __name__)
 

@@ -15,22 +15,23 @@ from sqlalchemy import func, select
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard import fleet, names
 from fencepost.dashboard.auth import in_portal, public, requires
 from fencepost.dashboard.charts import lines_and_bars
 from fencepost.dashboard.charts.comparison import Comparison
 from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.errors import home_path
-from fencepost.dashboard.htmx import render, render_list, render_region, shared
-from fencepost.dashboard.layout import Navigation
-from fencepost.dashboard.models import Delivery, Subscription, Tenant, count_rows, db
-from fencepost.dashboard.names import names_of
-from fencepost.dashboard.periods import Period, read_period
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.models import Delivery, Subscription, Tenant, count_rows, db
+from fencepost.dashboard.ui import names
+from fencepost.dashboard.ui.errors import home_path
+from fencepost.dashboard.ui.htmx import render, render_list, render_region, shared
+from fencepost.dashboard.ui.layout import Navigation
+from fencepost.dashboard.ui.names import names_of
+from fencepost.dashboard.ui.periods import Period, read_period
 from fencepost.dashboard.views.subscriptions import is_paused, read_table
-from fencepost.deliveries.models import Keyless, Worker
 from fencepost.deliveries.timeline import SegmentKind
+from fencepost.models import Keyless, Worker
 from fencepost.stats.alerts import Alert, AlertKind
 from fencepost.stats.figures import MEASURES, Figures, Percentiles, TimeSeries, Window
 from fencepost.stats.health import Health, Survey

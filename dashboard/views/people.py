@@ -10,11 +10,11 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost.accounts import ROLES, hash_nothing
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.htmx import go, render
-from fencepost.dashboard.names import read_id
-from fencepost.deliveries.models import User
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.ui.htmx import go, render
+from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError
+from fencepost.models import User
 from fencepost.store import logins, people
 
 blueprint = Blueprint("people", __name__, url_prefix="/settings/users")

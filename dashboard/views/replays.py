@@ -15,20 +15,20 @@ from werkzeug.datastructures import MultiDict
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard import bulk_pages, names, window
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.filters import read_filter
-from fencepost.dashboard.htmx import render, render_region
-from fencepost.dashboard.layout import Navigation
-from fencepost.dashboard.models import Delivery, Subscription, db
-from fencepost.dashboard.presentation import about
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.models import Delivery, Subscription, db
 from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.dashboard.ui import bulk_pages, names, window
+from fencepost.dashboard.ui.filters import read_filter
+from fencepost.dashboard.ui.htmx import render, render_region
+from fencepost.dashboard.ui.layout import Navigation
+from fencepost.dashboard.ui.presentation import about
 from fencepost.deliveries import explanation
 from fencepost.deliveries.filters import DeliveryFilter, moment
-from fencepost.deliveries.models import Replay
 from fencepost.errors import InvalidInputError
+from fencepost.models import Replay
 from fencepost.store import bulk
 from fencepost.store.lists import read_clock
 from fencepost.store.subscriptions import get_subscription

@@ -8,12 +8,12 @@ from typing import Final
 from flask import Blueprint, g, redirect, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.dashboard import fleet
 from fencepost.dashboard.auth import requires
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.htmx import render
-from fencepost.dashboard.names import read_id
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.ui.htmx import render
+from fencepost.dashboard.ui.names import read_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.publish import time_of

@@ -11,17 +11,20 @@ from werkzeug.exceptions import NotFound
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.accounts import fold_name
-from fencepost.dashboard import auth, fleet, layout, tabs
+from fencepost.dashboard import auth
+from fencepost.dashboard.access import tabs
 from fencepost.dashboard.auth import in_portal, public
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection, transaction
-from fencepost.dashboard.errors import answer, entrance, safe_next
-from fencepost.dashboard.pools import current_node
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection, transaction
+from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import cookie_options, is_portal, portal_root, runtime
 from fencepost.dashboard.security import refuse_token
-from fencepost.deliveries.models import User
+from fencepost.dashboard.ui import layout
+from fencepost.dashboard.ui.errors import answer, entrance, safe_next
 from fencepost.deliveries.retry import clean_text
 from fencepost.errors import NodeAwayError
+from fencepost.models import User
 from fencepost.settings import Settings
 from fencepost.store import logins, people
 from fencepost.store.audit import log_action

@@ -8,13 +8,15 @@ from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.accounts import hash_password
-from fencepost.dashboard import auth, fleet, layout
+from fencepost.dashboard import auth
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection, transaction
-from fencepost.dashboard.htmx import go, render
-from fencepost.dashboard.names import read_id
-from fencepost.dashboard.revealing import list_keys, list_troubles
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection, transaction
+from fencepost.dashboard.ui import layout
+from fencepost.dashboard.ui.htmx import go, render
+from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.revealing import list_keys, list_troubles
 from fencepost.errors import InvalidInputError
 from fencepost.store import logins, people
 from fencepost.store.logins import list_sessions

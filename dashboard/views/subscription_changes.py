@@ -12,19 +12,19 @@ from werkzeug.exceptions import Forbidden
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard import actions, picker, stale_forms
-from fencepost.dashboard import subscription_form as form
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.exchange import read_content
-from fencepost.dashboard.htmx import go, render
-from fencepost.dashboard.names import read_id
+from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.dashboard.ui import actions, picker, stale_forms
+from fencepost.dashboard.ui import subscription_form as form
+from fencepost.dashboard.ui.exchange import read_content
+from fencepost.dashboard.ui.htmx import go, render
+from fencepost.dashboard.ui.names import read_id
 from fencepost.dashboard.views.subscriptions import blueprint
-from fencepost.deliveries.models import Subscription
 from fencepost.deliveries.retry import PRESETS
 from fencepost.errors import InvalidInputError
+from fencepost.models import Subscription
 from fencepost.store import backlog, subscriptions
 from fencepost.store.bodies import Trial
 from fencepost.subscriptions import signing

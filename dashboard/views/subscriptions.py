@@ -13,27 +13,28 @@ from flask import Blueprint, Response, g, request, url_for
 from sqlalchemy import ColumnElement, Select, select
 
 from fencepost import operations as ops
-from fencepost.dashboard import actions, fleet
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.exchange import encoding_of, read_content
-from fencepost.dashboard.htmx import is_htmx, render, render_list, render_region, shared
-from fencepost.dashboard.models import Subscription as SubscriptionRow
-from fencepost.dashboard.models import Tenant, count_rows, db
-from fencepost.dashboard.names import locate_event, one_of, read_id, subscriptions_of
-from fencepost.dashboard.periods import Period, read_period
-from fencepost.dashboard.presentation import minute
-from fencepost.dashboard.revealing import read_answer, read_last_failure, whole_url
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.models import Subscription as SubscriptionRow
+from fencepost.dashboard.db.models import Tenant, count_rows, db
 from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.dashboard.ui import actions
+from fencepost.dashboard.ui.exchange import encoding_of, read_content
+from fencepost.dashboard.ui.htmx import is_htmx, render, render_list, render_region, shared
+from fencepost.dashboard.ui.names import locate_event, one_of, read_id, subscriptions_of
+from fencepost.dashboard.ui.periods import Period, read_period
+from fencepost.dashboard.ui.presentation import minute
+from fencepost.dashboard.ui.revealing import read_answer, read_last_failure, whole_url
 from fencepost.deliveries import filters, plain
 from fencepost.deliveries.filters import ActionFilter, DeliveryFilter, Page
-from fencepost.deliveries.models import COUNT_CAP, Delivery, Slowdown, Subscription
 from fencepost.deliveries.retry import PRESETS, RetryPolicy
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import NotFoundError
 from fencepost.events import EVERY_TENANT, tested_type
+from fencepost.models import COUNT_CAP, Delivery, Slowdown, Subscription
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Percentiles
 from fencepost.stats.health import Diagnosis, Health
 from fencepost.store import backlog, deliveries, subscriptions

@@ -14,29 +14,30 @@ from sqlalchemy import ColumnElement
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard import actions, fleet
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.charts.figures import CHART_CONTEXT
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.filters import dead_letters
-from fencepost.dashboard.htmx import go, render, render_region
-from fencepost.dashboard.layout import rows_per_page
-from fencepost.dashboard.models import Subscription, db
-from fencepost.dashboard.names import one_of, subscriptions_of
-from fencepost.dashboard.periods import read_period
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.models import Subscription, db
 from fencepost.dashboard.runtime import base_url, runtime
-from fencepost.dashboard.stale_forms import refuse_stale, stamp
-from fencepost.dashboard.subscription_form import form_value
+from fencepost.dashboard.ui import actions
+from fencepost.dashboard.ui.filters import dead_letters
+from fencepost.dashboard.ui.htmx import go, render, render_region
+from fencepost.dashboard.ui.layout import rows_per_page
+from fencepost.dashboard.ui.names import one_of, subscriptions_of
+from fencepost.dashboard.ui.periods import read_period
+from fencepost.dashboard.ui.stale_forms import refuse_stale, stamp
+from fencepost.dashboard.ui.subscription_form import form_value
 from fencepost.dashboard.views.dlq import read_shown, shown_groups
 from fencepost.dashboard.views.subscriptions import read_table
 from fencepost.deliveries import filters
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter, Page
-from fencepost.deliveries.models import COUNT_CAP, Tenant
 from fencepost.errors import InvalidInputError, NodeAwayError, NotFoundError
+from fencepost.models import COUNT_CAP, Tenant
 from fencepost.store import backlog, people, tenants
-from fencepost.store.moves import list_moves
+from fencepost.store.fleet.moves import list_moves
 
 blueprint = Blueprint("tenants", __name__)
 

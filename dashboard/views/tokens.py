@@ -12,11 +12,11 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost.accounts import SCOPES, TOKEN_ROLES
 from fencepost.dashboard.auth import own_tenant, requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.database import connection
-from fencepost.dashboard.htmx import go, render
-from fencepost.dashboard.names import read_id
-from fencepost.deliveries.models import ApiToken
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.ui.htmx import go, render
+from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError
+from fencepost.models import ApiToken
 from fencepost.store import people
 from fencepost.store.twins import refuse_twin_token
 

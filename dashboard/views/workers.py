@@ -9,10 +9,10 @@ from typing import Any
 from flask import Blueprint, Response, g
 
 from fencepost import operations as ops
-from fencepost.dashboard import fleet
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.htmx import render, render_region, shared
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.ui.htmx import render, render_region, shared
 
 blueprint = Blueprint("workers", __name__)
 

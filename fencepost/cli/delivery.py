@@ -30,10 +30,10 @@ from fencepost.cli.terminal import (
     tenant_option,
 )
 from fencepost.deliveries.explanation import as_text, format_duration
-from fencepost.deliveries.models import Delivery
 from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
 from fencepost.events import check_tenant
+from fencepost.models import Delivery
 from fencepost.shapes.convert import delivery_json, timeline_json, to_shape
 from fencepost.store.deliveries import get_delivery, list_of_event
 from fencepost.store.timelines import read_story

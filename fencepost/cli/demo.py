@@ -27,9 +27,9 @@ from fencepost.cli.run import Running, pasteable, print_access, running, supervi
 from fencepost.cli.session import actor, open_connection
 from fencepost.cli.terminal import say
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.models import Delivery
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, DatabaseUnavailableError
+from fencepost.models import Delivery
 from fencepost.publish import Producer, publish
 from fencepost.settings import Settings
 from fencepost.store import subscriptions as store

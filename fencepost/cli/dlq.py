@@ -26,9 +26,9 @@ from fencepost.cli.terminal import (
 )
 from fencepost.deliveries.explanation import in_words
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.models import BulkAction, Discard, Replay
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError
+from fencepost.models import BulkAction, Discard, Replay
 from fencepost.shapes.convert import discard_json, replay_json
 from fencepost.store import bulk
 from fencepost.store.health import is_worker_alive

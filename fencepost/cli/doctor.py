@@ -21,7 +21,6 @@ from fencepost.cli.root import FAILED, Command
 from fencepost.cli.session import Session, open_connection, settings_at
 from fencepost.cli.terminal import json_option, print_json
 from fencepost.deliveries.explanation import format_duration
-from fencepost.deliveries.models import COUNT_CAP, SILENT_AFTER, ErrorClass
 from fencepost.deliveries.reasons import REASONS, Whose
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import SETTINGS, Purpose
@@ -34,15 +33,16 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.local.postgres import database
+from fencepost.models import COUNT_CAP, SILENT_AFTER, ErrorClass
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_database
-from fencepost.store import diagnoses, health, nodes, people, publishing
+from fencepost.store import diagnoses, health, people, publishing
 from fencepost.store.connections import is_lent
-from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, mark_copies, read_fleet
+from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, mark_copies, nodes, read_fleet
+from fencepost.store.fleet.membership import slot_of
+from fencepost.store.fleet.moves import list_moves
+from fencepost.store.fleet.nodes import Health, Problem, Reached
 from fencepost.store.keys import DatabaseKeyStore, count_newest_payloads
-from fencepost.store.membership import slot_of
-from fencepost.store.moves import list_moves
-from fencepost.store.nodes import Health, Problem, Reached
 from fencepost.store.refused import read_refused
 from fencepost.store.schema import check_revision, head, revision
 from fencepost.store.settlements import read_keyless

@@ -12,10 +12,10 @@ from fencepost import operations as ops
 from fencepost.cli.session import Session
 from fencepost.cli.terminal import combine, print_json, print_with_tenants, say
 from fencepost.deliveries.filters import PARAMETERS, Cursors, DeliveryFilter, Parameter
-from fencepost.deliveries.models import Delivery, ErrorClass
 from fencepost.deliveries.states import WAITING, State
 from fencepost.errors import InvalidInputError
 from fencepost.events import EVERY_TENANT
+from fencepost.models import Delivery, ErrorClass
 from fencepost.shapes.convert import delivery_json
 from fencepost.store.subscriptions import find_subscription, get_subscription
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fencepost.deliveries.models import Subscription, Tenant
+from fencepost.models import Subscription, Tenant
 from fencepost.stats.health import Diagnosis
 
 

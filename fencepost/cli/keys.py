@@ -21,6 +21,7 @@ from fencepost.encryption.transfer import Recipient
 from fencepost.errors import ConflictError, KeyUnavailableError
 from fencepost.store.audit import log_action
 from fencepost.store.fleet import COPY_SECONDS, mark_copies
+from fencepost.store.fleet.nodes import Reached, read_residents
 from fencepost.store.keys import (
     FINGERPRINTS,
     KINDS,
@@ -31,7 +32,6 @@ from fencepost.store.keys import (
     note_rotated,
     rewrap,
 )
-from fencepost.store.nodes import Reached, read_residents
 from fencepost.store.workers import find_workers_without_key
 
 _NEEDED: Final = ("keys", "endpoint_keys")

@@ -23,10 +23,10 @@ from fencepost import shapes
 from fencepost.cli.root import Command
 from fencepost.cli.terminal import say, tenant_option
 from fencepost.client import ApiError, Fencepost, NoAnswerError
-from fencepost.deliveries.models import ErrorClass, Reply
 from fencepost.deliveries.retry import SUCCESSES, Success
 from fencepost.errors import InvalidInputError
 from fencepost.events import EVERY_TENANT
+from fencepost.models import ErrorClass, Reply
 from fencepost.shapes.convert import moment
 from fencepost.subscriptions import chat, signing
 from fencepost.subscriptions.spec import check_headers

@@ -13,9 +13,8 @@ from fencepost.cli.terminal import confirm, json_option, print_json, print_table
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import SettingsError
 from fencepost.settings import Settings
-from fencepost.store import membership
-from fencepost.store.fleet import at_address
-from fencepost.store.nodes import Health, Status
+from fencepost.store.fleet import at_address, membership
+from fencepost.store.fleet.nodes import Health, Status
 
 
 def _url(text: str) -> str:

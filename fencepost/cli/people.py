@@ -21,8 +21,8 @@ from fencepost.cli.terminal import (
     tenant_option,
 )
 from fencepost.deliveries.filters import parse_id
-from fencepost.deliveries.models import ApiToken
 from fencepost.errors import ConflictError, NotFoundError
+from fencepost.models import ApiToken
 from fencepost.shapes.convert import new_token_json, token_json, user_json, user_with_sessions_json
 from fencepost.store import people
 from fencepost.store.logins import end_sessions, list_sessions

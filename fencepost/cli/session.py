@@ -33,11 +33,10 @@ from fencepost.operations.context import Caller, Context
 from fencepost.publish import Producer
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_database
-from fencepost.store import edits
 from fencepost.store.connections import Role, connect, errors_as_ours, is_outage
-from fencepost.store.fleet import Fleet, Node, nodes_of, read_fleet
+from fencepost.store.fleet import Fleet, Node, edits, nodes_of, read_fleet
+from fencepost.store.fleet.nodes import Reached, reach
 from fencepost.store.keys import DatabaseKeyStore
-from fencepost.store.nodes import Reached, reach
 
 T = TypeVar("T")
 

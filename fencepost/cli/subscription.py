@@ -36,8 +36,8 @@ from fencepost.cli.terminal import (
     tenant_option,
     yes_option,
 )
-from fencepost.deliveries.models import CERTIFICATE_WARNING, Subscription
 from fencepost.errors import ConflictError, SettingsError
+from fencepost.models import CERTIFICATE_WARNING, Subscription
 from fencepost.shapes.convert import subscription_json, trial_json
 from fencepost.store import subscriptions as store
 from fencepost.store.bodies import MOST_TRIED, TRIED

@@ -27,7 +27,6 @@ from fencepost.cli.terminal import (
     say,
     yes_option,
 )
-from fencepost.deliveries.models import COUNT_CAP, Tenant
 from fencepost.errors import (
     ConflictError,
     FencepostError,
@@ -35,14 +34,16 @@ from fencepost.errors import (
     SettingsError,
 )
 from fencepost.files import read_at_most
+from fencepost.models import COUNT_CAP, Tenant
 from fencepost.settings import Settings
 from fencepost.settings.table import decode
 from fencepost.shapes import PortalLink
 from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape
 from fencepost.stats.health import Diagnosis
-from fencepost.store import moves, people
+from fencepost.store import people
 from fencepost.store import tenants as store
 from fencepost.store.connections import errors_as_ours
+from fencepost.store.fleet import moves
 from fencepost.store.subscriptions import list_subscriptions
 
 _BATCHES: Final = 20  # that a removal erases itself; workers do the rest

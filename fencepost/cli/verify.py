@@ -19,11 +19,11 @@ from fencepost.errors import DatabaseUnavailableError, InvalidInputError, Schema
 from fencepost.shapes import convert
 from fencepost.store.connections import errors_as_ours
 from fencepost.store.fleet import read_fleet
+from fencepost.store.fleet.nodes import Reached
+from fencepost.store.fleet.verify import FLEET_RULES, verify_fleet
 from fencepost.store.lists import read_clock
-from fencepost.store.nodes import Reached
 from fencepost.store.schema import check_revision
 from fencepost.store.verify import RULES, Fault, Verified, verify
-from fencepost.store.verify_fleet import FLEET_RULES, verify_fleet
 from fencepost.text import format_moment
 
 _SAMPLE: Final = 200_000  # larger tables are sampled, so a run takes seconds

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
-from fencepost.deliveries.models import BulkAction, Replay, ReplayPart
+from fencepost.models import BulkAction, Replay, ReplayPart
 
 B = TypeVar("B", bound=BulkAction)
 _COUNTS: Final = {

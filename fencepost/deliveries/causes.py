@@ -13,7 +13,7 @@ from uuid import UUID
 
 from fencepost.deliveries.dead_letters import Tally
 from fencepost.deliveries.filters import Codes, DeliveryFilter
-from fencepost.deliveries.models import ErrorClass
+from fencepost.models import ErrorClass
 
 MANY_HOSTS: Final = 3
 TOGETHER: Final = timedelta(minutes=15)

@@ -9,7 +9,7 @@ from datetime import datetime
 from uuid import UUID
 
 from fencepost.deliveries.filters import Codes, DeliveryFilter
-from fencepost.deliveries.models import ErrorClass
+from fencepost.models import ErrorClass
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,9 @@ from itertools import takewhile
 from typing import Final
 from uuid import UUID
 
-from fencepost.deliveries.models import (
+from fencepost.deliveries.states import WAITING, Fact, State
+from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
+from fencepost.models import (
     Delivery,
     ErrorClass,
     FencedWrite,
@@ -19,8 +21,6 @@ from fencepost.deliveries.models import (
     Subscription,
     TrailRow,
 )
-from fencepost.deliveries.states import WAITING, Fact, State
-from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
 from fencepost.text import format_moment, one_line
 
 FENCED_OUT: Final = "FENCED_OUT"  # labels a refused write; not a state, never in the trail

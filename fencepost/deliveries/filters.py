@@ -14,10 +14,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, get_args
 from uuid import UUID
 
-from fencepost.deliveries.models import Delivery, ErrorClass
 from fencepost.deliveries.states import Phase, State
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_globs, check_tenant
+from fencepost.models import Delivery, ErrorClass
 from fencepost.text import check_line
 
 AUDIT_NAMES: Final = ("actor", "action", "target", "outcome", "from", "to")

@@ -13,9 +13,9 @@ from fencepost.deliveries.explanation import (
     format_duration,
     unanswered,
 )
-from fencepost.deliveries.models import Delivery, ErrorClass, TrailRow
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Timeline
+from fencepost.models import Delivery, ErrorClass, TrailRow
 from fencepost.text import format_moment, one_line
 
 _OURS: Final = ("There was a problem on our side", "You do not need to change anything.")

@@ -12,7 +12,7 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Final
 
-from fencepost.deliveries.models import ErrorClass
+from fencepost.models import ErrorClass
 
 
 class Whose(StrEnum):

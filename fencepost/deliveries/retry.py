@@ -12,7 +12,7 @@ from random import Random
 from types import MappingProxyType
 from typing import Final
 
-from fencepost.deliveries.models import ErrorClass, Reply
+from fencepost.models import ErrorClass, Reply
 from fencepost.subscriptions.options import Sending
 from fencepost.text import mask_url
 

@@ -9,8 +9,8 @@ from enum import StrEnum
 from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 
-from fencepost.deliveries.models import Delivery, FencedWrite, TrailRow
 from fencepost.deliveries.states import Fact, State
+from fencepost.models import Delivery, FencedWrite, TrailRow
 
 
 class SegmentKind(StrEnum):

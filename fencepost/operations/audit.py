@@ -15,8 +15,8 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.deliveries.filters import ActionFilter, Page, Position
-from fencepost.deliveries.models import Action
 from fencepost.errors import InvalidInputError
+from fencepost.models import Action
 from fencepost.operations.context import Context
 from fencepost.store.audit import list_actions
 from fencepost.store.fleet import Node

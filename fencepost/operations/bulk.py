@@ -20,9 +20,9 @@ from psycopg import Connection
 from fencepost.deliveries.bulk_shares import fractions, merge_parts, merge_shares
 from fencepost.deliveries.filters import DeliveryFilter, Page, Position
 from fencepost.deliveries.merging import merge_pages
-from fencepost.deliveries.models import BulkAction, Discard, Replay, ReplayPart
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, DatabaseUnavailableError, ForbiddenError, NotFoundError
+from fencepost.models import BulkAction, Discard, Replay, ReplayPart
 from fencepost.operations.context import Context
 from fencepost.publish import uuid7
 from fencepost.store import bulk

@@ -10,7 +10,7 @@ from psycopg import Connection
 from fencepost.deliveries.causes import Causes, merge_causes
 from fencepost.deliveries.dead_letters import DeadGroups, merge_counts, merge_groups
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.models import COUNT_CAP
+from fencepost.models import COUNT_CAP
 from fencepost.operations.context import Context
 from fencepost.operations.deliveries import nodes_for
 from fencepost.store import backlog

@@ -12,9 +12,9 @@ from psycopg import Connection
 
 from fencepost.deliveries.filters import LONGEST_TEXT, DeliveryFilter, Page, Position
 from fencepost.deliveries.merging import merge_pages
-from fencepost.deliveries.models import Delivery
 from fencepost.errors import ConflictError
 from fencepost.events import check_tenant
+from fencepost.models import Delivery
 from fencepost.operations.context import Context
 from fencepost.store import deliveries
 from fencepost.store.events import get_event, hash_ref

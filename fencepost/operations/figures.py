@@ -15,7 +15,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
 
 from psycopg import Connection
 
-from fencepost.deliveries.models import Keyless, Slowdown, TenantActivity
+from fencepost.models import Keyless, Slowdown, TenantActivity
 from fencepost.operations.context import Context
 from fencepost.stats.alerts import Alert
 from fencepost.stats.figures import Figures, TimeSeries

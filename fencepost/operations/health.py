@@ -11,8 +11,8 @@ from uuid import UUID
 
 from psycopg import OperationalError
 
-from fencepost.deliveries.models import Subscription, Tenant
 from fencepost.errors import DatabaseUnavailableError
+from fencepost.models import Subscription, Tenant
 from fencepost.operations.context import Context
 from fencepost.operations.figures import Reads
 from fencepost.operations.tenants import find_away

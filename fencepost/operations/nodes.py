@@ -10,7 +10,7 @@ from psycopg import Connection
 from fencepost.errors import NodeAwayError
 from fencepost.operations.context import Context
 from fencepost.store.fleet import Node
-from fencepost.store.nodes import Health, Problem, Slot, Status, read_slots, read_status
+from fencepost.store.fleet.nodes import Health, Problem, Slot, Status, read_slots, read_status
 
 ADVICE: Final = {
     Problem.AWAY: (

@@ -9,8 +9,7 @@ from typing import Final, TypeVar
 
 from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
 from fencepost.operations.context import Context
-from fencepost.store import edits
-from fencepost.store.fleet import STALE_COPY, Node, is_from_stale_copy, read_homes
+from fencepost.store.fleet import STALE_COPY, Node, edits, is_from_stale_copy, read_homes
 
 T = TypeVar("T")
 Homes = Mapping[str | None, Node | None]

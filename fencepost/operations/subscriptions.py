@@ -12,7 +12,6 @@ from uuid import UUID
 
 from psycopg import OperationalError
 
-from fencepost.deliveries.models import Subscription
 from fencepost.errors import (
     ConflictError,
     DatabaseUnavailableError,
@@ -21,6 +20,7 @@ from fencepost.errors import (
     RateLimitedError,
 )
 from fencepost.events import check_globs
+from fencepost.models import Subscription
 from fencepost.operations.context import Context
 from fencepost.operations.publishing import Homes, at_homes
 from fencepost.store import bodies, subscriptions

@@ -9,9 +9,9 @@ from typing import Any
 
 from psycopg import Connection
 
-from fencepost.deliveries.models import Tenant, TenantActivity
 from fencepost.errors import NodeAwayError, NotFoundError
 from fencepost.events import EVERY_TENANT
+from fencepost.models import Tenant, TenantActivity
 from fencepost.operations.context import Context
 from fencepost.operations.figures import Reads
 from fencepost.store import tenants

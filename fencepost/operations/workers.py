@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from psycopg import Connection
 
-from fencepost.deliveries.models import FencedWrite, Worker
+from fencepost.models import FencedWrite, Worker
 from fencepost.operations.context import Context
 from fencepost.store.workers import health_of, list_fenced, list_workers
 

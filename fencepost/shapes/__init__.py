@@ -32,9 +32,9 @@ from fencepost.accounts import (
 )
 from fencepost.deliveries import filters, retry
 from fencepost.deliveries.filters import OUTCOMES
-from fencepost.deliveries.models import FASTEST_REPLAY, ErrorClass
 from fencepost.deliveries.states import Fact, Phase, State
 from fencepost.deliveries.timeline import SegmentKind, WaitedFor
+from fencepost.models import FASTEST_REPLAY, ErrorClass
 from fencepost.stats.alerts import AlertKind
 from fencepost.stats.health import Health
 from fencepost.subscriptions import credentials, options, signing, spec

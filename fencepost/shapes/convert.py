@@ -15,9 +15,8 @@ from uuid import UUID
 
 import msgspec
 
-from fencepost import shapes
+from fencepost import models, shapes
 from fencepost.catalogue import Entry
-from fencepost.deliveries import models
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.explanation import Explanation
 from fencepost.deliveries.timeline import Timeline

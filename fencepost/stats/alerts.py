@@ -11,7 +11,7 @@ from typing import Final
 from uuid import UUID, uuid5
 
 from fencepost.deliveries.explanation import format_duration
-from fencepost.deliveries.models import CERTIFICATE_WARNING
+from fencepost.models import CERTIFICATE_WARNING
 from fencepost.stats.health import FAILING_SHARE, MANY, Survey, full_name
 
 
@@ -104,7 +104,7 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
         AlertKind.CLOCK_WRONG: Rule(
             30, _5_MIN, _5_MIN, "The clocks of {note} and the database differ by {time}"
         ),
-        # The thresholds of these are in store/nodes.py. Their note is the node's name.
+        # The thresholds of these are in store/fleet/nodes.py. Their note is the node's name.
         AlertKind.NODE_AWAY: Rule(0, _1_MIN, _5_MIN, "Node {note} cannot be reached"),
         AlertKind.NODE_SLOT_LOST: Rule(
             0, _1_MIN, _5_MIN, "Node {note} has lost its replication slot and gets no changes"

@@ -11,9 +11,9 @@ from types import MappingProxyType
 from typing import Final, NamedTuple, Self
 from uuid import UUID
 
-from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.states import State
 from fencepost.deliveries.timeline import SegmentKind, WaitedFor
+from fencepost.models import ErrorClass
 from fencepost.stats.histograms import LAST, Histogram
 
 # A rollup's cells count durations by measure and bucket, and dead letters by reason. Cell numbers

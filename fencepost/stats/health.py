@@ -11,10 +11,10 @@ from itertools import chain
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from fencepost.deliveries.models import Tenant
 from fencepost.deliveries.plain import EXPRESSION_ERRORS
 from fencepost.deliveries.reasons import OUR_SIDE, REASONS, End, Reason, Source, Whose
 from fencepost.events import EVERY_TENANT
+from fencepost.models import Tenant
 
 RECENT: Final = timedelta(minutes=5)
 """The attempts that count, from the start of that minute."""

@@ -13,16 +13,16 @@ from uuid import UUID
 from psycopg import Connection, OperationalError, sql
 from psycopg.rows import class_row, kwargs_row
 
-from fencepost.deliveries.models import CERTIFICATE_WARNING, SILENT_AFTER
 from fencepost.events import JSON, encode
+from fencepost.models import CERTIFICATE_WARNING, SILENT_AFTER
 from fencepost.publish import NewEvent, Producer, publish_own
 from fencepost.stats import alerts
 from fencepost.stats.alerts import DEATH_WINDOW, RULES, Alert, AlertKind, Notice, Reading
 from fencepost.stats.figures import OURS
 from fencepost.store import health
 from fencepost.store.diagnoses import read_survey
+from fencepost.store.fleet.nodes import Health, Problem, Reached
 from fencepost.store.lists import fetch_column, fetch_value
-from fencepost.store.nodes import Health, Problem, Reached
 from fencepost.store.queries import load
 from fencepost.store.rollups import EVERYTHING
 

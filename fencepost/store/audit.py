@@ -15,8 +15,8 @@ from psycopg.rows import class_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.filters import ActionFilter, Outcome, Page, Position
-from fencepost.deliveries.models import Action
 from fencepost.errors import NotInTransactionError
+from fencepost.models import Action
 from fencepost.store.lists import fetch_page, fetch_value
 from fencepost.store.queries import load
 from fencepost.text import LONGEST_REASON, check_line

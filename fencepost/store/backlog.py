@@ -19,8 +19,8 @@ from psycopg.rows import dict_row
 from fencepost.deliveries.causes import Causes, merge
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, Tally
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.models import COUNT_CAP, SILENT_AFTER
 from fencepost.deliveries.states import State
+from fencepost.models import COUNT_CAP, SILENT_AFTER
 from fencepost.stats import health
 from fencepost.stats.figures import Window
 from fencepost.store import lists

@@ -20,7 +20,10 @@ from psycopg.rows import class_row, scalar_row, tuple_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.filters import DeliveryFilter, Page, Position, moment, moment_texts
-from fencepost.deliveries.models import (
+from fencepost.deliveries.states import State
+from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
+from fencepost.events import to_like
+from fencepost.models import (
     FASTEST_REPLAY,
     BulkAction,
     Discard,
@@ -28,9 +31,6 @@ from fencepost.deliveries.models import (
     ReplayPart,
     Subscription,
 )
-from fencepost.deliveries.states import State
-from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
-from fencepost.events import to_like
 from fencepost.publish import time_of
 from fencepost.store import refused
 from fencepost.store.audit import check_reason, log_action, need_transaction

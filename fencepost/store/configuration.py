@@ -8,7 +8,7 @@ from psycopg import Connection
 from psycopg.rows import dict_row
 
 from fencepost.catalogue import EventType
-from fencepost.deliveries.models import Subscription
+from fencepost.models import Subscription
 from fencepost.store.audit import need_transaction
 from fencepost.store.event_types import get_event_types, list_event_types
 from fencepost.store.queries import load

@@ -19,10 +19,10 @@ from psycopg import Connection, sql
 from psycopg.rows import dict_row, kwargs_row
 
 from fencepost.deliveries.filters import PARAMETERS, DeliveryFilter, Page, Position
-from fencepost.deliveries.models import COUNT_CAP, Delivery, FencedWrite, TrailRow
 from fencepost.deliveries.states import Phase, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
+from fencepost.models import COUNT_CAP, Delivery, FencedWrite, TrailRow
 from fencepost.store import lists
 from fencepost.store.audit import check_reason, log_change, need_transaction
 from fencepost.store.each import add_capped

@@ -9,7 +9,7 @@ from typing import Any, Protocol, TypeVar
 
 from psycopg import Connection
 
-from fencepost.deliveries.models import COUNT_CAP
+from fencepost.models import COUNT_CAP
 
 K = TypeVar("K")
 T = TypeVar("T")

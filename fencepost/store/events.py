@@ -14,10 +14,10 @@ from uuid import UUID, uuid4
 from psycopg import Connection
 from psycopg.rows import dict_row
 
-from fencepost.deliveries.models import Event
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.sealing import KEY_BYTES, open_refs, seal_refs
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
+from fencepost.models import Event
 from fencepost.store.audit import check_reason, log_action, need_transaction
 from fencepost.store.lists import fetch_all, fetch_one
 from fencepost.store.queries import byteas, load, uuids

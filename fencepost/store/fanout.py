@@ -13,7 +13,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import class_row, scalar_row, tuple_row
 
-from fencepost.deliveries.models import Lease
+from fencepost.models import Lease
 from fencepost.store.leases import Claimed, Room, SealedPayload
 from fencepost.store.queries import bigints, bools, byteas, load, run, texts, uuids
 

@@ -10,7 +10,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from fencepost.deliveries.models import SILENT_AFTER
+from fencepost.models import SILENT_AFTER
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load
 

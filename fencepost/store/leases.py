@@ -20,8 +20,8 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow, args_row, class_row, dict_row, tuple_row
 
 from fencepost.deliveries import crashes
-from fencepost.deliveries.models import Lease
 from fencepost.deliveries.retry import RetryPolicy
+from fencepost.models import Lease
 from fencepost.store.queries import (
     bigints,
     floats,

@@ -18,9 +18,9 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.models import Subscription
 from fencepost.errors import InvalidInputError
 from fencepost.events import TEST_PREFIX, to_like
+from fencepost.models import Subscription
 from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import load
 

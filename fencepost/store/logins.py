@@ -22,9 +22,9 @@ from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
 from fencepost.accounts import SESSION_SECONDS, fold_name, is_password
-from fencepost.deliveries.models import Session, User
 from fencepost.deliveries.retry import clean_text
 from fencepost.errors import NotFoundError
+from fencepost.models import Session, User
 from fencepost.store.audit import log_action, need_transaction
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load

@@ -32,10 +32,10 @@ from fencepost.accounts import (
     check_name,
     fold_name,
 )
-from fencepost.deliveries.models import ApiToken, User
 from fencepost.deliveries.retry import clean_text
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant
+from fencepost.models import ApiToken, User
 from fencepost.store.audit import log_action, log_change, need_transaction
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, read_clock
 from fencepost.store.logins import make_login_link, session_key, shut_out

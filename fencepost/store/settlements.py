@@ -12,8 +12,8 @@ from psycopg import Connection
 from psycopg.rows import args_row, class_row, scalar_row
 from psycopg.types.json import Jsonb
 
-from fencepost.deliveries.models import COUNT_CAP, ErrorClass, Keyless, Lease
 from fencepost.deliveries.states import Cause, Fact, State, move
+from fencepost.models import COUNT_CAP, ErrorClass, Keyless, Lease
 from fencepost.stats.health import RECENT
 from fencepost.store import queries
 from fencepost.store.queries import bigints, bools, byteas, floats, jsonbs, run, texts, uuids

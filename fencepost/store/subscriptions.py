@@ -21,7 +21,6 @@ from psycopg.rows import dict_row, kwargs_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.filters import Page, Position, parse_id
-from fencepost.deliveries.models import Subscription
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import (
     ConflictError,
@@ -31,6 +30,7 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.events import EVERY_TENANT, to_like
+from fencepost.models import Subscription
 from fencepost.store.audit import log_change, need_transaction
 from fencepost.store.lists import fetch_column, fetch_page, fetch_value
 from fencepost.store.queries import load

@@ -15,9 +15,9 @@ from psycopg import Connection, sql
 from psycopg.rows import class_row
 
 from fencepost.deliveries.filters import Page, Position
-from fencepost.deliveries.models import COUNT_CAP, Tenant, TenantActivity
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant
+from fencepost.models import COUNT_CAP, Tenant, TenantActivity
 from fencepost.store import people
 from fencepost.store.audit import check_reason, log_action, need_transaction
 from fencepost.store.backlog import Backlog, read_backlog

@@ -15,11 +15,11 @@ from psycopg.rows import dict_row
 
 from fencepost.deliveries import plain
 from fencepost.deliveries.explanation import DeliveryContext, Explanation, explain
-from fencepost.deliveries.models import SILENT_AFTER, Delivery, Event, FencedWrite, TrailRow
 from fencepost.deliveries.states import WAITING
 from fencepost.deliveries.timeline import Excerpt, Timeline, build
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError
+from fencepost.models import SILENT_AFTER, Delivery, Event, FencedWrite, TrailRow
 from fencepost.store.audit import log_action, need_transaction
 from fencepost.store.deliveries import get_delivery, read_fenced, read_response, read_trail
 from fencepost.store.events import get_event, read_payload

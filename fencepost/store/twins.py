@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.deliveries.models import ApiToken
 from fencepost.errors import InvalidInputError
+from fencepost.models import ApiToken
 from fencepost.store.people import list_tokens
 
 _RECENT: Final = timedelta(hours=1)  # an older one is being replaced

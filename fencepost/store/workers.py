@@ -11,9 +11,9 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
-from fencepost.deliveries.models import SILENT_AFTER, FencedWrite, Slowdown, Worker
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import Purpose
+from fencepost.models import SILENT_AFTER, FencedWrite, Slowdown, Worker
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import load, uuids
 from fencepost.store.schema import GATE, head

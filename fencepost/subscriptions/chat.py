@@ -10,8 +10,8 @@ from types import MappingProxyType
 from typing import Final
 from urllib.parse import parse_qs, urlsplit
 
-from fencepost.deliveries.models import Reply
 from fencepost.deliveries.retry import MAX_RETRY_AFTER, header
+from fencepost.models import Reply
 
 # A payload stays text: it cannot leave its code block, mention anybody or become a link.
 TEMPLATES: Final = MappingProxyType(

@@ -9,11 +9,11 @@ from types import EllipsisType
 from typing import Any, Final, cast
 
 from fencepost.deliveries import retry
-from fencepost.deliveries.models import Subscription
 from fencepost.errors import InvalidInputError
 from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.expressions.sandbox import Purpose
 from fencepost.expressions.saving import check_expression
+from fencepost.models import Subscription
 from fencepost.subscriptions import chat, signing
 from fencepost.subscriptions.credentials import MASK as MASK  # noqa: PLC0414
 from fencepost.subscriptions.credentials import (

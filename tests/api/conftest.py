@@ -20,7 +20,7 @@ from flask import Flask
 from psycopg import Connection, sql
 
 from fencepost.dashboard import create_app
-from fencepost.dashboard.models import db
+from fencepost.dashboard.db.models import db
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import Embedded
 from fencepost.settings import Settings

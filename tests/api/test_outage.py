@@ -14,7 +14,7 @@ from psycopg import Connection, sql
 from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.dashboard import create_app
-from fencepost.dashboard.models import db
+from fencepost.dashboard.db.models import db
 from fencepost.local.postgres import Embedded
 from fencepost.settings import Settings
 from support.dashboard import Api, Role

@@ -23,7 +23,7 @@ from fencepost.dashboard.api.errors import (
     install,
     tame,
 )
-from fencepost.dashboard.database import TooSlowError
+from fencepost.dashboard.db.database import TooSlowError
 
 
 def wrapped(error: BaseException) -> sqlalchemy.exc.DBAPIError:

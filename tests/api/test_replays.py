@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 from psycopg import Connection
 
-from fencepost.deliveries.models import Replay
+from fencepost.models import Replay
 from fencepost.store import bulk
 from support.dashboard import Api
 from support.factories import make_deliveries, make_subscription

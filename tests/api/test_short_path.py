@@ -12,8 +12,8 @@ from werkzeug.test import EnvironBuilder, run_wsgi_app
 
 from fencepost.dashboard import create_app
 from fencepost.dashboard.__main__ import Worker, choose_worker
-from fencepost.dashboard.shared_commits import Committer
-from fencepost.dashboard.short_path import COMPARED, UNUSUAL, read_head
+from fencepost.dashboard.server.shared_commits import Committer
+from fencepost.dashboard.server.short_path import COMPARED, UNUSUAL, read_head
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import NewEvent
 from fencepost.settings import Settings

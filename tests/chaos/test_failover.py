@@ -14,7 +14,7 @@ from sqlalchemy import create_engine, text
 
 from fencepost.cli.doctor import check_replication
 from fencepost.dashboard import create_app
-from fencepost.dashboard.models import db
+from fencepost.dashboard.db.models import db
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import Embedded
 from fencepost.store.schema import migrate

@@ -10,7 +10,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 from fencepost.dashboard import create_app
-from fencepost.dashboard.models import db
+from fencepost.dashboard.db.models import db
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import Embedded
 from support.commands import Commands, Environ
@@ -74,7 +74,7 @@ def test_exports_and_figures_come_from_it_while_it_has_everything(
 
     client = visit()
     with pytest.MonkeyPatch.context() as patched:  # a standby lags on a busy disk
-        patched.setattr("fencepost.dashboard.database._CATCH_UP_SECONDS", 10)
+        patched.setattr("fencepost.dashboard.db.database._CATCH_UP_SECONDS", 10)
         assert [see_one_more(client) for _ in range(5)] == [(n, n) for n in range(1, 6)]
     with standby.superuser() as conn:
         assert conn.execute(END_SESSIONS).rowcount == 1

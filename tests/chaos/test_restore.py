@@ -14,9 +14,9 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.deliveries.models import Replay
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import Embedded
+from fencepost.models import Replay
 from fencepost.store import bulk, changes
 from fencepost.store.figures import read_totals
 from fencepost.worker.loop import StepConnection

@@ -11,8 +11,8 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 from fencepost.dashboard import create_app
+from fencepost.dashboard.db.models import db
 from fencepost.dashboard.live import DatabaseSource
-from fencepost.dashboard.models import db
 from support.stage import Stage
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from flask import Flask
 
-from fencepost.dashboard.layout import Assets
+from fencepost.dashboard.ui.layout import Assets
 from fencepost.resources import resource
 
 STATIC = resource("static")

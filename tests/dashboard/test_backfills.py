@@ -8,7 +8,7 @@ from datetime import timedelta
 import psycopg
 import pytest
 
-from fencepost.deliveries.models import Replay
+from fencepost.models import Replay
 from fencepost.store import bulk, deliveries, events, retention, tenants
 from fencepost.store.lists import read_clock
 from fencepost.store.verify import verify

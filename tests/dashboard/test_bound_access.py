@@ -10,9 +10,10 @@ import pytest
 from flask import url_for
 from sqlalchemy import select
 
-from fencepost.dashboard import database, lists
+from fencepost.dashboard.db import database
+from fencepost.dashboard.db.models import Subscription, db
 from fencepost.dashboard.live import Viewer, signals, wanted_by
-from fencepost.dashboard.models import Subscription, db
+from fencepost.dashboard.ui import lists
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
 from fencepost.store import backlog, bulk, people

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.exchange import MOST_UNPACKED, Encoding, quote, read_content
+from fencepost.dashboard.ui.exchange import MOST_UNPACKED, Encoding, quote, read_content
 from support.stage import Stage
 
 WORLDLY = (

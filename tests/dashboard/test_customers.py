@@ -6,10 +6,10 @@ import pytest
 import requests
 
 from fencepost import shapes
-from fencepost.dashboard import customers
+from fencepost.dashboard.access import customers
 from fencepost.dashboard.auth import PUBLIC, declared_role, is_in_portal
 from fencepost.dashboard.runtime import IN_PORTAL
-from fencepost.dashboard.subscription_form import list_inputs
+from fencepost.dashboard.ui.subscription_form import list_inputs
 from fencepost.operations.subscriptions import CUSTOMER_FIELDS
 from support import factories
 from support.caller import Caller, address, furnish

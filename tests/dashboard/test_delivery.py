@@ -11,7 +11,7 @@ from uuid import UUID
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.exchange import quote
+from fencepost.dashboard.ui.exchange import quote
 from fencepost.dashboard.views import delivery as curl
 from support.stage import Stage
 from support.trails import taken_in, write

@@ -11,7 +11,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard import lists
+from fencepost.dashboard.ui import lists
 from fencepost.store import backlog
 from support.stage import Stage
 

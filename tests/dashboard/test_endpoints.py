@@ -11,7 +11,7 @@ from datetime import timedelta
 import pytest
 
 from fencepost import operations as ops
-from fencepost.dashboard import actions
+from fencepost.dashboard.ui import actions
 from fencepost.store import fanout, settlements, subscriptions, tenants
 from support.dashboard import assert_nothing_internal, portal_client
 from support.factories import describe, stop_time

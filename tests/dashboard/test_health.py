@@ -7,9 +7,9 @@ from datetime import timedelta
 
 import pytest
 
-from fencepost.deliveries.models import ErrorClass, FailureCode, Tenant
 from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
+from fencepost.models import ErrorClass, FailureCode, Tenant
 from fencepost.publish import Producer
 from fencepost.shapes.convert import alert_json
 from fencepost.stats.alerts import AlertKind, Reading, readings_of

@@ -13,10 +13,10 @@ from flask.testing import FlaskClient
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from fencepost.deliveries.models import Lease, Outgoing, Reply
 from fencepost.deliveries.retry import classify
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
+from fencepost.models import Lease, Outgoing, Reply
 from fencepost.store.settlements import Settlement, settle_many
 from fencepost.worker.transport.base import Call
 from support.stage import Stage

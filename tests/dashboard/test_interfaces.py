@@ -11,7 +11,7 @@ import pytest
 
 from fencepost.dashboard import auth
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.models import Replay
+from fencepost.models import Replay
 from fencepost.store import bulk, fanout, people, subscriptions, tenants
 from support.commands import Commands
 from support.dashboard import form_token, portal_client

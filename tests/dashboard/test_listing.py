@@ -11,7 +11,7 @@ from uuid import UUID
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard import lists
+from fencepost.dashboard.ui import lists
 from fencepost.store import deliveries
 from support.factories import pass_time
 from support.moves import roll

@@ -5,8 +5,8 @@ from __future__ import annotations
 import psycopg
 from flask import Flask
 
+from fencepost.dashboard.db.models import db
 from fencepost.dashboard.live import DatabaseSource, Trail, Wanted
-from fencepost.dashboard.models import db
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.store import bulk, changes
 from support.stage import Stage

@@ -12,7 +12,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 from fencepost import accounts
-from fencepost.dashboard.errors import safe_next
+from fencepost.dashboard.ui.errors import safe_next
 from support.factories import stop_time
 from support.stage import PASSWORD, Stage
 

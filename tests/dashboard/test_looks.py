@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fencepost.dashboard import presentation
+from fencepost.dashboard.ui import presentation
 from fencepost.deliveries.states import Fact, State
 from fencepost.deliveries.timeline import SegmentKind
 

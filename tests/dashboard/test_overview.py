@@ -12,7 +12,7 @@ from uuid import UUID
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.presentation import measured
+from fencepost.dashboard.ui.presentation import measured
 from fencepost.stats.figures import WIDTH, Measure
 from fencepost.stats.histograms import bucket_of, value_of
 from fencepost.store.rollups import EVERYTHING

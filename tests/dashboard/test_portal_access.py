@@ -9,9 +9,9 @@ from itertools import product
 
 import pytest
 
-from fencepost.dashboard import branding
 from fencepost.dashboard.auth import is_in_portal
 from fencepost.dashboard.security import CONTENT_SECURITY_POLICY
+from fencepost.dashboard.ui import branding
 from fencepost.errors import SettingsError
 from fencepost.settings import Settings
 from support import factories

@@ -10,8 +10,8 @@ import pytest
 from fencepost.dashboard.charts import waterfall
 from fencepost.dashboard.views import delivery
 from fencepost.deliveries import plain
-from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.states import Cause, State
+from fencepost.models import ErrorClass
 from fencepost.store import deliveries, subscriptions, tenants
 from fencepost.store.settlements import Settlement, settle_many
 from support import factories, trails

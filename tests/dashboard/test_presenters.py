@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fencepost.dashboard import presentation
+from fencepost.dashboard.ui import presentation
 
 START = datetime(2026, 11, 30, 16, 53, 20, tzinfo=UTC)
 

@@ -11,7 +11,7 @@ from werkzeug.test import Client
 
 from fencepost.client import Fencepost
 from fencepost.dashboard.__main__ import Plan, Server
-from fencepost.dashboard.errors import safe_next
+from fencepost.dashboard.ui.errors import safe_next
 from support.stage import PASSWORD
 from support.tour import FOR_STRANGERS, faults, tour
 

@@ -17,9 +17,9 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fencepost.cli import doctor
-from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.reasons import REASONS, End, Source, Whose
 from fencepost.deliveries.states import Cause, State
+from fencepost.models import ErrorClass
 from fencepost.publish import Producer
 from fencepost.stats.alerts import AlertKind
 from fencepost.store import alerts, refused, subscriptions, tenants

@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from fencepost.deliveries.models import Replay
+from fencepost.models import Replay
 from fencepost.store import bulk
 from fencepost.store.lists import read_clock
 from support import factories, moves

@@ -9,9 +9,9 @@ import pytest
 from alembic import command
 
 from fencepost.deliveries.filters import Cursors, DeliveryFilter, Position
-from fencepost.deliveries.models import Discard, Replay
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
+from fencepost.models import Discard, Replay
 from fencepost.publish import Producer, publish
 from fencepost.store import bulk, deliveries, events, fanout, keys
 from fencepost.store.schema import migrate

@@ -104,7 +104,7 @@ def test_every_route_is_open_to_those_it_says_and_closed_to_all_others(
 
 def test_what_is_denied_has_the_name_of_what_is_done(app: Flask) -> None:
     package = Path(str(fencepost.store.__file__)).parents[1]
-    files = [*package.glob("store/*.py"), *package.glob("operations/*.py")]
+    files = [*package.glob("store/**/*.py"), *package.glob("operations/*.py")]
     written = " ".join(path.read_text() for path in files)
     known = set(re.findall(r'"([a-z_]+\.[a-z_]+)"', written))
     known |= {f"subscription.{name}_secret" for name in ("rotate", "revoke")} | {"event.publish"}

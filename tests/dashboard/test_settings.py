@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.layout import PREFERENCES
+from fencepost.dashboard.ui.layout import PREFERENCES
 from support.stage import Stage
 
 pytestmark = pytest.mark.slow

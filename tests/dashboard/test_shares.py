@@ -11,11 +11,11 @@ import pytest
 import requests
 from flask import request
 
-from fencepost.dashboard import admission
-from fencepost.dashboard.database import POOL_SIZE
-from fencepost.dashboard.models import db
-from fencepost.dashboard.pools import IS_PAGE
-from fencepost.dashboard.shares import Limits, Shares, ShareUsedError
+from fencepost.dashboard.db.database import POOL_SIZE
+from fencepost.dashboard.db.models import db
+from fencepost.dashboard.db.pools import IS_PAGE
+from fencepost.dashboard.server import admission
+from fencepost.dashboard.server.shares import Limits, Shares, ShareUsedError
 from fencepost.expressions.sandbox import Sandbox
 from support.caller import Caller, furnish
 from support.dashboard import Api, free_port, start, stop

@@ -14,8 +14,8 @@ import pytest
 import requests
 
 from fencepost.bench.figures import family
-from fencepost.dashboard.admission import Admission, Party, credential
-from fencepost.dashboard.waiting_room import WaitingRoom
+from fencepost.dashboard.server.admission import Admission, Party, credential
+from fencepost.dashboard.server.waiting_room import WaitingRoom
 from support.dashboard import free_port, start, stop
 
 ACME, GLOBEX = Party("acme", is_publishing=False), Party("globex", is_publishing=False)

@@ -12,8 +12,8 @@ from fencepost.deliveries.causes import merge
 from fencepost.deliveries.dead_letters import DeadGroups, Tally
 from fencepost.deliveries.explanation import describe
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.states import Cause, State
+from fencepost.models import ErrorClass
 from fencepost.store import backlog
 from fencepost.store.connections import confine
 from fencepost.store.settlements import Settlement, note_health, settle_many

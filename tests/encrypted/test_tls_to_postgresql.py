@@ -14,7 +14,7 @@ import pytest
 import trustme
 
 from fencepost.dashboard import create_app
-from fencepost.dashboard.models import db
+from fencepost.dashboard.db.models import db
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import LOGIN, Embedded, open_the_way, server_user
 from support.commands import Commands

@@ -5,7 +5,7 @@ from uuid import uuid4
 import pytest
 
 from fencepost.dashboard.app import create_app
-from fencepost.dashboard.models import db
+from fencepost.dashboard.db.models import db
 
 
 @pytest.fixture

@@ -10,7 +10,8 @@ import pytest
 from fencepost import __version__
 from fencepost.publish import Producer
 from fencepost.shapes.convert import alert_json
-from fencepost.store import alerts, nodes
+from fencepost.store import alerts
+from fencepost.store.fleet import nodes
 from fencepost.store.subscriptions import pause_subscription
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.upkeep import Alerts, Notices

@@ -8,11 +8,11 @@ import pytest
 
 from fencepost.dashboard.context import ctx
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.models import Discard, Replay
 from fencepost.errors import ConflictError
+from fencepost.models import Discard, Replay
 from fencepost.operations import dead_letters
 from fencepost.store import bulk
-from fencepost.store.moves import Mover
+from fencepost.store.fleet.moves import Mover
 from support import factories, moves
 from support.dashboard import Api, assert_nothing_internal, form_token, portal_link
 from support.waiting import eventually

@@ -13,13 +13,13 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import text
 
-from fencepost.dashboard import fleet as nodes
-from fencepost.dashboard import pools
 from fencepost.dashboard.app import create_app
-from fencepost.dashboard.database import POOL_SIZE, bind, connection
-from fencepost.dashboard.models import db
+from fencepost.dashboard.db import fleet as nodes
+from fencepost.dashboard.db import pools
+from fencepost.dashboard.db.database import POOL_SIZE, bind, connection
+from fencepost.dashboard.db.models import db
 from fencepost.errors import DatabaseUnavailableError, NodeAwayError
-from fencepost.store import membership
+from fencepost.store.fleet import membership
 from support.dashboard import Api
 from support.postgres import data_folder
 from support.waiting import eventually

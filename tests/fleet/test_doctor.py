@@ -7,7 +7,8 @@ import pytest
 
 from fencepost.cli import doctor
 from fencepost.encryption.keyring import Keyring
-from fencepost.store import health, nodes
+from fencepost.store import health
+from fencepost.store.fleet import nodes
 from fencepost.store.schema import head
 from support.commands import Commands, make_healthy
 from support.waiting import LIMIT, eventually

@@ -20,7 +20,8 @@ from fencepost.dashboard import auth
 from fencepost.operations import context
 from fencepost.operations.context import is_edit
 from fencepost.shapes import NOT_IN_FORCE
-from fencepost.store import edits, event_types, people, subscriptions, tenants
+from fencepost.store import event_types, people, subscriptions, tenants
+from fencepost.store.fleet import edits
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.dashboard import Api, form_token, portal_client, portal_link

@@ -9,13 +9,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from fencepost.dashboard import lists
-from fencepost.dashboard.names import pack_ids
+from fencepost.dashboard.ui import lists
+from fencepost.dashboard.ui.names import pack_ids
 from fencepost.errors import NodeAwayError
 from fencepost.publish import Producer, publish
 from fencepost.store import deliveries, events, fanout
 from fencepost.store.audit import log_action
-from fencepost.store.moves import Mover
+from fencepost.store.fleet.moves import Mover
 from support.dashboard import Api, form_token, portal_client
 from support.stage import add_minute
 

@@ -6,8 +6,8 @@ from contextlib import suppress
 
 import pytest
 
+from fencepost.dashboard.db.models import db
 from fencepost.dashboard.live import FleetSource, Hub
-from fencepost.dashboard.models import db
 from fencepost.store.logins import session_key
 from support.waiting import eventually
 

@@ -10,7 +10,7 @@ from fencepost.publish import Producer
 from fencepost.store import bulk, people, subscriptions, tenants
 from fencepost.store.connections import connect
 from fencepost.store.fleet import send_reports
-from fencepost.store.membership import COPIED
+from fencepost.store.fleet.membership import COPIED
 from fencepost.worker.fleet import Report
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker

@@ -5,7 +5,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-from fencepost.dashboard import auth, database
+from fencepost.dashboard import auth
+from fencepost.dashboard.db import database
 from fencepost.operations import dead_letters
 from support.dashboard import Api, portal_client
 

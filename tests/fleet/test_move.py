@@ -14,19 +14,10 @@ import fencepost
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError, DatabaseUnavailableError, WrongNodeError
 from fencepost.publish import Producer
-from fencepost.store import (
-    bulk,
-    deliveries,
-    events,
-    fanout,
-    membership,
-    moves,
-    rollups,
-    tenants,
-    timelines,
-)
+from fencepost.store import bulk, deliveries, events, fanout, rollups, tenants, timelines
 from fencepost.store.connections import confine, connect
-from fencepost.store.moves import Phase
+from fencepost.store.fleet import membership, moves
+from fencepost.store.fleet.moves import Phase
 from fencepost.store.verify import verify
 from fencepost.worker.worker import Worker
 from support import factories

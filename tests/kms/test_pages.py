@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from fencepost.dashboard import create_app
-from fencepost.dashboard.models import db as models
+from fencepost.dashboard.db.models import db as models
 from fencepost.encryption import kms as wrapping
 from fencepost.encryption.kms import Kms
 from fencepost.store.keys import DatabaseKeyStore

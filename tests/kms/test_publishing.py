@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fencepost.dashboard import create_app
-from fencepost.dashboard.models import db
+from fencepost.dashboard.db.models import db
 from fencepost.encryption.kms import Kms
 from support.dashboard import Api
 

@@ -8,12 +8,12 @@ from typing import Final, NamedTuple
 
 from mutants.mutant import INTERLEAVINGS, LEASES, MODEL, PATHS, TENANT_CLAIMS, Mutant
 
-_CASES: Final = "tests/postgres/test_cases.py"
+_CASES: Final = "tests/postgres/sending/test_cases.py"
 _CRASHES: Final = "tests/chaos/test_crashes.py"
-_CRASH_COSTS: Final = "tests/postgres/test_crash_costs.py"
-_REQUEUE: Final = "tests/postgres/test_requeue.py"
-_WORKER: Final = "tests/postgres/test_worker.py"
-_WORKER_FAULTS: Final = "tests/postgres/test_worker_faults.py"
+_CRASH_COSTS: Final = "tests/postgres/leases/test_crash_costs.py"
+_REQUEUE: Final = "tests/postgres/bulk/test_requeue.py"
+_WORKER: Final = "tests/postgres/sending/test_worker.py"
+_WORKER_FAULTS: Final = "tests/postgres/sending/test_worker_faults.py"
 
 
 class Fault(NamedTuple):
@@ -40,7 +40,7 @@ FAULTS: Final = [
             "migrations/sql/0072_direct_leases.sql",
             condition,
             "true",
-            ("tests/postgres/test_direct_leases.py",),
+            ("tests/postgres/fan_out/test_direct_leases.py",),
         )
         for what, condition in (
             ("a pause", "s.state = 'active'"),
@@ -61,7 +61,7 @@ FAULTS: Final = [
         "worker/claim.py",
         "elif row.is_repeat:",
         "elif False:",
-        ("tests/postgres/test_lost_answers.py", MODEL),
+        ("tests/postgres/sending/test_lost_answers.py", MODEL),
     ),
     Fault(
         "a request leaves although its lease ran out while its attempt was recorded",
@@ -96,14 +96,14 @@ FAULTS: Final = [
         "worker/heartbeat.py",
         "if not self._may_reap():",
         "if False:",
-        ("tests/postgres/test_leases.py",),
+        ("tests/postgres/leases/test_leases.py",),
     ),
     Fault(
         "a reaper does not wait for those who could not reach the database either",
         "worker/heartbeat.py",
         "+ self._lease",
         "",
-        ("tests/postgres/test_leases.py",),
+        ("tests/postgres/leases/test_leases.py",),
     ),
     Fault(
         "a claim leaves the fencing token as it was",
@@ -124,7 +124,7 @@ FAULTS: Final = [
         "worker/settle.py",
         "self._write(self._batch)",
         "batch, self._batch = self._batch, ()\n                self._write(batch)",
-        ("tests/postgres/test_lost_answers.py", MODEL),
+        ("tests/postgres/sending/test_lost_answers.py", MODEL),
     ),
     Fault(
         "a failure that is sent twice is written twice",
@@ -179,7 +179,7 @@ FAULTS: Final = [
         "worker/send.py",
         "int(attempted.now.timestamp())",
         "int(attempted.first_attempt_at.timestamp())",
-        ("tests/postgres/test_signatures_sent.py", MODEL, _WORKER),
+        ("tests/postgres/sending/test_signatures_sent.py", MODEL, _WORKER),
     ),
     Fault(
         "a bulk replay forgets its filter",
@@ -242,7 +242,7 @@ FAULTS: Final = [
         "worker/send.py",
         "is_to_tenant=endpoint.sealed.has_tenant",
         "is_to_tenant=False",
-        ("tests/postgres/test_tenant_endpoints.py",),
+        ("tests/postgres/sending/test_tenant_endpoints.py",),
     ),
     Fault(
         "a 404 is tried again",

@@ -17,27 +17,27 @@ _NOTICE: Final = {
     "leases.sql": (
         LEASES,
         INTERLEAVINGS,
-        "tests/postgres/test_flow.py",
+        "tests/postgres/leases/test_flow.py",
         TENANT_CLAIMS,
         PATHS,
         MODEL,
     ),
-    "settlements.sql": (LEASES, "tests/postgres/test_settlements.py", INTERLEAVINGS),
-    "subscriptions.sql": ("tests/postgres/test_subscriptions.py",),
-    "events.sql": ("tests/postgres/test_erasure.py",),
-    "bodies.sql": ("tests/postgres/test_filters.py",),
+    "settlements.sql": (LEASES, "tests/postgres/leases/test_settlements.py", INTERLEAVINGS),
+    "subscriptions.sql": ("tests/postgres/configuration/test_subscriptions.py",),
+    "events.sql": ("tests/postgres/erasing/test_erasure.py",),
+    "bodies.sql": ("tests/postgres/fan_out/test_filters.py",),
     "fleet.sql": ("tests/fleet/test_membership.py",),
     "bulk.sql": (
-        "tests/postgres/test_requeue.py",
-        "tests/postgres/test_replay_step.py",
-        "tests/postgres/test_discards.py",
+        "tests/postgres/bulk/test_requeue.py",
+        "tests/postgres/bulk/test_replay_step.py",
+        "tests/postgres/bulk/test_discards.py",
     ),
 }
 
 
 def of_statements(root: Path) -> Iterator[Mutant]:
     """Leave out each condition that is marked as a guard: ``AND … -- guard: why``."""
-    for path in sorted((root / "fencepost/store").glob("*.sql")):
+    for path in sorted((root / "fencepost/store").rglob("*.sql")):
         lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
         seen: dict[str, int] = {}
         statement = ""
@@ -102,19 +102,19 @@ def of_database(conn: Connection[Any], head: str) -> Iterator[Mutant]:
             yield _migration(conn, what, statement, head, *_WATCHES.get(name, _GUARDS))
 
 
-_CHECKS: Final = "tests/postgres/test_constraints.py"
+_CHECKS: Final = "tests/postgres/schema/test_constraints.py"
 _USES: Final = {
-    "webhook_discards": "tests/postgres/test_discards.py",
-    "webhook_replays": "tests/postgres/test_replay_step.py",
+    "webhook_discards": "tests/postgres/bulk/test_discards.py",
+    "webhook_replays": "tests/postgres/bulk/test_replay_step.py",
     "webhook_users": "tests/dashboard/test_single_sign_on.py",
 }
 """Who notices when what is legal is refused: a CHECK that lacks one of its alternatives."""
-_GUARDS: Final = ("tests/postgres/test_guards.py",)
+_GUARDS: Final = ("tests/postgres/schema/test_guards.py",)
 _TENANTS: Final = (
     "tests/dashboard/test_bound_access.py",
-    "tests/postgres/test_tenant_removal.py",
+    "tests/postgres/erasing/test_tenant_removal.py",
     "tests/api/test_tenant_routes.py",
-    "tests/postgres/test_publish_tenants.py",
+    "tests/postgres/publishing/test_publish_tenants.py",
     "tests/dashboard/test_foreign_ids.py",
 )
 _WATCHES: Final = {
@@ -128,20 +128,20 @@ _WATCHES: Final = {
     "webhook_events_shared": _TENANTS,
     "webhook_trail_own": _TENANTS,
     "webhook_events_references": ("tests/api/test_tenant_story.py",),
-    "webhook_event_types_version": ("tests/postgres/test_schema_checks.py",),
+    "webhook_event_types_version": ("tests/postgres/fan_out/test_schema_checks.py",),
     "webhook_tenants_flow": (TENANT_CLAIMS,),
-    "webhook_subscriptions_bodies": ("tests/postgres/test_filters.py",),
-    "webhook_subscriptions_gate": ("tests/postgres/test_gate.py",),
-    "webhook_workers_admit": ("tests/postgres/test_gate.py",),
+    "webhook_subscriptions_bodies": ("tests/postgres/fan_out/test_filters.py",),
+    "webhook_subscriptions_gate": ("tests/postgres/leases/test_gate.py",),
+    "webhook_workers_admit": ("tests/postgres/leases/test_gate.py",),
     "webhook_replays_tenant": ("tests/dashboard/test_references.py",),
     "webhook_discards_tenant": ("tests/dashboard/test_references.py",),
-    "webhook_tenant_outbox_doorbell": ("tests/postgres/test_doorbell.py",),
-    "webhook_subscriptions_flow": ("tests/postgres/test_flow.py",),
-    "webhook_outbox_doorbell": ("tests/postgres/test_doorbell.py",),
-    "webhook_deliveries_replayed": ("tests/postgres/test_replay_outcomes.py",),
+    "webhook_tenant_outbox_doorbell": ("tests/postgres/publishing/test_doorbell.py",),
+    "webhook_subscriptions_flow": ("tests/postgres/leases/test_flow.py",),
+    "webhook_outbox_doorbell": ("tests/postgres/publishing/test_doorbell.py",),
+    "webhook_deliveries_replayed": ("tests/postgres/bulk/test_replay_outcomes.py",),
     "webhook_rollups_keep_totals": ("tests/dashboard/test_metrics.py",),
-    "webhook_durable": ("tests/postgres/test_durability.py",),
-    "webhook_subscriptions_types": ("tests/postgres/test_former_types.py",),
+    "webhook_durable": ("tests/postgres/publishing/test_durability.py",),
+    "webhook_subscriptions_types": ("tests/postgres/fan_out/test_former_types.py",),
     "webhook_tenants_forget_answers": ("tests/api/test_repeats.py",),
 }
 

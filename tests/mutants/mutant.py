@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-MODEL: Final = "tests/postgres/test_model.py"
-LEASES: Final = "tests/postgres/test_leases.py"
-INTERLEAVINGS: Final = "tests/postgres/test_interleavings.py"
-TENANT_CLAIMS: Final = "tests/postgres/test_tenant_claims.py"
-PATHS: Final = "tests/postgres/test_every_path.py"
+MODEL: Final = "tests/postgres/sending/test_model.py"
+LEASES: Final = "tests/postgres/leases/test_leases.py"
+INTERLEAVINGS: Final = "tests/postgres/leases/test_interleavings.py"
+TENANT_CLAIMS: Final = "tests/postgres/leases/test_tenant_claims.py"
+PATHS: Final = "tests/postgres/schema/test_every_path.py"
 
 
 @dataclass(frozen=True, slots=True)

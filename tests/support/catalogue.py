@@ -135,8 +135,8 @@ FAULTS: Final = read("""
 47 told to stop: idle, busy, twice, without a database | SIGTERM
   chaos/crashes: a drain ends with 0 and a second signal leaves at once
   chaos/interleavings: c17 a draining worker keeps its leases until its last answer
-  postgres/worker_faults: a drain ends what an outage left in hand
-  postgres/worker_faults: a drain without a database ends well when nothing is held
+  postgres/sending/worker_faults: a drain ends what an outage left in hand
+  postgres/sending/worker_faults: a drain without a database ends well when nothing is held
 48 out of descriptors, threads or memory | limits of the process; SIGKILL, as for memory
   chaos/shortages: without descriptors no attempt is used
   transport/local_faults: no thread to send with
@@ -155,7 +155,7 @@ FAULTS: Final = read("""
 16 the database's clock jumps by an hour | ahead, and back
   chaos/clocks: the databases clock may jump
 52 a clock jumps while people log in | the database's, by which sessions end
-  postgres/logins: a session ends when it idles and after half a day
+  postgres/configuration/logins: a session ends when it idles and after half a day
 
 # PostgreSQL
 
@@ -168,14 +168,14 @@ FAULTS: Final = read("""
   chaos/storm: a storm breaks no rule
   chaos/soak: nothing is lost under random faults
 20 commits, and its answer is lost | a proxy that cuts the line before the answer, in each statement
-  postgres/lost_answers: a lost answer costs no delivery and sends none twice
-  postgres/lost_answers: a fan out whose commit was not answered happened once
-  postgres/lost_answers: a reaper whose answer was lost has reaped once
+  postgres/sending/lost_answers: a lost answer costs no delivery and sends none twice
+  postgres/sending/lost_answers: a fan out whose commit was not answered happened once
+  postgres/sending/lost_answers: a reaper whose answer was lost has reaped once
   api/outage: a session that dies under a request leaves nothing behind
 21 cannot be heard, and nobody says so | a cut cable between two hosts
   hosts/two_hosts: together they keep limits and one that is cut off is fenced out
 22 is slow, so that every connection is busy | locks on what is read
-  postgres/interleavings: a locked subscription holds up no outcome and is paused afterwards
+  postgres/leases/interleavings: a locked subscription holds up no outcome and is paused afterwards
   api/outage: a read that takes too long is stopped with advice
 23 has no connection left | a limit of four; a worker that starts before its database
   chaos/shortages: a worker that gets too few connections waits for them
@@ -183,18 +183,18 @@ FAULTS: Final = read("""
 24 has no disk left | a small file system that somebody else fills
   hosts/full_disk: what was acknowledged before a disk was full arrives
 25 deadlocks, conflicts, waits for locks | two sessions in both orders
-  postgres/publish_races: batches that share keys never deadlock
-  postgres/publish_races: repeatable read refuses a key it cannot see
-  postgres/interleavings: two workers that hear 410 from the same two never wait for each other
+  postgres/publishing/publish_races: batches that share keys never deadlock
+  postgres/publishing/publish_races: repeatable read refuses a key it cannot see
+  postgres/leases/interleavings: two workers that hear 410 from the same two never wait for each other
 26 keeps an old snapshot | a reader whose transaction stays open under load
   chaos/bloat: dead rows go and indexes stay under twice their size
 27 is not vacuumed | likewise: vacuum removes nothing that a snapshot may see
   chaos/bloat: dead rows go and indexes stay under twice their size
 28 is migrated while workers run | by every revision since 0.3.0; a column changes its type
   chaos/upgrade: an earlier worker goes on and either takes over from the other
-  postgres/worker_faults: a column that changes its type is taken as it is
+  postgres/sending/worker_faults: a column that changes its type is taken as it is
 29 knows more than an older worker | a signature scheme and a payload of a later version
-  postgres/cases: c07 what this version does not know is left to one that does
+  postgres/sending/cases: c07 what this version does not know is left to one that does
 30 is restored to an earlier moment | its files are copied, and put back while workers run
   chaos/restore: after a restore what was sent since then comes again and is paid once
 53 gives way to a standby | an immediate stop; the standby has every commit, or lacks the last ones
@@ -213,7 +213,7 @@ FAULTS: Final = read("""
 33 resets the connection, anywhere | RST before, within and after the request
   transport/crowds: no request arrives twice however its connection dies
   transport/connections: a reset before the request was read is reset
-  postgres/cases: c29 a receiver that resets for ever is given up after its budget
+  postgres/sending/cases: c29 a receiver that resets for ever is given up after its budget
 34 speaks another protocol | SSH, HTTP/2, TLS on a plain port, and the reverse
   transport/answers: what is no status line is a bad response
   transport/tls: what does not speak tls gets no payload
@@ -235,27 +235,27 @@ FAULTS: Final = read("""
   transport/names: a name that is rebound between two look ups is judged each time
 39 hangs like hundreds of others | receivers that never answer beside one that does
   transport/crowds: receivers that hang get their requests at once and delay no other
-  postgres/cases: c50 one that hangs leaves room to another
+  postgres/sending/cases: c50 one that hangs leaves room to another
 40 comes back to a large backlog | 503 for all, then 200
   chaos/ramp: a backlog ramps up and delays nobody else
 43 answers what no column takes | NULs, any bytes, hundreds of headers
   transport/answers: bytes of any kind in headers can be stored
-  postgres/worker_faults: a row that is refused costs no other and is not logged
+  postgres/sending/worker_faults: a row that is refused costs no other and is not logged
   dashboard/hostile_answers: any bytes of an answer are kept and shown as text
 
 # Keys and people
 
 41 a payload is harmed, or its key is missing | a flipped bit; a keyring without the key
-  postgres/worker: a harmed ciphertext never leaves
-  postgres/worker: a missing key releases and the key delivers
+  postgres/sending/worker: a harmed ciphertext never leaves
+  postgres/sending/worker: a missing key releases and the key delivers
 44 AWS KMS is away, slow or refuses | a server that answers as KMS does
   kms/wrapped_keys: what is here serves while kms is away
   kms/wrapped_keys: a key that kms refuses to open is not replaced
   unit/kms: a timeout is waited for
 45 a subscription changes while it is sent to | secret rotated, URL edited, removed
-  postgres/changing_keys: a pending retry is signed with the secrets of its own moment
-  postgres/retry_cases: c122 a retry goes to the url of its own moment and says so
-  postgres/cases: c46 a removed subscription ends what waits and keeps its history
+  postgres/sending/changing_keys: a pending retry is signed with the secrets of its own moment
+  postgres/sending/retry_cases: c122 a retry goes to the url of its own moment and says so
+  postgres/sending/cases: c46 a removed subscription ends what waits and keeps its history
 46 a bulk replay is started twice, and its page closed | in a browser
   browser/bulk_replay: two starts at once are one replay
   browser/bulk_replay: it goes on without its page and ends when told to
@@ -276,18 +276,18 @@ CASES: Final = read("""
 4 leases of a worker that left the registry are never found | procrastinate-org/procrastinate#1518
   chaos/interleavings: c04 leases come back without their workers row
 6 heartbeats rarer than leases are long | janbjorge/pgqueuer#323
-  postgres/cases: c06 there is no heartbeat to set wrong
+  postgres/sending/cases: c06 there is no heartbeat to set wrong
 7 an old worker throws away what it does not know | riverqueue/river#1105
-  postgres/cases: c07 what this version does not know is left to one that does
+  postgres/sending/cases: c07 what this version does not know is left to one that does
 9 what recovers the dead dies, and stays locked | procrastinate-org/procrastinate#1408
   chaos/interleavings: c09 a reaper killed at work leaves no lock behind
 10 long work is taken for dead by its age alone | hexpm/hexpm#1825
   chaos/crashes: a slow answer outlives its lease by heartbeats
 11 what is due later than a lease is long is delivered again and again | celery/kombu#337
-  postgres/cases: c11 a retry far ahead is made once and when it is due
+  postgres/sending/cases: c11 a retry far ahead is made once and when it is due
 13 a signal is lost, and what was stored is never sent | svix/svix-webhooks#1511
-  postgres/doorbell: a bell that breaks is not trusted and nobody sleeps on
-  postgres/doorbell: without a doorbell nobody listens and nobody is asked to ring
+  postgres/publishing/doorbell: a bell that breaks is not trusted and nobody sleeps on
+  postgres/publishing/doorbell: without a doorbell nobody listens and nobody is asked to ring
 15 after a restart of the database workers look alive and do nothing | svix/svix-webhooks#1844
   chaos/outage: postgresql stopped under load
   dashboard/database_away: a server that comes back is used again
@@ -298,21 +298,21 @@ CASES: Final = read("""
 19 a slow database delays heartbeats, and work is done twice | blehnen/DotNetWorkQueue#294
   chaos/interleavings: c19 a worker whose heartbeats are too slow writes nothing it has lost
 22 the same record twice makes its whole batch fail | hookdeck/outpost#953
-  postgres/interleavings: c22 the same outcome twice in one batch costs no other
+  postgres/leases/interleavings: c22 the same outcome twice in one batch costs no other
 23 what waits for a free slot is taken for lost | rmyndharis/OpenWA#1607
   chaos/interleavings: what waits for a slot is never sent twice
 25 a lease fits one, and a batch is worked off under it | reapit/foundations#10832
   chaos/interleavings: what waits for a slot is never sent twice
 26 recovery takes the first hundred, and calls it done | dograh-hq/dograh#478
-  postgres/cases: c26 five thousand expired leases all come back
+  postgres/sending/cases: c26 five thousand expired leases all come back
 27 a stale worker finishes what is another's by now | frain-dev/convoy, queue.go
-  postgres/leases: a stale worker writes nothing and is noted
-  postgres/leases: each part of a lease is asked for
+  postgres/leases/leases: a stale worker writes nothing and is noted
+  postgres/leases/leases: each part of a lease is asked for
 
 # Retries, pauses and fairness
 
 29 retries without end, of which none is recorded | frain-dev/convoy#1833
-  postgres/cases: c29 a receiver that resets for ever is given up after its budget
+  postgres/sending/cases: c29 a receiver that resets for ever is given up after its budget
 30 an odd Retry-After is an exception | urllib3/urllib3#1822
   unit/retry: unreadable and past values are ignored
   unit/retry: no value makes it raise
@@ -321,41 +321,41 @@ CASES: Final = read("""
   unit/retry: readable values are read and clamped
 33 Retry-After is read on 429 and not on 503 | hook0/hook0, main.rs
   unit/outcomes: retry after counts on every status that is retried
-  postgres/worker: retry after is a floor
+  postgres/sending/worker: retry after is a floor
 35 a 410 is tried again for days | Standard Webhooks, status codes
-  postgres/worker: what no retry mends is dead at once and 410 pauses
-  postgres/settlements: a 410 pauses its subscription once and says why
+  postgres/sending/worker: what no retry mends is dead at once and 410 pauses
+  postgres/leases/settlements: a 410 pauses its subscription once and says why
 36 a name that cannot be resolved ends a delivery | hookdeck/outpost#314
-  postgres/retry_cases: c36 a name that comes back is delivered to after its failures
+  postgres/sending/retry_cases: c36 a name that comes back is delivered to after its failures
 37 a refused connection is nobody's attempt | hookdeck/outpost#828
-  postgres/retry_cases: c37 a closed port uses attempts and each is told
+  postgres/sending/retry_cases: c37 a closed port uses attempts and each is told
 39 what failed together comes back together | hook0/hook0, documentation
   unit/retry: jitter spreads what failed together
 41 subscriptions of one event share one retry | hookdeck/outpost#609
-  postgres/cases: c41 three subscriptions of one event fail each for itself
+  postgres/sending/cases: c41 three subscriptions of one event fail each for itself
 42 a second replay by hand is taken for the first | hookdeck/outpost#670
-  postgres/retry_cases: c42 each replay by hand is a request and names its operator
+  postgres/sending/retry_cases: c42 each replay by hand is a request and names its operator
 43 a replay by hand beside a retry that waits makes two of it | hookdeck/outpost#144
-  postgres/retry_cases: c43 one sent now by hand has one schedule afterwards
+  postgres/sending/retry_cases: c43 one sent now by hand has one schedule afterwards
 45 a restart begins the count of attempts anew | nexoraorg/chenaikit#260
   chaos/interleavings: c45 restarts begin no new budget
 46 an endpoint is deleted while deliveries wait for it | keygen-sh/keygen-api#139
-  postgres/cases: c46 a removed subscription ends what waits and keeps its history
+  postgres/sending/cases: c46 a removed subscription ends what waits and keeps its history
 47 events of a paused endpoint vanish | hookdeck/outpost#611
-  postgres/cases: c47 what is published while paused is held and stays in peoples hands
+  postgres/sending/cases: c47 what is published while paused is held and stays in peoples hands
 48 parallel failures pause an endpoint many times, or never | hookdeck/outpost#596
-  postgres/settlements: a failure after five days without a success pauses once
-  postgres/interleavings: two workers that hear 410 from the same two never wait for each other
+  postgres/leases/settlements: a failure after five days without a success pauses once
+  postgres/leases/interleavings: two workers that hear 410 from the same two never wait for each other
 50 one endpoint that hangs takes every slot | keygen-sh/keygen-api#771
-  postgres/cases: c50 one that hangs leaves room to another
+  postgres/sending/cases: c50 one that hangs leaves room to another
 51 every failure is told, and nobody reads it any more | hookdeck/outpost#995
-  postgres/alerts: what lasts opens one alert that closes when it is well
-  postgres/alerts: what comes back before it was well for long is the same alert
+  postgres/figures/alerts: what lasts opens one alert that closes when it is well
+  postgres/figures/alerts: what comes back before it was well for long is the same alert
 52 an endpoint is switched off, and nobody is told | ay-framework#182
-  postgres/alerts: c52 one that pauses itself is told once to who asked
+  postgres/figures/alerts: c52 one that pauses itself is told once to who asked
   dashboard/running: one that paused itself says why wherever it is shown
 54 retries and attempts are mixed up, and one too many is made | formbricks/formbricks#9123
-  postgres/worker: the budget ends in the dlq after exactly as many requests
+  postgres/sending/worker: the budget ends in the dlq after exactly as many requests
 56 nobody decided which statuses deserve another try | cvat-ai/cvat#10578
   unit/outcomes: three 4xx are tried again
   unit/outcomes: other 4xx are not
@@ -392,7 +392,7 @@ CASES: Final = read("""
 72 a header of one's own replaces the signature, or the length | open-mercato/open-mercato#2922
   unit/custom_headers: reserved headers are refused in any case
 73 an invalid header that was stored earlier ends the worker | hook0/hook0, cf2e3ab6
-  postgres/worker: what was written past the checks is refused when it is sent
+  postgres/sending/worker: what was written past the checks is refused when it is sent
 77 a private address slips through in another form | documenso/documenso#2901
   unit/endpoints: hosts that hide or cannot be looked up are refused
 78 of several addresses only the first is checked | VibeNVR#297
@@ -405,7 +405,7 @@ CASES: Final = read("""
 # Payloads, signatures and keys
 
 81 storing a payload changes it, and so its signature | hookdeck/outpost#718
-  postgres/worker: bytes arrive as they were published
+  postgres/sending/worker: bytes arrive as they were published
 83 NaN is accepted, and refused by receivers | salesagent#2084
   api/bad_input: bad input is refused
 84 one form of a payload is signed, and another sent | attendee#227
@@ -415,12 +415,12 @@ CASES: Final = read("""
   unit/verify: the libraries judge alike
 87 very small payloads have wrong signatures | svix/svix-webhooks#742
   unit/signing: every text body verifies
-  postgres/publish_sql: what is at the border is taken in
+  postgres/publishing/publish_sql: what is at the border is taken in
 89 an old secret signs on after its time | svix/svix-webhooks#614
-  postgres/subscriptions: rotation keeps the old secret signing for the overlap
-  postgres/signatures_sent: it is accepted throughout a double rotation
+  postgres/configuration/subscriptions: rotation keeps the old secret signing for the overlap
+  postgres/sending/signatures_sent: it is accepted throughout a double rotation
 91 a retry is signed with the secret of its first attempt | ay-framework#407
-  postgres/changing_keys: a pending retry is signed with the secrets of its own moment
+  postgres/sending/changing_keys: a pending retry is signed with the secrets of its own moment
 92 a new key leaves some tables unreadable | windmill-labs/windmill#11218
   cli/keys: everything opens with the new keys alone
   cli/keys: a rotation that was killed is run again
@@ -428,41 +428,41 @@ CASES: Final = read("""
   unit/settings: what a program needs is asked for at once and says how to make it
   unit/settings: a secret file that others can read is refused
 94 a missing key is taken for a failure of the endpoint | paytaca/watchtower-cash#460
-  postgres/worker: a missing key releases and the key delivers
-  postgres/changing_keys: without its key a delivery waits and uses no attempt
+  postgres/sending/worker: a missing key releases and the key delivers
+  postgres/sending/changing_keys: without its key a delivery waits and uses no attempt
 96 a payload is converted on its way | frain-dev/convoy, dispatcher.go
   api/ingest: the content type is kept as it was sent
-  postgres/worker: bytes arrive as they were published
+  postgres/sending/worker: bytes arrive as they were published
 
 # PostgreSQL as a queue
 
 97 two requests with one key both pass its check | frain-dev/convoy#2747
-  postgres/publish_races: fifty at once are one event
+  postgres/publishing/publish_races: fifty at once are one event
 99 a large payload does not fit the signal, and its insert fails | oban-bg/oban#791
-  postgres/retry_cases: c99 neither size nor number keeps an event from its signal
+  postgres/sending/retry_cases: c99 neither size nor number keeps an event from its signal
 100 the connection that listens is lost, and the worker sleeps on | QueueClassic/queue_classic#184
-  postgres/doorbell: a bell that is not heard is not trusted
-  postgres/pooler: the bell does not listen through a pooler
+  postgres/publishing/doorbell: a bell that is not heard is not trusted
+  postgres/servers/pooler: the bell does not listen through a pooler
 101 an old transaction keeps dead rows, and claims get slow | NikolayS/pgque, benchmarks
   chaos/bloat: dead rows go and indexes stay under twice their size
 102 claims get slower with all that is finished | riverqueue/river#59
-  postgres/plans: no plan reads a table or a whole index
+  postgres/leases/plans: no plan reads a table or a whole index
 103 a key means another event after a while, without a word | hookdeck/outpost#520
-  postgres/publish_races: a key is free again once its event is removed
+  postgres/publishing/publish_races: a key is free again once its event is removed
 
 # Replays and history
 
 104 a bulk action takes more than was filtered | bensheldon/good_job#578
-  postgres/requeue: all that match are sent again and nothing else
+  postgres/bulk/requeue: all that match are sent again and nothing else
 106 a bulk action takes one page only | oban-bg/oban#1104
   browser/replay: all that match are replayed behind an exact count
 108 a replay that is pressed twice sends twice | Xconfess/Xconfess#885
-  postgres/operators: pressed twice it is replayed once and says by whom
-  postgres/operators: two operators at once replay a delivery once
-  postgres/replay_step: started twice it is one replay
+  postgres/bulk/operators: pressed twice it is replayed once and says by whom
+  postgres/bulk/operators: two operators at once replay a delivery once
+  postgres/bulk/replay_step: started twice it is one replay
 110 a bulk replay delays what is new | Hookdeck, bulk retry
-  postgres/claims: replays get a fifth and the live ones the rest
-  postgres/replay_step: the rate is that of each subscription
+  postgres/leases/claims: replays get a fifth and the live ones the rest
+  postgres/bulk/replay_step: the rate is that of each subscription
 112 a timeline counts on after its end, or counts twice | riverqueue/riverui#364
   unit/segments: the parts follow each other and fill the time
 114 a filter by time is off by the reader's zone | rails/mission_control-jobs#278
@@ -482,22 +482,22 @@ CASES: Final = read("""
   dashboard/search: what is nothing says what was looked at
   dashboard/database_away: a slow query is stopped and says what to do
 122 an attempt shows today's URL, and not its own | frain-dev/convoy#2793
-  postgres/retry_cases: c122 a retry goes to the url of its own moment and says so
+  postgres/sending/retry_cases: c122 a retry goes to the url of its own moment and says so
 123 retention empties one table, and others grow | svix/svix-webhooks#1933
-  postgres/retention: what is finished and old goes with all that belongs to it
+  postgres/erasing/retention: what is finished and old goes with all that belongs to it
 124 what was erased lives on in copies | the-momentum/open-wearables#1610
-  postgres/erasure: payload and answers go and the trail stays
+  postgres/erasing/erasure: payload and answers go and the trail stays
 126 a number falls below nothing, and becomes a huge one | hook0/hook0, 59bbe4e9
   dashboard/metrics: c126 no number falls below nothing
 127 each scrape reads a whole table | frain-dev/convoy#2807
-  postgres/list_plans: c127 a scrape reads neither a table nor all that is dead
+  postgres/lists/list_plans: c127 a scrape reads neither a table nor all that is dead
 128 one row that cannot be replayed stops all, and is not named | riverqueue/riverui#623
-  postgres/requeue: rows that left their state are skipped and later ones left alone
+  postgres/bulk/requeue: rows that left their state are skipped and later ones left alone
 129 a button that does not fit the state is a crash | bensheldon/good_job#1624
-  postgres/operators: what is on its way is not replayed
+  postgres/bulk/operators: what is on its way is not replayed
   dashboard/actions: what changed meanwhile is said
 131 history can be edited, and actions leave no trace | Pulsefy/Soter#945
   acceptance/refusals: neither superuser nor worker can falsify a delivery
-  postgres/operators: every action is logged once and none that was refused
+  postgres/bulk/operators: every action is logged once and none that was refused
 """)
 """By what it is about; a note says where it was seen."""

@@ -11,8 +11,8 @@ from uuid import UUID, uuid4
 from psycopg import Connection
 
 from fencepost import accounts
-from fencepost.deliveries.models import User
 from fencepost.encryption.keyring import Keyring
+from fencepost.models import User
 from fencepost.store import fanout, logins, people
 from fencepost.store.logins import Client
 from fencepost.store.workers import Beat, beat

@@ -14,7 +14,8 @@ import psycopg
 
 from fencepost.local.postgres import Embedded
 from fencepost.settings.secrets import DATA_FOLDER
-from fencepost.store import fleet, membership
+from fencepost.store import fleet
+from fencepost.store.fleet import membership
 from fencepost.store.schema import migrate
 from support.postgres import halt
 from support.stage import Stage

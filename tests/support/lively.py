@@ -7,7 +7,7 @@ from uuid import UUID
 
 from playwright.sync_api import Page, expect
 
-from fencepost.deliveries.models import Subscription
+from fencepost.models import Subscription
 from support.dashboard import Site
 from support.receiver import Receiver
 from support.waiting import eventually

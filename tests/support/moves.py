@@ -15,8 +15,8 @@ from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.models import ErrorClass, Lease, Replay
 from fencepost.deliveries.states import Cause, State
+from fencepost.models import ErrorClass, Lease, Replay
 from fencepost.store import bulk, deliveries
 from fencepost.store.deliveries import get_delivery
 from fencepost.store.leases import Claimed, Room, attempt_many, claim_due

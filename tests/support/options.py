@@ -9,8 +9,8 @@ from uuid import UUID
 
 import trustme
 
-from fencepost.deliveries.models import ErrorClass
 from fencepost.expressions.sandbox import Body
+from fencepost.models import ErrorClass
 from fencepost.store.bodies import store_bodies
 from fencepost.store.settlements import settle_many
 from fencepost.worker import prepare

@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import psycopg
 
-from fencepost.deliveries.models import Reply
+from fencepost.models import Reply
 from fencepost.publish import Producer, publish
 from fencepost.worker.loop import StepConnection
 from support.factories import subscribe

@@ -16,9 +16,9 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.accounts import hash_password
-from fencepost.deliveries.models import ErrorClass, Lease, Subscription
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
+from fencepost.models import ErrorClass, Lease, Subscription
 from fencepost.stats.figures import REASONS, WIDTH, Measure
 from fencepost.stats.histograms import bucket_of
 from fencepost.store import bulk, deliveries, logins, people, subscriptions

@@ -9,8 +9,8 @@ from flask import Flask
 from werkzeug.routing import Rule
 
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.models import Discard, Replay
 from fencepost.deliveries.states import State
+from fencepost.models import Discard, Replay
 from fencepost.store import bulk, deliveries, subscriptions
 from fencepost.store.connections import confine
 from support import factories, options

@@ -17,9 +17,9 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.explanation import DeliveryContext
-from fencepost.deliveries.models import Delivery, ErrorClass, FencedWrite, Subscription, TrailRow
 from fencepost.deliveries.states import FINISHED, TRANSITIONS, Cause, Fact, State
 from fencepost.deliveries.timeline import Excerpt, Timeline, WaitedFor, build, divide
+from fencepost.models import Delivery, ErrorClass, FencedWrite, Subscription, TrailRow
 from fencepost.store.deliveries import read_trail
 
 ORIGIN = datetime(2026, 11, 30, 16, 53, 20, 1000, tzinfo=UTC)

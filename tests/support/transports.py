@@ -15,7 +15,7 @@ from typing import Protocol, Self
 
 import trustme
 
-from fencepost.deliveries.models import Lease, Outgoing, Reply
+from fencepost.models import Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport.base import Transport
 from fencepost.worker.transport.curl import CurlTransport

@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Self
 from unittest.mock import patch
 
-from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.settings import Settings
 from fencepost.store.workers import beat
 from fencepost.worker.loop import Loop, Step, StepConnection

@@ -21,10 +21,10 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.models import Discard, Outgoing, Replay, Reply
 from fencepost.deliveries.states import State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, DatabaseUnavailableError
+from fencepost.models import Discard, Outgoing, Replay, Reply
 from fencepost.receiver import verify
 from fencepost.settings import Settings
 from fencepost.store import bulk, deliveries, keys, subscriptions

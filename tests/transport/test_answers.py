@@ -8,7 +8,7 @@ import tracemalloc
 
 import pytest
 
-from fencepost.deliveries.models import ErrorClass, Reply
+from fencepost.models import ErrorClass, Reply
 from support.transports import OK, Client, MakeClient, Peer, Serve, answering, answering_once
 
 

@@ -8,7 +8,7 @@ import uuid
 import pytest
 import trustme
 
-from fencepost.deliveries.models import ErrorClass, Lease, Outgoing
+from fencepost.models import ErrorClass, Lease, Outgoing
 from support.sending import demanding, pem
 from support.transports import Sent
 

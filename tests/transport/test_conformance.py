@@ -12,7 +12,7 @@ import pytest
 import trustme
 
 from fencepost.client import Fencepost
-from fencepost.deliveries.models import ErrorClass, Lease
+from fencepost.models import ErrorClass, Lease
 from fencepost.worker.transport import requests
 from fencepost.worker.transport.base import Inspected
 from fencepost.worker.transport.forwarding import forward

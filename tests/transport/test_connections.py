@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.deliveries.models import ErrorClass
+from fencepost.models import ErrorClass
 from support.transports import (
     OK,
     RULES,

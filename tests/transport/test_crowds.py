@@ -13,7 +13,7 @@ from collections import Counter
 
 import pytest
 
-from fencepost.deliveries.models import ErrorClass
+from fencepost.models import ErrorClass
 from support.transports import OK, MakeClient, Peer, Serve, answering, resolving
 from support.waiting import eventually
 
@@ -111,7 +111,7 @@ THOUSAND = """
     import resource, socket, threading, uuid
     from ipaddress import ip_network
     from fencepost.subscriptions.urls import EndpointRules
-    from fencepost.deliveries.models import Lease, Outgoing
+    from fencepost.models import Lease, Outgoing
     from fencepost.worker.transport.resolver import Resolver
     from fencepost.worker.transport.curl import CurlTransport
 

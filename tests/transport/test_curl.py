@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport import base
 from fencepost.worker.transport.curl import CurlTransport

@@ -9,7 +9,7 @@ import uuid
 
 import pytest
 
-from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from support.transports import OK, Client, MakeClient, Peer, Serve, answering, resolving
 from support.waiting import eventually
 

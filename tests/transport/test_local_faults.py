@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from fencepost.deliveries.models import ErrorClass
+from fencepost.models import ErrorClass
 from support.transports import OK, MakeClient, Serve, answering
 
 

@@ -10,7 +10,7 @@ from ipaddress import ip_network
 
 import pytest
 
-from fencepost.deliveries.models import ErrorClass
+from fencepost.models import ErrorClass
 from support.transports import (
     OK,
     RULES,

@@ -7,7 +7,7 @@ from ipaddress import ip_network
 
 import pytest
 
-from fencepost.deliveries.models import ErrorClass
+from fencepost.models import ErrorClass
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport.proxy import Proxy
 from support.proxy import free_port, tinyproxy

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from fencepost.deliveries.models import ErrorClass
+from fencepost.models import ErrorClass
 from fencepost.worker.transport import base
 from support.transports import OK, Client, MakeClient, Peer, Serve, answering, answering_once
 from support.waiting import eventually

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from fencepost.deliveries.models import ErrorClass
+from fencepost.models import ErrorClass
 from fencepost.worker.transport import resolver
 from fencepost.worker.transport.proxy import Proxy
 from support.proxy import tinyproxy

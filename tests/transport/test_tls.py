@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from fencepost.deliveries.models import ErrorClass, Reply
+from fencepost.models import ErrorClass, Reply
 from support.transports import (
     OK,
     Client,

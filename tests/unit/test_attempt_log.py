@@ -11,9 +11,9 @@ from uuid import uuid4
 
 import pytest
 
-from fencepost.deliveries.models import ErrorClass, Lease
 from fencepost.deliveries.states import Cause, State
 from fencepost.logs import LineFormatter
+from fencepost.models import ErrorClass, Lease
 from fencepost.store.leases import Attempted, Claimed
 from fencepost.store.settlements import Settlement
 from fencepost.worker.prepare import Prepared

@@ -7,7 +7,7 @@ from uuid import uuid4
 
 import pytest
 
-from fencepost.deliveries.models import Lease
+from fencepost.models import Lease
 from fencepost.store.leases import FIRST, Claimed, Claims
 from fencepost.store.workers import Failure
 from fencepost.worker.in_flight import (

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from fencepost.deliveries.models import Reply
+from fencepost.models import Reply
 from fencepost.subscriptions import chat
 
 DISCORD = "https://discord.com/api/webhooks/1/token"

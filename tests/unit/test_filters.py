@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost.deliveries.filters import MOST_VALUES, NAMES, DeliveryFilter
-from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
+from fencepost.models import ErrorClass
 
 SUB = "0198c9e4-3c5e-7b3a-9d2f-0a1b2c3d4e5f"
 OTHER = "0198c9e4-3c5e-7b3a-9d2f-0a1b2c3d4e60"

@@ -23,7 +23,7 @@ def test_every_fault_finds_its_place_and_its_tests() -> None:
 def test_every_guard_is_a_condition_on_a_line_of_its_own() -> None:
     marked = sum(
         path.read_text(encoding="utf-8").count("-- guard:")
-        for path in (ROOT / "fencepost/store").glob("*.sql")
+        for path in (ROOT / "fencepost/store").rglob("*.sql")
     )
     assert len(list(guards.of_statements(ROOT))) == marked > 20
 

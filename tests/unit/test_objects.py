@@ -6,7 +6,9 @@ import json
 from datetime import UTC, datetime, timedelta, timezone
 from uuid import UUID
 
-from fencepost.deliveries.models import (
+from fencepost.deliveries.states import State
+from fencepost.deliveries.timeline import build
+from fencepost.models import (
     Delivery,
     Event,
     FencedWrite,
@@ -15,8 +17,6 @@ from fencepost.deliveries.models import (
     Subscription,
     TrailRow,
 )
-from fencepost.deliveries.states import State
-from fencepost.deliveries.timeline import build
 from fencepost.shapes import convert
 
 AT = datetime(2026, 11, 30, 18, 55, 1, 123457, tzinfo=timezone(timedelta(hours=2)))

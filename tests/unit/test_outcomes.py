@@ -4,8 +4,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from fencepost.deliveries.models import ErrorClass, Reply
 from fencepost.deliveries.retry import Outcome, Verdict, classify, clean_bytes, clean_text
+from fencepost.models import ErrorClass, Reply
 
 DELIVERED, RETRY, REJECT = Verdict.DELIVERED, Verdict.RETRY, Verdict.REJECT
 

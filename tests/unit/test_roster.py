@@ -9,7 +9,7 @@ from uuid import UUID, uuid4
 import pytest
 
 from fencepost.deliveries.crashes import ALONE_FROM
-from fencepost.deliveries.models import Lease
+from fencepost.models import Lease
 from fencepost.store.leases import FIRST, Claimed, Claims
 from fencepost.worker.in_flight import BUSY, PRESSED_SECONDS, SUSPECT_SECONDS, InFlight
 

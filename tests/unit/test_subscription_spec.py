@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.deliveries.models import Subscription
 from fencepost.errors import InvalidInputError
+from fencepost.models import Subscription
 from fencepost.shapes.convert import subscription_json
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.egress import EndpointRules

@@ -16,8 +16,8 @@ from fencepost.deliveries.explanation import (
     format_line,
     format_offset,
 )
-from fencepost.deliveries.models import FencedWrite, TrailRow
 from fencepost.deliveries.states import Fact, State
+from fencepost.models import FencedWrite, TrailRow
 
 ORIGIN = datetime(2026, 11, 30, 16, 53, 20, tzinfo=UTC)
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 from uuid import uuid4
 
-from fencepost.deliveries.models import ErrorClass, Lease, Reply
+from fencepost.models import ErrorClass, Lease, Reply
 from fencepost.store.leases import Claimed
 from fencepost.subscriptions.credentials import OAuth2Client
 from fencepost.worker.oauth import Tokens

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fencepost.deliveries.models import Reply
+from fencepost.models import Reply
 from fencepost.subscriptions.credentials import OAuth2Client
 from fencepost.worker.oauth import LONGEST_LIFE, USUAL_LIFE, NoTokenError, read_token
 

@@ -20,9 +20,9 @@ GUARDED = "worker/transport/"
 """All that is in here goes to users' endpoints, through the resolver that judges addresses."""
 OTHERS = {
     "dashboard/__main__.py": "closes its clients' connections",
-    "dashboard/pools.py": "cuts its connections to a node that does not answer",
+    "dashboard/db/pools.py": "cuts its connections to a node that does not answer",
     "dashboard/security.py": "gives up on a client that keeps silent",
-    "dashboard/short_path.py": "answers its clients",
+    "dashboard/server/short_path.py": "answers its clients",
     "dashboard/views/live.py": "notices that a client has left",
     "fencepost/bench/caller.py": "calls the dashboard that it started",
     "fencepost/bench/receivers.py": "asks receivers of its own",

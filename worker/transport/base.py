@@ -28,9 +28,9 @@ from time import monotonic
 from typing import ClassVar, Final, Protocol
 from urllib.parse import urlsplit
 
-from fencepost.deliveries.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.deliveries.retry import clean_bytes, clean_text
 from fencepost.errors import InvalidInputError
+from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules, read_address
 from fencepost.subscriptions.spec import is_name, is_value
 from fencepost.subscriptions.urls import Endpoint, check_url, known_addresses

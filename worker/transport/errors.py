@@ -9,8 +9,8 @@ import traceback
 from functools import partial
 from typing import Final
 
-from fencepost.deliveries.models import ErrorClass, FailureCode
 from fencepost.errors import FencepostError, InvalidInputError
+from fencepost.models import ErrorClass, FailureCode
 from fencepost.subscriptions.egress import NOT_PUBLIC, EndpointRules
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ from queue import SimpleQueue
 from urllib.parse import unquote, urlsplit
 from uuid import uuid4
 
-from fencepost.deliveries.models import Lease, Reply
+from fencepost.models import Lease, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import read_own_url
 from fencepost.worker.transport.base import Inspected, split_target

@@ -10,8 +10,8 @@ from http import HTTPStatus
 from typing import Final, Self
 from urllib.parse import unquote_to_bytes, urlsplit
 
-from fencepost.deliveries.models import ErrorClass
 from fencepost.deliveries.retry import SUCCESSES
+from fencepost.models import ErrorClass
 from fencepost.worker.transport.errors import LocalFaultError
 
 _MAX_REMEMBERED: Final = 4096

@@ -10,9 +10,9 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from fencepost.catalogue import Contents, EventType, check_fields
-from fencepost.deliveries.models import Subscription
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.events import EVERY_TENANT, check_tenant
+from fencepost.models import Subscription
 from fencepost.operations.configuration.reading import SECTIONS, Entry, File
 from fencepost.operations.context import Context
 from fencepost.operations.subscriptions import insert, save

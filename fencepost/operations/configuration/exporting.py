@@ -11,9 +11,9 @@ import yaml
 
 from fencepost.catalogue import EventType
 from fencepost.deliveries import retry
-from fencepost.deliveries.models import Subscription
 from fencepost.encryption.transfer import Recipient
 from fencepost.importer.parsing import Scalar, typed
+from fencepost.models import Subscription
 from fencepost.operations.configuration.applying import ALERTS, section_of
 from fencepost.operations.configuration.reading import SECTIONS
 from fencepost.operations.context import Context

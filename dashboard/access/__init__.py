@@ -1,0 +1,1 @@
+"""What customers and bound tokens may reach and be told."""

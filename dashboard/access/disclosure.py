@@ -1,0 +1,47 @@
+"""How much a caller is told about why the service is unavailable.
+
+The driver's and the key service's messages name hosts, logins and files. Operators who are logged
+in get them. Everyone else gets a fixed reason, and the message goes to the log.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from functools import lru_cache
+from typing import Final
+
+from fencepost.dashboard.db.database import sees_nodes
+from fencepost.dashboard.db.pools import OutageError
+from fencepost.errors import (
+    DatabaseUnavailableError,
+    KeyUnavailableError,
+    SchemaError,
+    SettingsError,
+)
+
+log = logging.getLogger(__name__)
+
+_AWAY: Final = "The database cannot be reached right now."
+_FIXED: Final[dict[type[Exception], str]] = {
+    DatabaseUnavailableError: _AWAY,
+    OutageError: _AWAY,
+    SchemaError: "The database's schema does not fit this version; see `fencepost migrate`.",
+    KeyUnavailableError: "An encryption key is missing right now.",
+    SettingsError: "The server is not set up correctly. Its log says why.",
+}
+"""By exact type: other subclasses are worded for their readers where they are raised."""
+
+
+def reason(error: Exception) -> str:
+    """Return what the current caller may read of an error."""
+    fixed = _FIXED.get(type(error))
+    if fixed is None or sees_nodes():
+        return str(error)
+    _log_once(str(error), int(time.monotonic() / 60))
+    return fixed
+
+
+@lru_cache(maxsize=16)
+def _log_once(message: str, _minute: int) -> None:
+    log.warning("web.unavailable error=%s", message)

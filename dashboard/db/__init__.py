@@ -1,0 +1,1 @@
+"""The dashboard's connections: pools, read-only models, and the nodes of a fleet."""

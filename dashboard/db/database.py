@@ -1,0 +1,288 @@
+"""The dashboard's connection pools, transactions and read replica."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final
+
+import psycopg
+from flask import Flask, g, has_request_context, request
+from psycopg import Connection
+from sqlalchemy import Engine, create_engine, event
+from sqlalchemy.engine import Connection as SQLAlchemyConnection
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import TimeoutError as PoolExhaustedError
+
+from fencepost.connections import wrong_node
+from fencepost.dashboard.db.models import db
+from fencepost.dashboard.db.pools import (
+    Open,
+    OutageError,
+    Pools,
+    ReservingPool,
+    current_fleet,
+    current_node,
+    refresh_fleet,
+)
+from fencepost.errors import DatabaseUnavailableError, FencepostError, NodeAwayError, NotFoundError
+from fencepost.settings import Settings
+from fencepost.store import connections, health
+from fencepost.store.encodings import unstorable
+from fencepost.store.fleet import Node, nodes_of
+from fencepost.store.schema import check_revision
+
+log = logging.getLogger(__name__)
+
+REPLICA: Final = "replica"  # bind name of the standby's pool
+_TENANT: Final = "fencepost.tenant"
+TENANT_NODES: Final = "fencepost.tenant_nodes"
+POOL_SIZE: Final = 16  # each is opened when first needed
+_PAGE_LIMIT: Final = timedelta(seconds=2)  # fail rather than tie up a connection workers may need
+_UNDEFINED: Final = (
+    psycopg.errors.UndefinedTable,
+    psycopg.errors.UndefinedColumn,
+    psycopg.errors.UndefinedFunction,
+    psycopg.errors.UndefinedObject,
+)
+PAGE_TIMEOUT: Final = f"{_PAGE_LIMIT.seconds} s"
+PREVIEW_TIMEOUT: Final = "5 s"  # for one-off queries, such as a replay's exact count
+_CATCH_UP_SECONDS: Final = 0.5
+_POLL_SECONDS: Final = 0.01
+_COOLDOWN_SECONDS: Final = 30  # before retrying a standby that was down, lagging or promoted
+
+
+class TooSlowError(DatabaseUnavailableError):
+    """A query was cancelled by the statement timeout."""
+
+
+def node_away(*names: str) -> NodeAwayError:
+    """Return the error for an answer that needs these nodes. Only operators are told which."""
+    nodes = f"{'Nodes' if names[1:] else 'Node'} {' and '.join(names)}"
+    return NodeAwayError(f"{nodes if sees_nodes() else 'Some data'} cannot be reached right now.")
+
+
+class OwnerAwayError(NodeAwayError):
+    """An edit or a login needs the owner."""
+
+    FOR_CUSTOMERS: Final = "Changes and new logins are not possible right now. Try again shortly."
+
+    def __init__(self, name: str) -> None:
+        message = (
+            f"Changes and new logins need node {name}, the owner, which cannot be reached right"
+            " now. Deliveries on the other nodes go on."
+        )
+        self.args = (message if sees_nodes() else self.FOR_CUSTOMERS,)
+
+
+def sees_nodes() -> bool:
+    """Return whether this request is an operator's, who may be told the names of nodes."""
+    if not has_request_context() or _TENANT in request.environ:
+        return False
+    return "actor" in g and g.actor.tenant is None
+
+
+def init_app(app: Flask, settings: Settings) -> None:
+    """Configure the pool. No connection is opened here: gunicorn forks after this."""
+    if settings.database_url is None:
+        raise DatabaseUnavailableError("There is no database yet; `fencepost up` starts one.")
+    app.config["SQLALCHEMY_DATABASE_URI"] = "postgresql+psycopg://"
+    app.config["SQLALCHEMY_ENGINE_OPTIONS"] = _pool(
+        partial(connect, settings.database_url, settings)
+    )
+    if settings.replica_url is not None:
+        replica_pool = _pool(partial(connect, settings.replica_url, settings))
+        app.config["SQLALCHEMY_BINDS"] = {REPLICA: {"url": "postgresql+psycopg://"} | replica_pool}
+    db.init_app(app)
+
+    def confine(conn: SQLAlchemyConnection) -> None:
+        if has_request_context() and _TENANT in request.environ:
+            connections.confine(driver(conn), request.environ[_TENANT], schema=settings.schema)
+
+    def new_engine(open_: Open) -> Engine:
+        engine = create_engine("postgresql+psycopg://", **_pool(open_))
+        event.listen(engine, "begin", confine)
+        return engine
+
+    with app.app_context():
+        for engine in db.engines.values():
+            event.listen(engine, "begin", confine)
+        app.extensions["fencepost_pools"] = Pools(
+            db.engine,
+            settings.database_url,
+            connect=partial(connect, settings=settings),
+            new_engine=new_engine,
+        )
+
+
+def bind(tenant: str) -> None:
+    """Confine every further transaction of this request to a tenant's rows, in every pool."""
+    if current_fleet():
+        request.environ[TENANT_NODES] = read_tenant_nodes(tenant)
+    db.session.close()
+    request.environ[_TENANT] = tenant  # unlike g, this lasts through a streamed response
+
+
+def read_tenant_nodes(tenant: str) -> list[Node]:
+    """Return the node where a tenant lives, followed by those where it lived before."""
+    try:
+        return nodes_of(connection(), current_fleet(), tenant)
+    except NotFoundError:  # the node has just joined
+        return nodes_of(connection(), refresh_fleet(), tenant)
+
+
+def connect(url: str, settings: Settings) -> Connection[Any]:
+    """Open an autocommit connection with the dashboard's role and limits."""
+    return connections.connect(
+        url,
+        role="dashboard",
+        schema=settings.schema,
+        name="fencepost web",
+        statement_limit=_PAGE_LIMIT,
+    )
+
+
+def _pool(open_: Open) -> dict[str, Any]:
+    def open_connection() -> Connection[Any]:
+        conn = open_()
+        conn.autocommit = False
+        # A custom plan touches only the relevant partitions of the trail. A prepared statement's
+        # generic plan touches all of them, which takes 80 ms for a year of data.
+        conn.prepare_threshold = None
+        return conn
+
+    return {
+        "creator": open_connection,
+        "poolclass": ReservingPool,
+        "pool_size": POOL_SIZE,
+        "max_overflow": 0,
+        "pool_timeout": 5,
+        "pool_pre_ping": True,  # so that no request fails after a server restart
+        "pool_recycle": 1800,
+    }
+
+
+def connection() -> Connection[Any]:
+    """Return the psycopg connection of this request's session, sharing its transaction.
+
+    Never call ``conn.transaction()`` on it, which would commit behind the session's back.
+    """
+    with errors_as_ours():
+        return driver(db.session.connection())
+
+
+def driver(conn: SQLAlchemyConnection) -> Connection[Any]:
+    """Unwrap a SQLAlchemy connection."""
+    raw = conn.connection.driver_connection
+    if not isinstance(raw, Connection):
+        raise TypeError("the driver is not psycopg")
+    return raw
+
+
+@contextmanager
+def transaction(
+    *, timeout: str | None = None, conn: Connection[Any] | None = None
+) -> Iterator[Connection[Any]]:
+    """Yield this request's connection, then commit, or roll back on an exception.
+
+    ``timeout`` overrides ``statement_timeout``. Pass ``Replica.connection()`` to use the standby.
+    """
+    conn = conn or connection()
+    with errors_as_ours(timeout or PAGE_TIMEOUT):
+        try:
+            if timeout is not None:
+                conn.execute("SELECT set_config('statement_timeout', %s, true)", (timeout,))
+            yield conn
+            if conn.closed:  # its node failed in fleet.each(), which went on without it
+                raise OutageError  # noqa: TRY301
+            db.session.commit()
+        except BaseException:
+            db.session.rollback()
+            raise
+
+
+@contextmanager
+def errors_as_ours(timeout: str = PAGE_TIMEOUT) -> Iterator[None]:
+    """Re-raise timeouts as ``TooSlowError`` and outages as ``DatabaseUnavailableError``."""
+    try:
+        yield
+    except (psycopg.Error, DBAPIError, PoolExhaustedError) as error:
+        ours = as_ours(error, timeout)
+        if ours is None:
+            raise
+        raise ours from error
+
+
+def explained(error: Exception) -> Exception:
+    """Replace an "undefined object" error with a schema error if migrations are missing."""
+    cause = error.orig if isinstance(error, DBAPIError) else error
+    if isinstance(cause, _UNDEFINED):
+        db.session.rollback()
+        try:
+            check_revision(connection())
+        except FencepostError as explanation:
+            return explanation
+    return error
+
+
+def as_ours(error: Exception, timeout: str = PAGE_TIMEOUT) -> FencepostError | None:
+    """Translate a timeout, an outage or unstorable text. Return None for anything else."""
+    if isinstance(error, PoolExhaustedError):
+        return DatabaseUnavailableError("Timed out waiting for a database connection.")
+    cause = error.orig if isinstance(error, DBAPIError) else error
+    if isinstance(cause, DatabaseUnavailableError):
+        return cause
+    if isinstance(cause, psycopg.errors.QueryCanceled):
+        return TooSlowError(
+            f"Took longer than {timeout}. Narrow the time range or pick a subscription."
+        )
+    if isinstance(cause, psycopg.Error) and connections.is_outage(cause):
+        return OutageError()
+    if elsewhere := wrong_node(error):  # only a copy refuses; publishing raises WrongNodeError
+        return OwnerAwayError(elsewhere.node)
+    return unstorable(cause)
+
+
+class Replica:
+    """Routes slow reads to a standby, if one is configured and has caught up."""
+
+    def __init__(self, *, is_set: bool) -> None:
+        self._skip_until = 0.0 if is_set else math.inf
+
+    def connection(self) -> Connection[Any]:
+        """Return a connection, in this request's session, that sees everything committed so far.
+
+        Falls back to the primary if the standby is down or does not catch up in half a second.
+        A fleet uses no standby.
+        """
+        if time.monotonic() < self._skip_until or current_node() is not None:
+            return connection()
+        try:
+            with errors_as_ours():
+                position = health.read_position(connection())
+                engine = db.engines[REPLICA]
+                standby = driver(db.session.connection(bind_arguments={"bind": engine}))
+                if _catches_up(standby, position):
+                    return standby
+            reason = "it is behind or is not a standby"
+        except (FencepostError, DBAPIError, psycopg.Error) as error:
+            reason = " ".join(str(error).split())
+        db.session.rollback()
+        self._skip_until = time.monotonic() + _COOLDOWN_SECONDS
+        log.warning("replica.rests seconds=%d reason=%s", _COOLDOWN_SECONDS, reason)
+        return connection()
+
+
+def _catches_up(conn: Connection[Any], position: str) -> bool:
+    until = time.monotonic() + _CATCH_UP_SECONDS
+    while not health.has_reached(conn, position):
+        if time.monotonic() > until:
+            return False
+        threading.Event().wait(_POLL_SECONDS)
+    return True

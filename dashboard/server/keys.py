@@ -1,0 +1,44 @@
+"""Fetches keys from AWS KMS before a view runs, so that no transaction waits for them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from flask import request
+
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import transaction
+from fencepost.dashboard.db.models import db
+from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.server import admission
+from fencepost.encryption.kms import Purpose
+from fencepost.store.lists import fetch_column
+from fencepost.store.queries import load
+
+_SQL: Final = load("keys.sql")
+
+
+def fetch() -> None:
+    """Load the keys that this request may need. The view reports any that stay missing.
+
+    Call this before the request is bound: a tenant's role cannot read which keys there are.
+    """
+    state = runtime()
+    if request.endpoint in admission.PUBLISHING:
+        if state.keyring.is_kms_first:
+            db.session.close()
+            state.keyring.prefetch(())
+    elif request.endpoint not in admission.PROBES:
+        for ring in (state.keyring, state.endpoint_keyring):
+            if ring.wrapped is not None:
+                key_ids = _read_ids(ring.wrapped.purpose)
+                db.session.close()
+                ring.prefetch(key_ids)
+
+
+def _read_ids(purpose: Purpose) -> list[str]:
+    def read() -> list[str]:
+        with transaction() as conn:
+            return list(fetch_column(conn, _SQL.read_wrapped_keys, {"purpose": purpose}))
+
+    return fleet.failing_over(read)

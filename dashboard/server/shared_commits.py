@@ -1,0 +1,87 @@
+"""Publishes the events of several HTTP calls in one round trip and one commit."""
+
+from __future__ import annotations
+
+import logging
+import select
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+from uuid import UUID
+
+import psycopg
+from psycopg import Connection
+
+from fencepost import connections
+from fencepost.dashboard.db import database
+from fencepost.dashboard.db.pools import Open
+from fencepost.dashboard.runtime import Runtime
+from fencepost.publish import seal_each
+from fencepost.store.connections import is_outage
+from fencepost.store.publishing import Call, publish_calls
+
+log = logging.getLogger(__name__)
+
+
+class Committer:
+    """Has a connection of its own, opened when first needed. For use by one thread."""
+
+    def __init__(self, runtime: Runtime, connect: Open | None = None) -> None:
+        settings = runtime.settings
+        self._runtime: Final = runtime
+        self._connect = connect or partial(database.connect, str(settings.database_url), settings)
+        self._conn: Connection[Any] | None = None
+        self._producer = runtime.producer()
+        self._stamp = b""  # of the keys and schemas that the producer has cached
+
+    def publish(self, calls: Sequence[Call], *, may_retry: bool = True) -> list[UUID | None]:
+        """Return each new event's id, or None where it is certain that nothing was published.
+
+        After an exception the events may or may not exist, so they must not be published again.
+        """
+        ids: list[UUID | None] = [None] * len(calls)
+        try:
+            conn = self._open()
+            run = connections.join(conn, in_transaction=False)
+            sealed = seal_each(run, [call.event for call in calls], producer=self._producer)
+        except Exception:  # noqa: BLE001  # the view reports it, to the calls that it concerns
+            return ids
+        valid = [(index, each) for index, each in enumerate(sealed) if each]
+        batch = [(calls[index], each) for index, each in valid]
+        try:
+            stamp, places = publish_calls(conn, batch, stamp=self._stamp, node=self._producer.node)
+        except psycopg.Error as error:
+            if conn.closed or is_outage(error):
+                raise
+            log.info("api.commit_not_shared calls=%d sqlstate=%s", len(calls), error.sqlstate)
+            if isinstance(error, psycopg.errors.ReadOnlySqlTransaction):
+                self.close()  # the next connection may reach a new primary
+            return ids
+        if stamp != self._stamp:
+            self._stamp, self._producer = stamp, self._runtime.producer()
+            return self.publish(calls, may_retry=False) if may_retry else ids
+        for place in places:
+            index, event = valid[place - 1]
+            ids[index] = event.id
+        return ids
+
+    def close(self) -> None:
+        """Close the connection."""
+        if self._conn is not None:
+            self._conn.close()
+            self._conn = None
+
+    def _open(self) -> Connection[Any]:
+        if self._conn is None or _has_ended(self._conn):
+            self.close()
+            self._conn = self._connect()
+        return self._conn
+
+
+def _has_ended(conn: Connection[Any]) -> bool:
+    """Detect a restart without a round trip: a server writes to an idle connection to end it."""
+    if conn.closed:
+        return True
+    poll = select.poll()
+    poll.register(conn.fileno(), select.POLLIN)
+    return bool(poll.poll(0))

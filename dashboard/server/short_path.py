@@ -1,0 +1,416 @@
+"""Publishes single events from gunicorn's loop, without Flask or a thread for each call.
+
+The short path refuses nothing. It takes a call only if the ordinary view has recently accepted one
+with the same token, host and content type, and then copies that response's headers. Whatever it
+does not turn into a new event goes to gunicorn's parser and the view, byte for byte.
+
+gunicorn's loop reads the calls. One thread commits all that are waiting, and answers them. In a
+fleet each node has such a thread, and the view has shown before which node takes a tenant's events.
+
+Every request of a tenant passes the waiting room first, whichever path it then takes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import math
+import re
+import selectors
+import socket
+import threading
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from queue import SimpleQueue
+from typing import Final, NamedTuple
+from urllib.parse import parse_qsl, unquote
+
+from flask import Flask, Response, g, request, request_finished
+from gunicorn import SERVER
+from gunicorn.workers.gthread import TConn, ThreadWorker
+from werkzeug.datastructures import MultiDict
+from werkzeug.exceptions import HTTPException
+from werkzeug.http import http_date
+
+from fencepost import events
+from fencepost.dashboard.api import errors
+from fencepost.dashboard.api.events import (
+    address_in,
+    check_type_in_path,
+    publish_event,
+    type_of_payload,
+)
+from fencepost.dashboard.api.requests import check_parameters
+from fencepost.dashboard.auth import Actor
+from fencepost.dashboard.db.pools import Pools
+from fencepost.dashboard.security import client_socket
+from fencepost.dashboard.server import admission
+from fencepost.dashboard.server.shared_commits import Committer
+from fencepost.dashboard.server.waiting_room import WaitingRoom
+from fencepost.errors import ForbiddenError, InvalidInputError
+from fencepost.publish import NewEvent
+from fencepost.store.fleet import Node
+from fencepost.store.publishing import Call
+
+log = logging.getLogger(__name__)
+
+COMPARED: Final = (
+    "authorization", "content-encoding", "content-type", "host", "x-forwarded-host",
+    "x-forwarded-prefix", "x-forwarded-proto", "x-forwarded-protocol", "x-forwarded-ssl",
+)  # fmt: skip
+"""Headers that must equal the precedent's, because they can change the view's response."""
+UNUSUAL: Final = frozenset({"expect", "fencepost-delivery", "transfer-encoding"})
+
+_ROUTE: Final = "/api/v1/events/"
+_ENDPOINT: Final = "api.publish_event"
+_HEAD: Final = re.compile(
+    rf'POST ((?:/[\w.~-]+)*?){_ROUTE}([\w.:%/-]+)(?:\?([!"$-~]*))? (HTTP/1\.[01])\r\n'
+    r"((?:[A-Za-z0-9-]++:[ -~]*+\r\n){1,64}+)\r\n",
+    re.ASCII,
+)
+"""Stricter than gunicorn's parser, so that the two never disagree about a request."""
+_IS_JSON: Final = f"Content-Type: {events.JSON}\r\n"
+_LONGEST_HEAD: Final = 4000  # below all of gunicorn's limits
+_LONGEST_REQUEST: Final = 65_536
+_LARGEST_BATCH: Final = 200
+_PRECEDENTS: Final = 10_000
+_PRECEDENT_SECONDS: Final = 60  # the view then records the token's last use again
+_STALL_SECONDS: Final = 1  # no calls queue behind a slower commit
+_PATIENCE_SECONDS: Final = 0.5  # a slower client gets a thread, and the view's timeouts
+
+
+class Head(NamedTuple):
+    """The request line and headers of a call that may take the short path."""
+
+    event_type: str
+    query: str
+    version: str
+    headers: dict[str, str]
+    keeps_alive: bool
+    body_start: int
+    body_end: int
+    precedent_key: bytes
+
+
+def read_head(data: bytes) -> Head | None:
+    """Parse the start of a request, or return None if it is incomplete or unusual."""
+    match = _HEAD.match(data[:_LONGEST_HEAD].decode("latin-1"))
+    if match is None:
+        return None
+    prefix, event_type, query, version, block = match.groups("")
+    lines = [line.partition(":") for line in block.splitlines()]
+    headers = {name.lower(): value.strip() for name, _, value in lines}
+    length = headers.get("content-length", "")
+    connection = headers.get("connection", "close" if version == "HTTP/1.0" else "keep-alive")
+    connection, start = connection.lower(), match.end()
+    if (
+        len(headers) < len(lines)
+        or not UNUSUAL.isdisjoint(headers)
+        or connection not in {"close", "keep-alive"}
+        or not length.isdigit()
+        or not start < (end := start + int(length)) <= _LONGEST_REQUEST
+    ):
+        return None
+    compared = "\n".join([prefix, version, *[headers.get(name, "\0") for name in COMPARED]])
+    key = hashlib.blake2s(compared.encode()).digest()  # so that no token is kept
+    return Head(
+        unquote(event_type), query, version, headers, connection != "close", start, end, key
+    )
+
+
+def read_call(app: Flask, head: Head, body: bytes, actor: Actor) -> Call | None:
+    """Apply the view's checks of the path and the query. Return None if one fails."""
+    tenant = actor.tenant
+    refs: Mapping[str, str] | None = None
+    try:
+        _check_route(app, head.event_type)
+        if head.query:
+            args = MultiDict(parse_qsl(head.query, keep_blank_values=True))
+            check_parameters(publish_event, args)
+            tenant, refs, subscription = address_in(head.query.encode(), args, actor)
+            if subscription is not None:
+                return None
+        content_type = type_of_payload(head.headers.get("content-type", events.JSON), body)
+        key = head.headers.get("idempotency-key")
+        event = NewEvent(head.event_type, body, content_type, key, tenant, refs or None)
+    except (InvalidInputError, ForbiddenError, HTTPException, LookupError):
+        return None
+    trace = head.headers.get(events.HEADER)
+    return Call(actor.id, event, trace if trace and events.is_traceparent(trace) else None)
+
+
+@lru_cache(maxsize=4096)
+def _check_route(app: Flask, event_type: str) -> None:
+    check_type_in_path(event_type)
+    if app.url_map.bind("").match(_ROUTE + event_type, "POST")[0] != _ENDPOINT:
+        raise LookupError(event_type)
+
+
+class _Precedent(NamedTuple):
+    """Whose call the view accepted, and the headers it added to the response."""
+
+    actor: Actor
+    headers: str
+    until: float
+
+
+@dataclass(slots=True)
+class _Request:
+    """A complete request that waits for its commit."""
+
+    conn: TConn
+    data: bytes
+    head: Head
+    precedent: _Precedent
+    call: Call
+
+
+@dataclass(slots=True)
+class _Queue:
+    """The requests for one database. None ends its thread."""
+
+    waiting: SimpleQueue[_Request | None] = field(default_factory=SimpleQueue)
+    stalled_at: float = math.inf
+
+
+class ShortPath:
+    """Looks at each request before gunicorn gives it a thread."""
+
+    def __init__(self, worker: ThreadWorker, *, waiting_places: int) -> None:
+        self._worker: Final = worker
+        self._app: Final[Flask] = worker.wsgi
+        self._precedents: Final[dict[bytes, _Precedent]] = {}
+        self._candidates: Final[dict[socket.socket | None, Head]] = {}  # the view has them now
+        self._incomplete: Final[dict[TConn, tuple[bytes, float]]] = {}  # with a deadline
+        self._pools: Final[Pools] = self._app.extensions["fencepost_pools"]
+        self._fleet = self._pools.known
+        self._queues: Final[dict[Node | None, _Queue]] = {}
+        self._kept_alive: Final[Future[bool]] = Future()
+        self._kept_alive.set_result(True)
+        self._admission: Final[admission.Admission] = self._app.extensions["fencepost_admission"]
+        self.room: Final = WaitingRoom(
+            admission.IN_PROGRESS, places=waiting_places, turn_away=self._turn_away
+        )
+        with self._app.app_context():
+            refusal = errors.answer(admission.refusal())
+        self._refusal: Final = (
+            f"HTTP/1.1 {refusal.status}\r\nConnection: close\r\n"
+            f"{_format_headers(refusal, without=set())}\r\n"
+        ).encode() + refusal.get_data()
+        request_finished.connect(self._note_precedent, self._app)
+
+    # In gunicorn's loop, where nothing may block
+
+    def begin(self, conn: TConn) -> None:
+        """Take a connection that is new or has something to read."""
+        if conn.parser is not None and (pipelined := conn.parser.unreader.buf.getvalue()):
+            self._enter(conn, pipelined, partial(self._to_view, conn, b""))
+        else:
+            self._read(conn, b"", time.monotonic() + _PATIENCE_SECONDS)
+
+    def end(self, conn: TConn) -> None:
+        """Forget a connection's request, which may not have reached the view."""
+        self._candidates.pop(conn.sock, None)
+        self.room.leave(conn)
+
+    def pass_on_slow_clients(self) -> None:
+        """Move connections whose requests are overdue to the thread pool.
+
+        One that has sent nothing counts as idle, or its request would skip the waiting room.
+        """
+        while self._incomplete:
+            conn, (data, until) = next(iter(self._incomplete.items()))
+            if time.monotonic() < until:
+                break
+            self._stop_waiting(conn)
+            if data:
+                self._to_view(conn, data)
+            else:
+                self._release([(conn, self._may_keep_alive())])
+
+    def _read(self, conn: TConn, data: bytes, until: float) -> None:
+        try:
+            more = conn.sock.recv(_LONGEST_REQUEST, socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            self._wait(conn, data, until)
+            return
+        except OSError:
+            more = b""
+        if more and not data:
+            self._enter(conn, more, partial(self._start, conn, more))
+        elif more:
+            self._route(conn, data + more, until)
+        elif data:
+            self._to_view(conn, data)
+        else:
+            self._close(conn)
+
+    def _enter(self, conn: TConn, data: bytes, proceed: Callable[[], None]) -> None:
+        self.room.enter(conn, self._admission.party_of(data), len(data), proceed)
+
+    def _turn_away(self, conn: TConn) -> None:
+        with suppress(OSError):
+            conn.sock.send(self._refusal, socket.MSG_DONTWAIT)
+        self._close(conn)
+
+    def _start(self, conn: TConn, data: bytes) -> None:
+        self._route(conn, data, time.monotonic() + _PATIENCE_SECONDS)
+
+    def _route(self, conn: TConn, data: bytes, until: float) -> None:
+        try:
+            is_taken = self._take(conn, data, until)
+        except Exception:  # or one request would end the process
+            log.exception("api.defect")
+            is_taken = False
+        if not is_taken:
+            self._to_view(conn, data)
+
+    def _take(self, conn: TConn, data: bytes, until: float) -> bool:
+        head, now = read_head(data), time.monotonic()
+        if head is None or len(data) > head.body_end or now > until:
+            return False
+        precedent = self._precedents.get(head.precedent_key)
+        if precedent is None or now > precedent.until:
+            self._candidates[conn.sock] = head
+            return False
+        if len(data) < head.body_end:
+            self._wait(conn, data, until)
+            return True
+        call = read_call(self._app, head, data[head.body_start :], precedent.actor)
+        if call is None or (queue := self._queue_for(call)) is None or now > queue.stalled_at:
+            return False
+        queue.waiting.put(_Request(conn, data, head, precedent, call))
+        return True
+
+    def _queue_for(self, call: Call) -> _Queue | None:
+        """Return the queue of the call's database, unless that is unknown or away."""
+        if self._fleet is not self._pools.known:
+            self._fleet = self._pools.known
+            while self._queues:
+                self._queues.popitem()[1].waiting.put(None)
+        node = None
+        if self._fleet.nodes:
+            tenant = call.event.tenant
+            node = self._fleet.owner if tenant is None else self._pools.homes.get(tenant)
+            if node is None or self._pools.is_away(node):
+                return None
+        if (queue := self._queues.get(node)) is None:
+            queue = self._queues[node] = _Queue()
+            threading.Thread(
+                target=self._commit_all, args=(queue, node), name="publish", daemon=True
+            ).start()
+        return queue
+
+    def _wait(self, conn: TConn, data: bytes, until: float) -> None:
+        self._incomplete[conn] = data, until
+        self._worker.poller.register(
+            conn.sock, selectors.EVENT_READ, lambda _: self._read(conn, *self._stop_waiting(conn))
+        )
+
+    def _stop_waiting(self, conn: TConn) -> tuple[bytes, float]:
+        self._worker.poller.unregister(conn.sock)
+        return self._incomplete.pop(conn)
+
+    def _to_view(self, conn: TConn, data: bytes) -> None:
+        if data:
+            conn.init()
+            conn.parser.unreader.unread(data)
+        ThreadWorker.enqueue_req(self._worker, conn)
+
+    def _close(self, conn: TConn) -> None:
+        self._worker.nr_conns -= 1
+        conn.close()
+        self.room.leave(conn)
+
+    def _may_keep_alive(self) -> bool:
+        worker = self._worker
+        return bool(worker.alive and len(worker.keepalived_conns) < worker.max_keepalived)
+
+    def _release(self, answered: list[tuple[TConn, bool]]) -> None:
+        for conn, keeps_alive in answered:
+            if keeps_alive:
+                conn.init()
+                self._worker.finish_request(conn, self._kept_alive)
+            else:
+                self._close(conn)
+
+    # In other threads
+
+    def _commit_all(self, queue: _Queue, node: Node | None) -> None:
+        connect = (lambda: self._pools.of(node).connect()) if node else None
+        with closing(Committer(self._app.extensions["fencepost"], connect)) as committer:
+            while True:
+                batch = [queue.waiting.get()]
+                while len(batch) < _LARGEST_BATCH and not queue.waiting.empty():
+                    batch.append(queue.waiting.get())
+                queue.stalled_at = time.monotonic() + _STALL_SECONDS
+                if requests := [each for each in batch if each]:
+                    self._commit(committer, requests)
+                queue.stalled_at = math.inf
+                if batch[-1] is None:
+                    return
+
+    def _commit(self, committer: Committer, batch: list[_Request]) -> None:
+        in_loop = self._worker.method_queue.defer
+        try:
+            ids = committer.publish([each.call for each in batch])
+        except Exception as error:  # noqa: BLE001  # it becomes the response
+            in_loop(self._release, [(each.conn, self._send_error(each, error)) for each in batch])
+            return
+        answered = []
+        for each, id_ in zip(batch, ids, strict=True):
+            if id_ is None:
+                in_loop(self._to_view, each.conn, each.data)
+            else:
+                body = f'{{"id":"{id_}","duplicate":false}}\n'
+                answered.append((each.conn, self._send(each, "202 ACCEPTED", _IS_JSON, body)))
+        in_loop(self._release, answered)
+
+    def _send_error(self, to: _Request, error: Exception) -> bool:
+        try:
+            with self._app.app_context():
+                response = errors.answer(error)
+        except Exception:  # this thread must go on
+            log.exception("api.defect")
+            return False
+        headers = _format_headers(response, without={"Content-Length", "Cache-Control"})
+        return self._send(to, response.status, headers, response.get_data(as_text=True))
+
+    def _send(self, to: _Request, status: str, headers: str, body: str) -> bool:
+        """Respond without blocking, and return whether to keep the connection."""
+        keeps_alive = to.head.keeps_alive and self._may_keep_alive()
+        response = (
+            f"{to.head.version} {status}\r\nServer: {SERVER}\r\nDate: {_date(int(time.time()))}\r\n"
+            f"Connection: {'keep-alive' if keeps_alive else 'close'}\r\n"
+            f"{headers}Content-Length: {len(body)}\r\n{to.precedent.headers}\r\n{body}"
+        ).encode("latin-1")
+        try:
+            sent = to.conn.sock.send(response, socket.MSG_DONTWAIT)
+        except OSError:  # the client is gone, or has long stopped reading
+            return False
+        return bool(keeps_alive and sent == len(response))
+
+    def _note_precedent(self, _app: Flask, response: Response) -> None:
+        head = self._candidates.pop(client_socket(), None)
+        if head is None or (request.endpoint, response.status_code) != (_ENDPOINT, 202):
+            return
+        if len(self._precedents) >= _PRECEDENTS:
+            self._precedents.clear()
+        headers = _format_headers(response, without={"Content-Length", "Content-Type"})
+        until = time.monotonic() + _PRECEDENT_SECONDS
+        self._precedents[head.precedent_key] = _Precedent(g.actor, headers, until)
+
+
+def _format_headers(response: Response, *, without: set[str]) -> str:
+    return "".join(
+        f"{name}: {value}\r\n" for name, value in response.headers if name not in without
+    )
+
+
+@lru_cache(maxsize=1)
+def _date(second: int) -> str:
+    return http_date(second)

@@ -1,0 +1,83 @@
+"""Limits the threads and connections that one tenant can take, in gunicorn's loop.
+
+A request that waits for its tenant's turn or for its refusal has a thread. Only a few of a tenant's
+requests get that far. The rest wait here in the order of their arrival, and cost only a socket.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+from gunicorn.workers.gthread import TConn
+
+from fencepost.dashboard.server.admission import Party
+
+_PLACE_BYTES: Final = 4096  # a request takes one place for each of these, which bounds the memory
+
+
+class _Waiting(NamedTuple):
+    conn: TConn
+    places: int
+    proceed: Callable[[], None]
+
+
+class WaitingRoom:
+    """Lets a party have ``most[party.is_publishing]`` requests in progress. Not thread-safe.
+
+    When its ``places`` are taken, the oldest request of the longest line goes to ``turn_away``.
+    """
+
+    def __init__(
+        self, most: Mapping[bool, int], *, places: int, turn_away: Callable[[TConn], None]
+    ) -> None:
+        self._most: Final = most
+        self._free = places
+        self._turn_away: Final = turn_away
+        self._inside: Final[dict[TConn, Party]] = {}
+        self._counts: Final[Counter[Party]] = Counter()
+        self._lines: Final[dict[Party, deque[_Waiting]]] = {}
+
+    def enter(
+        self, conn: TConn, party: Party | None, size: int, proceed: Callable[[], None]
+    ) -> None:
+        """Call ``proceed`` now, or when it is this request's turn. It has sent ``size`` bytes."""
+        if party is None:
+            proceed()
+        elif self._counts[party] < self._most[party.is_publishing]:
+            self._counts[party] += 1
+            self._inside[conn] = party
+            proceed()
+        else:
+            waiting = _Waiting(conn, 1 + size // _PLACE_BYTES, proceed)
+            self._lines.setdefault(party, deque()).append(waiting)
+            self._free -= waiting.places
+            while self._free < 0:
+                longest = max(self._lines, key=lambda each: len(self._lines[each]))
+                self._turn_away(self._take_next(longest).conn)
+
+    def leave(self, conn: TConn) -> None:
+        """Note that a connection's request has ended, and let its party's next one in."""
+        if (party := self._inside.pop(conn, None)) is None:
+            return
+        if party in self._lines:
+            waiting = self._take_next(party)
+            self._inside[waiting.conn] = party
+            waiting.proceed()
+        elif self._counts[party] > 1:
+            self._counts[party] -= 1
+        else:
+            del self._counts[party]
+
+    def clear(self) -> None:
+        """Turn away all requests that wait."""
+        while self._lines:
+            self._turn_away(self._take_next(next(iter(self._lines))).conn)
+
+    def _take_next(self, party: Party) -> _Waiting:
+        waiting = self._lines[party].popleft()
+        self._free += waiting.places
+        if not self._lines[party]:
+            del self._lines[party]
+        return waiting

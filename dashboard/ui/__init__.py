@@ -1,0 +1,1 @@
+"""What the pages share: layout, formats, forms, filters and lists."""

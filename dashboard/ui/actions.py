@@ -1,0 +1,144 @@
+"""Actions on deliveries, subscriptions and tenants, as buttons."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from fencepost.dashboard.auth import Actor, Role
+from fencepost.deliveries.states import Cause, State, causes_from
+from fencepost.models import Subscription, Tenant
+
+
+@dataclass(frozen=True, slots=True)
+class Action:
+    """An action that a user can take."""
+
+    name: str  # the last part of its URL
+    label: str
+    effect: str  # shown in the confirmation dialog
+    role: Role
+    icon: str
+    kind: str = ""  # button style: "primary", "danger" or empty
+    asks_reason: bool = False
+
+
+OF_DELIVERIES: Final[Mapping[Cause, Action]] = {
+    Cause.SEND_NOW: Action(
+        "replay", "Send now", "The next attempt is made now and counts toward the limit.",
+        Role.OPERATOR, "play", asks_reason=True,
+    ),
+    Cause.REPLAY: Action(
+        "replay", "Replay",
+        "It is sent again with the same webhook-id and a fresh set of attempts. A receiver "
+        "that already processed it will see it again.",
+        Role.OPERATOR, "replay", asks_reason=True,
+    ),
+    Cause.DISCARD: Action(
+        "discard", "Discard",
+        "It will never be sent again, and bulk replays skip it. Nothing is deleted.",
+        Role.OPERATOR, "bin", "danger", asks_reason=True,
+    ),
+}  # fmt: skip
+
+SENDING: Final = frozenset({Cause.SEND_NOW, Cause.REPLAY})
+
+OF_SUBSCRIPTIONS: Final = (
+    Action(
+        "pause", "Pause", "Its deliveries are held, not dropped, until it is resumed.",
+        Role.OPERATOR, "pause", asks_reason=True,
+    ),
+    Action(
+        "resume", "Resume", "Its held deliveries are sent.", Role.OPERATOR, "play", "primary",
+    ),
+    Action(
+        "test", "Send test event",
+        "Only this endpoint gets it. It is signed and retried like any other event.",
+        Role.OPERATOR, "arrow",
+    ),
+    Action(
+        "reveal-secret", "Reveal secret",
+        "Anyone who has the secret can forge requests to this endpoint.", Role.ADMIN, "lock",
+    ),
+    Action(
+        "rotate-secret", "Rotate secret",
+        "A new signing secret is created. Until the old one stops, requests are signed with "
+        "both, so that the receiver has time to switch.", Role.ADMIN, "loop",
+    ),
+    Action(
+        "revoke-secret", "Revoke old secrets",
+        "All secrets but the newest stop signing immediately. A receiver that still uses an old "
+        "one will reject deliveries.", Role.ADMIN, "lock", "danger",
+    ),
+    Action(
+        "remove", "Remove",
+        "It receives no more events, and its pending deliveries are not sent. Its history "
+        "is kept.", Role.ADMIN, "bin", "danger",
+    ),
+)  # fmt: skip
+
+_OF_KEY_PAIRS: Final = (
+    Action(
+        "reveal-secret", "Show public key", "It only verifies requests, so anyone may have it.",
+        Role.ADMIN, "lock",
+    ),
+    Action(
+        "rotate-secret", "Rotate key",
+        "A new key pair is created. Until the old one stops, requests are signed with both, so "
+        "that the receiver has time to fetch the new public key.", Role.ADMIN, "loop",
+    ),
+    Action(
+        "revoke-secret", "Revoke old keys",
+        "All keys but the newest stop signing immediately. A receiver that still uses an old "
+        "public key or secret will reject deliveries.", Role.ADMIN, "lock", "danger",
+    ),
+)  # fmt: skip
+"""These replace their namesakes for the scheme ``ed25519``."""
+
+OF_TENANTS: Final = (
+    *(each for each in OF_SUBSCRIPTIONS if each.name in {"pause", "resume"}),
+    Action(
+        "update", "Set limits",
+        "They apply to all its endpoints together, in addition to each endpoint's own.",
+        Role.ADMIN, "pen",
+    ),
+)  # fmt: skip
+
+
+def of_tenant(tenant: Tenant, actor: Actor) -> list[Action]:
+    """Return the actions that ``actor`` may take on a tenant. No tenant changes its own terms."""
+    if tenant.removed_at is not None or actor.tenant is not None:
+        return []
+    hidden = "pause" if tenant.state == "paused" else "resume"
+    return [each for each in OF_TENANTS if each.name != hidden and actor.role.may(each.role)]
+
+
+def of_delivery(state: State, *, is_discarded: bool, is_sendable: bool) -> list[Action]:
+    """Return the actions available for a delivery in ``state``."""
+    if is_discarded:
+        return []
+    possible = causes_from(state)
+    if not is_sendable:
+        possible -= SENDING
+    return [action for cause, action in OF_DELIVERIES.items() if cause in possible]
+
+
+def of_subscription(
+    subscription: Subscription, role: Role, *, has_old_secrets: bool
+) -> list[Action]:
+    """Return the actions that ``role`` may take on a subscription."""
+    if subscription.removed_at is not None:
+        return []
+    hidden = {"pause" if subscription.state == "paused" else "resume"}
+    hidden |= set() if has_old_secrets else {"revoke-secret"}
+    hidden |= {"reveal-secret"} if subscription.signature_scheme == "ed25519" else set()
+    offered = (each for each in OF_SUBSCRIPTIONS if each.name not in hidden and role.may(each.role))
+    return [worded_for(subscription, each) for each in offered]
+
+
+def worded_for(subscription: Subscription, action: Action) -> Action:
+    """Return an action that speaks of keys if the subscription signs with a key pair."""
+    if subscription.signature_scheme != "ed25519":
+        return action
+    return next((each for each in _OF_KEY_PAIRS if each.name == action.name), action)

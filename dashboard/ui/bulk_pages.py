@@ -1,0 +1,156 @@
+"""View logic shared by bulk replays and discards: draft, confirm, start and cancel."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, TypeVar
+
+from flask import Response, g, request, url_for
+from werkzeug.wrappers import Response as BaseResponse
+
+from fencepost import operations as ops
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.db.database import PREVIEW_TIMEOUT, connection
+from fencepost.dashboard.runtime import is_portal, word
+from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.filters import (
+    CONFIRM_FROM,
+    check_typed,
+    in_words,
+    read_scope,
+    read_typed,
+)
+from fencepost.dashboard.ui.htmx import go, render
+from fencepost.dashboard.ui.names import names_of, read_id
+from fencepost.deliveries.filters import DeliveryFilter, ids
+from fencepost.errors import ConflictError, InvalidInputError, RateLimitedError
+from fencepost.models import BulkAction
+from fencepost.store import bulk
+from fencepost.store.lists import read_clock
+
+B = TypeVar("B", bound=BulkAction)
+
+
+def find(kind: type[B], id_: str) -> B:
+    """Return the bulk action with the id from the URL, or raise NotFoundError."""
+    return ops.bulk.find(ctx, kind, read_id(id_, kind.thing))
+
+
+def scope_in_words(action: BulkAction) -> str:
+    """Describe which deliveries a bulk action covers."""
+    missed = bulk.time_in(action.filter, bulk.MISSED_SINCE)
+    since = missed or bulk.time_in(action.filter, bulk.FAILED_SINCE)
+    if since or is_portal():
+        whom = ", ".join(names_of(ids("sub", action.filter.get("sub", ()))).values())
+        if since is None:
+            return f"Selected deliveries to {whom}" if whom else "Selected deliveries"
+        if not whom and not is_portal():
+            whom = ", ".join(f"tenant {each}" for each in action.filter.get("tenant", ()))
+        whom = whom or f"all {word('subscriptions')}"
+        period = f"since {presentation.minute(since)}"
+        if until := bulk.time_in(action.filter, "to"):
+            period = f"from {presentation.minute(since)} to {presentation.minute(until)}"
+        return f"{'Missed' if missed else 'Failed'} {period}, for {whom}"
+    return in_words(DeliveryFilter.from_json(dict(action.filter)))
+
+
+def draft(make: Callable[..., BulkAction]) -> BaseResponse:
+    """Create a draft from the submitted form and redirect to its confirmation page."""
+    return to_draft(make(ctx, read_scope(request.form), may_leave_out=True))
+
+
+def to_draft(action: BulkAction) -> BaseResponse:
+    """Redirect to a draft. htmx follows the redirect too, and gets the dialog fragment."""
+    return BaseResponse(status=303, headers={"Location": _url(action)})
+
+
+def ask(
+    action: BulkAction, *, faults: Mapping[str, str] | None, status: int, **more: object
+) -> Response:
+    """Render a draft's confirmation form.
+
+    ``more`` must include ``effect`` (what happens to a delivery) and ``reasons`` (for skips).
+    """
+    return render(
+        "bulk/draft.html",
+        status=status,
+        bulk=action,
+        url=_url(action),
+        is_backfill=bulk.MISSED_SINCE in action.filter,
+        is_redraft=bulk.is_redraft(action),
+        back=_back(action),
+        scope_in_words=scope_in_words(action),
+        is_expired=action.expires_at <= g.now,
+        faults=faults,
+        given=request.form or _drafted_terms(action),
+        confirm_from=CONFIRM_FROM,
+        **more,
+    )
+
+
+def start(
+    kind: type[B], id_: str, begin: Callable[..., B], show: Callable[..., Response]
+) -> BaseResponse:
+    """Start a draft by calling ``begin``, or render its form again with ``show`` on an error.
+
+    The scope always comes from the draft, never from the form.
+    """
+    typed = read_typed(request.form.get("confirm", ""))
+    action, reason = find(kind, id_), request.form.get("reason")
+    if is_portal():
+        reason = "requested in the portal"
+    try:
+        check_typed(action.eligible, typed)
+        begin = partial(begin, action, reason=reason, confirm=typed)
+        ops.bulk.start(
+            ctx, kind, action.id, begin, asked={"reason": reason}, timeout=PREVIEW_TIMEOUT
+        )
+    except InvalidInputError as error:
+        return show(action, faults={error.field: str(error)}, status=422)
+    except RateLimitedError as error:
+        response = show(action, faults={"limit": str(error)}, status=429)
+        response.headers["Retry-After"] = str(error.retry_after)
+        return response
+    except ConflictError:
+        action = find(kind, id_)
+        if action.state != "DRAFT" or (
+            action.eligible and action.expires_at > read_clock(connection())
+        ):
+            raise
+        return show(action, status=409)  # expired, or nothing is eligible
+    return go(_url(action))
+
+
+def confirm_cancel(kind: type[BulkAction], id_: str) -> Response:
+    """Ask for confirmation before cancelling a bulk action."""
+    action = find(kind, id_)
+    return render("bulk/cancel.html", bulk=action, url=_url(action))
+
+
+def move(kind: type[BulkAction], id_: str, verb: bulk.Move) -> BaseResponse:
+    """Pause, resume or cancel a bulk action."""
+    action = ops.bulk.move(ctx, kind, read_id(id_, kind.thing), verb)
+    # A cancelled draft has no progress to show.
+    return go(_back(action) if action.started_at is None else _url(action))
+
+
+def _drafted_terms(action: BulkAction) -> Mapping[str, object]:
+    """Return the values that a draft's form starts with."""
+    rate = action.terms.get("rate_per_second")
+    return {
+        "reason": action.reason or "",
+        "order": action.terms.get("order"),
+        "rate": "" if rate is None else str(rate).removesuffix(".0"),
+    }
+
+
+def _back(action: BulkAction) -> str:
+    if bulk.MISSED_SINCE in action.filter:
+        return url_for("subscriptions.show", subscription_id=action.filter["sub"][0])
+    return url_for("replays.index" if is_portal() else "dlq.index")
+
+
+def _url(action: BulkAction) -> str:
+    values: dict[str, Any] = {f"{action.thing}_id": action.id}
+    return url_for(f"{action.thing}s.show", **values)

@@ -1,0 +1,251 @@
+"""Error pages and login redirects. Users never see a traceback."""
+
+from __future__ import annotations
+
+import logging
+import posixpath
+import re
+import secrets
+from contextlib import suppress
+from typing import Final
+from urllib.parse import unquote, urlsplit
+
+import psycopg
+from flask import Flask, Response, g, make_response, render_template, request, url_for
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from werkzeug.exceptions import HTTPException, SecurityError
+
+from fencepost.dashboard import auth
+from fencepost.dashboard.access import disclosure
+from fencepost.dashboard.db.database import OwnerAwayError, TooSlowError, as_ours, explained
+from fencepost.dashboard.db.models import db
+from fencepost.dashboard.runtime import is_below, is_portal, reword
+from fencepost.dashboard.ui import layout, window
+from fencepost.dashboard.ui.htmx import VARY, is_htmx
+from fencepost.errors import (
+    ConflictError,
+    DatabaseUnavailableError,
+    FencepostError,
+    ForbiddenError,
+    InvalidInputError,
+    KeyUnavailableError,
+    NodeAwayError,
+    NotFoundError,
+    OverloadedError,
+    RateLimitedError,
+    SchemaError,
+)
+from fencepost.text import keep_lines
+
+log = logging.getLogger(__name__)
+
+_PLAIN_TEXT: Final = {"Content-Type": "text/plain; charset=utf-8"}
+
+_HIDDEN: Final = re.compile(r"[\x00-\x20\x7f]")
+_TITLES: Final = {
+    400: "Bad request",
+    401: "Log in first",
+    403: "Not allowed",
+    404: "Not found",
+    405: "Method not allowed",
+    409: "Conflict with the current state",
+    413: "Too large",
+    422: "Invalid input",
+    429: "Too many requests",
+    500: "Internal error",
+    503: "Not available right now",
+}
+_FOR_CUSTOMERS: Final = {
+    404: "There is nothing at this address. It may have been removed.",
+    503: "Try again in a moment. If you were searching, pick an endpoint or a shorter time.",
+}
+"""These replace messages that may describe the installation."""
+_MISSING: Final = "Some data cannot be reached right now. Try again shortly."
+_STATUS_OF: Final[tuple[tuple[type[FencepostError], int], ...]] = (
+    (ForbiddenError, 403),
+    (NotFoundError, 404),
+    (ConflictError, 409),
+    (InvalidInputError, 422),
+    (RateLimitedError, 429),
+    (DatabaseUnavailableError, 503),
+    (SchemaError, 503),
+    (KeyUnavailableError, 503),
+    (OverloadedError, 503),
+)
+
+
+def init_app(app: Flask) -> None:
+    """Register the error handlers."""
+    app.register_error_handler(HTTPException, _http)
+    app.register_error_handler(FencepostError, _ours)
+    app.register_error_handler(psycopg.Error, _driver)
+    app.register_error_handler(SQLAlchemyError, _driver)
+    app.register_error_handler(Exception, _defect)
+
+
+def status_of(error: FencepostError) -> int:
+    """Return the HTTP status for a Fencepost error."""
+    return next((status for kind, status in _STATUS_OF if isinstance(error, kind)), 500)
+
+
+def answer(
+    status: int, message: str, *, field: str | None = None, for_customers: str | None = None
+) -> Response:
+    """Return an error page, or plain text for htmx. ``field`` names the invalid parameter."""
+    if status == 401:  # noqa: PLR2004
+        if is_portal() and not is_htmx():
+            return entrance("out", 401)
+        return _to_login() if is_portal() or _wants_page() else _no_login()
+    if is_portal():
+        message = for_customers or _FOR_CUSTOMERS.get(status) or reword(message)
+    if is_htmx():
+        response = make_response(keep_lines(message), status, _PLAIN_TEXT)
+    else:
+        page = render_template(
+            "errors/error.html",
+            title=_TITLES.get(status, "That did not work"),
+            status=status,
+            message=message,
+            field=field,
+            nav=_navigation(status),
+            # Without the database, a session cookie is the only sign of a login.
+            is_known=status == 503 and bool(auth.session_cookie()),  # noqa: PLR2004
+            kept=_beside_window(field),
+            retries=status == 503 and request.method == "GET",  # noqa: PLR2004
+        )
+        response = make_response(page, status)
+    response.headers["Vary"] = VARY
+    if status == 503:  # noqa: PLR2004
+        response.headers["Retry-After"] = "5"
+    return response
+
+
+def _navigation(status: int) -> dict[str, bool]:
+    """Identify a user whose request failed before that, unless that adds to the fault."""
+    has_tenants = False
+    if status not in {429, 503}:
+        with suppress(FencepostError, psycopg.Error, SQLAlchemyError):
+            if actor := g.get("actor") or auth.by_session():
+                g.actor = actor
+                has_tenants = layout.Navigation().has_tenants
+    return {"has_tenants": has_tenants}
+
+
+def _beside_window(field: str | None) -> list[tuple[str, str]] | None:
+    """Return the other parameters if From or To was refused, so that they can be corrected."""
+    if field not in {"from", "to"} or request.method != "GET":
+        return None
+    dropped = {*window.FIELDS, "after", "before"}
+    return [pair for pair in request.args.items(multi=True) if pair[0] not in dropped]
+
+
+def entrance(state: str, status: int = 200, **context: object) -> Response:
+    """Return the portal's page for a customer who is not logged in."""
+    return make_response(render_template("session/portal.html", state=state, **context), status)
+
+
+def _wants_page() -> bool:
+    """Distinguish a page request from a scraper or an event stream."""
+    wants_page = "text/html" in request.headers.get("Accept", "text/html")
+    return wants_page and "Authorization" not in request.headers
+
+
+def _no_login() -> Response:
+    headers = {**_PLAIN_TEXT, "WWW-Authenticate": "Bearer"}
+    return make_response("Log in, or send a valid token.\n", 401, headers)
+
+
+def _to_login() -> Response:
+    response = make_response("", 401 if is_htmx() else 302)
+    response.headers["HX-Redirect" if is_htmx() else "Location"] = login_url()
+    response.headers["Vary"] = VARY
+    return response
+
+
+def _http(error: HTTPException) -> Response:
+    if isinstance(error, SecurityError):  # url_for() does not work with an untrusted host
+        return make_response("This server does not answer to that host name.\n", 400, _PLAIN_TEXT)
+    status = error.code or 500
+    if status < 400:  # noqa: PLR2004  # a redirect that Flask raises
+        return make_response(error.get_response())
+    response = answer(status, error.description or "")
+    for name, value in error.get_headers():
+        if name.lower() in {"allow", "retry-after"}:
+            response.headers[name] = value
+    return response
+
+
+def _ours(error: FencepostError) -> Response:
+    status = status_of(error)
+    if status == 500:  # noqa: PLR2004
+        return _defect(error)
+    message = disclosure.reason(error)
+    if isinstance(error, NodeAwayError):
+        plain = OwnerAwayError.FOR_CUSTOMERS if isinstance(error, OwnerAwayError) else _MISSING
+        return answer(status, message, for_customers=plain)
+    if isinstance(error, DatabaseUnavailableError) and not isinstance(error, TooSlowError):
+        db.session().invalidate()  # SQLAlchemy may not know that the connection is dead
+        g.pop("actor", None)
+    field = error.field if isinstance(error, InvalidInputError) else None
+    response = answer(status, message, field=field)
+    if isinstance(error, RateLimitedError):
+        response.headers["Retry-After"] = str(error.retry_after)
+    return response
+
+
+def _driver(error: Exception) -> Response:
+    ours = as_ours(error) or explained(error)
+    if isinstance(ours, FencepostError):
+        return _ours(ours)
+    cause = error.orig if isinstance(error, DBAPIError) else error
+    if isinstance(cause, psycopg.errors.ReadOnlySqlTransaction):
+        return answer(503, "The database is read-only right now.")
+    if isinstance(cause, psycopg.OperationalError):  # lock timeout or deadlock; a retry may work
+        return answer(503, "The database is busy with the same rows; try again.")
+    return _defect(error)
+
+
+def _defect(error: Exception) -> Response:
+    """Log the traceback under an incident id, and show the user only that id."""
+    incident = secrets.token_hex(4)
+    log.error("web.defect incident=%s path=%s", incident, request.path, exc_info=error)
+    return answer(500, f"An unexpected error occurred. It was logged as {incident}.")
+
+
+def home_path() -> str:
+    """Return the first page after a login."""
+    return "/subscriptions" if is_portal() else "/overview"
+
+
+def safe_next(wanted: str | None, root: str = "") -> str:
+    """Return ``wanted`` if it is a dashboard path below ``root``, otherwise the home page.
+
+    Checking the host is not enough: ``////evil.example`` has none, but Werkzeug redirects to it as
+    ``//evil.example``.
+    """
+    home = root + home_path()
+    if wanted is None or not wanted.startswith("/") or wanted[1:2] in {"/", "\\"}:
+        return home
+    if "\\" in wanted or _HIDDEN.search(wanted):
+        return home
+    try:
+        parts = urlsplit(wanted)
+    except ValueError:
+        return home
+    is_ours = is_below(posixpath.normpath(unquote(parts.path)), root)
+    return home if parts.scheme or parts.netloc or not is_ours else wanted
+
+
+def login_url() -> str:
+    """Return a login URL that leads back to the current page, never to a fragment or a POST."""
+    root = request.script_root
+    shown = request.headers.get("HX-Current-URL")
+    if shown is not None:
+        parts = urlsplit(shown)
+        wanted = f"{parts.path}?{parts.query}" if parts.query else parts.path
+    elif request.method == "GET":
+        wanted = auth.page_url()
+    else:
+        wanted = root + home_path()
+    target = safe_next(wanted, root)
+    return url_for("session.login", next=None if target == root + home_path() else target)

@@ -1,0 +1,364 @@
+"""The request and response of one attempt, with bodies decoded for display."""
+
+from __future__ import annotations
+
+import codecs
+import hashlib
+import html
+import json
+import re
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final
+
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.runtime import runtime
+from fencepost.deliveries.states import Fact, State
+from fencepost.errors import KeyUnavailableError, UndecryptableError
+from fencepost.models import Delivery, Event, Subscription, TrailRow
+from fencepost.store.bodies import read_body
+from fencepost.store.timelines import Response
+from fencepost.subscriptions import signing
+from fencepost.subscriptions.request import request_headers
+from fencepost.subscriptions.spec import MASK
+from fencepost.text import keep_lines, one_line
+
+_OUTCOMES: Final = frozenset({State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED})
+_STEPS: Final[Mapping[str, str]] = {
+    "dns_ms": "DNS lookup",
+    "connect_ms": "Connect",
+    "tls_ms": "TLS",
+    "first_byte_ms": "First byte",
+}
+
+MOST_UNPACKED: Final = 256 * 1024  # limit on decompressed bytes
+_FORMS: Final = {"gzip": (31,), "x-gzip": (31,), "deflate": (15, -15)}
+"""The zlib ``wbits`` to try. Some servers send deflate without the header RFC 9110 requires."""
+
+_MARKS: Final = (
+    (codecs.BOM_UTF8, "utf-8-sig"),
+    (codecs.BOM_UTF32_LE, "utf-32"),  # first, because it starts with the UTF-16 BOM
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+_CHARSET: Final = re.compile(r"charset\s*=\s*[\"']?([\w.:-]+)", re.ASCII | re.IGNORECASE)
+_DECLARED: Final = re.compile(
+    rb"(?:charset|encoding)\s*=\s*[\"']?([\w.:-]+)", re.ASCII | re.IGNORECASE
+)
+_DECLARED_WITHIN: Final = 1024
+_TEXTUAL: Final = re.compile(r"\A\s*(?:\Z|text/)|json|xml|javascript|urlencoded", re.IGNORECASE)
+_SUPERSETS: Final = {
+    "ascii": "cp1252", "iso8859-1": "cp1252", "shift_jis": "cp932", "gb2312": "gb18030",
+    "gbk": "gb18030", "euc_kr": "cp949",
+}  # fmt: skip
+"""The supersets that browsers use for these charsets (encoding.spec.whatwg.org)."""
+_NOT_OF_THE_WEB: Final = frozenset(
+    {"idna", "punycode", "raw-unicode-escape", "unicode-escape", "utf-7"}
+)
+_LONGEST_CHARACTER: Final = 4
+_CONTROLS: Final = re.compile("[\x00-\x06\x0e-\x1a\x1c-\x1f\x7f]")
+_MOST_CONTROLS: Final = 0.1
+_MOST_HEX: Final = 4096
+_LINE: Final = 16
+_PRINTABLE: Final = range(0x20, 0x7F)
+_MOST_QUOTED: Final = 160
+_TITLE: Final = re.compile(r"<title[^>]*>(.*?)</title>", re.IGNORECASE | re.DOTALL)
+
+_JSON: Final = json.JSONDecoder(parse_int=str, parse_float=str)  # accepts numbers of any size
+_JSON_PARTS: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|[][{},:]|[^][{},:"\s]+')
+_OPENING: Final = frozenset("[{")
+_CLOSING: Final = frozenset("]}")
+_MOST_NESTED: Final = 64
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """The duration of one phase of a request."""
+
+    name: str
+    label: str
+    ms: float
+
+
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """One attempt's request, response and timings."""
+
+    number: int
+    sent: TrailRow  # the ATTEMPTED row
+    outcome: TrailRow | None  # None while in flight
+    after: TrailRow | None  # the row that followed the outcome
+    steps: tuple[Step, ...]
+    ip: str | None
+    headers: tuple[tuple[str, str], ...]  # of the request, with secrets masked
+    response: Response | None  # None if it was not kept or the user may not see it
+    body: Content | None
+
+    @property
+    def url(self) -> str:
+        """The masked URL that was called."""
+        return str((self.sent.detail or {}).get("url") or "")
+
+
+def read_exchange(
+    rows: Sequence[TrailRow],
+    number: int,
+    *,
+    delivery: Delivery,
+    event: Event,
+    subscription: Subscription,
+    response: Response | None,
+) -> Exchange:
+    """Assemble an attempt from its trail rows, starting at its claim."""
+    place = next(index for index, row in enumerate(rows) if row.state == State.ATTEMPTED)
+    sent, rest = rows[place], rows[place + 1 :]
+    outcome = rest[0] if rest and rest[0].state in _OUTCOMES else None
+    after = rest[1] if len(rest) > 1 and outcome and outcome.state != State.DELIVERED else None
+    detail = (outcome.detail if outcome else None) or {}
+    return Exchange(
+        number=number,
+        sent=sent,
+        outcome=outcome,
+        after=after,
+        steps=tuple(_steps(detail)),
+        ip=str(detail["ip"]) if detail.get("ip") else None,
+        headers=tuple(_headers(sent, number, delivery, event, subscription)),
+        response=response,
+        body=read_content(response.body, encoding_of(response)) if response else None,
+    )
+
+
+def encoding_of(response: Response) -> Encoding:
+    """Return the body encoding that a response's headers declare."""
+
+    def header(name: str) -> str:
+        return ", ".join(value for key, value in response.headers if key.lower() == name)
+
+    return Encoding(header("content-type"), header("content-encoding"), response.is_truncated)
+
+
+def _steps(detail: Mapping[str, object]) -> Iterator[Step]:
+    for name, label in _STEPS.items():
+        ms = detail.get(name)
+        if isinstance(ms, int | float):
+            yield Step(name, label, ms)
+
+
+def _headers(
+    sent: TrailRow, number: int, delivery: Delivery, event: Event, subscription: Subscription
+) -> Iterator[tuple[str, str]]:
+    """Rebuild a request's headers from the subscription as it is now, with secrets masked."""
+    signature = signing.header_name(subscription.signature_scheme, subscription.signature_header)
+    _, *others = request_headers(
+        subscription,
+        content_type=event.content_type,
+        event_id=str(event.id),
+        event_type=delivery.event_type,
+        delivery_id=delivery.id,
+        attempt=number,
+        token=MASK if sent.fencing_token is None else sent.fencing_token,
+        signed=(int(sent.created_at.timestamp()), (signature, MASK)),
+        tenant=None if delivery.tenant else event.tenant,  # one to "*" has no tenant of its own
+        traceparent=event.traceparent,
+        custom=_masked(subscription, MASK),
+    )
+    with suppress(KeyUnavailableError, UndecryptableError):
+        transformed = read_body(connection(), runtime().keyring, delivery.id)
+        yield "Content-Type", (transformed or event).content_type
+        yield "Content-Length", str(len(transformed.data) if transformed else event.payload_bytes)
+    yield from others
+
+
+def _masked(subscription: Subscription, mask: str) -> list[tuple[str, str]]:
+    bearer = [("Authorization", f"Bearer {mask}")] if subscription.oauth2 else []
+    return [*((name, mask) for name in subscription.header_names), *bearer]
+
+
+def headers_to_copy(
+    delivery: Delivery, subscription: Subscription, content_type: str, tenant: str | None = None
+) -> list[tuple[str, str]]:
+    """Return the unsigned headers for sending the next attempt manually, with secrets masked.
+
+    ``tenant`` is the event's.
+    """
+    headers = request_headers(
+        subscription,
+        content_type=content_type,
+        event_id="",
+        event_type=delivery.event_type,
+        delivery_id=delivery.id,
+        attempt=delivery.attempt_count + 1,
+        token="",
+        signed=None,
+        tenant=None if delivery.tenant else tenant,
+        custom=_masked(subscription, "***"),
+    )
+    return [(name, value) for name, value in headers if value]
+
+
+# Decoding: follow the headers, or guess as a browser would
+
+
+@dataclass(frozen=True, slots=True)
+class Encoding:
+    """How a body is encoded."""
+
+    content_type: str = ""  # may name a charset
+    coding: str = ""  # the Content-Encoding header
+    is_cut: bool = False  # the body is truncated
+
+
+@dataclass(frozen=True, slots=True)
+class Decoded:
+    """A decoded body."""
+
+    data: bytes  # decompressed if possible
+    is_unpacked: bool
+    is_cut: bool  # only part of it was decompressed
+    text: str | None  # without a BOM; None for binary data
+    charset: str | None
+
+
+def decode(data: bytes, encoding: Encoding) -> Decoded:
+    """Decompress a body and read it as text, as far as either is possible."""
+    plain, is_cut = _unpack(data, encoding.coding.strip().lower())
+    text, charset = _read(plain, encoding.content_type, is_cut=encoding.is_cut or is_cut)
+    return Decoded(plain, plain is not data, is_cut, text, charset)
+
+
+def _unpack(data: bytes, coding: str) -> tuple[bytes, bool]:
+    """Return the data, decompressed if possible, and whether any input was left over."""
+    for form in _FORMS.get(coding, ()):
+        unpacking = zlib.decompressobj(form)
+        try:
+            plain = unpacking.decompress(data, MOST_UNPACKED)
+        except zlib.error:
+            continue
+        if plain:
+            return plain, bool(unpacking.unconsumed_tail or unpacking.unused_data)
+    return data, False
+
+
+def _read(data: bytes, content_type: str, *, is_cut: bool) -> tuple[str, str] | tuple[None, None]:
+    for charset in _charsets(data, content_type):
+        text = _try(data, charset, is_cut=is_cut)
+        if text is not None:
+            is_text = len(_CONTROLS.findall(text)) <= _MOST_CONTROLS * len(text)
+            return (text, charset) if is_text else (None, None)
+    if _TEXTUAL.search(content_type):
+        text = _try(data, "cp1252", is_cut=False)
+        if text is not None and not _CONTROLS.search(text):
+            return text, "windows-1252"
+    return None, None
+
+
+def _charsets(data: bytes, content_type: str) -> Iterator[str]:
+    """Yield the charsets to try, most likely first."""
+    yield from (charset for mark, charset in _MARKS if data.startswith(mark))
+    if header := _CHARSET.search(content_type):
+        yield header[1]
+    yield "utf-8"
+    if declared := _DECLARED.search(data[:_DECLARED_WITHIN]):  # in HTML or XML
+        yield declared[1].decode("ascii", "replace")
+
+
+def _try(data: bytes, charset: str, *, is_cut: bool) -> str | None:
+    try:
+        name = codecs.lookup(charset).name
+        if name in _NOT_OF_THE_WEB:
+            return None
+        return data.decode(_SUPERSETS.get(name, name))
+    except UnicodeDecodeError as error:
+        if is_cut and 0 < len(data) - error.start < _LONGEST_CHARACTER:
+            return _try(data[: error.start], charset, is_cut=False)
+        return None
+    except (LookupError, ValueError):  # unknown, or not a text encoding
+        return None
+
+
+# Display: text where possible, otherwise hex
+
+_UNKNOWN: Final = Encoding()
+
+
+@dataclass(frozen=True, slots=True)
+class Content:
+    """A body prepared for display. ``size`` and ``sha256`` describe the original bytes."""
+
+    size: int
+    sha256: str
+    text: str | None  # None for binary data
+    pretty: str | None  # indented JSON, if that differs from the text
+    hex: str | None  # a dump of the start of binary data
+    is_cut: bool  # only the beginning is shown
+    coding: str
+    is_unpacked: bool
+    charset: str | None  # None for UTF-8
+    is_exact: bool  # the displayed text, in UTF-8, equals the original bytes
+
+    @property
+    def fits_a_command(self) -> bool:
+        """Whether it survives copying from a page to a shell. HTML normalizes carriage returns."""
+        return self.is_exact and "\r" not in (self.text or "")
+
+
+def read_content(data: bytes, encoding: Encoding = _UNKNOWN) -> Content:
+    """Prepare a body for display."""
+    decoded = decode(data, encoding)
+    text = decoded.text
+    return Content(
+        size=len(data),
+        sha256=hashlib.sha256(data).hexdigest(),
+        text=text,
+        pretty=None if text is None else _indent(text),
+        hex=None if text is not None else "\n".join(_dump(decoded.data[:_MOST_HEX])),
+        is_cut=decoded.is_cut or (text is None and len(decoded.data) > _MOST_HEX),
+        coding=encoding.coding,
+        is_unpacked=decoded.is_unpacked,
+        charset=None if decoded.charset in {"utf-8", "utf-8-sig"} else decoded.charset,
+        is_exact=text is not None and text == keep_lines(text) and text.encode() == data,
+    )
+
+
+def quote(data: bytes, encoding: Encoding = _UNKNOWN) -> str | None:
+    """Return a one-line excerpt of a body (the title, for HTML), or None if it is binary."""
+    text = decode(data, encoding).text
+    if text is None:
+        return None
+    if text.lstrip().startswith("<"):
+        title = _TITLE.search(text)
+        text = html.unescape(title[1]) if title else ""
+    words = one_line(" ".join(text.split()))
+    return words if len(words) <= _MOST_QUOTED else f"{words[:_MOST_QUOTED]}…"
+
+
+def _indent(text: str) -> str | None:
+    """Indent JSON. Only white space changes: strings, numbers and repeated keys stay as written."""
+    try:
+        _JSON.decode(text)
+    except (ValueError, RecursionError):
+        return None
+    pieces, depth = [], 0
+    for before, part in pairwise(["", *_JSON_PARTS.findall(text)]):
+        depth -= part in _CLOSING
+        if before == "," or (before in _OPENING) != (part in _CLOSING):
+            pieces.append(f"\n{'  ' * depth}")
+        pieces.append(": " if part == ":" else part)
+        depth += part in _OPENING
+        if depth > _MOST_NESTED:
+            return None
+    shown = "".join(pieces)
+    return shown if "\n" in shown and shown != text.strip() else None
+
+
+def _dump(data: bytes) -> Iterator[str]:
+    """Yield the lines of a hex dump."""
+    for at in range(0, len(data), _LINE):
+        line = data[at : at + _LINE]
+        pairs = " ".join(f"{byte:02x}" for byte in line)
+        shown = "".join(chr(byte) if byte in _PRINTABLE else "." for byte in line)
+        yield f"{at:08x}  {pairs:<{3 * _LINE - 1}}  {shown}"

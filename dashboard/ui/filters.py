@@ -1,0 +1,216 @@
+"""Delivery filters in the dashboard: the filter bar, its chips and the scope of bulk actions."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any, Final
+from urllib.parse import parse_qsl
+from uuid import UUID
+
+from flask import request, url_for
+from psycopg import Connection
+from werkzeug.datastructures import MultiDict
+
+from fencepost import operations as ops
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.runtime import is_portal, word
+from fencepost.dashboard.ui import names, presentation
+from fencepost.dashboard.ui.names import names_of
+from fencepost.dashboard.ui.presentation import Look
+from fencepost.dashboard.ui.window import QUICK
+from fencepost.deliveries.filters import PARAMETERS, DeliveryFilter, ids, moment
+from fencepost.deliveries.states import FINISHED, State
+from fencepost.errors import InvalidInputError
+from fencepost.models import ErrorClass
+from fencepost.store.lists import pin
+
+_PLAIN: Final = frozenset({"tenant", "sub", "state", "from", "to"})
+_LABELS: Final = {name: each.label for name, each in PARAMETERS.items()} | {"status": "status"}
+_STATUSES: Final[Mapping[str, set[str]]] = {
+    "delivered": {"delivered"},
+    "pending": {state.lower() for state in State if state not in FINISHED},
+    "failed": {"dlq"},
+}
+"""The portal's ``status`` parameter, and the states that it stands for."""
+_IN_PORTAL: Final = [name for name, each in PARAMETERS.items() if each.is_in_portal]
+CONFIRM_FROM: Final = 100  # for this many deliveries or more, the user must type the count
+
+
+@dataclass(frozen=True, slots=True)
+class FilterForm:
+    """The values and choices of the filter bar."""
+
+    chosen: Mapping[str, Sequence[str]]
+    subscriptions: Sequence[tuple[UUID, str]]
+    states: Sequence[tuple[str, Look]]
+    errors: Sequence[str]
+
+    def value(self, name: str) -> str:
+        """Return a field's first value, or an empty string."""
+        return next(iter(self.chosen.get(name, ())), "")
+
+    @property
+    def numbers(self) -> list[tuple[str, str]]:
+        """The name and label of each filter that takes a number."""
+        return [(name, each.label) for name, each in PARAMETERS.items() if each.value == "N"]
+
+    @property
+    def since(self) -> str:
+        """The label of the selected time window."""
+        since, until = self.value("from"), self.value("to")
+        if not until:
+            return QUICK.get(since) or (f"since {_bound(since)}" if since else "any time")
+        return f"{_bound(since)} to {_bound(until)}" if since else f"before {_bound(until)}"
+
+    @property
+    def more(self) -> int:
+        """The number of active filters under "More filters"."""
+        return len(self.chosen.keys() - _PLAIN)
+
+
+def read(chosen: Mapping[str, Sequence[str]]) -> FilterForm:
+    """Build the form from a filter's canonical parameters."""
+    tenants = chosen.get("tenant", ())
+    offered = dict(names.choices(tenants[0] if len(tenants) == 1 else None))
+    picked = [UUID(text) for text in chosen.get("sub", ())]
+    # Keep a selected subscription even if it was removed or is beyond the list's limit.
+    offered |= names.names_of([each for each in picked if each not in offered])
+    return FilterForm(
+        chosen=chosen,
+        subscriptions=list(offered.items()),
+        states=[(state.lower(), presentation.STATUSES[state]) for state in State],
+        errors=[item.value for item in ErrorClass],
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Chip:
+    """An active filter, with the URL that removes it."""
+
+    label: str
+    value: str
+    without_url: str
+
+
+def chips(
+    endpoint: str,
+    params: Mapping[str, list[str]],
+    names: Mapping[UUID, str],
+    kept: Mapping[str, Any],
+) -> Sequence[Chip]:
+    """Return a chip for each active filter value."""
+    result = []
+    for name, values in params.items():
+        for value in values:
+            others = [other for other in values if other != value]
+            rest: dict[str, Any] = {**params, **kept, name: others}
+            result.append(
+                Chip(word(_LABELS[name]), _shown(name, value, names), url_for(endpoint, **rest))
+            )
+    return result
+
+
+def pinned_url(
+    conn: Connection[Any], endpoint: str, chosen: DeliveryFilter, kept: Mapping[str, Any]
+) -> str:
+    """Return the absolute URL of a list, with relative times converted to timestamps."""
+    pinned: dict[str, Any] = to_params(pin(conn, chosen))
+    return url_for(endpoint, _external=True, **pinned, **kept)
+
+
+def _shown(name: str, value: str, names: Mapping[UUID, str]) -> str:
+    if name == "sub":
+        return names.get(UUID(value), value)
+    if name == "state":
+        return presentation.STATUSES[State(value.upper())].label
+    if name == "from":
+        return QUICK.get(value) or _bound(value)
+    return _bound(value) if name == "to" else value
+
+
+def _bound(text: str) -> str:
+    at = moment("from", text)
+    return presentation.minute(at) if isinstance(at, datetime) else f"{text[1:]} ago"
+
+
+# Scopes of bulk actions
+
+
+def read_filter(source: MultiDict[str, str] | None = None) -> DeliveryFilter:
+    """Parse a filter from ``source`` or the query string. Raises InvalidInputError."""
+    given = (request.args if source is None else source).to_dict(flat=False)
+    if is_portal():
+        given = {name: given[name] for name in _IN_PORTAL if name in given}
+        if status := names.one_of("status", ("", *_STATUSES)):
+            given |= {"state": list(_STATUSES[status]), "discarded": ["0"]}
+    return ops.deliveries.for_caller(ctx, DeliveryFilter.from_params(given, known_only=True))
+
+
+def to_params(scope: DeliveryFilter) -> dict[str, list[str]]:
+    """Return the query string that ``read_filter`` parses as ``scope``."""
+    params = scope.to_params()
+    if is_portal() and (states := set(params.pop("state", ()))):
+        params.pop("discarded", None)
+        params["status"] = [name for name, group in _STATUSES.items() if group == states]
+    return params
+
+
+def dead_letters(chosen: DeliveryFilter) -> DeliveryFilter:
+    """Narrow a filter to dead letters that have not been discarded."""
+    return replace(chosen, state=(State.DLQ,), discarded=False)
+
+
+def read_scope(form: MultiDict[str, str]) -> DeliveryFilter:
+    """Parse a bulk action's scope: every match of the filter (``all``), or the ids in ``pick``.
+
+    The filter comes as separate fields, or as a query string in ``filter``. Its states and tenants
+    also apply to picked rows, so a dead letter that has since been delivered is skipped.
+    """
+    written = form.get("filter")
+    given = form if written is None else MultiDict(parse_qsl(written))
+    scope = read_filter(given)
+    if form.get("all"):
+        # An expired draft kept only the hashes of its reference.
+        return replace(scope, ref_hash=scope.ref_hash or ids("ref_hash", given.getlist("ref_hash")))
+    picked = ids("pick", form.getlist("pick"))
+    if not picked:
+        raise InvalidInputError("pick", "Select at least one delivery, or all that match.")
+    return DeliveryFilter(
+        id=picked, tenant=scope.tenant, state=scope.state, discarded=scope.discarded
+    )
+
+
+def in_words(scope: DeliveryFilter) -> str:
+    """Describe a scope, with subscription names instead of ids."""
+    names = names_of(set(scope.sub))
+    chosen = ", ".join(names.get(each, str(each)) for each in scope.sub)
+    if scope.is_by_entry:
+        subject, one = "dead letters", "dead letter"
+        rest = replace(scope, sub=(), state=(), discarded=None)
+    else:
+        subject, one = "deliveries", "delivery"
+        states = () if set(scope.state) == set(State) else scope.state
+        rest = replace(scope, sub=(), state=states, discarded=None)
+    if len(rest.id) > 1:
+        subject, rest = f"{len(rest.id)} selected {subject}", replace(rest, id=())
+    elif rest.id:
+        subject, rest = f"{one} {rest.id[0]}", replace(rest, id=())
+    conditions = [rest.in_words()] if rest != DeliveryFilter() else []
+    conditions += [f"subscription {chosen}"] if chosen else []
+    if conditions:
+        return f"{subject}: {', '.join(conditions)}"
+    return subject if scope.id else f"all {subject}"
+
+
+def read_typed(text: str) -> int | None:
+    """Parse the typed confirmation count. Return None if it is not a number."""
+    typed = text.replace(",", "").strip()
+    return int(typed) if typed.isascii() and typed.isdecimal() else None
+
+
+def check_typed(eligible: int, typed: int | None) -> None:
+    """Raise InvalidInputError if a large bulk action was not confirmed with its count."""
+    if eligible >= CONFIRM_FROM and typed != eligible:
+        raise InvalidInputError("confirm", f"Type {eligible} to confirm.")

@@ -1,0 +1,116 @@
+"""Render a whole page, or only the block that htmx requests, from the same URL."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, Final
+from urllib.parse import unquote, urlsplit
+
+from flask import Response, current_app, g, make_response, redirect, render_template, request
+from werkzeug.wrappers import Response as BaseResponse
+
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.models import db
+from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.ui import layout, zones
+from fencepost.store.lists import read_clock
+
+VARY: Final = "HX-Request, HX-Target, HX-History-Restore-Request, Cookie"
+"""Keeps caches from serving a fragment in place of a page."""
+
+
+def is_htmx() -> bool:
+    """Return whether htmx wants a fragment. History restores and boosted links get whole pages."""
+    headers = request.headers
+    return (
+        headers.get("HX-Request") == "true"
+        and "HX-History-Restore-Request" not in headers
+        and "HX-Boosted" not in headers
+    )
+
+
+def target() -> str | None:
+    """Return the id of the element to swap, if any. htmx 4 sends it as ``div#results``."""
+    if not is_htmx():
+        return None
+    return unquote(request.headers.get("HX-Target", "").partition("#")[2]) or None
+
+
+def render(template: str, *, status: int = 200, **context: Any) -> Response:  # noqa: ANN401
+    """Render the target's block (``new_rows`` for ``div#new-rows``) if any, or the whole page."""
+    block = (target() or "").replace("-", "_")
+    context["in_dialog"] = block == "modal_body"
+    page = current_app.jinja_env.get_template(template)
+    if block and block in page.blocks:
+        response = make_response(_render_block(template, block, context), status)
+    else:
+        response = make_response(render_template(template, **context), status)
+    response.headers["Vary"] = VARY
+    return response
+
+
+def render_list(template: str, *, url: str, **context: Any) -> Response:  # noqa: ANN401
+    """Render a list and push its canonical ``url`` to the address bar."""
+    response = render(template, **context)
+    if is_htmx() and target() != "modal-body" and url != _shown():
+        response.headers["HX-Push-Url"] = url
+    return response
+
+
+def render_region(template: str, block: str, *, version: object, **context: Any) -> Response:  # noqa: ANN401
+    """Render a self-refreshing block, or return 304 if the browser has this ``version`` of it."""
+    build = current_app.extensions["fencepost_assets"].build
+    shown = (build, g.actor.tenant, str(zones.zone()), zones.is_relative(), fleet.away(), version)
+    tag = hashlib.sha256(repr(shown).encode()).hexdigest()[:24]
+    if not g.get("is_shared") and request.if_none_match.contains_weak(tag):
+        response = make_response("", 304)
+    else:
+        response = make_response(_render_block(template, block, context))
+    response.set_etag(tag, weak=True)
+    response.headers["Cache-Control"] = "private, no-cache"
+    response.headers["Vary"] = VARY
+    return response
+
+
+def shared(view: Callable[..., Response]) -> Callable[..., Response]:
+    """Render a region once for all concurrent requests with the same tenant, role and preferences.
+
+    The region must not contain anything specific to a user, such as a name or a form.
+    """
+
+    @wraps(view)
+    def wrapper(**values: str) -> Response:
+        def work() -> Response:
+            g.now, g.is_shared = read_clock(connection()), True
+            return fleet.disclose(view(**values))
+
+        db.session.close()  # do not hold a connection while waiting
+        key = (request.url, g.actor.tenant, g.actor.role, zones.zone(), *layout.chosen().values())
+        rendered = runtime().coalescer.ask(key, work)
+        response = Response(rendered.data, rendered.status, rendered.headers)
+        response.make_conditional(request.environ)
+        return response
+
+    return wrapper
+
+
+def go(url: str) -> BaseResponse:
+    """Redirect after a POST, with or without htmx."""
+    if is_htmx():
+        return Response(status=204, headers={"HX-Redirect": url, "Vary": VARY})
+    return redirect(url, 303)
+
+
+def _render_block(template: str, block: str, context: dict[str, Any]) -> str:
+    page = current_app.jinja_env.get_template(template)
+    values = dict(context)
+    current_app.update_template_context(values)
+    return "".join(page.blocks[block](page.new_context(values)))
+
+
+def _shown() -> str:
+    shown = urlsplit(request.headers.get("HX-Current-URL", ""))
+    return f"{shown.path}?{shown.query}" if shown.query else shown.path

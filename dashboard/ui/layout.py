@@ -1,0 +1,286 @@
+"""What every page needs: navigation, template globals, display preferences and static assets."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from io import BytesIO
+from pathlib import Path
+from typing import Any, Final, cast
+
+from flask import (
+    Blueprint,
+    Flask,
+    Response,
+    abort,
+    current_app,
+    g,
+    redirect,
+    request,
+    send_file,
+    url_for,
+)
+from werkzeug.utils import cached_property  # Python 3.11's has one lock for all requests
+from werkzeug.wrappers import Response as BaseResponse
+
+from fencepost import __version__
+from fencepost import operations as ops
+from fencepost.dashboard.auth import Actor, Role, in_portal, public
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.runtime import (
+    cookie_options,
+    cookie_prefix,
+    is_portal,
+    runtime,
+    site_root,
+    word,
+)
+from fencepost.dashboard.ui import branding, filters, names, presentation, zones
+from fencepost.deliveries.filters import DeliveryFilter, moment
+from fencepost.errors import InvalidInputError, NodeAwayError
+from fencepost.models import Replay
+from fencepost.resources import resource
+from fencepost.settings.values import IMAGE_TYPES
+from fencepost.text import keep_lines
+
+YEAR_SECONDS: Final = 365 * 86400
+_SERVED: Final = frozenset({".css", ".js", ".svg"})
+_MOST_RUNNING: Final = 3
+_BELONGS_TO: Final = {"events": "deliveries", "discards": "dlq"}
+"""The navigation section for pages that have no link of their own."""
+
+
+class Navigation:
+    """Navigation data, loaded lazily so that fragments do not query it."""
+
+    @cached_property
+    def dead(self) -> int:
+        """The number of dead letters, capped."""
+        with suppress(NodeAwayError):
+            return ops.dead_letters.count(ctx, filters.dead_letters(DeliveryFilter()))
+        return 0
+
+    @cached_property
+    def has_tenants(self) -> bool:
+        """Whether there are tenants to choose from."""
+        return g.actor.tenant is None and names.has_tenants()
+
+    @cached_property
+    def running(self) -> Sequence[Replay]:
+        """The bulk replays that are running or were paused automatically."""
+        with suppress(NodeAwayError):
+            return ops.bulk.list_running(ctx, Replay, _MOST_RUNNING)
+        return ()
+
+
+def init_app(app: Flask) -> None:
+    """Register the template globals and context."""
+    app.jinja_env.finalize = _safe_to_show
+    app.jinja_env.globals["present"] = presentation
+    app.jinja_env.globals["version"] = __version__
+    app.jinja_env.globals.update(portal=is_portal, site_root=site_root, word=word, logo=_logo)
+    app.jinja_env.globals.update(all_nodes=fleet.fleet, nodes_unreachable=fleet.unreachable)
+    # As globals, so that a block rendered on its own can use the macros too.
+    app.jinja_env.globals["ui"] = app.jinja_env.get_template("_ui.html").module
+    app.jinja_env.globals["fig"] = app.jinja_env.get_template("_figures.html").module
+    app.context_processor(_context)
+
+
+def _safe_to_show(value: object) -> object:
+    """Escape bidirectional controls and characters that UTF-8 cannot encode."""
+    return keep_lines(value) if type(value) is str else value  # markup is already escaped
+
+
+def _logo() -> str:
+    settings = runtime().settings
+    if not settings.portal_logo or branding.logo_origin(settings):
+        return settings.portal_logo
+    return _assets().url(branding.logo_name(settings))
+
+
+def _is_for_operators(actor: Actor | None) -> bool:
+    """A token that was refused, and so is no actor, may be a tenant's."""
+    if actor is None:
+        return not is_portal() and "Authorization" not in request.headers
+    return actor.tenant is None
+
+
+def _context() -> dict[str, Any]:
+    actor: Actor | None = g.get("actor")
+    name = request.blueprint or ""
+    return {
+        "actor": actor,
+        "may": lambda role: actor is not None and actor.role.may(Role(role)),
+        "environment": runtime().settings.environment if _is_for_operators(actor) else "",
+        "company": runtime().settings.portal_name,
+        "accent": runtime().settings.portal_accent,
+        "is_partitioned": cookie_options()["partitioned"],
+        "nav": Navigation(),
+        "nodes_missed": fleet.away(),  # by the view, before the navigation asks them
+        "now": g.get("now"),
+        "section": f"{_BELONGS_TO.get(name, name)}.index",  # the navigation link to highlight
+        "prefs": chosen(),
+        "own_zone": zones.preferred(),
+    }
+
+
+# Display preferences: stored in cookies, and never used for access control
+
+
+@dataclass(frozen=True, slots=True)
+class Preference:
+    """A display setting, with its allowed values and their labels."""
+
+    label: str
+    values: Mapping[str, str]
+
+    @property
+    def default(self) -> str:
+        """The first value."""
+        return next(iter(self.values))
+
+
+PREFERENCES: Final[Mapping[str, Preference]] = {
+    "theme": Preference("Theme", {"system": "system", "light": "light", "dark": "dark"}),
+    "times": Preference(
+        "Times",
+        {
+            "relative": "relative: 12 s ago",
+            "local": "date and time",
+            "UTC": "date and time, always in UTC",
+        },
+    ),
+    "zone": Preference(
+        "Time zone",
+        {"browser": "this browser's", "UTC": "UTC"}
+        | {name: name.replace("_", " ") for name in sorted(zones.known())},
+    ),
+    "shortcuts": Preference("Single-key shortcuts", {"on": "on", "off": "off"}),
+    "window": Preference(
+        "Show deliveries from",
+        {
+            "1d": "the last 24 hours",
+            "1h": "the last hour",
+            "7d": "the last 7 days",
+            "30d": "the last 30 days",
+            "any": "any time",
+        },
+    ),
+    "rows": Preference("Rows per page", {"50": "50", "25": "25", "100": "100"}),
+}
+"""Each is stored in the cookie ``fencepost_<name>``, which ``app.js`` also writes."""
+
+
+def chosen() -> Mapping[str, str]:
+    """Return this browser's preferences, with defaults for missing or invalid values."""
+    cookies = {name: request.cookies.get(cookie(name), "") for name in PREFERENCES}
+    if is_portal():  # a product asks for the theme of the page around the frame
+        cookies["theme"] = request.args.get("theme", cookies["theme"])
+    return {
+        name: cookies[name] if cookies[name] in one.values else one.default
+        for name, one in PREFERENCES.items()
+    }
+
+
+def rows_per_page() -> int:
+    """Return the preferred page size."""
+    return int(chosen()["rows"])
+
+
+def usual_window() -> timedelta | None:
+    """Return the preferred time window of the delivery list, or None for all time."""
+    text = chosen()["window"]
+    return None if text == "any" else cast("timedelta", moment("window", f"-{text}"))
+
+
+def read_form() -> Mapping[str, str]:
+    """Parse the preferences form. Raises InvalidInputError."""
+    given = {name: request.form.get(name, one.default) for name, one in PREFERENCES.items()}
+    for name, value in given.items():
+        if name == "zone" and value not in PREFERENCES[name].values:
+            raise InvalidInputError(name, "zone is browser, UTC or a name such as Europe/Berlin")
+        if value not in PREFERENCES[name].values:
+            raise InvalidInputError(name, f"{name} is one of {', '.join(PREFERENCES[name].values)}")
+    return given
+
+
+def cookie(name: str) -> str:
+    """Return the name of a preference's cookie."""
+    return cookie_prefix() + name
+
+
+# Static assets: names include a content hash, so browsers can cache them forever
+
+blueprint = Blueprint("assets", __name__)
+
+
+class Assets:
+    """The static folder, and ``added`` files. ``build`` changes whenever any file does."""
+
+    def __init__(self, folder: Path, added: Mapping[str, bytes] | None = None) -> None:
+        self.names: dict[str, str] = {}  # plain name to hashed name
+        self._files: dict[str, bytes] = {}
+        paths = (path for path in sorted(folder.rglob("*")) if path.suffix in _SERVED)
+        found = {str(path.relative_to(folder)): path.read_bytes() for path in paths}
+        for name, content in {**found, **(added or {})}.items():
+            stem, _, suffix = name.rpartition(".")
+            self.names[name] = f"{stem}.{hashlib.sha256(content).hexdigest()[:12]}.{suffix}"
+            self._files[self.names[name]] = content
+        self.build = hashlib.sha256(" ".join(self._files).encode()).hexdigest()[:12]
+
+    def url(self, name: str) -> str:
+        """Return a file's URL, which all logins share. Raises KeyError if there is no such file."""
+        url = url_for("assets.file", name=self.names[name])
+        return site_root() + url.removeprefix(request.script_root)
+
+    def find(self, hashed: str) -> bytes | None:
+        """Return the file with a hashed name. Only files indexed at startup are served."""
+        return self._files.get(hashed)
+
+
+def serve_assets(app: Flask, added: Mapping[str, bytes]) -> Assets:
+    """Register the static routes and the ``asset`` template function."""
+    assets = Assets(resource("static"), added)
+    app.extensions["fencepost_assets"] = assets
+    app.register_blueprint(blueprint)
+    app.jinja_env.globals["asset"] = assets.url
+    return assets
+
+
+@blueprint.get("/static/<path:name>")
+@public
+@in_portal
+def file(name: str) -> Response:
+    """Serve a static file as immutable."""
+    content = _assets().find(name)
+    if content is None:
+        abort(404)
+    media = IMAGE_TYPES.get(Path(name).suffix)  # not every Python knows WebP
+    response = send_file(
+        BytesIO(content), media, download_name=Path(name).name, etag=name, max_age=YEAR_SECONDS
+    )
+    response.headers["Cache-Control"] = f"public, max-age={YEAR_SECONDS}, immutable"
+    return response
+
+
+@blueprint.get("/favicon.ico")
+@public
+def favicon() -> BaseResponse:
+    """Redirect browsers that request the default icon path."""
+    return redirect(_assets().url("favicon.svg"))
+
+
+@blueprint.get("/robots.txt")
+@public
+def robots() -> Response:
+    """Keep crawlers out of all but public documentation."""
+    allow = f"Allow: {request.script_root}/portal/docs\n" if runtime().settings.public_docs else ""
+    return Response(f"User-agent: *\n{allow}Disallow: /\n", mimetype="text/plain")
+
+
+def _assets() -> Assets:
+    return cast("Assets", current_app.extensions["fencepost_assets"])

@@ -1,0 +1,336 @@
+"""Delivery lists: pagination, match counts and CSV export."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from itertools import chain
+from typing import Any, Final, cast
+from uuid import UUID
+
+from flask import Response, g, request, stream_with_context, url_for
+from psycopg import Connection
+
+from fencepost import operations as ops
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import TooSlowError, connection, transaction
+from fencepost.dashboard.db.models import db
+from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.filters import (
+    Chip,
+    chips,
+    dead_letters,
+    pinned_url,
+    read_filter,
+    to_params,
+)
+from fencepost.dashboard.ui.layout import PREFERENCES, rows_per_page
+from fencepost.dashboard.ui.names import has_tenants, names_of
+from fencepost.deliveries.filters import DeliveryFilter, Page, Position
+from fencepost.deliveries.states import State
+from fencepost.errors import InvalidInputError
+from fencepost.models import COUNT_CAP, Delivery
+from fencepost.publish import time_of
+from fencepost.stats.figures import Window
+from fencepost.store import deliveries
+from fencepost.store.deliveries import count_in_reach, merge_matches
+from fencepost.store.figures import read_figures
+from fencepost.store.lists import pin
+from fencepost.text import format_moment, keep_lines
+
+LIMITS: Final = sorted(map(int, PREFERENCES["rows"].values))
+MOST_NEW: Final = 100
+END: Final = "end"  # ``before=end`` requests the last page; real cursors are longer
+_DIGITS: Final = 3  # significant digits of an estimate
+
+MOST_ROWS: Final = 100_000  # per CSV file; spreadsheets struggle with more
+BATCH: Final = 1_000  # rows per export query, about 10 ms
+_COUNT_TIMEOUT: Final = "500 ms"  # after this, the file name omits the total
+_EVERYTHING: Final = 2**62
+_FORMULA: Final = tuple("=+-@\t\r\n＝＋－＠")  # noqa: RUF001  # Excel accepts full-width too
+_BYTE_ORDER_MARK: Final = "\ufeff"  # without it, Excel assumes the locale's encoding
+_HEAD: Final = (
+    "delivery_id", "event_id", "event_type", "subscription_id", "subscription", "state", "attempts",
+    "last_status", "last_error", "dead_reason", "received_at", "entered_dlq_at", "tenant",
+)  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """One page of a delivery list, newest first."""
+
+    scope: DeliveryFilter  # includes conditions that the page imposes
+    params: Mapping[str, list[str]]  # only the user's filter, for forms and links
+    chips: Sequence[Chip]
+    rows: Sequence[Delivery]
+    matched: ListCount
+    looked_to: datetime | None  # where the scan stopped, if it ended before filling the page
+    url: str
+    clear_url: str
+    newest_url: str | None
+    prev_url: str | None
+    next_url: str | None
+    oldest_url: str | None
+    pinned_url: str  # absolute and with fixed times, for sharing
+    mark: str  # the filter's fingerprint
+    top: str | None  # cursor of the first row
+    names: Mapping[UUID, str]  # subscription names
+
+    @property
+    def selectable(self) -> Mapping[str, list[str]]:
+        """The filter with explicit states, because bulk actions default to the DLQ."""
+        return replace(self.scope, state=self.scope.state or tuple(State)).to_params()
+
+    @property
+    def is_top(self) -> bool:
+        """Whether this was the first page when it was loaded."""
+        return self.prev_url is None and (bool(self.rows) or self.newest_url is None)
+
+    @property
+    def news(self) -> News:
+        """The initial, zero count of new rows."""
+        return News(0, self.top)
+
+
+def read_listing(
+    conn: Connection[Any],
+    endpoint: str,
+    *,
+    is_dlq: bool = False,
+    usual: timedelta | None = None,
+    kept: Mapping[str, Any] | None = None,
+) -> Listing:
+    """Load the page that the query string asks for. Raises InvalidInputError.
+
+    ``usual`` is the time window if there is no filter at all; ``from=`` means all time. ``kept``
+    holds parameters other than filters that every link preserves.
+    """
+    wanted = read_filter()
+    if usual is not None and wanted == DeliveryFilter() and "from" not in request.args:
+        wanted = replace(wanted, since=usual)
+    scope = dead_letters(wanted) if is_dlq else wanted
+    chosen = replace(wanted, state=(), discarded=None) if is_dlq else wanted
+    limit = _limit()
+    cursors = runtime().cursors()
+    mark = scope.fingerprint()
+    after, before = request.args.get("after"), request.args.get("before")
+    if after and before:
+        raise InvalidInputError("before", "give either after or before")
+    is_from_end = before == END
+    params, kept = to_params(chosen), kept or {}
+    to_share = pinned_url(conn, endpoint, chosen, kept)
+    page = ops.deliveries.list_page(
+        ctx,
+        scope,
+        limit=limit,
+        after=cursors.read(after or None, scope=mark, field="after"),
+        before=None if is_from_end else cursors.read(before or None, scope=mark, field="before"),
+        is_from_end=is_from_end,
+    )
+    is_usual = usual is not None and chosen == DeliveryFilter(since=usual)
+    named = {} if is_usual else params or ({"from": [""]} if usual else {})
+    query: dict[str, Any] = {**named, **kept}
+    if limit != rows_per_page():
+        query["limit"] = limit
+
+    def address(**cursor: str | None) -> str:
+        return url_for(endpoint, **{**query, **cursor})
+
+    names = names_of({*scope.sub, *(row.subscription_id for row in page.rows)})
+    stop = page.next if len(page.rows) < limit else None
+    is_counted = stop and not (after or before)  # a count would scan the same rows again
+    return Listing(
+        scope=scope,
+        params=params,
+        chips=[] if is_usual else chips(endpoint, params, names, kept),
+        rows=page.rows,
+        matched=ListCount(len(page.rows), False) if is_counted else count_list(scope),
+        looked_to=(stop.at or time_of(cast("UUID", stop.id))) if stop else None,
+        url=address(after=after or None, before=before or None),
+        clear_url=url_for(endpoint, **kept),
+        newest_url=address() if after or before else None,
+        prev_url=address(before=cursors.write(page.prev, scope=mark)) if page.prev else None,
+        next_url=address(after=cursors.write(page.next, scope=mark)) if page.next else None,
+        oldest_url=address(before=END) if page.next else None,
+        pinned_url=to_share,
+        mark=mark,
+        top=cursors.write(scope.position_of(page.rows[0]) if page.rows else None, scope=mark),
+        names=names,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class News:
+    """The number of rows added to a list since it was loaded."""
+
+    count: int  # capped at MOST_NEW
+    top: str | None  # cursor of the first row at load time
+
+    @property
+    def in_words(self) -> str:
+        """The label of the button that shows the new rows."""
+        return f"{self.count}{'+' if self.count >= MOST_NEW else ''} new, show"
+
+
+def count_news(scope: DeliveryFilter) -> News:
+    """Count the rows newer than the ``top`` cursor, which must belong to this list."""
+    top = request.args.get("top") or None
+    before = runtime().cursors().read(top, scope=scope.fingerprint(), field="top")
+    page = ops.deliveries.list_page(ctx, scope, limit=MOST_NEW, before=before)
+    return News(len(page.rows), top)
+
+
+def _limit() -> int:
+    text = request.args.get("limit") or str(rows_per_page())
+    if text not in PREFERENCES["rows"].values:
+        raise InvalidInputError("limit", f"limit is one of {', '.join(map(str, LIMITS))}")
+    return int(text)
+
+
+# Match counts
+
+
+@dataclass(frozen=True, slots=True)
+class ListCount:
+    """The number of rows that match a filter."""
+
+    count: int  # COUNT_CAP + 1 means "more than COUNT_CAP"
+    is_whole: bool  # False if the scan stopped early
+    about: int | None = None  # an estimate from the statistics, for counts above the cap
+
+    @property
+    def in_words(self) -> str:
+        """The count as a sentence."""
+        if self.about is not None:
+            return f"About {self.about:,} match."
+        if self.count > COUNT_CAP:
+            return f"More than {COUNT_CAP:,} match."
+        if not (self.count or self.is_whole):
+            return "None found yet."
+        text = f"{self.count:,} {'matches' if self.count == 1 else 'match'}."
+        return text if self.is_whole else f"At least {text}"
+
+    @property
+    def in_short(self) -> str:
+        """The count for a button, with a plus sign if there may be more."""
+        written = presentation.capped(self.count, COUNT_CAP)
+        return written if self.is_whole else f"{written}+"
+
+
+def count_list(scope: DeliveryFilter) -> ListCount:
+    """Count the deliveries of all nodes that match a filter."""
+    counts = fleet.each(
+        lambda: count_in_reach(connection(), scope, COUNT_CAP), ops.deliveries.nodes_for(ctx, scope)
+    )
+    matches = merge_matches(counts, COUNT_CAP)
+    if fleet.away():
+        return ListCount(matches.count, matches.count > COUNT_CAP)
+    about = _received(scope) if matches.count > COUNT_CAP else None
+    return ListCount(matches.count, matches.is_whole, about)
+
+
+def _received(scope: DeliveryFilter) -> int | None:
+    """Estimate the count from the statistics, if they can express the filter."""
+    if scope.since is None:
+        return None  # the statistics also count deleted deliveries
+    supported = DeliveryFilter(
+        sub=scope.sub, tenant=scope.tenant[:1], since=scope.since, until=scope.until
+    )
+    if scope != supported:
+        return None
+    pinned = scope.pinned(g.now)
+    window = Window(pinned.since, pinned.until or g.now)  # type: ignore[arg-type]  # pinned
+    tenant = next(iter(scope.tenant), g.actor.tenant)
+    subs: Sequence[UUID | None] = scope.sub or (None,)
+
+    def read() -> int:
+        conn = connection()
+        return sum(read_figures(conn, window, sub, of=(), tenant=tenant).received for sub in subs)
+
+    count = sum(fleet.each(read, ops.deliveries.nodes_for(ctx, scope)))
+    return round(count, _DIGITS - len(str(count))) if count > COUNT_CAP else None
+
+
+# CSV export
+
+
+def as_csv(scope: DeliveryFilter, *, name: str) -> Response:
+    """Stream the matching deliveries as CSV. The file name says what it lacks."""
+    scope = pin(connection(), scope)
+    total = _count(scope)
+    if total is None or total > MOST_ROWS:
+        name += f"-first-{MOST_ROWS}" + ("" if total is None else f"-of-{total}")
+    first = _read(scope, None)  # before streaming, so a failure still gets an error page
+    if away := fleet.away():
+        name += "-incomplete" if g.actor.tenant else f"-without-node-{'-and-'.join(away)}"
+    return csv_file(stream_with_context(_lines(scope, first)), name=name)
+
+
+def csv_file(parts: Iterable[str], *, name: str) -> Response:
+    """Return chunks from ``csv_lines`` as a download called ``<name>.csv``."""
+    response = Response(chain([_BYTE_ORDER_MARK], parts), content_type="text/csv; charset=utf-8")
+    response.headers["Content-Disposition"] = f'attachment; filename="{name}.csv"'
+    response.headers["Cache-Control"] = "no-store"
+    return response
+
+
+def csv_lines(rows: Iterable[Iterable[object]]) -> str:
+    """Format rows as RFC 4180 CSV, with CRLF line endings."""
+    text = io.StringIO()
+    csv.writer(text).writerows(map(cell, row) for row in rows)
+    return text.getvalue()
+
+
+def cell(value: object) -> str:
+    """Escape a cell against spreadsheet formulas and terminal control sequences."""
+    text = "" if value is None else keep_lines(str(value))
+    return f"'{text}" if isinstance(value, str) and text.startswith(_FORMULA) else text
+
+
+def _count(scope: DeliveryFilter) -> int | None:
+    """Return the exact count, or None if counting takes too long."""
+
+    def count() -> int:
+        with transaction(timeout=_COUNT_TIMEOUT, conn=runtime().replica.connection()) as conn:
+            return deliveries.count_capped(conn, scope, _EVERYTHING)
+
+    try:
+        return sum(fleet.each(count, ops.deliveries.nodes_for(ctx, scope)))
+    except TooSlowError:
+        return None
+
+
+def _read(scope: DeliveryFilter, after: Position | None) -> Page[Delivery]:
+    return ops.deliveries.list_page(
+        ctx, scope, limit=BATCH, after=after, replica=runtime().replica.connection
+    )
+
+
+def _lines(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
+    columns = slice(None if has_tenants() else -1)
+    db.session.remove()
+    yield csv_lines([_HEAD[columns]])
+    left, away = MOST_ROWS, fleet.away()
+    while True:
+        names = names_of({row.subscription_id for row in page.rows})
+        db.session.remove()  # release the connection while the client downloads
+        yield csv_lines(
+            [
+                row.id, row.event_id, row.event_type, row.subscription_id,
+                names.get(row.subscription_id, ""), row.current_state, row.attempt_count,
+                row.last_status, row.last_error, row.dead_reason, format_moment(row.created_at),
+                "" if row.dead_at is None else format_moment(row.dead_at), row.tenant,
+            ][columns]
+            for row in page.rows[:left]
+        )  # fmt: skip
+        left -= len(page.rows)
+        if page.next is None or left <= 0:
+            return
+        page = _read(scope, page.next)
+        if fleet.away() != away:  # fail the download, because its name promises more
+            raise ctx.node_away(*fleet.away())

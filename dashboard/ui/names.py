@@ -1,0 +1,126 @@
+"""Parses ids and choices in URLs, and looks up display names for ids."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, Final
+from uuid import UUID
+
+from flask import g, request
+from sqlalchemy import Select, select
+
+from fencepost import operations as ops
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.models import Event, Subscription, Tenant, db
+from fencepost.deliveries.filters import parse_id
+from fencepost.errors import InvalidInputError, NotFoundError
+from fencepost.store.fleet import Node
+
+MOST_CHOICES: Final = 500  # in a filter; other subscriptions link to it from their own page
+_MAX_PACKED_IDS: Final = 100
+_WIDTH: Final = 22  # 16 bytes in base64 without padding
+
+
+def names_of(ids: Collection[UUID]) -> Mapping[UUID, str]:
+    """Return subscription names by id, omitting unknown ids."""
+    if not ids:
+        return {}
+    query = select(Subscription.id, Subscription.name).where(Subscription.id.in_(ids))
+    return {row.id: row.name for row in db.session.execute(query)}
+
+
+def keys_of(events: Collection[UUID], among: Sequence[Node] | None = None) -> Mapping[UUID, str]:
+    """Return idempotency keys by event id, omitting events without one."""
+    if not events:
+        return {}
+    query = select(Event.id, Event.idempotency_key).where(
+        Event.id.in_(events), Event.idempotency_key.is_not(None)
+    )
+    found = fleet.each(lambda: db.session.execute(query).all(), among)
+    return {row.id: row.idempotency_key for rows in found for row in rows}
+
+
+def has_tenants() -> bool:
+    """Return whether there is any tenant. Until then, lists do not mention them."""
+    return db.session.scalar(select(Tenant.id).limit(1)) is not None
+
+
+def subscriptions_of(tenant: str | None) -> Select[Any]:
+    """Select the ids of a tenant's subscriptions, or of all, except removed ones."""
+    query = select(Subscription.id).where(Subscription.removed_at.is_(None))
+    return query if tenant is None else query.where(Subscription.tenant == tenant)
+
+
+def choices(tenant: str | None = None) -> Sequence[tuple[UUID, str]]:
+    """Return the subscriptions to offer in a filter, sorted by name."""
+    tenant = tenant or g.actor.tenant
+    query = (
+        subscriptions_of(tenant)
+        .add_columns(Subscription.name, Subscription.tenant)
+        .order_by(Subscription.name, Subscription.id)
+        .limit(MOST_CHOICES)
+    )
+    return [
+        (row.id, row.name if row.tenant == tenant else f"{row.name} ({row.tenant})")
+        for row in db.session.execute(query)
+    ]
+
+
+def read_id(text: str, thing: str) -> UUID:
+    """Parse an id from a URL path. A malformed id raises NotFoundError."""
+    id_ = parse_id(text)
+    if id_ is None:
+        raise NotFoundError(f"There is no {thing} {text[:80]}.")
+    return id_
+
+
+def read_attempt_number(text: str) -> int:
+    """Parse an attempt number from a URL path. A malformed one raises NotFoundError."""
+    if not (text.isascii() and text.isdecimal() and len(text) < 10):  # noqa: PLR2004
+        raise NotFoundError(f"There is no attempt {text[:80]}.")
+    return int(text)
+
+
+def one_of(name: str, values: Sequence[str]) -> str:
+    """Return a query parameter that must be one of ``values``. The first is the default."""
+    given = request.args.get(name) or values[0]
+    if given not in values:
+        raise InvalidInputError(name, f"{name} is one of {', '.join(filter(None, values))}")
+    return given
+
+
+def pack_ids(ids: Iterable[UUID]) -> str:
+    """Encode ids compactly, so that a hundred fit in a request line."""
+    return "".join(base64.urlsafe_b64encode(each.bytes).decode()[:_WIDTH] for each in ids)
+
+
+def unpack_ids(text: str) -> list[UUID]:
+    """Decode the output of ``pack_ids``. Raises InvalidInputError."""
+    parts = [text[at : at + _WIDTH] for at in range(0, len(text), _WIDTH)]
+    try:
+        if len(parts) > _MAX_PACKED_IDS:
+            parts = [""]  # rejected below
+        return [
+            UUID(bytes=base64.b64decode(part + "==", altchars=b"-_", validate=True))
+            for part in parts
+        ]
+    except (ValueError, binascii.Error) as error:
+        raise InvalidInputError("ids", "invalid list of ids") from error
+
+
+def locate_delivery(text: str) -> UUID:
+    """Parse a delivery's id, and make its node the request's own. Raises NodeAwayError."""
+    return ops.deliveries.locate(ctx, read_id(text, "delivery"))
+
+
+def locate_event(text: str) -> UUID:
+    """Parse an event's id, and make its node the request's own. Raises NodeAwayError."""
+    return ops.deliveries.locate_event(ctx, read_id(text, "event"))
+
+
+def shown_node() -> str | None:
+    """Return the name of the request's node, unless there is no fleet or the actor is bound."""
+    return ctx.node.name if ctx.node and ctx.sees_nodes else None

@@ -1,0 +1,139 @@
+"""The time period of a statistics page, and the step size of its charts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, Final, cast
+from uuid import UUID
+
+from flask import g, request
+
+from fencepost.dashboard.ui.names import one_of
+from fencepost.dashboard.ui.presentation import minute
+from fencepost.dashboard.ui.window import QUICK, check_order
+from fencepost.deliveries import filters as read
+from fencepost.events import EVERY_TENANT, check_tenant
+from fencepost.stats.figures import MEASURES, TOTAL, Window, floor
+from fencepost.store.rollups import MINUTES_KEPT
+
+DEFAULT: Final = timedelta(hours=1)
+COMPARISONS: Final = {
+    "": "nothing",
+    "previous": "previous period",
+    "day": "yesterday",
+    "week": "last week",
+}
+_HOUR: Final = timedelta(hours=1)
+_MOST_STEPS: Final = 60
+_STEPS: Final = (
+    *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
+    *(timedelta(hours=hours) for hours in (1, 2, 3, 6)),
+    *(timedelta(days=days) for days in (1, 2, 7, 28)),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Period:
+    """The query parameters of a statistics page."""
+
+    since: datetime | timedelta  # absolute, or relative to now
+    until: datetime | timedelta | None  # None means now
+    window: Window  # the same bounds as timestamps
+    step: timedelta
+    sub: UUID | None  # None means all subscriptions
+    seg: str  # the segment whose percentiles are charted
+    tenant: str | None = None  # as given in the URL
+    vs: str = ""  # one of COMPARISONS
+
+    @property
+    def whose(self) -> str | None:
+        """The tenant whose figures to read. A bound user cannot read the totals of all."""
+        return self.tenant or cast("str | None", g.actor.tenant)
+
+    @property
+    def length(self) -> timedelta:
+        """The length of the period."""
+        return self.window.until - self.window.since
+
+    @property
+    def drawn(self) -> Window:
+        """The chart window, aligned to a step so that bars do not shift between refreshes."""
+        return Window(first_step(self.window, self.step), self.window.until)
+
+    def minutes_of(self, created_at: datetime | None) -> float:
+        """Return the minutes of data: from a whole minute, but not before ``created_at``."""
+        since = self.window.since.replace(second=0, microsecond=0)
+        since = max(since, created_at or since)
+        return max(1.0, (self.window.until - since) / timedelta(minutes=1))
+
+    @property
+    def text(self) -> str:
+        """The start, formatted for a URL."""
+        return read.moment_texts(self.since)[0]
+
+    @property
+    def in_words(self) -> str:
+        """The period's label."""
+        if self.until is None and self.text in QUICK:
+            return QUICK[self.text]
+        return f"{minute(self.window.since)} to {minute(self.window.until)}"
+
+    def params(self, **other: str | None) -> dict[str, Any]:
+        """Return the canonical query parameters, overridden by ``other``, without defaults."""
+        given: dict[str, str | None] = {
+            "tenant": self.tenant,
+            "sub": None if self.sub is None else str(self.sub),
+            "from": self.text,
+            "to": next(iter(read.moment_texts(self.until)), None),
+            "seg": self.seg,
+            "vs": self.vs,
+            **other,
+        }
+        defaults = {"from": read.moment_texts(DEFAULT)[0], "seg": TOTAL}
+        return {
+            name: value for name, value in given.items() if value and value != defaults.get(name)
+        }
+
+    def list_params(self) -> dict[str, str]:
+        """Return the parameters that filter a delivery list to this period."""
+        params = {"from": self.text} | ({"tenant": self.tenant} if self.tenant else {})
+        return params if self.until is None else params | {"to": read.moment_texts(self.until)[0]}
+
+
+def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period:
+    """Parse the query string, with ``sub`` taking precedence. Raises InvalidInputError.
+
+    ``allow_every`` accepts the tenant ``*``, which only subscriptions have.
+    """
+    tenant = request.args.get("tenant") or None
+    if tenant is not None and not (allow_every and tenant == EVERY_TENANT):
+        check_tenant(tenant)
+    since = read.moment("from", request.args.get("from") or None) or DEFAULT
+    until = read.moment("to", request.args.get("to") or None)
+    seg = one_of("seg", (TOTAL, *(kind for kind in MEASURES if kind != TOTAL)))
+    now = cast("datetime", g.now)
+    window = Window(_pin(since, now), now if until is None else _pin(until, now))
+    check_order(window.since, window.until)
+    if sub is None and (given := request.args.get("sub")):
+        (sub,) = read.ids("sub", [given])
+    step = step_of(window)
+    if window.since < floor(now - MINUTES_KEPT, _HOUR):  # older rollups are hourly
+        step = max(step, _HOUR)
+    return Period(since, until, window, step, sub, seg, tenant, one_of("vs", tuple(COMPARISONS)))
+
+
+def _pin(bound: datetime | timedelta, now: datetime) -> datetime:
+    return now - bound if isinstance(bound, timedelta) else bound
+
+
+def first_step(window: Window, step: timedelta) -> datetime:
+    """Return the start of the calendar-aligned step in which a window begins."""
+    return floor(window.since, step)
+
+
+def step_of(window: Window) -> timedelta:
+    """Return a step size that divides a window into at most 60 steps."""
+    length = window.until - window.since
+    fitting = next((step for step in _STEPS if step * _MOST_STEPS >= length), None)
+    return fitting or _STEPS[-1] * -(-length // (_STEPS[-1] * _MOST_STEPS))

@@ -1,0 +1,119 @@
+"""Choosing event types from the catalogue: the data and form of ``_event_types.html``."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from flask import g, request
+
+from fencepost.catalogue import EventType
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection
+from fencepost.errors import InvalidInputError
+from fencepost.store.event_types import list_event_types
+from fencepost.store.patterns import warn_unknown
+
+_MOST_UNFOLDED: Final = 30
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """A group of the catalogue."""
+
+    name: str
+    types: Sequence[EventType]
+    pattern: str | None  # matches these types and no others
+
+    @property
+    def boxes(self) -> set[str | None]:
+        """The values of its checkboxes."""
+        return {self.pattern, *(each.name for each in self.types)}
+
+
+def event_groups() -> list[Group]:
+    """Group the described types, by their first word if they name no group."""
+    types = described_types()
+    sizes = Counter(_family(each) for each in types)
+    members = defaultdict(list)
+    for each in types:
+        members[each.group or (each.name.split(".")[0] if _family(each) else "Other")].append(each)
+    groups = []
+    for name in sorted(members, key=str.casefold):
+        family, *others = {_family(each) for each in members[name]}
+        is_whole = not others and sizes[family] == len(members[name]) > 1
+        groups.append(Group(name, members[name], family if is_whole else None))
+    return groups
+
+
+def described_types() -> list[EventType]:
+    """Load the described types."""
+    return list_event_types(connection())
+
+
+def _family(event_type: EventType) -> str | None:
+    first, dot, _ = event_type.name.partition(".")
+    return f"{first}.*" if dot else None
+
+
+@dataclass(frozen=True, slots=True)
+class Form:
+    """What the picker shows."""
+
+    groups: Sequence[Group]
+    chosen: Collection[str]
+    typed: Sequence[str]  # chosen patterns that have no checkbox
+    warned: str  # unknown patterns that the next save keeps
+    is_short: bool
+
+    def is_open(self, group: Group) -> bool:
+        """Return whether a group starts unfolded."""
+        return self.is_short or not group.boxes.isdisjoint(self.chosen)
+
+
+def picker_form(saved: str) -> Form:
+    """Fill the picker with what was just submitted, or else with the ``saved`` patterns."""
+    groups = event_groups()
+    chosen = (read_patterns() if request.method == "POST" else saved).split()
+    boxes = {box for group in groups for box in ("*", *group.boxes)}
+    return Form(
+        groups,
+        set(chosen),
+        typed=[each for each in chosen if each not in boxes],
+        warned=g.get("warned", request.form.get("warned", "")),
+        is_short=sum(len(group.types) for group in groups) <= _MOST_UNFOLDED,
+    )
+
+
+def read_patterns(saved: str = "") -> str:
+    """Return the submitted patterns, separated by spaces; ``saved`` if only the order differs.
+
+    Raises InvalidInputError if all saved ones were taken away, which would send every event.
+    """
+    picked = request.form.getlist("picked")
+    typed = request.form.get("event_types", "").replace(",", " ").split()
+    if {*picked, *typed} == set(saved.split()):
+        return saved
+    if not picked and not typed and saved != "*":
+        raise InvalidInputError("event_types", "Choose at least one event type, or * for all.")
+    return " ".join((["*"] if "*" in picked else picked) + typed)
+
+
+def find_unknown(patterns: Sequence[str]) -> dict[str, str]:
+    """Return a warning for each pattern that matches no type that any node knows."""
+    unknown = warn_unknown(connection(), patterns)
+    if unknown and g.actor.tenant is None and fleet.nodes():  # tenants know only described types
+        found = fleet.each(lambda: warn_unknown(connection(), unknown))
+        return {each: text for each, text in unknown.items() if all(each in one for one in found)}
+    return unknown
+
+
+def confirm_unknown(patterns: Sequence[str], saved: Collection[str] = ()) -> None:
+    """Raise InvalidInputError the first time that a new, valid pattern matches no known type."""
+    unknown = find_unknown([each for each in patterns if each not in saved])
+    if unknown.keys() - request.form.get("warned", "").split():
+        g.warned = " ".join(unknown)
+        advice = "Nothing was saved. Correct it, or save again to keep it."
+        raise InvalidInputError("event_types", " ".join([*unknown.values(), advice]))

@@ -1,0 +1,390 @@
+"""Display formats for times and numbers, and the label, colour and icon of each state."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+from fencepost.dashboard.runtime import is_portal
+from fencepost.dashboard.ui import zones
+from fencepost.deliveries import plain
+from fencepost.deliveries.explanation import FENCED_OUT, WAIT_REASONS, format_duration, wait_reason
+from fencepost.deliveries.states import HELD, Fact, Phase, State
+from fencepost.deliveries.timeline import Segment, SegmentKind
+from fencepost.events import tested_type
+from fencepost.models import (
+    CERTIFICATE_WARNING,
+    COUNT_CAP,
+    Delivery,
+    Tenant,
+    TrailRow,
+    phase_of,
+)
+from fencepost.stats.health import Health
+
+_MINUTE: Final = 60
+_HOUR: Final = 3600
+_DAY: Final = 86400
+_UTC_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}Z")
+_OUTCOME_ROWS: Final = frozenset({State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED, Fact.RELEASED})
+
+milliseconds: Final = format_duration
+zone: Final = zones.zone
+outcome: Final = plain.outcome
+hint: Final = plain.hint
+describe: Final = plain.describe
+waits: Final = plain.WAITS
+expression_errors: Final = plain.EXPRESSION_ERRORS
+tested: Final = tested_type
+
+
+def duration(seconds: float) -> str:
+    """Format a duration given in seconds, which may be negative."""
+    return ("-" if seconds < 0 else "") + format_duration(abs(seconds) * 1000)
+
+
+def measured(ms: float) -> str:
+    """Format a duration, with a decimal if it is below a millisecond: ``0.4 ms``."""
+    return f"{ms:.1f} ms" if 0 < ms < 1 else format_duration(ms)
+
+
+def rfc3339(moment: datetime) -> str:
+    """Format a timestamp as RFC 3339, in UTC with milliseconds."""
+    return moment.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def minute(moment: datetime) -> str:
+    """Format a timestamp to the minute in the reader's zone, which the page names. UTC has a Z."""
+    local = _local(moment)
+    return f"{local:%Y-%m-%d %H:%M}" + "Z" * (local.tzinfo is UTC)
+
+
+def second(moment: datetime) -> str:
+    """Format a timestamp to the second, with the offset of the reader's zone."""
+    return _local(moment).isoformat(" ", "seconds").replace("+00:00", "Z")
+
+
+def exact(moment: datetime) -> str:
+    """Format a timestamp to the millisecond, with the offset of the reader's zone."""
+    return _local(moment).isoformat(" ", "milliseconds").replace("+00:00", "Z")
+
+
+def in_zone(sentence: str) -> str:
+    """Move the UTC timestamps in an explanation to the reader's zone."""
+
+    def move(found: re.Match[str]) -> str:
+        try:
+            return exact(datetime.fromisoformat(found[0]))
+        except ValueError:  # a reason that somebody typed
+            return found[0]
+
+    return _UTC_TIME.sub(move, sentence)
+
+
+def _local(moment: datetime) -> datetime:
+    try:
+        return moment.astimezone(zone())
+    except OverflowError:  # the last hours of the year 9999
+        return moment.astimezone(UTC)
+
+
+def step(length: timedelta) -> str:
+    """Format a chart's step size: ``minute``, ``30 minutes``, ``2 days``."""
+    for name, unit in (("day", timedelta(days=1)), ("hour", timedelta(hours=1))):
+        if length >= unit:
+            return name if length == unit else f"{length // unit} {name}s"
+    minutes = length // timedelta(minutes=1)
+    return "minute" if minutes == 1 else f"{minutes} minutes"
+
+
+def relative(moment: datetime, now: datetime) -> str:
+    """Format a time relative to now, or with its date if it is a day or more away."""
+    gap = now - moment
+    if abs(gap) >= timedelta(days=1):
+        return minute(moment)
+    seconds = gap.total_seconds()
+    if abs(seconds) < 1:
+        return "now"
+    words = _coarse(abs(seconds), minutes="min")
+    if abs(seconds) >= _HOUR and (minutes := abs(seconds) % _HOUR // _MINUTE):
+        words += f" {minutes:.0f} min"
+    return f"{words} ago" if seconds > 0 else f"in {words}"
+
+
+def when(moment: datetime, now: datetime) -> str:
+    """Format a time as the reader prefers: relative, or to the second."""
+    return relative(moment, now) if zones.is_relative() else second(moment)
+
+
+def count(number: int) -> str:
+    """Format a number with thousands separators."""
+    return f"{number:,}"
+
+
+def about(seconds: float) -> str:
+    """Format an estimated duration: ``about 40 s``."""
+    return f"about {_coarse(max(1.0, seconds))}"
+
+
+def _coarse(seconds: float, *, minutes: str = "m") -> str:
+    if seconds < _MINUTE:
+        return f"{seconds // 1:.0f} s"
+    if seconds < _HOUR:
+        return f"{seconds // _MINUTE:.0f} {minutes}"
+    return f"{seconds // _HOUR:.0f} h"
+
+
+def capped(number: int, cap: int = COUNT_CAP) -> str:
+    """Format a count that stops at ``cap``: ``10,000+``."""
+    return f"{cap:,}+" if number > cap else f"{number:,}"
+
+
+def offset(ms: int) -> str:
+    """Format an axis label: ``0``, ``250 ms``, ``31.4 s``, ``2 m 30 s``."""
+    seconds = ms / 1000
+    if not ms:
+        return "0"
+    if seconds < 1:
+        return f"{ms} ms"
+    if seconds < _MINUTE:
+        return f"{seconds:.3g} s"
+    for unit, part, name, small in (
+        (_DAY, _HOUR, "d", "h"), (_HOUR, _MINUTE, "h", "m"), (_MINUTE, 1, "m", "s")
+    ):  # fmt: skip
+        if seconds >= unit:
+            whole, rest = divmod(int(seconds), unit)
+            return f"{whole} {name}" + (f" {rest // part} {small}" if rest // part else "")
+    return ""
+
+
+def coarse(length: timedelta) -> str:
+    """Format a configured interval: ``15 s``, ``7 m 30 s``, ``2 h``."""
+    return offset(length // timedelta(milliseconds=1))
+
+
+def percent(share: float) -> str:
+    """Format a fraction as ``98.4 %``, never rounding to 0 or 100."""
+    shown = round(100 * share, 1)
+    if shown == 100 and share < 1:  # noqa: PLR2004
+        shown = 99.9
+    if not shown and share:
+        shown = 0.1
+    return f"{shown:.1f} %"
+
+
+def rate(number: float) -> str:
+    """Format a rate, with decimals only below ten."""
+    return f"{number:,.0f}" if not number or number >= 10 else f"{number:.2g}"  # noqa: PLR2004
+
+
+def limits(tenant: Tenant) -> str:
+    """Format a tenant's limits: ``5 per second, 20 in flight``."""
+    given = {"per second": tenant.rate_limit_per_second, "in flight": tenant.max_in_flight}
+    return ", ".join(f"{value:,.9g} {unit}" for unit, value in given.items() if value) or "none"
+
+
+def points(change: float) -> str:
+    """Format a change in percentage points, with its sign: ``+0.3 pp``."""
+    shown = round(change, 1)
+    sign = "+" if shown > 0 else "\N{MINUS SIGN}" if shown < 0 else "±"
+    return f"{sign}{abs(shown):.1f} pp"
+
+
+# Labels, colours and icons
+
+
+@dataclass(frozen=True, slots=True)
+class Look:
+    """How a state is displayed. Colour is never the only cue."""
+
+    label: str
+    tone: str  # a colour in app.css
+    glyph: str  # an icon in layout.html
+
+
+STATES: Final[Mapping[str, Look]] = {
+    State.RECEIVED: Look("received", "ingest", "inbox"),
+    State.ENCRYPTED: Look("encrypted", "wait", "lock"),
+    State.LEASED: Look("leased", "prep", "hand"),
+    State.ATTEMPTED: Look("attempted", "inflight", "arrow"),
+    State.RETRIED: Look("retried", "backoff", "loop"),
+    State.DELIVERED: Look("delivered", "ok", "check"),
+    State.DLQ: Look("in DLQ", "dlq", "square"),
+    Fact.FAILED: Look("failed", "fail", "cross"),
+    Fact.LEASE_EXPIRED: Look("lease expired", "fenced", "clock"),
+    Fact.RELEASED: Look("released", "ingest", "back"),
+    Fact.REPLAYED: Look("replayed", "prep", "replay"),
+    Fact.DISCARDED: Look("discarded", "dlq", "bin"),
+    FENCED_OUT: Look("fenced out", "fenced", "noentry"),
+}
+"""The rows of a trail."""
+
+FILTERED: Final = Look("filtered out", "ingest", "square")
+
+TRIALS: Final[Mapping[str, Look]] = {
+    "sent": Look("would be sent", "ok", "check"),
+    "filtered": Look("left out", "ingest", "square"),
+    "filter_failed": Look("filter fails", "fail", "cross"),
+    "transform_failed": Look("transformation fails", "fail", "cross"),
+    "not_tried": Look("not tried", "wait", "clock"),
+}
+"""The outcomes of trying expressions on a past event."""
+
+TRANSFORMS: Final = {"slack": "Slack", "teams": "Microsoft Teams", "discord": "Discord"}
+
+STATUSES: Final[Mapping[State, Look]] = {
+    **{state: STATES[state] for state in State},
+    State.ENCRYPTED: Look("pending", "wait", "lock"),
+    State.RETRIED: Look("retry scheduled", "backoff", "loop"),
+}
+"""The current state of a delivery."""
+
+SEGMENTS: Final[Mapping[SegmentKind, Look]] = {
+    SegmentKind.INGEST: Look("receiving", "ingest", "inbox"),
+    SegmentKind.WAITING: Look("waiting", "wait", "lock"),
+    SegmentKind.SLEEPING: Look("retry scheduled", "backoff", "loop"),
+    SegmentKind.HELD: Look("held, subscription paused", "wait", "pause"),
+    SegmentKind.PREPARING: Look("leased, preparing", "prep", "hand"),
+    SegmentKind.IN_FLIGHT: Look("request in flight", "inflight", "arrow"),
+    SegmentKind.FENCED: Look("running without its lease", "fenced", "noentry"),
+    SegmentKind.PARKED: Look("closed or in DLQ", "dlq", "square"),
+}
+
+_PLAIN_STATUSES: Final[Mapping[str, Look]] = {
+    **dict.fromkeys(State, Look("Pending", "wait", "clock")),
+    **dict.fromkeys(HELD, Look("Sending", "inflight", "arrow")),
+    State.DELIVERED: Look("Delivered", "ok", "check"),
+    State.DLQ: Look("Failed", "fail", "cross"),
+    Fact.FAILED: Look("Retrying", "wait", "loop"),
+    Fact.DISCARDED: Look("Cancelled", "ingest", "square"),
+}
+_PLAIN_SEGMENTS: Final = {
+    SegmentKind.INGEST: "event created",
+    SegmentKind.WAITING: "in our queue",
+    SegmentKind.SLEEPING: "retry scheduled",
+    SegmentKind.HELD: "paused",
+    SegmentKind.PREPARING: "preparing the request",
+    SegmentKind.IN_FLIGHT: "waiting for your server",
+    SegmentKind.PARKED: "no further attempts",
+}
+_PLAIN_WAITS: Final[Mapping[str | None, str]] = {
+    "slot": "waiting for other requests to finish",
+    "rate": "waiting for the rate limit",
+    "order": "waiting for an earlier delivery",
+}
+
+REPLAYS: Final[Mapping[str, Look]] = {
+    "DRAFT": Look("draft", "ingest", "pen"),
+    "RUNNING": Look("running", "inflight", "arrow"),
+    "PAUSED": Look("paused", "wait", "pause"),
+    "CANCELLED": Look("cancelled", "dlq", "square"),
+    "UNKNOWN": Look("unknown", "wait", "clock"),
+    "DONE": Look("done", "ok", "check"),
+    "FAILED": Look("failed", "fail", "cross"),
+}
+
+SUBSCRIPTIONS: Final[Mapping[str, Look]] = {
+    "active": Look("active", "ok", "check"),
+    "paused": Look("paused", "wait", "pause"),
+    "removed": Look("removed", "ingest", "square"),
+}
+
+TENANTS: Final[Mapping[str, Look]] = {**SUBSCRIPTIONS, "removing": Look("removing", "wait", "bin")}
+
+HEALTHS: Final[Mapping[str, Look]] = {
+    Health.HEALTHY: Look("healthy", "ok", "check"),
+    Health.DEGRADED: Look("degraded", "backoff", "clock"),
+    Health.RECOVERING: Look("recovering", "inflight", "loop"),
+    Health.FAILING: Look("failing", "fail", "cross"),
+    Health.PAUSED: SUBSCRIPTIONS["paused"],
+    "unknown": Look("unknown", "ingest", "square"),
+}
+
+WORKERS: Final[Mapping[str, Look]] = {
+    "alive": Look("alive", "ok", "check"),
+    "late": Look("late", "wait", "clock"),
+    "silent": Look("silent", "fail", "cross"),
+    "stopped": Look("stopped", "ingest", "square"),
+}
+
+OUTCOMES: Final[Mapping[str, Look]] = {
+    "done": Look("done", "ok", "check"),
+    "denied": Look("denied", "fail", "noentry"),
+    "refused": Look("refused", "wait", "cross"),
+}
+"""The entries of the audit log."""
+
+
+def status(delivery: Delivery) -> Look:
+    """Return the badge for a delivery's current state."""
+    state = delivery.current_state
+    if delivery.dead_reason == "filtered":
+        return replace(FILTERED, label="Filtered out") if is_portal() else FILTERED
+    if not is_portal():
+        return STATES[Fact.DISCARDED] if delivery.discarded_at else STATUSES[state]
+    if state is State.RETRIED and delivery.last_error:
+        return _PLAIN_STATUSES[Fact.FAILED]
+    return _PLAIN_STATUSES[Fact.DISCARDED if delivery.discarded_at else state]
+
+
+def result(delivery: Delivery) -> str:
+    """Describe a delivery's last outcome to a customer, or return "" if it has none."""
+    if delivery.dead_reason == "filtered":
+        return plain.FILTERED
+    return outcome(delivery.last_status, delivery.last_error)
+
+
+def certificate(expires_at: datetime | None, now: datetime) -> Look | None:
+    """Return a warning if a client certificate has expired or soon will."""
+    if expires_at is None or expires_at - now > CERTIFICATE_WARNING:
+        return None
+    if expires_at <= now:
+        return Look("certificate expired", "fail", "cross")
+    return Look("certificate expires soon", "wait", "clock")
+
+
+def phase(delivery: Delivery, now: datetime) -> str:
+    """Return what a delivery is doing, or an empty string if its status makes that clear."""
+    if is_portal():
+        return ""
+    notes: dict[tuple[State, Phase | None], str] = {
+        (State.ENCRYPTED, Phase.SLEEPING): "not due yet",
+        (State.RETRIED, Phase.WAITING): "due",
+        (State.LEASED, Phase.INFLIGHT): "preparing",
+        (State.ATTEMPTED, Phase.INFLIGHT): "in flight",
+    }
+    return notes.get((delivery.current_state, phase_of(delivery, now)), "")
+
+
+def segment_look(kind: SegmentKind) -> Look:
+    """Return how a kind of segment is shown to this reader."""
+    return replace(SEGMENTS[kind], label=_PLAIN_SEGMENTS[kind]) if is_portal() else SEGMENTS[kind]
+
+
+def row_look(row: TrailRow) -> Look:
+    """Return how a trail row is shown. To a customer, an expired lease is one more failure."""
+    is_end = row.state == State.DLQ and (row.detail or {}).get("reason") == "filtered"
+    if is_end or plain.condition_of(row):
+        return FILTERED
+    return STATES[Fact.FAILED if is_portal() and row.state == Fact.LEASE_EXPIRED else row.state]
+
+
+def segment_label(segment: Segment) -> str:
+    """Return a segment's label, including the reason for a wait."""
+    if is_portal():
+        return _PLAIN_WAITS.get(segment.waited_for, _PLAIN_SEGMENTS[segment.kind])
+    if segment.is_tenant_wait:
+        return f"waiting for {wait_reason(segment.waited_for or 'paused', of_tenant=True)}"
+    if segment.kind is SegmentKind.WAITING and (
+        reason := WAIT_REASONS.get(segment.waited_for or "")
+    ):
+        return f"waiting for {reason}"
+    return SEGMENTS[segment.kind].label
+
+
+def outcome_icon(ending: TrailRow | None) -> Look | None:
+    """Return the icon for the end of a bar, if the row that ended it is an outcome."""
+    return row_look(ending) if ending and ending.state in _OUTCOME_ROWS else None

@@ -1,0 +1,128 @@
+"""What a user may see of endpoint URLs and responses, and the ids of the keys."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from uuid import UUID
+
+from flask import g
+
+from fencepost import operations as ops
+from fencepost.dashboard.auth import Role
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.dashboard.ui.exchange import encoding_of, quote
+from fencepost.deliveries import plain
+from fencepost.deliveries.states import Fact
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import KeyUnavailableError, NotFoundError, UndecryptableError
+from fencepost.models import ErrorClass
+from fencepost.shapes import Key
+from fencepost.store.backlog import read_last_failures
+from fencepost.store.subscriptions import open_urls
+from fencepost.store.timelines import (
+    Response,
+    open_response,
+    read_address,
+    read_attempt,
+)
+from fencepost.subscriptions.egress import refusal
+
+
+def whole_urls(ids: Collection[UUID]) -> dict[UUID, str]:
+    """Return the unmasked endpoint URLs if the user is an admin, otherwise nothing."""
+    if not g.actor.role.may(Role.ADMIN):
+        return {}
+    return open_urls(connection(), runtime().endpoint_keyring, ids)
+
+
+def whole_url(subscription_id: UUID) -> str | None:
+    """Return one unmasked URL, or None if it must stay masked."""
+    return whole_urls([subscription_id]).get(subscription_id)
+
+
+def keyrings() -> Mapping[str, Keyring]:
+    """Return both keyrings by setting name."""
+    state = runtime()
+    return {"FENCEPOST_KEYS": state.keyring, "FENCEPOST_ENDPOINT_KEYS": state.endpoint_keyring}
+
+
+def list_keys() -> list[Key]:
+    """List the loaded key ids of each setting, the active one first, without calling AWS KMS."""
+    return [
+        {"setting": setting, "id": key_id, "role": "opens" if place else "seals"}
+        for setting, ring in keyrings().items()
+        for place, key_id in enumerate(ring.key_ids)
+    ]
+
+
+def list_troubles() -> dict[str, str]:
+    """Return the current AWS KMS error of each setting that has one."""
+    return {setting: ring.trouble for setting, ring in keyrings().items() if ring.trouble}
+
+
+@dataclass(frozen=True, slots=True)
+class LastFailure:
+    """The most recent failure of a subscription."""
+
+    delivery_id: UUID
+    attempt: int | None  # None if no request was sent
+    at: datetime  # when the delivery entered its current state
+    outcome: str  # the status line or error
+    words: str | None  # an excerpt of the response, if the user may see it
+    hint: str = ""  # what the receiver can do about it
+
+
+def read_last_failure(sub: UUID) -> LastFailure | None:
+    """Return the last failure among a subscription's undelivered deliveries, if any."""
+    found = filter(None, fleet.each(lambda: _read_last_failure(sub)))
+    return max(found, key=lambda failure: failure.at, default=None)
+
+
+def _read_last_failure(sub: UUID) -> LastFailure | None:
+    conn = connection()
+    found = read_last_failures(conn, [sub]).get(sub)
+    if found is None:
+        return None
+    attempt: int | None = found.attempt
+    try:
+        rows = read_attempt(conn, found.delivery_id, found.attempt)
+    except NotFoundError:
+        rows, attempt = [], None
+    said = next((row.error_message for row in rows if row.state == Fact.FAILED), None)
+    if is_portal():
+        answer = f": {said}" if said and found.error == ErrorClass.TOKEN_UNAVAILABLE else ""
+        said = plain.outcome(found.status, found.error) + answer
+    return LastFailure(
+        found.delivery_id,
+        attempt,
+        found.at,
+        outcome=said or str(found.status or found.error.replace("_", " ")),
+        words=read_excerpt(found.delivery_id, attempt) if attempt else None,
+        hint=plain.hint(found.status, found.error),
+    )
+
+
+def read_answer(delivery_id: UUID, attempt: int) -> tuple[Response | None, str | None]:
+    """Return an attempt's response or why the user cannot see it, or neither if none is stored."""
+    if not (is_portal() or g.actor.role.may(Role.OPERATOR)):
+        return None, "Only operators can view responses."
+    conn, state = connection(), runtime()
+    try:
+        found = open_response(conn, state.endpoint_keyring, delivery_id, attempt)
+    except (KeyUnavailableError, UndecryptableError) as error:
+        return None, f"The answer cannot be opened: {ops.payloads.why_sealed(ctx, error)}."
+    address = read_address(conn, delivery_id, attempt) if found and g.actor.tenant else None
+    if address and refusal(address, allow_networks=state.settings.tenant_allow_networks):
+        return None, "The answer is not shown, because it did not come from a public address."
+    return found, None
+
+
+def read_excerpt(delivery_id: UUID, attempt: int) -> str | None:
+    """Return the start of an attempt's response, if it is available and the user may see it."""
+    found, _ = read_answer(delivery_id, attempt)
+    return quote(found.body, encoding_of(found)) if found else None

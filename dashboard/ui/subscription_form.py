@@ -1,0 +1,199 @@
+"""Converts between a subscription's form and the fields that the API takes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from flask import request
+
+from fencepost import operations as ops
+from fencepost.dashboard.auth import own_tenant
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.runtime import is_portal
+from fencepost.dashboard.ui import picker, stale_forms
+from fencepost.dashboard.ui.revealing import whole_url
+from fencepost.errors import InvalidInputError
+from fencepost.models import Subscription
+from fencepost.store.subscriptions import read_secret_marks
+from fencepost.subscriptions.chat import TEMPLATES
+from fencepost.subscriptions.options import OPTIONS, Option
+from fencepost.subscriptions.spec import MASK
+
+_IN_FORM: Final = {name: option for name, option in OPTIONS.items() if option.form}
+_OF_OPERATORS: Final = tuple(name for name, option in _IN_FORM.items() if not option.by_customers)
+"""The fields that the portal neither shows nor reads."""
+_OF_EVERYONE: Final = ("url", "headers", *(name for name in _IN_FORM if name not in _OF_OPERATORS))
+_OAUTH2: Final = (
+    "token_url", "client_id", "client_secret", "scope", "audience", "resource", "parameters",
+)  # fmt: skip
+_FIRST_INPUTS: Final = {"oauth2": "token_url", "client_certificate": "certificate"}
+
+
+def list_inputs() -> tuple[str, ...]:
+    """Return the inputs that show their own errors."""
+    own = () if is_portal() else ("tenant", *_OF_OPERATORS)
+    return ("name", *_OF_EVERYONE, *_OAUTH2, "certificate", "key", *own)
+
+
+def list_options(group: str) -> list[Option]:
+    """Return the options that the form shows in a group."""
+    return [
+        option
+        for option in _IN_FORM.values()
+        if option.form and option.form.group == group and (option.by_customers or not is_portal())
+    ]
+
+
+def show_values(found: Subscription) -> dict[str, str]:
+    """Return a subscription's form values. Secrets are masked, as is the URL outside the portal."""
+    url = (is_portal() and whole_url(found.id)) or found.endpoint_masked
+    values = {name: getattr(found, name, None) for name in (*_OF_EVERYONE, *_OF_OPERATORS)}
+    values |= found.oauth2 or {}
+    values |= {
+        "name": "" if is_portal() and _is_default_name(found.name, url) else found.name,
+        "url": url,
+        "headers": "\n".join(f"{name}: {MASK}" for name in found.header_names),
+        "client_secret": None,
+        "parameters": "\n".join(map("=".join, (values.get("parameters") or {}).items())),
+    }
+    if found.transform in TEMPLATES:
+        values |= {"transform_kind": found.transform, "transform": None}
+    elif found.transform:
+        values["transform_kind"] = "expression"
+    return {name: _as_text(value) for name, value in values.items()}
+
+
+def _as_text(value: object) -> str:
+    match value:
+        case float():
+            return f"{value:g}"
+        case tuple():
+            return " ".join(map(str, value))
+        case _:
+            return "1" if value is True else str(value or "")
+
+
+def watched(found: Subscription, shown: Mapping[str, str]) -> dict[str, str]:
+    """Return the values whose change makes an open form stale, also those that it masks."""
+    defaults = dict.fromkeys(_OAUTH2, "") | {"client_auth": "basic", "transform_kind": ""}
+    values = defaults | dict(shown) | {"event_types": " ".join(sorted(found.event_types))}
+    marks = read_secret_marks(connection(), found.id)
+    values |= {name + stale_forms.UNSEEN: mark for name, mark in marks.items()}
+    hidden = _OF_OPERATORS if is_portal() else ()
+    return {name: text for name, text in values.items() if name not in hidden}
+
+
+def read_typed() -> dict[str, str]:
+    """Return the submitted text of each field. Browsers send line breaks as CRLF."""
+    return {name: text.replace("\r\n", "\n") for name, text in request.form.items()}
+
+
+def read_fields(current: Subscription | None = None) -> dict[str, Any]:
+    """Return the submitted fields that differ from ``current``. Cleared ones reset to defaults."""
+    shown = show_values(current) if current else {}
+    if current:
+        chosen = " ".join(sorted(set(picker.read_patterns().split())))
+        stale_forms.refuse_stale(watched(current, shown), event_types=chosen, picked="")
+    given = {name: text.strip() for name, text in {**shown, **read_typed()}.items()}
+    given["event_types"] = picker.read_patterns(shown.get("event_types", ""))
+    for name, option in _IN_FORM.items():
+        if option.kind.written_as == "flag":  # browsers leave out a box that is not checked
+            given[name] = request.form.get(name, "")
+    given["transform"] = choose_transform(given)
+    shown["transform"] = choose_transform(shown)
+    fields: dict[str, Any] = {"name": given.get("name", "")}
+    if is_portal() and not fields["name"]:
+        fields["name"] = _choose_name(given.get("url", ""), current)
+    for name in (*_OF_EVERYONE, *(() if is_portal() else _OF_OPERATORS)):
+        if given.get(name, "") != shown.get(name, ""):
+            fields[name] = form_value(name, given[name])
+    if tenant := own_tenant(request.form.get("tenant") or None):  # ids are never trimmed
+        fields["tenant"] = tenant
+    return fields | _read_credentials(given, shown)
+
+
+def choose_transform(given: Mapping[str, str]) -> str:
+    """Return the name of the chosen ready-made transformation, the expression, or ""."""
+    kind = given.get("transform_kind", "")
+    if kind != "expression":
+        return kind
+    if not (text := given.get("transform", "").strip()):
+        raise InvalidInputError("transform", "Write an expression, or choose None above.")
+    return text
+
+
+def _read_credentials(given: Mapping[str, str], shown: Mapping[str, str]) -> dict[str, Any]:
+    fields: dict[str, Any] = {}
+    if given.get("remove_oauth2") or not any(map(given.get, _OAUTH2)):
+        fields["oauth2"] = None
+    elif any(given.get(name, "") != shown.get(name, "") for name in (*_OAUTH2, "client_auth")):
+        fields["oauth2"] = {name: given.get(name) for name in (*_OAUTH2, "client_auth")}
+        fields["oauth2"]["parameters"] = _read_parameters(given.get("parameters", ""))
+    if given.get("certificate") or given.get("key"):
+        fields["client_certificate"] = {name: given.get(name) for name in ("certificate", "key")}
+    elif given.get("remove_certificate"):
+        fields["client_certificate"] = None
+    return fields
+
+
+def _read_parameters(text: str) -> dict[str, str]:
+    lines = [line.partition("=") for line in text.split("\n") if line.strip()]
+    parameters = {name.strip(): value for name, equals, value in lines if equals}
+    if len(parameters) < len(lines):
+        raise InvalidInputError("parameters", "Write each line as name=value, and each name once.")
+    return parameters
+
+
+def _is_default_name(name: str, url: str) -> bool:
+    return re.sub(r" \(\d+\)$", "", name) == ops.subscriptions.host_of(url)
+
+
+def _choose_name(url: str, current: Subscription | None) -> str:
+    if current and _is_default_name(current.name, url):
+        return current.name
+    return ops.subscriptions.default_name(ctx, url, of=current.id if current else None)
+
+
+def form_value(name: str, text: str) -> object:
+    """Convert a form field to the type that the API takes."""
+    written_as = OPTIONS[name].kind.written_as if name in OPTIONS else name
+    if written_as == "flag":
+        return bool(text)
+    if not text:
+        return None
+    if written_as == "headers":
+        return _read_headers(text)
+    if written_as in {"texts", "numbers"}:
+        words = text.replace(",", " ").split()
+        return words if written_as == "texts" else list(map(_number, words))
+    return _number(text) if written_as == "number" else text
+
+
+def _number(text: str) -> object:
+    if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", text):
+        return float(text) if "." in text else int(text)
+    return text  # an invalid number is rejected later, with its field name
+
+
+def _read_headers(text: str) -> dict[str, str]:
+    headers: dict[str, str] = {}
+    for number, line in enumerate(text.split("\n"), 1):
+        name, colon, value = (part.strip() for part in line.partition(":"))
+        if name in headers:
+            raise InvalidInputError("headers", f"Line {number} repeats a name. Remove one of them.")
+        if colon:
+            headers[name] = value
+        elif name:
+            raise InvalidInputError("headers", f"Write line {number} as Name: value.")
+    return headers
+
+
+def locate(fault: InvalidInputError) -> dict[str, str]:
+    """Return an error by the input that it is about. Credentials have several inputs."""
+    field, message = fault.field, str(fault)
+    if field in {"oauth2", "client_certificate", "filter", "transform"}:
+        message = message.removeprefix(f"{field}: ")
+    return {fault.part or _FIRST_INPUTS.get(field, field): message}

@@ -1,0 +1,155 @@
+"""The nodes of a fleet, how to reach them, and how far their copies are."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from psycopg.rows import dict_row
+
+from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
+from fencepost.store.lists import fetch_all, fetch_value
+from fencepost.store.queries import load
+
+_SQL: Final = load("fleet/fleet.sql")
+_ADDRESS: Final = ("host", "hostaddr", "port", "dbname", "target_session_attrs")
+_POLL_SECONDS: Final = 0.005
+COPY_SECONDS: Final = 2.0
+"""How long an edit waits for the other nodes to get it."""
+MOST_REPORTS: Final = 200
+MARK_INTERVAL: Final = timedelta(seconds=10)
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """One database of a fleet. ``is_here`` marks the one that this was read from."""
+
+    name: str
+    id: UUID
+    address: str
+    is_owner: bool
+    is_here: bool = field(compare=False)
+
+    def url(self, own_url: str) -> str:
+        """Return a connection string for this node, with the login and options of ``own_url``."""
+        return at_address(own_url, self.address)
+
+
+@dataclass(frozen=True, slots=True)
+class Fleet:
+    """The nodes, with the owner first. A single database has none, so it is false."""
+
+    nodes: tuple[Node, ...] = ()
+
+    def __len__(self) -> int:
+        return len(self.nodes)
+
+    def __iter__(self) -> Iterator[Node]:
+        return iter(self.nodes)
+
+    @property
+    def owner(self) -> Node:
+        """The node that takes edits."""
+        return self.nodes[0]
+
+    @property
+    def here(self) -> Node:
+        """The node that this was read from."""
+        return next(node for node in self if node.is_here)
+
+    def named(self, name: str | None) -> Node:
+        """Return a node, or the owner for None. Raises NotFoundError."""
+        for node in self:
+            if name in {None, node.name}:
+                return node
+        if not self:
+            raise NotFoundError("this database is not in a fleet; see: fencepost node join --help")
+        names = ", ".join(node.name for node in self)
+        raise NotFoundError(f"there is no node {name!r}; the fleet has {names}")
+
+
+def read_fleet(conn: Connection[Any]) -> Fleet:
+    """Return the fleet as this database knows it."""
+    return Fleet(tuple(fetch_all(conn, Node, _SQL.list_nodes)))
+
+
+def nodes_of(conn: Connection[Any], fleet: Fleet, tenant: str) -> list[Node]:
+    """Return the node where a tenant lives, followed by those where it lived before."""
+    name, former = conn.execute(_SQL.read_place, {"tenant": tenant}).fetchone() or (None, [])
+    home = fleet.named(name)
+    return [home, *(node for node in fleet if node.name in former and node != home)]
+
+
+def read_homes(conn: Connection[Any], tenants: Iterable[str]) -> dict[str, str]:
+    """Return the node of each of these tenants that does not live on the owner."""
+    return dict(conn.execute(_SQL.read_homes, {"tenants": list(tenants)}).fetchall())
+
+
+def address_of(url: str) -> str:
+    """Return the part of a connection string that says where a database is."""
+    given = conninfo_to_dict(url)
+    return make_conninfo(**{key: str(given[key]) for key in _ADDRESS if key in given})
+
+
+def at_address(url: str, address: str) -> str:
+    """Return ``url`` pointed at another database. What ``address`` sets takes precedence."""
+    kept = {key: str(value) for key, value in conninfo_to_dict(url).items() if key not in _ADDRESS}
+    return make_conninfo(make_conninfo(**kept), **conninfo_to_dict(address))
+
+
+def mark_copies(owner: Connection[Any]) -> int | None:
+    """Return a mark that, once committed, follows all earlier edits. None unless on the owner."""
+    return fetch_value(owner, _SQL.mark_copies)
+
+
+def read_mark(conn: Connection[Any]) -> int:
+    """Return the last mark that this node's copies have."""
+    return fetch_value(conn, _SQL.read_mark) or 0
+
+
+def wait_for_mark(conn: Connection[Any], mark: int, *, seconds: float) -> bool:
+    """Return whether this node's copies reach a mark in time."""
+    until = time.monotonic() + seconds
+    while read_mark(conn) < mark:
+        if time.monotonic() > until:
+            return False
+        threading.Event().wait(_POLL_SECONDS)
+    return True
+
+
+def is_report_due(conn: Connection[Any]) -> bool:
+    """Return whether this node has something to report, or no recent mark has reached it."""
+    return bool(fetch_value(conn, _SQL.is_report_due, {"interval": MARK_INTERVAL}))
+
+
+def send_reports(conn: Connection[Any], owner: Connection[Any]) -> int:
+    """Set a mark, tell the owner what this node has learned, and return the number of reports.
+
+    Both connections are in autocommit mode. A report that is sent twice changes nothing.
+    """
+    if mark_copies(owner) is None:  # as with an address on localhost
+        raise DatabaseUnavailableError("its address leads to another database")
+    with conn.cursor(row_factory=dict_row) as cur:
+        reports = cur.execute(_SQL.list_reports, {"most": MOST_REPORTS}).fetchall()
+    for report in reports:
+        owner.execute(_SQL.take_report, report)
+        conn.execute(_SQL.forget_report, report)
+    return len(reports)
+
+
+STALE_COPY = (
+    "the tenant's node has not yet learned from the owner that the tenant lives there;"
+    " try again shortly, or see: fencepost doctor"
+)
+
+
+def is_from_stale_copy(refusal: WrongNodeError) -> bool:
+    """Return whether a refusal by the node that a tenant was sent to is not due to a move."""
+    return str(refusal).startswith("this tenant lives on")

@@ -1,0 +1,515 @@
+"""Joining and leaving a fleet. PostgreSQL's logical replication keeps the copies up to date."""
+
+from __future__ import annotations
+
+import re
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, LiteralString
+
+import psycopg
+from psycopg import Connection, sql
+
+from fencepost.errors import (
+    ConflictError,
+    DatabaseUnavailableError,
+    FencepostError,
+    InvalidInputError,
+    SettingsError,
+)
+from fencepost.store import connections, schema
+from fencepost.store.audit import log_action
+from fencepost.store.fleet import (
+    Fleet,
+    Node,
+    address_of,
+    mark_copies,
+    missed,
+    read_fleet,
+    wait_for_mark,
+)
+from fencepost.store.fleet.moves import Mover
+from fencepost.store.health import keeps_all_wal
+from fencepost.store.lists import fetch_column, fetch_value
+from fencepost.store.queries import load
+
+_SQL: Final = load("fleet/membership.sql")
+_NAME: Final = re.compile(r"[a-z][a-z0-9-]{0,29}")
+_LOCK: Final = 0x666C656574  # "fleet": one change of membership at a time
+_PATIENCE_SECONDS: Final = 30
+_BY_OWNER_URL: Final = "Made by fencepost node join, without --replication-url"
+OWNER_NAME: Final = "main"
+
+COPIED: Final[Mapping[str, tuple[str, ...]]] = {
+    "webhook_nodes": (),  # first: placing a tenant reads it
+    "webhook_tenants": (),
+    "webhook_subscriptions": ("state", "paused_reason", "paused_at", "updated_at"),
+    "webhook_signing_secrets": (),
+    "webhook_wrapped_keys": (),
+    "webhook_event_types": (),
+    "webhook_users": (),
+    "webhook_sessions": ("last_seen_at",),
+    "webhook_login_links": (),
+    "webhook_api_tokens": ("last_used_at",),
+    "webhook_tenant_tokens": ("last_used_at",),
+    "webhook_tenant_sessions": (),
+}
+"""The owner's tables, each with the columns that other nodes may change and then report."""
+
+NOTED: Final = tuple(
+    table
+    for table in COPIED
+    if table not in {"webhook_nodes", "webhook_wrapped_keys", "webhook_login_links"}
+)
+"""The tables whose edits the owner notes. Only the owner uses links, and whoever changes nodes or
+keys waits for the copies."""
+
+_MERGED: Final = frozenset({"webhook_tenants", "webhook_subscriptions"})
+"""Their rows are never deleted, and a node's own tables depend on how they change."""
+
+
+@dataclass(frozen=True, slots=True)
+class Joining:
+    """A node to add. The URLs are an administrator's, and go directly to the servers."""
+
+    name: str
+    url: str
+    owner_url: str
+    replication_url: str | None = None
+    """How the node's server connects to the owner. By default as before, or by ``owner_url``."""
+    owner_name: str | None = None
+    address: str | None = None
+    owner_address: str | None = None
+    """Where programs reach the two, if not at the same place as the administrator."""
+
+
+def join(new: Joining, *, in_schema: str, actor: str) -> bool:
+    """Add a node, or renew its copies and its slot. Safe to rerun.
+
+    Return whether the owner keeps any amount of WAL for a node that is away.
+    """
+    for field, name in (("name", new.name), ("owner_name", new.owner_name or OWNER_NAME)):
+        if not _NAME.fullmatch(name):
+            raise InvalidInputError(
+                field, "a node's name is a lowercase letter and up to 29 more, digits or dashes"
+            )
+    with (
+        _as_admin(new.owner_url, in_schema, is_owner=True) as owner,
+        _as_admin(new.url, in_schema, is_owner=False) as node,
+    ):
+        _lock(owner)
+        if not _try_lock(node):
+            raise ConflictError("both addresses lead to the same database")
+        _check(new, owner, node)
+        was_member = any(each.name == new.name for each in read_fleet(owner))
+        _with_table_locks(owner, partial(_add, new, owner))
+        fleet = read_fleet(owner)
+        try:
+            _subscribe(new, owner, node, fleet, in_schema)
+        except (FencepostError, psycopg.Error, KeyboardInterrupt):
+            if not was_member and not read_fleet(node):  # an unused slot would hold the owner's WAL
+                _remove(owner, fleet.named(new.name))
+                _with_table_locks(owner, partial(_end_if_alone, owner))
+            raise
+        log_action(owner, actor=actor, action="node.join", target=new.name, affected=1)
+        if not wait_for_mark(node, mark_copies(owner) or 0, seconds=_PATIENCE_SECONDS):
+            raise DatabaseUnavailableError(
+                f"node {new.name} has joined, but changes do not reach it. Its server's log says"
+                " why, such as too few max_logical_replication_workers or max_worker_processes."
+            )
+        return keeps_all_wal(owner)
+
+
+def leave(
+    name: str, *, owner_url: str, url: str | None, in_schema: str, actor: str, is_lost: bool = False
+) -> list[str]:
+    """Remove a node that has no tenants and nothing left to send. It then refuses all events.
+
+    A node that ``is_lost`` is not contacted. Its tenants, which are returned, then live on the
+    owner, without their history.
+    """
+    with _as_admin(owner_url, in_schema, is_owner=True) as owner:
+        _lock(owner)
+        fleet = read_fleet(owner)
+        leaving = fleet.named(name)
+        _require_owner(fleet)
+        if leaving.is_owner and len(fleet) == 1:  # the last node's leaving was interrupted
+            _with_table_locks(owner, partial(_end_if_alone, owner))
+            return []
+        if leaving.is_owner:
+            raise ConflictError("the owner cannot leave; the fleet ends when the last other does")
+        if is_lost:
+            with closing(Mover(owner_url, in_schema=in_schema, actor=actor)) as mover:
+                mover.give_up(name)
+        with owner.transaction():
+            owner.execute(_SQL.lock_node, {"name": name})
+            if not is_lost and (moving := fetch_value(owner, _SQL.find_move, {"name": name})):
+                raise ConflictError(
+                    f"tenant {moving!r} is being moved; finish that with: fencepost tenant move"
+                )
+            tenants = fetch_column(owner, _SQL.list_tenants, {"name": name})
+            if tenants and not is_lost:
+                raise ConflictError(
+                    f"node {name} still has tenants ({len(tenants):,}, such as {tenants[0]!r});"
+                    " move them first with: fencepost tenant move"
+                )
+            if not is_lost:
+                with _as_admin(url or leaving.url(owner_url), in_schema, is_owner=False) as node:
+                    _with_table_locks(node, partial(_close, node, fleet, leaving))
+            _remove(owner, leaving)
+            params = {"lost": is_lost}
+            log_action(owner, actor=actor, action="node.leave", target=name, params=params)
+        _with_table_locks(owner, partial(_end_if_alone, owner))
+    return tenants
+
+
+def slot_of(node: Node) -> str:
+    """Return the name of a node's replication slot on the owner, and of its subscription."""
+    return f"fencepost_{node.name.replace('-', '_')}_{node.id.hex[:8]}"
+
+
+def list_columns(conn: Connection[Any], table: str) -> list[str]:
+    """Return the names of a table's columns, in order."""
+    return fetch_column(conn, _SQL.list_columns, {"table": table})
+
+
+def _publication(fleet: Fleet) -> str:
+    return f"fencepost_{fleet.owner.id.hex[:8]}"
+
+
+@contextmanager
+def _as_admin(url: str, in_schema: str, *, is_owner: bool) -> Iterator[Connection[Any]]:
+    with connections.errors_as_ours(), connections.connect_as_login(url, timeout=10) as conn:
+        if connections.is_lent(conn):
+            raise SettingsError(f"{address_of(url)} is a pooler; this needs the server's address")
+        connections.prepare_for_migration(conn)
+        _execute(conn, "SET search_path = {}, pg_temp; SET lock_timeout = 0", _name(in_schema))
+        with _naming_rights(conn, url, is_owner=is_owner):
+            try:
+                schema.check_revision(conn)
+            except FencepostError as error:
+                raise type(error)(f"{address_of(url)}: {error}") from None
+            yield conn
+
+
+@contextmanager
+def _naming_rights(conn: Connection[Any], url: str, *, is_owner: bool) -> Iterator[None]:
+    """Explain a refusal with all the rights that this login lacks, if it lacks any."""
+    try:
+        yield
+    except psycopg.errors.InsufficientPrivilege as error:
+        if not (grants := fetch_column(conn, _SQL.list_missing_rights, {"is_owner": is_owner})):
+            raise
+        raise SettingsError(
+            f"the login {conn.info.user!r} lacks rights at {address_of(url)} ({_reason(error)});"
+            f" use a superuser, or run there as an administrator: {'; '.join(grants)}"
+        ) from error
+
+
+def _reason(error: psycopg.Error) -> str:
+    return str(error.diag.message_primary or error).splitlines()[0]
+
+
+def _try_lock(conn: Connection[Any]) -> bool:
+    return bool(fetch_value(conn, "SELECT pg_try_advisory_lock(%(key)s)", {"key": _LOCK}))
+
+
+def _lock(owner: Connection[Any]) -> None:
+    if not _try_lock(owner):
+        raise ConflictError("another node is joining or leaving; try again when it has finished")
+
+
+def _require_owner(fleet: Fleet) -> None:
+    if fleet and not fleet.here.is_owner:
+        raise ConflictError(
+            f"FENCEPOST_DATABASE_URL is node {fleet.here.name}; set it to the owner,"
+            f" node {fleet.owner.name} ({fleet.owner.address})"
+        )
+
+
+def _try_rights(owner_url: str, owner: Connection[Any], node: Connection[Any]) -> None:
+    """Use the rights that joining would otherwise first need after it has taken a slot away."""
+    with node.transaction(force_rollback=True):
+        node.execute(_SQL.as_replica)
+        node.execute("CREATE TEMPORARY TABLE trial ()")
+    try:
+        _replication_connection(owner_url).close()
+    except psycopg.OperationalError as error:  # a refused connection has no SQLSTATE
+        raise SettingsError(
+            f"the owner refuses replication to the login {owner.info.user!r}"
+            f" ({_reason(error).rpartition('FATAL:')[2].strip()}); it needs a free"
+            f" max_wal_senders, and: ALTER ROLE {owner.info.user} REPLICATION"
+        ) from error
+
+
+def _check(new: Joining, owner: Connection[Any], node: Connection[Any]) -> None:
+    """Raise unless the two databases can be joined. Nothing is changed."""
+    fleet = read_fleet(owner)
+    _require_owner(fleet)
+    if fetch_value(owner, "SHOW wal_level") != "logical":
+        raise SettingsError(
+            "the owner needs logical replication; run there: ALTER SYSTEM SET wal_level = logical,"
+            " or set that at your provider, and restart it"
+        )
+    _try_rights(new.owner_url, owner, node)
+    if fleet and new.owner_name not in {None, fleet.owner.name}:
+        raise ConflictError(f"the owner is called {fleet.owner.name}, and cannot be renamed")
+    if new.name == (fleet.owner.name if fleet else new.owner_name or OWNER_NAME):
+        raise ConflictError(f"{new.name} is the owner's name; choose another")
+    listed = next((each.id for each in fleet if each.name == new.name), None)
+    if (its_fleet := read_fleet(node)) and its_fleet.here.id != listed:
+        raise ConflictError(
+            f"that database is node {its_fleet.here.name} of a fleet, or was given up as lost;"
+            " a new node must be empty"
+        )
+    if listed and not its_fleet:
+        raise ConflictError(
+            f"another database is node {new.name}; to replace it, first run:"
+            f" fencepost node leave {new.name}"
+        )
+    has_been_here = fetch_value(node, _SQL.read_fleet_id) in fetch_column(owner, _SQL.read_fleet_id)
+    if not has_been_here and (own := fetch_column(node, _SQL.find_own_rows)):
+        raise ConflictError(
+            f"that database has {', '.join(own)} of its own; a new node must be empty"
+        )
+
+
+def _add(new: Joining, owner: Connection[Any]) -> None:
+    """Enter the node on the owner, which the first one turns into a fleet."""
+    if fleet := read_fleet(owner):
+        statement: LiteralString = "ALTER PUBLICATION {} SET TABLE {}"
+        name = fleet.owner.name
+        if new.owner_address:
+            _enter(owner, name, new.owner_address, is_owner=True)
+    else:
+        statement, name = "CREATE PUBLICATION {} FOR TABLE {}", new.owner_name or OWNER_NAME
+        id_ = _enter(owner, name, new.owner_address or new.owner_url, is_owner=True)
+        known = fetch_value(owner, _SQL.read_fleet_id) or id_
+        owner.execute(_SQL.name_this_node, {"name": name, "fleet": known})
+        _drop_triggers(owner)
+    owner.execute(_SQL.on_every_node)
+    for table in NOTED:
+        _execute(owner, _SQL.note, table=_name(table))
+    owner.execute(_SQL.settle_tenants, {"name": name, "owner": name})
+    _enter(owner, new.name, new.address or new.url, is_owner=False)
+    _execute(owner, statement, _name(_publication(read_fleet(owner))), _names(COPIED))
+
+
+def _enter(owner: Connection[Any], name: str, url: str, *, is_owner: bool) -> object:
+    params = {"name": name, "address": address_of(url), "is_owner": is_owner}
+    return fetch_value(owner, _SQL.add_node, params)
+
+
+def _subscribe(
+    new: Joining, owner: Connection[Any], node: Connection[Any], fleet: Fleet, in_schema: str
+) -> None:
+    """Copy the owner's tables as of a new slot, and follow the slot from there.
+
+    PostgreSQL's own first copy needs empty tables, so it could not repair a node.
+    """
+    slot, publication = slot_of(fleet.named(new.name)), _publication(fleet)
+    url = new.replication_url or _earlier_source(node, fleet) or new.owner_url
+    source_url = sql.Literal(url)
+    subscribe = partial(
+        _execute, node, _SQL.subscribe, slot=_name(slot), source=source_url, of=_name(publication)
+    )
+    node.execute(_SQL.stop_logging)
+    try:
+        with node.transaction(force_rollback=True):  # before anything that works is taken down
+            subscribe(name=_name(f"{slot}_trial"))
+    except psycopg.errors.ConnectionFailure as error:
+        raise SettingsError(
+            f"the server of node {new.name} cannot reach the owner; give it a login with"
+            f" REPLICATION by --replication-url ({_reason(error)})"
+        ) from error
+    except psycopg.errors.ProhibitedSqlStatementAttempted as error:
+        raise SettingsError(
+            "without a superuser, --replication-url must have a password, and the owner's"
+            f" pg_hba.conf must ask for it ({_reason(error)})"
+        ) from error
+    if is_member := bool(read_fleet(node)):  # its producers must not wait for the copying
+        _with_table_locks(node, partial(_add_triggers, node))
+    _unsubscribe(node, fleet, _SQL.disable)
+    _drop_slot(owner, slot)
+    with _new_slot(new.owner_url, slot) as source, node.transaction():
+        _unsubscribe(node, fleet)
+        if not is_member:
+            of_fleet = fetch_value(owner, _SQL.read_fleet_id)
+            node.execute(_SQL.name_this_node, {"name": new.name, "fleet": of_fleet})
+            _drop_triggers(node)
+            _add_triggers(node)
+        node.execute(_SQL.as_replica)
+        for table in COPIED:
+            _copy(source, node, in_schema, table)
+        node.execute(_SQL.forget_unknown)
+        if not is_member:
+            node.execute(_SQL.forget_lateness)
+        node.execute(_SQL.settle_tenants, {"name": new.name, "owner": fleet.owner.name})
+        subscribe(name=_name(slot))
+        if url == new.owner_url:
+            _execute(node, _SQL.describe, name=_name(slot), comment=sql.Literal(_BY_OWNER_URL))
+
+
+def _earlier_source(node: Connection[Any], fleet: Fleet) -> str | None:
+    """Return how the node has connected to the owner so far. None means as the administrator."""
+    for name, comment in _read_subscriptions(node, fleet).items():
+        try:
+            return fetch_value(node, _SQL.read_source, {"name": name})
+        except psycopg.errors.InsufficientPrivilege:
+            if comment != _BY_OWNER_URL:
+                raise SettingsError(
+                    "give --replication-url again: only a superuser can read the earlier one"
+                ) from None
+    return None
+
+
+def _replication_connection(owner_url: str) -> Connection[Any]:
+    return psycopg.connect(
+        owner_url, autocommit=True, replication="database", client_encoding="utf8"
+    )
+
+
+@contextmanager
+def _new_slot(owner_url: str, slot: str) -> Iterator[Connection[Any]]:
+    """Create a slot, and yield a connection that sees the owner as of the slot's beginning."""
+    with _replication_connection(owner_url) as source:
+        source.execute(_SQL.prepare_source)
+        source.execute("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ")
+        _execute(source, _SQL.create_slot, _name(slot))
+        yield source
+
+
+def _add_triggers(node: Connection[Any]) -> None:
+    node.execute(_SQL.on_every_node)
+    node.execute(_SQL.on_copies)
+    for table, learned in COPIED.items():
+        arguments = sql.SQL(", ").join(map(sql.Literal, learned))
+        _execute(node, _SQL.guard, table=_name(table), learned=arguments)
+
+
+def _copy(source: Connection[Any], node: Connection[Any], in_schema: str, table: str) -> None:
+    names = list_columns(node, table)
+    columns = _names(names)
+    if table in _MERGED:
+        target = _name(f"copied_{table}")
+        _execute(node, "CREATE TEMPORARY TABLE {} (LIKE {}) ON COMMIT DROP", target, _name(table))
+    else:
+        target = _name(table)
+        _execute(node, "DELETE FROM {}", target)
+    out = sql.SQL("COPY {} ({}) TO STDOUT").format(_name(in_schema, table), columns)
+    into = sql.SQL("COPY {} ({}) FROM STDIN").format(target, columns)
+    with source.cursor().copy(out) as reading, node.cursor().copy(into) as writing:
+        for rows in reading:
+            writing.write(rows)
+    if table in _MERGED:
+        excluded = sql.SQL(", ").join(_name("excluded", name) for name in names)
+        parts = {"table": _name(table), "copied": target, "columns": columns, "excluded": excluded}
+        _execute(node, _SQL.merge_rows, **parts)
+
+
+def _close(node: Connection[Any], fleet: Fleet, leaving: Node) -> None:
+    """Make a node refuse events and forget the fleet, unless it has something left to send."""
+    its_fleet = read_fleet(node)
+    if not its_fleet and fetch_value(node, _SQL.read_name) == leaving.name:  # it has left already
+        return
+    if not its_fleet or its_fleet.here.id != leaving.id:
+        raise ConflictError(
+            f"that database is not node {leaving.name} of this fleet; if the node is gone, or"
+            " never finished joining, add --lost"
+        )
+    _drop_triggers(node)
+    name, address = sql.Literal(fleet.owner.name), sql.Literal(fleet.owner.address)
+    _execute(node, _SQL.after_leaving, name=name, address=address)  # waits for open producers
+    while missed.make_up(node):
+        pass
+    if unfinished := fetch_column(node, _SQL.find_unfinished):
+        raise ConflictError(f"node {leaving.name} still has {' and '.join(unfinished)}")
+    _unsubscribe(node, fleet)
+    for tenant in fetch_column(node, _SQL.list_subscribed_tenants):  # no removal could do it later
+        node.execute(load("tenants.sql").erase_endpoints, {"id": tenant})
+    node.execute(_SQL.forget_access)
+    node.execute(_SQL.forget_fleet)
+
+
+def _remove(owner: Connection[Any], node: Node) -> None:
+    _drop_slot(owner, slot_of(node))
+    with owner.transaction():
+        for statement in (_SQL.take_over_tenants, _SQL.forget_former_node, _SQL.remove_node):
+            owner.execute(statement, {"name": node.name})
+
+
+def _end_if_alone(owner: Connection[Any]) -> None:
+    """Make the owner a single database again if no other node is left."""
+    if len(fleet := read_fleet(owner)) == 1:
+        _drop_triggers(owner)
+        _execute(owner, "DROP PUBLICATION {}", _name(_publication(fleet)))
+        owner.execute(_SQL.forget_fleet)
+
+
+def _with_table_locks(conn: Connection[Any], work: Callable[[], None]) -> None:
+    """Run a transaction that gives way to producers, so that none stalls or loses a deadlock."""
+    until = time.monotonic() + _PATIENCE_SECONDS
+    while True:
+        try:
+            with conn.transaction():
+                conn.execute("SET LOCAL lock_timeout = '200ms'")
+                return work()
+        except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
+            if time.monotonic() > until:
+                raise ConflictError(
+                    "a long transaction is in the way; find it in pg_stat_activity, and try again"
+                ) from None
+            threading.Event().wait(0.2)
+
+
+def _unsubscribe(
+    node: Connection[Any], fleet: Fleet, how: LiteralString = _SQL.unsubscribe
+) -> None:
+    for name in _read_subscriptions(node, fleet):
+        _execute(node, how, name=_name(name))
+
+
+def _read_subscriptions(node: Connection[Any], fleet: Fleet) -> dict[str, str | None]:
+    """Return the comment on each of the node's subscriptions to this fleet, by name."""
+    params = {"publication": _publication(fleet)}
+    return dict(node.execute(_SQL.list_subscriptions, params).fetchall())
+
+
+def _drop_slot(owner: Connection[Any], slot: str) -> None:
+    """Drop a slot. Its sender ends with the node's subscription, or else has to be stopped."""
+    until = time.monotonic() + _PATIENCE_SECONDS
+    while True:
+        with suppress(psycopg.errors.InsufficientPrivilege), owner.transaction():
+            owner.execute(_SQL.stop_sender, {"slot": slot})
+        # A node that still runs may reconnect in between.
+        with suppress(psycopg.errors.ObjectInUse), owner.transaction():
+            owner.execute(_SQL.drop_slot, {"slot": slot})
+            return
+        if time.monotonic() > until:
+            raise ConflictError(
+                f"a server still uses the slot {slot}; stop it, or run on the owner as an"
+                f" administrator: GRANT pg_signal_backend TO {owner.info.user}"
+            )
+        threading.Event().wait(0.05)
+
+
+def _drop_triggers(conn: Connection[Any]) -> None:
+    for trigger, table in conn.execute(_SQL.list_triggers).fetchall():
+        _execute(conn, "DROP TRIGGER {} ON {}", _name(trigger), _name(table))
+
+
+def _execute(
+    conn: Connection[Any], text: LiteralString, *args: sql.Composable, **parts: sql.Composable
+) -> None:
+    conn.execute(sql.SQL(text).format(*args, **parts))
+
+
+_name: Final = sql.Identifier
+
+
+def _names(names: Mapping[str, object] | list[str]) -> sql.Composed:
+    return sql.SQL(", ").join(map(_name, names))

@@ -1,0 +1,35 @@
+"""Gives a subscription the events that a node fanned out before the subscription reached it."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, Final
+
+from psycopg import Connection
+from psycopg.rows import dict_row
+
+from fencepost.store.lists import fetch_value
+from fencepost.store.queries import load
+
+log = logging.getLogger(__name__)
+
+_SQL: Final = load("fleet/missed.sql")
+BATCH: Final = 1000
+
+
+def make_up(conn: Connection[Any], tenant: str | None = None) -> bool:
+    """Search one batch of events for a late subscription. Return False if there was none.
+
+    With ``tenant``, it takes only subscriptions that get this tenant's events.
+    """
+    if not fetch_value(conn, _SQL.is_any_late):
+        return False
+    with conn.transaction(), conn.cursor(row_factory=dict_row) as cur:
+        conn.execute(_SQL.wait_for_fan_out, prepare=False)
+        if (late := cur.execute(_SQL.take_late, {"tenant": tenant}).fetchone()) is None:
+            return False
+        # Not prepared: the right index depends on the tenant.
+        ((made,),) = conn.execute(_SQL.make_up, late | {"most": BATCH}, prepare=False)
+    if made:
+        log.warning("copies.made_up subscription=%s deliveries=%d", late["subscription_id"], made)
+    return True

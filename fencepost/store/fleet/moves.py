@@ -1,0 +1,699 @@
+"""Moves a tenant to another node. Every step is a commit on one node, and can be repeated.
+
+Rows travel in parcels. The source deletes them and stores the parcel in one transaction, the target
+inserts them with a receipt in another, and then the source drops the parcel. So an event and its
+deliveries are never on two nodes.
+
+1. The target gets copies of the idempotency keys. The tenant still works as usual.
+2. The source refuses events, waits for open producers, and stops sending.
+3. The target gets the newest keys and what a new event could overtake, and accepts events.
+4. The backlog follows, each delivery once no worker holds it. Then the target starts sending.
+5. The history follows.
+
+A move that fails before step 3 commits is undone. After that it can only be finished. Workers
+do either for a move whose command has ended.
+"""
+
+from __future__ import annotations
+
+import shlex
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from enum import StrEnum
+from typing import Any, Final, LiteralString
+from uuid import UUID, uuid4
+
+import psycopg
+from psycopg import Connection, sql
+from psycopg.pq import TransactionStatus
+
+from fencepost.errors import ConflictError, DatabaseUnavailableError, FencepostError, SchemaError
+from fencepost.store import bulk, connections, leases, rollups, schema
+from fencepost.store.audit import log_action
+from fencepost.store.fleet import mark_copies, missed, read_fleet, wait_for_mark
+from fencepost.store.lists import fetch_all, fetch_column, fetch_value
+from fencepost.store.queries import load, uuids
+from fencepost.store.tenants import erase_batch, get_tenant, is_scanning
+from fencepost.store.verify import GRACE
+
+_SQL: Final = load("fleet/moves.sql")
+_LIST_BACKLOG: Final = _SQL.list_backlog.format(
+    waits_with_tenant=load("leases.sql").waits_with_tenant
+)
+
+PATIENCE: Final = timedelta(seconds=3)
+"""How long a move waits for something while the tenant cannot publish."""
+
+_LONG_PATIENCE: Final = timedelta(seconds=20)
+"""How long it waits for something at other times."""
+
+_BATCH: Final = 1000
+_POLL_SECONDS: Final = 0.05
+_SILENCE: Final = timedelta(minutes=1)  # after which a worker is taken for dead
+_LOCKED: Final = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)
+
+
+@dataclass(frozen=True, slots=True)
+class _Part:
+    """Which rows of a table move, and the columns whose values mean nothing on another node."""
+
+    rows: LiteralString
+    values: Mapping[str, LiteralString] = field(default_factory=dict)
+    ending: LiteralString = ""
+
+
+_OF_EVENTS: Final = "event_id = ANY (%(events)s::uuid[])"
+_OF_DELIVERIES: Final = "delivery_id = ANY (%(deliveries)s::uuid[])"
+_SEEN: Final[Mapping[str, LiteralString]] = {"written_in": "NULL"}  # by statistics and listeners
+_KEEP: Final = "ON CONFLICT DO NOTHING"
+_KEYS: Final = "webhook_tenant_idempotency_keys"
+_TRAIL: Final = "webhook_delivery_attempts"
+
+PARCEL: Final[Mapping[str, _Part]] = {
+    "webhook_events": _Part("id = ANY (%(events)s::uuid[])", _SEEN),
+    "webhook_payloads": _Part(_OF_EVENTS),
+    "webhook_references": _Part(_OF_EVENTS),
+    "webhook_reference_hashes": _Part(_OF_EVENTS),
+    "webhook_filtered": _Part(_OF_EVENTS),
+    "webhook_unchecked_events": _Part(_OF_EVENTS),
+    "webhook_schema_findings": _Part(_OF_EVENTS),
+    "webhook_bodies": _Part(_OF_EVENTS),
+    _KEYS: _Part(
+        "ctid = ANY (ARRAY(SELECT (SELECT k.ctid FROM webhook_tenant_idempotency_keys k"
+        " WHERE (k.key, k.tenant, k.event_id) = (e.idempotency_key, e.tenant, e.id) FOR UPDATE)"
+        " FROM webhook_events e WHERE e.id = ANY (%(events)s::uuid[])))",
+        ending="ON CONFLICT (key, tenant) DO UPDATE"
+        " SET event_id = excluded.event_id, mac = excluded.mac"
+        " WHERE (old.event_id, old.mac) IS DISTINCT FROM (excluded.event_id, excluded.mac)",
+    ),
+    "webhook_erasures": _Part(_OF_EVENTS, ending=_KEEP),
+    "webhook_tenant_outbox": _Part(_OF_EVENTS, {"id": "-r.id"}),
+    "webhook_deliveries": _Part(
+        "id = ANY (%(deliveries)s::uuid[])",
+        {
+            "moved_in": "pg_current_xact_id()",
+            "replay_id": "CASE WHEN r.next_attempt_at IS NULL THEN r.replay_id END",
+        },
+    ),
+    _TRAIL: _Part(_OF_DELIVERIES, _SEEN, _KEEP),  # a former node has its beginning
+    "webhook_responses": _Part(_OF_DELIVERIES),
+    "webhook_fenced_writes": _Part(_OF_DELIVERIES, _SEEN, _KEEP),
+    "webhook_keyless_deliveries": _Part(_OF_DELIVERIES, ending=_KEEP),
+}
+"""The tables in a parcel. They are inserted in this order, and deleted in reverse."""
+
+_ENDPOINT_STATE: Final[Mapping[str, _Part]] = {
+    "webhook_failing_subscriptions": _Part(_SQL.of_subscriptions, ending=_KEEP),
+    "webhook_notices": _Part(_SQL.of_subscriptions, ending=_KEEP),
+    "webhook_alerts": _Part(_SQL.of_subscriptions + " AND closed_at IS NULL", ending=_KEEP),
+}
+_SHARED: Final[Mapping[str, _Part]] = {"webhook_reference_keys": _Part("true", ending=_KEEP)}
+_PARTS: Final = {**PARCEL, **_ENDPOINT_STATE, **_SHARED}
+
+
+class Phase(StrEnum):
+    """What a move is doing."""
+
+    PREPARING = "copying its idempotency keys"
+    SWITCHING = "switching nodes"
+    BACKLOG = "moving its backlog"
+    WAITING = "waiting for deliveries that are in flight or locked"
+    HISTORY = "moving its history"
+
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    """An unfinished move. A node is None if it was given up as lost."""
+
+    tenant: str
+    source: str | None
+    target: str | None
+    started_at: datetime
+    is_running: bool
+
+    @property
+    def summary(self) -> str:
+        """One line for an operator, with the command that finishes an interrupted move."""
+        if self.is_running:
+            return f"Tenant {self.tenant!r} is moving from node {self.source} to {self.target}."
+        return (
+            f"The move of tenant {self.tenant!r} was interrupted, which can hold up its webhooks."
+            " Unless a worker ends it within a minute,"
+            f" run: fencepost tenant move {shlex.quote(self.tenant)} --to {self.target or 'NODE'}"
+        )
+
+
+def list_moves(owner: Connection[Any], tenant: str | None = None) -> Sequence[Move]:
+    """Return the unfinished moves of all tenants, or of one."""
+    return fetch_all(owner, Move, _SQL.list_moves, {"tenant": tenant})
+
+
+def has_unfinished(conn: Connection[Any]) -> bool:
+    """Return whether this node takes part in a move or, as the owner, knows of one."""
+    return bool(fetch_value(conn, _SQL.has_unfinished))
+
+
+class Mover:
+    """Moves tenants, one after another. ``url`` is any node, with a login that may migrate."""
+
+    def __init__(self, url: str, *, in_schema: str, actor: str) -> None:
+        self._url = url
+        self._schema = in_schema
+        self._actor = actor
+        self._connections: dict[tuple[str, str], Connection[Any]] = {}
+        self._tidied: set[str] = set()
+        with connections.errors_as_ours(), self._connect(url) as conn:
+            self.fleet = read_fleet(conn)
+        self.fleet.named(None)  # raises on a single database
+
+    def close(self) -> None:
+        """Close the connections."""
+        while self._connections:
+            self._connections.popitem()[1].close()
+
+    @property
+    def owner(self) -> Connection[Any]:
+        """A connection to the owner."""
+        return self.at(self.fleet.owner.name)
+
+    def at(self, name: str, purpose: str = "") -> Connection[Any]:
+        """Return a connection to a node. Each ``purpose`` has its own."""
+        conn = self._connections.get((name, purpose))
+        if conn is not None and conn.info.transaction_status == TransactionStatus.ACTIVE:
+            conn.close()  # a signal came in the middle of a statement
+        if conn is None or conn.closed:
+            node = self.fleet.named(name)
+            try:
+                conn = self._connect(self._url if node.is_here else node.url(self._url))
+            except FencepostError as error:
+                raise type(error)(f"node {name}: {error}") from None
+            self._connections[name, purpose] = conn
+        return conn
+
+    def _connect(self, url: str) -> Connection[Any]:
+        with ExitStack() as stack:
+            conn = stack.enter_context(
+                connections.connect(url, role="owner", schema=self._schema, name="fencepost move")
+            )
+            schema.check_revision(conn)
+            stack.pop_all()
+        return conn
+
+    def move(self, tenant: str, to: str) -> Iterator[Transfer]:
+        """Finish the tenant's interrupted move, if any, and take it to a node.
+
+        Yields the transfer after each step, and nothing if the tenant is there already.
+
+        Raises:
+            NotFoundError: there is no such tenant or node.
+            ConflictError: something is in the way, which the message names.
+            DatabaseUnavailableError: a node is away, or its copies are behind.
+        """
+        self.fleet.named(to)
+        with self._locked(tenant):
+            for unfinished in list_moves(self.owner, tenant):
+                yield from self._recover(unfinished)
+            if (home := self._home(tenant)) != to:
+                transfer = Transfer(self, tenant, home, to)
+                transfer.check()
+                yield from self._run(transfer)
+
+    def end_interrupted(self, tenant: str) -> Iterator[Transfer]:
+        """Finish or undo the tenant's interrupted move, if any. Yields and raises as ``move``."""
+        with self._locked(tenant):
+            for unfinished in list_moves(self.owner, tenant):
+                yield from self._recover(unfinished)
+
+    def check_lock(self) -> None:
+        """Raise if the tenant's lock is gone, since somebody else may then be ending its move."""
+        self._connections[self.fleet.owner.name, "lock"].execute("SELECT")
+
+    @contextmanager
+    def _locked(self, tenant: str) -> Iterator[None]:
+        lock = self.at(self.fleet.owner.name, "lock")
+        with _errors_as_ours(), lock.transaction():
+            if not fetch_value(lock, _SQL.lock_move, {"tenant": tenant}):
+                raise ConflictError(f"another command, or a worker, is moving tenant {tenant!r}")
+            lock.execute(_SQL.limit_lock)
+            yield
+
+    def give_up(self, lost: str) -> None:
+        """End the moves between the owner and a lost node, since the fleet may end with it."""
+        owner = self.fleet.owner.name
+        for move in list_moves(self.owner):
+            if {move.source, move.target} == {owner, lost}:
+                Transfer(self, move.tenant, owner, owner).reopen()
+                self.owner.execute(_SQL.forget_move, {"tenant": move.tenant})
+
+    def _home(self, tenant: str) -> str:
+        return get_tenant(self.owner, tenant).node or self.fleet.owner.name
+
+    def _recover(self, move: Move) -> Iterator[Transfer]:
+        home = self._home(move.tenant)
+        if move.source and move.target:
+            transfer = Transfer(self, move.tenant, move.source, move.target)
+            if home == move.source and not transfer.has_closed():
+                transfer.undo()
+                params = {"from": move.source, "to": move.target, "undone": True}
+                self._log(self.owner, move.tenant, params, affected=0)
+                return
+        else:  # The remaining node keeps what it has, or passes it to the tenant's new home.
+            transfer = Transfer(self, move.tenant, move.source or move.target or home, home)
+            transfer.reopen()
+            if transfer.source == home:
+                self.owner.execute(_SQL.forget_move, transfer.params)
+                return
+        transfer.may_undo = home == transfer.source
+        yield from self._run(transfer)
+
+    def _run(self, transfer: Transfer) -> Iterator[Transfer]:
+        self.owner.execute(_SQL.record_move, transfer.params)
+        for phase in transfer.steps(self.check_lock):
+            transfer.phase = phase
+            yield transfer
+            if phase is not Phase.SWITCHING:  # stopping there would leave the tenant without a node
+                self.check_lock()
+        if transfer.source not in self._tidied:
+            self._tidied.add(transfer.source)
+            with _step(self.at(transfer.source)) as source:
+                source.execute(_SQL.forget_departures)
+        with _step(self.owner) as owner:
+            owner.execute(_SQL.forget_move, transfer.params)
+            params = {"from": transfer.source, "to": transfer.target}
+            self._log(owner, transfer.tenant, params, affected=1)
+        yield transfer
+
+    def _log(
+        self, owner: Connection[Any], tenant: str, params: Mapping[str, object], *, affected: int
+    ) -> None:
+        action, actor = "tenant.move", self._actor
+        log_action(
+            owner, actor=actor, action=action, target=tenant, params=params, affected=affected
+        )
+
+
+class Transfer:
+    """One tenant on its way between two nodes.
+
+    Attributes:
+        may_undo: false if the source is no longer the tenant's home.
+        events: how many this run has moved.
+        refused_seconds: how long the tenant could not publish, if this run began the move.
+    """
+
+    def __init__(self, mover: Mover, tenant: str, source: str, target: str) -> None:
+        self._mover = mover
+        self.tenant, self.source, self.target = tenant, source, target
+        self.params = {"tenant": tenant, "source": source, "target": target}
+        self.phase = Phase.PREPARING
+        self.may_undo = True
+        self.events = 0
+        self.refused_seconds: float | None = None
+        self._columns: dict[str, list[str]] = {}
+
+    @property
+    def _from(self) -> Connection[Any]:
+        return self._mover.at(self.source)
+
+    @property
+    def _to(self) -> Connection[Any]:
+        return self._mover.at(self.target)
+
+    def check(self) -> None:
+        """Register the tenant on both nodes, and raise if it cannot move now."""
+        owner = self._mover.owner
+        if fetch_value(self._from, _SQL.read_revision) != fetch_value(self._to, _SQL.read_revision):
+            raise SchemaError("the two nodes have different schemas; run fencepost migrate on both")
+        owner.execute(_SQL.register, self.params)
+        self._wait_for_copies()
+        while missed.make_up(self._from, self.tenant):  # the target would not know of these
+            pass
+        if obstacle := fetch_value(self._from, _SQL.find_obstacle, self.params):
+            raise ConflictError(f"tenant {self.tenant!r} cannot move yet: {obstacle}")
+        # The target's search for an earlier removal's events would find those that arrive.
+        erase_batch(self._to, self.tenant)
+        if is_scanning(self._to, self.tenant):
+            raise ConflictError(f"node {self.target} is erasing tenant {self.tenant!r}; try again")
+        if self.source == self._mover.fleet.owner.name:
+            for is_late in _tries(_LONG_PATIENCE):
+                if not (older := fetch_value(owner, _SQL.find_unseen_producer, self.params)):
+                    break
+                if is_late:
+                    raise ConflictError(
+                        f"a transaction on node {self.source} ({older}) is older than tenant"
+                        f" {self.tenant!r} and may publish for it; try again when it has ended"
+                    )
+
+    def _wait_for_copies(self) -> None:
+        mark = mark_copies(self._mover.owner) or 0
+        for name in (self.source, self.target):
+            if not wait_for_mark(self._mover.at(name), mark, seconds=_LONG_PATIENCE.seconds):
+                raise _behind(name)
+
+    def has_closed(self) -> bool:
+        """Return whether the source has stopped taking events."""
+        return self._state(self._from) != "here"
+
+    def steps(self, check_lock: Callable[[], object]) -> Iterator[Phase]:
+        """Do what remains. ``check_lock`` raises if another command may have begun."""
+        if not self.has_closed() or self._state(self._to) == "arriving":
+            yield from self._switch(check_lock)
+        with _step(self._mover.owner) as owner:
+            owner.execute(_SQL.direct_to_target, self.params)
+        yield Phase.BACKLOG
+        yield from self._hand_over(_LIST_BACKLOG, Phase.BACKLOG)
+        self._catch_up()
+        self._to.execute(_SQL.start_sending, self.params)
+        yield Phase.HISTORY
+        yield from self._hand_over(_SQL.list_history, Phase.HISTORY)
+        self._catch_up()
+        with _step(self._to) as target:
+            self._copy(_SHARED)
+            target.execute(_SQL.forget_stray_keys, self.params)
+            target.execute(_SQL.forget_receipts, self.params)
+        yield Phase.HISTORY
+        with _step(self._from) as source:
+            self._delete(source, _ENDPOINT_STATE)
+            self._set_state(source, "gone")
+            source.execute(_SQL.start_sending, self.params)
+        erase_batch(self._from, self.tenant)  # lets a removal see that nothing is left here
+        yield Phase.HISTORY
+
+    def _switch(self, check_lock: Callable[[], object]) -> Iterator[Phase]:
+        """Close the source and open the target, or undo the move."""
+        may_be_open = False
+        try:
+            horizon = fetch_value(self._from, _SQL.read_horizon)
+            yield from self._copy_keys()
+            horizon, earlier = fetch_value(self._from, _SQL.read_horizon), horizon
+            with _step(self._to):
+                self._copy_new_keys(earlier)
+            closed_at = None
+            if not self.has_closed():
+                self._tend_source()
+                with _step(self._to) as target:
+                    self._set_state(target, "arriving")
+                    target.execute(_SQL.stop_sending, self.params)
+                yield Phase.SWITCHING
+                check_lock()
+                with _step(self._from) as source:
+                    self._set_state(source, "leaving")
+                    bulk.release_tenant(source, self.tenant)
+                closed_at = time.monotonic()
+                yield Phase.SWITCHING
+            self._close()
+            yield Phase.SWITCHING
+            with _step(self._to, PATIENCE):
+                self._open(horizon)
+                may_be_open = True
+        except (psycopg.Error, FencepostError, KeyboardInterrupt):
+            if self.may_undo and not may_be_open:
+                with suppress(psycopg.Error, FencepostError):
+                    self.undo()
+            raise
+        self.refused_seconds = closed_at and time.monotonic() - closed_at
+        yield Phase.SWITCHING
+
+    def _copy_keys(self) -> Iterator[Phase]:
+        after = ""
+        while True:
+            with _step(self._from) as source:
+                ((content, after),) = source.execute(_SQL.read_keys, self.params | {"after": after})
+            if content is None:
+                return
+            with _step(self._to) as target:
+                self._insert(target, _KEYS, content)
+            yield Phase.PREPARING
+
+    def _copy_new_keys(self, horizon: object) -> None:
+        with _step(self._from) as source:
+            content = fetch_value(source, _SQL.read_new_keys, {**self.params, "horizon": horizon})
+        self._insert(self._to, _KEYS, content)
+
+    def _close(self) -> None:
+        """Pack all urgent events in one transaction, or workers would go on with the later ones."""
+        with _step(self._from, PATIENCE) as source:
+            source.execute(_SQL.wait_for_producers, self.params)
+            self._set_state(source, "leaving")
+            source.execute(_SQL.stop_sending, self.params)
+            source.execute(_SQL.lock_outbox, self.params)
+            for is_late in _tries(PATIENCE):
+                events = fetch_column(source, _SQL.list_urgent, self.params)
+                if sum(map(self._pack, self._divide(events))) == len(events):
+                    return
+                if is_late:
+                    raise ConflictError(
+                        f"an event of tenant {self.tenant!r} is still being sent, and an ordered"
+                        " subscription for every tenant depends on it; try again"
+                    )
+                self._tend_source()
+
+    def _open(self, horizon: object) -> None:
+        target = self._to
+        if self._state(target) != "arriving" or not self.has_closed():  # see undo
+            raise ConflictError(f"somebody else has ended the move of tenant {self.tenant!r}")
+        arrivals = {"arrivals": fetch_value(self._from, _SQL.read_arrivals, self.params)}
+        parts = {"arrivals": sql.SQL(_SQL.arrivals)}
+        for is_late in _tries(PATIENCE):
+            if fetch_value(target, sql.SQL(_SQL.has_subscriptions).format(**parts), arrivals):
+                break
+            if is_late:
+                raise _behind(self.target)
+        self._copy_new_keys(horizon)
+        target.execute(sql.SQL(_SQL.align_arrivals).format(**parts), arrivals | {"grace": GRACE})
+        self._delete(target, _ENDPOINT_STATE)
+        self._copy(_ENDPOINT_STATE)
+        self._copy(_SHARED)
+        target.execute(_SQL.take_turn, {"lock": "webhook_outbox_id_seq"})
+        position = fetch_value(self._from, _SQL.read_position)
+        target.execute(_SQL.pass_position, {"position": position})
+        self._admit(target)
+
+    def _admit(self, conn: Connection[Any]) -> list[UUID]:
+        """Open a node for the tenant's events, behind those in the source's parcels."""
+        self._set_state(conn, "here")
+        parcels = fetch_column(self._from, _SQL.list_parcels, self.params)
+        for parcel in parcels:
+            self._unpack(conn, parcel)
+        conn.execute(_SQL.renumber_outbox, self.params)
+        return parcels
+
+    def reopen(self) -> None:
+        """Reopen the source for events and sending, with the contents of its parcels."""
+        with _step(self._from) as source:
+            source.execute(_SQL.drop_parcels, {**self.params, "parcels": self._admit(source)})
+            source.execute(_SQL.forget_stray_keys, self.params)
+            source.execute(_SQL.forget_receipts, self.params)
+            source.execute(_SQL.start_sending, self.params)
+        self._catch_up(self._from)
+
+    def undo(self) -> None:
+        """End a move whose target has not opened.
+
+        The lock on the target's row keeps it from opening meanwhile. While the target is away,
+        the move's own lock shows that nobody else has opened it.
+        """
+        try:
+            with _step(self._to) as target:
+                state = self._state(target)
+                if self.has_closed():
+                    if state == "here":
+                        return
+                    self.reopen()
+                if state == "arriving":
+                    self._set_state(target, "gone")
+                    target.execute(_SQL.start_sending, self.params)
+                target.execute(_SQL.forget_stray_keys, self.params)
+        except (psycopg.OperationalError, DatabaseUnavailableError):
+            self._mover.check_lock()
+            if self.has_closed():
+                self.reopen()
+            raise
+        self._mover.owner.execute(_SQL.forget_move, self.params)
+
+    def _hand_over(self, query: LiteralString, phase: Phase) -> Iterator[Phase]:
+        """Move the events that a query lists, in as many passes as it takes."""
+        yield from self._deliver(phase)
+        while True:
+            after, found, before = UUID(int=0), 0, self.events
+            while rows := self._list(query, after):
+                after, found = rows[-1][0], found + len(rows)
+                for events in self._divide([event for _, event in rows]):
+                    with suppress(*_LOCKED), _step(self._from, PATIENCE):
+                        self._pack(events)
+                    yield phase
+                    yield from self._deliver(phase)
+            if not found:
+                return
+            if self.events == before:
+                yield Phase.WAITING
+                threading.Event().wait(_POLL_SECONDS)
+            self._tend_source()
+
+    def _list(self, query: LiteralString, after: UUID) -> list[tuple[UUID, UUID]]:
+        with _step(self._from) as source:
+            return source.execute(query, {**self.params, "after": after, "most": _BATCH}).fetchall()
+
+    def _divide(self, events: Sequence[UUID]) -> list[list[UUID]]:
+        with _step(self._from, PATIENCE) as source:
+            return fetch_column(source, _SQL.divide_events, {"events": uuids(events)})
+
+    def _deliver(self, phase: Phase) -> Iterator[Phase]:
+        for parcel in fetch_column(self._from, _SQL.list_parcels, self.params):
+            with _step(self._to) as target:
+                self._unpack(target, parcel)
+            yield phase
+            with _step(self._from) as source:
+                source.execute(_SQL.drop_parcels, {**self.params, "parcels": [parcel]})
+            yield phase
+
+    def _pack(self, events: Sequence[UUID]) -> int:
+        """Put the events that are ready into a parcel, and return how many that were."""
+        source = self._from
+        ids = self._lock(events)
+        ((count, ids["events"], ids["deliveries"]),) = source.execute(_SQL.list_ready, ids)
+        if not count:
+            return 0
+        source.execute(_SQL.note_departures, ids)
+        params = {**self.params, **ids, "parcel": uuid4()}
+        for table in reversed(list(PARCEL)):
+            if table == _TRAIL:  # append-only
+                query = _on(table, _SQL.pack_copies)
+            else:
+                query = sql.SQL(_SQL.pack).format(rows=_on(table, _SQL.delete_rows))
+            source.execute(query, params | {"table": table, "columns": self._columns_of(table)})
+        self.events += count
+        return int(count)
+
+    def _lock(self, events: Sequence[UUID]) -> dict[str, str]:
+        """Lock the events and their deliveries, except those that a worker holds.
+
+        A worker cannot send or settle a locked delivery. If it has just claimed one, all locks are
+        released and taken again, or the move and the worker would wait for each other.
+        """
+        source, params = self._from, {"events": uuids(events)}
+        while True:
+            with source.transaction():
+                ((_, locked, deliveries, is_held),) = source.execute(_SQL.lock_events, params)
+                if not is_held:
+                    return {"events": locked, "deliveries": deliveries}
+                raise psycopg.Rollback
+
+    def _unpack(self, conn: Connection[Any], parcel: UUID) -> None:
+        params = {**self.params, "parcel": parcel}
+        if not conn.execute(_SQL.sign_receipt, params).rowcount:
+            return
+        parts = {table: rest for table, *rest in self._from.execute(_SQL.read_parcel, params)}
+        if "webhook_deliveries" in parts:
+            _add_partitions(conn, parts["webhook_deliveries"][1])
+        for table in sorted(parts, key=list(PARCEL).index):
+            columns, content = parts[table]
+            self._insert(conn, table, content, columns)
+
+    def _insert(
+        self, conn: Connection[Any], table: str, content: str | None, columns: Sequence[str] = ()
+    ) -> None:
+        if content is None:
+            return
+        part, columns = _PARTS[table], columns or self._columns_of(table)
+        values = [
+            sql.SQL(part.values[name]) if name in part.values else sql.Identifier("r", name)
+            for name in columns
+        ]
+        query = sql.SQL(_SQL.insert_rows).format(
+            table=sql.Identifier(table),
+            columns=sql.SQL(", ").join(map(sql.Identifier, columns)),
+            values=sql.SQL(", ").join(values),
+            ending=sql.SQL(part.ending),
+        )
+        conn.execute(query, {"content": content})
+
+    def _columns_of(self, table: str) -> list[str]:
+        if table not in self._columns:
+            self._columns[table] = fetch_column(self._from, _SQL.list_columns, {"table": table})
+        return self._columns[table]
+
+    def _copy(self, tables: Mapping[str, _Part]) -> None:
+        for table in tables:
+            content = fetch_value(self._from, _on(table, _SQL.read_rows), self.params)
+            self._insert(self._to, table, content)
+
+    def _delete(self, conn: Connection[Any], tables: Mapping[str, _Part]) -> None:
+        for table in tables:
+            conn.execute(_on(table, _SQL.delete_rows), self.params)
+
+    def _catch_up(self, conn: Connection[Any] | None = None) -> None:
+        """Apply the edits that missed the rows in parcels."""
+        conn = conn or self._to
+        with _step(conn):  # waits for an edit that is marking deliveries as ordered
+            conn.execute(_SQL.take_turn, {"lock": "webhook_fan_out"})
+        for statement in (_SQL.catch_up_order, _SQL.catch_up_removal):
+            with _step(conn):
+                conn.execute(statement, self.params)
+
+    def _tend_source(self) -> None:
+        """Do the workers' part that packing waits for, since the source may have none."""
+        conn = self._mover.at(self.source, "upkeep")
+        leases.reap_expired(conn, worker_id="tenant move", silence=_SILENCE)
+        is_caught_up = False
+        while not is_caught_up:
+            with conn.transaction():
+                if not rollups.take_rollup(conn):
+                    return
+                is_caught_up = rollups.roll_up(conn, transactions=5000).is_caught_up
+
+    def _state(self, conn: Connection[Any]) -> str | None:
+        return fetch_value(conn, _SQL.read_state, self.params)
+
+    def _set_state(self, conn: Connection[Any], state: str) -> None:
+        conn.execute(_SQL.set_state, self.params | {"state": state})
+
+
+@contextmanager
+def _errors_as_ours() -> Iterator[None]:
+    try:
+        with connections.errors_as_ours():
+            yield
+    except _LOCKED as error:
+        raise ConflictError(
+            "an open transaction, such as a producer's, is in the way; find it in"
+            " pg_stat_activity, and try again"
+        ) from error
+
+
+@contextmanager
+def _step(conn: Connection[Any], patience: timedelta = _LONG_PATIENCE) -> Iterator[Connection[Any]]:
+    with conn.transaction():
+        conn.execute(_SQL.begin, {"patience": connections.in_words(patience)})
+        yield conn
+
+
+def _tries(limit: timedelta) -> Iterator[bool]:
+    """Yield again and again, with short pauses, whether the time is up."""
+    until = time.monotonic() + limit.total_seconds()
+    while True:
+        yield time.monotonic() > until
+        threading.Event().wait(_POLL_SECONDS / 5)
+
+
+def _on(table: str, statement: LiteralString) -> sql.Composed:
+    return sql.SQL(statement).format(table=sql.Identifier(table), rows=sql.SQL(_PARTS[table].rows))
+
+
+def _add_partitions(conn: Connection[Any], deliveries: str) -> None:
+    conn.execute(_SQL.hold_trail)
+    params = {"content": deliveries}
+    if not conn.execute(_SQL.list_missing_partitions, params).rowcount:
+        return
+    conn.execute(_SQL.take_turn, {"lock": "webhook_ensure_partitions"})
+    for name, low, high in conn.execute(_SQL.list_missing_partitions, params).fetchall():
+        parts = {"name": sql.Identifier(name), "text": name, "low": low, "high": high}
+        conn.execute(sql.SQL(_SQL.add_partition).format(**parts))
+
+
+def _behind(node: str) -> DatabaseUnavailableError:
+    return DatabaseUnavailableError(f"the copies on node {node} are behind; see: fencepost doctor")

@@ -1,0 +1,223 @@
+"""The state of a fleet's nodes, as commands, pages, metrics and alerts all judge it."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from typing import Any, Final, Literal, cast
+
+import psycopg
+from psycopg import Connection
+
+from fencepost.deliveries.explanation import format_duration
+from fencepost.errors import ConflictError, DatabaseUnavailableError, FencepostError
+from fencepost.models import SILENT_AFTER
+from fencepost.store.fleet import Fleet, Node, read_fleet, wait_for_mark
+from fencepost.store.fleet.membership import COPIED, NOTED, slot_of
+from fencepost.store.fleet.moves import list_moves
+from fencepost.store.health import MOST_KEPT, list_fleet_triggers
+from fencepost.store.lists import fetch_all, fetch_one
+from fencepost.store.queries import load
+
+_SQL: Final = load("fleet/nodes.sql")
+_TRIGGER: Final = re.compile(r"TRIGGER (\w+) (?:BEFORE|AFTER) .*? ON (\w+)")
+
+STALE_SECONDS: Final = 60
+"""Copies are stale when no mark has reached them for this long."""
+HELD_SECONDS: Final = 5
+"""They are also stale when something has waited for an edit for this long."""
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """What a node says of itself."""
+
+    revision: str
+    workers: int
+    tenants: int
+    mark_age: float | None
+    """Seconds since the last mark that arrived was set. None on the owner."""
+    reports: int
+    moves: int
+    held_age: float | None = None
+    """Seconds for which it has held something for an edit that it lacks."""
+    stalled_moves: Sequence[str] = ()
+    """On the owner, the tenants whose move is unfinished and has nobody working on it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Slot:
+    """A node's replication slot on the owner."""
+
+    state: Literal["active", "inactive", "lost", "missing"]
+    wal_bytes: int
+    spare_bytes: int | None = None
+    """How much more WAL it may hold before it is lost. None without a limit."""
+
+
+@dataclass(frozen=True, slots=True)
+class Resident:
+    """A tenant that lives or has lived on a node. ``peer`` is the other node of its last move."""
+
+    tenant: str
+    state: Literal["arriving", "here", "leaving", "gone"]
+    peer: str | None
+
+    @property
+    def is_moving(self) -> bool:
+        """Whether a move has begun and not finished."""
+        return self.state in {"arriving", "leaving"}
+
+
+class Problem(StrEnum):
+    """What can be wrong with a node, worst first."""
+
+    AWAY = "away"
+    SLOT_LOST = "slot_lost"
+    STALE = "stale"
+    MOVE_STALLED = "move_stalled"
+    NO_WORKERS = "no_workers"
+    WAL_HELD = "wal_held"
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """A node's state. It has no status while away, and no slot while the owner is."""
+
+    node: Node
+    status: Status | None
+    slot: Slot | None = None
+
+    @property
+    def problems(self) -> dict[Problem, str]:
+        """What is wrong, worst first, each with a few words."""
+        status, slot = self.status, self.slot
+        found = {} if status else {Problem.AWAY: "away"}
+        # Workers set the marks, so without any an old mark is no sign of trouble.
+        is_idle = status and not status.workers and slot and slot.state == "active"
+        held = (status and status.held_age) or 0
+        waits = f", and webhooks have waited {format_duration(held * 1000)} for an edit"
+        age, is_held = (status and status.mark_age) or 0, held >= HELD_SECONDS
+        if slot and slot.state in {"lost", "missing"}:
+            found[Problem.SLOT_LOST] = f"replication slot is {slot.state}{waits * is_held}"
+        elif is_held or (age >= STALE_SECONDS and not is_idle):
+            found[Problem.STALE] = f"copies are {format_duration(age * 1000)} old{waits * is_held}"
+        if status and (stalled := status.stalled_moves):
+            more = f" and {len(stalled) - 1:,} more" if stalled[1:] else ""
+            found[Problem.MOVE_STALLED] = f"the move of tenant {stalled[0]!r}{more} was interrupted"
+        if status and not status.workers:
+            found[Problem.NO_WORKERS] = "no workers"
+        if slot and slot.wal_bytes > min(MOST_KEPT, slot.spare_bytes or MOST_KEPT):
+            found[Problem.WAL_HELD] = f"holds {slot.wal_bytes / 1024**2:,.0f} MB of the owner's WAL"
+        return found
+
+    @property
+    def verdict(self) -> str:
+        """All problems in one line, or "ok"."""
+        return "; ".join(self.problems.values()) or "ok"
+
+
+def read_status(conn: Connection[Any]) -> Status:
+    """Return the status of the connection's node."""
+    status = cast("Status", fetch_one(conn, Status, _SQL.read_status, {"silence": SILENT_AFTER}))
+    moves = list_moves(conn) if status.mark_age is None else ()
+    return replace(status, stalled_moves=[move.tenant for move in moves if not move.is_running])
+
+
+def read_slots(owner: Connection[Any], fleet: Fleet) -> dict[str, Slot]:
+    """Return the slot of every node but the owner, by node name."""
+    slots = {node.name: slot_of(node) for node in fleet if not node.is_owner}
+    found = fetch_all(owner, Slot, _SQL.read_slots, {"slots": list(slots.values())})
+    return dict(zip(slots, found, strict=True))
+
+
+def read_residents(conn: Connection[Any]) -> list[Resident]:
+    """Return what a node itself has recorded about its tenants."""
+    return fetch_all(conn, Resident, _SQL.read_residents)
+
+
+def missing_triggers(conn: Connection[Any], node: Node) -> list[str]:
+    """List the triggers that joining created and that are gone or off, as ``table.trigger``."""
+    joining = load("fleet/membership.sql")
+    script = joining.on_every_node + ("" if node.is_owner else joining.on_copies)
+    wanted = {f"{table}.{name}" for name, table in _TRIGGER.findall(script)}
+    name, tables = ("note", NOTED) if node.is_owner else ("guard", COPIED)
+    wanted |= {f"{table}.webhook_fleet_{name}" for table in tables}
+    return sorted(wanted.difference(list_fleet_triggers(conn)))
+
+
+@dataclass(frozen=True, slots=True)
+class Reached:
+    """Connections to the nodes that answer, and why the others do not, by name in fleet order."""
+
+    fleet: Fleet
+    conns: Mapping[str, Connection[Any]]
+    away: Mapping[str, str]
+
+    def read_health(self) -> list[Health]:
+        """Return every node's state. One that fails to answer now counts as away."""
+        statuses, slots = {}, {}
+        for name, conn in self.conns.items():
+            try:
+                statuses[name] = read_status(conn)
+                if name == self.fleet.owner.name:
+                    slots = read_slots(conn, self.fleet)
+            except psycopg.OperationalError:
+                continue
+        return [Health(node, statuses.get(node.name), slots.get(node.name)) for node in self.fleet]
+
+    def wait_for_mark(self, mark: int, *, seconds: float) -> list[str]:
+        """Return the nodes that are away, or whose copies do not reach a mark in time."""
+        until, behind = time.monotonic() + seconds, set(self.away)
+        for name, conn in self.conns.items():
+            try:
+                if not wait_for_mark(conn, mark, seconds=until - time.monotonic()):
+                    behind.add(name)
+            except psycopg.OperationalError:
+                behind.add(name)
+        return sorted(behind)
+
+    def require_all(self, why: str) -> None:
+        """Raise DatabaseUnavailableError if a node is away. ``why`` says what it is needed for."""
+        if self.away:
+            name, reason = next(iter(self.away.items()))
+            raise DatabaseUnavailableError(f"node {name} is away, and {why}. {reason}")
+
+
+@contextmanager
+def reach(
+    fleet: Fleet,
+    here: Connection[Any],
+    connect: Callable[[Node], Connection[Any]],
+    *,
+    is_producer: bool = False,
+) -> Iterator[Reached]:
+    """Connect to the other nodes, all at the same time, and close those connections afterwards.
+
+    Each is asked which node it is, except by a producer, whose role cannot read that.
+    """
+    conns, away = {}, {}
+    with ExitStack() as stack:
+
+        def visit(node: Node) -> Connection[Any]:
+            if node.is_here:
+                return here
+            conn = connect(node)
+            stack.callback(conn.close)
+            if not is_producer and (not (its := read_fleet(conn)) or its.here.id != node.id):
+                raise ConflictError(f"the database at {node.address} is not this node")
+            return conn
+
+        with ThreadPoolExecutor() as pool:
+            visits = {node.name: pool.submit(visit, node) for node in fleet}
+        for name, visited in visits.items():
+            try:
+                conns[name] = visited.result()
+            except (FencepostError, psycopg.Error) as error:
+                away[name] = " ".join(str(error).split())
+        yield Reached(fleet, conns, away)

@@ -1,0 +1,121 @@
+"""The invariants that span the nodes of a fleet."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from types import MappingProxyType
+from typing import Any, Final
+
+from psycopg import Connection, sql
+
+from fencepost.store.fleet import mark_copies
+from fencepost.store.fleet.membership import COPIED, list_columns
+from fencepost.store.fleet.nodes import Reached, read_residents
+from fencepost.store.lists import fetch_column
+from fencepost.store.queries import load
+from fencepost.store.verify import Fault
+
+_SQL: Final = load("fleet/verify.sql")
+
+FLEET_RULES: Final = MappingProxyType(
+    {
+        "nodes": "every node answers",
+        "residents": "each tenant lives on exactly one node, the one that is listed",
+        "strays": "no node has events of a tenant that lives elsewhere, except during its move",
+        "copies": "every node's copies equal the owner's rows",
+    }
+)
+
+COPY_SECONDS: Final = 10.0
+
+_PER_NODE: Final[Mapping[str, set[str]]] = {
+    "webhook_nodes": {"mark", "marked_at"},
+    "webhook_tenants": {"erased_at"},
+    "webhook_subscriptions": {"created_at", "updated_at", "tenant_since", "types_since"},
+    "webhook_sessions": {"last_seen_at"},
+    "webhook_api_tokens": {"last_used_at"},
+    "webhook_tenant_tokens": {"last_used_at"},
+}
+
+
+def verify_fleet(reached: Reached) -> list[Fault]:
+    """Check the nodes that were reached against the owner, which must be among them.
+
+    Nodes share no snapshot, so a fault counts only if it is found twice, with a mark in between.
+    """
+    faults = _look(reached)
+    if not faults:
+        return []
+    again = set(map(repr, _look(reached)))
+    return [fault for fault in faults if repr(fault) in again]
+
+
+def _look(reached: Reached) -> list[Fault]:
+    owner = reached.conns[reached.fleet.owner.name]
+    readers = {table: _reader(owner, table) for table in COPIED}
+    before = {table: read(owner) for table, read in readers.items()}
+    behind = reached.wait_for_mark(mark_copies(owner) or 0, seconds=COPY_SECONDS)
+    faults = list(_check_tenants(reached, behind))
+    for name, conn in reached.conns.items():
+        if name in behind:
+            faults.append(Fault("copies", {"node": name, "copy": "gets no changes"}))
+        elif conn is not owner:
+            for table, read in readers.items():
+                faults += [
+                    Fault("copies", {"node": name, "table": table, "row": key, "copy": how})
+                    for key, how in _compare(before[table], read, conn, owner)
+                ]
+    return faults
+
+
+_Reader = Callable[[Connection[Any]], dict[str, bytes]]
+
+
+def _reader(owner: Connection[Any], table: str) -> _Reader:
+    """Return a function that digests a table's rows. A node that is upgraded has more columns."""
+    names = list_columns(owner, table)
+    shared = [name for name in names if name not in _PER_NODE.get(table, ())]
+    key = next((name for name in ("id", "name") if name in names), None)
+    query = sql.SQL(_SQL.digest_rows).format(
+        key=sql.Identifier(key) if key else sql.SQL("encode(substr(token_hash, 1, 8), 'hex')"),
+        columns=sql.SQL(", ").join(map(sql.Identifier, shared)),
+        table=sql.Identifier(table),
+    )
+    return lambda conn: dict(conn.execute(query).fetchall())
+
+
+def _compare(
+    before: Mapping[str, bytes], read: _Reader, conn: Connection[Any], owner: Connection[Any]
+) -> Iterator[tuple[str, str]]:
+    """Yield the rows that differ, except those that the owner changed or has yet to hear about."""
+    copies = read(conn)
+    if copies == before:
+        return
+    reported = fetch_column(conn, _SQL.list_reported)
+    after = read(owner)
+    for key in sorted((before.keys() | copies.keys()) - set(reported)):
+        if before.get(key) == after.get(key) != copies.get(key):
+            yield key, "missing" if key not in copies else "differs" if key in before else "extra"
+
+
+def _check_tenants(reached: Reached, behind: list[str]) -> Iterator[Fault]:
+    owner = reached.fleet.owner.name
+    with_events = {
+        name: fetch_column(conn, _SQL.list_tenants_with_events)
+        for name, conn in reached.conns.items()
+    }
+    places = dict(reached.conns[owner].execute(_SQL.list_places).fetchall())
+    residents = {name: read_residents(conn) for name, conn in reached.conns.items()}
+    moving = {one.tenant for there in residents.values() for one in there if one.is_moving}
+    for name, there in residents.items():
+        here = {one.tenant for one in there if one.state == "here"}
+        listed = {tenant for tenant, place in places.items() if place == name}
+        unknown = set() if name in behind else listed - here  # it may not have heard of them yet
+        for rule, tenants in (
+            ("residents", unknown | (here - listed)),
+            ("strays", {each for each in with_events[name] if places.get(each, owner) != name}),
+        ):
+            for tenant in sorted(tenants - moving):
+                yield Fault(
+                    rule, {"node": name, "tenant": tenant, "listed_on": places.get(tenant, owner)}
+                )

@@ -1,0 +1,144 @@
+"""What became of what a bulk replay sent again, and when that makes it pause."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg import Connection
+
+from fencepost.deliveries.states import Cause, State
+from fencepost.models import Replay
+from fencepost.shapes.convert import replay_json
+from fencepost.store import bulk, deliveries
+from fencepost.store.audit import list_actions
+from fencepost.store.leases import reap_expired
+from fencepost.store.settlements import Settlement, settle_many
+from fencepost.worker.bulk import ReplayStep
+from support.factories import make_deliveries, make_subscription, stop_time
+from support.moves import DANA, attempt, bury, deliver, draft, fail, finish, lease, make_due, start
+
+
+@pytest.fixture
+def db(superuser_url: str) -> Iterator[Connection[Any]]:
+    with psycopg.connect(superuser_url) as conn:
+        yield conn
+
+
+def test_outcomes_are_counted_as_they_come(db: Connection[Any], replay_step: ReplayStep) -> None:
+    bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 6)))
+    found = draft(db)
+    start(db, found)
+    finish(db, replay_step, found)
+    leases = attempt(db, dead)
+    assert len(leases) == 6
+    db.rollback()
+
+    def counts() -> tuple[int, ...]:
+        db.commit()
+        replay_step()
+        now = bulk.get(db, Replay, found.id)
+        db.commit()
+        return now.delivered, now.failed, now.passed_on, now.in_flight
+
+    assert counts() == (0, 0, 0, 6)
+    deliver(db, make_due(db, dead[:3]))
+    assert counts() == (3, 0, 0, 3)
+    bury(db, make_due(db, dead[3:5]))
+    assert counts() == (3, 2, 0, 1)
+    deliveries.discard_delivery(db, dead[3], actor=DANA)  # it failed before
+    assert counts() == (3, 2, 0, 1)
+    deliveries.replay_delivery(db, dead[0], actor=DANA)
+    assert counts() == (2, 2, 0, 2)
+    bury(db, make_due(db, [dead[0]]))
+    assert counts() == (2, 3, 0, 1)
+    now = bulk.get(db, Replay, found.id)
+    assert set(now.first_failures[:2]) == {dead[3], dead[4]}  # of one batch, in any order
+    assert now.first_failures[2:] == [dead[0]]
+    shown = replay_json(now)
+    assert (shown["delivered"], shown["failed"], shown["in_flight"]) == (2, 3, 1)
+    assert shown["first_failures"] == [str(id_) for id_ in now.first_failures]
+
+
+def test_one_that_another_replay_takes_over_is_that_ones(
+    db: Connection[Any], replay_step: ReplayStep
+) -> None:
+    bury(db, dead := make_deliveries(db, make_subscription(db), 3))
+    first = draft(db)
+    start(db, first)
+    finish(db, replay_step, first)
+    deliver(db, make_due(db, dead[:1]))
+    fail(db, make_due(db, dead[1:]))
+    db.commit()
+    replay_step()
+    second = draft(db, state=["retried", "delivered"], id=[str(dead[0]), str(dead[1])])
+    start(db, second)
+    finish(db, replay_step, second)
+    deliver(db, make_due(db, dead[:2]))
+    db.commit()
+    replay_step()
+    before, after = (bulk.get(db, Replay, one.id) for one in (first, second))
+    assert (before.delivered, before.passed_on, before.in_flight) == (1, 1, 1)
+    assert (after.delivered, after.passed_on, after.in_flight) == (2, 0, 0)
+
+
+def test_what_is_not_an_answer_is_no_failure(db: Connection[Any], replay_step: ReplayStep) -> None:
+    """A lease that ran out, and a delivery given back, say nothing of the receiver."""
+    bury(db, dead := make_deliveries(db, make_subscription(db), 2))
+    found = draft(db)
+    start(db, found)
+    finish(db, replay_step, found)
+    (released,) = lease(db, make_due(db, dead[:1]))
+    settle_many(
+        db,
+        [Settlement(released, State.LEASED, Cause.RELEASE, delay=timedelta(0), reason="limited")],
+        worker_id=released.worker_id,
+    )
+    attempt(db, make_due(db, dead))
+    db.execute("UPDATE webhook_deliveries SET lease_expires_at = now() WHERE worker_id IS NOT NULL")
+    assert len(reap_expired(db, worker_id="w-2")) == 2
+    db.commit()
+    replay_step()
+    now = bulk.get(db, Replay, found.id)
+    assert (now.delivered, now.failed, now.in_flight, now.first_failures) == (0, 0, 2, [])
+
+
+def test_it_pauses_itself_when_most_of_its_last_attempts_failed(
+    db: Connection[Any], replay_step: ReplayStep
+) -> None:
+    bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 120)))
+    found = draft(db)
+    started = start(db, found, rate=100.0)
+    assert started.started_at is not None
+    stop_time(db, started.started_at)  # the second batch is never due
+    db.commit()
+    replay_step()
+    deliver(db, make_due(db, dead[:10]))
+    fail(db, make_due(db, dead[10:49]))
+    db.commit()
+    replay_step()
+    assert bulk.get(db, Replay, found.id).state == "RUNNING"  # too few to judge by
+    bury(db, make_due(db, dead[49:50]))
+    db.commit()
+    replay_step()
+    assert bulk.get(db, Replay, found.id).state == "RUNNING"  # 40 of 50
+    fail(db, make_due(db, dead[50:51]))
+    db.commit()
+    replay_step()
+    now = bulk.get(db, Replay, found.id)
+    assert (now.state, now.paused_reason) == ("PAUSED", "41 of its last 50 attempts failed")
+    assert len(set(now.first_failures) & set(dead[10:49])) == 5
+    assert replay_json(now)["paused_reason"] == now.paused_reason
+    (noted, *_) = list_actions(db).rows
+    assert (noted.actor, noted.action, noted.target) == ("worker w-1", "replay.pause", str(now.id))
+    assert noted.params == {"reason": now.paused_reason}
+    # Who goes on all the same gives it another fifty.
+    resumed = bulk.move(db, Replay, found.id, "resume", actor=DANA)
+    assert (resumed.state, resumed.paused_reason) == ("RUNNING", None)
+    fail(db, make_due(db, dead[51:60]))
+    db.commit()
+    replay_step()
+    assert bulk.get(db, Replay, found.id).state == "RUNNING"

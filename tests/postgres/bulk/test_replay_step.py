@@ -1,0 +1,182 @@
+"""How workers share the work of bulk replays, keep their pace, and are stopped."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg import Connection
+
+from fencepost.deliveries.states import State
+from fencepost.errors import ConflictError
+from fencepost.models import Replay
+from fencepost.store import audit, bulk
+from fencepost.store.audit import list_actions
+from fencepost.worker.bulk import IDLE_SECONDS, ReplayStep
+from fencepost.worker.loop import StepConnection
+from support.factories import make_deliveries, make_subscription, stop_time, trail
+from support.moves import DANA, EVE, acting_as, bury, draft, finish, make_step, start, states
+
+
+@pytest.fixture
+def db(superuser_url: str) -> Iterator[Connection[Any]]:
+    with psycopg.connect(superuser_url) as conn:
+        yield conn
+
+
+def test_started_twice_it_is_one_replay(db: Connection[Any], replay_step: ReplayStep) -> None:
+    bury(db, made := make_deliveries(db, make_subscription(db)))
+    found = draft(db)
+    first = start(db, found, rate=5.0)
+    assert start(db, found, rate=5.0) == first
+    assert start(db, found) == first
+    for other in ({"reason": "another"}, {"rate": 6.0}, {"newest_first": True}):
+        with pytest.raises(ConflictError, match="RUNNING"):
+            bulk.start_replay(db, found.id, actor=EVE, **other)
+        db.rollback()
+    finish(db, replay_step, found)
+    assert start(db, found).state == "DONE"
+    assert trail(db, made[0]).count("REPLAYED") == 1
+    assert [action.action for action in list_actions(db).rows] == ["replay.start", "replay.draft"]
+
+
+def test_it_keeps_its_pace_across_workers_and_pauses(
+    db: Connection[Any], replay_step: ReplayStep, db_url: str
+) -> None:
+    bury(db, make_deliveries(db, make_subscription(db), 7))
+    db.execute(
+        "CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE sql STABLE"
+        " AS $$SELECT '2126-11-30T12:00:00Z'::timestamptz + "
+        "coalesce((SELECT sum(affected) FROM webhook_operator_actions WHERE actor = 'clock'), 0)"
+        " * interval '1 second'$$"
+    )
+    found = draft(db, rate=2.0)
+    start(db, found)
+    link = StepConnection(db_url, name="another worker")
+    another = make_step(link)
+
+    def requeued() -> int:
+        count = bulk.get(db, Replay, found.id).requeued
+        db.commit()
+        return count
+
+    def tick(seconds: int) -> None:
+        audit.log_action(db, actor="clock", action="tick", target="-", affected=seconds)
+        db.commit()
+
+    assert replay_step() == 0
+    assert requeued() == 2
+    assert another() == IDLE_SECONDS
+    assert requeued() == 2
+    tick(1)
+    assert another() == 0
+    assert replay_step() == IDLE_SECONDS
+    assert requeued() == 4
+    bulk.move(db, Replay, found.id, "pause", actor=DANA)
+    tick(3600)
+    assert replay_step() == IDLE_SECONDS
+    bulk.move(db, Replay, found.id, "resume", actor=DANA)
+    db.commit()
+    replay_step()
+    assert replay_step() == IDLE_SECONDS  # the hour of the pause is not caught up on
+    assert requeued() == 6
+    link.close()
+
+
+def test_the_rate_is_that_of_each_subscription(
+    db: Connection[Any], replay_step: ReplayStep
+) -> None:
+    subs = [make_subscription(db) for _ in range(3)]
+    for sub in subs:
+        bury(db, make_deliveries(db, sub, 5))
+    found = draft(db)
+    start(db, found, rate=2.0)
+    stop_time(db, datetime(2026, 11, 30, 12, tzinfo=UTC))
+    db.commit()
+    while replay_step() == 0:
+        pass
+    parts = bulk.list_parts(db, found.id)
+    assert [(part.requeued, part.is_done) for part in parts] == [(2, False)] * 3
+    assert bulk.measure_parts(db, found.id) == bulk.Parts(3, 5, 3)
+
+
+def test_it_pauses_resumes_and_is_cancelled(
+    db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bulk, "LARGEST_BATCH", 2)
+    bury(db, dead := make_deliveries(db, make_subscription(db), 6))
+    found = draft(db)
+    start(db, found)
+    replay_step()
+    with acting_as(db, "dashboard"):
+        assert bulk.move(db, Replay, found.id, "pause", actor=DANA).state == "PAUSED"
+        assert bulk.move(db, Replay, found.id, "pause", actor=DANA).state == "PAUSED"
+    db.commit()
+    assert replay_step() == IDLE_SECONDS
+    assert bulk.move(db, Replay, found.id, "resume", actor=DANA).state == "RUNNING"
+    db.commit()
+    replay_step()
+    cancelled = bulk.move(db, Replay, found.id, "cancel", actor=DANA)
+    db.commit()
+    assert (cancelled.state, cancelled.requeued, cancelled.remaining) == ("CANCELLED", 4, 2)
+    assert cancelled.finished_at is not None
+    replay_step()
+    with pytest.raises(ConflictError, match="not running"), db.transaction():
+        bulk.requeue_batch(db, found)
+    assert states(db, sorted(dead)) == [State.RETRIED] * 4 + [State.DLQ] * 2
+    for verb in ("pause", "resume"):
+        with pytest.raises(ConflictError, match="CANCELLED"):
+            bulk.move(db, Replay, found.id, verb, actor=DANA)
+    with pytest.raises(ConflictError, match="CANCELLED"):
+        bulk.start_replay(db, found.id, actor=DANA)
+    assert [action.action for action in list_actions(db).rows] == [
+        "replay.cancel", "replay.resume", "replay.pause", "replay.start", "replay.draft",
+    ]  # fmt: skip
+
+
+def test_several_take_turns(
+    db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bulk, "LARGEST_BATCH", 1)
+    subs = [make_subscription(db), make_subscription(db)]
+    for sub in subs:
+        bury(db, make_deliveries(db, sub, 3))
+    found = [draft(db, sub=[str(sub)]) for sub in subs]
+    for one in found:
+        start(db, one)
+    for _ in range(4):
+        replay_step()
+    assert [bulk.get(db, Replay, one.id).requeued for one in found] == [2, 2]
+
+
+def test_two_workers_never_make_the_same_batch(db: Connection[Any], superuser_url: str) -> None:
+    bury(db, make_deliveries(db, make_subscription(db)))
+    start(db, draft(db))
+    with psycopg.connect(superuser_url) as one, psycopg.connect(superuser_url) as other:
+        assert bulk.take_due(one) is not None
+        assert bulk.take_due(other) is None
+        one.rollback()
+        assert bulk.take_due(other) is not None
+
+
+def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(
+    db: Connection[Any], replay_step: ReplayStep
+) -> None:
+    bury(db, made := make_deliveries(db, make_subscription(db)))
+    broken, sound = draft(db), draft(db)
+    start(db, broken)
+    start(db, sound)
+    db.execute('UPDATE webhook_replays SET filter = \'{"sub": "x"}\' WHERE id = %s', (broken.id,))
+    db.commit()
+    finish(db, replay_step, sound)
+    found = bulk.get(db, Replay, broken.id)
+    assert found.state == "FAILED"
+    assert found.failure == "sub must be a UUID"
+    assert trail(db, made[0]).count("REPLAYED") == 1
+
+
+def test_nothing_to_do_is_waited_for(replay_step: ReplayStep) -> None:
+    assert replay_step() == IDLE_SECONDS

@@ -1,0 +1,193 @@
+"""What a bulk replay sends again, and in which order."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg import Connection
+
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.states import State
+from fencepost.models import Replay
+from fencepost.store import bulk, deliveries
+from fencepost.store.deliveries import get_delivery, list_deliveries, read_trail
+from fencepost.worker.bulk import ReplayStep
+from support.factories import make_deliveries, make_subscription, trail
+from support.moves import (
+    DANA,
+    EVE,
+    bury,
+    deliver,
+    draft,
+    fail,
+    finish,
+    make_due,
+    replay_during,
+    start,
+    states,
+)
+
+
+@pytest.fixture
+def db(superuser_url: str) -> Iterator[Connection[Any]]:
+    with psycopg.connect(superuser_url) as conn:
+        yield conn
+
+
+def test_all_that_match_are_sent_again_and_nothing_else(
+    db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bulk, "LARGEST_BATCH", 3)
+    sub, other = make_subscription(db), make_subscription(db)
+    dead = make_deliveries(db, sub, 10)
+    bury(db, dead)
+    bury(db, others := make_deliveries(db, other, 2))
+    found = draft(db, sub=[str(sub)])
+    db.execute("UPDATE webhook_subscriptions SET max_attempts = 8 WHERE id = %s", (sub,))
+    start(db, found)
+    woken: list[bool] = []
+    replay_step._on_new = lambda: woken.append(True)  # noqa: SLF001
+    done = finish(db, replay_step, found)
+    assert woken == [True] * 4
+    assert (done.requeued, done.skipped, done.remaining) == (10, 0, 0)
+    assert states(db, dead) == [State.RETRIED] * 10
+    assert states(db, others) == [State.DLQ] * 2
+    for one in dead:
+        assert trail(db, one)[-2:] == ["REPLAYED", "RETRIED"]
+        detail = read_trail(db, one)[-2].detail
+        assert detail == {"operator": EVE, "reason": "mended", "replay_id": str(found.id)}
+    row = get_delivery(db, dead[0])
+    assert (row.replay_id, row.max_attempts, row.budget_start) == (found.id, 8, 1)
+    scope = DeliveryFilter(replay=found.id)
+    assert {row.id for row in list_deliveries(db, scope).rows} == set(dead)
+
+
+@pytest.mark.parametrize("newest_first", [False, True])
+@pytest.mark.parametrize("state", ["dlq", "delivered"])
+def test_it_goes_in_order(
+    db: Connection[Any],
+    replay_step: ReplayStep,
+    monkeypatch: pytest.MonkeyPatch,
+    state: str,
+    newest_first: bool,  # noqa: FBT001
+) -> None:
+    monkeypatch.setattr(bulk, "LARGEST_BATCH", 4)
+    made = sorted(make_deliveries(db, make_subscription(db), 10))
+    if state == "delivered":
+        deliver(db, made)
+    else:  # what came last died first
+        for one in reversed(made):
+            bury(db, make_due(db, [one]))
+    found = draft(db, state=[state], newest_first=newest_first)
+    start(db, found)
+    finish(db, replay_step, found)
+    rows = db.execute("SELECT id FROM webhook_deliveries ORDER BY next_attempt_at").fetchall()
+    is_rising = newest_first == (state == "dlq")
+    assert [row[0] for row in rows] == (made if is_rising else made[::-1])
+
+
+def test_rows_that_left_their_state_are_skipped_and_later_ones_left_alone(
+    db: Connection[Any], replay_step: ReplayStep
+) -> None:
+    sub = make_subscription(db)
+    bury(db, dead := make_deliveries(db, sub, 5))
+    found = draft(db)
+    deliveries.replay_delivery(db, dead[0], actor=DANA)
+    deliveries.discard_delivery(db, dead[1], actor=DANA)
+    db.commit()
+    bury(db, [dead[0]])  # in the DLQ again: not what was counted
+    bury(db, late := make_deliveries(db, sub))
+    db.commit()
+    start(db, found)
+    done = finish(db, replay_step, found)
+    assert (done.eligible, done.requeued, done.skipped) == (5, 3, 2)
+    assert states(db, [dead[0], dead[1], *late]) == [State.DLQ] * 3
+
+
+def test_a_move_that_commits_after_the_draft_is_not_in_it(
+    db: Connection[Any], superuser_url: str, replay_step: ReplayStep
+) -> None:
+    sub = make_subscription(db)
+    bury(db, sound := make_deliveries(db, sub))
+    made = make_deliveries(db, sub, 2)
+    db.commit()
+    with psycopg.connect(superuser_url) as slow:
+        bury(slow, made)  # moved before the draft, committed after it
+        found = draft(db)
+        slow.commit()
+    assert found.matched == 1
+    start(db, found)
+    assert finish(db, replay_step, found).requeued == 1
+    assert states(db, [*made, *sound]) == [State.DLQ, State.DLQ, State.RETRIED]
+
+
+def test_ids_from_a_dump_of_another_cluster_are_told_from_those_given_here(
+    db: Connection[Any], replay_step: ReplayStep
+) -> None:
+    """Those from the dump may be higher."""
+    bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 4)))
+    db.execute("UPDATE webhook_deliveries SET moved_in = '1000000000000' WHERE id = %s", (dead[0],))
+    found = draft(db, id=[str(one) for one in dead[:2]])
+    start(db, found)
+    assert finish(db, replay_step, found).requeued == 2
+
+    before = draft(db, id=[str(one) for one in dead[2:]])  # the dump
+    db.execute(
+        "UPDATE webhook_replays SET snapshot = '1000000000000:1000000000000:',"
+        " created_at = created_at - interval '1 hour' WHERE id = %s",
+        (before.id,),
+    )
+    db.execute(
+        "UPDATE webhook_deliveries SET updated_at = updated_at - interval '2 hours' WHERE id = %s",
+        (dead[2],),
+    )
+    start(db, before)
+    assert finish(db, replay_step, before).requeued == 1
+    assert states(db, dead[2:]) == [State.RETRIED, State.DLQ], "it moved after the restore"
+
+
+def test_a_row_that_moves_while_its_batch_runs_is_skipped(
+    db: Connection[Any], superuser_url: str, replay_step: ReplayStep
+) -> None:
+    bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 3)))
+    found = draft(db)
+    start(db, found)
+    replay_during(replay_step, superuser_url, dead[1])
+    done = bulk.get(db, Replay, found.id)
+    assert (done.state, done.requeued, done.skipped) == ("DONE", 2, 1)
+    assert [trail(db, one).count("REPLAYED") for one in dead] == [1, 1, 1]
+    assert get_delivery(db, dead[1]).replay_id is None
+
+
+def test_waiting_and_delivered_ones_are_sent_when_asked_for(
+    db: Connection[Any], replay_step: ReplayStep
+) -> None:
+    sub = make_subscription(db)
+    fail(db, waiting := make_deliveries(db, sub, 2))
+    deliver(db, done := make_deliveries(db, sub, 2))
+    found = draft(db, state=["delivered", "retried"])
+    start(db, found)
+    assert finish(db, replay_step, found).requeued == 4
+    assert get_delivery(db, waiting[0]).budget_start == 0
+    assert get_delivery(db, done[0]).budget_start == 1
+
+
+def test_a_stretch_where_few_are_meant_is_looked_at_in_bounded_batches(
+    db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bulk, "LARGEST_BATCH", 4)
+    made = sorted(make_deliveries(db, make_subscription(db), 11))
+    bury(db, made)
+    db.execute("UPDATE webhook_deliveries SET last_status = 500 WHERE id = %s", (made[9],))
+    found = draft(db, code=["500"])
+    start(db, found)
+    batches = 0
+    while bulk.get(db, Replay, found.id).state == "RUNNING":
+        db.commit()
+        replay_step()
+        batches += 1
+    assert batches == 3
+    assert states(db, made) == [*[State.DLQ] * 9, State.RETRIED, State.DLQ]

@@ -1,0 +1,97 @@
+"""An erased payload is gone, and its story stays."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+from uuid import UUID
+
+import psycopg
+import pytest
+from psycopg import Connection
+
+from fencepost.deliveries.filters import ActionFilter
+from fencepost.errors import ConflictError, NotFoundError
+from fencepost.models import Event
+from fencepost.store import deliveries
+from fencepost.store.audit import list_actions
+from fencepost.store.events import erase_event, get_event
+from support.factories import fan_out, make_subscription, publish, trail
+from support.moves import acting_as, attempt, bury
+
+
+@pytest.fixture
+def db(superuser: Connection[Any]) -> Iterator[Connection[Any]]:
+    with superuser.transaction(force_rollback=True):
+        yield superuser
+
+
+@pytest.fixture
+def event(db: Connection[Any]) -> UUID:
+    """One that a subscription has met."""
+    make_subscription(db)
+    (made,) = publish(db, "a.b")
+    fan_out(db)
+    return made
+
+
+def delivery_of(db: Connection[Any], event: UUID) -> UUID:
+    row = db.execute("SELECT id FROM webhook_deliveries WHERE event_id = %s", (event,)).fetchone()
+    assert row is not None
+    return UUID(str(row[0]))
+
+
+def erase(db: Connection[Any], event: UUID) -> Event:
+    with acting_as(db, "dashboard"):
+        return erase_event(db, event, actor="user dana", reason="asked to")
+
+
+def count(db: Connection[Any], table: str) -> int:
+    row = db.execute(f"SELECT count(*) FROM webhook_{table}").fetchone()
+    assert row is not None
+    return int(row[0])
+
+
+def test_payload_and_answers_go_and_the_trail_stays(db: Connection[Any], event: UUID) -> None:
+    delivery = delivery_of(db, event)
+    bury(db, [delivery])
+    db.execute(
+        "INSERT INTO webhook_responses (delivery_id, attempt, sealed) VALUES (%s, 1, 'sealed')",
+        (delivery,),
+    )
+    before = trail(db, delivery)
+    erased = erase(db, event)
+    assert erased.erased_at is not None
+    assert count(db, "payloads") == count(db, "responses") == 0
+    assert trail(db, delivery) == before
+    with pytest.raises(ConflictError, match="erased"):
+        deliveries.replay_delivery(db, delivery, actor="user dana")
+    erase(db, event)
+    assert get_event(db, event) == erased, "nothing more is changed"
+    (logged,) = list_actions(db, ActionFilter(action="event.erase")).rows
+    assert (logged.actor, logged.target) == ("user dana", str(event))
+    assert logged.params == {"reason": "asked to", "bytes": 2, "answers": 1}
+
+
+def test_nothing_is_erased_while_it_is_being_sent(db: Connection[Any], event: UUID) -> None:
+    attempt(db, [delivery_of(db, event)])
+    with pytest.raises(ConflictError, match="being sent"):
+        erase(db, event)
+    assert count(db, "payloads") == 1
+
+
+def test_nothing_is_erased_that_has_not_met_its_subscriptions(db: Connection[Any]) -> None:
+    (event,) = publish(db, "a.b")
+    with pytest.raises(ConflictError, match="not been fanned out"):
+        erase(db, event)
+    assert count(db, "outbox") == 1
+
+
+def test_what_is_not_there_cannot_be_erased(db: Connection[Any]) -> None:
+    with pytest.raises(NotFoundError):
+        erase(db, UUID(int=1))
+
+
+def test_a_producer_may_not_erase(db: Connection[Any], event: UUID) -> None:
+    with pytest.raises(psycopg.errors.InsufficientPrivilege), acting_as(db, "producer"):
+        erase_event(db, event, actor="user dana")

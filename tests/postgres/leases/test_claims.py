@@ -1,0 +1,210 @@
+"""Which deliveries a claim takes, of whom, and what they waited for."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+from uuid import UUID
+
+import psycopg
+import pytest
+from psycopg import Connection
+
+from fencepost.deliveries.crashes import LARGEST_GROUP
+from fencepost.models import Lease
+from fencepost.store.leases import FIRST, Room, claim_due
+from support.factories import make_deliveries, make_subscription, trail
+from support.moves import LEASE, claim
+
+
+def test_a_claim_takes_what_is_due_once_and_raises_the_token(db: Connection[Any]) -> None:
+    sub = make_subscription(db)
+    (due,) = make_deliveries(db, sub)
+    make_deliveries(db, sub, due="fencepost_now() + interval '1 hour'")
+    (claimed,) = claim(db)
+    assert claimed.lease == Lease(due, "a", 1)
+    assert claim(db, "b") == ()
+    assert trail(db, due) == ["RECEIVED", "ENCRYPTED", "LEASED"]
+
+
+def test_a_claim_takes_no_more_than_can_start(db: Connection[Any]) -> None:
+    first, second = make_subscription(db), make_subscription(db)
+    make_deliveries(db, first, 50)
+    make_deliveries(db, second, 50)
+    got = Counter(one.subscription_id for one in claim(db, slots=20, share=15))
+    assert sorted(got.values()) == [5, 15]
+    got = Counter(one.subscription_id for one in claim(db, slots=50, share=15, held={first: 12}))
+    assert got == {first: 3, second: 15}
+
+
+def test_the_cursor_goes_round_so_that_the_last_subscription_is_served(
+    db: Connection[Any],
+) -> None:
+    subs = sorted(make_subscription(db) for _ in range(5))
+    for sub in subs:
+        make_deliveries(db, sub, 10)
+    cursor, seen = FIRST, []
+    for _ in range(3):
+        found = claim_due(
+            db, worker_id="a", lease=LEASE, room=Room(slots=100, share=1), cursor=cursor, visits=2
+        )
+        cursor = found.cursor
+        seen += [one.subscription_id for one in found.claimed]
+    assert seen == subs
+    assert cursor == FIRST
+
+
+def test_a_claim_says_how_many_subscriptions_it_took_to_fill_the_slots(
+    db: Connection[Any],
+) -> None:
+    for _ in range(5):
+        make_deliveries(db, make_subscription(db), 3)
+    needed = [
+        claim_due(db, worker_id="a", lease=LEASE, room=Room(slots=slots, share=2)).needed
+        for slots in (3, 6, 8)
+    ]
+    # Two of each; what is left of the first ones is one, then nothing: the last claim runs dry.
+    assert needed == [2, 4, None]
+
+
+def test_backlogs_that_fill_all_slots_still_take_turns(db: Connection[Any]) -> None:
+    subs = [make_subscription(db) for _ in range(5)]
+    for sub in subs:
+        make_deliveries(db, sub, 40)
+    held: Counter[UUID] = Counter()
+    served: Counter[UUID] = Counter()
+    cursor = FIRST
+    for _ in range(20):
+        room = Room(slots=4 - held.total(), share=2, held=dict(held))
+        found = claim_due(db, worker_id="a", lease=LEASE, room=room, cursor=cursor)
+        cursor = found.cursor
+        held.update(one.subscription_id for one in found.claimed)
+        served.update(one.subscription_id for one in found.claimed)
+        if held.total() == 4:
+            held -= Counter([min(held)])  # the first in the order of the scan ends first
+    assert min(served[sub] for sub in subs) >= max(served.values()) // 2
+
+
+@pytest.mark.slow
+def test_a_million_of_one_subscription_would_not_delay_another(db: Connection[Any]) -> None:
+    big, small = make_subscription(db), make_subscription(db)
+    make_deliveries(db, big, 5_000, due="fencepost_now() - interval '1 hour'")
+    (late,) = make_deliveries(db, small)
+    got = claim(db, slots=64, share=32)
+    assert late in {one.lease.delivery_id for one in got}
+    assert len(got) == 33
+
+
+def test_paused_ones_are_held_and_say_so_when_resumed(db: Connection[Any]) -> None:
+    sub = make_subscription(db)
+    (id_,) = make_deliveries(db, sub)
+    db.execute(
+        "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x' WHERE id = %s",
+        (sub,),
+    )
+    assert claim(db) == ()
+    db.execute(
+        "UPDATE webhook_subscriptions SET state = 'active', paused_reason = NULL,"
+        " resumed_at = fencepost_now() WHERE id = %s",
+        (sub,),
+    )
+    assert len(claim(db)) == 1
+    assert waited_for(db, id_) == "paused"
+
+
+def waited_for(db: Connection[Any], id_: UUID) -> str:
+    row = db.execute(
+        "SELECT detail ->> 'waited_for' FROM webhook_delivery_attempts"
+        " WHERE delivery_id = %s AND state = 'LEASED' ORDER BY seq DESC LIMIT 1",
+        (id_,),
+    ).fetchone()
+    assert row is not None
+    return str(row[0])
+
+
+def test_a_wait_names_what_it_waited_for(db: Connection[Any]) -> None:
+    sub, other = make_subscription(db), make_subscription(db)
+    (first,) = make_deliveries(db, sub)
+    claim(db)
+    assert waited_for(db, first) == "worker"
+    (second,), (third,) = make_deliveries(db, sub), make_deliveries(db, other)
+    row = db.execute("SELECT fencepost_now()").fetchone()
+    assert row is not None
+    claim(db, waited={sub: ("slot", row[0])})
+    assert waited_for(db, second) == "slot"
+    assert waited_for(db, third) == "worker"
+    (fourth,) = make_deliveries(db, other)
+    row = db.execute("SELECT fencepost_now()").fetchone()
+    assert row is not None
+    claim(db, slots_full_at=row[0])
+    assert waited_for(db, fourth) == "slot"
+
+
+def test_those_of_a_removed_subscription_are_claimed_even_when_it_is_paused(
+    db: Connection[Any],
+) -> None:
+    sub = make_subscription(db, state="paused", paused_reason="x")
+    make_deliveries(db, sub)
+    assert claim(db) == ()
+    db.execute(
+        "UPDATE webhook_subscriptions SET removed_at = fencepost_now() WHERE id = %s", (sub,)
+    )
+    assert len(claim(db)) == 1
+
+
+@pytest.mark.parametrize(("turn", "replays"), [(0, 2), (4, 2)])
+def test_replays_get_a_fifth_and_the_live_ones_the_rest(
+    db: Connection[Any], turn: int, replays: int
+) -> None:
+    sub = make_subscription(db)
+    make_deliveries(db, sub, 20)
+    lane = set(make_deliveries(db, sub, 20, lane=1))
+    found = claim_due(
+        db, worker_id="a", lease=LEASE, room=Room(slots=10, share=10), turn=turn
+    ).claimed
+    assert len(found) == 10
+    assert len({one.lease.delivery_id for one in found} & lane) == replays
+
+
+def test_one_slot_goes_to_a_replay_in_one_of_five_turns(db: Connection[Any]) -> None:
+    sub = make_subscription(db)
+    make_deliveries(db, sub, 20)
+    lane = set(make_deliveries(db, sub, 20, lane=1))
+    taken = [
+        claim_due(db, worker_id="a", lease=LEASE, room=Room(slots=1, share=1), turn=turn).claimed
+        for turn in range(5)
+    ]
+    assert [len(some) for some in taken] == [1] * 5
+    assert sum(some[0].lease.delivery_id in lane for some in taken) == 1
+
+
+def test_replays_stay_where_there_is_no_room_for_them(db: Connection[Any]) -> None:
+    sub = make_subscription(db)
+    live = set(make_deliveries(db, sub, 3))
+    make_deliveries(db, sub, 20, lane=1)
+    found = claim(db, slots=10, share=10, takes_replays=False)
+    assert {one.lease.delivery_id for one in found} == live
+
+
+def test_replays_alone_get_all_the_room(db: Connection[Any]) -> None:
+    sub = make_subscription(db)
+    make_deliveries(db, sub, 20, lane=1)
+    assert len(claim(db, slots=10, share=10)) == 10
+
+
+def test_a_worker_takes_one_group_of_suspects_at_a_time(db: Connection[Any]) -> None:
+    for _ in range(3):
+        make_deliveries(db, make_subscription(db), 50, lane=2)
+    assert [one.is_suspect for one in claim(db)] == [True] * LARGEST_GROUP
+    assert claim(db, may_take_suspect=False) == ()
+    assert len(claim(db, "b")) == LARGEST_GROUP
+
+
+def test_two_workers_never_claim_the_same(db_url: str) -> None:
+    with psycopg.connect(db_url) as mine, psycopg.connect(db_url) as theirs:
+        ids = set(make_deliveries(mine, make_subscription(mine), 40))
+        mine.commit()
+        first = {one.lease.delivery_id for one in claim(mine, slots=25)}
+        second = {one.lease.delivery_id for one in claim(theirs, "b", slots=100)}
+    assert not first & second
+    assert first | second == ids

@@ -1,0 +1,389 @@
+"""A crash of ours costs a delivery only time and an explained duplicate, wherever it strikes."""
+
+from __future__ import annotations
+
+import tarfile
+from contextlib import closing, suppress
+from datetime import timedelta
+from pathlib import Path
+from random import Random
+
+import pytest
+from psycopg.rows import namedtuple_row
+
+from fencepost.deliveries import crashes
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.retry import PRESETS, RetryPolicy
+from fencepost.deliveries.states import Cause
+from fencepost.errors import DatabaseUnavailableError
+from fencepost.models import ErrorClass, Reply
+from fencepost.store.backlog import DeadGroups, read_causes
+from fencepost.store.deliveries import replay_delivery
+from fencepost.store.leases import reap_expired
+from fencepost.worker import hooks
+from fencepost.worker.in_flight import SUSPECT_SECONDS
+from support.factories import (
+    fan_out,
+    make_deliveries,
+    make_subscription,
+    pass_time,
+    publish,
+    report_worker,
+    subscribe,
+)
+from support.invariants import check
+from support.moves import acting_as, attempt_claimed, claim, row_of, settle
+from support.world import LEASE, CrashError, World
+
+ROUNDS = 3
+"""Each loses up to two leases of a delivery."""
+
+TERMS = (
+    {},
+    {"ordered": True},
+    {"max_in_flight": 1},
+    {"rate_limit_per_second": 100},
+    {"retry_preset": "three-days"},
+)
+
+
+@pytest.fixture
+def world(fresh_database, settings, endpoint_keyring, monkeypatch):
+    monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)
+    monkeypatch.setattr(hooks, "_listeners", {})
+    with fresh_database() as url, closing(World(url, settings, endpoint_keyring)) as world:
+        yield world
+
+
+def kill(world, worker):
+    world.crash(worker)
+    raise CrashError
+
+
+def freeze_until_reaped(world, _worker):
+    world.wait(LEASE + 1)
+    for step in ("heartbeat", "reaper"):
+        world.workers[1].steps[step]()
+
+
+def cut_off_until_reaped(world, worker):
+    """The worker's session ends, as in a crash of the database."""
+    with worker.link.use() as conn:
+        conn.pgconn.exec_(b"SET ROLE NONE; SELECT pg_terminate_backend(pg_backend_pid())")
+    freeze_until_reaped(world, worker)
+
+
+def freeze_until_the_deadline(world, worker):
+    worker.steps["stalls"]()
+    world.wait(LEASE / 2)
+    for lease in list(worker.desk.open):
+        worker.desk.answer(lease, Reply(None, ErrorClass.TIMEOUT, latency_ms=int(LEASE * 500)))
+
+
+def live(world, worker):
+    """Take a worker through every moment, beginning with the leases of one that was killed."""
+    for step in ("heartbeat", "reaper", "claim"):
+        world.workers[1].steps[step]()
+    world.crash(world.workers[1])
+    world.wait(LEASE + 1)
+    world.publish(1)
+    for step in ("heartbeat", "reaper", "fanout", "claim", "heartbeat"):
+        worker.steps[step]()
+    while worker.desk.open:
+        worker.desk.answer(next(iter(worker.desk.open)), Reply(200))
+    worker.steps["settle"]()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "fault", [kill, cut_off_until_reaped, freeze_until_reaped, freeze_until_the_deadline]
+)
+@pytest.mark.parametrize("moment", sorted(hooks.MOMENTS))
+def test_a_fault_at_any_moment_costs_no_attempt_and_no_place(world, moment, fault):
+    for terms in TERMS:
+        world.subscribe(**terms)
+    world.root.execute("UPDATE webhook_subscriptions SET max_attempts = 1")
+    for _ in range(ROUNDS):
+        world.wait(3600)
+        world.publish(1)
+        world.workers[1].steps["fanout"]()
+        worker, times = world.workers[0], []
+
+        def strike(_, worker=worker, times=times):
+            if worker.worker_id != world.workers[0].worker_id or times or not is_victims_turn():
+                return
+            times.append(world.now)
+            fault(world, worker)
+
+        def is_victims_turn(other=world.workers[1]):
+            return world.workers[1] is not other
+
+        hooks.listen(moment, strike)
+        with suppress(CrashError, DatabaseUnavailableError):
+            live(world, worker)
+        assert len(times) == 1, f"no worker gets to {moment!r} here"
+        for step in ("heartbeat", "heartbeat", "reaper"):  # reconnect, which holds reaping back
+            with suppress(DatabaseUnavailableError):
+                world.workers[0].steps[step]()
+    world.calm_down()
+    world.check()
+    ends = world.root.execute(
+        "SELECT current_state, attempt_count - budget_start, count(*) FROM webhook_deliveries"
+        " GROUP BY 1, 2"
+    )
+    assert ends.fetchall() == [("DELIVERED", 1, 2 * ROUNDS * len(world.witness.secrets))]
+    overtakers = world.root.execute(
+        "SELECT d.id FROM webhook_deliveries d JOIN webhook_deliveries e USING (subscription_id)"
+        " JOIN webhook_delivery_attempts a ON a.delivery_id = d.id AND a.state = 'ATTEMPTED'"
+        " WHERE d.is_ordered AND d.position > e.position AND a.created_at < e.updated_at"
+    )
+    assert overtakers.fetchall() == []
+
+
+AWAY = 4 * 86400
+
+
+def retry_of(world):
+    query = "SELECT * FROM webhook_deliveries WHERE subscription_id = %s"
+    with world.root.cursor(row_factory=namedtuple_row) as cur:
+        return cur.execute(query, (list(world.witness.secrets)[-1],)).fetchone()
+
+
+def fail_once(world, reply):
+    """Send the last subscription's delivery when it is due, and let the others succeed."""
+    world.wait(max(0, (retry_of(world).next_attempt_at - world.now).total_seconds()))
+    worker = world.workers[0]
+    world.work(worker)
+    for lease in list(worker.desk.open):
+        worker.desk.answer(lease, reply if lease.delivery_id == retry_of(world).id else Reply(200))
+    worker.steps["settle"]()
+
+
+def no_worker(world):
+    world.wait(AWAY)
+
+
+def paused(world):
+    world.root.execute("UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x'")
+    world.wait(AWAY)
+    world.root.execute("UPDATE webhook_subscriptions SET state = 'active', paused_reason = NULL")
+
+
+def sent_now_after_an_outage(world):
+    world.wait(AWAY)
+    with world.people.transaction():
+        replay_delivery(world.people, retry_of(world).id, actor="test")
+
+
+def given_back(world, cause, **more):
+    world.wait(AWAY / 2)
+    (held,) = claim(world.root)
+    if cause is Cause.RETRY:
+        attempt_claimed(world.root, held)
+    world.wait(AWAY / 4)
+    settle(world.root, held.lease, cause, delay=timedelta(seconds=AWAY / 4), **more)
+    world.wait(AWAY / 4)
+
+
+def released(world):
+    given_back(world, Cause.RELEASE, reason="key_unavailable")
+
+
+def failed_locally(world):
+    given_back(world, Cause.RETRY, error=ErrorClass.LOCAL_ERROR, is_ours=True)
+
+
+def claimed_and_killed(world, *, attempts=False):
+    world.wait(AWAY / 2)
+    (held,) = claim(world.root)
+    if attempts:
+        attempt_claimed(world.root, held)
+    world.wait(AWAY / 2)
+    assert reap_expired(world.root, worker_id="r")
+
+
+def attempted_and_killed(world):
+    claimed_and_killed(world, attempts=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "wait",
+    [
+        no_worker,
+        paused,
+        sent_now_after_an_outage,
+        released,
+        failed_locally,
+        claimed_and_killed,
+        attempted_and_killed,
+    ],
+)
+def test_a_wait_that_the_receiver_did_not_cause_leaves_the_rest_of_the_schedule(world, wait):
+    """The receiver asks for 23 hours each time, so three days hold exactly four attempts."""
+    busy = Reply(503, headers=(("Retry-After", str(23 * 3600)),))
+    world.subscribe(retry_preset="three-days", max_attempts=24)
+    world.publish(1)
+    world.workers[0].steps["fanout"]()
+    fail_once(world, busy)
+    world.wait(23 * 3600)
+    wait(world)
+    while (row := retry_of(world)).current_state != "DLQ":
+        world.root.execute("DELETE FROM webhook_failing_subscriptions")  # or it would be paused
+        fail_once(world, busy)
+    assert (row.attempt_count - row.budget_start, row.dead_reason) == (4, "budget_spent")
+
+
+def test_a_failure_without_a_stall_still_counts(world):
+    worker = world.workers[0]
+    world.publish(1)
+    worker.steps["stalls"]()
+    world.wait(60)
+    worker.steps["stalls"]()
+    world.wait(1)
+    world.work(worker)
+    while world.answer(0, Reply(None, ErrorClass.TIMEOUT, latency_ms=10)):
+        worker.steps["settle"]()
+    used = world.root.execute("SELECT attempt_count - budget_start FROM webhook_deliveries")
+    assert used.fetchall() == [(1,), (1,)]
+
+
+@pytest.mark.slow
+def test_suspects_do_not_wait_for_those_that_hang(world):
+    world.root.execute("UPDATE webhook_subscriptions SET removed_at = now()")
+    world.root.execute("UPDATE webhook_subscriptions SET event_type_patterns = '{}'")
+    for n in range(100):
+        id_, secret = subscribe(
+            world.root, world.endpoint_keyring, "http://127.0.0.1/", tenant=f"t{n}"
+        )
+        world.witness.secrets[id_].append(secret)
+    published = world.root.execute(
+        "SELECT webhook_publish('a.b', '{}', tenant => id) FROM webhook_tenants"
+    )
+    world.witness.payloads |= {id_: b"{}" for (id_,) in published}
+    for _ in range(2):
+        world.work(world.workers[0])
+        assert len(world.workers[0].desk.open) == 100
+        world.crash(world.workers[0])
+        world.wait(LEASE + 1)
+    worker = world.workers[0]
+    for wait, sent in (
+        (0, crashes.LARGEST_GROUP),
+        (0, crashes.LARGEST_GROUP),
+        (SUSPECT_SECONDS, 100),
+    ):
+        world.wait(wait)
+        world.work(worker)
+        assert len(worker.desk.open) == sent
+
+
+# The reaper alone
+
+
+class Crashes:
+    """Loses the leases of whatever is due, each time a day later."""
+
+    def __init__(self, db):
+        self.db, self.days = db, 0
+
+    def lose(self, reap=None, *, holder=None):
+        self.days += 1
+        held = claim(self.db, holder or f"w{self.days}")
+        attempt_claimed(self.db, *held)
+        pass_time(self.db, 86400 * self.days - 86000)
+        with acting_as(self.db, "worker"):
+            assert (reap or reap_expired)(self.db, worker_id="r")
+        pass_time(self.db, 86400 * self.days)
+        return held
+
+
+def wait_of(row):
+    return (row["next_attempt_at"] - row["updated_at"]).total_seconds()
+
+
+@pytest.mark.parametrize("attempts", [1, 7])
+def test_a_suspect_waits_longer_each_time_and_dies_when_its_schedule_ends(db, attempts):
+    sub = make_subscription(db, backoff_base_seconds=10, backoff_cap_seconds=10_000)
+    (id_,) = make_deliveries(db, sub, max_attempts=attempts)
+    workers = Crashes(db)
+    for longest in [0] * 5 + [10 * 2**n for n in range(max(5, attempts))]:
+        workers.lose()
+        row = row_of(db, id_)
+        assert longest / 2 <= wait_of(row) <= longest
+        assert row["attempt_count"] == row["budget_start"]
+    workers.lose()
+    assert row_of(db, id_)["dead_reason"] == "crash_loop"
+
+
+@pytest.mark.parametrize("preset", sorted(PRESETS))
+def test_a_suspect_lives_as_long_as_its_preset_promises(preset):
+    policy, rng = RetryPolicy(PRESETS[preset].max_attempts, preset=preset), Random(1)
+    waits = [
+        crashes.wait_after_expiry(policy, expiries=n, crashes=n, random=rng) for n in range(40)
+    ]
+    assert timedelta(days=3) <= sum(waits[: waits.index(None)], timedelta()) < timedelta(days=7)
+
+
+@pytest.mark.parametrize("proof", ["late write", "heartbeat", "its own reaper"])
+def test_a_worker_that_lives_on_has_not_crashed(db, proof, keyring):
+    (id_,) = make_deliveries(db, make_subscription(db))
+    workers = Crashes(db)
+    for n in range(1, crashes.FREE_EXPIRIES + 2):
+        holder = {"heartbeat": "w", "its own reaper": "r"}.get(proof)
+        (held,) = workers.lose(holder=holder)
+        if proof == "late write":
+            assert settle(db, held.lease, Cause.SUCCEED) == (False, True)
+        elif proof == "heartbeat":
+            report_worker(db, keyring)
+        assert (wait_of(row_of(db, id_)) > 0) == (n > crashes.FREE_EXPIRIES)
+
+
+def test_the_time_without_a_worker_is_given_back_to_the_schedule(db):
+    (id_,) = make_deliveries(db, make_subscription(db, retry_preset="three-days"))
+    attempt_claimed(db, *claim(db))
+    pass_time(db, 4 * 86400)
+    reap_expired(db, worker_id="r")
+    row = row_of(db, id_)
+    assert (row["current_state"], row["first_attempt_at"]) == ("RETRIED", row["updated_at"])
+
+
+def test_a_cause_began_at_its_first_attempt_although_the_schedule_has_moved(db):
+    make_deliveries(db, make_subscription(db))
+    times = []
+    for _ in range(2):
+        (held,) = claim(db)
+        times += [row.now for row in attempt_claimed(db, held).values()]
+        settle(db, held.lease, Cause.RETRY, status=503, error=ErrorClass.HTTP_5XX)
+        pass_time(db, AWAY)
+    (cause,) = read_causes(db, DeliveryFilter(), DeadGroups([])).rows
+    assert cause.first_at == times[0]
+
+
+def test_a_group_of_suspects_halves_with_each_crash(db):
+    sub = make_subscription(db)
+    make_deliveries(db, sub, 200, lane=2)
+    for expiries, size in enumerate((64, 32, 16, 8, 4, 2, 1, 1), start=2):
+        db.execute("UPDATE webhook_deliveries SET expiries = %s", (expiries,))
+        assert len(claim(db)) == size
+
+
+def test_reapers_of_0_3_0_take_turns_with_ours(db):
+    with tarfile.open(Path(__file__).parents[2] / "releases/0.3.0.tar.gz") as release:
+        text = release.extractfile("fencepost/store/leases.sql").read().decode()
+    statement = text.split("-- name: reap_expired\n")[1].split("-- name: ")[0]
+    fixed = {"kept_ids": [], "kept_tokens": [], "silence": timedelta(), "only": None, "batch": 9}
+
+    def old(db, worker_id):
+        return db.execute(statement, {"worker_id": worker_id, **fixed}).fetchall()
+
+    make_subscription(db, max_attempts=3)
+    publish(db, "a.b")
+    fan_out(db)
+    workers = Crashes(db)
+    for reap in (None, old, None, old, None, None):
+        workers.lose(reap)
+    (last,) = claim(db)
+    assert last.is_suspect
+    attempt_claimed(db, last)
+    assert settle(db, last.lease, Cause.SUCCEED) == (True, False)
+    check(db)

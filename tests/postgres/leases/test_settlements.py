@@ -1,0 +1,135 @@
+"""What an outcome moves and writes, and whom it pauses."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from psycopg import Connection
+
+from fencepost.deliveries.states import Cause, State
+from fencepost.models import ErrorClass
+from fencepost.store.settlements import Settlement, note_health, pause_failing, settle_many
+from support.factories import make_deliveries, make_subscription, pass_time, trail
+from support.moves import attempt_claimed, claim, fenced, row_of, settle
+
+
+@pytest.mark.parametrize(
+    ("cause", "more", "rows"),
+    [
+        (Cause.SUCCEED, {"status": 200, "latency_ms": 12}, ["DELIVERED"]),
+        (Cause.RETRY, {"status": 503, "error": ErrorClass.HTTP_5XX}, ["FAILED", "RETRIED"]),
+        (Cause.EXHAUST, {"error": ErrorClass.TIMEOUT}, ["FAILED", "DLQ"]),
+        (Cause.REJECT, {"status": 404, "error": ErrorClass.HTTP_4XX}, ["FAILED", "DLQ"]),
+    ],
+)
+def test_an_outcome_moves_and_is_told(
+    db: Connection[Any], cause: Cause, more: dict[str, Any], rows: list[str]
+) -> None:
+    (id_,) = make_deliveries(db, make_subscription(db))
+    (claimed,) = claim(db)
+    attempt_claimed(db, claimed)
+    assert settle(db, claimed.lease, cause, **more) == (True, False)
+    assert trail(db, id_)[4:] == rows
+    after = row_of(db, id_)
+    assert after["current_state"] == rows[-1]
+    assert after["worker_id"] is None
+    assert after["last_status"] == more.get("status")
+    # Written again, because the answer to the first try was lost: known, not fenced.
+    assert settle(db, claimed.lease, cause, **more) == (False, False)
+    assert trail(db, id_)[4:] == rows
+    assert fenced(db) == []
+
+
+def test_a_release_uses_no_attempt_and_a_fault_of_ours_is_given_back(
+    db: Connection[Any],
+) -> None:
+    (id_,) = make_deliveries(db, make_subscription(db))
+    (claimed,) = claim(db)
+    settle(db, claimed.lease, Cause.RELEASE, delay=timedelta(), reason="draining")
+    assert row_of(db, id_)["attempt_count"] == 0
+    (claimed,) = claim(db)
+    assert claimed.lease.fencing_token == 2
+    attempt_claimed(db, claimed)
+    settle(db, claimed.lease, Cause.RETRY, is_ours=True, error=ErrorClass.LOCAL_ERROR)
+    after = row_of(db, id_)
+    assert (after["attempt_count"], after["budget_start"]) == (1, 1)
+
+
+def test_a_410_pauses_its_subscription_once_and_says_why(db: Connection[Any]) -> None:
+    sub = make_subscription(db)
+    make_deliveries(db, sub, 3)
+    claims = claim(db)
+    attempt_claimed(db, *claims)
+    rows = settle_many(
+        db,
+        [
+            Settlement(
+                one.lease, State.ATTEMPTED, Cause.REJECT, status=410, reason="x", pauses=True
+            )
+            for one in claims
+        ],
+        worker_id="a",
+    )
+    assert all(row.settled for row in rows)
+    found = db.execute(
+        "SELECT state, paused_reason FROM webhook_subscriptions WHERE id = %s", (sub,)
+    ).fetchone()
+    assert found is not None
+    assert found[0] == "paused"
+    assert "410" in found[1]
+    notes = db.execute(
+        "SELECT count(*) FROM webhook_operator_actions WHERE target = %s", (str(sub),)
+    ).fetchone()
+    assert notes == (1,)
+
+
+@pytest.mark.parametrize(
+    ("change", "state", "reason"),
+    [
+        ("removed_at = fencepost_now()", "active", None),
+        ("state = 'paused', paused_reason = 'by dana'", "paused", "by dana"),
+    ],
+)
+def test_a_410_changes_no_subscription_that_was_removed_or_paused(
+    db: Connection[Any], change: str, state: str, reason: str | None
+) -> None:
+    sub = make_subscription(db)
+    make_deliveries(db, sub)
+    (held,) = claim(db)
+    attempt_claimed(db, held)
+    db.execute(f"UPDATE webhook_subscriptions SET {change}")
+    settle(db, held.lease, Cause.REJECT, status=410, pauses=True)
+    query = "SELECT state, paused_reason FROM webhook_subscriptions WHERE id = %s"
+    assert db.execute(query, (sub,)).fetchone() == (state, reason)
+
+
+def test_a_failure_after_five_days_without_a_success_pauses_once(db: Connection[Any]) -> None:
+    failing, mended, fresh = ids = [make_subscription(db) for _ in range(3)]
+    note_health(db, failing=[failing, mended], succeeding=[])
+    pass_time(db, 4 * 86_400)
+    note_health(db, failing=ids, succeeding=[])
+    note_health(db, failing=[], succeeding=[mended])
+    assert pause_failing(db, ids, worker_id="a") == []
+    pass_time(db, 5 * 86_400 + 1)
+    assert pause_failing(db, ids, worker_id="a") == [str(failing)]
+    assert pause_failing(db, ids, worker_id="a") == []
+    states = dict(db.execute("SELECT id, state FROM webhook_subscriptions").fetchall())
+    assert {id_: states[id_] for id_ in ids} == {
+        failing: "paused", mended: "active", fresh: "active",
+    }  # fmt: skip
+
+
+def test_one_failure_and_then_silence_pauses_nothing(db: Connection[Any]) -> None:
+    quiet, other = make_subscription(db), make_subscription(db)
+    note_health(db, failing=[quiet], succeeding=[])
+    pass_time(db, 6 * 86_400)
+    assert pause_failing(db, [other], worker_id="a") == []
+
+
+def test_one_paused_by_hand_is_not_paused_again(db: Connection[Any]) -> None:
+    sub = make_subscription(db, state="paused", paused_reason="by dana")
+    note_health(db, failing=[sub], succeeding=[])
+    pass_time(db, 6 * 86_400)
+    assert pause_failing(db, [sub], worker_id="a") == []

@@ -1,0 +1,119 @@
+"""Where no index tells which deliveries match, a page looks so far, and the next one further."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from itertools import product
+from typing import Any
+from uuid import UUID
+
+import pytest
+from psycopg import Connection
+
+from fencepost.deliveries.filters import DeliveryFilter, Page, Position
+from fencepost.models import Delivery
+from fencepost.store import deliveries
+from fencepost.store.backlog import read_groups
+from fencepost.store.deliveries import Matches, count_in_reach, list_deliveries
+from support.factories import make_deliveries, make_subscription
+from support.moves import bury, deliver, fail
+
+pytestmark = pytest.mark.slow  # its database takes long to fill
+
+JUDGED: list[Mapping[str, list[str]]] = [
+    {"type": ["rare.*"]},
+    {"type": ["rare.*"], "state": ["dlq"]},
+    {"type": ["rare.*"], "code": ["5xx"]},
+    {"type": ["rare.*"], "phase": ["parked"]},
+    {"state": ["encrypted", "dlq"]},
+    {"code": ["200"]},
+    {"code": ["none"]},
+    {"min_attempts": ["1"]},
+    {"max_attempts": ["0"]},
+    {"min_ms": ["0"]},
+    {"discarded": ["1"]},
+    {"discarded": ["1"], "state": ["dlq"]},
+    {"worker": ["worker-a"]},
+]
+TOLD: list[Mapping[str, list[str]]] = [{}, {"state": ["dlq"]}, {"code": ["404", "5xx"]}]
+
+
+@pytest.fixture
+def subs(db: Connection[Any]) -> list[UUID]:
+    """Two subscriptions whose deliveries have ended in many ways."""
+    found = [make_subscription(db), make_subscription(db)]
+    for sub, kind in product(found, ("common.thing", "rare.thing", "common.thing")):
+        make = partial(make_deliveries, db, sub, event_type=kind)
+        bury(db, dead := make(count=3))
+        deliveries.discard_delivery(db, dead[1], actor="test")
+        deliver(db, make(count=3))
+        fail(db, make(count=2))
+    for sub, kind in product(found, ("rare.thing", "common.thing")):
+        make_deliveries(db, sub, event_type=kind)
+    return found
+
+
+def walk(db: Connection[Any], scope: DeliveryFilter, *, back: bool) -> list[Page[Delivery]]:
+    """Go through a whole list, by pages of two."""
+    pages: list[Page[Delivery]] = []
+    place: Position | None = None
+    while True:
+        end = {"is_from_end": back} if place is None else {"before" if back else "after": place}
+        pages.append(list_deliveries(db, scope, limit=2, **end))
+        place = pages[-1].prev if back else pages[-1].next
+        if place is None:
+            return pages
+
+
+@pytest.mark.parametrize("several", [0, 1, 2])
+@pytest.mark.parametrize("params", JUDGED + TOLD)
+def test_short_pages_lead_through_the_whole_list(
+    db: Connection[Any],
+    subs: list[UUID],
+    params: Mapping[str, list[str]],
+    several: int,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    of = [str(sub) for sub in subs[:several]]
+    scope = DeliveryFilter.from_params({**params, "sub": of} if of else params)
+    expected = [row.id for row in list_deliveries(db, scope, limit=200).rows]
+    assert count_in_reach(db, scope) == Matches(len(expected), is_whole=True)
+    assert expected or params == {"worker": ["worker-a"]}
+    monkeypatch.setattr(deliveries, "LOOKED_AT", 3)
+    monkeypatch.setattr(deliveries, "APART_LOOKED_AT", 3)
+    monkeypatch.setattr(deliveries, "TRAILS_LOOKED_AT", 2)
+    forth = walk(db, scope, back=False)
+    assert [row.id for page in forth for row in page.rows] == expected
+    back = walk(db, scope, back=True)
+    assert [row.id for page in reversed(back) for row in page.rows] == expected
+    if params in JUDGED and several < 2:
+        assert any(len(page.rows) < 2 and page.next for page in forth)
+
+
+def test_a_count_says_whether_it_is_whole(
+    db: Connection[Any], subs: list[UUID], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made = make_deliveries(db, subs[0], 4)
+    scope = DeliveryFilter.from_params({"max_attempts": ["0"]})
+    monkeypatch.setattr(deliveries, "LOOKED_AT", 3)
+    assert count_in_reach(db, scope) == Matches(3, is_whole=False)
+    # What is more than the limit is known to be.
+    assert count_in_reach(db, scope, cap=2) == Matches(3, is_whole=True)
+    assert count_in_reach(db, DeliveryFilter(id=tuple(made))) == Matches(4, is_whole=True)
+    everything = deliveries.count_capped(db, DeliveryFilter())
+    assert count_in_reach(db, DeliveryFilter()) == Matches(everything, is_whole=True)
+
+
+def test_groups_say_how_many_were_looked_at(
+    db: Connection[Any], subs: list[UUID], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scope = DeliveryFilter.from_params({"type": ["rare.*"]})
+    found = read_groups(db, scope)
+    assert (found.newest, [group.count for group in found.rows]) == (None, [2, 2])
+    monkeypatch.setattr(deliveries, "APART_LOOKED_AT", 7)
+    found = read_groups(db, scope)
+    assert (found.newest, [group.count for group in found.rows]) == (7, [2])
+    nothing = read_groups(db, DeliveryFilter.from_params({"type": ["nothing.*"]}))
+    assert (nothing.newest, list(nothing.rows)) == (7, [])
+    assert len(subs) == len(read_groups(db, DeliveryFilter()).rows)

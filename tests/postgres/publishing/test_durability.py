@@ -1,0 +1,132 @@
+"""What was acknowledged is on disk, even where ``synchronous_commit`` is off."""
+
+from __future__ import annotations
+
+import psycopg
+import pytest
+from psycopg import sql
+
+from fencepost import publish
+from fencepost.dashboard import create_app
+from fencepost.dashboard.db.models import db as models
+from fencepost.publish import Producer
+from fencepost.store import people
+from fencepost.store.connections import connect, connect_as_login, prepare_for_migration
+from support.commands import Commands
+from support.dashboard import Api
+from support.postgres import pooling
+
+URL = "http://127.0.0.1:9009/hook"
+PUBLISH = "SELECT webhook_publish_json('a.b', '{}'::jsonb, tenant => %s)"
+
+
+def setting(conn):
+    return conn.execute("SHOW synchronous_commit").fetchone()[0]
+
+
+def note_commits(conn, *tables):
+    """Record the setting with which each write to these tables commits."""
+    conn.execute(
+        "CREATE TABLE commits (setting text);"
+        " CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN"
+        " INSERT INTO public.commits VALUES (current_setting('synchronous_commit')); RETURN NULL;"
+        " END $$"
+    )
+    for table in tables:
+        conn.execute(
+            f"CREATE CONSTRAINT TRIGGER note AFTER INSERT OR UPDATE OR DELETE ON {table}"
+            " INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()"
+        )
+    return lambda: {row[0] for row in conn.execute("DELETE FROM commits RETURNING setting")}
+
+
+@pytest.fixture
+def off(stage):
+    name = sql.Identifier(stage.conn.info.dbname)
+    stage.conn.execute(sql.SQL("ALTER DATABASE {} SET synchronous_commit = off").format(name))
+
+
+@pytest.mark.usefixtures("off")
+def test_every_connection_of_ours_turns_it_on(db_url):
+    for role in ("owner", "worker", "dashboard", "producer"):
+        with connect(db_url, role=role) as conn:
+            assert setting(conn) == "on", role
+    with connect_as_login(db_url) as conn:
+        prepare_for_migration(conn)
+        assert setting(conn) == "on"
+
+
+@pytest.mark.usefixtures("off")
+def test_the_api_and_the_command_line_commit_durably(stage, db_url, settings, environ):
+    with stage.conn.transaction():
+        token = people.create_token(stage.conn, "ci", role="admin", actor="test")[1]
+    commits = note_commits(stage.conn, "webhook_events", "webhook_subscriptions")
+    app = create_app(settings(db_url))
+    api, fencepost = Api(app.test_client(), {"admin": token}), Commands(environ, db_url)
+    for write in (
+        api.subscribe,
+        lambda: api.publish("a.b", b"{}"),
+        lambda: fencepost.run("subscription", "add", "other", URL),
+        lambda: fencepost.run("publish", "a.b", "--data", "{}"),
+    ):
+        write()
+        assert commits() == {"on"}
+    with app.app_context():
+        models.engine.dispose()
+
+
+@pytest.mark.parametrize(("given", "used"), [("off", "on"), ("local", "local")])
+def test_a_producers_transaction_is_durable_and_its_session_is_left_alone(
+    given, used, conn, keyring
+):
+    conn.execute(f"SET synchronous_commit = {given}")
+    conn.commit()
+    for write in (
+        lambda: conn.execute(PUBLISH, (None,)),
+        lambda: conn.execute(PUBLISH, ("acme",)),
+        lambda: publish(conn, "a.b", {}, producer=Producer(keyring)),
+        lambda: publish(conn, "a.b", {}, tenant="acme", producer=Producer(keyring)),
+    ):
+        assert setting(conn) == given
+        write()
+        assert setting(conn) == used
+        conn.rollback()
+
+
+def test_a_session_that_cannot_be_configured_still_commits_durably(conn):
+    """As behind a pooler, or after the server was reloaded with the setting off."""
+    for statement in (
+        "UPDATE webhook_deliveries SET attempt_count = 1 WHERE false",
+        "UPDATE webhook_deliveries SET last_status = 200 WHERE false",
+        "INSERT INTO webhook_operator_actions (actor) SELECT 'nobody' WHERE false",
+        "DELETE FROM webhook_sessions",
+        "DELETE FROM webhook_tenant_sessions",
+    ):
+        conn.execute("SET LOCAL synchronous_commit = off")
+        conn.execute(statement)
+        assert setting(conn) == "on", statement
+
+
+@pytest.mark.programs
+@pytest.mark.usefixtures("off")
+def test_publishing_through_a_pooler_is_durable_and_leaves_nothing_behind(stage, db_url, keyring):
+    commits = note_commits(stage.conn, "webhook_events")
+    with pooling(db_url, connections=1) as pooler, psycopg.connect(pooler.url("fencepost")) as conn:
+        publish(conn, "a.b", {}, producer=Producer(keyring))
+        conn.commit()
+        assert commits() == {"on"}
+        assert setting(conn) == "off"
+
+
+@pytest.mark.slow
+def test_a_node_has_its_copies_on_disk_and_its_events_after_a_crash(servers):
+    servers.start("b", synchronous_commit="off", wal_writer_delay="10s")
+    servers.join("b")
+    assert servers.b.rows("SELECT subsynccommit FROM pg_subscription") == [("on",)]
+    servers.tenant("acme", "b")
+    with psycopg.connect(servers.b.url, autocommit=True) as conn:
+        for _ in range(20):
+            conn.execute(PUBLISH, ("acme",))
+    servers.b.crash()
+    servers.b.start()
+    assert servers.b.value("SELECT count(*) FROM webhook_events") == 20

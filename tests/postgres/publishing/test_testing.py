@@ -1,0 +1,121 @@
+"""Applications test what they publish as ``docs/testing.md`` says."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+import psycopg
+import pytest
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+from conftest import Environ
+from fencepost import testing
+from fencepost.local.postgres import Embedded
+from fencepost.publish import _producer_of_this_process
+from support import doors
+
+pytestmark = pytest.mark.slow
+
+PAGE = Path(__file__).parents[3] / "docs" / "testing.md"
+SHOP = """
+from fencepost import publish
+
+def pay(conn, invoice):
+    publish(conn, "invoice.paid", {"invoice": invoice})
+"""
+DJANGO = """
+import os
+import psycopg
+
+given = psycopg.conninfo.conninfo_to_dict(os.environ["TEST_DATABASE_URL"])
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": given["dbname"],
+        "USER": given["user"],
+        "HOST": given["host"],
+        "TEST": {"NAME": given["dbname"] + "_django"},
+    }
+}
+INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes"]
+"""
+
+
+def recipe(library: str) -> str:
+    found = re.search(rf"(?ms)^## {library}$.*?```python\n(.*?)```", PAGE.read_text())
+    assert found is not None
+    return found[1]
+
+
+@pytest.fixture
+def empty_url(
+    server: Embedded, fresh_database: Callable[..., AbstractContextManager[str]]
+) -> Iterator[str]:
+    """An empty database for the superuser, whom most people test with."""
+    with fresh_database("template0") as url:
+        yield server.superuser_url(str(psycopg.conninfo.conninfo_to_dict(url)["dbname"]))
+
+
+@pytest.mark.parametrize(
+    ("library", "scheme", "program"),
+    [
+        ("psycopg", "postgresql", ["pytest", "-q", "-p", "no:cacheprovider"]),
+        ("SQLAlchemy", "postgresql+psycopg", ["pytest", "-q", "-p", "no:cacheprovider"]),
+        ("Django", "postgresql", ["django", "test", "--settings=settings", "--noinput"]),
+    ],
+)
+def test_the_recipe_of_the_page_works(
+    library: str, scheme: str, program: list[str], empty_url: str, tmp_path: Path
+) -> None:
+    (tmp_path / "shop.py").write_text(SHOP)
+    (tmp_path / "settings.py").write_text(DJANGO)
+    (tmp_path / "test_paying.py").write_text(recipe(library))
+    done = subprocess.run(
+        [sys.executable, "-m", *program],
+        cwd=tmp_path,
+        env={
+            "PATH": os.environ["PATH"],
+            "PYTHONPATH": f"{tmp_path}:{PAGE.parents[1]}",
+            "TEST_DATABASE_URL": empty_url.replace("postgresql", scheme, 1),
+        },
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search("1 passed|Ran 1 test", done.stdout + done.stderr)
+
+
+async def in_async_session(url: str) -> list[testing.PublishedEvent]:
+    engine = create_async_engine(doors.engine_url(url))
+    async with AsyncSession(engine) as session:
+        found = await session.run_sync(testing.published)
+    await engine.dispose()
+    return found[-1:]
+
+
+def test_what_was_published_is_read_through_every_library(
+    empty_url: str, environ: Environ, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in environ().items():
+        monkeypatch.setenv(name, value)
+    for _ in range(2):  # the second time as in a test database that is kept
+        with psycopg.connect(empty_url) as conn:
+            testing.install(conn)
+    try:
+        for door in doors.DOORS.values():
+            with door(empty_url) as transaction:
+                transaction.publish("a.b", b'{"n": 1}')
+                transaction.publish("a.b", b"\0", content_type="application/octet-stream")
+        with psycopg.connect(empty_url, autocommit=True) as conn:
+            assert testing.published(conn) == [("a.b", {"n": 1}), ("a.b", b"\0")] * len(doors.DOORS)
+        assert asyncio.run(in_async_session(empty_url)) == [("a.b", b"\0")]
+    finally:
+        _producer_of_this_process.cache_clear()

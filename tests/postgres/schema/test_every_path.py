@@ -1,0 +1,263 @@
+"""Every path that a delivery can take between two workers, a reaper and an operator, in SQL.
+
+The statements are executed, not modelled: each step is taken in a savepoint, and taken back once
+everything that can follow it is known. Places are told apart by what matters from there on, which
+leaves some hundreds of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from graphlib import TopologicalSorter
+from typing import Any, Final, NamedTuple
+from unittest.mock import patch
+from uuid import UUID
+
+import psycopg
+import pytest
+from psycopg import Connection
+
+from fencepost.deliveries import crashes
+from fencepost.deliveries.states import FINISHED, TRANSITIONS, Cause, State
+from fencepost.errors import ConflictError
+from fencepost.local.postgres import Embedded
+from fencepost.models import Lease
+from fencepost.store.deliveries import discard_delivery, replay_delivery
+from fencepost.store.leases import Room, attempt_many, claim_due, reap_expired, renew_many
+from fencepost.store.settlements import Settlement, settle_many
+from support.factories import fan_out, make_subscription, publish
+from support.invariants import check
+
+pytestmark = pytest.mark.slow
+
+LEASE: Final = timedelta(seconds=30)
+MOST: Final = 2
+"""Attempts."""
+
+ENDS: Final = {
+    State.LEASED: (Cause.RELEASE, Cause.REFUSE, Cause.FILTER),
+    State.ATTEMPTED: (Cause.SUCCEED, Cause.RETRY, Cause.EXHAUST, Cause.REJECT),
+}
+
+
+class Row(NamedTuple):
+    """A delivery as it stands; up to the worker, all that matters from there on."""
+
+    state: State
+    used: int
+    expiries: int
+    is_due: bool
+    is_expired: bool
+    is_discarded: bool
+    worker_id: str | None
+    fencing_token: int
+    seq: int
+
+
+class Hand(NamedTuple):
+    """What its holder believes: a lease, and in what state the delivery is."""
+
+    lease: Lease
+    state: State
+
+
+class Step(NamedTuple):
+    """Something that can happen."""
+
+    who: str
+    causes: tuple[Cause, ...]
+    """What it may be called in the table of moves; none: the delivery does not move."""
+    take: Callable[[], Hand | None]
+    """Does it, and gives what the holder believes afterwards; None: there is none, or it died."""
+
+
+Place = tuple[Row, State | None]
+"""A delivery without the numbers that only rise, and what its holder believes."""
+
+
+class Paths:
+    """Finds every place that can be reached, and all steps between them."""
+
+    def __init__(self, conn: Connection[Any]) -> None:
+        self._conn = conn
+        conn.execute(
+            "CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE sql STABLE"
+            " AS $$SELECT current_setting('test.now')::timestamptz$$"
+        )
+        conn.execute("SELECT set_config('test.now', clock_timestamp()::text, true)")
+        make_subscription(conn, max_attempts=MOST, backoff_cap_seconds=15)
+        publish(conn, "a.b")
+        fan_out(conn)
+        (found,) = conn.execute("SELECT id FROM webhook_deliveries").fetchall()
+        self._id: UUID = found[0]
+        self.ways: dict[Place, list[tuple[Step, Place]]] = {}
+        self.moves: set[tuple[State, Cause]] = set()
+
+    def explore(self, row: Row | None = None, hand: Hand | None = None) -> Place:
+        """Take every step from here, and from wherever it leads; give where "here" is."""
+        row = row or self._row()
+        here = row._replace(worker_id=None, fencing_token=0, seq=0), hand and hand.state
+        if here in self.ways:
+            return here
+        ways = self.ways[here] = []
+        self._try_what_is_stale(row)
+        for step in self._steps(row, hand):
+            with self._conn.transaction(force_rollback=True):
+                believed = step.take()
+                after = self._row()
+                self._judge(row, after, step)
+                ways.append((step, self.explore(after, believed)))
+        return here
+
+    def _judge(self, before: Row, after: Row, step: Step) -> None:
+        """Compare what a step did with the table of moves."""
+        if after.seq == before.seq:
+            assert after[6:] == before[6:]
+            return
+        (cause,) = (
+            cause
+            for cause in step.causes
+            if (move := TRANSITIONS.get((before.state, cause))) and move.to is after.state
+        )
+        told = self._conn.execute(
+            "SELECT state FROM webhook_delivery_attempts WHERE seq > %s ORDER BY seq", (before.seq,)
+        ).fetchall()
+        assert tuple(state for (state,) in told) == TRANSITIONS[before.state, cause].rows
+        self.moves.add((before.state, cause))
+        if after.state in FINISHED:
+            check(self._conn)
+
+    def _try_what_is_stale(self, row: Row) -> None:
+        """Let both workers write all that they could with every lease that is not the one."""
+        with self._conn.transaction(force_rollback=True):
+            for worker in ("a", "b"):
+                leases = [
+                    Lease(self._id, worker, token)
+                    for token in range(1, row.fencing_token + 1)
+                    if (worker, token) != (row.worker_id, row.fencing_token)
+                ]
+                attempts = [(lease, "u", 1) for lease in leases]
+                attempt_many(self._conn, attempts, worker_id=worker, lease=2 * LEASE)
+                renew_many(self._conn, leases, worker_id=worker, lease=2 * LEASE)
+                ends = [
+                    self._end(Hand(lease, state), cause)
+                    for lease in leases for state, causes in ENDS.items() for cause in causes
+                ]  # fmt: skip
+                settle_many(self._conn, ends, worker_id=worker)
+            assert self._row() == row
+
+    def _steps(self, row: Row, hand: Hand | None) -> Iterator[Step]:
+        if not row.is_due or (row.worker_id and not row.is_expired):
+            yield Step("time", (), partial(self._wait, hand))
+        if row.worker_id:
+            yield Step("reaper", (Cause.EXPIRE, Cause.ABANDON), partial(self._reap, hand))
+        else:
+            yield Step("worker", (Cause.CLAIM,), partial(self._claim, "ab"[row.seq % 2]))
+            yield Step("operator", (Cause.SEND_NOW, Cause.REPLAY), self._replay)
+            yield Step("operator", (Cause.DISCARD,), self._discard)
+        if hand is None:
+            return
+        yield Step("worker", (), lambda: None)  # it dies
+        yield Step("heartbeat", (), partial(self._beat, hand))
+        if hand.state is State.LEASED:
+            yield Step("worker", (Cause.ATTEMPT,), partial(self._attempt, hand))
+            yield Step("worker", (Cause.ATTEMPT,), lambda: self._attempt(hand) and hand)  # lost
+        spent = Cause.RETRY if row.used >= MOST else Cause.EXHAUST
+        for cause in ENDS[hand.state]:
+            if cause is not spent:
+                yield Step("worker", (cause,), partial(self._settle, hand, cause))
+
+    def _wait(self, hand: Hand | None) -> Hand | None:
+        """Longer than any lease or delay."""
+        self._conn.execute(
+            "SELECT set_config('test.now', (fencepost_now() + interval '31 s')::text, true)"
+        )
+        return hand
+
+    def _reap(self, hand: Hand | None) -> Hand | None:
+        return None if reap_expired(self._conn, worker_id="r") else hand
+
+    def _replay(self) -> None:
+        with suppress(ConflictError):
+            replay_delivery(self._conn, self._id, actor="dana")
+
+    def _discard(self) -> None:
+        with suppress(ConflictError):
+            discard_delivery(self._conn, self._id, actor="dana")
+
+    def _claim(self, worker: str) -> Hand | None:
+        room = Room(slots=1, share=1)
+        found = claim_due(self._conn, worker_id=worker, lease=LEASE, room=room).claimed
+        return Hand(found[0].lease, State.LEASED) if found else None
+
+    def _beat(self, hand: Hand) -> Hand:
+        lease = hand.lease
+        assert not renew_many(self._conn, [lease], worker_id=lease.worker_id, lease=LEASE)
+        return hand
+
+    def _attempt(self, hand: Hand) -> Hand:
+        lease = hand.lease
+        attempts = [(lease, "u", 1)]
+        assert attempt_many(self._conn, attempts, worker_id=lease.worker_id, lease=LEASE)
+        return Hand(lease, State.ATTEMPTED)
+
+    def _settle(self, hand: Hand, cause: Cause) -> Hand | None:
+        """End a lease, and once more: the answer to the first time was lost."""
+        end = self._end(hand, cause)
+        (settled,) = settle_many(self._conn, [end], worker_id=hand.lease.worker_id)
+        (again,) = settle_many(self._conn, [end], worker_id=hand.lease.worker_id)
+        assert not again.settled
+        assert again.fenced is False or not settled.settled
+        return None
+
+    @staticmethod
+    def _end(hand: Hand, cause: Cause) -> Settlement:
+        delay = timedelta(seconds=9) if cause in {Cause.RETRY, Cause.RELEASE} else None
+        reason = "x" if TRANSITIONS[hand.state, cause].to is State.DLQ else None
+        return Settlement(hand.lease, hand.state, cause, delay=delay, reason=reason)
+
+    def _row(self) -> Row:
+        found = self._conn.execute(
+            "SELECT current_state, attempt_count - budget_start, expiries,"
+            " next_attempt_at <= fencepost_now(), lease_expires_at <= fencepost_now(),"
+            " discarded_at IS NOT NULL, worker_id, fencing_token, seq FROM webhook_deliveries"
+        ).fetchone()
+        assert found is not None
+        return Row(State(found[0]), *found[1:])
+
+
+@pytest.fixture(scope="module")
+def paths(server: Embedded, shared_database: str) -> Iterator[Paths]:
+    with (
+        psycopg.connect(server.superuser_url(shared_database)) as conn,
+        # The same paths with fewer crashes: two are free, two wait, and the fifth is the last.
+        patch.multiple(crashes, FREE_CRASHES=2, DEFAULT_MAX_ATTEMPTS=MOST),
+    ):
+        found = Paths(conn)
+        found.explore()
+        conn.rollback()
+        yield found
+
+
+def test_every_move_of_the_table_can_happen(paths: Paths) -> None:
+    assert paths.moves == set(TRANSITIONS) - {(State.RECEIVED, Cause.SEAL)}
+
+
+def test_every_path_ends_or_waits(paths: Paths) -> None:
+    """What goes round in circles waits: for an operator, for an answer, or until it can be sent."""
+    print(len(paths.ways), "places,", sum(map(len, paths.ways.values())), "steps")
+    onward = {
+        here: {
+            there
+            for step, there in ways
+            if there != here
+            and step.who not in {"operator", "heartbeat"}
+            and step.causes != (Cause.RELEASE,)
+        }
+        for here, ways in paths.ways.items()
+    }
+    TopologicalSorter(onward).prepare()
+    assert {row.state for (row, _), ways in onward.items() if not ways} == FINISHED

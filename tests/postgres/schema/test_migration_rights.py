@@ -1,0 +1,110 @@
+"""Migrating without a superuser: each refusal names the missing right, and its advice works."""
+
+from __future__ import annotations
+
+import re
+import uuid
+from pathlib import Path
+
+import psycopg
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from fencepost.errors import SchemaError
+from fencepost.local.postgres import Embedded
+from fencepost.store import rights
+from fencepost.store.schema import head, migrate
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+@pytest.fixture
+def admin(server, fresh_database):
+    """The superuser of an empty database, on a server that has another installation."""
+    with fresh_database("template0") as url:
+        name = psycopg.conninfo.conninfo_to_dict(url)["dbname"]
+        with psycopg.connect(server.superuser_url(name), autocommit=True) as conn:
+            yield conn
+
+
+@pytest.fixture
+def login(admin):
+    """A new login whose name needs quotes."""
+    name = f"App {uuid.uuid4().hex}"
+    admin.execute(f'CREATE ROLE "{name}" LOGIN')
+    yield name
+    admin.execute(f'REASSIGN OWNED BY "{name}" TO fencepost; DROP OWNED BY "{name}"')
+    admin.execute(f'DROP ROLE "{name}"')
+
+
+def url_of(admin, login):
+    return make_conninfo(admin.info.dsn, user=login)
+
+
+def refusal(admin, login, schema):
+    with pytest.raises(SchemaError) as caught:
+        migrate(url_of(admin, login), schema)
+    return re.fullmatch(r".* It lacks: (.*)\. Use .* first: (.*)", str(caught.value)).groups()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("schema", "lacks"),
+    [("public", "ownership of the schema public"), ("webhooks", "CREATE on the database")],
+)
+def test_a_login_that_does_not_own_the_database(admin, login, schema, lacks):
+    admin.execute(f'GRANT {", ".join(rights.ROLES)} TO "{login}"')
+    named, statements = refusal(admin, login, schema)
+    assert lacks in named
+    assert "ROLE" not in named + statements
+    admin.execute(statements)
+    assert migrate(url_of(admin, login), schema) == head()
+
+
+def test_a_second_installation_on_one_server(admin, login):
+    is_16 = admin.info.server_version >= 160000  # before, CREATEROLE could grant any role
+    admin.execute(f'ALTER ROLE "{login}" {"CREATEROLE" if is_16 else "NOCREATEROLE"}')
+    admin.execute(f'ALTER DATABASE {admin.info.dbname} OWNER TO "{login}"')
+    named, statements = refusal(admin, login, "webhooks")
+    assert named.startswith("ADMIN OPTION on the fencepost roles" if is_16 else "CREATEROLE")
+    assert statements == " ".join(f'GRANT "{role}" TO "{login}";' for role in rights.ROLES)
+    admin.execute(statements.partition(";")[0])  # the owner's role is enough to migrate
+    with psycopg.connect(url_of(admin, login), autocommit=True) as conn:
+        rights.prepare(conn, "webhooks")
+
+
+@pytest.mark.slow
+def test_an_owner_who_may_not_create_roles(tmp_path):
+    with (
+        Embedded(tmp_path / "home") as server,
+        psycopg.connect(server.superuser_url(), autocommit=True) as admin,
+    ):
+        admin.execute("ALTER ROLE fencepost NOCREATEROLE")
+        named, statements = refusal(admin, "fencepost", "webhooks")
+        assert named == "CREATEROLE"
+        admin.execute(statements)
+        assert migrate(server.url(), "webhooks") == head()
+
+
+def test_tables_that_were_given_to_another_role(db_url, superuser_url):
+    with psycopg.connect(superuser_url, autocommit=True) as conn:
+        conn.execute(f"ALTER TABLE fencepost_schema_version OWNER TO {conn.info.user}")
+    with pytest.raises(SchemaError, match="permission denied for table fencepost_schema_version"):
+        migrate(db_url)
+
+
+def test_no_statement_names_a_role_by_a_keyword():
+    """On Supabase, that crashes servers with supautils before 3.2.3."""
+    keyword = re.compile(
+        r"\b(TO|GRANTED BY|ROLE|USER|AUTHORIZATION|REVOKE\b.*\bFROM)\s+"
+        r"(CURRENT_USER|CURRENT_ROLE|SESSION_USER)\b",
+        re.IGNORECASE,
+    )
+    files = [
+        path
+        for folder in ("fencepost", "worker", "dashboard", "migrations", "docs", "deploy")
+        for path in (ROOT / folder).rglob("*")
+        if path.suffix in {".py", ".sql", ".md"}
+    ]
+    assert ROOT / "fencepost/store/rights.py" in files
+    assert [path for path in files if keyword.search(path.read_text())] == []

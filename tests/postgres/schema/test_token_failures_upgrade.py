@@ -1,0 +1,147 @@
+"""Deliveries that had no OAuth2 token, as today's programs and those of 0.3.0 read them."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import requests
+from sqlalchemy import select
+
+from fencepost.dashboard.db.models import Delivery
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.stats.alerts import AlertKind
+from fencepost.store import alerts, backlog
+from fencepost.store.diagnoses import read_diagnoses
+from support.dashboard import form_token, free_port, portal_link, start, stop
+from support.factories import pass_time
+from support.moves import roll
+from support.programs import Program, of_release
+from support.receiver import Receiver
+from support.sending import Sending
+from support.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def failed(stage, settings, db_url, endpoint_keyring):
+    """One dead letter and one retry without a token, and a dead letter with a real 503."""
+    sending = Sending(stage, partial(settings, db_url), endpoint_keyring)
+    with Receiver(503) as down:
+        client = {"token_url": down.url, "client_id": "a", "client_secret": "b"}
+        subscribe = partial(sending.subscribe, down.url, tenant="acme", max_attempts=1)
+        dead, _ = subscribe(name="dead", oauth2=client)
+        hour = {"backoff_base_seconds": 3600, "backoff_cap_seconds": 3600}
+        subscribe(name="retried", oauth2=client, max_attempts=2, **hour)
+        subscribe(name="plain")
+        stage.conn.execute("SELECT webhook_publish('a', '{}', tenant => 'acme')")
+        with sending.worker():
+            sending.rows("FAILED", 3)
+            eventually(lambda: stage.value("SELECT sum(dead) FROM webhook_rollups"))
+        yield dead.id
+
+
+@pytest.fixture
+def dashboard(environ, db_url, stage, tmp_path):
+    """Start the dashboard of a release, and return an admin's session with it."""
+    started, cookie, token = [], stage.user("root", "admin"), stage.token("admin")
+
+    def run(release=None):
+        url = f"http://{(address := f'127.0.0.1:{free_port()}')}"
+        own = environ(db_url, bind=address)
+        own = of_release(release, own) if release else own
+        started.append(start(own, tmp_path / f"{release}.log", url))
+        session = requests.Session()
+        session.trust_env = False
+
+        def ask(path, method="GET", **options):
+            is_ok = options.pop("is_ok", True)
+            if path.startswith("/api"):
+                options["headers"] = {"Authorization": f"Bearer {token}"}
+            elif not path.startswith("/portal"):
+                options["cookies"] = {"fencepost_session": cookie}
+            response = session.request(method, url + path, **options)
+            assert response.ok is is_ok, (release, path, response.text[:500])
+            assert not response.history or "/login" not in response.url
+            return response
+
+        return ask
+
+    yield run
+    for process in started:
+        stop(process)
+
+
+def test_both_releases_read_them(failed, dashboard, stage, environ, db_url, tmp_path):
+    new, old = dashboard(), dashboard("0.3.0")
+
+    def errors(query):
+        return sorted(
+            row["last_error"] for row in new(f"/api/v1/deliveries?{query}").json()["data"]
+        )
+
+    assert errors("err=token_unavailable") == ["token_unavailable"] * 2
+    assert errors("err=http_5xx") == ["http_5xx"]
+    assert len(errors("err=http_5xx&err=token_unavailable")) == 3
+    assert errors("err=token_unavailable&err=dns&state=dlq") == ["token_unavailable"]
+    for page in ("/dlq", "/subscriptions", f"/subscriptions/{failed}"):
+        assert "token_unavailable" in new(page).text, page
+
+    mixed = {"filter": {"err": ["token_unavailable", "dns"]}, "reason": "mended"}
+    assert new("/api/v1/replays", "POST", json=mixed, is_ok=False).json()["field"] == "err"
+    wanted = {"filter": {"err": "token_unavailable", "state": "dlq"}, "reason": "mended"}
+    replay = new("/api/v1/replays", "POST", json=wanted).json()["id"]
+    ids = [id_ for (id_,) in stage.conn.execute("SELECT id FROM webhook_deliveries")]
+    shared = ["/deliveries", *(f"/deliveries/{id_}" for id_ in ids), f"/subscriptions/{failed}"]
+    for path in ("/", "/dlq", "/subscriptions", "/tenants", f"/replays/{replay}", *shared):
+        old(path)
+    for path in ("/stats", "/dlq", f"/replays/{replay}", *shared):
+        old(f"/api/v1{path}")
+    link = portal_link(stage)
+    old(link, "POST", data={"csrf_token": form_token(old(link).text)})
+    for path in ("/subscriptions", *shared):
+        old(f"/portal{path}")
+
+    new(f"/api/v1/replays/{replay}/start", "POST", json={"confirm": 1})
+    log = tmp_path / "worker.log"
+    of_old = of_release("0.3.0", environ(db_url))
+    with Program(environ(db_url) | of_old, log, name="old"):
+        query = "SELECT count(*) FROM webhook_delivery_attempts WHERE state = 'RELEASED'"
+        eventually(lambda: stage.value(query))  # as that release does without a token
+    assert stage.value(query.replace("RELEASED", "REPLAYED")) == 1
+    assert "Traceback" not in log.read_text()
+
+
+def test_health_and_counted_groups_tell_them_from_a_503(failed, stage, monkeypatch):
+    diagnosis = read_diagnoses(stage.conn, [failed])[failed]
+    assert "token_unavailable" in [each.reason.code for each in diagnosis.problems]
+    monkeypatch.setattr(backlog, "FEW", 0)
+    with stage.conn.transaction():
+        stage.conn.execute("UPDATE webhook_dead_groups_counted SET due_at = '2000-01-01'")
+        backlog.recount(stage.conn)
+    for error in ("token_unavailable", "http_5xx"):
+        scope = DeliveryFilter.from_json({"state": "dlq", "discarded": "0", "err": error})
+        groups = backlog.read_groups(stage.conn, scope)
+        assert groups.as_of
+        assert [(row.error, row.count) for row in groups.rows] == [(error, 1)]
+    rows = stage.conn.execute(str(select(Delivery.last_error))).fetchall()
+    assert sorted(rows) == [("http_5xx",), ("token_unavailable",), ("token_unavailable",)]
+
+
+@pytest.mark.usefixtures("failed")
+def test_the_operator_is_alerted_and_the_customer_told(stage):
+    db = stage.conn
+    retried = stage.value("SELECT id FROM webhook_subscriptions WHERE name = 'retried'")
+    roll(db)
+    for seconds in (900, 1800, 2700):
+        pass_time(db, seconds)
+        with db.transaction():
+            alerts.follow(db, alerts.read_wrong(db))
+    (alert,) = (one for one in alerts.read_open(db) if one.subscription_id == retried)
+    assert alert.kind is AlertKind.SUBSCRIPTION_FAILING
+    assert "OAuth2 token" in alert.note
+    with db.transaction():
+        notices = alerts.claim_notices(db)
+    told = [one.event_type for one in notices if one.payload["endpoint"]["id"] == str(retried)]
+    assert told == ["fencepost.endpoint.failing"]

@@ -1,0 +1,154 @@
+"""Workers, people and faults follow each other in any order, as Hypothesis wants; every rule holds.
+
+``make model`` tells many stories, other ones each time, and cuts one that fails down to what it
+takes; here a few are told, always the same.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from typing import Any, ClassVar
+
+import hypothesis
+import pytest
+from hypothesis import HealthCheck, Phase
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
+
+from conftest import MakeSettings
+from fencepost.deliveries.states import Fact, State
+from fencepost.encryption.keyring import Keyring
+from fencepost.models import ErrorClass, Reply
+from support import world as acts
+from support.world import FAULTS, LEASE, STATEMENTS, Fault, World
+
+STORIES = int(os.environ.get("TEST_MODEL", "0"))
+
+WHO = st.integers(0, 1)
+REPLIES = (
+    *[Reply(200)] * 4,
+    *[Reply(503)] * 3,
+    Reply(429, headers=(("Retry-After", "60"),)),
+    Reply(404),
+    Reply(410),
+    Reply(None, ErrorClass.TIMEOUT),
+    Reply(None, ErrorClass.LOCAL_ERROR, "no file descriptors"),
+)
+
+ALWAYS = {
+    *("go on", "work", "fault", "stall", "answer", "act"),
+    *State, *Fact, "dead: subscription_removed", "refused: DELIVERED",
+} - {Fact.RELEASED}  # fmt: skip
+IN_MANY = {
+    *(f"fault at {name}: {fault}" for name in STATEMENTS for fault in FAULTS),
+    *(f"stall at {name}" for name in STATEMENTS),
+    *(f"answer {reply.status or reply.error}" for reply in REPLIES),
+    *(f"act {act.__name__}" for act in acts.ACTS),
+    *("dead: budget_spent", "dead: not_retryable"),
+    *(Fact.RELEASED, "refused: ATTEMPTED", "refused: RETRIED", "refused: DLQ"),
+}
+"""What must have come of it: stories in which little happens prove little."""
+
+
+class Story(RuleBasedStateMachine):
+    """Each rule is something that happens; what came of it is counted over all stories."""
+
+    begin: ClassVar[Callable[[], AbstractContextManager[World]]]
+    seen: ClassVar[Counter[str]] = Counter()
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._open = ExitStack()
+        self.world = self._open.enter_context(type(self).begin())
+        self.world.publish(2)
+
+    def _note(self, what: str, more: str = "", *, happened: bool = True) -> None:
+        self.seen.update({what: int(happened), f"{what}{more}": int(happened)})
+
+    @rule(events=st.integers(0, 2), seconds=st.sampled_from([0, 1, 11, LEASE + 1, 120, 4000]))
+    def go_on(self, events: int, seconds: float) -> None:
+        self.world.publish(events)
+        self.world.wait(seconds)
+        self._note("go on")
+
+    @rule(who=WHO, which=st.integers(0, 3), replies=st.lists(st.sampled_from(REPLIES), max_size=6))
+    def work(self, who: int, which: int, replies: list[Reply]) -> None:
+        self.world.work(self.world.workers[who])
+        self._note("work")
+        for reply in replies:
+            happened = self.world.answer(which, reply)
+            self._note("answer", f" {reply.status or reply.error}", happened=happened)
+
+    @rule(who=WHO, name=st.sampled_from(sorted(STATEMENTS)), fault=st.sampled_from(FAULTS))
+    def fail(self, who: int, name: str, fault: Fault) -> None:
+        happened = self.world.fail(who, name, fault)
+        self._note("fault", f" at {name}: {fault}", happened=happened)
+
+    @rule(
+        who=WHO,
+        name=st.sampled_from(sorted(STATEMENTS)),
+        seconds=st.sampled_from([1, LEASE + 1]),
+        act=st.sampled_from(acts.ACTS),
+    )
+    def stall(self, who: int, name: str, seconds: float, act: acts.Act) -> None:
+        def meanwhile() -> None:
+            self.world.wait(seconds)
+            self.act(act, who)
+            self.world.work(self.world.workers[1 - who])
+
+        happened = self.world.stall(who, name, meanwhile)
+        self._note("stall", f" at {name}", happened=happened)
+
+    @rule(act=st.sampled_from(acts.ACTS), which=st.integers(0, 5))
+    def act(self, act: acts.Act, which: int) -> None:
+        self._note("act", f" {act.__name__}", happened=acts.do(self.world, act, which))
+
+    @invariant()
+    def holds(self) -> None:
+        self.world.check()
+
+    def teardown(self) -> None:
+        with self._open:
+            if sys.exc_info()[0] is None:
+                self.world.calm_down()
+                self.world.check()
+                self.seen.update(self.world.told())
+
+
+@pytest.mark.slow
+def test_every_rule_holds_whatever_follows_what(
+    fresh_database: Callable[[], AbstractContextManager[str]],
+    settings: MakeSettings,
+    endpoint_keyring: Keyring,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)  # nobody else lays anything down
+
+    @contextmanager
+    def begin() -> Iterator[World]:
+        with (
+            fresh_database() as url,
+            closing(World(url, settings, endpoint_keyring)) as world,
+        ):
+            yield world
+
+    Story.begin = begin
+    Story.seen.clear()
+    how: dict[str, Any] = {"max_examples": 8, "derandomize": True, "phases": [Phase.generate]}
+    run_state_machine_as_test(
+        Story,
+        settings=hypothesis.settings(
+            **({"max_examples": STORIES, "derandomize": False} if STORIES else how),
+            database=None,
+            deadline=None,
+            stateful_step_count=40,
+            suppress_health_check=list(HealthCheck),
+        ),
+    )
+    print("\n".join(f"{count:>7}  {what}" for what, count in sorted(Story.seen.items())))
+    expected = ALWAYS | IN_MANY if STORIES else ALWAYS
+    assert expected - (+Story.seen).keys() == set()

@@ -1,0 +1,151 @@
+"""Where tenants' endpoints may point, and what workers record for their owners to see."""
+
+import random
+from contextlib import closing
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import psycopg
+import pytest
+
+from fencepost.errors import InvalidInputError
+from fencepost.models import Reply
+from fencepost.publish import Producer
+from fencepost.store.connections import confine
+from fencepost.store.publishing import publish_test
+from fencepost.store.subscriptions import get_subscription
+from fencepost.store.workers import Failure, read_slowdowns
+from fencepost.subscriptions.spec import read_change, read_spec
+from fencepost.worker.heartbeat import ReportSlowdowns
+from fencepost.worker.in_flight import CALM_SECONDS
+from fencepost.worker.loop import StepConnection
+from support.factories import make_subscription, pass_time, publish, stop_time, subscribe
+from support.transports import RULES
+from support.workers import SteppedWorker
+
+INSIDE, NAMED = "http://127.0.0.1:9000", "https://receiver.test"
+
+
+class Driven(SteppedWorker):
+    """A worker that opens no socket to a receiver, and whose clock stands still."""
+
+    def __init__(self, settings, link):
+        self.now, self.sent = 0.0, []
+        super().__init__(
+            settings, link, name="a", clock=lambda: self.now, rng=random.Random(0),
+            on_request=self.sent.append,
+        )  # fmt: skip
+        self.report = ReportSlowdowns(
+            link, worker_id=self.worker_id, in_flight=self.in_flight, clock=lambda: self.now
+        )
+
+    def deliver(self, status=200, *headers):
+        for step in ("heartbeat", "fanout", "claim"):
+            self.steps[step]()
+        for lease in list(self.desk.open):
+            self.desk.answer(lease, Reply(status, headers=headers))
+        self.steps["settle"]()
+        self.report()
+
+
+@pytest.fixture
+def own(superuser_url):
+    with psycopg.connect(superuser_url, autocommit=True) as conn:
+        yield conn
+
+
+@pytest.fixture
+def start(settings, db_url):
+    with closing(StepConnection(db_url, name="test")) as link:
+        yield lambda **chosen: Driven(settings(db_url, tenant_allow_networks=None, **chosen), link)
+
+
+def test_the_operators_networks_cannot_be_saved_for_a_tenant(db):
+    current = get_subscription(db, make_subscription(db))
+    for save in (
+        lambda tenant: read_spec({"name": "a", "url": INSIDE, "tenant": tenant}, RULES),
+        lambda tenant: read_change({"url": INSIDE}, replace(current, tenant=tenant), RULES),
+        lambda tenant: read_change({"tenant": tenant}, current, RULES),
+    ):
+        save(None)
+        save("*")
+        with pytest.raises(InvalidInputError, match="FENCEPOST_TENANT_ALLOW_NETWORKS"):
+            save("acme")
+    read_change({"tenant": "acme", "url": NAMED}, current, RULES)
+
+
+@pytest.mark.parametrize("url", ["https://localhost", "http://receiver.test"])
+def test_a_bound_actor_is_told_no_setting_or_address(url):
+    rules = replace(RULES, allow_http=False).for_actor("acme")
+    with pytest.raises(InvalidInputError, match=r"^(?!.*(FENCEPOST|127))"):
+        read_spec({"name": "a", "url": url, "tenant": "acme"}, rules)
+
+
+def test_deliveries_from_before_the_tenant_follow_its_rules(own, start, endpoint_keyring):
+    for url, tenant in ((INSIDE, None), (NAMED, None), (f"{INSIDE}/all", "*")):
+        subscribe(own, endpoint_keyring, url, tenant=tenant)
+    publish(own, "a")
+    worker = start()
+    worker.deliver(503)
+    assert [one.is_to_tenant for one in worker.sent] == [False] * 3
+    own.execute("UPDATE webhook_subscriptions SET tenant = 'acme' WHERE tenant IS NULL")
+    pass_time(own, 60)
+    worker.deliver()
+    sent = {one.url: one.is_to_tenant for one in worker.sent[3:]}
+    assert sent == {NAMED: True, f"{INSIDE}/all": False}
+    dead = own.execute("SELECT dead_reason FROM webhook_deliveries WHERE current_state = 'DLQ'")
+    assert dead.fetchall() == [("invalid_url",)]
+
+
+@pytest.mark.parametrize("keep", ["failures", "none"])
+def test_only_a_test_keeps_a_successful_answer(own, start, keyring, endpoint_keyring, keep):
+    sub, _ = subscribe(own, endpoint_keyring, NAMED, tenant="acme")
+    with own.transaction():
+        test = publish_test(own, sub, producer=Producer(keyring), actor="ann")
+    own.execute("SELECT webhook_publish('a', '{}', tenant => 'acme', subscription => %s)", (sub,))
+    worker = start(keep_responses=keep)
+    worker.deliver()
+    assert len(worker.sent) == 2
+    query = "SELECT event_id FROM webhook_responses JOIN webhook_deliveries d ON d.id = delivery_id"
+    assert own.execute(query).fetchall() == ([] if keep == "none" else [(test,)])
+
+
+@pytest.mark.parametrize("end", ["success", "calm", "silence", "stop"])
+def test_a_slowdown_is_shown_to_its_tenant_until_it_ends(own, start, endpoint_keyring, end):
+    def answer(*reply):
+        own.execute("SELECT webhook_publish('a', '{}', tenant => 'acme')")
+        worker.deliver(*reply)
+        return own.execute("SELECT xmin::text FROM webhook_slowdowns").fetchall()
+
+    def seen_by(tenant):
+        with own.transaction():
+            confine(own, tenant)
+            return read_slowdowns(own, [sub]).get(sub)
+
+    sub, _ = subscribe(own, endpoint_keyring, NAMED, tenant="acme")
+    stop_time(own, datetime.now(UTC))
+    worker = start()
+    assert answer(503) == answer(503) != [], "written only on change"
+    first = seen_by("acme")
+    assert (first.share, first.error, first.status) == (1, "http_5xx", 503)
+    assert seen_by("globex") is None
+    answer(429, ("Retry-After", "9"))
+    assert seen_by("acme") == replace(first, error="http_4xx", status=429, has_retry_after=True)
+    if end == "success":
+        answer(200)
+    elif end == "calm":
+        worker.now += CALM_SECONDS
+        worker.report()
+    elif end == "silence":
+        own.execute("UPDATE webhook_workers SET beat_at = beat_at - interval '31 seconds'")
+    else:
+        worker.say_goodbye()
+    assert seen_by("acme") is None
+
+
+def test_upkeep_reports_slowdowns(own, start):
+    sub, worker = make_subscription(own), start()
+    worker.in_flight.learn(sub, Failure("timeout", None, has_retry_after=False))
+    for step in ("heartbeat", "upkeep"):
+        worker.steps[step]()
+    assert read_slowdowns(own, [sub])[sub].error == "timeout"

@@ -1,0 +1,381 @@
+"""Through a real PgBouncer that lends connections by the transaction."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+import psycopg
+import pytest
+import sqlalchemy
+from django.db import connection as django_connection  # type: ignore[import-untyped]
+from django.db import transaction as django_transaction
+from psycopg import Connection, sql
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+from conftest import MakeSettings
+from fencepost import apublish, publish
+from fencepost.cli import doctor
+from fencepost.dashboard import create_app
+from fencepost.dashboard.db.models import db as models
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import SchemaError, SettingsError
+from fencepost.publish import Producer
+from fencepost.receiver import Inbox
+from fencepost.store import fanout
+from fencepost.store.connections import Role, confine, connect, views_of
+from fencepost.store.schema import migrate
+from fencepost.worker.fanout import NotifyListener
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.worker import Worker
+from support import doors
+from support.factories import subscribe
+from support.invariants import check
+from support.postgres import Pooler, pooling
+from support.receiver import Receiver
+from support.stage import Stage
+from support.waiting import eventually
+from support.workers import WorkerThread
+
+MakeLogin = Callable[..., str]
+
+
+@pytest.fixture
+def pooler(db_url: str) -> Iterator[Pooler]:
+    """Two connections to the server for each login, however many clients it has."""
+    with pooling(db_url, connections=2) as running:
+        yield running
+
+
+@pytest.fixture
+def db(superuser_url: str) -> Iterator[Connection[Any]]:
+    with psycopg.connect(superuser_url, autocommit=True) as conn:
+        yield conn
+
+
+@pytest.fixture
+def bare_login(db: Connection[Any]) -> Iterator[MakeLogin]:
+    """Make logins that may act as a role, and bring nothing; they are gone afterwards."""
+    made: list[sql.Identifier] = []
+
+    def make(role: Role) -> str:
+        name = f"{db.info.dbname}_{role}"
+        made.append(sql.Identifier(name))
+        db.execute(sql.SQL("CREATE ROLE {} LOGIN").format(made[-1]))
+        return name
+
+    yield make
+    for name in made:
+        db.execute(
+            "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity WHERE usename = %s",
+            (name.as_string(db).strip('"'),),
+        )
+        db.execute(sql.SQL("DROP ROLE {}").format(name))
+
+
+@pytest.fixture
+def login(pooler: Pooler, db: Connection[Any], bare_login: MakeLogin) -> MakeLogin:
+    """Make logins as the refusal of a bare one says."""
+
+    def make(role: Role) -> str:
+        name = bare_login(role)
+        with pytest.raises(SettingsError) as refusal:
+            connect(pooler.url(name), role=role)
+        for statement in statements(refusal.value):
+            db.execute(statement.encode())
+        pooler.reconnect()
+        return name
+
+    return make
+
+
+def statements(refusal: SettingsError) -> list[str]:
+    listed = re.search(r"administrator: (.*); and let the pooler RECONNECT$", str(refusal))
+    assert listed is not None, refusal
+    return listed[1].split("; ")
+
+
+LEFT_BEHIND = """
+SELECT 'setting ' || name FROM pg_settings
+ WHERE source = 'session'  -- but what the pooler itself sets for each client
+   AND name NOT IN ('application_name', 'client_encoding', 'DateStyle', 'TimeZone')
+UNION ALL SELECT 'listens on ' || c FROM pg_listening_channels() c
+UNION ALL SELECT 'prepared ' || name FROM pg_prepared_statements
+UNION ALL SELECT 'cursor ' || name FROM pg_cursors WHERE name <> ''
+UNION ALL SELECT 'lock' FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()
+UNION ALL SELECT 'scratch ' || relname FROM pg_class WHERE relnamespace = pg_my_temp_schema()
+"""
+
+
+def left_behind(pooler: Pooler, login: str) -> list[str]:
+    """Look at both of a login's connections, as the pooler's next clients would find them."""
+    first, second = (psycopg.connect(pooler.url(login), prepare_threshold=None) for _ in range(2))
+    with first, second:
+        pids = {conn.execute("SELECT pg_backend_pid()").fetchone() for conn in (first, second)}
+        assert len(pids) == 2
+        return [row[0] for conn in (first, second) for row in conn.execute(LEFT_BEHIND)]
+
+
+@pytest.mark.programs
+@pytest.mark.parametrize("role", ["worker", "dashboard", "producer"])
+def test_the_refusal_of_a_bare_login_says_how_it_is_mended(
+    role: Role, pooler: Pooler, login: MakeLogin
+) -> None:
+    name = login(role)
+    with connect(pooler.url(name), role=role) as conn:
+        found = conn.execute(
+            "SELECT current_user::text, current_schema()::text, current_setting('jit'),"
+            " current_setting('statement_timeout'), to_regclass('webhook_outbox') IS NOT NULL"
+        ).fetchone()
+        assert found == (f"fencepost_{role}", "public", "off", "15s", True)
+    assert left_behind(pooler, name) == []
+
+
+Act = Callable[[Callable[[Any], Any]], object]
+"""Calls a step with a connection, in a transaction of its own."""
+
+
+@contextmanager
+def of_psycopg(url: str) -> Iterator[Act]:
+    with psycopg.connect(url, autocommit=True) as conn:
+
+        def act(step: Callable[[Any], object]) -> None:
+            with conn.transaction():
+                step(conn)
+
+        yield act
+
+
+@contextmanager
+def of_async_psycopg(url: str) -> Iterator[Act]:
+    async def act(step: Callable[[Any], Awaitable[object]]) -> None:
+        async with conn.transaction():
+            await step(conn)
+
+    with asyncio.Runner() as runner:
+        conn = runner.run(psycopg.AsyncConnection.connect(url, autocommit=True))
+        yield lambda step: runner.run(act(step))
+        runner.run(conn.close())
+
+
+@contextmanager
+def of_sqlalchemy(url: str) -> Iterator[Act]:
+    engine = sqlalchemy.create_engine(doors.engine_url(url), pool_size=1)
+
+    def act(step: Callable[[Any], object]) -> None:
+        with Session(engine) as session, session.begin():
+            step(session)
+
+    yield act
+    engine.dispose()
+
+
+@contextmanager
+def of_async_sqlalchemy(url: str) -> Iterator[Act]:
+    engine = create_async_engine(doors.engine_url(url), pool_size=1)
+
+    async def act(step: Callable[[Any], Awaitable[object]]) -> None:
+        async with AsyncSession(engine) as session, session.begin():
+            await step(session)
+
+    with asyncio.Runner() as runner:
+        yield lambda step: runner.run(act(step))
+        runner.run(engine.dispose())
+
+
+@contextmanager
+def of_django(url: str) -> Iterator[Act]:
+    # Django prepares nothing by itself; these options are how an application asks for it.
+    with doors.django_at(url, prepare_threshold=5, server_side_binding=True):
+
+        def act(step: Callable[[Any], object]) -> None:
+            with django_transaction.atomic():
+                step(django_connection)
+
+        yield act
+
+
+@pytest.mark.programs
+@pytest.mark.parametrize(
+    "library", [of_psycopg, of_async_psycopg, of_sqlalchemy, of_async_sqlalchemy, of_django]
+)
+def test_producers_and_receivers_need_no_settings_for_it(
+    library: Callable[[str], AbstractContextManager[Act]],
+    pooler: Pooler,
+    db: Connection[Any],
+    login: MakeLogin,
+    settings: MakeSettings,
+) -> None:
+    name = login("producer")
+    db.execute(Inbox.ddl)
+    db.execute("GRANT ALL ON webhook_inbox TO fencepost_producer")
+    producer = Producer.of(settings(pooler.url(name)))
+    headers = {"webhook-id": "msg_1"}
+
+    def step(conn: Any) -> None:
+        publish(conn, "a.b", [], producer=producer)
+        Inbox(conn).once(headers)
+
+    async def async_step(conn: Any) -> None:
+        await apublish(conn, "a.b", [], producer=producer)
+        await Inbox(conn).aonce(headers)
+
+    with (
+        psycopg.connect(pooler.url(name), prepare_threshold=None) as other,
+        library(pooler.url(name)) as act,
+    ):
+        for n in range(12):
+            if n % 2:  # the other client has one of the two connections: this one gets another
+                other.execute("SELECT")
+            act(async_step if "async" in library.__name__ else step)
+            other.commit()
+    assert db.execute("SELECT count(*) FROM webhook_events").fetchone() == (12,)
+    assert db.execute("SELECT requests FROM webhook_inbox").fetchone() == (12,)
+    assert left_behind(pooler, name) == []
+
+
+@pytest.mark.programs
+def test_a_dashboards_login_serves_a_tenant_for_one_transaction(
+    pooler: Pooler, login: MakeLogin
+) -> None:
+    who = "SELECT current_user::text, current_schema()::text, fencepost_tenant()"
+    with connect(pooler.url(login("dashboard")), role="dashboard") as conn:
+        with conn.transaction():
+            confine(conn, "acme")
+            assert conn.execute(who).fetchone() == ("fencepost_tenant", views_of("public"), "acme")
+        assert conn.execute(who).fetchone() == ("fencepost_dashboard", "public", None)
+
+
+@pytest.mark.programs
+def test_a_refused_program_leaves_nothing_behind(pooler: Pooler, bare_login: MakeLogin) -> None:
+    name = bare_login("worker")
+    with pytest.raises(SettingsError):
+        connect(pooler.url(name), role="worker")
+    assert left_behind(pooler, name) == []
+
+
+@pytest.mark.programs
+def test_two_programs_do_not_share_a_login(pooler: Pooler, login: MakeLogin) -> None:
+    name = login("worker")
+    with pytest.raises(SettingsError, match="fencepost_dashboard") as refusal:
+        connect(pooler.url(name), role="dashboard")
+    assert "jit" not in str(refusal.value)  # names what lacks, and no more
+
+
+@pytest.mark.programs
+def test_a_schema_of_its_own_is_asked_for(
+    pooler: Pooler, db: Connection[Any], login: MakeLogin
+) -> None:
+    name = login("worker")
+    with pytest.raises(SettingsError) as refusal:
+        connect(pooler.url(name), role="worker", schema="of, its own")
+    for statement in statements(refusal.value):
+        db.execute(statement.encode())
+    pooler.reconnect()
+    with connect(pooler.url(name), role="worker", schema="of, its own") as conn:
+        assert conn.execute("SHOW search_path").fetchone() == ('"of, its own", pg_temp',)
+
+
+@pytest.mark.programs
+def test_a_login_behind_a_pooler_may_have_limits_of_its_own_but_not_none(
+    pooler: Pooler, db: Connection[Any], login: MakeLogin
+) -> None:
+    name = login("dashboard")
+    change = sql.SQL("ALTER ROLE {} IN DATABASE {} SET statement_timeout = {}")
+    database = sql.Identifier(db.info.dbname)
+    for setting in ("2s", "0"):
+        db.execute(change.format(sql.Identifier(name), database, sql.Literal(setting)))
+        pooler.reconnect()
+        if setting == "0":
+            with pytest.raises(SettingsError, match="statement_timeout"):
+                connect(pooler.url(name), role="dashboard")
+        else:
+            connect(pooler.url(name), role="dashboard").close()
+
+
+def test_nothing_is_asked_of_a_direct_connection(db_url: str) -> None:
+    with connect(db_url, role="worker") as conn:
+        assert conn.prepare_threshold is not None
+
+
+@pytest.mark.programs
+def test_a_migration_is_refused(pooler: Pooler, db_url: str) -> None:
+    name = str(psycopg.conninfo.conninfo_to_dict(db_url)["user"])
+    with pytest.raises(SchemaError, match="own address"):
+        migrate(pooler.url(name))
+    assert left_behind(pooler, name) == []
+
+
+@pytest.mark.programs
+def test_the_bell_does_not_listen_through_a_pooler(pooler: Pooler, login: MakeLogin) -> None:
+    name = login("worker")
+    link, notifier = (StepConnection(pooler.url(name), name=part) for part in ("bell", "ringer"))
+    bell = NotifyListener(link, notifier, on_notify=lambda: None, clock=lambda: 0.0)
+    assert bell.wait(1) == 1
+    assert bell.wait(1) == 1
+    assert not bell.works
+    assert left_behind(pooler, name) == []
+    link.close()
+    notifier.close()
+
+
+@pytest.mark.programs
+def test_the_doctor_says_what_a_pooler_costs(pooler: Pooler, db_url: str, login: MakeLogin) -> None:
+    with connect(pooler.url(login("dashboard")), role="dashboard") as conn:
+        (found,) = doctor.check_bell(conn)
+        assert (found.level, found.subject) == ("warning", "doorbell")
+    with connect(db_url, role="dashboard") as conn:
+        assert list(doctor.check_bell(conn)) == []
+
+
+@pytest.mark.programs
+@pytest.mark.slow
+def test_everything_works_through_it_and_leaves_nothing_behind(
+    pooler: Pooler,
+    db: Connection[Any],
+    superuser_url: str,
+    login: MakeLogin,
+    settings: MakeSettings,
+    endpoint_keyring: Keyring,
+) -> None:
+    """Worker, dashboard and producers at once, each with more clients than connections."""
+    names = {role: login(role) for role in ("worker", "dashboard", "producer")}
+    stage = Stage(superuser_url, endpoint_keyring)
+    app = create_app(settings(pooler.url(names["dashboard"])), streams=3)
+    worker = Worker(settings(pooler.url(names["worker"]), lease_seconds=2))
+    producer = Producer.of(settings(pooler.url(names["producer"])))
+    with (
+        Receiver() as receiver,
+        WorkerThread(worker),
+        psycopg.connect(pooler.url(names["producer"])) as one,
+        psycopg.connect(pooler.url(names["producer"]), prepare_threshold=None) as other,
+    ):
+        subscribe(db, endpoint_keyring, receiver.url)
+        viewer = app.test_client()
+        viewer.set_cookie("fencepost_session", stage.user("v", "viewer"))
+        for n in range(20):
+            with one.transaction(), other.transaction():
+                publish(one, "a.b", {"n": n}, producer=producer)
+                other.execute("SELECT webhook_publish('a.b', '{}')")
+            assert viewer.get("/overview").status_code == 200
+            assert viewer.get("/deliveries").status_code == 200
+        eventually(
+            lambda: (
+                db.execute(
+                    "SELECT count(*) FROM webhook_deliveries WHERE current_state = 'DELIVERED'"
+                ).fetchone()
+                == (40,)
+            )
+        )
+        assert not fanout.look(db).is_marked  # nobody would hear a ring
+    for role, name in names.items():
+        assert left_behind(pooler, name) == [], role
+    check(db)
+    app.extensions["fencepost"].hub.close()
+    with app.app_context():
+        models.engine.dispose()
+    stage.close()
