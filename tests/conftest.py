@@ -40,7 +40,7 @@ from fencepost.store.schema import migrate
 from support import cheap_hashes  # noqa: F401 - before anything hashes
 from support.browser import browser, playwright
 from support.fleet import Servers, make_template
-from support.stage import Stage
+from support.records import Records
 
 __all__ = ["browser", "playwright"]  # fixtures; one process can have one Playwright
 
@@ -354,9 +354,9 @@ def _execute(server: Embedded, statement: sql.Composed) -> None:
 
 
 @pytest.fixture
-def stage(superuser_url: str, endpoint_keyring: Keyring, keyring: Keyring) -> Iterator[Stage]:
+def records(superuser_url: str, endpoint_keyring: Keyring, keyring: Keyring) -> Iterator[Records]:
     """Deliveries brought to any state, in a database of the test's own."""
-    found = Stage(superuser_url, endpoint_keyring, keyring)
+    found = Records(superuser_url, endpoint_keyring, keyring)
     yield found
     found.close()
 

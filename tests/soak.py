@@ -33,7 +33,7 @@ from support.example_receivers import ExampleReceiver
 from support.factories import subscribe
 from support.invariants import broken
 from support.programs import Running
-from support.trouble import Trouble, environ_of
+from support.random_faults import RandomFaults, environ_of
 from support.waiting import eventually
 
 BATCH: Final = 50
@@ -143,17 +143,17 @@ def soak(
             )
         payer.secrets.append(secret)
         payer.start()
-        trouble = stack.enter_context(Trouble(environ, server, folder, seed=seed))
+        random_faults = stack.enter_context(RandomFaults(environ, server, folder, seed=seed))
         shop = Shop(server.url(), Producer(Keyring.parse(keys)), count, random.Random(seed))
-        trouble.begin()
+        random_faults.begin()
         shop.run()
         report("all are published")
-        trouble.end()
+        random_faults.end()
         flaky[1].send(signal.SIGUSR1)
         with psycopg.connect(server.superuser_url(), autocommit=True) as conn:
             wait_until_done(conn)
             report("all are delivered")
-            return _account(conn, shop, trouble, folder / "requests", payer)
+            return _account(conn, shop, random_faults, folder / "requests", payer)
 
 
 @contextmanager
@@ -190,7 +190,11 @@ def wait_until_done(conn: Connection[Any]) -> None:
 
 
 def _account(
-    conn: Connection[Any], shop: Shop, trouble: Trouble, log: Path, payer: ExampleReceiver
+    conn: Connection[Any],
+    shop: Shop,
+    random_faults: RandomFaults,
+    log: Path,
+    payer: ExampleReceiver,
 ) -> Account:
     def one(query: str, *values: object) -> int:
         row = conn.execute(query.encode(), values).fetchone()
@@ -220,7 +224,7 @@ def _account(
             "SELECT count(*) FROM webhook_delivery_attempts WHERE state = 'LEASE_EXPIRED'"
         ),
         "late writes that fencing refused": one("SELECT count(*) FROM webhook_fenced_writes"),
-        **dict(sorted(trouble.done.items())),
+        **dict(sorted(random_faults.done.items())),
         "transactions rolled back by producers": len(shop.rolled_back),
         "acknowledged events lost": lost,
         "events of rolled back transactions that arrived": one(keys, shop.rolled_back),

@@ -37,7 +37,7 @@ from support.dashboard import Api
 from support.factories import subscribe
 from support.fleet import Servers, make_template
 from support.invariants import broken_on_the_wire
-from support.trouble import ABSENCE, CRASH, CUT, FREEZE, KILL, Trouble, environ_of
+from support.random_faults import ABSENCE, CRASH, CUT, FREEZE, KILL, RandomFaults, environ_of
 from support.waiting import eventually
 
 FIRST_FAULTS = {"a": (CRASH, KILL), "b": (ABSENCE, CUT), "c": (FREEZE, CRASH)}
@@ -115,8 +115,8 @@ class Run:
         """Wait for a condition, unless a fault could not be undone, such as by a restart."""
 
         def holds():
-            for trouble in self.troubles.values():
-                trouble.check()
+            for random_faults in self.troubles.values():
+                random_faults.check()
             return condition() or threading.Event().wait(0.1)
 
         return eventually(holds, within=PATIENCE)
@@ -248,14 +248,14 @@ class Operator:
         """Do each of these at least once, and go on until the run is over."""
         self._run.is_over.wait(1)
         troubles = itertools.cycle((self._lagging, self._without_slot, nullcontext))
-        for trouble in troubles:
+        for random_faults in troubles:
             try:
                 self._move()
             finally:
                 self._run.has_moved.set()
             quiet, node = self._rng.choice(list(EDITED.items()))
             busy = [tenant for tenant, home in self._homes.items() if home == node]
-            with trouble(node):
+            with random_faults(node):
                 for tenant in (quiet, *self._rng.sample(busy, min(1, len(busy)))):
                     self._edit_endpoints(tenant)
                 self._run.is_over.wait(self._rng.uniform(0, PAUSE / 3))
@@ -470,18 +470,20 @@ def soak(count, seed, folder, *, report=lambda _: None):
             (logs := folder / name).mkdir()
             server, its_seed = servers.nodes[name].server, rng.getrandbits(32)
             troubles[name] = stack.enter_context(
-                Trouble(run.environs[name], server, logs, seed=its_seed, first=first, pause=PAUSE)
+                RandomFaults(
+                    run.environs[name], server, logs, seed=its_seed, first=first, pause=PAUSE
+                )
             )
             tenants = [tenant for tenant, home in homes.items() if home == name]
             shops.append(Shop(run, name, tenants, random.Random(its_seed)))
         operator = Operator(run, homes, stack.enter_context(_dashboard(run)), rng)
-        for trouble in troubles.values():
-            trouble.begin()
+        for random_faults in troubles.values():
+            random_faults.begin()
         report("the fleet is running")
         _play(run, shops, operator, math.ceil(count / 2 / len(shops)))
         report("all are published")
-        for trouble in troubles.values():
-            trouble.end()
+        for random_faults in troubles.values():
+            random_faults.end()
         receiver.send(signal.SIGUSR1)
         _catch_up(servers)
         for node in servers:

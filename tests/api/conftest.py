@@ -27,7 +27,7 @@ from fencepost.settings import Settings
 from fencepost.store import fanout, people
 from fencepost.store.connections import connect
 from support.dashboard import Api, Role, free_port, start, stop
-from support.stage import Stage
+from support.records import Records
 
 
 @pytest.fixture(scope="module")
@@ -138,11 +138,11 @@ def site(make_site: MakeSite) -> str:
 
 
 @pytest.fixture(scope="module")
-def stage(server: Embedded, database: str, api_settings: Settings) -> Iterator[Stage]:
+def records(server: Embedded, database: str, api_settings: Settings) -> Iterator[Records]:
     """A worker's moves on the same database."""
     name = database.partition("?")[0].rpartition("/")[2]
     rings = api_settings.endpoint_keyring(), api_settings.keyring()
-    with closing(Stage(server.superuser_url(name), *rings)) as found:
+    with closing(Records(server.superuser_url(name), *rings)) as found:
         yield found
 
 

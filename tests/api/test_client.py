@@ -22,7 +22,7 @@ from fencepost.errors import InvalidInputError
 from support import dying_dashboard
 from support.dashboard import Role
 from support.receiver import Answer, Receiver, in_turn
-from support.stage import Stage
+from support.records import Records
 
 
 @pytest.fixture(name="fencepost", scope="module")
@@ -47,14 +47,14 @@ def _asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
 
 @pytest.mark.slow
 def test_every_operation_can_be_reached(
-    app: Flask, fencepost: Fencepost, stage: Stage, asked: list[tuple[str, str]]
+    app: Flask, fencepost: Fencepost, records: Records, asked: list[tuple[str, str]]
 ) -> None:
     use_events(fencepost)
     use_event_types(fencepost, "catalogued")
     use_subscriptions(fencepost)
-    sub = stage.subscription("reached")
-    dead, *others = stage.dead(sub.id, 6)
-    use_deliveries(fencepost, stage, dead)
+    sub = records.subscription("reached")
+    dead, *others = records.dead(sub.id, 6)
+    use_deliveries(fencepost, records, dead)
     use_bulk_actions(fencepost, sub.id, len(others))
     use_figures(fencepost)
     use_people(fencepost)
@@ -116,9 +116,9 @@ def use_subscriptions(fencepost: Fencepost) -> None:
         subscriptions.get(id_)
 
 
-def use_deliveries(fencepost: Fencepost, stage: Stage, dead: UUID) -> None:
+def use_deliveries(fencepost: Fencepost, records: Records, dead: UUID) -> None:
     deliveries = fencepost.deliveries
-    stage.give_payload(dead, b"[1.10]")
+    records.give_payload(dead, b"[1.10]")
     assert deliveries.reveal_payload(dead)["sha256"]
     with pytest.raises(errors.NotFoundError, match="no transformed body"):
         deliveries.reveal_body(dead)
@@ -207,9 +207,9 @@ def use_figures(fencepost: Fencepost) -> None:
     assert fencepost.document()["openapi"].startswith("3.1")
 
 
-def test_a_list_is_read_to_its_end(fencepost: Fencepost, stage: Stage) -> None:
-    sub = stage.subscription("long")
-    made = stage.deliveries(sub.id, 205)
+def test_a_list_is_read_to_its_end(fencepost: Fencepost, records: Records) -> None:
+    sub = records.subscription("long")
+    made = records.deliveries(sub.id, 205)
     found = [each["id"] for each in fencepost.deliveries.list(sub=str(sub.id))]
     assert sorted(found) == sorted(map(str, made))
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from support.dashboard import Role
-from support.stage import Stage
+from support.records import Records
 from support.tour import tour
 
 TESTS = Path(__file__).parent.parent
@@ -29,9 +29,9 @@ LONG = ("--max-examples", os.environ.get("TEST_EXAMPLES", ""))
 
 @pytest.mark.slow
 def test_the_api_is_as_its_document_says(
-    site: str, stage: Stage, role_tokens: Mapping[Role, str], tmp_path: Path
+    site: str, records: Records, role_tokens: Mapping[Role, str], tmp_path: Path
 ) -> None:
-    tour(stage)  # all that there can be, so that answers are more than empty lists
+    tour(records)  # all that there can be, so that answers are more than empty lists
     command = [
         str(Path(sys.executable).with_name("schemathesis")), "run", f"{site}/openapi.json",
         "--header", f"Authorization: Bearer {role_tokens['admin']}",

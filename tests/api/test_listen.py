@@ -36,8 +36,8 @@ def tenant():
 
 
 @pytest.fixture
-def bound(app, stage, tenant):
-    return Api(app.test_client(), {"admin": stage.token("operator", tenant=tenant)})
+def bound(app, records, tenant):
+    return Api(app.test_client(), {"admin": records.token("operator", tenant=tenant)})
 
 
 @pytest.fixture(scope="module")
@@ -166,17 +166,17 @@ def test_a_cursor_that_could_miss_events_is_refused(bound, monkeypatch):
     assert bound.post("/listen/poll", json={"cursor": cursor}, status=422)["field"] == "cursor"
 
 
-def test_events_are_indexed_only_while_somebody_listens(bound, owner, stage, tenant):
+def test_events_are_indexed_only_while_somebody_listens(bound, owner, records, tenant):
     query = "SELECT written_in FROM webhook_events WHERE id = %s"
     owner.execute("SELECT setval('webhook_listened_until', extract(epoch FROM now())::bigint - 1)")
-    assert stage.value(query, publish(owner, tenant)) is None
+    assert records.value(query, publish(owner, tenant)) is None
     Listener(bound)
-    assert stage.value(query, publish(owner, tenant)) is not None
+    assert records.value(query, publish(owner, tenant)) is not None
 
 
 @pytest.mark.parametrize("is_bound", [False, True])
-def test_a_poll_reads_only_new_events(stage, database, tenant, is_bound):
-    conn = stage.conn
+def test_a_poll_reads_only_new_events(records, database, tenant, is_bound):
+    conn = records.conn
     insert = (
         "INSERT INTO webhook_events (id, event_type, content_type, payload_bytes, node, tenant,"
         " written_in) SELECT gen_random_uuid(), 'a', 'a/b', 0, 'n', %s, nullif(n %% 3, 0)"
@@ -194,12 +194,12 @@ def test_a_poll_reads_only_new_events(stage, database, tenant, is_bound):
     new += [publish(conn, tenant)]
     with conn.transaction(force_rollback=True):
         conn.execute(insert, (tenant,))
-        before = stage.value(rows_read)
+        before = records.value(rows_read)
         if is_bound:
             confine(conn, tenant)
         poll = listen.read_new(conn, position, tenant=tenant)
         assert [str(event.id) for event in poll.events] == new
-        assert 0 < stage.value(rows_read) - before < 20
+        assert 0 < records.value(rows_read) - before < 20
 
 
 # The command
@@ -221,9 +221,9 @@ def listening(url, token, log, *arguments):
 
 
 def test_requests_are_a_workers_but_for_their_secret(
-    api, site, stage, environment, tenant, tmp_path
+    api, site, records, environment, tenant, tmp_path
 ):
-    token, log = stage.token("operator", tenant=tenant, scopes=["listen"]), tmp_path / "log"
+    token, log = records.token("operator", tenant=tenant, scopes=["listen"]), tmp_path / "log"
     worker = [sys.executable, "-P", "-m", "fencepost.worker"]
     with Receiver() as real, Receiver() as local, Running(worker, environment, tmp_path / "worker"):
         sub = api.subscribe(
@@ -254,39 +254,39 @@ def test_requests_are_a_workers_but_for_their_secret(
     assert again.stdout == f"{secret}\n"
 
 
-def test_it_continues_after_restarts(stage, environment, tenant, tmp_path):
+def test_it_continues_after_restarts(records, environment, tenant, tmp_path):
     address, log = f"127.0.0.1:{free_port()}", tmp_path / "log"
     environ = {**os.environ, **environment, "FENCEPOST_BIND": address}
-    url, token = f"http://{address}", stage.token("operator", tenant=tenant)
+    url, token = f"http://{address}", records.token("operator", tenant=tenant)
     with ExitStack() as stack:
         local = stack.enter_context(Receiver())
         dashboard = start(environ, tmp_path / "dashboard", url)
         stack.callback(lambda: stop(dashboard))
         with listening(url, token, log, "--forward-to", local.url, "--json"):
-            events = [publish(stage.conn, tenant)]
+            events = [publish(records.conn, tenant)]
             local.wait_for(1)
             stop(dashboard)
             eventually(lambda: "Waiting for Fencepost" in log.read_text())
-            events += [publish(stage.conn, tenant)]
+            events += [publish(records.conn, tenant)]
             dashboard = start(environ, tmp_path / "dashboard", url)
             local.wait_for(2)
-            stage.conn.execute(
+            records.conn.execute(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
                 " WHERE datname = current_database() AND application_name = 'fencepost web'"
             )
-            events += [publish(stage.conn, tenant)]
+            events += [publish(records.conn, tenant)]
             eventually(lambda: events[-1] in log.read_text())
     lines = [json.loads(line) for line in log.read_text().splitlines() if line.startswith("{")]
     assert [(line["event_id"], line["status"]) for line in lines] == [(id_, 200) for id_ in events]
     assert [request.header("webhook-id") for request in local.requests] == events
 
 
-def test_each_failure_of_the_local_server_has_its_line(subscribe, site, stage, tenant, tmp_path):
+def test_each_failure_of_the_local_server_has_its_line(subscribe, site, records, tenant, tmp_path):
     subscribe(tenant=tenant, signature_scheme="ed25519", failure_text="nope")
-    token, log, port = stage.token("operator", tenant=tenant), tmp_path / "log", free_port()
+    token, log, port = records.token("operator", tenant=tenant), tmp_path / "log", free_port()
 
     def shows(text):
-        event = publish(stage.conn, tenant)
+        event = publish(records.conn, tenant)
         eventually(lambda: text in log.read_text().partition(event)[2])
 
     arguments = ["--subscription", "orders", "--forward-to", f"127.0.0.1:{port}", "--deadline", "2"]

@@ -36,12 +36,12 @@ def subscription(api):
     return f"/subscriptions/{api.subscribe()['id']}"
 
 
-def dead_letter(stage):
-    return stage.dead(stage.subscription(name()).id, 1)[0]
+def dead_letter(records):
+    return records.dead(records.subscription(name()).id, 1)[0]
 
 
-def cancelled_replay(api, stage):
-    dead_letter(stage)
+def cancelled_replay(api, records):
+    dead_letter(records)
     path = "/replays/" + api.post("/replays", json={"filter": {}}, status=201)["id"]
     api.post(f"{path}/start", json={"reason": "fixed"})
     api.post(f"{path}/cancel")
@@ -62,8 +62,8 @@ CALLS = {
     "draft_backfill": lambda api, _: (f"{subscription(api)}/backfill", {"since": "-1h"}),
     "draft_discard": lambda *_: ("/discards", {"filter": {}}),
     "draft_replay": lambda *_: ("/replays", {"filter": {}}),
-    "redraft_replay": lambda api, stage: (f"{cancelled_replay(api, stage)}/redraft", {}),
-    "replay_delivery": lambda _, stage: (f"/deliveries/{dead_letter(stage)}/replay", {}),
+    "redraft_replay": lambda api, records: (f"{cancelled_replay(api, records)}/redraft", {}),
+    "replay_delivery": lambda _, records: (f"/deliveries/{dead_letter(records)}/replay", {}),
     "reset_password": lambda api, _: (f"{user(api)}/reset-password", {}),
     "rotate_secret": lambda api, _: (f"{subscription(api)}/rotate-secret", {}),
     "test_subscription": lambda api, _: (f"{subscription(api)}/test", {}),
@@ -93,8 +93,8 @@ def test_every_post_takes_a_key_or_makes_nothing(app):
 
 
 @pytest.mark.parametrize("endpoint", sorted(repeats.CREATING))
-def test_a_repeat_gets_the_first_answer_and_does_nothing(endpoint, api, stage, owner):
-    path, body = CALLS[endpoint.removeprefix("api.")](api, stage)
+def test_a_repeat_gets_the_first_answer_and_does_nothing(endpoint, api, records, owner):
+    path, body = CALLS[endpoint.removeprefix("api.")](api, records)
     key = name()
     first = send(api, key, path, json=body)
     assert first.status_code < 300, first.text

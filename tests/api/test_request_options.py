@@ -94,9 +94,9 @@ def test_an_event_names_who_was_left_out_and_a_body_can_be_read(
     assert [each["outcome"] for each in entries] == ["done", "denied"]
 
 
-def test_a_trial_shows_only_what_the_token_may_read(api, app, stage, tenant):
+def test_a_trial_shows_only_what_the_token_may_read(api, app, records, tenant):
     def client(**terms):
-        return Api(app.test_client(), {"admin": stage.token("operator", **terms)})
+        return Api(app.test_client(), {"admin": records.token("operator", **terms)})
 
     ids = [api.publish(f"a.b?tenant={tenant}", body)["id"] for body in (b'{"n":1}', b'{"n":2}')]
     api.publish("a.b?tenant=globex", b'{"n":3}')

@@ -194,8 +194,8 @@ def test_a_call_that_waits_for_a_key_holds_nobody_up(caller, owner):
         assert read(connection)[2] == {"id": str(first), "duplicate": True}
 
 
-def test_a_call_is_not_repeated_after_a_lost_connection(caller, stage):
-    stage.conn.execute(
+def test_a_call_is_not_repeated_after_a_lost_connection(caller, records):
+    records.conn.execute(
         "CREATE FUNCTION cut() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS"
         " 'BEGIN PERFORM pg_terminate_backend(pg_backend_pid()); RETURN NEW; END';"
         "CREATE TRIGGER cut BEFORE INSERT ON webhook_events FOR EACH ROW"
@@ -204,7 +204,7 @@ def test_a_call_is_not_repeated_after_a_lost_connection(caller, stage):
     try:
         status, headers, problem = eventually(caller.post_by_short_path)
     finally:
-        stage.conn.execute("DROP FUNCTION cut CASCADE")
+        records.conn.execute("DROP FUNCTION cut CASCADE")
     assert (status, problem["code"]) == (503, "database_unavailable")
     assert {"Retry-After", "Content-Security-Policy"} <= dict(headers).keys()
     assert eventually(caller.post_by_short_path)[0] == 202
@@ -321,8 +321,8 @@ def test_the_size_limit_of_the_database_applies(committer, call, owner, api_sett
 
 
 @pytest.mark.slow
-def test_a_restart_between_two_calls_fails_neither(committer, call, stage):
-    assert stage.value(
+def test_a_restart_between_two_calls_fails_neither(committer, call, records):
+    assert records.value(
         "SELECT count(pg_terminate_backend(pid, 60000)) FROM pg_stat_activity"
         " WHERE datname = current_database() AND application_name = 'fencepost web'"
     )

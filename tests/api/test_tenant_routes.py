@@ -5,8 +5,8 @@ import pytest
 NEW = {"name": "shop", "url": "https://hooks.example.test/in"}
 
 
-def bound(stage, tenant):
-    return {"Authorization": f"Bearer {stage.token('admin', tenant=tenant)}"}
+def bound(records, tenant):
+    return {"Authorization": f"Bearer {records.token('admin', tenant=tenant)}"}
 
 
 def test_the_list_pages_both_ways_and_includes_tenants_with_only_events(api):
@@ -25,11 +25,11 @@ def test_the_list_pages_both_ways_and_includes_tenants_with_only_events(api):
         api.call(method, f"/tenants/{path}", status=404)
 
 
-def test_a_tenant_sees_how_it_is_doing_until_it_is_removed(api, stage):
-    sub, headers = stage.subscription(tenant="shown"), bound(stage, "shown")
-    stage.dead(sub.id, 2)
-    stage.send(stage.deliveries(sub.id, 4)[0], 200)
-    stage.conn.execute("INSERT INTO webhook_failing_subscriptions VALUES (%s, now())", (sub.id,))
+def test_a_tenant_sees_how_it_is_doing_until_it_is_removed(api, records):
+    sub, headers = records.subscription(tenant="shown"), bound(records, "shown")
+    records.dead(sub.id, 2)
+    records.send(records.deliveries(sub.id, 4)[0], 200)
+    records.conn.execute("INSERT INTO webhook_failing_subscriptions VALUES (%s, now())", (sub.id,))
     shown = api.call("GET", "/tenants/shown", headers=headers, status=200).json
     assert shown == api.call("GET", "/tenants/shown").json
     assert (shown["endpoints"], shown["backlog"], shown["dead_letters"]) == (1, 3, 2)
@@ -41,7 +41,7 @@ def test_a_tenant_sees_how_it_is_doing_until_it_is_removed(api, stage):
     api.call("POST", "/tenants/shown/pause", status=409)
     api.call("POST", "/subscriptions", json={**NEW, "tenant": "shown"}, status=409)
     api.call(
-        "PATCH", f"/subscriptions/{stage.subscription().id}", json={"tenant": "shown"}, status=409
+        "PATCH", f"/subscriptions/{records.subscription().id}", json={"tenant": "shown"}, status=409
     )
 
 
@@ -54,25 +54,25 @@ def test_an_invalid_id_is_refused(api, tenant):
         api.call("GET", "/subscriptions", query_string={"tenant": tenant}, status=422)
 
 
-def test_a_tenant_is_given_once_and_cannot_redirect_earlier_deliveries(api, stage):
-    sub = stage.subscription(max_in_flight=7)
-    (earlier,) = stage.deliveries(sub.id)
+def test_a_tenant_is_given_once_and_cannot_redirect_earlier_deliveries(api, records):
+    sub = records.subscription(max_in_flight=7)
+    (earlier,) = records.deliveries(sub.id)
     path, moved = f"/subscriptions/{sub.id}", {"url": "https://heir.example.test/"}
     for _ in range(2):
         given = api.call("PATCH", path, json={"tenant": "heir"}, status=200).json
         assert (given["tenant"], given["max_in_flight"]) == ("heir", 7)
     for other in (None, "*", "another"):
         assert api.call("PATCH", path, json={"tenant": other}, status=422).json["field"] == "tenant"
-    headers = bound(stage, "heir")
+    headers = bound(records, "heir")
     api.call("PATCH", path, json=moved, headers=headers, status=409)
     api.call("PATCH", path, json={"name": "renamed"}, headers=headers, status=200)
     api.call("PATCH", path, json={"url": "https://fixed.example.test/"}, status=200)
-    stage.discard(earlier)
+    records.discard(earlier)
     api.call("PATCH", path, json=moved, headers=headers, status=200)
 
 
-def test_a_bound_caller_subscribes_for_itself_alone(api, stage):
-    headers = bound(stage, "self")
+def test_a_bound_caller_subscribes_for_itself_alone(api, records):
+    headers = bound(records, "self")
     assert api.call("POST", "/subscriptions", json=NEW, headers=headers).json["tenant"] == "self"
     for other in ("*", "another"):
         api.call(

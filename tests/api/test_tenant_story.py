@@ -44,14 +44,14 @@ def test_a_second_tenant_is_refused(fencepost):
     assert fencepost.json("tenant", "list")["data"] == []
 
 
-def test_a_draft_hides_a_reference_before_any_is_hashed(stage, keyring):
-    stage.dead(stage.subscription().id, 1)
+def test_a_draft_hides_a_reference_before_any_is_hashed(records, keyring):
+    records.dead(records.subscription().id, 1)
     scope = DeliveryFilter(
-        q="order:4711", ref_hash=events.hash_ref(stage.conn, keyring, "order:4711")
+        q="order:4711", ref_hash=events.hash_ref(records.conn, keyring, "order:4711")
     )
-    with stage.conn.transaction(force_rollback=True):
-        draft = bulk.draft_discard(stage.conn, scope, actor="test")
-        assert "order:4711" not in stage.value(
+    with records.conn.transaction(force_rollback=True):
+        draft = bulk.draft_discard(records.conn, scope, actor="test")
+        assert "order:4711" not in records.value(
             "SELECT json_agg(a)::text FROM webhook_operator_actions a"
         )
     assert (draft.matched, "q" in draft.filter) == (0, False)

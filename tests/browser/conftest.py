@@ -20,10 +20,10 @@ from fencepost.resources import resource
 from fencepost.settings import Settings
 from support.browser import CHECKS, ELSEWHERE, TELL_VIOLATIONS, Watched
 from support.dashboard import Site, free_port, portal_link, start, stop
-from support.lively import Lively
+from support.live_site import LiveSite
 from support.programs import Program, wait_for_workers
 from support.receiver import Receiver, in_turn
-from support.stage import Stage
+from support.records import Records
 from support.tour import FOR_STRANGERS, TENANT, Tour, portal_tour, tour
 
 _CHECK = "check"
@@ -83,18 +83,18 @@ def make_site(
             "FENCEPOST_TRUSTED_HOSTS": f"127.0.0.1,{ELSEWHERE}",
             **settings,
         }
-        stage = Stage(
+        records = Records(
             server.superuser_url(database), Keyring.parse(endpoint_keys), Keyring.parse(keys)
         )
         log = folder / "log"
         url = f"http://127.0.0.1:{port}"
-        made.append(Site(url, stage, environ, start(environ, log, url), log))
+        made.append(Site(url, records, environ, start(environ, log, url), log))
         return made[-1]
 
     yield make
     for site in made:
         stop(site.process)
-        site.stage.close()
+        site.records.close()
     for site in made:
         assert "Traceback" not in site.log.read_text()
 
@@ -106,16 +106,16 @@ def site(make_site: Callable[..., Site]) -> Site:
 
 
 @pytest.fixture(scope="session")
-def lively(make_site: Callable[..., Site]) -> Iterator[Lively]:
+def live_site(make_site: Callable[..., Site]) -> Iterator[LiveSite]:
     """One with a worker: every event is really sent, to a receiver that refuses it once."""
     allowed = {"FENCEPOST_ALLOW_HTTP": "1", "FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8"}
-    site = make_site("lively", FENCEPOST_TENANT_ALLOW_NETWORKS="127.0.0.0/8", **allowed)
+    site = make_site("live_site", FENCEPOST_TENANT_ALLOW_NETWORKS="127.0.0.0/8", **allowed)
     with (
         Receiver(in_turn(404, 200)) as receiver,
         Program(site.environ, site.log.with_name("worker"), name="w"),
     ):
-        wait_for_workers(site.stage.conn, 1)
-        yield Lively(site, receiver)
+        wait_for_workers(site.records.conn, 1)
+        yield LiveSite(site, receiver)
 
 
 @pytest.fixture(scope="session")
@@ -142,7 +142,7 @@ def new_page(browser: Browser, site: Site) -> Iterator[Callable[..., Page]]:
         context.set_default_timeout(60_000)
         context.add_init_script(TELL_VIOLATIONS)
         if role is not None:
-            cookie = at.stage.user(f"{role} {len(contexts)} {os.urandom(3).hex()}", role)
+            cookie = at.records.user(f"{role} {len(contexts)} {os.urandom(3).hex()}", role)
             url = str(options["base_url"])
             context.add_cookies([{"name": "fencepost_session", "value": cookie, "url": url}])
         page = context.new_page()
@@ -165,7 +165,7 @@ def page(new_page: Callable[..., Page]) -> Page:
 @pytest.fixture(scope="session")
 def places(site: Site) -> Tour:
     """Every page, with something on it."""
-    return tour(site.stage)
+    return tour(site.records)
 
 
 @pytest.fixture(scope="session")
@@ -181,7 +181,7 @@ def branded(make_site: Callable[..., Site]) -> Site:
 
 @pytest.fixture(scope="session")
 def portal_places(branded: Site) -> Tour:
-    return portal_tour(branded.stage)
+    return portal_tour(branded.records)
 
 
 @pytest.fixture
@@ -193,7 +193,7 @@ def portal_pages(
     def visit(**options: Any) -> Iterator[tuple[str, Page, str]]:
         stranger, customer, newcomer = (new_page(None, at=branded, **options) for _ in range(3))
         for page, tenant in ((customer, "acme"), (newcomer, TENANT)):
-            page.goto(portal_link(branded.stage, tenant))
+            page.goto(portal_link(branded.records, tenant))
             page.get_by_role("button", name="Continue").click()
             page.wait_for_url("**/subscriptions")
         # Streams of pages just left may still fill the tenant's share.

@@ -91,9 +91,9 @@ def test_an_error_has_no_barrier(new_page: Callable[..., Page]) -> None:
 
 
 def test_an_open_dialog_has_no_barrier(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub = stage.subscription("behind a dialog")
-    (dead, *_) = stage.dead(sub.id, 3)
+    records = site.records
+    sub = records.subscription("behind a dialog")
+    (dead, *_) = records.dead(sub.id, 3)
     found = []
     page.goto("/overview")
     page.keyboard.press("?")
@@ -108,9 +108,9 @@ def test_an_open_dialog_has_no_barrier(site: Site, page: Page) -> None:
 
 def test_numbers_that_tick_are_not_read_out(site: Site, page: Page) -> None:
     """What is announced is what was asked for; whoever listens would have no rest otherwise."""
-    stage = site.stage
-    sub = stage.subscription("announced")
-    stage.deliveries(sub.id, 5)
+    records = site.records
+    sub = records.subscription("announced")
+    records.deliveries(sub.id, 5)
     page.goto(f"/deliveries?sub={sub.id}")
     expect(page.locator("#live-pill")).to_have_text("live")
     page.evaluate(
@@ -123,10 +123,10 @@ def test_numbers_that_tick_are_not_read_out(site: Site, page: Page) -> None:
           }
         }"""
     )
-    first = stage.deliveries(sub.id)[0]
+    first = records.deliveries(sub.id)[0]
     expect(page.locator("#new-rows")).to_contain_text("1 new, show")
     for status in (503, 503, 200):
-        stage.send(first, status)
+        records.send(first, status)
     page.keyboard.press(".")
     expect(page.get_by_test_id(f"row-{first}")).to_contain_text("delivered")
     told = page.evaluate("told")

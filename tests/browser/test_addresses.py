@@ -31,13 +31,13 @@ def view(page: Page) -> tuple[list[str], list[str], str]:
 @pytest.fixture
 def filtered(site: Site, page: Page) -> Page:
     """A list behind five filters, set as a person sets them."""
-    stage = site.stage
-    sub, other = stage.subscription("five filters"), stage.subscription("left out")
-    once, twice, waiting, elsewhere = *stage.deliveries(sub.id, 3), *stage.deliveries(other.id)
+    records = site.records
+    sub, other = records.subscription("five filters"), records.subscription("left out")
+    once, twice, waiting, elsewhere = *records.deliveries(sub.id, 3), *records.deliveries(other.id)
     for delivery in (once, twice, elsewhere):
-        stage.send(delivery, 200)
-    stage.send_again(twice)
-    stage.send(twice, 200)
+        records.send(delivery, 200)
+    records.send_again(twice)
+    records.send(twice, 200)
     page.goto("/deliveries")
     page.locator("[name=sub]").select_option(value=str(sub.id))
     page.wait_for_url("**sub=**")

@@ -4,12 +4,14 @@ from fencepost.store import subscriptions
 
 
 def test_the_dlq_fits_a_phone_when_a_group_cannot_be_replayed(new_page, site):
-    stage = site.stage
-    kept, removed = (stage.subscription(name).id for name in ("kept on a phone", "gone on a phone"))
+    records = site.records
+    kept, removed = (
+        records.subscription(name).id for name in ("kept on a phone", "gone on a phone")
+    )
     for sub in (kept, removed):
-        stage.dead(sub, 2)
-    with stage.conn.transaction():
-        subscriptions.remove_subscription(stage.conn, removed, actor="test")
+        records.dead(sub, 2)
+    with records.conn.transaction():
+        subscriptions.remove_subscription(records.conn, removed, actor="test")
     page = new_page(viewport={"width": 320, "height": 640})
     for view in ("signature", "none"):
         page.goto(f"/dlq?sub={kept}&sub={removed}&group={view}")

@@ -11,7 +11,7 @@ from playwright.sync_api import expect
 
 
 def open_chart(site, page):
-    site.stage.deliveries(site.stage.subscription(f"charted {uuid4().hex[:6]}").id)
+    site.records.deliveries(site.records.subscription(f"charted {uuid4().hex[:6]}").id)
     page.goto("/overview?from=-15m&vs=day")
     chart = page.locator("#outcomes .hits")
     chart.scroll_into_view_if_needed()
@@ -74,9 +74,9 @@ def test_a_finger_scrolls_up_and_down_and_selects_sideways(site, new_page):
 
 
 def test_tiles_hold_local_times_at_any_width(site, new_page):
-    sub = site.stage.subscription("local times").id
-    site.stage.deliveries(sub, due="fencepost_now() - interval '2 days'")
-    site.stage.dead(sub, 1)
+    sub = site.records.subscription("local times").id
+    site.records.deliveries(sub, due="fencepost_now() - interval '2 days'")
+    site.records.dead(sub, 1)
     page = new_page(timezone_id="Europe/Berlin")
     preferences = {"fencepost_times": "local", "fencepost_zone": "Europe/Berlin"}
     page.context.add_cookies(

@@ -54,13 +54,13 @@ def reveal(page: Page, delivery: UUID) -> None:
 def test_a_copied_command_delivers_the_same_bytes(
     site: Site, page: Page, receiver: Receiver, scheme: str
 ) -> None:
-    stage, secret = site.stage, SECRETS[scheme]
-    sub = stage.subscription(
+    records, secret = site.records, SECRETS[scheme]
+    sub = records.subscription(
         f"by hand, {scheme}", url=f"{receiver.url}/in", signature_scheme=scheme, secret=secret
     )
-    (delivery,) = stage.deliveries(sub.id)
-    stage.give_payload(delivery, PAYLOAD)
-    stage.send(delivery, 503)
+    (delivery,) = records.deliveries(sub.id)
+    records.give_payload(delivery, PAYLOAD)
+    records.send(delivery, 503)
     reveal(page, delivery)
     page.get_by_role("button", name="Copy the command").first.click()
     expect(page.locator("#announce")).to_have_text("Copied")
@@ -77,8 +77,8 @@ def test_a_copied_command_delivers_the_same_bytes(
 
 
 def test_a_payload_is_copied_as_it_is(site: Site, page: Page) -> None:
-    (delivery,) = site.stage.deliveries(site.stage.subscription("copied").id)
-    site.stage.give_payload(delivery, PAYLOAD)
+    (delivery,) = site.records.deliveries(site.records.subscription("copied").id)
+    site.records.give_payload(delivery, PAYLOAD)
     reveal(page, delivery)
     page.get_by_role("button", name="Copy the payload").click()
     expect(page.locator("#announce")).to_have_text("Copied")
@@ -89,7 +89,7 @@ def test_a_payload_is_copied_as_it_is(site: Site, page: Page) -> None:
 def test_plain_http_has_no_clipboard_and_copies_all_the_same(
     site: Site, page: Page, new_page: Callable[..., Page]
 ) -> None:
-    (delivery,) = site.stage.deliveries(site.stage.subscription().id)
+    (delivery,) = site.records.deliveries(site.records.subscription().id)
     plain = new_page(base_url=site.url.replace("127.0.0.1", ELSEWHERE))
     plain.goto(f"/deliveries/{delivery}")
     assert plain.evaluate("[isSecureContext, typeof navigator.clipboard]") == [False, "undefined"]
@@ -101,8 +101,8 @@ def test_plain_http_has_no_clipboard_and_copies_all_the_same(
 
 
 def test_a_key_copies_the_id_of_the_row(site: Site, page: Page) -> None:
-    sub = site.stage.subscription().id
-    first, second = site.stage.deliveries(sub, 2)
+    sub = site.records.subscription().id
+    first, second = site.records.deliveries(sub, 2)
     page.goto(f"/deliveries?sub={sub}")
     expect(page.locator("#live-pill")).to_have_text("live")
     for key in "jjc":
@@ -112,11 +112,11 @@ def test_a_key_copies_the_id_of_the_row(site: Site, page: Page) -> None:
 
 
 def test_a_time_carries_all_its_digits(site: Site, page: Page) -> None:
-    stage = site.stage
-    (delivery,) = stage.deliveries(stage.subscription().id)
+    records = site.records
+    (delivery,) = records.deliveries(records.subscription().id)
     page.goto(f"/deliveries?q={delivery}")
     received = page.get_by_test_id(f"row-{delivery}").locator("time").last
-    exact = stage.value(
+    exact = records.value(
         "SELECT to_char(created_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.MS')"
         " FROM webhook_deliveries WHERE id = %s",
         delivery,
@@ -126,12 +126,12 @@ def test_a_time_carries_all_its_digits(site: Site, page: Page) -> None:
 
 
 def test_markup_in_a_name_is_shown_and_does_nothing(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub = stage.subscription(HOSTILE)
-    (waiting,) = stage.deliveries(sub.id)
-    (dead,) = stage.dead(sub.id, 1)
-    stage.give_payload(waiting, PAYLOAD)
-    stage.conn.execute(
+    records = site.records
+    sub = records.subscription(HOSTILE)
+    (waiting,) = records.deliveries(sub.id)
+    (dead,) = records.dead(sub.id, 1)
+    records.give_payload(waiting, PAYLOAD)
+    records.conn.execute(
         "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = %s,"
         " paused_at = fencepost_now() WHERE id = %s",
         (HOSTILE, sub.id),

@@ -5,24 +5,24 @@ from __future__ import annotations
 from playwright.sync_api import Page, expect
 
 from support.dashboard import Site
-from support.lively import watch
+from support.live_site import watch
 
 
 def test_follow_says_why_it_paused_and_resumes_at_the_top(site: Site, page: Page) -> None:
-    sub = site.stage.subscription().id
-    site.stage.deliveries(sub, 40)
+    sub = site.records.subscription().id
+    site.records.deliveries(sub, 40)
     watch(page, f"/deliveries?sub={sub}")
     rows, status = page.locator("#rows tr"), page.locator("#follow-status")
     page.locator("#follow").check()
     page.mouse.move(0, 0)
     for count in (41, 42):
-        site.stage.deliveries(sub)
+        site.records.deliveries(sub)
         expect(rows).to_have_count(count)
     assert page.evaluate("scrollY") == 0
     page.evaluate("scrollTo(0, 600)")
     expect(status).to_have_text("Follow paused: scroll to the top to resume.")
     expect(status).to_be_in_viewport()
-    site.stage.deliveries(sub)
+    site.records.deliveries(sub)
     expect(page.locator("#new-rows")).to_have_text("1 new, show")
     expect(rows).to_have_count(42)
     page.evaluate("scrollTo(0, 0)")

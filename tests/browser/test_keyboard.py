@@ -31,9 +31,9 @@ FOCUS = """() => {
 
 @pytest.fixture
 def dead(site: Site) -> UUID:
-    stage = site.stage
-    sub = stage.subscription("by keyboard alone")
-    (found, *_) = stage.dead(sub.id, 40)
+    records = site.records
+    sub = records.subscription("by keyboard alone")
+    (found, *_) = records.dead(sub.id, 40)
     return found
 
 
@@ -126,9 +126,9 @@ def test_a_dialog_keeps_the_focus_until_it_closes(page: Page, dead: UUID) -> Non
 
 
 def test_the_third_dead_letter_is_replayed_without_a_mouse(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub = stage.subscription("the third of them")
-    stage.dead(sub.id, 5)
+    records = site.records
+    sub = records.subscription("the third of them")
+    records.dead(sub.id, 5)
     page.goto("/overview")
     expect(page.locator("#live-pill")).to_have_text("live")
     page.keyboard.press("g")
@@ -151,7 +151,7 @@ def test_the_third_dead_letter_is_replayed_without_a_mouse(site: Site, page: Pag
     page.keyboard.press("Escape")
     expect(dialog).to_have_count(0)
     expect(third.get_by_role("checkbox")).to_be_checked()
-    assert stage.value(
+    assert records.value(
         "SELECT count(*) FROM webhook_deliveries WHERE subscription_id = %s AND dead_at IS NULL",
         sub.id,
     ) == 0  # fmt: skip
@@ -160,9 +160,9 @@ def test_the_third_dead_letter_is_replayed_without_a_mouse(site: Site, page: Pag
     page.keyboard.type("gqxjr?")
     page.keyboard.press("Enter")
     page.wait_for_url("**/replays/*")
-    stage.requeue()
+    records.requeue()
     expect(page.get_by_test_id("replay-requeued")).to_have_text("1")
-    left = stage.conn.execute(
+    left = records.conn.execute(
         "SELECT id::text FROM webhook_deliveries WHERE subscription_id = %s AND dead_at IS NULL",
         (sub.id,),
     ).fetchall()

@@ -26,21 +26,21 @@ def watch(page: Page, path: str) -> None:
 @pytest.mark.quick
 @pytest.mark.check(2)
 def test_a_timeline_grows_without_a_reload(site: Site, page: Page) -> None:
-    stage = site.stage
-    (delivery,) = stage.deliveries(stage.subscription().id)
+    records = site.records
+    (delivery,) = records.deliveries(records.subscription().id)
     watch(page, f"/deliveries/{delivery}")
     page.evaluate("window.same = true")
     rows = page.locator("#lines tr[data-testid^=row-]")
     expect(rows).to_have_count(2)
-    lease = stage.claim(delivery)
+    lease = records.claim(delivery)
     expect(rows).to_have_count(3)
-    stage.attempt(lease)
+    records.attempt(lease)
     expect(rows).to_have_count(4)
     expect(page.locator("[data-seg=in_flight] .open-bar")).to_be_visible()
-    stage.settle(lease, 503)
+    records.settle(lease, 503)
     expect(rows).to_have_count(6)
     expect(page.get_by_test_id("delivery-state")).to_contain_text("retry scheduled")
-    stage.send(delivery, 200, "worker-b")
+    records.send(delivery, 200, "worker-b")
     expect(rows).to_have_count(9)
     expect(page.get_by_test_id("delivery-state")).to_contain_text("delivered")
     expect(page.locator("#lines tr").last).to_contain_text("HTTP 200 OK")
@@ -53,26 +53,26 @@ def test_a_timeline_grows_without_a_reload(site: Site, page: Page) -> None:
 
 @pytest.mark.check(3)
 def test_columns_stay_where_they_are_while_states_change(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub = stage.subscription("in columns")
-    (delivery,) = stage.deliveries(sub.id)
+    records = site.records
+    sub = records.subscription("in columns")
+    (delivery,) = records.deliveries(sub.id)
     watch(page, f"/deliveries?sub={sub.id}")
     columns = "all => all.map(e => Math.round(e.getBoundingClientRect().x))"
     before = page.locator("main thead th").evaluate_all(columns)
-    lease = stage.claim(delivery)
-    stage.attempt(lease)
+    lease = records.claim(delivery)
+    records.attempt(lease)
     expect(page.locator("#rows")).to_contain_text("in flight")
     assert page.locator("main thead th").evaluate_all(columns) == before
-    stage.settle(lease, 200)
+    records.settle(lease, 200)
     expect(page.locator("#rows")).to_contain_text("delivered")
     assert page.locator("main thead th").evaluate_all(columns) == before
 
 
 @pytest.mark.check(2)
 def test_an_open_stage_counts_on(site: Site, page: Page) -> None:
-    stage = site.stage
-    (delivery,) = stage.deliveries(stage.subscription().id)
-    stage.attempt(stage.claim(delivery))
+    records = site.records
+    (delivery,) = records.deliveries(records.subscription().id)
+    records.attempt(records.claim(delivery))
     page.goto(f"/deliveries/{delivery}")
     counter = page.locator("[data-since]")
     before = counter.inner_text()
@@ -82,14 +82,14 @@ def test_an_open_stage_counts_on(site: Site, page: Page) -> None:
 @pytest.mark.quick
 @pytest.mark.check(2)
 def test_a_refused_write_appears_beside_the_attempt(site: Site, page: Page) -> None:
-    stage = site.stage
-    (delivery,) = stage.deliveries(stage.subscription().id)
-    lease = stage.claim(delivery)
-    stage.attempt(lease)
+    records = site.records
+    (delivery,) = records.deliveries(records.subscription().id)
+    lease = records.claim(delivery)
+    records.attempt(lease)
     watch(page, f"/deliveries/{delivery}")
-    stage.expire(delivery)
+    records.expire(delivery)
     expect(page.get_by_test_id("row-5")).to_contain_text("lease expired")
-    stage.settle(lease, 200)
+    records.settle(lease, 200)
     fenced = page.locator("#lines tr", has_text="fenced out")
     expect(fenced).to_contain_text("worker-a")
     expect(fenced).to_contain_text("token 1")
@@ -97,23 +97,23 @@ def test_a_refused_write_appears_beside_the_attempt(site: Site, page: Page) -> N
 
 @pytest.mark.check(2)
 def test_the_numbers_of_the_overview_follow(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub = stage.subscription()
-    stage.deliveries(sub.id)
+    records = site.records
+    sub = records.subscription()
+    records.deliveries(sub.id)
     watch(page, "/overview")
     tile = page.get_by_test_id("tile-dlq").locator(".value")
     badge = page.locator("#nav-dlq .n")
     before = int(tile.inner_text().replace(",", ""))
-    stage.dead(sub.id, 2)
+    records.dead(sub.id, 2)
     expect(tile).to_have_text(f"{before + 2:,}")
     expect(badge).to_contain_text(str(before + 2))
 
 
 @pytest.mark.check(2)
 def test_numbers_that_come_slowly_come_all_the_same(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub = stage.subscription()
-    stage.deliveries(sub.id)
+    records = site.records
+    sub = records.subscription()
+    records.deliveries(sub.id)
     watch(page, "/overview")
     tile = page.get_by_test_id("tile-dlq").locator(".value")
     before = tile.inner_text()
@@ -123,15 +123,15 @@ def test_numbers_that_come_slowly_come_all_the_same(site: Site, page: Page) -> N
         route.continue_()
 
     page.route("**/_f/overview/tiles*", slowly)
-    eventually(lambda: stage.dead(sub.id, 1) and tile.inner_text() != before)
+    eventually(lambda: records.dead(sub.id, 1) and tile.inner_text() != before)
     page.unroute_all(behavior="ignoreErrors")
 
 
 @pytest.mark.check(3)
 def test_a_list_stays_where_it_is_and_says_what_is_new(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub = stage.subscription("stays in place")
-    first, *_ = stage.deliveries(sub.id, 30)
+    records = site.records
+    sub = records.subscription("stays in place")
+    first, *_ = records.deliveries(sub.id, 30)
     watch(page, f"/deliveries?sub={sub.id}")
     link = page.get_by_test_id(f"row-{first}").locator("[data-main]")
     link.focus()
@@ -139,9 +139,9 @@ def test_a_list_stays_where_it_is_and_says_what_is_new(site: Site, page: Page) -
     eventually(lambda: page.evaluate("scrollY") > 100)
     where = page.evaluate("scrollY")
     page.get_by_text("More filters").evaluate("e => e.parentElement.open = true")
-    stage.send(first, 503)
+    records.send(first, 503)
     expect(page.get_by_test_id(f"row-{first}")).to_contain_text("retry scheduled")
-    stage.deliveries(sub.id, 2)
+    records.deliveries(sub.id, 2)
     expect(page.locator("#new-rows")).to_contain_text("2 new, show")
     assert page.locator("#rows tr").count() == 30
     expect(link).to_be_focused()
@@ -154,19 +154,19 @@ def test_a_list_stays_where_it_is_and_says_what_is_new(site: Site, page: Page) -
 
 @pytest.mark.check(4)
 def test_a_pause_stops_every_request(site: Site, page: Page) -> None:
-    stage = site.stage
-    (delivery,) = stage.deliveries(stage.subscription().id)
+    records = site.records
+    (delivery,) = records.deliveries(records.subscription().id)
     watch(page, f"/deliveries/{delivery}")
     page.keyboard.press("p")
     expect(page.locator("#live-pill")).to_have_text("paused")
     eventually(lambda: page.evaluate("!document.querySelector('.htmx-request')"))
     asked: list[str] = []
     page.on("request", lambda one: asked.append(one.url))
-    stage.send(delivery, 200)
+    records.send(delivery, 200)
     page.evaluate("dispatchEvent(new Event('blur')); dispatchEvent(new Event('focus'))")
     page.reload()
     expect(page.locator("#live-pill")).to_have_text("paused")
-    stage.send_again(delivery)
+    records.send_again(delivery)
     assert not [url for url in asked if "/live?" in url or "/_f/" in url]
     page.keyboard.press("p")
     live(page)
@@ -178,12 +178,12 @@ def test_a_restart_of_the_server_is_survived(site: Site, new_page: Callable[...,
     page = new_page()
     for known in ("ERR_", "Failed to load", "Failed to fetch", "status 50", "warning"):
         page.allow(known)  # type: ignore[attr-defined]
-    stage = site.stage
-    (delivery,) = stage.deliveries(stage.subscription().id)
+    records = site.records
+    (delivery,) = records.deliveries(records.subscription().id)
     watch(page, f"/deliveries/{delivery}")
     stop(site.process)
     expect(page.locator("#live-pill")).to_have_text(re.compile("reconnecting|polling"))
-    stage.send(delivery, 200)
+    records.send(delivery, 200)
     site.process = start(site.environ, site.log, site.url)
     expect(page.locator("#live-pill")).to_have_text("live", timeout=40_000)
     expect(page.get_by_test_id("delivery-state")).to_contain_text("delivered")
@@ -195,11 +195,11 @@ def test_a_region_that_cannot_be_refreshed_says_how_old_it_is(
 ) -> None:
     page = new_page()
     page.allow("503")  # type: ignore[attr-defined]
-    stage = site.stage
-    (delivery,) = stage.deliveries(stage.subscription().id)
+    records = site.records
+    (delivery,) = records.deliveries(records.subscription().id)
     watch(page, f"/deliveries/{delivery}")
     page.route("**/_f/deliveries/**", lambda route: route.fulfill(status=503, body="away"))
-    stage.send(delivery, 200)
+    records.send(delivery, 200)
     banner = page.locator("#alerts")
     expect(banner).to_contain_text(
         re.compile(r"Could not refresh \(503\). Showing data as of \d\d:")
@@ -215,20 +215,20 @@ def test_a_session_that_ends_leads_to_the_login_and_back(
 ) -> None:
     page = new_page()
     page.allow("401")  # type: ignore[attr-defined]
-    stage = site.stage
-    (delivery,) = stage.deliveries(stage.subscription().id)
+    records = site.records
+    (delivery,) = records.deliveries(records.subscription().id)
     watch(page, f"/deliveries/{delivery}")
-    stage.conn.execute("DELETE FROM webhook_sessions")
-    stage.send(delivery, 200)
+    records.conn.execute("DELETE FROM webhook_sessions")
+    records.send(delivery, 200)
     page.wait_for_url(f"**/login?next=/deliveries/{delivery}")
 
 
 @pytest.mark.check(2)
 def test_an_events_page_follows_its_fan_out(site: Site, page: Page) -> None:
-    stage = site.stage
-    event_id = stage.value("SELECT webhook_publish('order.paid', '{}')")
+    records = site.records
+    event_id = records.value("SELECT webhook_publish('order.paid', '{}')")
     watch(page, f"/events/{event_id}")
     expect(page.locator("#deliveries")).to_contain_text("Not fanned out yet.")
-    stage.conn.execute("DELETE FROM webhook_outbox WHERE event_id = %s", (event_id,))
-    stage.deliveries(stage.subscription().id)
+    records.conn.execute("DELETE FROM webhook_outbox WHERE event_id = %s", (event_id,))
+    records.deliveries(records.subscription().id)
     expect(page.locator("#deliveries")).to_contain_text("No subscription matched.")

@@ -9,7 +9,7 @@ import pytest
 from playwright.sync_api import Page, Route, expect
 
 from support.dashboard import start, stop
-from support.lively import NOISE, Lively, is_calm, is_live, watch
+from support.live_site import NOISE, LiveSite, is_calm, is_live, watch
 
 STATES = """() => {
   const root = document.documentElement;
@@ -21,11 +21,11 @@ STATES = """() => {
 
 @pytest.mark.check(4)
 def test_a_pause_asks_for_nothing_whatever_happens(
-    lively: Lively, new_page: Callable[..., Page]
+    live_site: LiveSite, new_page: Callable[..., Page]
 ) -> None:
-    site, sub = lively.site, lively.subscribe("pause").id
-    lively.publish("pause", 3)
-    lively.wait(sub, "DLQ", 3)
+    site, sub = live_site.site, live_site.subscribe("pause").id
+    live_site.publish("pause", 3)
+    live_site.wait(sub, "DLQ", 3)
     page = new_page(at=site)
     watch(page, f"/deliveries?sub={sub}", "/_f/deliveries/rows")
     asked: list[str] = []
@@ -33,8 +33,8 @@ def test_a_pause_asks_for_nothing_whatever_happens(
     expect(page.locator("#live-pill")).to_have_text("paused")
     is_calm(page)
     page.on("request", lambda one: asked.append(one.url))
-    lively.publish("pause", 20)
-    lively.wait(sub, "DLQ", 23)
+    live_site.publish("pause", 20)
+    live_site.wait(sub, "DLQ", 23)
     page.evaluate(
         """() => {
           for (const name of ['blur', 'focus', 'online']) dispatchEvent(new Event(name));
@@ -57,11 +57,11 @@ def test_a_pause_asks_for_nothing_whatever_happens(
 
 @pytest.mark.check(5)
 def test_a_server_that_is_away_for_a_while_is_taken_up_again(
-    lively: Lively, new_page: Callable[..., Page]
+    live_site: LiveSite, new_page: Callable[..., Page]
 ) -> None:
-    site, sub = lively.site, lively.subscribe("away").id
-    lively.publish("away", 3)
-    lively.wait(sub, "DLQ", 3)
+    site, sub = live_site.site, live_site.subscribe("away").id
+    live_site.publish("away", 3)
+    live_site.wait(sub, "DLQ", 3)
     page = new_page(at=site)
     for known in NOISE:
         page.allow(known)  # type: ignore[attr-defined]
@@ -76,8 +76,8 @@ def test_a_server_that_is_away_for_a_while_is_taken_up_again(
         re.compile(r"Could not refresh \(no answer\)\. Showing data as of \d\d:\d\d:\d\dZ\.")
     )
     assert page.locator("#rows tr").count() == 3
-    lively.publish("away", 7)
-    lively.wait(sub, "DLQ", 10)
+    live_site.publish("away", 7)
+    live_site.wait(sub, "DLQ", 10)
     streams: list[str] = []
     page.on("request", lambda one: streams.extend([one.url] if "/live?" in one.url else []))
     site.process = start(site.environ, site.log, site.url)
@@ -93,12 +93,12 @@ def test_a_server_that_is_away_for_a_while_is_taken_up_again(
 
 @pytest.mark.check(5)
 def test_a_refused_first_stream_is_asked_for_again(
-    lively: Lively, new_page: Callable[..., Page]
+    live_site: LiveSite, new_page: Callable[..., Page]
 ) -> None:
-    sub = lively.subscribe("refused").id
-    lively.publish("refused", 1)
-    lively.wait(sub, "DLQ", 1)
-    page = new_page(at=lively.site)
+    sub = live_site.subscribe("refused").id
+    live_site.publish("refused", 1)
+    live_site.wait(sub, "DLQ", 1)
+    page = new_page(at=live_site.site)
     for known in NOISE:
         page.allow(known)  # type: ignore[attr-defined]
     left = [503, 503, 200]
@@ -115,5 +115,5 @@ def test_a_refused_first_stream_is_asked_for_again(
     is_live(page)
     assert left == []
     assert page.locator("main h1").inner_text() == "Deliveries"
-    lively.publish("refused", 4)
+    live_site.publish("refused", 4)
     expect(page.locator("#new-rows")).to_have_text("4 new, show")

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, expect
 
-from support.lively import Lively, is_live, watch
+from support.live_site import LiveSite, is_live, watch
 from support.waiting import eventually
 
 TRIES = 20
@@ -32,24 +32,24 @@ NOTE = """() => {
 
 @pytest.mark.check(2)
 def test_what_a_worker_does_is_on_the_screen_within_two_seconds(
-    lively: Lively, new_page: Callable[..., Page]
+    live_site: LiveSite, new_page: Callable[..., Page]
 ) -> None:
-    stage = lively.site.stage
-    sub = lively.subscribe("soon").id
-    lively.publish("soon", TRIES)
-    lively.wait(sub, "DLQ", TRIES)
-    rows, overview = new_page(at=lively.site), new_page(at=lively.site)
+    records = live_site.site.records
+    sub = live_site.subscribe("soon").id
+    live_site.publish("soon", TRIES)
+    live_site.wait(sub, "DLQ", TRIES)
+    rows, overview = new_page(at=live_site.site), new_page(at=live_site.site)
     watch(rows, f"/deliveries?sub={sub}", "/_f/deliveries/rows")
     watch(overview, "/overview", "/_f/overview")
     for page in (rows, overview):
         page.evaluate(NOTE)
-    for delivery in lively.ids(sub):
-        stage.send_again(delivery)
-        lively.wait_for(delivery, "DELIVERED")
+    for delivery in live_site.ids(sub):
+        records.send_again(delivery)
+        live_site.wait_for(delivery, "DELIVERED")
     moved = {
         name: [
             row[0]
-            for row in stage.conn.execute(
+            for row in records.conn.execute(
                 "SELECT (extract(epoch FROM a.created_at) * 1000)::float8"
                 "  FROM webhook_delivery_attempts a JOIN webhook_deliveries d ON d.id = delivery_id"
                 " WHERE subscription_id = %s AND state = %s ORDER BY delivery_id",
@@ -62,7 +62,7 @@ def test_what_a_worker_does_is_on_the_screen_within_two_seconds(
     seen = rows.evaluate("window.rows")
     late = [
         seen[f"row-{delivery}"] - at
-        for delivery, at in zip(lively.ids(sub), moved["DELIVERED"], strict=True)
+        for delivery, at in zip(live_site.ids(sub), moved["DELIVERED"], strict=True)
     ]
     assert sorted(late)[TRIES * 95 // 100 - 1] <= SECONDS * 1000, late
     before = overview.evaluate("window.tile[0][1]")
@@ -77,12 +77,12 @@ def test_what_a_worker_does_is_on_the_screen_within_two_seconds(
 
 @pytest.mark.check(3)
 def test_fifty_transitions_move_nothing_that_is_in_use(
-    lively: Lively, new_page: Callable[..., Page]
+    live_site: LiveSite, new_page: Callable[..., Page]
 ) -> None:
-    sub = lively.subscribe("calm").id
-    lively.publish("calm", 40)
-    lively.wait(sub, "DLQ", 40)
-    page = new_page(at=lively.site)
+    sub = live_site.subscribe("calm").id
+    live_site.publish("calm", 40)
+    live_site.wait(sub, "DLQ", 40)
+    page = new_page(at=live_site.site)
     watch(page, f"/deliveries?sub={sub}", "/_f/deliveries/rows")
     picked = page.locator("input[name=pick]")
     for place in (1, 12, 39):  # the last one is delivered meanwhile
@@ -96,9 +96,9 @@ def test_fifty_transitions_move_nothing_that_is_in_use(
     eventually(lambda: page.evaluate("scrollY") == 400)
     box = held.bounding_box()
     page.evaluate("window.same = document.activeElement")
-    lively.publish("calm", 50)
-    lively.wait(sub, "DLQ", 90)
-    lively.site.stage.send_again(lively.ids(sub)[0])  # a row that is shown
+    live_site.publish("calm", 50)
+    live_site.wait(sub, "DLQ", 90)
+    live_site.site.records.send_again(live_site.ids(sub)[0])  # a row that is shown
     expect(page.locator("#new-rows")).to_have_text("50 new, show")
     expect(page.locator("#rows tr").last).to_contain_text("delivered")
     assert page.evaluate("document.activeElement === window.same && scrollY") == 400
@@ -112,18 +112,18 @@ def test_fifty_transitions_move_nothing_that_is_in_use(
 
 @pytest.mark.check(3)
 def test_a_list_follows_where_that_was_asked_for_and_nothing_moves(
-    lively: Lively, new_page: Callable[..., Page]
+    live_site: LiveSite, new_page: Callable[..., Page]
 ) -> None:
-    sub = lively.subscribe("follow").id
-    lively.publish("follow", 2)
-    lively.wait(sub, "DLQ", 2)
-    page = new_page(at=lively.site)
+    sub = live_site.subscribe("follow").id
+    live_site.publish("follow", 2)
+    live_site.wait(sub, "DLQ", 2)
+    page = new_page(at=live_site.site)
     watch(page, f"/deliveries?sub={sub}", "/_f/deliveries/rows")
     page.locator("#follow").check()
-    lively.publish("follow", 1)
+    live_site.publish("follow", 1)
     expect(page.locator("#rows tr")).to_have_count(3)
     page.locator("#rows [data-main]").first.focus()
-    lively.publish("follow", 1)
+    live_site.publish("follow", 1)
     expect(page.locator("#new-rows")).to_have_text("1 new, show")
     expect(page.locator("#rows tr")).to_have_count(3)
     page.reload()
@@ -131,8 +131,10 @@ def test_a_list_follows_where_that_was_asked_for_and_nothing_moves(
 
 
 @pytest.mark.check(2)
-def test_a_clock_that_is_wrong_is_told_so(lively: Lively, new_page: Callable[..., Page]) -> None:
-    page = new_page(at=lively.site)
+def test_a_clock_that_is_wrong_is_told_so(
+    live_site: LiveSite, new_page: Callable[..., Page]
+) -> None:
+    page = new_page(at=live_site.site)
     page.add_init_script("const now = Date.now; Date.now = () => now() - 7000")
     page.goto("/overview")
     is_live(page)

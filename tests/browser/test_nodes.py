@@ -12,7 +12,7 @@ def at(fleet, environ, tmp_path):
     address, log = f"127.0.0.1:{free_port()}", tmp_path / "log"
     settings = environ(fleet.a.url, bind=address, dashboard_processes=1)
     url = f"http://{address}"
-    site = Site(url, fleet.a.stage, settings, start(settings, log, url), log)
+    site = Site(url, fleet.a.records, settings, start(settings, log, url), log)
     yield site
     stop(site.process)
     assert "Traceback" not in log.read_text()
@@ -29,7 +29,7 @@ def test_the_banner_comes_and_goes_without_a_reload(fleet, at, new_page):
     fleet.b.crash()
     expect(banner).to_contain_text("Node b", timeout=60_000)
     expect(page.get_by_test_id("problem-b-away")).to_be_visible(timeout=60_000)
-    with Fencepost(at.url, fleet.a.stage.token()) as client, pytest.warns(IncompleteWarning):
+    with Fencepost(at.url, fleet.a.records.token()) as client, pytest.warns(IncompleteWarning):
         list(client.deliveries.list())
     partial = page.context.new_page()
     partial.goto("/deliveries")

@@ -8,10 +8,10 @@ from support.browser import violations
 
 
 def test_expressions_are_tried_without_javascript_and_enter_saves(site, new_page):
-    sub = site.stage.subscription("tried", event_types=["tried.here"])
+    sub = site.records.subscription("tried", event_types=["tried.here"])
     for payload in (b'{"total": 120}', b'{"total": 1}', b"{}"):
-        (delivery,) = site.stage.deliveries(sub.id, event_type="tried.here")
-        site.stage.give_payload(delivery, payload)
+        (delivery,) = site.records.deliveries(sub.id, event_type="tried.here")
+        site.records.give_payload(delivery, payload)
     for has_scripts in (True, False):
         page = new_page("admin", java_script_enabled=has_scripts)
         page.goto(f"/subscriptions/{sub.id}/edit")

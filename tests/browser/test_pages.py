@@ -11,14 +11,14 @@ from playwright.sync_api import Page, expect
 
 from support.browser import BETWEEN_REFRESHES, log_out
 from support.dashboard import Site
-from support.stage import PASSWORD
+from support.records import PASSWORD
 
 
 @pytest.mark.quick
 def test_a_person_logs_in_and_comes_back_to_where_they_were_going(
     site: Site, new_page: Callable[..., Page]
 ) -> None:
-    site.stage.user("grace", "viewer")
+    site.records.user("grace", "viewer")
     page = new_page(None)
     page.allow("422")  # type: ignore[attr-defined]
     page.goto("/dlq?code=503")
@@ -39,7 +39,7 @@ def test_a_person_logs_in_and_comes_back_to_where_they_were_going(
 
 def test_a_page_that_is_logging_out_refreshes_nothing(site, new_page):
     page = new_page(None)
-    page.goto(f"/login/{site.stage.link('leaving')}")
+    page.goto(f"/login/{site.records.link('leaving')}")
     page.get_by_role("button", name="Log in").click()
     page.wait_for_url("**/overview")
     asked = page.evaluate(
@@ -62,7 +62,7 @@ def test_a_page_that_is_logging_out_refreshes_nothing(site, new_page):
 
 def test_a_link_logs_in_once(site: Site, new_page: Callable[..., Page]) -> None:
     page = new_page(None)
-    page.goto(f"/login/{site.stage.link('linked')}")
+    page.goto(f"/login/{site.records.link('linked')}")
     page.get_by_role("button", name="Log in").click()
     page.wait_for_url("**/overview")
 
@@ -83,7 +83,7 @@ def test_the_theme_is_remembered_without_a_flash(page: Page) -> None:
 def test_times_are_shown_in_the_form_that_was_chosen(
     site: Site, new_page: Callable[..., Page]
 ) -> None:
-    (delivery,) = site.stage.deliveries(site.stage.subscription().id)
+    (delivery,) = site.records.deliveries(site.records.subscription().id)
     page = new_page(timezone_id="Asia/Kathmandu")
     page.goto("/login")  # where the browser reports its zone
     page.goto(f"/deliveries?q={delivery}")
@@ -99,7 +99,7 @@ def test_times_are_shown_in_the_form_that_was_chosen(
 def test_c114_a_time_that_is_shown_filters_by_that_moment(
     site: Site, new_page: Callable[..., Page]
 ) -> None:
-    (delivery,) = site.stage.deliveries(site.stage.subscription().id)
+    (delivery,) = site.records.deliveries(site.records.subscription().id)
     page = new_page(timezone_id="Asia/Kathmandu")
     page.goto("/login")  # where the browser reports its zone
     page.goto(f"/deliveries?q={delivery}")
@@ -123,7 +123,7 @@ def test_a_telephone_shows_where_one_can_go(new_page: Callable[..., Page]) -> No
 
 
 def test_a_state_stands_on_the_line_of_the_text_beside_it(site: Site, page: Page) -> None:
-    site.stage.dead(site.stage.subscription().id, 1)
+    site.records.dead(site.records.subscription().id, 1)
     page.goto("/deliveries?state=dlq")
     bottoms = page.locator("#rows tr").first.evaluate(
         """(row) => ['.state', '[data-label="Response"]'].map((selector) => {
@@ -141,12 +141,12 @@ def filter_rows(page: Page) -> int:
 
 @pytest.mark.check(8)
 def test_deliveries_are_filtered_by_subscription_and_state(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub, other = stage.subscription("filtered one"), stage.subscription("filtered other")
-    stage.deliveries(sub.id, 3)
-    (sent,) = stage.deliveries(sub.id)
-    stage.send(sent, 200)
-    stage.deliveries(other.id, 2)
+    records = site.records
+    sub, other = records.subscription("filtered one"), records.subscription("filtered other")
+    records.deliveries(sub.id, 3)
+    (sent,) = records.deliveries(sub.id)
+    records.send(sent, 200)
+    records.deliveries(other.id, 2)
     page.goto("/deliveries")
     page.locator("[name=sub]").select_option(label="filtered one")
     expect(page.get_by_test_id("list-count")).to_contain_text("4 match.")
@@ -170,7 +170,7 @@ def test_deliveries_are_filtered_by_subscription_and_state(site: Site, page: Pag
 
 
 def test_typing_asks_once_and_keeps_the_caret(site: Site, page: Page) -> None:
-    site.stage.deliveries(site.stage.subscription().id)
+    site.records.deliveries(site.records.subscription().id)
     page.goto("/deliveries")
     page.get_by_text("More filters").click()
     asked: list[Any] = []
@@ -188,7 +188,7 @@ def test_typing_asks_once_and_keeps_the_caret(site: Site, page: Page) -> None:
 
 def test_a_filter_that_cannot_be_read_is_named_and_the_list_stays(site: Site, page: Page) -> None:
     page.allow("422")  # type: ignore[attr-defined]
-    site.stage.deliveries(site.stage.subscription().id)
+    site.records.deliveries(site.records.subscription().id)
     page.goto("/deliveries")
     page.get_by_text("More filters").click()
     box = page.get_by_role("combobox", name="Event type")

@@ -9,15 +9,15 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from support.dashboard import Site
-from support.stage import Stage
+from support.records import Records
 
 pytestmark = pytest.mark.check(9)
 
 DEAD = "SELECT id FROM webhook_deliveries WHERE subscription_id = %s AND current_state = 'DLQ'"
 
 
-def dead(stage: Stage, sub: UUID) -> set[str]:
-    return {str(row[0]) for row in stage.conn.execute(DEAD, (sub,))}
+def dead(records: Records, sub: UUID) -> set[str]:
+    return {str(row[0]) for row in records.conn.execute(DEAD, (sub,))}
 
 
 def shown(page: Page) -> list[str]:
@@ -39,19 +39,19 @@ def walk(page: Page, link: str) -> bool:
 
 
 def test_no_row_comes_twice_and_none_is_missed(site: Site, page: Page) -> None:
-    stage, chance = site.stage, random.Random(9)
-    sub = stage.subscription("a thousand dead letters")
-    stage.dead(sub.id, 1_000)
-    before = dead(stage, sub.id)
+    records, chance = site.records, random.Random(9)
+    sub = records.subscription("a thousand dead letters")
+    records.dead(sub.id, 1_000)
+    before = dead(records, sub.id)
     page.goto(f"/dlq?sub={sub.id}&group=none&limit=100")
     seen = shown(page)
     left = sorted(before - set(seen))
     replayed: set[str] = set()
     while True:
-        stage.dead(sub.id, 20)
+        records.dead(sub.id, 20)
         gone = chance.sample(sorted(before - replayed), 5)
         for each in gone:
-            stage.send_again(UUID(each))
+            records.send_again(UUID(each))
         replayed |= set(gone)
         if not walk(page, "next"):
             break
@@ -65,14 +65,14 @@ def test_no_row_comes_twice_and_none_is_missed(site: Site, page: Page) -> None:
     while walk(page, "prev"):
         back = shown(page) + back
     assert len(back) == len(set(back))
-    assert dead(stage, sub.id) <= set(back) | set(shown(page))
+    assert dead(records, sub.id) <= set(back) | set(shown(page))
 
 
 def test_the_last_page_is_one_step_away(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub = stage.subscription("one step away")
+    records = site.records
+    sub = records.subscription("one step away")
     for _ in range(3):  # they enter the DLQ one after another
-        stage.dead(sub.id, 60)
+        records.dead(sub.id, 60)
     page.goto(f"/dlq?sub={sub.id}&group=none&limit=100")
     newest = shown(page)
     page.get_by_role("link", name="Oldest", exact=True).click()
@@ -83,5 +83,5 @@ def test_the_last_page_is_one_step_away(site: Site, page: Page) -> None:
     assert walk(page, "prev")
     seen += shown(page)
     assert not walk(page, "prev")
-    assert set(seen) == dead(stage, sub.id)
+    assert set(seen) == dead(records, sub.id)
     assert set(newest) <= set(seen)

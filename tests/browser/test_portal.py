@@ -33,7 +33,7 @@ def sender(make_site, product):
         FENCEPOST_PORTAL_ORIGINS=product[1],
     )
     with Program(site.environ, site.log.with_name("worker"), name="w"):
-        wait_for_workers(site.stage.conn, 1)
+        wait_for_workers(site.records.conn, 1)
         yield site
 
 
@@ -70,7 +70,7 @@ def follow(frame, target):
         frame.page.keyboard.press("Enter")
 
 
-def six_steps(frame, stage, tenant):
+def six_steps(frame, records, tenant):
     def button(name):
         return frame.get_by_role("button", name=name, exact=True)
 
@@ -81,7 +81,7 @@ def six_steps(frame, stage, tenant):
 
     def wait_for(state):
         query = "SELECT current_state FROM webhook_deliveries WHERE event_id = %s"
-        eventually(lambda: stage.value(query, event) == state)
+        eventually(lambda: records.value(query, event) == state)
 
     follow(frame, button("Continue"))
     with Receiver() as receiver:
@@ -94,7 +94,7 @@ def six_steps(frame, stage, tenant):
         expect(frame.get_by_test_id("test-result")).to_have_attribute("data-outcome", "delivered")
 
         receiver.script = in_turn(Answer(404, body=b"No such route"))
-        event = stage.value("SELECT webhook_publish('invoice.paid', '{}', tenant => %s)", tenant)
+        event = records.value("SELECT webhook_publish('invoice.paid', '{}', tenant => %s)", tenant)
         wait_for("DLQ")
 
         follow(frame, frame.get_by_role("navigation", name="Main").get_by_text("Deliveries"))
@@ -112,7 +112,7 @@ def six_steps(frame, stage, tenant):
 @pytest.mark.parametrize("width", [1280, 360])
 def test_six_steps_in_a_frame_on_another_site(strict_page, sender, product, width):
     (server, origin), tenant = product, f"shop-{width}"
-    link = sender.url + portal_link(sender.stage, tenant)
+    link = sender.url + portal_link(sender.records, tenant)
     settings = f'<!doctype html><iframe src="{link}" width="100%" height="700"></iframe>'
     server.script = in_turn(Answer(headers={"Content-Type": "text/html"}, body=settings.encode()))
     strict_page.set_viewport_size({"width": width, "height": 740})
@@ -121,7 +121,7 @@ def test_six_steps_in_a_frame_on_another_site(strict_page, sender, product, widt
     kept = frame.evaluate("document.cookie = 'a=1; secure; samesite=none'; document.cookie")
     assert "a=1" not in kept  # only partitioned cookies are allowed, such as the time zone
 
-    six_steps(frame, sender.stage, tenant)
+    six_steps(frame, sender.records, tenant)
     expect(frame.get_by_test_id("delivery-state")).to_contain_text("Delivered")
 
     # This page has no live region, whose refresh would race with the logout.
@@ -135,7 +135,7 @@ def test_six_steps_in_a_frame_on_another_site(strict_page, sender, product, widt
 def test_six_steps_without_javascript_or_tls(new_page, sender):
     base_url = sender.url.replace("127.0.0.1", ELSEWHERE)
     page = new_page(None, at=sender, base_url=base_url, java_script_enabled=False)
-    page.goto(portal_link(sender.stage))
-    six_steps(page.main_frame, sender.stage, "acme")
+    page.goto(portal_link(sender.records))
+    six_steps(page.main_frame, sender.records, "acme")
     page.reload()
     expect(page.get_by_test_id("delivery-state")).to_contain_text("Delivered")

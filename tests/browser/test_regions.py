@@ -9,16 +9,16 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from support.dashboard import Site
-from support.stage import PASSWORD
+from support.records import PASSWORD
 
 
 @pytest.mark.parametrize("status", [500, 503, 404])
 def test_an_error_leaves_a_region_as_it_is(
     site: Site, new_page: Callable[..., Page], status: int
 ) -> None:
-    page, stage = new_page(), site.stage
+    page, records = new_page(), site.records
     page.allow(str(status))  # type: ignore[attr-defined]
-    (delivery,) = stage.deliveries(stage.subscription().id)
+    (delivery,) = records.deliveries(records.subscription().id)
     page.goto(f"/deliveries/{delivery}")
     expect(page.locator("#live-pill")).to_have_text("live")
     before = page.locator("#timeline").inner_text()
@@ -26,7 +26,7 @@ def test_an_error_leaves_a_region_as_it_is(
         "**/_f/deliveries/**",
         lambda route: route.fulfill(status=status, content_type="text/html", body="<h1>no</h1>"),
     )
-    stage.send(delivery, 200)
+    records.send(delivery, 200)
     told = re.compile(rf"Could not refresh \({status}\)\. Showing data as of \d\d:\d\d:\d\dZ\.")
     expect(page.locator("#alerts")).to_contain_text(told)
     assert page.locator("#timeline").inner_text().split("\n")[0] == before.split("\n")[0]
@@ -39,10 +39,10 @@ def test_an_error_leaves_a_region_as_it_is(
 def test_a_session_that_ended_is_renewed_and_the_page_is_there_again(
     site: Site, new_page: Callable[..., Page]
 ) -> None:
-    page, stage = new_page(None), site.stage
+    page, records = new_page(None), site.records
     page.allow("401")  # type: ignore[attr-defined]
-    stage.user("hopper", "viewer")
-    (delivery,) = stage.deliveries(stage.subscription().id)
+    records.user("hopper", "viewer")
+    (delivery,) = records.deliveries(records.subscription().id)
     address = f"/deliveries/{delivery}?tab=audit"
     page.goto(address)
     for _ in range(2):
@@ -51,11 +51,11 @@ def test_a_session_that_ended_is_renewed_and_the_page_is_there_again(
         page.keyboard.press("Enter")
         page.wait_for_url(f"**{address}")
         expect(page.locator("#live-pill")).to_have_text("live")
-        stage.conn.execute(
+        records.conn.execute(
             "DELETE FROM webhook_sessions s USING webhook_users u"
             " WHERE u.id = s.user_id AND u.name = 'hopper'"
         )
-        stage.send(delivery, 503)
+        records.send(delivery, 503)
         page.wait_for_url("**/login?next=**")
 
 
@@ -90,7 +90,7 @@ def test_an_ended_session_leaves_what_was_typed_on_the_screen(
 ) -> None:
     page = new_page("admin")
     page.allow("401")  # type: ignore[attr-defined]
-    page.goto(f"/subscriptions/{site.stage.subscription().id}/edit")
+    page.goto(f"/subscriptions/{site.records.subscription().id}/edit")
     expect(page.locator("#live-pill")).to_have_text("live")
     page.locator("#name").fill("renamed")
     page.context.clear_cookies()

@@ -11,16 +11,16 @@ from support.dashboard import Site
 
 
 def count(site: Site, where: str, *params: object) -> int:
-    return int(site.stage.value(f"SELECT count(*) FROM {where}", *params))
+    return int(site.records.value(f"SELECT count(*) FROM {where}", *params))
 
 
 @pytest.mark.quick
 @pytest.mark.check(10)
 def test_all_that_match_are_replayed_behind_an_exact_count(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub, other = stage.subscription("to replay"), stage.subscription("to leave alone")
-    stage.dead(sub.id, 112)
-    stage.dead(other.id, 3)
+    records = site.records
+    sub, other = records.subscription("to replay"), records.subscription("to leave alone")
+    records.dead(sub.id, 112)
+    records.dead(other.id, 3)
     page.goto("/dlq")
     page.locator("select[name=sub]").select_option(label="to replay")
     expect(page.get_by_test_id("replay-all")).to_contain_text("Replay all 112 that match")
@@ -30,7 +30,7 @@ def test_all_that_match_are_replayed_behind_an_exact_count(site: Site, page: Pag
     expect(dialog.get_by_test_id("replay-eligible")).to_have_text("112")
     expect(dialog.get_by_label("Reason")).to_be_focused()
     expect(dialog).to_contain_text("subscription to replay")
-    stage.dead(sub.id, 2)
+    records.dead(sub.id, 2)
     dialog.get_by_label("Reason").fill("they mended it")
     dialog.get_by_label("Type 112 to confirm").fill("114")
     page.allow("422")  # type: ignore[attr-defined]
@@ -45,7 +45,7 @@ def test_all_that_match_are_replayed_behind_an_exact_count(site: Site, page: Pag
     expect(page.locator("#live-pill")).to_have_text("live")
     started = "webhook_replays WHERE state = 'RUNNING' AND filter @> %s::jsonb"
     assert count(site, started, f'{{"sub": ["{sub.id}"]}}') == 1
-    stage.requeue()  # the worker's part
+    records.requeue()  # the worker's part
     expect(page.get_by_test_id("replay-requeued")).to_have_text("112")
     touched = "webhook_delivery_attempts a JOIN webhook_deliveries d ON d.id = a.delivery_id"
     replayed = f"{touched} WHERE a.state = 'REPLAYED' AND d.subscription_id = %s"
@@ -57,8 +57,8 @@ def test_all_that_match_are_replayed_behind_an_exact_count(site: Site, page: Pag
 
 @pytest.mark.check(13)
 def test_escape_closes_the_question_and_changes_nothing(site: Site, page: Page) -> None:
-    stage = site.stage
-    (dead,) = stage.dead(stage.subscription().id, 1)
+    records = site.records
+    (dead,) = records.dead(records.subscription().id, 1)
     page.goto(f"/deliveries/{dead}")
     opener = page.get_by_role("link", name="Replay…")
     opener.focus()
@@ -72,9 +72,9 @@ def test_escape_closes_the_question_and_changes_nothing(site: Site, page: Page) 
 
 @pytest.mark.check(13)
 def test_one_is_replayed_with_the_keyboard_alone(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub = stage.subscription("by keyboard")
-    stage.dead(sub.id, 3)
+    records = site.records
+    sub = records.subscription("by keyboard")
+    records.dead(sub.id, 3)
     page.goto("/overview")
     page.keyboard.press("g")
     page.keyboard.press("q")
@@ -113,9 +113,9 @@ def test_shortcuts_can_be_switched_off(page: Page) -> None:
 
 @pytest.mark.check(13)
 def test_the_focus_is_never_under_the_header(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub = stage.subscription("long list")
-    stage.dead(sub.id, 50)
+    records = site.records
+    sub = records.subscription("long list")
+    records.dead(sub.id, 50)
     page.goto(f"/dlq?group=none&sub={sub.id}")
     for _ in range(50):
         page.keyboard.press("j")
@@ -133,9 +133,9 @@ def test_the_focus_is_never_under_the_header(site: Site, page: Page) -> None:
 def test_everything_works_without_javascript(
     site: Site, new_page: Callable[..., Page], size: int
 ) -> None:
-    stage = site.stage
-    sub = stage.subscription(f"plain {size}")
-    stage.dead(sub.id, size)
+    records = site.records
+    sub = records.subscription(f"plain {size}")
+    records.dead(sub.id, size)
     page = new_page(java_script_enabled=False)
     page.allow("422")  # type: ignore[attr-defined]
     page.goto("/dlq")
@@ -160,7 +160,7 @@ def test_everything_works_without_javascript(
 
 @pytest.mark.check(15)
 def test_copying_gives_the_exact_id(site: Site, new_page: Callable[..., Page]) -> None:
-    (delivery,) = site.stage.deliveries(site.stage.subscription().id)
+    (delivery,) = site.records.deliveries(site.records.subscription().id)
     page = new_page(permissions=["clipboard-read", "clipboard-write"])
     page.goto(f"/deliveries/{delivery}")
     page.keyboard.press("c")

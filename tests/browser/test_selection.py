@@ -16,9 +16,9 @@ def rows(page: Page) -> list[str]:
 
 @pytest.mark.check(10)
 def test_all_that_match_are_selected_in_so_many_words(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub = stage.subscription("to select")
-    stage.dead(sub.id, 60)
+    records = site.records
+    sub = records.subscription("to select")
+    records.dead(sub.id, 60)
     page.goto(f"/dlq?group=none&sub={sub.id}")
     replay, bar = page.get_by_test_id("replay-selected"), page.locator("#selection")
     expect(replay).to_be_disabled()
@@ -37,14 +37,14 @@ def test_all_that_match_are_selected_in_so_many_words(site: Site, page: Page) ->
     page.wait_for_url("**/discards/*")
     expect(page.get_by_test_id("discard-state")).to_contain_text("running")
     running = "SELECT count(*) FROM webhook_discards WHERE state = 'RUNNING' AND eligible = 60"
-    assert stage.value(running) == 1
+    assert records.value(running) == 1
 
 
 @pytest.mark.check(10)
 def test_another_filter_clears_the_selection(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub = stage.subscription("to clear")
-    stage.dead(sub.id, 3)
+    records = site.records
+    sub = records.subscription("to clear")
+    records.dead(sub.id, 3)
     page.goto(f"/dlq?group=none&sub={sub.id}")
     page.locator("input[name=pick]").first.check()
     expect(page.locator("#picked")).to_have_text("1 selected on this page.")
@@ -56,9 +56,9 @@ def test_another_filter_clears_the_selection(site: Site, page: Page) -> None:
 
 @pytest.mark.check(13)
 def test_rows_are_selected_and_replayed_with_the_keyboard_alone(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub = stage.subscription("by keys")
-    stage.dead(sub.id, 5)
+    records = site.records
+    sub = records.subscription("by keys")
+    records.dead(sub.id, 5)
     page.goto(f"/dlq?group=none&sub={sub.id}")
     expect(page.locator("#live-pill")).to_have_text("live")
     for key in ("j", "j", "x", "j", "j", "Shift+x"):
@@ -75,9 +75,9 @@ def test_rows_are_selected_and_replayed_with_the_keyboard_alone(site: Site, page
 
 @pytest.mark.check(13)
 def test_what_is_to_be_done_is_at_hand_wherever_the_row_is(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub = stage.subscription("a long list")
-    stage.dead(sub.id, 50)
+    records = site.records
+    sub = records.subscription("a long list")
+    records.dead(sub.id, 50)
     page.goto(f"/deliveries?sub={sub.id}")
     expect(page.locator("#live-pill")).to_have_text("live")
     replay, first = page.get_by_test_id("replay-selected"), page.locator("input[name=pick]").first
@@ -90,15 +90,15 @@ def test_what_is_to_be_done_is_at_hand_wherever_the_row_is(site: Site, page: Pag
 
 @pytest.mark.check(3)
 def test_what_comes_in_disturbs_neither_selection_nor_order(site: Site, page: Page) -> None:
-    stage = site.stage
-    sub, other = stage.subscription("to watch"), stage.subscription("to grow")
-    stage.dead(sub.id, 3)
-    stage.dead(other.id, 2)
+    records = site.records
+    sub, other = records.subscription("to watch"), records.subscription("to grow")
+    records.dead(sub.id, 3)
+    records.dead(other.id, 2)
     page.goto(f"/dlq?group=none&sub={sub.id}")
     expect(page.locator("#live-pill")).to_have_text("live")
     shown = rows(page)
     page.locator("input[name=pick]").nth(1).check()
-    stage.dead(sub.id, 4)
+    records.dead(sub.id, 4)
     expect(page.locator("#new-rows")).to_contain_text("4 new")
     assert rows(page) == shown
     expect(page.locator("input[name=pick]").nth(1)).to_be_checked()
@@ -107,7 +107,7 @@ def test_what_comes_in_disturbs_neither_selection_nor_order(site: Site, page: Pa
     expect(page.locator(f"#pick-{shown[1]}")).to_be_checked()
     page.goto(f"/dlq?sub={sub.id}&sub={other.id}")
     expect(page.locator("#live-pill")).to_have_text("live")
-    stage.dead(other.id, 20)
+    records.dead(other.id, 20)
     counts = page.locator("#groups [data-label=Count]")
     expect(counts).to_have_text(["7", "22"])
 
@@ -116,9 +116,9 @@ def test_what_comes_in_disturbs_neither_selection_nor_order(site: Site, page: Pa
 def test_c116_what_comes_in_changes_neither_the_question_nor_whom_it_is_about(
     site: Site, page: Page
 ) -> None:
-    stage = site.stage
-    sub = stage.subscription("asked about")
-    stage.dead(sub.id, 3)
+    records = site.records
+    sub = records.subscription("asked about")
+    records.dead(sub.id, 3)
     page.goto(f"/dlq?group=none&sub={sub.id}")
     expect(page.locator("#live-pill")).to_have_text("live")
     chosen = rows(page)[1]
@@ -126,20 +126,20 @@ def test_c116_what_comes_in_changes_neither_the_question_nor_whom_it_is_about(
     page.get_by_test_id("replay-selected").click()
     dialog = page.get_by_role("dialog")
     dialog.get_by_label("Reason").fill("mended")
-    stage.dead(sub.id, 4)
+    records.dead(sub.id, 4)
     expect(page.locator("#new-rows")).to_contain_text("4 new")
     dialog.get_by_test_id("replay-start").click()
     page.wait_for_url("**/replays/*")
-    stage.requeue()
+    records.requeue()
     retried = "SELECT array_agg(id::text) FROM webhook_deliveries WHERE subscription_id = %s"
-    assert stage.value(f"{retried} AND current_state = 'RETRIED'", sub.id) == [chosen]
+    assert records.value(f"{retried} AND current_state = 'RETRIED'", sub.id) == [chosen]
 
 
 @pytest.mark.check(11)
 def test_rows_are_picked_without_javascript(site: Site, new_page: Callable[..., Page]) -> None:
-    stage = site.stage
-    sub = stage.subscription("picked plainly")
-    stage.dead(sub.id, 4)
+    records = site.records
+    sub = records.subscription("picked plainly")
+    records.dead(sub.id, 4)
     page = new_page(java_script_enabled=False)
     page.allow("422")  # type: ignore[attr-defined]
     address = f"/dlq?group=none&sub={sub.id}"
@@ -162,9 +162,9 @@ def test_rows_are_picked_without_javascript(site: Site, new_page: Callable[..., 
 def test_a_row_is_selected_on_a_telephone(
     site: Site, new_page: Callable[..., Page], path: str
 ) -> None:
-    stage = site.stage
-    sub = stage.subscription("in a hand")
-    stage.dead(sub.id, 2)
+    records = site.records
+    sub = records.subscription("in a hand")
+    records.dead(sub.id, 2)
     page = new_page(viewport={"width": 320, "height": 700})
     page.goto(f"{path}sub={sub.id}")
     page.locator("input[name=pick]").nth(1).check()

@@ -14,7 +14,7 @@ from playwright.sync_api import Page, expect
 
 from fencepost.dashboard.__main__ import STREAMS
 from support.dashboard import Site, start
-from support.lively import NOISE, Lively, is_live
+from support.live_site import NOISE, LiveSite, is_live
 from support.waiting import eventually
 
 pytestmark = pytest.mark.check(6)
@@ -66,32 +66,34 @@ class Tabs:
 
 
 @pytest.fixture
-def tabs(lively: Lively) -> Iterator[Tabs]:
-    found = Tabs(lively.site.url, lively.site.stage.user(f"tabs {os.urandom(3).hex()}", "viewer"))
+def tabs(live_site: LiveSite) -> Iterator[Tabs]:
+    found = Tabs(
+        live_site.site.url, live_site.site.records.user(f"tabs {os.urandom(3).hex()}", "viewer")
+    )
     yield found
     found.close()
 
 
 def test_the_others_are_refused_and_poll_and_pages_answer(
-    lively: Lively, tabs: Tabs, new_page: Callable[..., Page]
+    live_site: LiveSite, tabs: Tabs, new_page: Callable[..., Page]
 ) -> None:
     tabs.fill()
     for _ in range(5):
         refused = tabs.ask()
         assert refused.startswith("HTTP/1.1 503")
         assert "Retry-After: 15" in refused
-    page = new_page(at=lively.site)
+    page = new_page(at=live_site.site)
     for known in NOISE:
         page.allow(known)  # type: ignore[attr-defined]
     with page.expect_response(lambda answer: "/_f/overview" in answer.url):  # nobody told it to
         page.goto("/overview")
     expect(page.locator("#live-pill")).to_have_text("polling")
-    cookie = lively.site.stage.user("in a hurry", "viewer")
+    cookie = live_site.site.records.user("in a hurry", "viewer")
     person = {"Cookie": f"fencepost_session={cookie}"}
-    assert min(seconds(f"{lively.site.url}/overview", person) for _ in range(5)) < 0.5
-    producer = {"Authorization": f"Bearer {lively.site.stage.token('operator')}"}
+    assert min(seconds(f"{live_site.site.url}/overview", person) for _ in range(5)) < 0.5
+    producer = {"Authorization": f"Bearer {live_site.site.records.token('operator')}"}
     producer["Content-Type"] = "application/json"
-    assert seconds(f"{lively.site.url}/api/v1/events/tabs.open", producer, b"{}") < 5
+    assert seconds(f"{live_site.site.url}/api/v1/events/tabs.open", producer, b"{}") < 5
     began = time.monotonic()
     tabs.close()
     is_live(page)
@@ -99,15 +101,15 @@ def test_the_others_are_refused_and_poll_and_pages_answer(
     assert time.monotonic() - began < 35
 
 
-def test_a_server_with_open_streams_ends_at_once(lively: Lively, tabs: Tabs) -> None:
+def test_a_server_with_open_streams_ends_at_once(live_site: LiveSite, tabs: Tabs) -> None:
     tabs.fill()
-    process = lively.site.process
+    process = live_site.site.process
     began = time.monotonic()
     process.terminate()
     assert process.wait(30) == 0
     assert time.monotonic() - began < 6
     assert b"event: bye" in b"".join(iter(lambda: tabs.open[0].recv(4096), b""))
-    lively.site.process = start(lively.site.environ, lively.site.log, lively.site.url)
+    live_site.site.process = start(live_site.site.environ, live_site.site.log, live_site.site.url)
 
 
 def test_c117_a_dozen_tabs_are_opened_and_looked_through(
@@ -116,7 +118,7 @@ def test_c117_a_dozen_tabs_are_opened_and_looked_through(
     """Without HTTP/2 a browser has six connections to a server, and a stream keeps one."""
     first = new_page()
     first.context.add_init_script(TURNED)
-    shown = site.stage.deliveries(site.stage.subscription("in tabs").id, 12)
+    shown = site.records.deliveries(site.records.subscription("in tabs").id, 12)
     tabs = [first.context.new_page() for _ in shown]
     for tab, delivery in zip(tabs, shown, strict=True):
         tab.goto(f"/deliveries/{delivery}")

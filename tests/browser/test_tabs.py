@@ -29,18 +29,18 @@ def press(frame, name, role="button"):
         frame.get_by_role(role, name=name, exact=True).click()
 
 
-def add_endpoint(frame, stage, name):
+def add_endpoint(frame, records, name):
     """Submit the open form, and return the tenant that got the endpoint."""
     frame.get_by_label("Endpoint URL").fill(f"https://{name}.example.test/in")
     press(frame, "Add endpoint")
     query = "SELECT tenant FROM webhook_subscriptions WHERE name = %s"
-    return stage.value(query, f"{name}.example.test")
+    return records.value(query, f"{name}.example.test")
 
 
 def test_frames_on_another_site_stay_their_tenants(browser, sender, product):
-    (server, origin), stage = product, sender.stage
+    (server, origin), records = product, sender.records
     terms = [("acme", False), ("globex", False), ("acme", True)]
-    links = [sender.url + portal_link(stage, name, read_only=only) for name, only in terms]
+    links = [sender.url + portal_link(records, name, read_only=only) for name, only in terms]
     html = "".join(f'<iframe src="{link}" width="100%" height="700"></iframe>' for link in links)
     server.script = in_turn(Answer(headers={"Content-Type": "text/html"}, body=html.encode()))
     with browser.new_context() as context:
@@ -50,8 +50,8 @@ def test_frames_on_another_site_stay_their_tenants(browser, sender, product):
         for frame in (acme, globex, reader):
             press(frame, "Continue")
 
-        assert add_endpoint(acme, stage, "first") == "acme"
-        assert add_endpoint(globex, stage, "second") == "globex"
+        assert add_endpoint(acme, records, "first") == "acme"
+        assert add_endpoint(globex, records, "second") == "globex"
         press(acme, "Endpoints", "link")
         reader.goto(reader.url)
         for frame in (acme, reader):
@@ -63,18 +63,20 @@ def test_frames_on_another_site_stay_their_tenants(browser, sender, product):
         log_out(reader)
         expect(reader.get_by_test_id("entrance")).to_have_attribute("data-state", "out")
 
-        sub = stage.value("SELECT id FROM webhook_subscriptions WHERE tenant = 'acme'")
+        sub = records.value("SELECT id FROM webhook_subscriptions WHERE tenant = 'acme'")
         press(acme, "first.example.test", "link")
         expect(acme.get_by_test_id("live-pill")).to_have_text("live")
-        (sent,) = stage.deliveries(sub, event_type="by.stream")
-        stage.send(sent, 200)
+        (sent,) = records.deliveries(sub, event_type="by.stream")
+        records.send(sent, 200)
         expect(acme.locator("main")).to_contain_text("by.stream")
 
         acme.get_by_role("link", name="Pause").click()
         press(acme, "Pause")
-        assert stage.value("SELECT state FROM webhook_subscriptions WHERE id = %s", sub) == "paused"
+        assert (
+            records.value("SELECT state FROM webhook_subscriptions WHERE id = %s", sub) == "paused"
+        )
 
-        stage.give_payload(sent, payload := b'"%s"' % (b"x" * 70_000))
+        records.give_payload(sent, payload := b'"%s"' % (b"x" * 70_000))
         press(acme, "Deliveries", "link")
         with acme.expect_navigation():
             acme.locator("[data-main]").click()
@@ -84,20 +86,20 @@ def test_frames_on_another_site_stay_their_tenants(browser, sender, product):
 
 
 def test_tabs_without_javascript_or_tls_stay_their_tenants(new_page, sender):
-    base_url, stage = sender.url.replace("127.0.0.1", ELSEWHERE), sender.stage
+    base_url, records = sender.url.replace("127.0.0.1", ELSEWHERE), sender.records
     first = new_page(None, at=sender, base_url=base_url, java_script_enabled=False)
     second, bookmark = first.context.new_page(), first.context.new_page()
-    first.goto(portal_link(stage, "initech"))
+    first.goto(portal_link(records, "initech"))
     press(first, "Continue")
     bookmark.goto("/portal/subscriptions/new")
-    second.goto(portal_link(stage, "umbrella"))
+    second.goto(portal_link(records, "umbrella"))
     press(second, "Continue")
     bookmark.reload()
-    assert add_endpoint(first, stage, "third") == "initech"
-    assert add_endpoint(bookmark, stage, "fourth") == "initech"
+    assert add_endpoint(first, records, "third") == "initech"
+    assert add_endpoint(bookmark, records, "fourth") == "initech"
 
     log_out(first)
-    assert add_endpoint(second, stage, "fifth") == "umbrella"
+    assert add_endpoint(second, records, "fifth") == "umbrella"
     bookmark.goto("/portal/subscriptions")
     bookmark.set_viewport_size({"width": 360, "height": 740})
     expect(bookmark.locator(".who")).to_have_text("umbrella")
@@ -105,7 +107,7 @@ def test_tabs_without_javascript_or_tls_stay_their_tenants(new_page, sender):
 
 
 def test_a_dashboard_page_does_not_act_for_the_next_user(new_page, sender):
-    sub, first = sender.stage.subscription("shared").id, new_page("operator", at=sender)
+    sub, first = sender.records.subscription("shared").id, new_page("operator", at=sender)
     first.allow("403")
     first.goto(f"/subscriptions/{sub}/confirm/pause")
     second = first.context.new_page()
@@ -113,7 +115,7 @@ def test_a_dashboard_page_does_not_act_for_the_next_user(new_page, sender):
     second.add_init_script("sessionStorage['fencepost.paused'] = '1'")
     second.goto(f"/subscriptions/{sub}")
     third = first.context.new_page()
-    third.goto(f"/login/{sender.stage.link()}")
+    third.goto(f"/login/{sender.records.link()}")
     press(third, "Log in")
 
     second.get_by_role("link", name="Pause").click()
@@ -123,5 +125,6 @@ def test_a_dashboard_page_does_not_act_for_the_next_user(new_page, sender):
         first.get_by_role("button", name="Pause", exact=True).click()
     assert refused.value.status == 403
     assert (
-        sender.stage.value("SELECT state FROM webhook_subscriptions WHERE id = %s", sub) == "active"
+        sender.records.value("SELECT state FROM webhook_subscriptions WHERE id = %s", sub)
+        == "active"
     )

@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from support.dashboard import Site
-from support.stage import Stage
+from support.records import Records
 from support.trails import at, refuse, taken_in, write
 
 pytestmark = pytest.mark.check(7)
@@ -27,7 +27,7 @@ BARS = """(rows) => rows.map((row) => {
 })"""
 
 
-def fenced_out(stage: Stage) -> UUID:
+def fenced_out(records: Records) -> UUID:
     """A lease is lost, the late answer refused; then a 503, a minute's sleep, and a success."""
     trail = taken_in().add(380, "LEASED", "worker-a1", 41).add(391, "ATTEMPTED", "worker-a1", 41)
     trail.add(30_380, "LEASE_EXPIRED", "worker-a1", 41)
@@ -38,21 +38,21 @@ def fenced_out(stage: Stage) -> UUID:
     trail.add(31_420, "RETRIED", "worker-b2", 42, delay_ms=60_000, due_at=due)
     trail.add(97_900, "LEASED", "worker-b2", 43).add(97_910, "ATTEMPTED", "worker-b2", 43)
     trail.add(98_040, "DELIVERED", "worker-b2", 43, status=200)
-    begins = stage.value("SELECT fencepost_now() - interval '1 hour'")
-    found = write(stage.conn, stage.subscription("scripted").id, trail, begins=begins)
-    refuse(stage.conn, found, "worker-a1", 41, begins + (at(33_200) - at(0)))
+    begins = records.value("SELECT fencepost_now() - interval '1 hour'")
+    found = write(records.conn, records.subscription("scripted").id, trail, begins=begins)
+    refuse(records.conn, found, "worker-a1", 41, begins + (at(33_200) - at(0)))
     return found
 
 
-def played(stage: Stage) -> UUID:
+def played(records: Records) -> UUID:
     """The like, by the worker's own statements: all within a moment."""
-    (found,) = stage.deliveries(stage.subscription("played").id)
-    lease = stage.claim(found)
-    stage.attempt(lease)
-    stage.expire(found)
-    assert not stage.settle(lease, 200)
-    stage.send(found, 503, "worker-b")
-    stage.send(found, 200, "worker-b")
+    (found,) = records.deliveries(records.subscription("played").id)
+    lease = records.claim(found)
+    records.attempt(lease)
+    records.expire(found)
+    assert not records.settle(lease, 200)
+    records.send(found, 503, "worker-b")
+    records.send(found, 200, "worker-b")
     return found
 
 
@@ -64,13 +64,13 @@ def bars(page: Page) -> list[dict[str, Any]]:
 @pytest.mark.parametrize("width", [1280, 320])
 @pytest.mark.parametrize("story", [fenced_out, played])
 def test_every_bar_is_where_the_api_says(
-    site: Site, new_page: Callable[..., Page], story: Callable[[Stage], UUID], width: int
+    site: Site, new_page: Callable[..., Page], story: Callable[[Records], UUID], width: int
 ) -> None:
-    delivery = story(site.stage)
+    delivery = story(site.records)
     page = new_page(viewport={"width": width, "height": 800})
     asked = page.request.get(
         f"/api/v1/deliveries/{delivery}/timeline",
-        headers={"Authorization": f"Bearer {site.stage.token()}"},
+        headers={"Authorization": f"Bearer {site.records.token()}"},
     )
     told = asked.json()["segments"]
     page.goto(f"/deliveries/{delivery}")
@@ -92,7 +92,7 @@ def test_every_bar_is_where_the_api_says(
 
 
 def test_sleeping_and_waiting_are_told_apart(site: Site, page: Page) -> None:
-    page.goto(f"/deliveries/{fenced_out(site.stage)}")
+    page.goto(f"/deliveries/{fenced_out(site.records)}")
     rows = page.locator("#timeline tr[data-seg]")
     slept, waited = rows.and_(page.locator(".sleeping")), rows.and_(page.locator(".waiting"))
     assert slept.evaluate_all(BARS)[0]["took"] == 60_000
@@ -102,7 +102,7 @@ def test_sleeping_and_waiting_are_told_apart(site: Site, page: Page) -> None:
 
 
 def test_the_lane_beside_an_attempt_names_who_was_fenced_out(site: Site, page: Page) -> None:
-    page.goto(f"/deliveries/{fenced_out(site.stage)}")
+    page.goto(f"/deliveries/{fenced_out(site.records)}")
     lane = page.locator("#timeline tbody.beside")
     expect(lane).to_contain_text("worker-a1")
     expect(lane).to_contain_text("token 41")
@@ -113,10 +113,10 @@ def test_the_lane_beside_an_attempt_names_who_was_fenced_out(site: Site, page: P
 
 
 def test_what_is_cut_short_is_marked_and_the_rest_keeps_one_scale(site: Site, page: Page) -> None:
-    delivery = played(site.stage)
+    delivery = played(site.records)
     page.goto(f"/deliveries/{delivery}")
     expect(page.locator("#timeline")).not_to_contain_text("Not to scale")
-    delivery = slow_to_be_claimed(site.stage)
+    delivery = slow_to_be_claimed(site.records)
     page.goto(f"/deliveries/{delivery}")
     page.keyboard.press("i")
     page.wait_for_url("**scale=compressed")
@@ -132,7 +132,7 @@ def test_what_is_cut_short_is_marked_and_the_rest_keeps_one_scale(site: Site, pa
     expect(page.locator("#timeline tr.sleeping td.took")).to_have_text("1 h 00 m")
 
 
-def slow_to_be_claimed(stage: Stage) -> UUID:
+def slow_to_be_claimed(records: Records) -> UUID:
     """Two attempts of a few seconds, an hour apart."""
     trail = taken_in().add(1_000, "LEASED", "a", 1).add(1_500, "ATTEMPTED", "a", 1)
     trail.add(9_500, "FAILED", "a", 1, status=503, **{"class": "http_5xx"})
@@ -140,5 +140,5 @@ def slow_to_be_claimed(stage: Stage) -> UUID:
     trail.add(9_500, "RETRIED", "a", 1, delay_ms=3_600_000, due_at=due)
     trail.add(3_610_500, "LEASED", "a", 2).add(3_611_000, "ATTEMPTED", "a", 2)
     trail.add(3_617_000, "DELIVERED", "a", 2, status=200)
-    begins = stage.value("SELECT fencepost_now() - interval '2 hours'")
-    return write(stage.conn, stage.subscription("an hour apart").id, trail, begins=begins)
+    begins = records.value("SELECT fencepost_now() - interval '2 hours'")
+    return write(records.conn, records.subscription("an hour apart").id, trail, begins=begins)

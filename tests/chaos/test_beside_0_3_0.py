@@ -20,7 +20,7 @@ from support.commands import Commands
 from support.dashboard import form_token, free_port, portal_link, start, stop
 from support.programs import Program, migrate_as, of_release, wait_for_workers
 from support.receiver import Answer, Receiver
-from support.stage import Stage
+from support.records import Records
 from support.waiting import eventually
 
 PAGES = ("overview", "deliveries", "dlq", "subscriptions", "tenants", "workers", "replays")
@@ -128,8 +128,8 @@ def store_what_is_new(site, new, admin, receiver):
     return customer
 
 
-def read_everything(site, old, stage, admin):
-    old.cookies["fencepost_session"] = stage.user("root", "admin")
+def read_everything(site, old, records, admin):
+    old.cookies["fencepost_session"] = records.user("root", "admin")
     for page in (*PAGES, *MORE_PAGES):
         old.ask(f"/{page}", token=admin if page == "metrics" else None)
     for name in LISTS:
@@ -140,9 +140,9 @@ def read_everything(site, old, stage, admin):
             old.ask(f"/api/v1/{things}/{id_}", token=admin)
 
 
-def check_rights(site, old_url, new_url, stage, customer):
+def check_rights(site, old_url, new_url, records, customer):
     """Neither a customer's token nor a login at today's portal opens more with 0.3.0."""
-    visitor, link = Browser(new_url), portal_link(stage, "acme", read_only=True)
+    visitor, link = Browser(new_url), portal_link(records, "acme", read_only=True)
     visitor.ask("/api/v1/deliveries", token=customer)
     form = {"csrf_token": form_token(visitor.ask(link).text)}
     home = visitor.ask(link, "POST", data=form, status=303).headers["Location"]
@@ -203,11 +203,11 @@ def test_0_3_0_goes_on_beside_all_that_is_new(
             migrate(url)
             publish_as_before()
 
-        stage = running.enter_context(closing(Stage(superuser_url, endpoint_keyring)))
+        records = running.enter_context(closing(Records(superuser_url, endpoint_keyring)))
         new = Browser(site.dashboard("dashboard", site.today()))
         customer = store_what_is_new(site, new, admin, receiver)
-        read_everything(site, old, stage, admin)
-        check_rights(site, old.url, new.url, stage, customer)
+        read_everything(site, old, records, admin)
+        check_rights(site, old.url, new.url, records, customer)
 
         site.db.execute("UPDATE webhook_alerts_evaluated SET at = NULL")
         with site.worker("old again", site.before) as worker:

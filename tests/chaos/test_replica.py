@@ -15,7 +15,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import Embedded
 from support.commands import Commands, Environ
 from support.postgres import Standby
-from support.stage import Stage
+from support.records import Records
 from support.waiting import eventually
 
 END_SESSIONS = """
@@ -28,19 +28,19 @@ SELECT sum(seq_scan + idx_scan)::int FROM pg_stat_user_tables WHERE relname = 'w
 
 
 @pytest.fixture
-def stage(durable: Embedded, endpoint_keyring: Keyring) -> Iterator[Stage]:
-    stage = Stage(durable.superuser_url(), endpoint_keyring)
-    yield stage
-    stage.close()
+def records(durable: Embedded, endpoint_keyring: Keyring) -> Iterator[Records]:
+    records = Records(durable.superuser_url(), endpoint_keyring)
+    yield records
+    records.close()
 
 
 @pytest.fixture
 def visit(
-    durable: Embedded, standby: Standby, stage: Stage, settings: Any
+    durable: Embedded, standby: Standby, records: Records, settings: Any
 ) -> Iterator[Callable[[], FlaskClient]]:
     """Start a dashboard, which knows nothing of the standby yet, and log in."""
     made: list[Flask] = []
-    cookie = stage.user()
+    cookie = records.user()
 
     def start() -> FlaskClient:
         made.append(create_app(settings(durable.url(), replica_url=standby.url())))
@@ -57,18 +57,18 @@ def visit(
 
 def test_exports_and_figures_come_from_it_while_it_has_everything(
     visit: Callable[[], FlaskClient],
-    stage: Stage,
+    records: Records,
     standby: Standby,
     durable: Embedded,
     environ: Environ,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    subscription = stage.subscription().id
-    bearer = {"Authorization": f"Bearer {stage.token()}"}
+    subscription = records.subscription().id
+    bearer = {"Authorization": f"Bearer {records.token()}"}
 
     def see_one_more(client: FlaskClient) -> tuple[int, int]:
         """Let a delivery die, and count at once what the figures and an export have."""
-        stage.dead(subscription, 1)
+        records.dead(subscription, 1)
         told: Any = client.get("/api/v1/stats", headers=bearer).json
         return told["states"]["DLQ"], len(client.get("/dlq/export.csv").text.splitlines()) - 1
 

@@ -370,8 +370,8 @@ def test_the_manuals_first_files_apply(apply, monkeypatch):
         assert "to add" in apply(text, "--dry-run").stdout
 
 
-def test_an_export_with_namesakes_applies_and_each_entry_keeps_to_its_own(fencepost, stage):
-    first, second = (stage.subscription("hook", url=f"https://a.example/{n}") for n in (1, 2))
+def test_an_export_with_namesakes_applies_and_each_entry_keeps_to_its_own(fencepost, records):
+    first, second = (records.subscription("hook", url=f"https://a.example/{n}") for n in (1, 2))
     exported = yaml.safe_load(fencepost.run("export").stdout)
     assert "2 unchanged" in fencepost.run("apply", "-f", "-", stdin=json.dumps(exported)).stdout
 
@@ -379,7 +379,7 @@ def test_an_export_with_namesakes_applies_and_each_entry_keeps_to_its_own(fencep
     file = json.dumps({"subscriptions": [kept | {"max_in_flight": 3}]})
     fencepost.run("apply", "-f", "-", "--prune", stdin=file)
     rows = "SELECT id, max_in_flight, removed_at IS NOT NULL FROM webhook_subscriptions"
-    assert set(stage.conn.execute(rows)) == {(first.id, None, True), (second.id, 3, False)}
+    assert set(records.conn.execute(rows)) == {(first.id, None, True), (second.id, 3, False)}
 
 
 def test_namesakes_from_another_installation_are_added_once(fencepost):

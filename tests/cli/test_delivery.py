@@ -9,15 +9,15 @@ import pytest
 
 from support.commands import Commands
 from support.moves import roll
-from support.stage import Stage
+from support.records import Records
 
 NOBODY = uuid.UUID(int=7)
 
 
-def test_show_tells_the_story_line_by_line(fencepost: Commands, stage: Stage) -> None:
-    (found,) = stage.deliveries(stage.subscription("shop").id)
-    stage.send(found, 503)
-    stage.send(found, 200, "worker-b")
+def test_show_tells_the_story_line_by_line(fencepost: Commands, records: Records) -> None:
+    (found,) = records.deliveries(records.subscription("shop").id)
+    records.send(found, 503)
+    records.send(found, 200, "worker-b")
 
     printed = fencepost.run("delivery", "show", found).stdout
     lines = [line for line in printed.splitlines() if line.startswith("[")]
@@ -37,13 +37,13 @@ def test_show_tells_the_story_line_by_line(fencepost: Commands, stage: Stage) ->
     assert "- Attempt 1 ended with HTTP 503." in printed
 
 
-def test_show_tells_of_a_worker_that_was_fenced_out(fencepost: Commands, stage: Stage) -> None:
-    (found,) = stage.deliveries(stage.subscription().id)
-    lease = stage.claim(found)
-    stage.attempt(lease)
-    stage.expire(found)
-    stage.send(found, 200, "worker-b")
-    assert not stage.settle(lease, 200)
+def test_show_tells_of_a_worker_that_was_fenced_out(fencepost: Commands, records: Records) -> None:
+    (found,) = records.deliveries(records.subscription().id)
+    lease = records.claim(found)
+    records.attempt(lease)
+    records.expire(found)
+    records.send(found, 200, "worker-b")
+    assert not records.settle(lease, 200)
 
     as_json = fencepost.json("delivery", "show", found)
     assert as_json["state"] == "DELIVERED"
@@ -56,19 +56,19 @@ def test_show_tells_of_a_worker_that_was_fenced_out(fencepost: Commands, stage: 
 
 
 def test_show_takes_the_id_of_an_event_that_has_one_delivery(
-    fencepost: Commands, stage: Stage
+    fencepost: Commands, records: Records
 ) -> None:
-    (found,) = stage.deliveries(stage.subscription("shop").id)
+    (found,) = records.deliveries(records.subscription("shop").id)
     event = fencepost.json("delivery", "show", found)["event_id"]
     assert fencepost.json("delivery", "show", event)["id"] == str(found)
 
-    stage.deliveries(stage.subscription("other").id, event_id=event)
+    records.deliveries(records.subscription("other").id, event_id=event)
     refused = fencepost.run("delivery", "show", event, status=1)
     assert f"fencepost event show {event}" in refused.stderr
 
 
-def test_a_list_goes_on_page_by_page(fencepost: Commands, stage: Stage) -> None:
-    ids = stage.deliveries(stage.subscription().id, 5)
+def test_a_list_goes_on_page_by_page(fencepost: Commands, records: Records) -> None:
+    ids = records.deliveries(records.subscription().id, 5)
     newest_first = sorted(map(str, ids), reverse=True)
     first = fencepost.json("delivery", "list", "--limit", 2)
     assert first["prev"] is None
@@ -82,10 +82,10 @@ def test_a_list_goes_on_page_by_page(fencepost: Commands, stage: Stage) -> None:
     assert "--after" in plain.stderr
 
 
-def test_filters_choose(fencepost: Commands, stage: Stage) -> None:
-    shop, other = stage.subscription("shop"), stage.subscription("other")
-    (failed, waiting), _ = stage.deliveries(shop.id, 2), stage.deliveries(other.id)
-    stage.send(failed, 503)
+def test_filters_choose(fencepost: Commands, records: Records) -> None:
+    shop, other = records.subscription("shop"), records.subscription("other")
+    (failed, waiting), _ = records.deliveries(shop.id, 2), records.deliveries(other.id)
+    records.send(failed, 503)
 
     def listed(*options: str) -> list[str]:
         return [row["id"] for row in fencepost.json("delivery", "list", *options)["data"]]
@@ -121,10 +121,10 @@ def test_what_is_wrong_or_not_there(
     assert says in fencepost.run("delivery", *args, status=status).stderr
 
 
-def test_replay_and_discard(fencepost: Commands, stage: Stage) -> None:
-    (found,) = stage.deliveries(stage.subscription().id)
+def test_replay_and_discard(fencepost: Commands, records: Records) -> None:
+    (found,) = records.deliveries(records.subscription().id)
     assert "nothing to replay yet" in fencepost.run("delivery", "replay", found, status=1).stderr
-    stage.send(found, 404)
+    records.send(found, 404)
     again = fencepost.json("delivery", "replay", found, "--reason", "mended")
     assert again["state"] == "RETRIED"
     assert "mended" in fencepost.run("delivery", "show", found).stdout
@@ -134,14 +134,14 @@ def test_replay_and_discard(fencepost: Commands, stage: Stage) -> None:
     assert shown["state"] == "DLQ"
     assert shown["discarded_at"] is not None
     assert "discarded already" in fencepost.run("delivery", "discard", found, status=1).stderr
-    actors = stage.value("SELECT array_agg(DISTINCT actor) FROM webhook_operator_actions"
+    actors = records.value("SELECT array_agg(DISTINCT actor) FROM webhook_operator_actions"
                          " WHERE action LIKE 'delivery.%%'")  # fmt: skip
     assert [actor.split()[0] for actor in actors] == ["cli"]
 
 
-def test_an_event_shows_what_became_of_it(fencepost: Commands, stage: Stage) -> None:
-    (found,) = stage.deliveries(stage.subscription("shop").id)
-    event_id = stage.value("SELECT event_id FROM webhook_deliveries")
+def test_an_event_shows_what_became_of_it(fencepost: Commands, records: Records) -> None:
+    (found,) = records.deliveries(records.subscription("shop").id)
+    event_id = records.value("SELECT event_id FROM webhook_deliveries")
     as_json = fencepost.json("event", "show", event_id)
     assert [one["id"] for one in as_json["deliveries"]] == [str(found)]
     plain = fencepost.run("event", "show", event_id).stdout
@@ -150,12 +150,12 @@ def test_an_event_shows_what_became_of_it(fencepost: Commands, stage: Stage) -> 
     assert "no event" in fencepost.run("event", "show", NOBODY, status=1).stderr
 
 
-def test_stats_count_a_window(fencepost: Commands, stage: Stage) -> None:
-    shop = stage.subscription("shop")
-    good, bad = stage.deliveries(shop.id, 2)
-    stage.send(good, 200)
-    stage.send(bad, 404)
-    roll(stage.conn)
+def test_stats_count_a_window(fencepost: Commands, records: Records) -> None:
+    shop = records.subscription("shop")
+    good, bad = records.deliveries(shop.id, 2)
+    records.send(good, 200)
+    records.send(bad, 404)
+    roll(records.conn)
     stats = fencepost.json("stats", "--subscription", "shop", "--from", "-1h")
     assert (stats["received"], stats["delivered"], stats["dead_lettered"]) == (2, 1, 1)
     assert (stats["states"]["DELIVERED"], stats["states"]["DLQ"]) == (1, 1)
@@ -165,8 +165,8 @@ def test_stats_count_a_window(fencepost: Commands, stage: Stage) -> None:
     assert "--tenant" in fencepost.run("stats", "--tenant", "", status=2).stderr
 
 
-def test_an_event_is_erased_once_it_was_said_twice(fencepost: Commands, stage: Stage) -> None:
-    (delivery,) = stage.deliveries(stage.subscription().id)
+def test_an_event_is_erased_once_it_was_said_twice(fencepost: Commands, records: Records) -> None:
+    (delivery,) = records.deliveries(records.subscription().id)
     event = fencepost.json("delivery", "show", delivery)["event_id"]
     fencepost.run("event", "erase", event, status=2, one_line=False)  # nobody to ask
     erased = fencepost.json("event", "erase", event, "--yes", "--reason", "asked to")

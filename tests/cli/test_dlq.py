@@ -15,14 +15,14 @@ import pytest
 from fencepost.store.bulk import requeue_batch, take_due
 from fencepost.store.connections import connect
 from support.commands import Commands
-from support.stage import Stage
+from support.records import Records
 from support.waiting import eventually
 
 
 @pytest.fixture
-def worker(stage: Stage, db_url: str) -> Iterator[None]:
+def worker(records: Records, db_url: str) -> Iterator[None]:
     """A worker that does nothing but bulk replays."""
-    stage.beat()
+    records.beat()
     done = threading.Event()
 
     def work() -> None:
@@ -40,42 +40,42 @@ def worker(stage: Stage, db_url: str) -> Iterator[None]:
     thread.join()
 
 
-def counts(stage: Stage) -> dict[str, int]:
-    rows = stage.conn.execute(
+def counts(records: Records) -> dict[str, int]:
+    rows = records.conn.execute(
         "SELECT current_state || CASE WHEN discarded_at IS NULL THEN '' ELSE ' discarded' END,"
         " count(*) FROM webhook_deliveries GROUP BY 1"
     )
     return dict(rows.fetchall())
 
 
-def test_a_dry_run_counts_and_changes_nothing(fencepost: Commands, stage: Stage) -> None:
-    stage.dead(stage.subscription("shop").id, 3)
+def test_a_dry_run_counts_and_changes_nothing(fencepost: Commands, records: Records) -> None:
+    records.dead(records.subscription("shop").id, 3)
     for action in ("replay", "discard"):
         found = fencepost.json("dlq", action, "--dry-run")
         assert (found["matched"], found["eligible"]) == (3, 3)
-    assert counts(stage) == {"DLQ": 3}
-    assert stage.value("SELECT count(*) FROM webhook_replays") == 0
+    assert counts(records) == {"DLQ": 3}
+    assert records.value("SELECT count(*) FROM webhook_replays") == 0
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("worker")
 def test_a_replay_sends_again_what_matches_and_nothing_else(
-    fencepost: Commands, stage: Stage
+    fencepost: Commands, records: Records
 ) -> None:
-    shop, other = stage.subscription("shop"), stage.subscription("other")
-    stage.dead(shop.id, 5)
-    stage.dead(other.id, 2)
+    shop, other = records.subscription("shop"), records.subscription("other")
+    records.dead(shop.id, 5)
+    records.dead(other.id, 2)
     done = fencepost.run("dlq", "replay", "--subscription", "shop", "--yes", "--reason", "mended")
     assert "DONE, 5 sent again, 0 skipped, 0 to go" in done.stdout
     assert "5 dead letters match" in done.stderr
     assert "Sending again: 5 of 5" in done.stderr
-    assert counts(stage) == {"RETRIED": 5, "DLQ": 2}
-    assert stage.value("SELECT reason FROM webhook_replays") == "mended"
+    assert counts(records) == {"RETRIED": 5, "DLQ": 2}
+    assert records.value("SELECT reason FROM webhook_replays") == "mended"
 
 
-def test_a_dry_run_says_why_some_cannot_be_sent(fencepost: Commands, stage: Stage) -> None:
-    stage.dead(stage.subscription("shop").id, 2)
-    stage.conn.execute("UPDATE webhook_subscriptions SET removed_at = fencepost_now()")
+def test_a_dry_run_says_why_some_cannot_be_sent(fencepost: Commands, records: Records) -> None:
+    records.dead(records.subscription("shop").id, 2)
+    records.conn.execute("UPDATE webhook_subscriptions SET removed_at = fencepost_now()")
     done = fencepost.run("dlq", "replay", "--dry-run", "--newest-first")
     assert "2 of them cannot be sent again: 2 subscription removed." in done.stderr
     draft = fencepost.json("dlq", "replay", "--dry-run")
@@ -84,10 +84,10 @@ def test_a_dry_run_says_why_some_cannot_be_sent(fencepost: Commands, stage: Stag
 
 @pytest.mark.slow
 def test_one_that_pauses_itself_ends_the_watching_and_says_why(
-    fencepost: Commands, stage: Stage
+    fencepost: Commands, records: Records
 ) -> None:
-    stage.dead(stage.subscription("shop").id, 1)
-    stage.beat()
+    records.dead(records.subscription("shop").id, 1)
+    records.beat()
     why = "41 of its last 50 attempts failed"
 
     def pause() -> None:
@@ -95,7 +95,7 @@ def test_one_that_pauses_itself_ends_the_watching_and_says_why(
             "UPDATE webhook_replays SET state = 'PAUSED', paused_reason = %s"
             " WHERE state = 'RUNNING' RETURNING 1"
         )
-        eventually(lambda: stage.value(query, why))
+        eventually(lambda: records.value(query, why))
 
     pausing = threading.Thread(target=pause)
     pausing.start()
@@ -104,23 +104,25 @@ def test_one_that_pauses_itself_ends_the_watching_and_says_why(
     assert f"paused itself: {why}" in refused.stderr
 
 
-def test_without_a_worker_the_replay_waits_and_says_so(fencepost: Commands, stage: Stage) -> None:
-    stage.dead(stage.subscription().id, 2)
+def test_without_a_worker_the_replay_waits_and_says_so(
+    fencepost: Commands, records: Records
+) -> None:
+    records.dead(records.subscription().id, 2)
     done = fencepost.run("dlq", "replay", "--yes")
     assert "No worker is alive" in done.stderr
     assert "RUNNING" in done.stdout
-    assert counts(stage) == {"DLQ": 2}
+    assert counts(records) == {"DLQ": 2}
 
 
 @pytest.mark.slow
 def test_discarding_keeps_the_letters_and_takes_them_out_of_the_list(
-    fencepost: Commands, stage: Stage
+    fencepost: Commands, records: Records
 ) -> None:
-    stage.dead(stage.subscription("shop").id, 1200)
-    stage.dead(stage.subscription("other").id, 1)
+    records.dead(records.subscription("shop").id, 1200)
+    records.dead(records.subscription("other").id, 1)
     done = fencepost.run("dlq", "discard", "--subscription", "shop", "--yes", "--reason", "old")
     assert done.stdout == "1200 discarded\n"
-    assert counts(stage) == {"DLQ": 1, "DLQ discarded": 1200}
+    assert counts(records) == {"DLQ": 1, "DLQ discarded": 1200}
     assert len(fencepost.json("dlq", "list")["data"]) == 1
     assert fencepost.json("dlq", "replay", "--dry-run")["matched"] == 1
 
@@ -134,21 +136,21 @@ def test_nothing_matches_is_done_at_once(fencepost: Commands) -> None:
 
 @pytest.mark.parametrize("action", ["replay", "discard"])
 def test_without_a_terminal_it_must_be_told_yes(
-    fencepost: Commands, stage: Stage, action: str
+    fencepost: Commands, records: Records, action: str
 ) -> None:
-    stage.dead(stage.subscription().id, 1)
+    records.dead(records.subscription().id, 1)
     refused = fencepost.run("dlq", action, status=2, one_line=False)
     assert "--yes" in refused.stderr
-    assert counts(stage) == {"DLQ": 1}
-    assert stage.value("SELECT count(*) FROM webhook_replays WHERE state <> 'CANCELLED'") == 0
+    assert counts(records) == {"DLQ": 1}
+    assert records.value("SELECT count(*) FROM webhook_replays WHERE state <> 'CANCELLED'") == 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("typed", "status"), [("3", 0), ("2", 1), ("yes", 1)])
 def test_on_a_terminal_the_exact_count_must_be_typed(
-    environ: Any, db_url: str, stage: Stage, typed: str, status: int
+    environ: Any, db_url: str, records: Records, typed: str, status: int
 ) -> None:
-    stage.dead(stage.subscription().id, 3)
+    records.dead(records.subscription().id, 3)
     ours, theirs = pty.openpty()
     process = subprocess.Popen(
         [sys.executable, "-m", "fencepost", "dlq", "discard"],
@@ -164,12 +166,12 @@ def test_on_a_terminal_the_exact_count_must_be_typed(
     os.close(ours)
     assert process.returncode == status
     assert b"Type 3 to discard 3" in stderr
-    assert counts(stage) == ({"DLQ discarded": 3} if status == 0 else {"DLQ": 3})
+    assert counts(records) == ({"DLQ discarded": 3} if status == 0 else {"DLQ": 3})
     assert (b"nothing was changed" in stderr) is (status == 1)
 
 
-def test_a_list_has_reason_and_moment_of_entry(fencepost: Commands, stage: Stage) -> None:
-    (found,) = stage.dead(stage.subscription().id, 1)
+def test_a_list_has_reason_and_moment_of_entry(fencepost: Commands, records: Records) -> None:
+    (found,) = records.dead(records.subscription().id, 1)
     plain = fencepost.run("dlq", "list").stdout
     assert plain.splitlines()[0].split()[-2:] == ["REASON", "ENTERED"]
     assert str(found) in plain
@@ -178,14 +180,16 @@ def test_a_list_has_reason_and_moment_of_entry(fencepost: Commands, stage: Stage
 
 
 @pytest.mark.slow
-def test_what_comes_in_after_the_count_is_left_alone(fencepost: Commands, stage: Stage) -> None:
-    shop = stage.subscription("shop")
-    stage.dead(shop.id, 2)
-    stage.beat()
+def test_what_comes_in_after_the_count_is_left_alone(fencepost: Commands, records: Records) -> None:
+    shop = records.subscription("shop")
+    records.dead(shop.id, 2)
+    records.beat()
     running = threading.Thread(target=fencepost.run_quietly, args=("dlq", "replay", "--yes"))
     running.start()
-    eventually(lambda: stage.value("SELECT count(*) FROM webhook_replays WHERE state = 'RUNNING'"))
-    stage.dead(shop.id, 1)
+    eventually(
+        lambda: records.value("SELECT count(*) FROM webhook_replays WHERE state = 'RUNNING'")
+    )
+    records.dead(shop.id, 1)
     with connect(fencepost.db_url or "", role="worker") as conn:
         while True:
             with conn.transaction():
@@ -194,4 +198,4 @@ def test_what_comes_in_after_the_count_is_left_alone(fencepost: Commands, stage:
                     break
                 requeue_batch(conn, replay, 10)
     running.join()
-    assert counts(stage) == {"RETRIED": 2, "DLQ": 1}
+    assert counts(records) == {"RETRIED": 2, "DLQ": 1}

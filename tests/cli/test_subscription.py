@@ -166,9 +166,9 @@ def test_concurrent_scripts_add_a_subscription_once(fencepost, db_url, settings,
         assert second.result()["id"] == str(first.id)
 
 
-def test_the_catalogue_points_out_typos_and_supplies_tests(fencepost: Commands, stage) -> None:
-    describe(stage.conn, "invoice.paid")
+def test_the_catalogue_points_out_typos_and_supplies_tests(fencepost: Commands, records) -> None:
+    describe(records.conn, "invoice.paid")
     added = fencepost.run("subscription", "add", "shop", URL, "--event-type", "invoice.paidd")
     assert "Did you mean invoice.paid?" in added.stderr
     fencepost.json("subscription", "test", "shop", "--event-type", "invoice.paid")
-    assert stage.value("SELECT event_type FROM webhook_events") == "fencepost.test.invoice.paid"
+    assert records.value("SELECT event_type FROM webhook_events") == "fencepost.test.invoice.paid"

@@ -13,7 +13,7 @@ from flask.testing import FlaskClient
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.live import DatabaseSource
-from support.stage import Stage
+from support.records import Records
 
 
 @pytest.fixture
@@ -45,12 +45,12 @@ def source(app: Flask) -> DatabaseSource:
 
 
 @pytest.fixture
-def as_role(app: Flask, stage: Stage) -> Callable[[str], FlaskClient]:
+def as_role(app: Flask, records: Records) -> Callable[[str], FlaskClient]:
     """A client with the session of a user of that role."""
 
     def make(role: str) -> FlaskClient:
         client = app.test_client()
-        client.set_cookie("fencepost_session", stage.user(f"{role} person", role))
+        client.set_cookie("fencepost_session", records.user(f"{role} person", role))
         return client
 
     return make

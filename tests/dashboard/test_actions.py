@@ -11,40 +11,40 @@ import pytest
 from flask.testing import FlaskClient
 
 from support.factories import trail
-from support.stage import Stage
+from support.records import Records
 
 Post = Callable[..., Any]
 MODAL = {"HX-Request": "true", "HX-Target": "div#modal-body"}
 
 
-def state(stage: Stage, id_: UUID) -> str:
-    return str(stage.value("SELECT current_state FROM webhook_deliveries WHERE id = %s", id_))
+def state(records: Records, id_: UUID) -> str:
+    return str(records.value("SELECT current_state FROM webhook_deliveries WHERE id = %s", id_))
 
 
-def test_a_dead_letter_is_replayed(operator: FlaskClient, post: Post, stage: Stage) -> None:
-    (dead,) = stage.dead(stage.subscription().id, 1)
+def test_a_dead_letter_is_replayed(operator: FlaskClient, post: Post, records: Records) -> None:
+    (dead,) = records.dead(records.subscription().id, 1)
     asked = operator.get(f"/deliveries/{dead}/confirm/replay").text
     assert "Replay this delivery?" in asked
     answer = post(operator, f"/deliveries/{dead}/replay", reason="mended")
     assert (answer.status_code, answer.location) == (303, f"/deliveries/{dead}")
-    assert trail(stage.conn, dead)[-2:] == ["REPLAYED", "RETRIED"]
+    assert trail(records.conn, dead)[-2:] == ["REPLAYED", "RETRIED"]
     page = operator.get(f"/deliveries/{dead}").text
     assert "user operator person: mended" in page
 
 
-def test_a_sleeping_one_is_sent_now(operator: FlaskClient, post: Post, stage: Stage) -> None:
-    (sleeping,) = stage.deliveries(stage.subscription().id)
-    stage.send(sleeping, 503)
+def test_a_sleeping_one_is_sent_now(operator: FlaskClient, post: Post, records: Records) -> None:
+    (sleeping,) = records.deliveries(records.subscription().id)
+    records.send(sleeping, 503)
     assert "Send this delivery now?" in operator.get(f"/deliveries/{sleeping}/confirm/replay").text
     post(operator, f"/deliveries/{sleeping}/replay")
     due = "SELECT next_attempt_at <= fencepost_now() FROM webhook_deliveries WHERE id = %s"
-    assert stage.value(due, sleeping) is True
+    assert records.value(due, sleeping) is True
 
 
 def test_one_is_discarded_and_leaves_the_dlq(
-    operator: FlaskClient, post: Post, stage: Stage
+    operator: FlaskClient, post: Post, records: Records
 ) -> None:
-    (dead,) = stage.dead(stage.subscription().id, 1)
+    (dead,) = records.dead(records.subscription().id, 1)
     assert str(dead) in operator.get("/dlq").text
     assert post(operator, f"/deliveries/{dead}/discard", reason="known").status_code == 303
     assert str(dead) not in operator.get("/dlq").text
@@ -53,14 +53,16 @@ def test_one_is_discarded_and_leaves_the_dlq(
     assert "confirm/replay" not in page
 
 
-def test_what_changed_meanwhile_is_said(operator: FlaskClient, post: Post, stage: Stage) -> None:
-    (dead,) = stage.dead(stage.subscription().id, 1)
+def test_what_changed_meanwhile_is_said(
+    operator: FlaskClient, post: Post, records: Records
+) -> None:
+    (dead,) = records.dead(records.subscription().id, 1)
     assert post(operator, f"/deliveries/{dead}/replay").status_code == 303
-    stage.attempt(stage.claim(dead))
+    records.attempt(records.claim(dead))
     answer = post(operator, f"/deliveries/{dead}/replay")
     assert answer.status_code == 409
     assert "is ATTEMPTED" in answer.text
-    assert state(stage, dead) == "ATTEMPTED"
+    assert state(records, dead) == "ATTEMPTED"
     assert "Not possible now" in operator.get(f"/deliveries/{dead}/confirm/replay").text
 
 
@@ -76,17 +78,17 @@ def test_what_changed_meanwhile_is_said(operator: FlaskClient, post: Post, stage
 )
 @pytest.mark.parametrize("dead", [True, False])
 def test_what_cannot_be_sent_is_not_offered_and_refused_with_the_reason(
-    operator: FlaskClient, post: Post, stage: Stage, made_so: Any, reason: str, *, dead: bool
+    operator: FlaskClient, post: Post, records: Records, made_so: Any, reason: str, *, dead: bool
 ) -> None:
-    sub = stage.subscription()
+    sub = records.subscription()
     if dead:
-        (found,) = stage.dead(sub.id, 1)
+        (found,) = records.dead(sub.id, 1)
     else:
-        (found,) = stage.deliveries(sub.id)
-        stage.send(found, 503)
-    before = state(stage, found)
+        (found,) = records.deliveries(sub.id)
+        records.send(found, 503)
+    before = state(records, found)
     assert "confirm/replay" in operator.get(f"/deliveries/{found}").text
-    stage.conn.execute(made_so)
+    records.conn.execute(made_so)
     page = operator.get(f"/deliveries/{found}").text
     assert "confirm/replay" not in page
     assert "confirm/discard" in page
@@ -97,24 +99,24 @@ def test_what_cannot_be_sent_is_not_offered_and_refused_with_the_reason(
     answer = post(operator, f"/deliveries/{found}/replay")
     assert answer.status_code == 409
     assert reason in answer.text
-    assert state(stage, found) == before
+    assert state(records, found) == before
 
 
 def test_a_reason_that_cannot_be_kept_is_named(
-    operator: FlaskClient, post: Post, stage: Stage
+    operator: FlaskClient, post: Post, records: Records
 ) -> None:
-    (dead,) = stage.dead(stage.subscription().id, 1)
+    (dead,) = records.dead(records.subscription().id, 1)
     answer = post(operator, f"/deliveries/{dead}/replay", reason="x" * 1000)
     assert answer.status_code == 422
     assert 'aria-invalid="true"' in answer.text
-    assert state(stage, dead) == "DLQ"
+    assert state(records, dead) == "DLQ"
 
 
 def test_the_same_question_fits_a_dialog(
-    operator: FlaskClient, draft: Callable[..., str], stage: Stage
+    operator: FlaskClient, draft: Callable[..., str], records: Records
 ) -> None:
-    sub = stage.subscription()
-    (dead,) = stage.dead(sub.id, 1)
+    sub = records.subscription()
+    (dead,) = records.dead(sub.id, 1)
     url = draft(operator)
     for path in (
         f"/deliveries/{dead}/confirm/replay", url, f"/subscriptions/{sub.id}/confirm/pause",
@@ -127,7 +129,7 @@ def test_the_same_question_fits_a_dialog(
 
 
 def test_a_subscription_is_added_and_its_secret_shown_once(
-    admin: FlaskClient, post: Post, stage: Stage
+    admin: FlaskClient, post: Post, records: Records
 ) -> None:
     answer = post(
         admin, "/subscriptions", name="acme", url="https://acme.test/token-0123456789abcdef/in",
@@ -138,7 +140,7 @@ def test_a_subscription_is_added_and_its_secret_shown_once(
     secret = re.search(r"whsec_[A-Za-z0-9+/=]+", answer.text)
     assert secret is not None
     assert answer.headers["Cache-Control"] == "no-store"
-    id_ = stage.value("SELECT id FROM webhook_subscriptions")
+    id_ = records.value("SELECT id FROM webhook_subscriptions")
     page = admin.get(f"/subscriptions/{id_}").text
     assert secret[0] not in page
     assert "invoice.*" in page
@@ -158,9 +160,9 @@ def test_a_subscription_that_cannot_be_is_explained(admin: FlaskClient, post: Po
 
 
 def test_a_subscription_is_edited_and_nothing_else_of_it_changes(
-    admin: FlaskClient, operator: FlaskClient, post: Post, stage: Stage
+    admin: FlaskClient, operator: FlaskClient, post: Post, records: Records
 ) -> None:
-    sub = stage.subscription(
+    sub = records.subscription(
         "acme", url="https://acme.test/token-0123456789abcdef/in", backoff_base_seconds=7,
         max_in_flight=3, headers={"X-Key": "secret"},
     )  # fmt: skip
@@ -172,14 +174,14 @@ def test_a_subscription_is_edited_and_nothing_else_of_it_changes(
     given = dict(re.findall(r'<input id="[^"]*" name="([^"]*)"[^>]*? value="([^"]*)"', page))
     assert given["max_in_flight"] == "3"
     given |= {"signature_scheme": "standard", "retry_preset": ""}
-    before = stage.conn.execute("SELECT * FROM webhook_subscriptions").fetchone()
+    before = records.conn.execute("SELECT * FROM webhook_subscriptions").fetchone()
     wanted = {**given, "name": "acme 2", "max_in_flight": "", "rate_limit_per_second": "2.5"}
     assert post(admin, save, **wanted, ordered="1").status_code == 303
     query = (
         "SELECT name, max_in_flight, rate_limit_per_second, ordered, backoff_base_seconds,"
         " endpoint_sealed, headers_sealed FROM webhook_subscriptions"
     )
-    row = stage.conn.execute(query).fetchone()
+    row = records.conn.execute(query).fetchone()
     assert row is not None
     assert before is not None
     assert row[:5] == ("acme 2", None, 2.5, True, 7)
@@ -191,43 +193,45 @@ def test_a_subscription_is_edited_and_nothing_else_of_it_changes(
 
 
 def test_a_subscription_is_paused_with_a_reason_and_resumed(
-    operator: FlaskClient, post: Post, stage: Stage
+    operator: FlaskClient, post: Post, records: Records
 ) -> None:
-    sub = stage.subscription()
-    stage.deliveries(sub.id, 2)
+    sub = records.subscription()
+    records.deliveries(sub.id, 2)
     assert "2 deliveries are waiting" in operator.get(f"/subscriptions/{sub.id}/confirm/pause").text
     post(operator, f"/subscriptions/{sub.id}/pause", reason="their maintenance")
     assert "their maintenance" in operator.get(f"/subscriptions/{sub.id}").text
     post(operator, f"/subscriptions/{sub.id}/resume")
-    assert stage.value("SELECT state FROM webhook_subscriptions") == "active"
+    assert records.value("SELECT state FROM webhook_subscriptions") == "active"
 
 
-def test_a_test_event_leads_to_its_page(operator: FlaskClient, post: Post, stage: Stage) -> None:
-    sub = stage.subscription()
+def test_a_test_event_leads_to_its_page(
+    operator: FlaskClient, post: Post, records: Records
+) -> None:
+    sub = records.subscription()
     answer = post(operator, f"/subscriptions/{sub.id}/test")
     assert answer.status_code == 303
     assert "fencepost.test" in operator.get(answer.location).text
 
 
-def test_secrets_are_rotated_and_revoked(admin: FlaskClient, post: Post, stage: Stage) -> None:
-    sub = stage.subscription()
+def test_secrets_are_rotated_and_revoked(admin: FlaskClient, post: Post, records: Records) -> None:
+    sub = records.subscription()
     rotated = post(admin, f"/subscriptions/{sub.id}/rotate-secret")
     assert "whsec_" in rotated.text
     valid = (
         "SELECT count(*) FROM webhook_signing_secrets"
         " WHERE expires_at IS NULL OR expires_at > fencepost_now()"
     )
-    assert stage.value(valid) == 2
+    assert records.value(valid) == 2
     assert "confirm/revoke-secret" in admin.get(f"/subscriptions/{sub.id}").text
     assert post(admin, f"/subscriptions/{sub.id}/revoke-secret").status_code == 303
-    assert stage.value(valid) == 1
+    assert records.value(valid) == 1
     assert "confirm/revoke-secret" not in admin.get(f"/subscriptions/{sub.id}").text
 
 
 def test_a_removed_subscription_keeps_its_page(
-    admin: FlaskClient, post: Post, stage: Stage
+    admin: FlaskClient, post: Post, records: Records
 ) -> None:
-    sub = stage.subscription()
+    sub = records.subscription()
     assert post(admin, f"/subscriptions/{sub.id}/remove").status_code == 303
     page = admin.get(f"/subscriptions/{sub.id}").text
     assert "removed" in page
@@ -236,8 +240,8 @@ def test_a_removed_subscription_keeps_its_page(
 
 
 def test_an_operator_cannot_ask_for_what_needs_an_admin(
-    operator: FlaskClient, stage: Stage
+    operator: FlaskClient, records: Records
 ) -> None:
-    sub = stage.subscription()
+    sub = records.subscription()
     assert operator.get(f"/subscriptions/{sub.id}/confirm/remove").status_code == 403
     assert operator.get(f"/subscriptions/{sub.id}/confirm/nonsense").status_code == 404

@@ -8,13 +8,13 @@ from typing import Any
 from flask import Flask
 from flask.testing import FlaskClient
 
-from support.stage import Stage
+from support.records import Records
 
 
 def test_what_people_did_is_listed_with_who_and_why(
-    operator: FlaskClient, stage: Stage, post: Callable[..., Any]
+    operator: FlaskClient, records: Records, post: Callable[..., Any]
 ) -> None:
-    (dead,) = stage.dead(stage.subscription().id, 1)
+    (dead,) = records.dead(records.subscription().id, 1)
     assert post(operator, f"/deliveries/{dead}/replay", reason="mended, INC-7").status_code == 303
     page = operator.get("/audit?action=delivery").text
     assert "user operator person" in page
@@ -24,10 +24,10 @@ def test_what_people_did_is_listed_with_who_and_why(
 
 
 def test_the_reason_and_the_scope_are_in_words(
-    operator: FlaskClient, stage: Stage, post: Callable[..., Any]
+    operator: FlaskClient, records: Records, post: Callable[..., Any]
 ) -> None:
-    sub = stage.subscription("bills")
-    stage.dead(sub.id, 1)
+    sub = records.subscription("bills")
+    records.dead(sub.id, 1)
     draft = post(operator, "/replays", all="1", state="dlq", err="http_4xx").location
     assert post(operator, f"{draft}/start", reason="mended, INC-8").status_code == 303
     started = operator.get("/audit?action=replay.start").text
@@ -41,9 +41,9 @@ def test_the_reason_and_the_scope_are_in_words(
 
 
 def test_what_was_denied_is_listed_too(
-    viewer: FlaskClient, stage: Stage, post: Callable[..., Any]
+    viewer: FlaskClient, records: Records, post: Callable[..., Any]
 ) -> None:
-    (dead,) = stage.dead(stage.subscription().id, 1)
+    (dead,) = records.dead(records.subscription().id, 1)
     assert post(viewer, f"/deliveries/{dead}/replay").status_code == 403
     page = viewer.get("/audit?outcome=denied").text
     assert "user viewer person" in page
@@ -51,9 +51,9 @@ def test_what_was_denied_is_listed_too(
     assert viewer.get("/audit?outcome=done&actor=user+viewer+person").text.count('id="row-') == 0
 
 
-def test_pages_follow_each_other_without_a_gap(admin: FlaskClient, stage: Stage) -> None:
+def test_pages_follow_each_other_without_a_gap(admin: FlaskClient, records: Records) -> None:
     for number in range(30):
-        stage.subscription(f"sub {number}")
+        records.subscription(f"sub {number}")
     admin.set_cookie("fencepost_rows", "25")
     seen, url = [], "/audit?action=subscription"
     while True:
@@ -66,9 +66,9 @@ def test_pages_follow_each_other_without_a_gap(admin: FlaskClient, stage: Stage)
     assert seen == sorted(seen, key=int, reverse=True)
 
 
-def test_a_cursor_of_another_filter_is_refused(admin: FlaskClient, stage: Stage) -> None:
+def test_a_cursor_of_another_filter_is_refused(admin: FlaskClient, records: Records) -> None:
     for number in range(26):
-        stage.subscription(f"sub {number}")
+        records.subscription(f"sub {number}")
     admin.set_cookie("fencepost_rows", "25")
     page = admin.get("/audit").text
     cursor = page.split('rel="next" href="')[1].split('"')[0].split("after=")[1].split("&")[0]
@@ -76,9 +76,9 @@ def test_a_cursor_of_another_filter_is_refused(admin: FlaskClient, stage: Stage)
     assert admin.get(f"/audit?action=delivery&after={cursor}").status_code == 422
 
 
-def test_the_api_has_it_as_well(app: Flask, stage: Stage) -> None:
-    client, headers = app.test_client(), {"Authorization": f"Bearer {stage.token('viewer')}"}
-    stage.subscription()
+def test_the_api_has_it_as_well(app: Flask, records: Records) -> None:
+    client, headers = app.test_client(), {"Authorization": f"Bearer {records.token('viewer')}"}
+    records.subscription()
     answer = client.get("/api/v1/audit?action=subscription&from=-1h&limit=1", headers=headers)
     assert answer.status_code == 200
     assert answer.json is not None

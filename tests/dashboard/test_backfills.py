@@ -19,16 +19,16 @@ from support.dashboard import Api, assert_nothing_internal, portal_client
 pytestmark = pytest.mark.slow
 
 
-def publish(stage, kind="a.b", tenant="acme", *, to=None, count=1, waits=False):
+def publish(records, kind="a.b", tenant="acme", *, to=None, count=1, waits=False):
     query = "SELECT webhook_publish(%s, '{}', tenant => %s, subscription => %s)"
-    ids = [stage.value(query, kind, tenant, to) for _ in range(count)]
+    ids = [records.value(query, kind, tenant, to) for _ in range(count)]
     if not waits:
-        factories.fan_out(stage.conn)
+        factories.fan_out(records.conn)
     return ids
 
 
-def start(stage, sub, since="-7d"):
-    conn = stage.conn
+def start(records, sub, since="-7d"):
+    conn = records.conn
     with conn.transaction(), moves.acting_as(conn, "dashboard"):
         draft = bulk.draft_backfill(conn, sub, bulk.read_past(conn, "since", since), actor="t")
         return bulk.start_replay(conn, draft.id, actor="t", reason="late")
@@ -39,9 +39,9 @@ def batch(conn, replay, limit=None):
         return bulk.requeue_batch(conn, bulk.lock(conn, Replay, replay.id), limit)
 
 
-def backfilled(stage):
+def backfilled(records):
     query = "SELECT event_id FROM webhook_deliveries WHERE lane = 1 ORDER BY next_attempt_at"
-    return [id_ for (id_,) in stage.conn.execute(query)]
+    return [id_ for (id_,) in records.conn.execute(query)]
 
 
 def page(answer, status=200):
@@ -50,51 +50,53 @@ def page(answer, status=200):
     return answer.text
 
 
-def test_a_customer_sends_a_new_endpoint_exactly_what_it_missed(app, stage):
-    archive = stage.subscription("archive", tenant="*").id
-    publish(stage)
-    factories.pass_time(stage.conn, 7200)
-    *missed, erased = publish(stage, count=4)
+def test_a_customer_sends_a_new_endpoint_exactly_what_it_missed(app, records):
+    archive = records.subscription("archive", tenant="*").id
+    publish(records)
+    factories.pass_time(records.conn, 7200)
+    *missed, erased = publish(records, count=4)
     for kind, tenant in (("c.d", "acme"), ("a.b", "globex"), ("a.b", None)):
-        publish(stage, kind, tenant)
-    publish(stage, to=archive)
-    with stage.conn.transaction():
-        events.erase_event(stage.conn, erased, actor="t")
-    sub = stage.subscription(tenant="acme", event_types=["a.*"]).id
-    publish(stage)
-    publish(stage, waits=True)
-    client, form = portal_client(app, stage), f"/portal/subscriptions/{sub}/backfill"
+        publish(records, kind, tenant)
+    publish(records, to=archive)
+    with records.conn.transaction():
+        events.erase_event(records.conn, erased, actor="t")
+    sub = records.subscription(tenant="acme", event_types=["a.*"]).id
+    publish(records)
+    publish(records, waits=True)
+    client, form = portal_client(app, records), f"/portal/subscriptions/{sub}/backfill"
     page(client.get(form))
     for wrong in ("soon", "2999-01-01T00:00", ""):
         assert "fault-from" in page(client.post(form, data={"exact": wrong}), 422)
     assert client.get(f"/portal/subscriptions/{archive}/backfill").status_code == 404
-    assert portal_client(app, stage, read_only=True).post(form).status_code == 403
+    assert portal_client(app, records, read_only=True).post(form).status_code == 403
 
     url = client.post(form, data={"since": "-1h"}).location
     page(client.get(url))
-    assert not backfilled(stage)
+    assert not backfilled(records)
     assert client.post(f"{url}/start", data={"confirm": 3}).location == url
     page(client.get(f"{url}/confirm/cancel"))
-    batch(stage.conn, bulk.take_due(stage.conn))
-    assert backfilled(stage) == missed
+    batch(records.conn, bulk.take_due(records.conn))
+    assert backfilled(records) == missed
     assert 'replay-requeued">3<' in page(client.get(url))
     assert url in page(client.get("/portal/replays"))
-    sent = stage.value("SELECT id FROM webhook_deliveries WHERE lane = 1 LIMIT 1")
+    sent = records.value("SELECT id FROM webhook_deliveries WHERE lane = 1 LIMIT 1")
     assert "had missed this event" in page(client.get(f"/portal/deliveries/{sent}"))
     again = client.post(form, data={"since": "-1h"}, follow_redirects=True)
     assert "replay-start" not in page(again)
-    assert not verify(stage.conn).rows
+    assert not verify(records.conn).rows
 
 
 @pytest.mark.parametrize("tenant", [None, "*"])
-def test_two_backfills_and_a_crash_double_nothing(stage, monkeypatch, tenant, superuser_url):
+def test_two_backfills_and_a_crash_double_nothing(records, monkeypatch, tenant, superuser_url):
     monkeypatch.setattr(bulk, "BACKFILL_STRETCH", 3)
-    plain, owned = publish(stage, tenant=None, count=7), publish(stage)
-    sub = stage.subscription(tenant=tenant).id
-    both = start(stage, sub), start(stage, sub)
-    assert stage.value("SELECT bool_and(state = 'PAUSED') FROM webhook_replays")  # for version 0.2
-    with stage.conn.transaction(force_rollback=True):
-        batch(stage.conn, both[0])
+    plain, owned = publish(records, tenant=None, count=7), publish(records)
+    sub = records.subscription(tenant=tenant).id
+    both = start(records, sub), start(records, sub)
+    assert records.value(
+        "SELECT bool_and(state = 'PAUSED') FROM webhook_replays"
+    )  # for version 0.2
+    with records.conn.transaction(force_rollback=True):
+        batch(records.conn, both[0])
 
     def finish(replay):
         with psycopg.connect(superuser_url, autocommit=True) as conn:
@@ -105,32 +107,34 @@ def test_two_backfills_and_a_crash_double_nothing(stage, monkeypatch, tenant, su
     expected = plain + owned if tenant else plain
     with ThreadPoolExecutor() as pool:
         assert sum(pool.map(finish, both)) == len(expected)
-    assert sorted(backfilled(stage)) == sorted(expected)
-    assert not verify(stage.conn).rows
+    assert sorted(backfilled(records)) == sorted(expected)
+    assert not verify(records.conn).rows
 
 
-def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(stage, viewer):
-    published = publish(stage, tenant=None, count=3)
-    sub = stage.subscription(ordered=True, event_types=["a.b"]).id
+def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(records, viewer):
+    published = publish(records, tenant=None, count=3)
+    sub = records.subscription(ordered=True, event_types=["a.b"]).id
     for kind in ("a.b", "c.d", "c.d", "a.b"):
-        published += publish(stage, kind, None)
-    stage.conn.execute("UPDATE webhook_subscriptions SET event_types = '{*}'")
-    backfill = batch(stage.conn, start(stage, sub))
+        published += publish(records, kind, None)
+    records.conn.execute("UPDATE webhook_subscriptions SET event_types = '{*}'")
+    backfill = batch(records.conn, start(records, sub))
     for event in published:
-        moves.deliver(stage.conn, [each.id for each in deliveries.list_of_event(stage.conn, event)])
-    bulk.fold_outcomes(stage.conn)
-    assert bulk.get(stage.conn, Replay, backfill.id).delivered == 5
-    (first,) = deliveries.list_of_event(stage.conn, published[0])
-    row = deliveries.read_trail(stage.conn, first.id)[0]
+        moves.deliver(
+            records.conn, [each.id for each in deliveries.list_of_event(records.conn, event)]
+        )
+    bulk.fold_outcomes(records.conn)
+    assert bulk.get(records.conn, Replay, backfill.id).delivered == 5
+    (first,) = deliveries.list_of_event(records.conn, published[0])
+    row = deliveries.read_trail(records.conn, first.id)[0]
     assert (row.detail["backfill"], row.created_at) == (str(backfill.id), first.created_at)
     assert f"Created by backfill {backfill.id}" in viewer.get(f"/deliveries/{first.id}").text
 
 
-def test_erasure_retention_and_removal_hold_during_a_backfill(stage, superuser_url):
-    conn = stage.conn
-    erased, kept = publish(stage, tenant=None, count=2)
-    publish(stage)
-    own, every = (start(stage, stage.subscription(tenant=each).id) for each in ("acme", "*"))
+def test_erasure_retention_and_removal_hold_during_a_backfill(records, superuser_url):
+    conn = records.conn
+    erased, kept = publish(records, tenant=None, count=2)
+    publish(records)
+    own, every = (start(records, records.subscription(tenant=each).id) for each in ("acme", "*"))
     with conn.transaction():
         tenants.remove_tenant(conn, "acme", actor="t")
     assert batch(conn, own).skipped == 1
@@ -142,42 +146,42 @@ def test_erasure_retention_and_removal_hold_during_a_backfill(stage, superuser_u
         with conn.transaction():
             assert batch(conn, every).skipped == 2
             assert not retention.expire_events(other, keep=timedelta(days=1)).events
-    assert backfilled(stage) == [kept]
+    assert backfilled(records) == [kept]
 
 
-def test_failed_since_goes_by_the_last_failure_and_includes_retries(app, stage):
-    old, dead, retried, fine = stage.deliveries(stage.subscription(tenant="acme").id, 4)
-    (foreign,) = stage.deliveries(stage.subscription(tenant="globex").id)
-    stage.send(old, 404)
-    factories.pass_time(stage.conn, 7200)
+def test_failed_since_goes_by_the_last_failure_and_includes_retries(app, records):
+    old, dead, retried, fine = records.deliveries(records.subscription(tenant="acme").id, 4)
+    (foreign,) = records.deliveries(records.subscription(tenant="globex").id)
+    records.send(old, 404)
+    factories.pass_time(records.conn, 7200)
     for id_, status in ((dead, 404), (retried, 503), (fine, 200), (foreign, 404)):
-        stage.send(id_, status)
-    client = portal_client(app, stage)
+        records.send(id_, status)
+    client = portal_client(app, records)
     page(client.get("/portal/replays"))
     page(client.get("/portal/replays/new"))
-    exact = (read_clock(stage.conn) - timedelta(hours=1)).isoformat()
+    exact = (read_clock(records.conn) - timedelta(hours=1)).isoformat()
     url = client.post("/portal/replays/new", data={"since": "-7d", "exact": exact}).location
     assert 'name="reason"' not in page(client.get(url))
     assert client.post(f"{url}/start", data={"confirm": 2}).location == url
-    batch(stage.conn, bulk.take_due(stage.conn))
-    replayed = stage.value("SELECT array_agg(id) FROM webhook_deliveries WHERE replay_id NOTNULL")
+    batch(records.conn, bulk.take_due(records.conn))
+    replayed = records.value("SELECT array_agg(id) FROM webhook_deliveries WHERE replay_id NOTNULL")
     assert set(replayed) == {dead, retried}
 
 
-def test_the_portal_takes_no_filter_that_would_replay_a_cancelled_delivery(app, stage):
-    (cancelled,) = stage.dead(stage.subscription(tenant="acme").id, 1)
-    stage.discard(cancelled)
-    client, form = portal_client(app, stage), {"all": 1, "discarded": 1, "since": "-1h"}
+def test_the_portal_takes_no_filter_that_would_replay_a_cancelled_delivery(app, records):
+    (cancelled,) = records.dead(records.subscription(tenant="acme").id, 1)
+    records.discard(cancelled)
+    client, form = portal_client(app, records), {"all": 1, "discarded": 1, "since": "-1h"}
     page(client.post("/portal/replays", data=form), 404)
     draft = client.post("/portal/replays/new?state=x", data=form, follow_redirects=True)
     assert "replay-start" not in page(draft)
 
 
 @pytest.mark.parametrize("things", ["replays", "discards"])
-def test_a_tenant_reads_no_operators_name_reason_or_database_error(app, stage, things):
-    stage.dead(stage.subscription(tenant="acme").id, 1)
+def test_a_tenant_reads_no_operators_name_reason_or_database_error(app, records, things):
+    records.dead(records.subscription(tenant="acme").id, 1)
     bound, unbound = (
-        Api(app.test_client(), {"admin": stage.token("admin", tenant=each)})
+        Api(app.test_client(), {"admin": records.token("admin", tenant=each)})
         for each in ("acme", None)
     )
     own, taken = (
@@ -187,31 +191,31 @@ def test_a_tenant_reads_no_operators_name_reason_or_database_error(app, stage, t
     for each in (started, bound.get(own)):
         assert (each["started_by"], each["reason"]) == (each["created_by"], "fixed")
     unbound.post(f"{taken}/start", json={"reason": "globex owes"})
-    stage.conn.execute(f"UPDATE webhook_{things} SET failure = 'globex broke it'")
+    records.conn.execute(f"UPDATE webhook_{things} SET failure = 'globex broke it'")
     assert bound.post(f"{taken}/cancel")["started_by"] == "an operator"
     assert "globex" not in str([bound.get(taken), bound.get(f"/{things}")])
     assert str(unbound.get(taken)).count("globex") == 2
 
 
-def test_the_command_counts_before_it_starts(stage, environ, db_url):
-    publish(stage, count=2)
-    stage.subscription("late", tenant="acme")
+def test_the_command_counts_before_it_starts(records, environ, db_url):
+    publish(records, count=2)
+    records.subscription("late", tenant="acme")
     fencepost, command = Commands(environ, db_url), ("subscription", "backfill", "late")
     assert fencepost.json(*command, "--from", "1970-01-01", "--dry-run")["eligible"] == 2
-    assert not stage.value("SELECT count(*) FROM webhook_replays")
+    assert not records.value("SELECT count(*) FROM webhook_replays")
     assert fencepost.json(*command, "--from", "-1d", "--yes")["state"] == "RUNNING"
 
 
-def test_replays_and_backfills_share_a_tenants_hourly_limit(make_app, stage):
+def test_replays_and_backfills_share_a_tenants_hourly_limit(make_app, records):
     app = make_app(tenant_replays_per_hour=2)
-    publish(stage)
-    sub = stage.subscription(tenant="acme").id
-    dead = stage.deliveries(sub, 5)
+    publish(records)
+    sub = records.subscription(tenant="acme").id
+    dead = records.deliveries(sub, 5)
     for id_ in dead:
-        stage.send(id_, 404)
-    now = read_clock(stage.conn)
-    factories.stop_time(stage.conn, now)
-    bound, unbound = stage.token("operator", tenant="acme"), stage.token("admin")
+        records.send(id_, 404)
+    now = read_clock(records.conn)
+    factories.stop_time(records.conn, now)
+    bound, unbound = records.token("operator", tenant="acme"), records.token("admin")
 
     def post(path, token=bound, **body):
         headers = {"Authorization": f"Bearer {token}"}
@@ -224,15 +228,15 @@ def test_replays_and_backfills_share_a_tenants_hourly_limit(make_app, stage):
     with ThreadPoolExecutor() as pool:
         answers = list(pool.map(post, (f"deliveries/{id_}/replay" for id_ in dead[:4])))
     assert sorted(each.status_code for each in answers) == [200, 429, 429, 429]
-    assert stage.value("SELECT count(dead_at) FROM webhook_deliveries") == 4
+    assert records.value("SELECT count(dead_at) FROM webhook_deliveries") == 4
     assert post(f"replays/{first}/start").status_code == 200
     assert post(f"deliveries/{dead[4]}/replay", unbound).status_code == 200
 
-    factories.stop_time(stage.conn, now + timedelta(minutes=10))
-    in_portal = portal_client(app, stage).post(f"/portal/replays/{second}/start")
+    factories.stop_time(records.conn, now + timedelta(minutes=10))
+    in_portal = portal_client(app, records).post(f"/portal/replays/{second}/start")
     for refused in (in_portal, post(f"replays/{second}/start")):
         assert (refused.status_code, refused.headers["Retry-After"]) == (429, "3000")
         assert "50 min" in refused.text
-    factories.stop_time(stage.conn, now + timedelta(hours=1))
-    waiting = stage.value("SELECT id FROM webhook_deliveries WHERE dead_at NOTNULL LIMIT 1")
+    factories.stop_time(records.conn, now + timedelta(hours=1))
+    waiting = records.value("SELECT id FROM webhook_deliveries WHERE dead_at NOTNULL LIMIT 1")
     assert post(f"deliveries/{waiting}/replay").status_code == 200

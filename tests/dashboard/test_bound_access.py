@@ -21,22 +21,22 @@ from fencepost.store.connections import confine, connect
 from fencepost.store.schema import migrate
 from support import factories
 from support.dashboard import Api, portal_client
-from support.stage import add_minute
+from support.records import add_minute
 
 
 @pytest.fixture
-def acme(app, stage):
-    return Api(app.test_client(), {"admin": stage.token("admin", tenant="acme")})
+def acme(app, records):
+    return Api(app.test_client(), {"admin": records.token("admin", tenant="acme")})
 
 
 @pytest.fixture
-def subs(stage):
-    return {name: stage.subscription(name, tenant=name).id for name in ("acme", "globex")}
+def subs(records):
+    return {name: records.subscription(name, tenant=name).id for name in ("acme", "globex")}
 
 
-def remove(stage, tenant):
-    stage.conn.execute("UPDATE webhook_tenants SET removed_at = now() WHERE id = %s", (tenant,))
-    people.end_access(stage.conn, tenant)
+def remove(records, tenant):
+    records.conn.execute("UPDATE webhook_tenants SET removed_at = now() WHERE id = %s", (tenant,))
+    people.end_access(records.conn, tenant)
 
 
 def test_any_id_survives_a_url(app):
@@ -48,7 +48,7 @@ def test_any_id_survives_a_url(app):
             assert urls.match(context.request.path) == ("tenants.show", {"tenant": tenant})
 
 
-def test_a_tenant_creates_for_itself_alone(app, acme, stage):
+def test_a_tenant_creates_for_itself_alone(app, acme, records):
     for path, body in (
         ("/tokens", {"name": "new", "role": "viewer"}),
         ("/subscriptions", {"name": "new", "url": "https://hooks.example.test/in"}),
@@ -59,8 +59,8 @@ def test_a_tenant_creates_for_itself_alone(app, acme, stage):
         for tenant in ("globex", "*"):
             assert acme.call("POST", path, json=body | {"tenant": tenant}).status_code in {403, 422}
         assert acme.post(path, json=body | {"tenant": ""}, status=422)["field"] == "tenant"
-    assert stage.value("SELECT count(*) FROM webhook_api_tokens") == 0
-    operator = Api(app.test_client(), {"admin": stage.token("admin")})
+    assert records.value("SELECT count(*) FROM webhook_api_tokens") == 0
+    operator = Api(app.test_client(), {"admin": records.token("admin")})
     listed = operator.get("/tokens?tenant=acme")["data"]
     assert len(listed) == 4
     for one in listed:
@@ -69,40 +69,40 @@ def test_a_tenant_creates_for_itself_alone(app, acme, stage):
 
 
 @pytest.mark.slow
-def test_removal_ends_tokens_sessions_and_their_streams(make_app, stage):
-    guest, program = portal_client(make_app(), stage), make_app().test_client()
-    program.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {stage.token(tenant='acme')}"
+def test_removal_ends_tokens_sessions_and_their_streams(make_app, records):
+    guest, program = portal_client(make_app(), records), make_app().test_client()
+    program.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {records.token(tenant='acme')}"
     with guest.get("/portal/live") as one, program.get("/live") as other:
         assert guest.get("/portal/live").status_code == 429  # the tenant's share of the streams
-        remove(stage, "acme")
+        remove(records, "acme")
         assert "event: bye" in one.text
         assert "event: bye" in other.text
     assert (guest.get("/portal/live").status_code, program.get("/dlq").status_code) == (401, 401)
     with pytest.raises(ConflictError):
-        stage.token(tenant="acme")
+        records.token(tenant="acme")
     with pytest.raises(ConflictError):
-        portal_client(guest.application, stage)
+        portal_client(guest.application, records)
 
 
-def test_signals_are_about_the_tenants_own_rows(app, stage, source, subs, monkeypatch):
+def test_signals_are_about_the_tenants_own_rows(app, records, source, subs, monkeypatch):
     viewers = [Viewer(frozenset({"overview", "dlq"}), is_new=False, tenant=name) for name in subs]
     source.look(wanted_by(viewers))
-    foreign, _ = stage.dead(subs["globex"], 2)
+    foreign, _ = records.dead(subs["globex"], 2)
     poll = source.look(wanted_by(viewers))
     assert [signals(poll, one) for one in viewers] == [{}, {"overview": {}, "dlq": {"delta": 2}}]
 
-    (own,), joined, guest = stage.dead(subs["acme"], 1), [], portal_client(app, stage)
+    (own,), joined, guest = records.dead(subs["acme"], 1), [], portal_client(app, records)
     hub = app.extensions["fencepost"].hub
     monkeypatch.setattr(hub, "join", lambda topics, **_: joined.extend(topics))
     guest.get(f"/portal/live?t=delivery:{own},delivery:{foreign},replay:{uuid4()}")
     assert joined == [f"delivery:{own}"]
 
 
-def test_answers_are_shared_within_a_tenant(app, stage, monkeypatch):
+def test_answers_are_shared_within_a_tenant(app, records, monkeypatch):
     keys, coalescer = set(), app.extensions["fencepost"].coalescer
     monkeypatch.setattr(coalescer, "ask", lambda key, work: keys.add(key) or work())
     for tenant in ("acme", "acme", "globex", None):
-        headers = {"Authorization": f"Bearer {stage.token(tenant=tenant)}"}
+        headers = {"Authorization": f"Bearer {records.token(tenant=tenant)}"}
         assert app.test_client().get("/_f/nav", headers=headers).status_code == 200
     assert len(keys) == 3
 
@@ -128,46 +128,46 @@ def test_every_transaction_of_the_request_is_confined_and_no_other(make_app, db_
         db.engines[database.REPLICA].dispose()
 
 
-def test_an_export_stays_confined_to_its_end(app, stage, subs, monkeypatch):
+def test_an_export_stays_confined_to_its_end(app, records, subs, monkeypatch):
     monkeypatch.setattr(lists, "BATCH", 1)
-    stage.dead(subs["globex"], 2)
-    own = stage.dead(subs["acme"], 3)
-    headers = {"Authorization": f"Bearer {stage.token('admin', tenant='acme')}"}
+    records.dead(subs["globex"], 2)
+    own = records.dead(subs["acme"], 3)
+    headers = {"Authorization": f"Bearer {records.token('admin', tenant='acme')}"}
     lines = app.test_client().get("/dlq/export.csv", headers=headers).text.splitlines()[1:]
     assert {line.split(",")[0] for line in lines} == set(map(str, own))
 
 
-def test_a_subscriptions_earlier_history_is_not_the_tenants(stage):
-    sub = stage.subscription().id
-    stage.dead(sub, 1)
-    add_minute(stage, sub, stage.value("SELECT fencepost_now()") - timedelta(minutes=1), dead=1)
-    with stage.conn.transaction():
-        backlog.recount(stage.conn)
-        stage.conn.execute("UPDATE webhook_subscriptions SET tenant = 'acme'")
-        confine(stage.conn, "acme")
-        assert stage.value("SELECT id FROM webhook_subscriptions") == sub
+def test_a_subscriptions_earlier_history_is_not_the_tenants(records):
+    sub = records.subscription().id
+    records.dead(sub, 1)
+    add_minute(records, sub, records.value("SELECT fencepost_now()") - timedelta(minutes=1), dead=1)
+    with records.conn.transaction():
+        backlog.recount(records.conn)
+        records.conn.execute("UPDATE webhook_subscriptions SET tenant = 'acme'")
+        confine(records.conn, "acme")
+        assert records.value("SELECT id FROM webhook_subscriptions") == sub
         for name in ("deliveries", "events", "rollups", "dead_groups", "operator_actions"):
-            assert stage.value(f"SELECT count(*) FROM webhook_{name}") == 0, name
+            assert records.value(f"SELECT count(*) FROM webhook_{name}") == 0, name
 
 
-def test_erasing_waits_for_deliveries_to_every_tenants_subscription(acme, stage):
-    stage.subscription(tenant="*")
-    event = stage.value("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
-    with stage.conn.transaction():
-        factories.fan_out(stage.conn)
+def test_erasing_waits_for_deliveries_to_every_tenants_subscription(acme, records):
+    records.subscription(tenant="*")
+    event = records.value("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
+    with records.conn.transaction():
+        factories.fan_out(records.conn)
     acme.post(f"/events/{event}/erase", status=409)
-    stage.send(stage.value("SELECT id FROM webhook_deliveries"), 200)
+    records.send(records.value("SELECT id FROM webhook_deliveries"), 200)
     acme.post(f"/events/{event}/erase")
-    assert stage.value("SELECT count(*) FROM webhook_payloads") == 0
+    assert records.value("SELECT count(*) FROM webhook_payloads") == 0
 
 
-def test_a_tenant_reads_its_own_reasons_and_not_an_operators(acme, stage, subs):
-    (own,), by = stage.dead(subs["acme"], 1), {"actor": "dana", "reason": "globex was down"}
-    with stage.conn.transaction():
+def test_a_tenant_reads_its_own_reasons_and_not_an_operators(acme, records, subs):
+    (own,), by = records.dead(subs["acme"], 1), {"actor": "dana", "reason": "globex was down"}
+    with records.conn.transaction():
         bulk.start_replay(
-            stage.conn, bulk.draft_replay(stage.conn, DeliveryFilter(), **by).id, **by
+            records.conn, bulk.draft_replay(records.conn, DeliveryFilter(), **by).id, **by
         )
-    stage.requeue()
+    records.requeue()
     acme.post(f"/deliveries/{own}/discard", json={"reason": "out of date"})
     timeline = str(acme.get(f"/deliveries/{own}/timeline"))
     assert "out of date" in timeline
@@ -175,27 +175,27 @@ def test_a_tenant_reads_its_own_reasons_and_not_an_operators(acme, stage, subs):
     assert acme.get("/replays")["data"] == []
 
 
-def test_workers_keep_a_tenants_bulk_actions_to_its_rows(acme, stage, subs):
-    stage.dead(subs["globex"], 1)
-    old = stage.subscription().id
-    stage.dead(old, 1)
-    stage.conn.execute("UPDATE webhook_subscriptions SET tenant = 'acme' WHERE id = %s", (old,))
-    own = stage.dead(old, 1)
+def test_workers_keep_a_tenants_bulk_actions_to_its_rows(acme, records, subs):
+    records.dead(subs["globex"], 1)
+    old = records.subscription().id
+    records.dead(old, 1)
+    records.conn.execute("UPDATE webhook_subscriptions SET tenant = 'acme' WHERE id = %s", (old,))
+    own = records.dead(old, 1)
     for path, column in (("/replays", "replay_id"), ("/discards", "discarded_at")):
         draft = acme.post(
             path, json={"filter": {"state": ["dlq", "retried"]}, "reason": "why"}, status=201
         )
         acme.post(f"{path}/{draft['id']}/start")
-        stage.requeue()
-        with stage.conn.transaction():
-            while found := bulk.take_running(stage.conn):
-                bulk.discard_batch(stage.conn, found)
+        records.requeue()
+        with records.conn.transaction():
+            while found := bulk.take_running(records.conn):
+                bulk.discard_batch(records.conn, found)
         moved = f"SELECT array_agg(id) FROM webhook_deliveries WHERE {column} IS NOT NULL"
-        assert stage.value(moved) == own
+        assert records.value(moved) == own
 
 
-def test_the_database_refuses_writes_for_others(stage, subs):
-    (foreign,) = stage.deliveries(subs["globex"])
+def test_the_database_refuses_writes_for_others(records, subs):
+    (foreign,) = records.deliveries(subs["globex"])
     for statement in (
         f"signing_secrets VALUES (gen_random_uuid(), '{subs['globex']}', '')",
         f"delivery_attempts (delivery_id, seq, state) VALUES ('{foreign}', 9, 'REPLAYED')",
@@ -204,10 +204,10 @@ def test_the_database_refuses_writes_for_others(stage, subs):
             " VALUES (gen_random_uuid(), 'n', '', 'admin', 'globex')"
         ),
     ):
-        with stage.conn.transaction(force_rollback=True):
-            confine(stage.conn, "acme")
+        with records.conn.transaction(force_rollback=True):
+            confine(records.conn, "acme")
             with pytest.raises(psycopg.errors.WithCheckOptionViolation):
-                stage.conn.execute(f"INSERT INTO webhook_{statement}")
+                records.conn.execute(f"INSERT INTO webhook_{statement}")
 
 
 @pytest.mark.slow

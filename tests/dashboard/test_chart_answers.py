@@ -16,20 +16,20 @@ from fencepost.store import rollups
 from support.dashboard import matches, rows_of
 from support.factories import stop_time
 from support.moves import roll
-from support.stage import add_minute
+from support.records import add_minute
 
 
 @pytest.fixture
-def sub(stage):
-    found = stage.subscription().id
-    stage.conn.execute("UPDATE webhook_subscriptions SET created_at = now() - interval '30 days'")
+def sub(records):
+    found = records.subscription().id
+    records.conn.execute("UPDATE webhook_subscriptions SET created_at = now() - interval '30 days'")
     return found
 
 
 @pytest.fixture
-def now(stage):
-    at = stage.value("SELECT date_trunc('hour', fencepost_now())") - 30 * MINUTE
-    stop_time(stage.conn, at)
+def now(records):
+    at = records.value("SELECT date_trunc('hour', fencepost_now())") - 30 * MINUTE
+    stop_time(records.conn, at)
     return at
 
 
@@ -38,16 +38,16 @@ def listed(page):
 
 
 @pytest.mark.slow
-def test_a_bar_and_its_row_open_the_same_deliveries(viewer, stage, sub, now):
+def test_a_bar_and_its_row_open_the_same_deliveries(viewer, records, sub, now):
     for minutes, count in ((9, 1), (5, 3)):
-        stop_time(stage.conn, now - minutes * MINUTE)
-        for delivery in stage.deliveries(sub, count):
-            stage.send(delivery, 200)
-    stage.dead(sub, 2)
-    stage.dead(stage.subscription("other").id, 1)
-    stage.conn.execute("UPDATE webhook_rollup_progress SET begun_at = 'epoch'")
-    stop_time(stage.conn, now)
-    roll(stage.conn)
+        stop_time(records.conn, now - minutes * MINUTE)
+        for delivery in records.deliveries(sub, count):
+            records.send(delivery, 200)
+    records.dead(sub, 2)
+    records.dead(records.subscription("other").id, 1)
+    records.conn.execute("UPDATE webhook_rollup_progress SET begun_at = 'epoch'")
+    stop_time(records.conn, now)
+    roll(records.conn)
     figure = viewer.get(f"/overview?sub={sub}").text.split('id="outcomes"')[1].split("</figure>")[0]
     chart, table = figure.split("<details", 2)[1:]
     bar = next(each for each in chart.split("<g>") if "3 delivered" in each)
@@ -57,10 +57,10 @@ def test_a_bar_and_its_row_open_the_same_deliveries(viewer, stage, sub, now):
 
 
 @pytest.mark.parametrize(("vs", "shift"), [("previous", 15 * MINUTE), ("day", DAY)])
-def test_charts_and_tiles_compare_with_the_chosen_period(viewer, stage, sub, now, vs, shift):
-    stage.deliveries(sub)
-    add_minute(stage, sub, now - 5 * MINUTE, ended=30, delivered=30, first_delivered=30)
-    add_minute(stage, sub, now - 5 * MINUTE - shift, ended=40, delivered=20, first_delivered=20)
+def test_charts_and_tiles_compare_with_the_chosen_period(viewer, records, sub, now, vs, shift):
+    records.deliveries(sub)
+    add_minute(records, sub, now - 5 * MINUTE, ended=30, delivered=30, first_delivered=30)
+    add_minute(records, sub, now - 5 * MINUTE - shift, ended=40, delivered=20, first_delivered=20)
     page = viewer.get(f"/overview?from=-15m&vs={vs}").text
     assert [row[1:] for row in rows_of(page, "outcomes-table")[:-1] if row[-1] != "0"] == [
         ["30", "0", "0", "20"]
@@ -72,13 +72,13 @@ def test_charts_and_tiles_compare_with_the_chosen_period(viewer, stage, sub, now
     assert "k-earlier" not in viewer.get("/overview?from=-15m").text
 
 
-def test_last_week_is_kept_by_the_hour_and_compared_by_its_rate(viewer, stage, sub, now):
-    stage.deliveries(sub)
+def test_last_week_is_kept_by_the_hour_and_compared_by_its_rate(viewer, records, sub, now):
+    records.deliveries(sub)
     assert "last week (no data)" in viewer.get("/overview?vs=week").text
     cells = {Measure.TOTAL * WIDTH + bucket_of(10): 600}
-    add_minute(stage, sub, now - WEEK + 20 * MINUTE, received=600, delivered=600, cells=cells)
-    add_minute(stage, sub, now - MINUTE, received=150, delivered=150, cells=cells)
-    rollups.fold(stage.conn, before=now - 2 * DAY - 30 * MINUTE, keep=timedelta(days=30))
+    add_minute(records, sub, now - WEEK + 20 * MINUTE, received=600, delivered=600, cells=cells)
+    add_minute(records, sub, now - MINUTE, received=150, delivered=150, cells=cells)
+    rollups.fold(records.conn, before=now - 2 * DAY - 30 * MINUTE, keep=timedelta(days=30))
     page = viewer.get("/overview?from=-15m&vs=week").text
     assert "total, last week (hourly)" in page
     assert {row[-1] for row in rows_of(page, "outcomes-table")[:-1]} == {"10"}
@@ -86,12 +86,12 @@ def test_last_week_is_kept_by_the_hour_and_compared_by_its_rate(viewer, stage, s
     assert 'data-label="p95, last week">10 ms<' in page
 
 
-def test_the_backlog_is_drawn_for_any_window_and_the_one_before(viewer, stage, sub, now):
-    stage.deliveries(sub, 12)
-    stage.conn.execute("UPDATE webhook_rollup_progress SET as_of = %s", (now,))
-    add_minute(stage, sub, now - 7 * MINUTE, received=40, delivered=3)
-    add_minute(stage, sub, now - 4 * MINUTE, delivered=20)
-    add_minute(stage, sub, now - 1 * MINUTE, dead=5)
+def test_the_backlog_is_drawn_for_any_window_and_the_one_before(viewer, records, sub, now):
+    records.deliveries(sub, 12)
+    records.conn.execute("UPDATE webhook_rollup_progress SET as_of = %s", (now,))
+    add_minute(records, sub, now - 7 * MINUTE, received=40, delivered=3)
+    add_minute(records, sub, now - 4 * MINUTE, delivered=20)
+    add_minute(records, sub, now - 1 * MINUTE, dead=5)
     page = viewer.get("/overview?from=-8m").text
     sizes = [row[1] for row in rows_of(page, "backlog-table")]
     assert sizes == ["0", "37", "37", "37", "17", "17", "17", "12"]
@@ -103,10 +103,10 @@ def test_the_backlog_is_drawn_for_any_window_and_the_one_before(viewer, stage, s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("vs", ["previous", "day", "week"])
-def test_any_window_can_be_compared(viewer, stage, sub, now, vs):
-    stage.deliveries(sub)
+def test_any_window_can_be_compared(viewer, records, sub, now, vs):
+    records.deliveries(sub)
     for ago in (MINUTE, 2 * HOUR, DAY + MINUTE, WEEK + MINUTE, 40 * DAY):
-        add_minute(stage, sub, now - ago, received=1, delivered=1)
+        add_minute(records, sub, now - ago, received=1, delivered=1)
     for window in ("-1s", "-100m", "-1d", "-30d", "-3650d", "-49h&to=-2939m", "-1h&to=2099-01-01"):
         assert viewer.get(f"/overview?from={window}&vs={vs}").status_code == 200, window
 
@@ -120,22 +120,22 @@ def test_ticks_and_titles_stay_on_the_local_clock_when_it_changes():
     assert lines_and_bars.span(begins + 2 * HOUR, HOUR, berlin) == "29 Mar 01:30\N{EN DASH}03:30"
 
 
-def test_a_late_queue_opens_at_the_longest_overdue_without_what_is_paused(viewer, stage, sub):
+def test_a_late_queue_opens_at_the_longest_overdue_without_what_is_paused(viewer, records, sub):
     def late(subscription, days):
         due = f"fencepost_now() - interval '{days} days'"
-        return str(stage.deliveries(subscription, due=due)[0])
+        return str(records.deliveries(subscription, due=due)[0])
 
-    paused = stage.subscription("paused").id
-    ours, theirs = (stage.subscription(name, tenant=name).id for name in ("acme", "globex"))
+    paused = records.subscription("paused").id
+    ours, theirs = (records.subscription(name, tenant=name).id for name in ("acme", "globex"))
     second, first, replayed, third = late(sub, 2), late(ours, 40), late(sub, 50), late(ours, 1)
     late(paused, 60), late(theirs, 70), late(sub, -1)
-    stage.conn.execute("UPDATE webhook_deliveries SET lane = 1 WHERE id = %s", (replayed,))
-    stage.conn.execute(
+    records.conn.execute("UPDATE webhook_deliveries SET lane = 1 WHERE id = %s", (replayed,))
+    records.conn.execute(
         "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x', paused_at = now()"
         " WHERE name = 'paused';"
         "UPDATE webhook_tenants SET paused_reason = 'x', paused_at = now() WHERE id = 'globex'"
     )
-    stage.conn.execute(
+    records.conn.execute(
         "INSERT INTO webhook_alerts VALUES (gen_random_uuid(), 'queue.old', %s, 99, NULL,"
         " now(), now(), now())",
         (rollups.EVERYTHING,),
@@ -149,11 +149,11 @@ def test_a_late_queue_opens_at_the_longest_overdue_without_what_is_paused(viewer
     assert listed(viewer.get(f"{tile}?tenant=acme").text) == [first, third]
 
 
-def test_a_tenant_sees_only_its_own_backlog(app, stage):
-    ours, theirs = (stage.subscription(name, tenant=name).id for name in ("acme", "globex"))
-    (own,) = stage.deliveries(ours)
-    stage.deliveries(theirs, 4)
-    headers = {"Authorization": f"Bearer {stage.token('viewer', tenant='acme')}"}
+def test_a_tenant_sees_only_its_own_backlog(app, records):
+    ours, theirs = (records.subscription(name, tenant=name).id for name in ("acme", "globex"))
+    (own,) = records.deliveries(ours)
+    records.deliveries(theirs, 4)
+    headers = {"Authorization": f"Bearer {records.token('viewer', tenant='acme')}"}
     client = app.test_client()
     assert listed(client.get("/overview/waiting", headers=headers).text) == [str(own)]
     assert "<strong>1</strong> now" in client.get("/overview?vs=week", headers=headers).text

@@ -12,7 +12,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui.exchange import MOST_UNPACKED, Encoding, quote, read_content
-from support.stage import Stage
+from support.records import Records
 
 WORLDLY = (
     "全角\u3000空白, 1\u00a0234\u202f€, 👩\u200d👩\u200d👧,"
@@ -115,10 +115,10 @@ def test_only_what_a_page_shows_exactly_goes_into_a_command() -> None:
 
 
 def test_pages_show_escapes_and_turn_what_is_unsafe_into_them(
-    operator: FlaskClient, post: Callable[..., Any], stage: Stage
+    operator: FlaskClient, post: Callable[..., Any], records: Records
 ) -> None:
-    (delivery,) = stage.deliveries(stage.subscription().id)
-    stage.send(delivery, 503)
+    (delivery,) = records.deliveries(records.subscription().id)
+    records.send(delivery, 503)
     escaped = json.dumps({"n": "\0\x9b\u202e\ud800"})
     live = "\u202eevil \x9b31m \x1b[31m \u2066"
     path = f"/deliveries/{delivery}"
@@ -127,8 +127,8 @@ def test_pages_show_escapes_and_turn_what_is_unsafe_into_them(
         (f"{live} {'-' * 80}", r"\u202eevil \u009b31m \u001b[31m \u2066"),
         (f"<title>&#x202e;{live}</title>", r"\u202eevil"),
     ):
-        stage.answer(delivery, 1, text.encode(), Content_Type="text/html")
-        stage.give_payload(delivery, text.encode())
+        records.answer(delivery, 1, text.encode(), Content_Type="text/html")
+        records.give_payload(delivery, text.encode())
         for page in (
             operator.get(path),
             operator.get(f"{path}/attempts/1"),

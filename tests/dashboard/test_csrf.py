@@ -8,18 +8,18 @@ from typing import Any
 import pytest
 from flask.testing import FlaskClient
 
-from support.stage import Stage
+from support.records import Records
 
 
 @pytest.fixture
-def path(stage: Stage) -> str:
-    return f"/subscriptions/{stage.subscription().id}/pause"
+def path(records: Records) -> str:
+    return f"/subscriptions/{records.subscription().id}/pause"
 
 
 @pytest.fixture
-def is_untouched(stage: Stage) -> Callable[[], bool]:
+def is_untouched(records: Records) -> Callable[[], bool]:
     def check() -> bool:
-        return bool(stage.value("SELECT bool_and(state = 'active') FROM webhook_subscriptions"))
+        return bool(records.value("SELECT bool_and(state = 'active') FROM webhook_subscriptions"))
 
     return check
 
@@ -47,13 +47,13 @@ def test_a_token_of_another_browser_is_refused(
 
 
 def test_htmx_sends_the_token_in_a_header(
-    operator: FlaskClient, token: Callable[[FlaskClient], str], path: str, stage: Stage
+    operator: FlaskClient, token: Callable[[FlaskClient], str], path: str, records: Records
 ) -> None:
     headers = {"HX-Request": "true", "X-CSRF-Token": token(operator)}
     answer = operator.post(path, headers=headers)
     assert answer.status_code == 204
     assert answer.headers["HX-Redirect"].startswith("/subscriptions/")
-    assert stage.value("SELECT state FROM webhook_subscriptions") == "paused"
+    assert records.value("SELECT state FROM webhook_subscriptions") == "paused"
 
 
 @pytest.mark.bad_input(82)
@@ -90,8 +90,8 @@ def test_our_own_pages_pass(
 
 
 @pytest.mark.bad_input(83)
-def test_reading_never_changes_anything(admin: FlaskClient, stage: Stage) -> None:
-    sub = stage.subscription().id
+def test_reading_never_changes_anything(admin: FlaskClient, records: Records) -> None:
+    sub = records.subscription().id
     for action in ("pause", "resume", "test", "rotate-secret", "revoke-secret", "remove"):
         assert admin.get(f"/subscriptions/{sub}/{action}").status_code == 405
     for action in ("replay", "discard"):

@@ -20,8 +20,8 @@ URL = "https://hooks.example.test/in"
 
 
 @pytest.fixture
-def customer(app, stage):
-    return Api(app.test_client(), {"admin": stage.token("customer", tenant="acme")})
+def customer(app, records):
+    return Api(app.test_client(), {"admin": records.token("customer", tenant="acme")})
 
 
 def test_the_api_has_the_portals_actions(app):
@@ -35,17 +35,17 @@ def test_the_api_has_the_portals_actions(app):
 
 
 @pytest.mark.slow
-def test_every_other_route_is_closed(app, stage, token):
-    factories.describe(stage.conn, "a.b")
-    ids = furnish(app, stage, "ours", "acme") | {"prefix": "ours"}
-    caller, urls = Caller(app, stage, "token", token, role="customer"), app.url_map.bind("")
+def test_every_other_route_is_closed(app, records, token):
+    factories.describe(records.conn, "a.b")
+    ids = furnish(app, records, "ours", "acme") | {"prefix": "ours"}
+    caller, urls = Caller(app, records, "token", token, role="customer"), app.url_map.bind("")
     for route in sorted(caller.routes, key=lambda route: route.method == "DELETE"):
         endpoint, _ = urls.match(address(route, ids), route.method)
         assert (caller.ask(route, ids)[:3] != "403") == (endpoint in customers.ROUTES), route
-    assert stage.value("SELECT count(*) FROM webhook_events WHERE event_type = 'a.b'") == 0
+    assert records.value("SELECT count(*) FROM webhook_events WHERE event_type = 'a.b'") == 0
 
 
-def test_the_fields_are_those_of_the_portals_form(app, stage, customer):
+def test_the_fields_are_those_of_the_portals_form(app, records, customer):
     with app.test_request_context(environ_base={IN_PORTAL: "/portal"}):
         offered = {*list_inputs(), "oauth2", "client_certificate", "tenant"}
     fields = shapes.NewSubscription.__annotations__.keys()
@@ -59,7 +59,7 @@ def test_the_fields_are_those_of_the_portals_form(app, stage, customer):
     customer.call("PATCH", path, json={"signature_scheme": "ed25519"}, status=200)
     customer.post(f"{path}/rotate-secret", json={"overlap_seconds": 86401}, status=403)
     form = {"url": URL, "event_types": "*", "signature_scheme": "stripe"}
-    assert portal_client(app, stage).post("/portal/subscriptions", data=form).status_code == 403
+    assert portal_client(app, records).post("/portal/subscriptions", data=form).status_code == 403
 
 
 def test_a_twin_is_refused_as_in_the_portal(customer):
@@ -67,9 +67,9 @@ def test_a_twin_is_refused_as_in_the_portal(customer):
         customer.post("/subscriptions", json={"name": name, "url": URL}, status=status)
 
 
-def test_what_was_discarded_or_delivered_is_not_replayed_in_bulk(stage, customer):
-    discarded, dead = stage.dead(stage.subscription(tenant="acme").id, 2)
-    stage.discard(discarded)
+def test_what_was_discarded_or_delivered_is_not_replayed_in_bulk(records, customer):
+    discarded, dead = records.dead(records.subscription(tenant="acme").id, 2)
+    records.discard(discarded)
     customer.post(f"/deliveries/{discarded}/replay", status=409)
     for scope in ({"discarded": "1"}, {"state": ["dlq", "delivered"]}):
         customer.post("/replays", json={"filter": scope}, status=403)
@@ -77,8 +77,8 @@ def test_what_was_discarded_or_delivered_is_not_replayed_in_bulk(stage, customer
         assert customer.post("/replays", json={"filter": scope}, status=201)["eligible"] == 1
 
 
-def test_the_role_is_for_tokens_with_a_tenant(app, stage, admin, post):
-    api = Api(app.test_client(), {"admin": stage.token("admin")})
+def test_the_role_is_for_tokens_with_a_tenant(app, records, admin, post):
+    api = Api(app.test_client(), {"admin": records.token("admin")})
     wish = {"name": "n", "role": "customer"}
     assert api.post("/tokens", json=wish, status=422)["field"] == "tenant"
     assert api.post("/users", json=wish, status=422)["field"] == "role"
@@ -88,13 +88,13 @@ def test_the_role_is_for_tokens_with_a_tenant(app, stage, admin, post):
 
 
 @pytest.mark.slow
-def test_a_dashboard_of_0_3_does_not_know_the_token(stage, environ, db_url, tmp_path):
+def test_a_dashboard_of_0_3_does_not_know_the_token(records, environ, db_url, tmp_path):
     bind = f"127.0.0.1:{free_port()}"
     old = of_release("0.3.0", environ(db_url, bind=bind, dashboard_processes=1))
     process = start(old, tmp_path / "log", f"http://{bind}")
     try:
         for role, status in (("customer", 401), ("operator", 200)):
-            headers = {"Authorization": f"Bearer {stage.token(role, tenant='acme')}"}
+            headers = {"Authorization": f"Bearer {records.token(role, tenant='acme')}"}
             answer = requests.get(f"http://{bind}/api/v1/deliveries", headers=headers, timeout=30)
             assert answer.status_code == status
     finally:

@@ -13,7 +13,7 @@ from flask.testing import FlaskClient
 from psycopg import sql
 
 from fencepost.local.postgres import Embedded
-from support.stage import Stage
+from support.records import Records
 
 PAGES = (
     "/overview",
@@ -75,11 +75,11 @@ def test_static_files_need_no_database(away: FlaskClient) -> None:
 
 
 @pytest.fixture
-def cut(stage: Stage) -> Callable[[], None]:
+def cut(records: Records) -> Callable[[], None]:
     """End every connection of the dashboard, as a restart of the server does."""
 
     def end() -> None:
-        stage.conn.execute(
+        records.conn.execute(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
             " WHERE datname = current_database() AND application_name = 'fencepost web'"
         )
@@ -103,10 +103,10 @@ def test_a_connection_that_breaks_after_the_last_query_does_not_spoil_the_answer
 
 
 def test_a_server_that_comes_back_is_used_again(
-    viewer: FlaskClient, stage: Stage, cut: Callable[[], None], server: Embedded
+    viewer: FlaskClient, records: Records, cut: Callable[[], None], server: Embedded
 ) -> None:
     assert viewer.get("/overview").status_code == 200
-    name = sql.Identifier(str(stage.value("SELECT current_database()")))
+    name = sql.Identifier(str(records.value("SELECT current_database()")))
     elsewhere = psycopg.connect(server.superuser_url("postgres"), autocommit=True)
     with elsewhere:
         elsewhere.execute(sql.SQL("ALTER DATABASE {} ALLOW_CONNECTIONS false").format(name))
@@ -116,9 +116,9 @@ def test_a_server_that_comes_back_is_used_again(
     assert viewer.get("/overview").status_code == 200
 
 
-def test_a_database_that_was_not_migrated_says_so(viewer: FlaskClient, stage: Stage) -> None:
-    stage.conn.execute("ALTER TABLE webhook_deliveries RENAME TO elsewhere")
-    stage.conn.execute("DROP TABLE fencepost_schema_version CASCADE")
+def test_a_database_that_was_not_migrated_says_so(viewer: FlaskClient, records: Records) -> None:
+    records.conn.execute("ALTER TABLE webhook_deliveries RENAME TO elsewhere")
+    records.conn.execute("DROP TABLE fencepost_schema_version CASCADE")
     for path in ("/overview", "/deliveries"):
         answer = viewer.get(path)
         assert answer.status_code == 503
@@ -126,9 +126,9 @@ def test_a_database_that_was_not_migrated_says_so(viewer: FlaskClient, stage: St
 
 
 def test_a_defect_has_an_id_and_tells_nothing(
-    viewer: FlaskClient, stage: Stage, caplog: pytest.LogCaptureFixture
+    viewer: FlaskClient, records: Records, caplog: pytest.LogCaptureFixture
 ) -> None:
-    stage.conn.execute("ALTER TABLE webhook_deliveries RENAME TO elsewhere")
+    records.conn.execute("ALTER TABLE webhook_deliveries RENAME TO elsewhere")
     answer = viewer.get("/deliveries")
     assert answer.status_code == 500
     assert "webhook_deliveries" not in answer.text
@@ -139,10 +139,10 @@ def test_a_defect_has_an_id_and_tells_nothing(
 
 @pytest.mark.slow
 def test_a_row_that_is_locked_is_no_defect(
-    operator: FlaskClient, post: Callable[..., Any], stage: Stage
+    operator: FlaskClient, post: Callable[..., Any], records: Records
 ) -> None:
-    (dead,) = stage.dead(stage.subscription().id, 1)
-    blocker = psycopg.connect(stage.url)
+    (dead,) = records.dead(records.subscription().id, 1)
+    blocker = psycopg.connect(records.url)
     try:
         blocker.execute("SELECT FROM webhook_deliveries FOR UPDATE")
         answer = post(operator, f"/deliveries/{dead}/replay")
@@ -150,13 +150,13 @@ def test_a_row_that_is_locked_is_no_defect(
         blocker.rollback()
         blocker.close()
     assert answer.status_code == 503
-    assert stage.value("SELECT current_state FROM webhook_deliveries") == "DLQ"
+    assert records.value("SELECT current_state FROM webhook_deliveries") == "DLQ"
 
 
 @pytest.mark.slow
-def test_a_slow_query_is_stopped_and_says_what_to_do(viewer: FlaskClient, stage: Stage) -> None:
+def test_a_slow_query_is_stopped_and_says_what_to_do(viewer: FlaskClient, records: Records) -> None:
     assert viewer.get("/deliveries").status_code == 200
-    blocker = psycopg.connect(stage.url)
+    blocker = psycopg.connect(records.url)
     try:
         blocker.execute("LOCK TABLE webhook_deliveries IN ACCESS EXCLUSIVE MODE")
         answer = viewer.get("/deliveries")

@@ -13,14 +13,14 @@ from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui.exchange import quote
 from fencepost.dashboard.views import delivery as curl
-from support.stage import Stage
+from support.records import Records
 from support.trails import taken_in, write
 
 
 @pytest.fixture
-def delivery(stage: Stage) -> UUID:
-    (found,) = stage.deliveries(stage.subscription(headers={"X-Key": "hidden-value"}).id)
-    stage.send(found, 503)
+def delivery(records: Records) -> UUID:
+    (found,) = records.deliveries(records.subscription(headers={"X-Key": "hidden-value"}).id)
+    records.send(found, 503)
     return found
 
 
@@ -65,20 +65,20 @@ def test_an_answer_is_quoted_in_a_line(answer: bytes, words: str | None) -> None
 
 
 def test_the_page_begins_with_what_the_receiver_said(
-    operator: FlaskClient, viewer: FlaskClient, stage: Stage, delivery: UUID
+    operator: FlaskClient, viewer: FlaskClient, records: Records, delivery: UUID
 ) -> None:
-    stage.answer(delivery, 1, b"down since <Tuesday>")
+    records.answer(delivery, 1, b"down since <Tuesday>")
     said = "<q>down since &lt;Tuesday&gt;</q>"
     assert said in operator.get(f"/deliveries/{delivery}").text
     assert said not in viewer.get(f"/deliveries/{delivery}").text
-    stage.send(delivery, 200)
+    records.send(delivery, 200)
     assert said not in operator.get(f"/deliveries/{delivery}").text
 
 
 def test_page_api_and_file_tell_the_same_segments(
-    viewer: FlaskClient, stage: Stage, delivery: UUID
+    viewer: FlaskClient, records: Records, delivery: UUID
 ) -> None:
-    stage.send(delivery, 200, "worker-b")
+    records.send(delivery, 200, "worker-b")
     found = viewer.get(f"/deliveries/{delivery}/timeline.json").json
     assert found is not None
     page = viewer.get(f"/deliveries/{delivery}").text
@@ -114,23 +114,23 @@ def test_a_viewer_sees_no_answer_and_no_payload(viewer: FlaskClient, delivery: U
 
 
 def test_a_payload_that_cannot_be_opened_says_so(
-    operator: FlaskClient, post: Callable[..., Any], stage: Stage, delivery: UUID
+    operator: FlaskClient, post: Callable[..., Any], records: Records, delivery: UUID
 ) -> None:
     answer = post(operator, f"/deliveries/{delivery}/payload/reveal")
     assert answer.status_code == 409
     assert "cannot be decrypted" in answer.text
     outcome = "SELECT outcome FROM webhook_operator_actions WHERE action = 'payload.reveal'"
-    assert stage.value(outcome) == "refused"
+    assert records.value(outcome) == "refused"
 
 
-def test_a_long_trail_comes_in_parts(viewer: FlaskClient, stage: Stage) -> None:
+def test_a_long_trail_comes_in_parts(viewer: FlaskClient, records: Records) -> None:
     trail = taken_in()
     for token in range(1, 401):
         start = token * 1_000
         trail.add(start, "LEASED", "a", token).add(start, "RELEASED", "a", token, reason="draining")
         trail.add(start, "RETRIED", "a", token, delay_ms=0)
-    begins = stage.value("SELECT fencepost_now() - interval '1 day'")
-    found = write(stage.conn, stage.subscription().id, trail, begins=begins)
+    begins = records.value("SELECT fencepost_now() - interval '1 day'")
+    found = write(records.conn, records.subscription().id, trail, begins=begins)
     page = viewer.get(f"/deliveries/{found}").text
     assert "Rows 703 to 1,202 of 1,202" in page
     assert "more stages" in page

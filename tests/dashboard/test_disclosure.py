@@ -38,11 +38,13 @@ def test_no_route_quotes_the_driver_to_a_stranger(make_app, db_url, caplog):
     assert 1 <= caplog.text.count(login) <= 2  # once a minute
 
 
-def test_a_tenant_gets_a_fixed_reason_and_an_operator_the_real_one(app, stage, viewer, monkeypatch):
-    stage.subscription(tenant="acme")
-    client, customer = app.test_client(), portal_client(app, stage)
+def test_a_tenant_gets_a_fixed_reason_and_an_operator_the_real_one(
+    app, records, viewer, monkeypatch
+):
+    records.subscription(tenant="acme")
+    client, customer = app.test_client(), portal_client(app, records)
     ours, theirs = (
-        {"Authorization": f"Bearer {stage.token('viewer', tenant=tenant)}"}
+        {"Authorization": f"Bearer {records.token('viewer', tenant=tenant)}"}
         for tenant in (None, "acme")
     )
     paths = ("/subscriptions", "/api/v1/subscriptions")

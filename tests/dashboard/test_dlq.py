@@ -13,7 +13,7 @@ from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui import lists
 from fencepost.store import backlog
-from support.stage import Stage
+from support.records import Records
 
 Post = Callable[..., Any]
 DEAD = "SELECT count(*) FROM webhook_deliveries WHERE dead_at IS NOT NULL AND discarded_at IS NULL"
@@ -26,11 +26,13 @@ def rows_of(page: str) -> list[str]:
     return [" ".join(re.sub(r"<[^>]+>", " ", row).split()) for row in found]
 
 
-def test_it_shows_causes_with_counts_and_what_to_do(operator: FlaskClient, stage: Stage) -> None:
-    shop, gone = stage.subscription("shop"), stage.subscription("gone")
-    stage.dead(shop.id, 3)
-    stage.dead(gone.id, 1)
-    stage.conn.execute(
+def test_it_shows_causes_with_counts_and_what_to_do(
+    operator: FlaskClient, records: Records
+) -> None:
+    shop, gone = records.subscription("shop"), records.subscription("gone")
+    records.dead(shop.id, 3)
+    records.dead(gone.id, 1)
+    records.conn.execute(
         "UPDATE webhook_subscriptions SET removed_at = fencepost_now() WHERE id = %s", (gone.id,)
     )
     page = operator.get("/dlq").text
@@ -45,11 +47,11 @@ def test_it_shows_causes_with_counts_and_what_to_do(operator: FlaskClient, stage
 
 
 def test_a_cause_leads_to_its_rows_and_a_viewer_has_no_buttons(
-    viewer: FlaskClient, stage: Stage
+    viewer: FlaskClient, records: Records
 ) -> None:
-    shop = stage.subscription("shop")
-    dead = stage.dead(shop.id, 2)
-    stage.dead(stage.subscription("other").id, 1)
+    shop = records.subscription("shop")
+    dead = records.dead(shop.id, 2)
+    records.dead(records.subscription("other").id, 1)
     page = viewer.get("/dlq").text
     assert "<button" not in page[page.index('id="groups"') : page.index("</tbody>")]
     link = re.search(r'data-main href="([^"]+)">http_4xx', page)
@@ -63,16 +65,16 @@ def test_an_unknown_grouping_is_named(viewer: FlaskClient) -> None:
     assert viewer.get("/dlq?group=reason").status_code == 422
 
 
-def test_a_refresh_never_moves_a_group(viewer: FlaskClient, stage: Stage) -> None:
-    small, large = stage.subscription("small"), stage.subscription("large")
-    stage.dead(small.id, 1)
-    stage.dead(large.id, 2)
+def test_a_refresh_never_moves_a_group(viewer: FlaskClient, records: Records) -> None:
+    small, large = records.subscription("small"), records.subscription("large")
+    records.dead(small.id, 1)
+    records.dead(large.id, 2)
     page = viewer.get("/dlq").text
     url = re.search(r'hx-get="(/_f/dlq/groups[^"]+)"', page)
     assert url is not None
     address = url[1].replace("&amp;", "&")
-    stage.dead(small.id, 5)
-    stage.dead(stage.subscription("new").id, 9)
+    records.dead(small.id, 5)
+    records.dead(records.subscription("new").id, 9)
     region = viewer.get(address, headers=REGION)
     order = [row.split()[2:4] for row in rows_of(region.text)]
     assert order == [["large", "2"], ["small", "6"], ["new", "9"]]
@@ -83,24 +85,24 @@ def test_a_refresh_never_moves_a_group(viewer: FlaskClient, stage: Stage) -> Non
 
 
 def test_many_say_as_of_when_they_were_counted(
-    operator: FlaskClient, stage: Stage, monkeypatch: pytest.MonkeyPatch
+    operator: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backlog, "FEW", 1)
-    stage.dead(stage.subscription("shop").id, 120)
+    records.dead(records.subscription("shop").id, 120)
     assert "Only the latest 1 are counted." in operator.get("/dlq").text
-    with stage.conn.transaction():
-        backlog.recount(stage.conn)
+    with records.conn.transaction():
+        backlog.recount(records.conn)
     page = operator.get("/dlq").text
     assert "Counted <time" in page
     assert "about 120" in rows_of(page)[0]
     assert re.search(r'data-testid="dlq-totals"><b>about 120</b> at <time', page)
 
 
-def test_an_empty_queue_tells_its_past(viewer: FlaskClient, stage: Stage) -> None:
+def test_an_empty_queue_tells_its_past(viewer: FlaskClient, records: Records) -> None:
     page = viewer.get("/dlq").text
     assert "Nothing in the DLQ." in page
     assert "when they run out of attempts" in page
-    stage.conn.execute(
+    records.conn.execute(
         "INSERT INTO webhook_rollups SELECT '00000000-0000-0000-0000-000000000000', 1,"
         " date_trunc('minute', fencepost_now()), 0, 0, 0, 0, 0, 0, 0, 0, 1, 7, 0, 0, '{}', '{}'"
     )
@@ -110,8 +112,8 @@ def test_an_empty_queue_tells_its_past(viewer: FlaskClient, stage: Stage) -> Non
         assert "7 deliveries were replayed in the last seven days." in page
 
 
-def test_an_empty_choice_lists_the_filters(viewer: FlaskClient, stage: Stage) -> None:
-    stage.dead(stage.subscription().id, 1)
+def test_an_empty_choice_lists_the_filters(viewer: FlaskClient, records: Records) -> None:
+    records.dead(records.subscription().id, 1)
     for group in ("signature", "none"):
         page = viewer.get(f"/dlq?group={group}&code=418&type=a.*").text
         assert "No dead letters match." in page
@@ -119,14 +121,14 @@ def test_an_empty_choice_lists_the_filters(viewer: FlaskClient, stage: Stage) ->
         assert "Clear the filters" in page
 
 
-def test_the_oldest_page_is_one_step_away(viewer: FlaskClient, stage: Stage) -> None:
-    stage.dead(stage.subscription().id, 60)
+def test_the_oldest_page_is_one_step_away(viewer: FlaskClient, records: Records) -> None:
+    records.dead(records.subscription().id, 60)
     first = viewer.get("/dlq?group=none&limit=25").text
     oldest = re.search(r'href="([^"]+)"[^>]*>Oldest<', first)
     assert oldest is not None
     page = viewer.get(oldest[1].replace("&amp;", "&")).text
     shown = re.findall(r'<tr id="row-([0-9a-f-]+)"', page)
-    earliest = stage.conn.execute(
+    earliest = records.conn.execute(
         "SELECT id::text FROM webhook_deliveries ORDER BY dead_at, id LIMIT 25"
     ).fetchall()
     assert shown == [row[0] for row in earliest[::-1]]
@@ -135,14 +137,14 @@ def test_the_oldest_page_is_one_step_away(viewer: FlaskClient, stage: Stage) -> 
     assert ">Newer<" in page
 
 
-def test_what_cannot_be_sent_again_says_why(viewer: FlaskClient, stage: Stage) -> None:
-    stage.dead(stage.subscription().id, 1)
-    stage.conn.execute("UPDATE webhook_events SET erased_at = fencepost_now()")
+def test_what_cannot_be_sent_again_says_why(viewer: FlaskClient, records: Records) -> None:
+    records.dead(records.subscription().id, 1)
+    records.conn.execute("UPDATE webhook_events SET erased_at = fencepost_now()")
     assert "not replayable: payload erased" in viewer.get("/dlq?group=none").text
 
 
-def test_a_copied_link_fixes_the_times(viewer: FlaskClient, stage: Stage) -> None:
-    stage.dead(stage.subscription().id, 1)
+def test_a_copied_link_fixes_the_times(viewer: FlaskClient, records: Records) -> None:
+    records.dead(records.subscription().id, 1)
     for group in ("signature", "none"):
         page = viewer.get(f"/dlq?group={group}&from=-1h").text
         link = re.search(r'id="pinned">([^<]+)<', page)
@@ -166,10 +168,10 @@ def hidden(page: str) -> dict[str, str]:
 
 
 def test_picked_rows_are_drafted_and_only_those(
-    operator: FlaskClient, post: Post, stage: Stage
+    operator: FlaskClient, post: Post, records: Records
 ) -> None:
-    sub = stage.subscription()
-    dead = stage.dead(sub.id, 5)
+    sub = records.subscription()
+    dead = records.dead(sub.id, 5)
     fields = hidden(operator.get(f"/dlq?group=none&sub={sub.id}").text)
     assert fields == {"filter": f"sub={sub.id}&state=dlq&discarded=0"}
     picked = [str(one) for one in dead[:3]]
@@ -186,15 +188,15 @@ def test_picked_rows_are_drafted_and_only_those(
 @pytest.mark.bad_input(90)
 @pytest.mark.parametrize("path", ["/replays", "/discards"])
 def test_nothing_selected_is_refused(
-    operator: FlaskClient, post: Post, stage: Stage, path: str
+    operator: FlaskClient, post: Post, records: Records, path: str
 ) -> None:
-    stage.dead(stage.subscription().id, 1)
+    records.dead(records.subscription().id, 1)
     answer = post(operator, path, state="dlq", discarded="0")
     assert answer.status_code == 422
     assert "Select at least one" in answer.text
     assert post(operator, path, state="dlq", pick="nonsense").status_code == 422
-    assert stage.value("SELECT count(*) FROM webhook_replays") == 0
-    assert stage.value("SELECT count(*) FROM webhook_discards") == 0
+    assert records.value("SELECT count(*) FROM webhook_replays") == 0
+    assert records.value("SELECT count(*) FROM webhook_discards") == 0
 
 
 # files
@@ -207,12 +209,12 @@ def read_csv(text: str) -> list[dict[str, str]]:
 
 
 def test_the_list_is_handed_out_as_a_file(
-    viewer: FlaskClient, stage: Stage, monkeypatch: pytest.MonkeyPatch
+    viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lists, "BATCH", 2)
-    formula = stage.subscription("=cmd|'/c calc'!A1")
-    dead = stage.dead(formula.id, 5)
-    stage.dead(stage.subscription("other").id, 1)
+    formula = records.subscription("=cmd|'/c calc'!A1")
+    dead = records.dead(formula.id, 5)
+    records.dead(records.subscription("other").id, 1)
     answer = viewer.get(f"/dlq/export.csv?sub={formula.id}")
     assert answer.headers["Content-Disposition"] == 'attachment; filename="dead-letters.csv"'
     assert answer.mimetype == "text/csv"
@@ -224,11 +226,11 @@ def test_the_list_is_handed_out_as_a_file(
 
 
 def test_a_file_that_was_cut_says_so_in_its_name(
-    viewer: FlaskClient, stage: Stage, monkeypatch: pytest.MonkeyPatch
+    viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lists, "BATCH", 2)
     monkeypatch.setattr(lists, "MOST_ROWS", 3)
-    stage.dead(stage.subscription().id, 5)
+    records.dead(records.subscription().id, 5)
     answer = viewer.get("/dlq/export.csv")
     assert 'filename="dead-letters-first-3-of-5.csv"' in answer.headers["Content-Disposition"]
     assert len(read_csv(answer.text)) == 3

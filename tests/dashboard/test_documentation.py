@@ -35,19 +35,19 @@ SCHEMA = {
 
 
 @pytest.fixture(autouse=True)
-def _catalogue(stage):
-    describe(stage.conn, "invoice.paid", "<i>Paid</i>", example={"note": "<i>é"}, schema=SCHEMA)
-    describe(stage.conn, "invoice.sent", "It was sent.", deprecated=True)
-    describe(stage.conn, "ping", group="<i>Misc", schema=True)
+def _catalogue(records):
+    describe(records.conn, "invoice.paid", "<i>Paid</i>", example={"note": "<i>é"}, schema=SCHEMA)
+    describe(records.conn, "invoice.sent", "It was sent.", deprecated=True)
+    describe(records.conn, "ping", group="<i>Misc", schema=True)
 
 
 @pytest.fixture
-def guest(app, stage):
-    return portal_client(app, stage)
+def guest(app, records):
+    return portal_client(app, records)
 
 
-def test_guests_see_described_types_only_and_operators_a_preview(app, stage, guest, viewer):
-    publish(stage.conn, "secret.plan")
+def test_guests_see_described_types_only_and_operators_a_preview(app, records, guest, viewer):
+    publish(records.conn, "secret.plan")
     for query in ("?type=invoice.paid", ""):
         page = guest.get(f"/portal/docs{query}").text
         assert_nothing_internal(page, "secret.plan", "<i>", 'data-testid="preview"')
@@ -183,7 +183,7 @@ def build(language, snippet, folder, cache):
 @pytest.mark.slow
 @pytest.mark.parametrize("language", PROGRAMS)
 def test_the_code_on_the_page_accepts_a_real_request_and_no_forged_one(
-    language, viewer, stage, endpoint_keyring, settings, db_url, tmp_path
+    language, viewer, records, endpoint_keyring, settings, db_url, tmp_path
 ):
     page = viewer.get("/docs").text
     shown = dict(re.findall(r'<pre[^>]* id="verify-(\w+)"[^>]*>(.*?)</pre>', page, re.DOTALL))
@@ -191,8 +191,8 @@ def test_the_code_on_the_page_accepts_a_real_request_and_no_forged_one(
     cache = f"{sys.prefix}/go-cache" if os.access(sys.prefix, os.W_OK) else str(tmp_path / "cache")
     verify = build(language, html.unescape(shown[language]), tmp_path, cache)
     with Receiver() as receiver:
-        _, secret = subscribe(stage.conn, endpoint_keyring, receiver.url)
-        stage.conn.execute("""SELECT webhook_publish('invoice.paid', '{"to": "Zoë"}')""")
+        _, secret = subscribe(records.conn, endpoint_keyring, receiver.url)
+        records.conn.execute("""SELECT webhook_publish('invoice.paid', '{"to": "Zoë"}')""")
         with WorkerThread(Worker(settings(db_url))):
             request = receiver.wait_for(1)[0]
     for name in re.findall(r"<dt><code>((?:webhook|Fencepost)-[\w-]+)", page):
@@ -248,30 +248,30 @@ def save(guest, path="", **fields):
     return guest.post(f"/portal/subscriptions{path}", data=form)
 
 
-def saved(stage):
-    return stage.conn.execute("SELECT id, event_types FROM webhook_subscriptions").fetchone()
+def saved(records):
+    return records.conn.execute("SELECT id, event_types FROM webhook_subscriptions").fetchone()
 
 
 def ticked(page):
     return re.findall(r'name="picked" value="([^"]+)" checked', page)
 
 
-def test_an_unknown_pattern_is_pointed_out_once_before_it_is_saved(guest, stage):
+def test_an_unknown_pattern_is_pointed_out_once_before_it_is_saved(guest, records):
     fields = {"picked": ["ping"], "event_types": "invoice.pad"}
     answer = save(guest, **fields)
-    assert (answer.status_code, saved(stage), ticked(answer.text)) == (422, None, ["ping"])
+    assert (answer.status_code, saved(records), ticked(answer.text)) == (422, None, ["ping"])
     assert "invoice.paid?" in answer.text
     assert_nothing_internal(answer.text, "<i>")
     (warned,) = re.findall(r'name="warned" value="([^"]+)"', answer.text)
     assert save(guest, event_types="another.typo", warned=warned).status_code == 422
     assert save(guest, **fields, warned=warned).status_code == 201
-    id_, patterns = saved(stage)
+    id_, patterns = saved(records)
     assert patterns == ["ping", "invoice.pad"]
     assert ticked(guest.get(f"/portal/subscriptions/{id_}/edit").text) == ["ping"]
     save(guest, f"/{id_}/update", picked=["invoice.*"], event_types="invoice.pad")
-    assert saved(stage)[1] == ["invoice.*", "invoice.pad"]
+    assert saved(records)[1] == ["invoice.*", "invoice.pad"]
     save(guest, f"/{id_}/update", picked=["*", "ping"])
-    assert saved(stage)[1] == ["*"]
+    assert saved(records)[1] == ["*"]
 
 
 def test_only_a_catalogue_makes_a_pattern_unknown(conn):
@@ -283,15 +283,15 @@ def test_only_a_catalogue_makes_a_pattern_unknown(conn):
     assert warnings["invoices.*"].endswith(" invoice.*?")
 
 
-def test_an_undescribed_type_is_known_to_operators_only(guest, stage):
-    stage.conn.execute("INSERT INTO webhook_published_types VALUES ('secret.plan', now())")
-    assert warn_unknown(stage.conn, ["secret.*"]) == {}
+def test_an_undescribed_type_is_known_to_operators_only(guest, records):
+    records.conn.execute("INSERT INTO webhook_published_types VALUES ('secret.plan', now())")
+    assert warn_unknown(records.conn, ["secret.*"]) == {}
     assert save(guest, event_types="secret.*").status_code == 422
     assert "secret.plan" not in save(guest, event_types="secret.plain").text
 
 
-def test_a_large_catalogue_is_folded(guest, stage):
-    stage.conn.execute(
+def test_a_large_catalogue_is_folded(guest, records):
+    records.conn.execute(
         "INSERT INTO webhook_event_types (name)"
         " SELECT 'g' || n / 20 || '.t' || n FROM generate_series(1, 2000) n"
     )

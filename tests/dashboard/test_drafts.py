@@ -12,7 +12,7 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from support.stage import Stage
+from support.records import Records
 
 pytestmark = pytest.mark.slow
 
@@ -22,20 +22,20 @@ Draft = Callable[..., str]
 either = pytest.mark.parametrize("thing", ["replay", "discard"])
 
 
-def expire_drafts(stage: Stage) -> None:
-    stage.conn.execute("UPDATE webhook_replays SET expires_at = fencepost_now()")
-    stage.conn.execute("UPDATE webhook_discards SET expires_at = fencepost_now()")
+def expire_drafts(records: Records) -> None:
+    records.conn.execute("UPDATE webhook_replays SET expires_at = fencepost_now()")
+    records.conn.execute("UPDATE webhook_discards SET expires_at = fencepost_now()")
 
 
 @either
 def test_all_that_match_are_counted_exactly_and_started_by_their_number_and_a_reason(
-    operator: FlaskClient, post: Post, draft: Draft, stage: Stage, thing: str
+    operator: FlaskClient, post: Post, draft: Draft, records: Records, thing: str
 ) -> None:
-    sub, other = stage.subscription("one"), stage.subscription("other")
-    stage.dead(sub.id, 120)
-    stage.dead(other.id, 5)
+    sub, other = records.subscription("one"), records.subscription("other")
+    records.dead(sub.id, 120)
+    records.dead(other.id, 5)
     url = draft(operator, f"{thing}s", sub=sub.id)
-    stage.dead(sub.id, 3)  # what comes after the draft is not part of it
+    records.dead(sub.id, 3)  # what comes after the draft is not part of it
     asked = operator.get(url).text
     assert f'<span data-testid="{thing}-count">120</span>' in asked
     assert f'<strong data-testid="{thing}-eligible">120</strong>' in asked
@@ -51,10 +51,10 @@ def test_all_that_match_are_counted_exactly_and_started_by_their_number_and_a_re
     assert re.search(rf'data-testid="{thing}-state">.*?</svg>running', operator.get(url).text)
 
 
-def test_the_dlq_offers_to_replay_all_that_match(operator: FlaskClient, stage: Stage) -> None:
-    sub = stage.subscription()
-    stage.dead(sub.id, 120)
-    stage.dead(stage.subscription("other").id, 5)
+def test_the_dlq_offers_to_replay_all_that_match(operator: FlaskClient, records: Records) -> None:
+    sub = records.subscription()
+    records.dead(sub.id, 120)
+    records.dead(records.subscription("other").id, 5)
     page = operator.get(f"/dlq?sub={sub.id}").text
     assert "Replay all 120 that match" in page
     form = page[page.index('id="of-all"') :]
@@ -64,9 +64,9 @@ def test_the_dlq_offers_to_replay_all_that_match(operator: FlaskClient, stage: S
 
 @pytest.mark.bad_input(90)
 def test_starting_twice_starts_once(
-    app: Flask, operator: FlaskClient, draft: Draft, stage: Stage, token: Callable[..., str]
+    app: Flask, operator: FlaskClient, draft: Draft, records: Records, token: Callable[..., str]
 ) -> None:
-    stage.dead(stage.subscription().id, 2)
+    records.dead(records.subscription().id, 2)
     url = draft(operator)
     fields = {"csrf_token": token(operator), "reason": "mended", "confirm": "2"}
     cookies = {
@@ -83,17 +83,17 @@ def test_starting_twice_starts_once(
     with ThreadPoolExecutor(4) as pool:
         assert set(pool.map(start, range(4))) == {303}
     starts = "SELECT count(*) FROM webhook_operator_actions WHERE action = 'replay.start'"
-    assert stage.value(starts) == 1
+    assert records.value(starts) == 1
 
 
 @pytest.mark.bad_input(90)
 @either
 def test_an_old_draft_is_counted_again_and_not_started(
-    operator: FlaskClient, post: Post, draft: Draft, stage: Stage, thing: str
+    operator: FlaskClient, post: Post, draft: Draft, records: Records, thing: str
 ) -> None:
-    stage.dead(stage.subscription().id, 1)
+    records.dead(records.subscription().id, 1)
     url = draft(operator, f"{thing}s")
-    expire_drafts(stage)
+    expire_drafts(records)
     for answer in (operator.get(url), post(operator, f"{url}/start", reason="r", confirm="1")):
         assert "<h1>This draft has expired</h1>" in answer.text
         assert f"{thing}-start" not in answer.text
@@ -101,16 +101,21 @@ def test_an_old_draft_is_counted_again_and_not_started(
     fields = re.findall(r'type="hidden" name="([a-z]+)" value="([^"]+)"', answer.text)
     scope = {name: html.unescape(value) for name, value in fields if name != "csrf_token"}
     assert scope == {"all": "1", "filter": "state=dlq&discarded=0"}
-    stage.dead(stage.subscription("later").id, 2)
+    records.dead(records.subscription("later").id, 2)
     again = operator.get(post(operator, f"/{thing}s", **scope).location).text
     assert f'<strong data-testid="{thing}-eligible">3</strong>' in again
 
 
 @either
 def test_who_may_not_start_a_draft_is_shown_its_numbers_and_no_form(
-    operator: FlaskClient, viewer: FlaskClient, post: Post, draft: Draft, stage: Stage, thing: str
+    operator: FlaskClient,
+    viewer: FlaskClient,
+    post: Post,
+    draft: Draft,
+    records: Records,
+    thing: str,
 ) -> None:
-    stage.dead(stage.subscription().id, 2)
+    records.dead(records.subscription().id, 2)
     url = draft(operator, f"{thing}s")
     for _ in range(2):
         page = viewer.get(url).text
@@ -118,7 +123,7 @@ def test_who_may_not_start_a_draft_is_shown_its_numbers_and_no_form(
         assert "An operator can start this draft" in page
         assert f"{url}/start" not in page
         assert f"{thing}-recount" not in page
-        expire_drafts(stage)
+        expire_drafts(records)
     assert post(viewer, f"/{thing}s", all="1", state="dlq").status_code == 403
 
 
@@ -148,10 +153,10 @@ def test_an_empty_scope_has_nothing_to_start(
     ],
 )  # fmt: skip
 def test_a_scope_where_it_cannot_be_done_says_why_and_has_nothing_to_start(
-    operator: FlaskClient, post: Post, stage: Stage, thing: str, change: str, reason: str
+    operator: FlaskClient, post: Post, records: Records, thing: str, change: str, reason: str
 ) -> None:
-    stage.dead(stage.subscription().id, 2)
-    stage.conn.execute(change)
+    records.dead(records.subscription().id, 2)
+    records.conn.execute(change)
     page = operator.get(post(operator, f"/{thing}s", all="1", state="dlq").location).text
     assert f"<h1>Nothing to {thing}</h1>" in page
     assert f'-count">2</span> match, but none can be {thing}ed: ' in page
@@ -161,23 +166,23 @@ def test_a_scope_where_it_cannot_be_done_says_why_and_has_nothing_to_start(
 
 @either
 def test_a_scope_that_cannot_be_read_drafts_nothing(
-    operator: FlaskClient, post: Post, stage: Stage, thing: str
+    operator: FlaskClient, post: Post, records: Records, thing: str
 ) -> None:
     assert post(operator, f"/{thing}s", all="1", sub="nonsense").status_code == 422
-    assert stage.value("SELECT count(*) FROM webhook_replays") == 0
-    assert stage.value("SELECT count(*) FROM webhook_discards") == 0
+    assert records.value("SELECT count(*) FROM webhook_replays") == 0
+    assert records.value("SELECT count(*) FROM webhook_discards") == 0
 
 
 # replays: pace, order, and what was delivered
 
 
 def test_a_draft_says_who_gets_how_many_in_which_order_and_how_long_it_takes(
-    operator: FlaskClient, post: Post, stage: Stage
+    operator: FlaskClient, post: Post, records: Records
 ) -> None:
-    big, small = stage.subscription("big"), stage.subscription("small")
-    stage.dead(big.id, 40)
-    gone, *_ = stage.dead(small.id, 3)
-    stage.discard(gone)
+    big, small = records.subscription("big"), records.subscription("small")
+    records.dead(big.id, 40)
+    gone, *_ = records.dead(small.id, 3)
+    records.discard(gone)
     url = post(operator, "/replays", all="1", state="dlq").location
     page = operator.get(url).text
     assert "<li>big: 40</li><li>small: 2</li>" in page
@@ -199,10 +204,10 @@ def test_a_draft_says_who_gets_how_many_in_which_order_and_how_long_it_takes(
 
 
 def test_what_was_delivered_is_sent_again_behind_a_tick(
-    operator: FlaskClient, post: Post, stage: Stage
+    operator: FlaskClient, post: Post, records: Records
 ) -> None:
-    (found,) = stage.deliveries(stage.subscription().id)
-    stage.send(found, 200)
+    (found,) = records.deliveries(records.subscription().id)
+    records.send(found, 200)
     url = post(operator, "/replays", all="1", state="delivered").location
     assert "Send 1 again although it was delivered" in operator.get(url).text
     answer = post(operator, f"{url}/start", reason="asked for", confirm="1")
@@ -213,8 +218,10 @@ def test_what_was_delivered_is_sent_again_behind_a_tick(
     )
 
 
-def test_a_bad_rate_is_named(operator: FlaskClient, post: Post, draft: Draft, stage: Stage) -> None:
-    stage.dead(stage.subscription().id, 1)
+def test_a_bad_rate_is_named(
+    operator: FlaskClient, post: Post, draft: Draft, records: Records
+) -> None:
+    records.dead(records.subscription().id, 1)
     url = draft(operator)
     for rate in ("fast", "0", "-1", "nan", "1e400"):
         answer = post(operator, f"{url}/start", reason="mended", confirm="1", rate=rate)

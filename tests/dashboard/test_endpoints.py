@@ -24,20 +24,20 @@ URL = "https://acme.test/token-0123456789abcdef/in"
 
 
 @pytest.fixture(autouse=True)
-def now(stage):
-    moment = stage.value("SELECT fencepost_now()")
-    stop_time(stage.conn, moment)
+def now(records):
+    moment = records.value("SELECT fencepost_now()")
+    stop_time(records.conn, moment)
     return moment
 
 
 @pytest.fixture
-def customer(app, stage):
-    return portal_client(app, stage)
+def customer(app, records):
+    return portal_client(app, records)
 
 
 @pytest.fixture
-def sub(stage):
-    return stage.subscription(tenant="acme").id
+def sub(records):
+    return records.subscription(tenant="acme").id
 
 
 def read(answer, status=200):
@@ -51,7 +51,7 @@ def said(page, testid):
     return " ".join(re.sub(r"<[^>]*>", "", inner[0][1]).split())
 
 
-def test_a_url_is_enough_for_the_first_endpoint(customer, stage):
+def test_a_url_is_enough_for_the_first_endpoint(customer, records):
     assert 'data-testid="first-endpoint"' in read(customer.get(HOME))
     for url in ("", "acme.test", "https://\0", "https://" + "a" * 300):
         assert 'id="fault-url"' in read(customer.post(HOME, data={"url": url}), 422)
@@ -59,7 +59,7 @@ def test_a_url_is_enough_for_the_first_endpoint(customer, stage):
     assert said(page, "secret").startswith("whsec_")
     assert 'data-testid="verify"' in page
     read(customer.post(HOME, data={"url": URL}), 422)  # the page was reloaded
-    (added,) = subscriptions.list_subscriptions(stage.conn).rows
+    (added,) = subscriptions.list_subscriptions(records.conn).rows
     assert (added.name, added.tenant, added.event_types) == ("acme.test", "acme", ("*",))
     for action in actions.OF_SUBSCRIPTIONS:
         read(customer.get(f"{HOME}/{added.id}/confirm/{action.name}"))
@@ -68,49 +68,49 @@ def test_a_url_is_enough_for_the_first_endpoint(customer, stage):
     assert 'data-testid="first-endpoint"' in read(customer.get(HOME))
 
 
-def test_fields_that_are_not_shown_are_neither_reset_nor_set(customer, stage):
-    describe(stage.conn, "invoice.paid")
-    old = stage.subscription(
+def test_fields_that_are_not_shown_are_neither_reset_nor_set(customer, records):
+    describe(records.conn, "invoice.paid")
+    old = records.subscription(
         tenant="acme", url=URL, max_in_flight=3, ordered=True, signature_scheme="stripe"
     )
     assert URL in read(customer.get(f"{HOME}/{old.id}/edit"))
     form = {"url": URL, "name": "new", "picked": "invoice.paid", "max_in_flight": "99"}
     assert customer.post(f"{HOME}/{old.id}/update", data=form).status_code == 303
     expected = replace(old, name="new", event_types=("invoice.paid",))
-    assert subscriptions.get_subscription(stage.conn, old.id) == expected
+    assert subscriptions.get_subscription(records.conn, old.id) == expected
     read(customer.post(HOME, data=form | {"name": "second"}), 201)
-    assert subscriptions.find_subscription(stage.conn, "second").max_in_flight is None
+    assert subscriptions.find_subscription(records.conn, "second").max_in_flight is None
 
 
-def test_read_only_access_offers_and_changes_nothing(app, stage, sub):
-    reader = portal_client(app, stage, read_only=True)
+def test_read_only_access_offers_and_changes_nothing(app, records, sub):
+    reader = portal_client(app, records, read_only=True)
     assert "/new" not in read(reader.get(HOME))
     assert "#modal-body" not in read(reader.get(f"{HOME}/{sub}"))
     for name in ("update", *(action.name for action in actions.OF_SUBSCRIPTIONS)):
         read(reader.post(f"{HOME}/{sub}/{name}"), 403)
 
 
-def test_the_old_secret_stops_when_chosen_and_the_new_one_is_revealed(customer, stage, sub, now):
+def test_the_old_secret_stops_when_chosen_and_the_new_one_is_revealed(customer, records, sub, now):
     rotate, reveal = (f"{HOME}/{sub}/{verb}-secret" for verb in ("rotate", "reveal"))
     ends = "SELECT max(expires_at) FROM webhook_signing_secrets"
     page = read(customer.post(rotate, data={"overlap_seconds": "soon"}), 422)
     assert 'id="fault-overlap_seconds"' in page
-    assert stage.value(ends) is None
+    assert records.value(ends) is None
     for seconds in (0, 3600, 86_400):
         page = read(customer.post(rotate, data={"overlap_seconds": seconds}))
-        assert stage.value(ends) == now + timedelta(seconds=seconds)
+        assert records.value(ends) == now + timedelta(seconds=seconds)
         assert said(read(customer.post(reveal)), "secret") == said(page, "secret")
-    stage.conn.execute("UPDATE webhook_signing_secrets SET sealed = 'spoilt'")
+    records.conn.execute("UPDATE webhook_signing_secrets SET sealed = 'spoilt'")
     read(customer.post(reveal), 409)
-    assert stage.value(
+    assert records.value(
         "SELECT array_agg(outcome ORDER BY id) FROM webhook_operator_actions"
         " WHERE action = 'subscription.reveal_secret'"
     ) == ["done", "done", "done", "refused"]
 
 
-def test_the_page_of_a_test_asks_until_the_answer_is_there(customer, stage, sub):
-    describe(stage.conn, "invoice.paid", example={"invoice": 7})
-    stage.beat()
+def test_the_page_of_a_test_asks_until_the_answer_is_there(customer, records, sub):
+    describe(records.conn, "invoice.paid", example={"invoice": 7})
+    records.beat()
     send = f"{HOME}/{sub}/test"
     assert "fault-event_type" in read(customer.post(send, data={"event_type": "no.such"}), 422)
     url = customer.post(send, data={"event_type": "invoice.paid"}).location
@@ -120,61 +120,61 @@ def test_the_page_of_a_test_asks_until_the_answer_is_there(customer, stage, sub)
     poll = html.unescape(re.findall(r'data-outcome="pending" hx-get="([^"]*)"', page)[0])
     htmx = {"HX-Request": "true", "HX-Target": "div#result"}
     assert customer.get(poll, headers=htmx).status_code == 204
-    with stage.conn.transaction():
-        fanout.fan_out(stage.conn, [(*fanout.lock_outbox(stage.conn, 1), None)], worker_id="w")
-    delivery = stage.value("SELECT id FROM webhook_deliveries")
-    stage.send(delivery, 503)
-    stage.answer(delivery, 1, b"the <disk> is full")
+    with records.conn.transaction():
+        fanout.fan_out(records.conn, [(*fanout.lock_outbox(records.conn, 1), None)], worker_id="w")
+    delivery = records.value("SELECT id FROM webhook_deliveries")
+    records.send(delivery, 503)
+    records.answer(delivery, 1, b"the <disk> is full")
     result = read(customer.get(poll, headers=htmx))
     assert 'data-outcome="failed">' in result
     assert "the &lt;disk&gt; is full" in result
-    stage.send(delivery, 200)
+    records.send(delivery, 200)
     page = read(customer.get(url))
     assert 'data-outcome="delivered">' in page
     assert 'http-equiv="refresh"' not in page
-    other = stage.subscription(tenant="acme").id
+    other = records.subscription(tenant="acme").id
     read(customer.get(url.replace(str(sub), str(other))), 404)
 
 
-def test_a_test_that_waits_says_what_for(customer, stage, sub, now):
+def test_a_test_that_waits_says_what_for(customer, records, sub, now):
     url = customer.post(f"{HOME}/{sub}/test").location
     assert "delay-stopped" in read(customer.get(url))
-    stop_time(stage.conn, now + timedelta(minutes=2))
-    stage.beat()
+    stop_time(records.conn, now + timedelta(minutes=2))
+    records.beat()
     assert "delay-late" in read(customer.get(url))
     customer.post(f"{HOME}/{sub}/pause")
     assert "delay-paused" in read(customer.get(url))
-    with stage.conn.transaction():
-        tenants.pause_tenant(stage.conn, "acme", reason="unpaid bills", actor="user dana")
+    with records.conn.transaction():
+        tenants.pause_tenant(records.conn, "acme", reason="unpaid bills", actor="user dana")
     assert "delay-tenant" in read(customer.get(url))
     assert said(read(customer.get(f"{HOME}/{sub}")), "tenant-paused")
 
 
-def test_a_pause_is_explained_without_the_operators_name_or_reason(customer, stage, sub, now):
+def test_a_pause_is_explained_without_the_operators_name_or_reason(customer, records, sub, now):
     def explained_and_resumed():
         note = said(read(customer.get(f"{HOME}/{sub}")), "paused")
         customer.post(f"{HOME}/{sub}/resume")
         return note
 
-    settlements.pause_gone(stage.conn, [sub], worker_id="worker-a")
-    stop_time(stage.conn, now + timedelta(seconds=9))
+    settlements.pause_gone(records.conn, [sub], worker_id="worker-a")
+    stop_time(records.conn, now + timedelta(seconds=9))
     assert "9 s ago automatically: the endpoint answered 410" in explained_and_resumed()
     for reason, expected in (("", "by you."), ("moving", "by you: moving.")):
         customer.post(f"{HOME}/{sub}/pause", data={"reason": reason})
         assert expected in explained_and_resumed()
     for private in (None, "unpaid bills"):
-        with stage.conn.transaction():
-            subscriptions.pause_subscription(stage.conn, sub, reason=private, actor="user dana")
+        with records.conn.transaction():
+            subscriptions.pause_subscription(records.conn, sub, reason=private, actor="user dana")
         assert "by us." in explained_and_resumed()
 
 
-def test_failures_slowdowns_and_limits_are_shown(customer, stage):
-    sub = stage.subscription(tenant="acme", max_in_flight=1).id
-    first, _ = stage.deliveries(sub, 2, due="fencepost_now() - interval '1 minute'")
-    stage.send(first, 503)
-    settlements.note_health(stage.conn, failing=[sub], succeeding=[])
-    stage.beat()
-    stage.conn.execute(
+def test_failures_slowdowns_and_limits_are_shown(customer, records):
+    sub = records.subscription(tenant="acme", max_in_flight=1).id
+    first, _ = records.deliveries(sub, 2, due="fencepost_now() - interval '1 minute'")
+    records.send(first, 503)
+    settlements.note_health(records.conn, failing=[sub], succeeding=[])
+    records.beat()
+    records.conn.execute(
         "INSERT INTO webhook_slowdowns (subscription_id, worker_id, since, share, error, status)"
         " VALUES (%s, 'worker-a', fencepost_now(), 1, 'http_5xx', 503)",
         (sub,),
@@ -185,55 +185,55 @@ def test_failures_slowdowns_and_limits_are_shown(customer, stage):
     assert "Your server answered 503" in said(page, "slowed")
     assert "1 waiting" in said(page, "limited")
     assert str(first) in read(customer.get(f"/portal/_f/subscriptions/{sub}/lists"))
-    stage.send(first, 200)
-    settlements.note_health(stage.conn, failing=[], succeeding=[sub])
+    records.send(first, 200)
+    settlements.note_health(records.conn, failing=[], succeeding=[sub])
     page = read(customer.get("/portal/_f/subscriptions"))
     assert "healthy all events 200" in said(page, f"row-{sub}")
 
 
-def call(app, stage, path, *, by, **body):
-    headers = {"Authorization": f"Bearer {stage.token('admin', tenant=by)}"}
+def call(app, records, path, *, by, **body):
+    headers = {"Authorization": f"Bearer {records.token('admin', tenant=by)}"}
     return app.test_client().post(f"/api/v1/subscriptions{path}", json=body, headers=headers)
 
 
-def test_only_the_tenant_is_held_to_its_number_of_endpoints(make_app, stage, sub):
+def test_only_the_tenant_is_held_to_its_number_of_endpoints(make_app, records, sub):
     app = make_app(tenant_max_endpoints=1)
-    customer, fields = portal_client(app, stage), {"name": "n", "url": URL, "tenant": "acme"}
+    customer, fields = portal_client(app, records), {"name": "n", "url": URL, "tenant": "acme"}
     assert said(read(customer.get(HOME)), "full")
     read(customer.post(HOME, data={"url": URL}), 409)
-    assert call(app, stage, "", by="acme", **fields).status_code == 409
+    assert call(app, records, "", by="acme", **fields).status_code == 409
     customer.post(f"{HOME}/{sub}/remove")
-    assert call(app, stage, "", by="acme", **fields).status_code == 201
-    assert call(app, stage, "", by=None, **fields).status_code == 201
+    assert call(app, records, "", by="acme", **fields).status_code == 201
+    assert call(app, records, "", by=None, **fields).status_code == 201
 
 
-def test_an_addition_counts_one_that_was_not_yet_committed(make_app, stage):
-    customer = portal_client(make_app(tenant_max_endpoints=1), stage)
+def test_an_addition_counts_one_that_was_not_yet_committed(make_app, records):
+    customer = portal_client(make_app(tenant_max_endpoints=1), records)
     is_waiting = "SELECT bool_or(pg_backend_pid() = ANY (pg_blocking_pids(pid))) FROM pg_locks"
-    with ThreadPoolExecutor() as pool, stage.conn.transaction():
-        subscriptions.lock_allowance(stage.conn, "acme")
-        stage.subscription(tenant="acme")
+    with ThreadPoolExecutor() as pool, records.conn.transaction():
+        subscriptions.lock_allowance(records.conn, "acme")
+        records.subscription(tenant="acme")
         second = pool.submit(customer.post, HOME, data={"url": URL})
-        eventually(lambda: stage.value(f"{is_waiting} WHERE NOT granted"))
+        eventually(lambda: records.value(f"{is_waiting} WHERE NOT granted"))
     assert second.result().status_code == 409
 
 
-def test_a_tenants_tests_are_limited_per_minute(app, stage, sub, now, monkeypatch):
+def test_a_tenants_tests_are_limited_per_minute(app, records, sub, now, monkeypatch):
     monkeypatch.setattr(ops.subscriptions, "TESTS_PER_MINUTE", 1)
-    describe(stage.conn, "invoice.paid")
-    customer, path = portal_client(app, stage), f"/{sub}/test"
-    assert call(app, stage, path, by="acme", event_type="no.such").status_code == 422
-    assert call(app, stage, path, by="acme", event_type="invoice.paid").status_code == 202
+    describe(records.conn, "invoice.paid")
+    customer, path = portal_client(app, records), f"/{sub}/test"
+    assert call(app, records, path, by="acme", event_type="no.such").status_code == 422
+    assert call(app, records, path, by="acme", event_type="invoice.paid").status_code == 202
     read(customer.post(HOME + path), 429)
-    assert call(app, stage, path, by="acme").headers["Retry-After"] == "60"
+    assert call(app, records, path, by="acme").headers["Retry-After"] == "60"
     events = "SELECT array_agg(event_type) FROM webhook_events"
-    assert stage.value(events) == ["fencepost.test.invoice.paid"]
-    assert call(app, stage, path, by=None).status_code == 202
-    stop_time(stage.conn, now + timedelta(minutes=1))
+    assert records.value(events) == ["fencepost.test.invoice.paid"]
+    assert call(app, records, path, by=None).status_code == 202
+    stop_time(records.conn, now + timedelta(minutes=1))
     assert customer.post(HOME + path).status_code == 303
 
 
-def test_unnamed_endpoints_on_one_host_get_names_of_their_own(customer, stage):
+def test_unnamed_endpoints_on_one_host_get_names_of_their_own(customer, records):
     def add(path):
         return customer.post("/portal/subscriptions", data={"url": f"https://a.example/{path}"})
 
@@ -244,4 +244,4 @@ def test_unnamed_endpoints_on_one_host_get_names_of_their_own(customer, stage):
         201,
     ]
     names = "SELECT array_agg(name ORDER BY name) FROM webhook_subscriptions WHERE name ^@ 'a.'"
-    assert stage.value(names) == ["a.example", "a.example (2)", "a.example (3)"]
+    assert records.value(names) == ["a.example", "a.example (2)", "a.example (3)"]

@@ -21,8 +21,8 @@ ONE = "/event-types/orders/update"
 
 
 @pytest.fixture
-def api(app, stage):
-    return Api(app.test_client(), {"admin": stage.token("admin")})
+def api(app, records):
+    return Api(app.test_client(), {"admin": records.token("admin")})
 
 
 @pytest.fixture
@@ -30,31 +30,31 @@ def fencepost(environ, db_url):
     return Commands(environ, db_url)
 
 
-def everything(stage):
+def everything(records):
     return [
-        stage.value(f"SELECT array_agg(r::text ORDER BY r::text) FROM webhook_{table} r")
+        records.value(f"SELECT array_agg(r::text ORDER BY r::text) FROM webhook_{table} r")
         for table in ("event_types", "operator_actions", "catalogue_version")
     ]
 
 
-def test_importing_again_changes_only_what_the_file_changed(api, stage):
-    before = everything(stage)
+def test_importing_again_changes_only_what_the_file_changed(api, records):
+    before = everything(records)
     assert api.post("/event-types/import?dry_run=true", data=FILE)["added"] == NAMES
-    assert everything(stage) == before
+    assert everything(records) == before
     assert api.post("/event-types/import?validation=note", data=FILE)["added"] == NAMES
     assert [each["validation"] for each in api.get("/event-types")["data"]] == ["off", "note"]
     api.call("PATCH", ONE, json={"validation": "refuse"}, status=200)
-    before = everything(stage)
+    before = everything(records)
     assert api.post("/event-types/import", data=FILE)["unchanged"] == NAMES
-    assert everything(stage) == before
+    assert everything(records) == before
     assert api.post("/event-types/import", data=FILE.replace(b"1", b"true"))["updated"] == NAMES[1:]
     newest, *_ = api.get("/audit?action=event_type&target=orders/update")["data"]
     assert newest["params"] == {"changed": "example", "validation": "refuse"}
 
 
-def test_a_bad_file_changes_nothing_at_any_door(api, admin, post, fencepost, stage):
-    describe(stage.conn, "checked", schema={}, validation="refuse")
-    before = everything(stage)
+def test_a_bad_file_changes_nothing_at_any_door(api, admin, post, fencepost, records):
+    describe(records.conn, "checked", schema={}, validation="refuse")
+    before = everything(records)
     for data, status, message in (
         (FILE + b"  - {name: a, schema: {type: 7}}", 422, "not a valid JSON Schema"),
         (FILE + b"  - name: checked", 422, "needs a schema"),
@@ -66,11 +66,11 @@ def test_a_bad_file_changes_nothing_at_any_door(api, admin, post, fencepost, sta
         page.request.input_stream.close()
         assert page.status_code == 422
         assert message in page.text
-    assert everything(stage) == before
+    assert everything(records) == before
 
 
-def test_an_import_keeps_a_stored_schema_and_says_so(api, stage):
-    describe(stage.conn, "kept", schema={"type": "object"})
+def test_an_import_keeps_a_stored_schema_and_says_so(api, records):
+    describe(records.conn, "kept", schema={"type": "object"})
     result = api.post("/event-types/import", data=b"webhooks: {kept: {post: {summary: New}}}")
     assert "the stored one stays" in result["warnings"][-1]
     kept = api.get("/event-types/kept")
@@ -103,8 +103,8 @@ def test_fields_are_checked_and_documents_kept_as_they_are(api):
     api.get("/event-types/%00", status=404)
 
 
-def test_only_operators_see_what_was_published(api, app, viewer, fencepost, stage):
-    conn = stage.conn
+def test_only_operators_see_what_was_published(api, app, viewer, fencepost, records):
+    conn = records.conn
     describe(conn, "a.b")
     conn.execute("INSERT INTO webhook_published_types VALUES ('a.b', now()), ('inner', now())")
     with conn.transaction():
@@ -119,7 +119,9 @@ def test_only_operators_see_what_was_published(api, app, viewer, fencepost, stag
     for path in ("/event-types", "/event-types/inner"):
         assert 'data-testid="undescribed"' in viewer.get(path).text
 
-    bound = Api(api.client, {"admin": stage.token("admin", tenant="acme", scopes=["event-types"])})
+    bound = Api(
+        api.client, {"admin": records.token("admin", tenant="acme", scopes=["event-types"])}
+    )
     assert bound.get("/event-types")["data"] == [
         known | {"last_published_at": None, "mismatches": 0}
     ]

@@ -14,8 +14,8 @@ from flask.testing import FlaskClient
 from werkzeug.test import TestResponse
 
 from fencepost.events import child_traceparent
+from support.records import Records
 from support.samples import TRACE, VALID
-from support.stage import Stage
 
 pytestmark = pytest.mark.slow
 
@@ -23,19 +23,19 @@ Ask = Callable[..., TestResponse]
 
 
 @pytest.fixture
-def delivery(stage: Stage) -> UUID:
-    (found,) = stage.deliveries(stage.subscription(headers={"X-Key": "hidden-value"}).id)
-    stage.send(found, 503)
+def delivery(records: Records) -> UUID:
+    (found,) = records.deliveries(records.subscription(headers={"X-Key": "hidden-value"}).id)
+    records.send(found, 503)
     return found
 
 
 @pytest.fixture
-def ask(app: Flask, stage: Stage, delivery: UUID) -> Ask:
+def ask(app: Flask, records: Records, delivery: UUID) -> Ask:
     """A program that asks for something of the delivery."""
     client: FlaskClient = app.test_client()
 
     def send(path: str, *, role: str = "operator", method: str = "GET") -> TestResponse:
-        headers = {"Authorization": f"Bearer {stage.token(role)}"}
+        headers = {"Authorization": f"Bearer {records.token(role)}"}
         return client.open(f"/api/v1/deliveries/{delivery}{path}", method=method, headers=headers)
 
     return send
@@ -53,9 +53,9 @@ def test_an_attempt_is_told_without_secrets(ask: Ask, delivery: UUID) -> None:
 
 
 def test_the_trace_that_it_carried_on_is_told(
-    ask: Ask, stage: Stage, delivery: UUID, viewer: FlaskClient
+    ask: Ask, records: Records, delivery: UUID, viewer: FlaskClient
 ) -> None:
-    event = stage.value("UPDATE webhook_events SET traceparent = %s RETURNING id", VALID[0])
+    event = records.value("UPDATE webhook_events SET traceparent = %s RETURNING id", VALID[0])
     sent = dict(ask("/attempts/1").json["headers"])  # type: ignore[index]
     assert sent["traceparent"] == child_traceparent(VALID[0], delivery, 1)
     assert TRACE in viewer.get(f"/events/{event}").text
@@ -66,40 +66,44 @@ def test_an_attempt_that_there_is_not_is_not_found(ask: Ask, number: str) -> Non
     assert ask(f"/attempts/{number}").status_code == 404
 
 
-def test_an_answer_is_for_operators(ask: Ask, stage: Stage, delivery: UUID) -> None:
-    stage.answer(delivery, 1, b"\x00try later")
+def test_an_answer_is_for_operators(ask: Ask, records: Records, delivery: UUID) -> None:
+    records.answer(delivery, 1, b"\x00try later")
     body = base64.b64encode(b"\x00try later").decode()
     assert ask("/attempts/1", role="viewer").json["response"] is None  # type: ignore[index]
     told: Any = ask("/attempts/1").json
     assert told["response"] == {
         "status": 503, "headers": [["Server", "x"]], "body_base64": body, "is_truncated": True
     }  # fmt: skip
-    stage.conn.execute("UPDATE webhook_responses SET sealed = 'spoilt'")
+    records.conn.execute("UPDATE webhook_responses SET sealed = 'spoilt'")
     spoilt: Any = ask("/attempts/1").json
     assert spoilt["response"] is None
     assert "cannot be opened" in spoilt["response_fault"]
 
 
 def test_a_payload_is_told_to_operators_and_put_on_record(
-    ask: Ask, stage: Stage, delivery: UUID
+    ask: Ask, records: Records, delivery: UUID
 ) -> None:
     acts = "SELECT count(*) FROM webhook_operator_actions WHERE action = 'payload.reveal'"
     payload = b'{"amount": 12345678901234567890, "note": "\xc3\xbc"}'
-    stage.give_payload(delivery, payload)
+    records.give_payload(delivery, payload)
     reveal = "/payload/reveal"
     assert ask(reveal).status_code == 405
     assert ask(reveal, role="viewer", method="POST").status_code == 403
-    assert stage.value(f"{acts} AND outcome = 'done'") == 0
+    assert records.value(f"{acts} AND outcome = 'done'") == 0
     answer = ask(reveal, method="POST")
     assert answer.headers["Cache-Control"] == "no-store"
     told: Any = answer.json
     assert base64.b64decode(told["payload_base64"]) == payload
     assert (told["bytes"], told["content_type"]) == (len(payload), "application/json")
-    assert stage.value(f"{acts} AND outcome = 'done' AND target = %s", str(delivery)) == 1
+    assert records.value(f"{acts} AND outcome = 'done' AND target = %s", str(delivery)) == 1
 
 
-def test_a_payload_that_cannot_be_opened_is_a_conflict_on_record(ask: Ask, stage: Stage) -> None:
+def test_a_payload_that_cannot_be_opened_is_a_conflict_on_record(
+    ask: Ask, records: Records
+) -> None:
     answer = ask("/payload/reveal", method="POST")
     assert answer.status_code == 409
     assert "cannot be decrypted" in answer.text
-    assert stage.value("SELECT outcome FROM webhook_operator_actions ORDER BY id DESC") == "refused"
+    assert (
+        records.value("SELECT outcome FROM webhook_operator_actions ORDER BY id DESC") == "refused"
+    )

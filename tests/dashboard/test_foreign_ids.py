@@ -38,30 +38,30 @@ def differences(one, other):
     return [line[:400] for line in difflib.unified_diff(one.split("\n"), other.split("\n"), n=0)]
 
 
-def furnish_others(app, stage, own):
+def furnish_others(app, records, own):
     others = [
-        furnish(app, stage, f"{MARK}{n}", tenant) for n, tenant in enumerate((MARK, None, "*"))
+        furnish(app, records, f"{MARK}{n}", tenant) for n, tenant in enumerate((MARK, None, "*"))
     ]
     # The delivery to "*" carries the tenant's own event.
-    (shared,) = factories.make_deliveries(stage.conn, others[2]["subscription_id"])
-    with stage.conn.transaction():
-        stage.conn.execute(
+    (shared,) = factories.make_deliveries(records.conn, others[2]["subscription_id"])
+    with records.conn.transaction():
+        records.conn.execute(
             "ALTER TABLE webhook_deliveries DISABLE TRIGGER webhook_deliveries_legal_values"
         )
-        stage.conn.execute(
+        records.conn.execute(
             "UPDATE webhook_deliveries SET event_id = %s WHERE id = %s", (own["event_id"], shared)
         )
-        stage.conn.execute(
+        records.conn.execute(
             "ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_values"
         )
     others[2]["delivery_id"] = str(shared)
-    headers = {"Authorization": f"Bearer {stage.token(tenant=MARK)}"}
+    headers = {"Authorization": f"Bearer {records.token(tenant=MARK)}"}
     page = app.test_client().get("/api/v1/deliveries?limit=1", headers=headers)
     others[0]["cursor"] = page.json["next"]
     return others
 
 
-def rows_of_others(stage):
+def rows_of_others(records):
     """Return every row that the tenant's views hide, by table."""
     found = {}
     for table, key in (
@@ -71,9 +71,9 @@ def rows_of_others(stage):
         ("references", "event_id"), ("responses", "delivery_id"),
         ("delivery_attempts", "delivery_id"), ("replay_parts", "replay_id"),
     ):  # fmt: skip
-        with stage.conn.transaction():
-            stage.conn.execute("SET LOCAL fencepost.tenant = 'acme'")
-            found[table] = stage.value(
+        with records.conn.transaction():
+            records.conn.execute("SET LOCAL fencepost.tenant = 'acme'")
+            found[table] = records.value(
                 f"SELECT array_agg(r::text ORDER BY r::text) FROM webhook_{table} r WHERE {key}"
                 f" NOT IN (SELECT {key} FROM public_fencepost_tenant.webhook_{table})"
             )
@@ -82,21 +82,21 @@ def rows_of_others(stage):
 
 
 @pytest.fixture
-def own(app, stage):
-    factories.stop_time(stage.conn, stage.value("SELECT fencepost_now()"))
+def own(app, records):
+    factories.stop_time(records.conn, records.value("SELECT fencepost_now()"))
     for name in ("a.b", "ours"):
-        factories.describe(stage.conn, name)
-    ids = furnish(app, stage, "ours", "acme")
+        factories.describe(records.conn, name)
+    ids = furnish(app, records, "ours", "acme")
     return ids | {"prefix": ids["delivery_id"][:8]}  # the clock stands, so others' ids share it
 
 
 @pytest.mark.parametrize("by", ["token", "session"])
-def test_a_foreign_id_is_like_one_that_never_existed(app, stage, own, token, by):
-    caller, others = Caller(app, stage, by, token), furnish_others(app, stage, own)
+def test_a_foreign_id_is_like_one_that_never_existed(app, records, own, token, by):
+    caller, others = Caller(app, records, by, token), furnish_others(app, records, own)
     never = {kind: str(uuid4()) for kind in own}
     never |= {"word": "nothing0", "tenant": "nothing1", "cursor": "A" * 76}
     secrets = {MARK, *(value for other in others for value in other.values())}
-    before, tried, wrong = rows_of_others(stage), 0, []
+    before, tried, wrong = rows_of_others(records), 0, []
 
     def ask(route, name, value):
         if name.startswith("<"):
@@ -130,12 +130,12 @@ def test_a_foreign_id_is_like_one_that_never_existed(app, stage, own, token, by)
             wrong.append((route, status))
         assert status != "422" or route.method == "GET", route  # or it was not really tried
     assert not wrong, "\n".join(map(str, wrong))
-    assert rows_of_others(stage) == before
+    assert rows_of_others(records) == before
 
 
 @pytest.mark.parametrize("by", ["token", "session"])
-def test_nothing_that_a_tenant_reads_changes_when_others_arrive(app, stage, own, token, by):
-    caller = Caller(app, stage, by, token)
+def test_nothing_that_a_tenant_reads_changes_when_others_arrive(app, records, own, token, by):
+    caller = Caller(app, records, by, token)
     questions = [
         (route, given)
         for route in caller.routes
@@ -150,7 +150,7 @@ def test_nothing_that_a_tenant_reads_changes_when_others_arrive(app, stage, own,
     ]
     alone = [caller.ask(route, own, **given) for route, given in questions]
     assert not [asked for asked, text in zip(questions, alone, strict=True) if text[:3] == "404"]
-    furnish_others(app, stage, own)
+    furnish_others(app, records, own)
     wrong = [
         (route, given, found)
         for (route, given), text in zip(questions, alone, strict=True)

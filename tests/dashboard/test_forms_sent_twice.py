@@ -12,7 +12,7 @@ URL = "http://127.0.0.1:9009/hook"
 
 
 @pytest.mark.slow
-def test_a_reloaded_form_makes_no_twin(admin, post, stage):
+def test_a_reloaded_form_makes_no_twin(admin, post, records):
     for path, fields in (
         ("/subscriptions", {"name": "shop", "url": URL}),
         ("/settings/tokens", {"name": "ci", "role": "viewer"}),
@@ -21,8 +21,8 @@ def test_a_reloaded_form_makes_no_twin(admin, post, stage):
     ):
         assert post(admin, path, **fields).status_code < 400, path
         assert post(admin, path, **fields).status_code in {409, 422}, path
-    ((sub,),) = stage.conn.execute("SELECT id FROM webhook_subscriptions")
-    stage.conn.execute("INSERT INTO webhook_tenants (id) VALUES ('acme')")
+    ((sub,),) = records.conn.execute("SELECT id FROM webhook_subscriptions")
+    records.conn.execute("INSERT INTO webhook_tenants (id) VALUES ('acme')")
     for page, path in (
         (f"/subscriptions/{sub}/confirm/rotate-secret", f"/subscriptions/{sub}/rotate-secret"),
         (f"/subscriptions/{sub}/confirm/test", f"/subscriptions/{sub}/test"),
@@ -35,19 +35,21 @@ def test_a_reloaded_form_makes_no_twin(admin, post, stage):
 
 
 def test_a_repeated_command_makes_no_second_token_but_an_old_one_can_be_replaced(
-    environ, db_url, stage
+    environ, db_url, records
 ):
     fencepost, create = Commands(environ, db_url), ("token", "create", "ci", "--role", "viewer")
     fencepost.run(*create)
     assert "another name" in fencepost.run(*create, status=2).stderr
-    stage.conn.execute("UPDATE webhook_api_tokens SET created_at = created_at - interval '1 hour'")
+    records.conn.execute(
+        "UPDATE webhook_api_tokens SET created_at = created_at - interval '1 hour'"
+    )
     fencepost.run(*create)
     assert len(fencepost.json("token", "list")["data"]) == 2
 
 
-def test_taking_away_every_event_type_does_not_send_all(admin, post, stage):
+def test_taking_away_every_event_type_does_not_send_all(admin, post, records):
     fields = {"name": "shop", "url": URL}
     post(admin, "/subscriptions", **fields, event_types="a.b", warned="a.b")
-    ((sub,),) = stage.conn.execute("SELECT id FROM webhook_subscriptions")
+    ((sub,),) = records.conn.execute("SELECT id FROM webhook_subscriptions")
     assert post(admin, f"/subscriptions/{sub}/update", **fields, event_types="").status_code == 422
     assert post(admin, f"/subscriptions/{sub}/update", **fields, event_types="*").status_code == 303

@@ -33,30 +33,32 @@ def api_of(app, text):
     [{"life": LIFE}, {"scopes": [each for each in SCOPES if each != "deliveries"]}],
     ids=["life", "scopes"],
 )
-def test_no_route_makes_a_stronger_credential(app, stage, token, terms):
-    ids = furnish(app, stage, "ours", "acme")
-    stage.user("colleague", "operator")
-    ids["user_id"] = str(stage.value("SELECT id FROM webhook_users"))
-    caller = Caller(app, stage, "token", token, tenant=None, **terms)
-    scopes, end = stage.conn.execute("SELECT scopes, expires_at FROM webhook_api_tokens").fetchone()
+def test_no_route_makes_a_stronger_credential(app, records, token, terms):
+    ids = furnish(app, records, "ours", "acme")
+    records.user("colleague", "operator")
+    ids["user_id"] = str(records.value("SELECT id FROM webhook_users"))
+    caller = Caller(app, records, "token", token, tenant=None, **terms)
+    scopes, end = records.conn.execute(
+        "SELECT scopes, expires_at FROM webhook_api_tokens"
+    ).fetchone()
     made = 0
     for route in caller.routes:
         if route.method == "POST":
             if route.path.endswith("/enable"):
-                stage.conn.execute("UPDATE webhook_users SET disabled_at = now()")
-            before = stage.conn.execute(CREDENTIALS).fetchall()
+                records.conn.execute("UPDATE webhook_users SET disabled_at = now()")
+            before = records.conn.execute(CREDENTIALS).fetchall()
             caller.ask(route, ids)
-            for row in stage.conn.execute(CREDENTIALS):
+            for row in records.conn.execute(CREDENTIALS):
                 if row not in before:
                     made += 1
                     assert set(row[1] or SCOPES) <= set(scopes or SCOPES), route
                     assert end is None or (row[2] and row[2] <= end), route
-            stage.conn.execute("UPDATE webhook_users SET disabled_at = NULL")
+            records.conn.execute("UPDATE webhook_users SET disabled_at = NULL")
     assert made == (4 if end else 1)  # a token and a link, by the API and by a page
 
 
-def test_a_token_passes_on_fewer_scopes_and_a_shorter_life(app, stage):
-    api = api_of(app, stage.token("admin", scopes=["tokens", "stats"], life=timedelta(days=9)))
+def test_a_token_passes_on_fewer_scopes_and_a_shorter_life(app, records):
+    api = api_of(app, records.token("admin", scopes=["tokens", "stats"], life=timedelta(days=9)))
     (own,), wish = api.get("/tokens")["data"], {"name": "n", "role": "admin"}
     assert api.post("/tokens", json=wish | {"scopes": ["users"]}, status=422)["field"] == "scopes"
     assert api.post("/tokens", json=wish | {"days": 10}, status=422)["field"] == "days"
@@ -70,28 +72,28 @@ def test_a_token_passes_on_fewer_scopes_and_a_shorter_life(app, stage):
     assert short["expires_at"] < own["expires_at"]
 
 
-def test_a_portal_session_ends_with_the_token_that_made_its_link(app, stage):
-    now, guest = stage.value("SELECT fencepost_now()"), app.test_client()
-    factories.stop_time(stage.conn, now)
-    link = api_of(app, stage.token("admin", life=LIFE)).post("/tenants/acme/portal-link")["url"]
-    assert stage.value("SELECT expires_at FROM webhook_tenant_sessions") == now + LIFE
+def test_a_portal_session_ends_with_the_token_that_made_its_link(app, records):
+    now, guest = records.value("SELECT fencepost_now()"), app.test_client()
+    factories.stop_time(records.conn, now)
+    link = api_of(app, records.token("admin", life=LIFE)).post("/tenants/acme/portal-link")["url"]
+    assert records.value("SELECT expires_at FROM webhook_tenant_sessions") == now + LIFE
     guest.get(link)
     assert guest.post(link, follow_redirects=True).status_code == 200
-    factories.stop_time(stage.conn, now + LIFE)
+    factories.stop_time(records.conn, now + LIFE)
     assert guest.get("/portal/subscriptions").status_code == 401
 
 
-def test_a_token_of_an_older_version_still_makes_portal_links(app, stage):
-    api = api_of(app, stage.token("admin", scopes=["tenants", "replays"]))
+def test_a_token_of_an_older_version_still_makes_portal_links(app, records):
+    api = api_of(app, records.token("admin", scopes=["tenants", "replays"]))
     refusal = api.post("/tenants/acme/portal-link", status=403)
     assert "deliveries, subscriptions" in refusal["detail"]
-    stage.conn.execute("UPDATE webhook_api_tokens SET created_by = NULL")
+    records.conn.execute("UPDATE webhook_api_tokens SET created_by = NULL")
     api.post("/tenants/acme/portal-link")
 
 
 @pytest.mark.parametrize("tenant", [None, "acme"])
-def test_revoking_names_the_valid_descendants(app, stage, admin, post, tenant):
-    api = api_of(app, stage.token("admin", tenant=tenant))
+def test_revoking_names_the_valid_descendants(app, records, admin, post, tenant):
+    api = api_of(app, records.token("admin", tenant=tenant))
     line = [api.post("/tokens", json={"name": "first", "role": "admin"}, status=201)]
     for name, more in (("second", {}), ("third", {"tenant": "acme"})):
         wish = {"name": name, "role": "admin", **more}
@@ -102,4 +104,4 @@ def test_revoking_names_the_valid_descendants(app, stage, admin, post, tenant):
     named = page.partition('data-testid="children"')[2].partition("</div>")[0]
     assert (second in named, third in named) == (False, True)
     logged = "SELECT params FROM webhook_operator_actions WHERE target = %s ORDER BY id DESC"
-    assert stage.value(logged, first)["children"] == [third]
+    assert records.value(logged, first)["children"] == [third]

@@ -33,15 +33,15 @@ BLANKED = {
 """Before adding a column, check that no statement grants more because of the value put there."""
 
 
-def list_views(stage):
+def list_views(records):
     query = "SELECT viewname, definition FROM pg_views WHERE schemaname = %s"
-    return stage.conn.execute(query, (views_of("public"),)).fetchall()
+    return records.conn.execute(query, (views_of("public"),)).fetchall()
 
 
-def test_every_column_that_a_view_replaces_was_reviewed(stage):
+def test_every_column_that_a_view_replaces_was_reviewed(records):
     found = {}
-    for name, definition in list_views(stage):
-        result = stage.conn.execute(definition).pgresult
+    for name, definition in list_views(records):
+        result = records.conn.execute(definition).pgresult
         columns = {result.fname(n).decode() for n in range(result.nfields) if not result.ftable(n)}
         if columns:
             found[name] = columns
@@ -49,33 +49,33 @@ def test_every_column_that_a_view_replaces_was_reviewed(stage):
 
 
 @pytest.mark.slow
-def test_an_event_for_an_operators_subscription_is_in_no_view_and_no_answer(app, stage, token):
-    own, state = furnish(app, stage, "ours", "acme"), app.extensions["fencepost"]
-    archive = stage.subscription("archive", tenant="*").id
-    api = Api(app.test_client(), {"admin": stage.token("admin", tenant="acme")})
+def test_an_event_for_an_operators_subscription_is_in_no_view_and_no_answer(app, records, token):
+    own, state = furnish(app, records, "ours", "acme"), app.extensions["fencepost"]
+    archive = records.subscription("archive", tenant="*").id
+    api = Api(app.test_client(), {"admin": records.token("admin", tenant="acme")})
     cursor = api.post("/listen/poll", json={})["cursor"]
 
     def publish_to(subscription, word):
-        with stage.conn.transaction():
+        with records.conn.transaction():
             return publish(
-                stage.conn, "ours", {"a": word}, idempotency_key=word, refs={"order": word},
+                records.conn, "ours", {"a": word}, idempotency_key=word, refs={"order": word},
                 tenant="acme", subscription=subscription, producer=state.producer(),
             )  # fmt: skip
 
     hidden = [publish_to(archive, mark("sent"))]
     publish_to(None, "for-everyone")
-    with stage.conn.transaction():
-        rows = fanout.lock_outbox(stage.conn, 2)
-        fanout.fan_out(stage.conn, [(row, None) for row in rows], worker_id="w")
-        events.index_refs(stage.conn, state.keyring, hidden)
+    with records.conn.transaction():
+        rows = fanout.lock_outbox(records.conn, 2)
+        fanout.fan_out(records.conn, [(row, None) for row in rows], worker_id="w")
+        events.index_refs(records.conn, state.keyring, hidden)
     hidden.append(publish_to(archive, mark("waiting")))
 
-    views = list_views(stage)
-    with stage.conn.transaction():
-        confine(stage.conn, "acme")
+    views = list_views(records)
+    with records.conn.transaction():
+        confine(records.conn, "acme")
         for name, _ in views:
             query = sql.SQL("SELECT r::text FROM {} r").format(sql.Identifier(name))
-            rows = str(stage.conn.execute(query).fetchall()).encode()
+            rows = str(records.conn.execute(query).fetchall()).encode()
             assert not find(rows, STEM, *map(str, hidden)), name
 
     for answer in (
@@ -84,7 +84,7 @@ def test_an_event_for_an_operators_subscription_is_in_no_view_and_no_answer(app,
     ):
         assert find(answer.data, "for-everyone")
         assert not find(answer.data, STEM)
-    caller, ids = Caller(app, stage, "token", token), own | {"prefix": STEM[:8]}
+    caller, ids = Caller(app, records, "token", token), own | {"prefix": STEM[:8]}
     for route in caller.routes:
         if "<event_id>" in route.path:
             for event in hidden:

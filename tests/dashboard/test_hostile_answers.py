@@ -19,7 +19,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.models import Lease, Outgoing, Reply
 from fencepost.store.settlements import Settlement, settle_many
 from fencepost.worker.transport.base import Call
-from support.stage import Stage
+from support.records import Records
 
 HOSTILE = b"<script>alert(1)</script>"
 LINE = st.binary(max_size=60).map(lambda line: line.replace(b"\n", b"").replace(b"\r", b""))
@@ -35,11 +35,11 @@ def read_as_a_worker_does(raw: bytes) -> Reply:
     return call.reply(None)
 
 
-def keep(stage: Stage, keyring: Keyring, reply: Reply) -> str:
+def keep(records: Records, keyring: Keyring, reply: Reply) -> str:
     """Record an attempt that ended so, as a worker does; give the path of its delivery."""
-    (delivery_id,) = stage.deliveries(stage.subscription().id)
-    lease = stage.claim(delivery_id)
-    stage.attempt(lease)
+    (delivery_id,) = records.deliveries(records.subscription().id)
+    lease = records.claim(delivery_id)
+    records.attempt(lease)
     outcome = classify(reply, retry_statuses=(), no_retry_statuses=())
     kept = {
         "status": reply.status,
@@ -53,16 +53,16 @@ def keep(stage: Stage, keyring: Keyring, reply: Reply) -> str:
         error=outcome.error, message=outcome.message, detail=reply.detail, reason="not_retryable",
         response=sealed if reply.status else None,
     )  # fmt: skip
-    (row,) = settle_many(stage.conn, [settlement], worker_id=lease.worker_id)
+    (row,) = settle_many(records.conn, [settlement], worker_id=lease.worker_id)
     assert row.settled
     return f"/deliveries/{delivery_id}"
 
 
 @pytest.fixture
-def api(app: Flask, stage: Stage) -> FlaskClient:
+def api(app: Flask, records: Records) -> FlaskClient:
     """The client of a program that is an operator."""
     client = app.test_client()
-    client.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {stage.token('operator')}"
+    client.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {records.token('operator')}"
     return client
 
 
@@ -79,7 +79,7 @@ def api(app: Flask, stage: Stage) -> FlaskClient:
 def test_any_bytes_of_an_answer_are_kept_and_shown_as_text(
     operator: FlaskClient,
     api: FlaskClient,
-    stage: Stage,
+    records: Records,
     endpoint_keyring: Keyring,
     reason: bytes,
     headers: list[bytes],
@@ -87,7 +87,7 @@ def test_any_bytes_of_an_answer_are_kept_and_shown_as_text(
 ) -> None:
     head = b"\r\n".join([b"HTTP/1.1 404 " + reason, *headers])
     reply = read_as_a_worker_does(head + b"\r\n\r\n" + body)
-    path = keep(stage, endpoint_keyring, reply)
+    path = keep(records, endpoint_keyring, reply)
     for page in (path, f"{path}?tab=audit", f"{path}/attempts/1"):
         answer = operator.get(page)
         assert answer.status_code == 200
@@ -102,10 +102,10 @@ def test_any_bytes_of_an_answer_are_kept_and_shown_as_text(
 
 @pytest.mark.bad_input(87)
 def test_a_payload_is_handed_out_as_a_file_of_bytes(
-    operator: FlaskClient, post: Any, stage: Stage
+    operator: FlaskClient, post: Any, records: Records
 ) -> None:
-    (delivery_id,) = stage.deliveries(stage.subscription().id)
-    stage.give_payload(delivery_id, HOSTILE)
+    (delivery_id,) = records.deliveries(records.subscription().id)
+    records.give_payload(delivery_id, HOSTILE)
     path = f"/deliveries/{delivery_id}/payload/reveal"
     answer = post(operator, path, **{"as": "file"})
     assert answer.data == HOSTILE

@@ -16,7 +16,7 @@ from fencepost.store import bulk, fanout, people, subscriptions, tenants
 from support.commands import Commands
 from support.dashboard import form_token, portal_client
 from support.factories import describe
-from support.stage import PASSWORD
+from support.records import PASSWORD
 
 pytestmark = pytest.mark.slow
 
@@ -216,20 +216,20 @@ OF_THE_CALL = {"request_id", "address", "moved_in", "written_in", "snapshot", "p
 """Columns that say where and in which transaction something was done."""
 
 
-def prepare(stage, before):
+def prepare(records, before):
     """Make a tenant with two subscriptions, a dead letter, an event, a user and a token."""
     tenant = f"t{uuid4().hex[:8]}"
-    conn, by = stage.conn, {"actor": "test"}
-    sub = stage.subscription("orders", tenant=tenant, url=URL, retry_preset="three-days").id
-    (dead,) = stage.dead(sub, 1)
-    stage.give_payload(dead, b"{}")
+    conn, by = records.conn, {"actor": "test"}
+    sub = records.subscription("orders", tenant=tenant, url=URL, retry_preset="three-days").id
+    (dead,) = records.dead(sub, 1)
+    records.give_payload(dead, b"{}")
     with conn.transaction():
         conn.execute("SELECT webhook_publish('a.b', '{}', tenant => %s)", (tenant,))
         sealed = fanout.Sealed("k", b"sealed", None)
         rows = [(row, row.payload and sealed) for row in fanout.lock_outbox(conn, 100)]
         fanout.fan_out(conn, rows, worker_id="w")
-    late = stage.subscription("late", tenant=tenant).id
-    stage.user(tenant)
+    late = records.subscription("late", tenant=tenant).id
+    records.user(tenant)
     with conn.transaction():
         describe(conn, f"{tenant}.paid")
         token, _ = people.create_token(conn, tenant, role="viewer", **by)
@@ -246,7 +246,7 @@ def prepare(stage, before):
             "tenant removed": lambda: tenants.remove_tenant(conn, tenant, **by),
             "disabled": lambda: people.disable_user(conn, user, **by),
         }.get(before, int)()
-    event = stage.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", dead)
+    event = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", dead)
     return {
         "tenant": tenant, "sub": sub, "dead": dead, "event": event, "type": f"{tenant}.paid",
         "late": late, "replay": replay, "user": user, "token": token.id,
@@ -260,12 +260,12 @@ def filled(value, made):
 class Interfaces:
     """Each method runs a case, and returns the JSON that it got, if any."""
 
-    def __init__(self, app, stage, commands):
-        self.app, self.stage, self.commands = app, stage, commands
+    def __init__(self, app, records, commands):
+        self.app, self.records, self.commands = app, records, commands
         self.client = app.test_client()
-        self.headers = {"Authorization": f"Bearer {stage.token('admin')}"}
+        self.headers = {"Authorization": f"Bearer {records.token('admin')}"}
         self.browser = app.test_client()
-        self.browser.set_cookie("fencepost_session", stage.user("dana", "admin"))
+        self.browser.set_cookie("fencepost_session", records.user("dana", "admin"))
         token = form_token(self.browser.get("/settings").text)
         self.browser.environ_base["HTTP_X_CSRF_TOKEN"] = token
 
@@ -316,18 +316,18 @@ def flatten(value, path=""):
 
 def observe(interfaces, interface, case):
     """Return all that a case did, by key, without what differs from one run to the next."""
-    stage = interfaces.stage
-    made = prepare(stage, case.before)
+    records = interfaces.records
+    made = prepare(records, case.before)
     if interface == "portal":
-        made["customer"] = portal_client(interfaces.app, stage, made["tenant"])
-    made["began"] = str(stage.value("SELECT fencepost_now()"))
+        made["customer"] = portal_client(interfaces.app, records, made["tenant"])
+    made["began"] = str(records.value("SELECT fencepost_now()"))
     printed = getattr(interfaces, interface)(case, made)
-    with stage.conn.transaction():  # as a worker would; the command does it by itself
-        while discard := bulk.take_running(stage.conn):
-            bulk.discard_batch(stage.conn, discard)
+    with records.conn.transaction():  # as a worker would; the command does it by itself
+        while discard := bulk.take_running(records.conn):
+            bulk.discard_batch(records.conn, discard)
     seen = {"json": printed} if printed else {}
     for name, rows in ROWS.items():
-        found = stage.conn.execute(f"SELECT to_jsonb(r) FROM {rows}", made).fetchall()
+        found = records.conn.execute(f"SELECT to_jsonb(r) FROM {rows}", made).fetchall()
         left_out = OF_THE_CALL | ({"id", "tenant"} if name == "audit" else set())
         seen[name] = [{k: v for k, v in row.items() if k not in left_out} for (row,) in found]
     text = json.dumps(dict(flatten(seen))).replace(made["tenant"], "TENANT")
@@ -362,8 +362,8 @@ def differences(case, interfaces):
 
 
 @pytest.fixture
-def interfaces(app, stage, environ, db_url):
-    return Interfaces(app, stage, Commands(environ, db_url))
+def interfaces(app, records, environ, db_url):
+    return Interfaces(app, records, Commands(environ, db_url))
 
 
 def test_every_interface_does_what_the_api_does(interfaces):
@@ -373,8 +373,8 @@ def test_every_interface_does_what_the_api_does(interfaces):
     assert {key: found[key] for key in found.keys() - set().union(*meant.values())} == {}
 
 
-def test_commands_print_what_the_api_answers(interfaces, stage):
-    made = prepare(stage, "")
+def test_commands_print_what_the_api_answers(interfaces, records):
+    made = prepare(records, "")
     for path, command in filled(READS, made).items():
         answer = interfaces.call("GET", path).json
         assert answer.get("data", answer)

@@ -14,39 +14,39 @@ from flask.testing import FlaskClient
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.settlements import Settlement, note_keyless, read_keyless, settle_many
-from support.stage import Stage
+from support.records import Records
 
 WHY = "key k1 sealed this and is not in the keyring: put it back"
 
 
 @pytest.fixture
-def give_back(stage: Stage) -> Callable[[UUID], None]:
+def give_back(records: Records) -> Callable[[UUID], None]:
     """Claim a delivery and give it back, as a worker does that lacks its key."""
 
     def act(delivery: UUID) -> None:
-        lease = stage.claim(delivery)
+        lease = records.claim(delivery)
         released = Settlement(
             lease, State.LEASED, Cause.RELEASE, delay=timedelta(seconds=30), message=WHY,
             reason="key_unavailable",
         )  # fmt: skip
-        settle_many(stage.conn, [released], worker_id=lease.worker_id)
-        note_keyless(stage.conn, {delivery: WHY})
+        settle_many(records.conn, [released], worker_id=lease.worker_id)
+        note_keyless(records.conn, {delivery: WHY})
 
     return act
 
 
 @pytest.mark.slow
 def test_the_overview_says_what_waits_for_a_key_and_since_when(
-    viewer: FlaskClient, stage: Stage, give_back: Callable[[UUID], None]
+    viewer: FlaskClient, records: Records, give_back: Callable[[UUID], None]
 ) -> None:
-    stage.beat()
-    first, second = stage.deliveries(stage.subscription().id, 2)
+    records.beat()
+    first, second = records.deliveries(records.subscription().id, 2)
     assert "keyless" not in viewer.get("/overview").text
     give_back(first)
-    (noted,) = read_keyless(stage.conn)
+    (noted,) = read_keyless(records.conn)
     give_back(second)
     give_back(first)
-    (waiting,) = read_keyless(stage.conn)
+    (waiting,) = read_keyless(records.conn)
     assert (waiting.why, waiting.count, waiting.since) == (WHY, 2, noted.since)
     page = viewer.get("/overview").text
     assert "2 deliveries are waiting for a key" in page
@@ -56,18 +56,18 @@ def test_the_overview_says_what_waits_for_a_key_and_since_when(
     assert WHY in told
     assert "fencepost_deliveries_without_key 2.0" in viewer.get("/metrics").text
 
-    stage.send(first, 200)
-    stage.discard(second)
-    assert read_keyless(stage.conn) == []
+    records.send(first, 200)
+    records.discard(second)
+    assert read_keyless(records.conn) == []
     assert "keyless" not in viewer.get("/overview").text
 
 
-def test_workers_without_keys_are_no_help(viewer: FlaskClient, stage: Stage) -> None:
+def test_workers_without_keys_are_no_help(viewer: FlaskClient, records: Records) -> None:
     trouble = "AWS KMS cannot be asked (ConnectTimeoutError)"
     for worker in ("well", "ill"):
-        stage.beat(worker)
-    (delivery,) = stage.deliveries(stage.subscription().id)
-    stage.conn.execute(
+        records.beat(worker)
+    (delivery,) = records.deliveries(records.subscription().id)
+    records.conn.execute(
         "UPDATE webhook_workers SET trouble = %s, trouble_since = fencepost_now()"
         " WHERE worker_id = 'ill'",
         (trouble,),
@@ -75,23 +75,23 @@ def test_workers_without_keys_are_no_help(viewer: FlaskClient, stage: Stage) -> 
     assert "1 of 2 workers cannot deliver" in viewer.get("/overview").text
     assert trouble in viewer.get("/workers").text
     assert trouble not in viewer.get(f"/deliveries/{delivery}").text
-    stage.conn.execute("UPDATE webhook_workers SET state = 'stopped' WHERE worker_id = 'well'")
+    records.conn.execute("UPDATE webhook_workers SET state = 'stopped' WHERE worker_id = 'well'")
     assert (
         f"No worker can claim deliveries: {trouble}" in viewer.get(f"/deliveries/{delivery}").text
     )
 
 
 def test_the_ids_of_keys_are_shown_and_never_the_keys(
-    make_app: Callable[..., Any], stage: Stage, give_back: Callable[[UUID], None]
+    make_app: Callable[..., Any], records: Records, give_back: Callable[[UUID], None]
 ) -> None:
     new, old, endpoint = (Keyring.generate() for _ in range(3))
     client = make_app(keys=f"{new},{old}", endpoint_keys=endpoint).test_client()
-    client.set_cookie("fencepost_session", stage.user("vera", "viewer"))
-    (delivery,) = stage.deliveries(stage.subscription().id)
+    client.set_cookie("fencepost_session", records.user("vera", "viewer"))
+    (delivery,) = records.deliveries(records.subscription().id)
     give_back(delivery)
     page = client.get("/settings").text
     told = client.get(
-        "/api/v1/keys", headers={"Authorization": f"Bearer {stage.token('viewer')}"}
+        "/api/v1/keys", headers={"Authorization": f"Bearer {records.token('viewer')}"}
     ).json
     ids = [key.partition(":")[0] for key in (new, old, endpoint)]
     assert [(key["id"], key["role"]) for key in told["data"]] == [

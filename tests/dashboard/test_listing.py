@@ -15,7 +15,7 @@ from fencepost.dashboard.ui import lists
 from fencepost.store import deliveries
 from support.factories import pass_time
 from support.moves import roll
-from support.stage import Stage
+from support.records import Records
 
 pytestmark = pytest.mark.slow
 
@@ -38,10 +38,12 @@ def region(page: str, name: str) -> str:
     return unescape(found[1])
 
 
-def test_a_row_that_matches_no_longer_stays_and_says_so(viewer: FlaskClient, stage: Stage) -> None:
-    one, other = sorted(stage.deliveries(stage.subscription().id, 2))
+def test_a_row_that_matches_no_longer_stays_and_says_so(
+    viewer: FlaskClient, records: Records
+) -> None:
+    one, other = sorted(records.deliveries(records.subscription().id, 2))
     page = viewer.get("/deliveries?phase=waiting").text
-    stage.send(one, 503)
+    records.send(one, 503)
     rows = viewer.get(region(page, "rows"), headers=HX).text
     assert shown(rows) == [other, one]
     assert re.findall(r'row-([^"]+)" class="gone"', rows) == [str(one)]
@@ -49,10 +51,10 @@ def test_a_row_that_matches_no_longer_stays_and_says_so(viewer: FlaskClient, sta
     assert ">due<" not in rows
 
 
-def test_a_row_has_its_key_and_what_it_is_doing(viewer: FlaskClient, stage: Stage) -> None:
-    (sent,) = stage.deliveries(stage.subscription().id)
-    stage.conn.execute("UPDATE webhook_events SET idempotency_key = 'paid-7 <b>'")
-    stage.attempt(stage.claim(sent))
+def test_a_row_has_its_key_and_what_it_is_doing(viewer: FlaskClient, records: Records) -> None:
+    (sent,) = records.deliveries(records.subscription().id)
+    records.conn.execute("UPDATE webhook_events SET idempotency_key = 'paid-7 <b>'")
+    records.attempt(records.claim(sent))
     page = viewer.get("/deliveries?phase=inflight").text
     assert "paid-7 &lt;b&gt;" in page
     assert "in flight" in page
@@ -61,20 +63,20 @@ def test_a_row_has_its_key_and_what_it_is_doing(viewer: FlaskClient, stage: Stag
 
 
 def test_what_is_new_is_counted_above_the_first_page_alone(
-    viewer: FlaskClient, stage: Stage
+    viewer: FlaskClient, records: Records
 ) -> None:
-    sub = stage.subscription()
+    sub = records.subscription()
     empty = viewer.get(f"/deliveries?sub={sub.id}").text
-    stage.deliveries(sub.id, 30)
+    records.deliveries(sub.id, 30)
     assert "30 new, show" in viewer.get(region(empty, "new-rows"), headers=HX).text
     first = viewer.get(f"/deliveries?sub={sub.id}&limit=25").text
     second = viewer.get(link(first, "Older")).text
     assert 'id="new-rows"' not in second
     again = viewer.get(link(second, "Newer")).text
-    stage.deliveries(sub.id, 2)
+    records.deliveries(sub.id, 2)
     for page in (first, again):
         assert "2 new, show" in viewer.get(region(page, "new-rows"), headers=HX).text
-    stage.deliveries(sub.id, 99)
+    records.deliveries(sub.id, 99)
     assert "100+ new, show" in viewer.get(region(first, "new-rows"), headers=HX).text
 
 
@@ -89,19 +91,19 @@ def test_an_empty_list_says_why_and_what_to_do(viewer: FlaskClient) -> None:
 
 
 def test_a_list_that_is_asked_for_nothing_shows_the_last_day(
-    viewer: FlaskClient, stage: Stage, post: Callable[..., Any]
+    viewer: FlaskClient, records: Records, post: Callable[..., Any]
 ) -> None:
-    sub = stage.subscription()
-    pass_time(stage.conn, -25 * 3600)
-    (old,) = stage.deliveries(sub.id)
-    pass_time(stage.conn, 0)
+    sub = records.subscription()
+    pass_time(records.conn, -25 * 3600)
+    (old,) = records.deliveries(sub.id)
+    pass_time(records.conn, 0)
     empty = viewer.get("/deliveries").text
     assert "Nothing was received in the last 24 hours." in empty
     assert '<option value="-1d" selected>' in empty
     assert 'aria-label="Active filters"' not in empty
     always = link(empty, "Show all time")
     assert shown(viewer.get(always).text) == [old]
-    (new,) = stage.deliveries(sub.id)
+    (new,) = records.deliveries(sub.id)
     assert shown(viewer.get("/deliveries").text) == [new]
     assert shown(viewer.get("/deliveries?from=").text) == [new, old]
     assert shown(viewer.get(f"/deliveries?sub={sub.id}").text) == [new, old], "it is asked for"
@@ -118,13 +120,13 @@ def test_a_list_that_is_asked_for_nothing_shows_the_last_day(
 
 
 def test_many_are_told_by_the_figures(
-    viewer: FlaskClient, stage: Stage, monkeypatch: pytest.MonkeyPatch
+    viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one, other = stage.subscription("one").id, stage.subscription("other").id
-    stage.deliveries(one, 8)
-    stage.deliveries(other, 4)
+    one, other = records.subscription("one").id, records.subscription("other").id
+    records.deliveries(one, 8)
+    records.deliveries(other, 4)
     assert "12 match." in viewer.get("/deliveries").text
-    roll(stage.conn)
+    roll(records.conn)
     monkeypatch.setattr(lists, "COUNT_CAP", 5)
     assert "About 12 match." in viewer.get("/deliveries").text
     assert "About 8 match." in viewer.get(f"/deliveries?from=-1h&sub={one}").text
@@ -135,12 +137,12 @@ def test_many_are_told_by_the_figures(
 
 
 def test_a_list_that_is_looked_through_says_how_far_and_goes_on(
-    viewer: FlaskClient, stage: Stage, monkeypatch: pytest.MonkeyPatch
+    viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sub = stage.subscription()
-    old = stage.deliveries(sub.id, 2, event_type="rare.thing")
-    pass_time(stage.conn, 1)
-    stage.deliveries(sub.id, 8)
+    sub = records.subscription()
+    old = records.deliveries(sub.id, 2, event_type="rare.thing")
+    pass_time(records.conn, 1)
+    records.deliveries(sub.id, 8)
     monkeypatch.setattr(deliveries, "LOOKED_AT", 6)
     first = viewer.get("/deliveries?type=rare.*").text
     assert first.count("None found yet.") == 2
@@ -156,9 +158,9 @@ def test_a_list_that_is_looked_through_says_how_far_and_goes_on(
 
 
 def test_dead_letters_that_are_looked_through_lead_to_their_list(
-    viewer: FlaskClient, stage: Stage, monkeypatch: pytest.MonkeyPatch
+    viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stage.dead(stage.subscription().id, 9)
+    records.dead(records.subscription().id, 9)
     assert "No dead letters match." in viewer.get("/dlq?type=nothing").text
     monkeypatch.setattr(deliveries, "APART_LOOKED_AT", 6)
     groups = viewer.get("/dlq?type=nothing").text
@@ -169,8 +171,8 @@ def test_dead_letters_that_are_looked_through_lead_to_their_list(
     assert "No dead letters match." in viewer.get(link(first, "Search further back")).text
 
 
-def test_a_link_to_a_list_has_moments(viewer: FlaskClient, stage: Stage) -> None:
-    (sent,) = stage.deliveries(stage.subscription().id)
+def test_a_link_to_a_list_has_moments(viewer: FlaskClient, records: Records) -> None:
+    (sent,) = records.deliveries(records.subscription().id)
     page = viewer.get("/deliveries?from=-1h&type=invoice.*").text
     found = re.search(r'id="pinned">([^<]*)<', page)
     assert found is not None
@@ -181,12 +183,12 @@ def test_a_link_to_a_list_has_moments(viewer: FlaskClient, stage: Stage) -> None
 
 
 def test_what_is_selected_is_replayed_and_nothing_else(
-    operator: FlaskClient, viewer: FlaskClient, stage: Stage, post: Callable[..., Any]
+    operator: FlaskClient, viewer: FlaskClient, records: Records, post: Callable[..., Any]
 ) -> None:
-    sub = stage.subscription()
-    (done,) = stage.deliveries(sub.id)
-    stage.send(done, 200)
-    dead, _ = stage.dead(sub.id, 2)
+    sub = records.subscription()
+    (done,) = records.deliveries(sub.id)
+    records.send(done, 200)
+    dead, _ = records.dead(sub.id, 2)
     assert 'name="pick"' not in viewer.get("/deliveries").text
     page = operator.get("/deliveries").text
     assert f'name="pick" value="{dead}"' in page
@@ -206,10 +208,10 @@ def test_what_is_selected_is_replayed_and_nothing_else(
     assert post(operator, "/replays", **chosen).status_code == 422
 
 
-def test_a_list_that_takes_too_long_says_what_to_do(viewer: FlaskClient, stage: Stage) -> None:
-    stage.deliveries(stage.subscription().id)
-    with stage.conn.transaction():
-        stage.conn.execute("LOCK webhook_deliveries IN ACCESS EXCLUSIVE MODE")
+def test_a_list_that_takes_too_long_says_what_to_do(viewer: FlaskClient, records: Records) -> None:
+    records.deliveries(records.subscription().id)
+    with records.conn.transaction():
+        records.conn.execute("LOCK webhook_deliveries IN ACCESS EXCLUSIVE MODE")
         answer = viewer.get("/deliveries", headers={**HX, "HX-Target": "div#results"})
     assert answer.status_code == 503
     assert answer.text == "Took longer than 2 s. Narrow the time range or pick a subscription."

@@ -14,7 +14,7 @@ from flask.testing import FlaskClient
 
 from fencepost.dashboard.live import DatabaseSource, Hub, Viewer
 from fencepost.store import logins
-from support.stage import Stage
+from support.records import Records
 from support.waiting import eventually
 
 
@@ -41,31 +41,31 @@ def is_silent(hub: Hub, viewer: Viewer) -> bool:
     return not hub.wait(viewer, seconds=0.2).signals
 
 
-def test_who_resumes_is_told_what_came_since(hub: Hub, stage: Stage) -> None:
-    sub = stage.subscription()
+def test_who_resumes_is_told_what_came_since(hub: Hub, records: Records) -> None:
+    sub = records.subscription()
     viewer = join(hub, "overview", "dlq")
     mark = hub.wait(viewer, seconds=0).mark
     hub.leave(viewer)
     idle = hub.join(frozenset({"overview", "dlq"}), mark=mark)
     assert idle is not None
     assert is_silent(hub, idle), "nothing happened: the page is as it should be"
-    stage.dead(sub.id, 1)
+    records.dead(sub.id, 1)
     late = hub.join(frozenset({"dlq"}), mark=mark)
     assert late is not None
     assert told(hub, late) == {"dlq": {"delta": 1}}
 
 
-def test_a_login_that_ends_takes_its_streams_along(hub: Hub, stage: Stage) -> None:
-    cookies = [stage.user(name) for name in ("leaves", "is disabled", "idles", "stays")]
+def test_a_login_that_ends_takes_its_streams_along(hub: Hub, records: Records) -> None:
+    cookies = [records.user(name) for name in ("leaves", "is disabled", "idles", "stays")]
     viewers = [
         hub.join(frozenset({"overview"}), session=logins.session_key(cookie))
         for cookie in cookies[:3]
     ]
     assert not any(hub.wait(viewer, seconds=0.2).is_over for viewer in viewers if viewer)
-    with stage.conn.transaction():
-        logins.log_out(stage.conn, cookies[0])
-    stage.conn.execute("UPDATE webhook_users SET disabled_at = now() WHERE name = 'is disabled'")
-    stage.conn.execute(
+    with records.conn.transaction():
+        logins.log_out(records.conn, cookies[0])
+    records.conn.execute("UPDATE webhook_users SET disabled_at = now() WHERE name = 'is disabled'")
+    records.conn.execute(
         "UPDATE webhook_sessions SET last_seen_at = last_seen_at - %s WHERE token_hash = %s",
         (logins.IDLE + timedelta(seconds=1), logins.session_key(cookies[2])),
     )
@@ -80,35 +80,37 @@ def test_a_login_that_ends_takes_its_streams_along(hub: Hub, stage: Stage) -> No
 
 
 @pytest.mark.slow
-def test_a_watched_delivery_is_told_by_state_and_by_refused_write(hub: Hub, stage: Stage) -> None:
-    watched, other = stage.deliveries(stage.subscription().id, 2)
+def test_a_watched_delivery_is_told_by_state_and_by_refused_write(
+    hub: Hub, records: Records
+) -> None:
+    watched, other = records.deliveries(records.subscription().id, 2)
     viewer = join(hub, f"delivery:{watched}")
-    lease = stage.claim(watched)
+    lease = records.claim(watched)
     assert told(hub, viewer)["delivery"] == {"id": str(watched), "state": "LEASED", "seq": 3}
-    stage.attempt(lease)
+    records.attempt(lease)
     told(hub, viewer)
-    stage.expire(watched)
+    records.expire(watched)
     told(hub, viewer)
-    assert stage.settle(lease, 200) is False
+    assert records.settle(lease, 200) is False
     assert told(hub, viewer)["delivery"]["state"] == "RETRIED"
-    stage.claim(other)
+    records.claim(other)
     assert is_silent(hub, viewer)
 
 
-def test_topics_get_what_they_asked_for(hub: Hub, stage: Stage) -> None:
-    sub = stage.subscription()
+def test_topics_get_what_they_asked_for(hub: Hub, records: Records) -> None:
+    sub = records.subscription()
     overview, queue = join(hub, "overview"), join(hub, "dlq")
-    stage.deliveries(sub.id)
+    records.deliveries(sub.id)
     assert told(hub, overview) == {"overview": {}}
     assert is_silent(hub, queue)
-    (dead,) = stage.deliveries(sub.id)
-    stage.send(dead, 404)
+    (dead,) = records.deliveries(sub.id)
+    records.send(dead, 404)
     assert told(hub, queue) == {"dlq": {"delta": 1}}
 
 
-def test_a_thousand_changes_are_one_signal(hub: Hub, stage: Stage) -> None:
+def test_a_thousand_changes_are_one_signal(hub: Hub, records: Records) -> None:
     viewer = join(hub, "overview")
-    stage.deliveries(stage.subscription().id, 1000)
+    records.deliveries(records.subscription().id, 1000)
     assert told(hub, viewer) == {"overview": {}}
     assert is_silent(hub, viewer)
 
@@ -124,17 +126,17 @@ def test_there_are_only_so_many_streams(hub: Hub) -> None:
 
 
 @pytest.mark.slow
-def test_an_outage_ends_in_a_resync(hub: Hub, stage: Stage) -> None:
+def test_an_outage_ends_in_a_resync(hub: Hub, records: Records) -> None:
     viewer = join(hub, "overview")
-    stage.conn.execute("ALTER FUNCTION fencepost_now() RENAME TO fencepost_gone")
-    stage.conn.execute(
+    records.conn.execute("ALTER FUNCTION fencepost_now() RENAME TO fencepost_gone")
+    records.conn.execute(
         "CREATE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE plpgsql AS"
         " $$BEGIN RAISE EXCEPTION USING ERRCODE = '57P03'; END$$"
     )
-    stage.conn.execute("GRANT EXECUTE ON FUNCTION fencepost_now() TO PUBLIC")
+    records.conn.execute("GRANT EXECUTE ON FUNCTION fencepost_now() TO PUBLIC")
     eventually(lambda: viewer.is_new)
-    stage.conn.execute("DROP FUNCTION fencepost_now()")
-    stage.conn.execute("ALTER FUNCTION fencepost_gone() RENAME TO fencepost_now")
+    records.conn.execute("DROP FUNCTION fencepost_now()")
+    records.conn.execute("ALTER FUNCTION fencepost_gone() RENAME TO fencepost_now")
     assert told(hub, viewer) == {"resync": {}}
 
 
@@ -159,16 +161,16 @@ def events(answer: Any) -> Iterator[tuple[str, Any]]:
 
 @pytest.mark.slow
 def test_a_stream_carries_signals_and_no_content(
-    app: Flask, viewer: FlaskClient, stage: Stage
+    app: Flask, viewer: FlaskClient, records: Records
 ) -> None:
-    (one,) = stage.deliveries(stage.subscription().id)
+    (one,) = records.deliveries(records.subscription().id)
     answer = viewer.get(f"/live?t=delivery:{one},overview", buffered=False)
     assert answer.mimetype == "text/event-stream"
     assert answer.headers["Cache-Control"] == "no-store"
     assert answer.headers["X-Accel-Buffering"] == "no"
     found = events(answer)
     assert next(found) == ("resync", {})
-    stage.claim(one)
+    records.claim(one)
     heard = {name: data for name, data in (next(found), next(found)) if name != "hb"}
     assert heard.get("delivery", {"id": str(one)})["id"] == str(one)
     assert app.extensions["fencepost"].hub.viewers == 1
@@ -211,13 +213,13 @@ def test_a_stream_needs_a_login(app: Flask) -> None:
 
 @pytest.mark.slow
 @pytest.mark.bad_input(92)
-def test_a_stream_holds_no_database_connection(viewer: FlaskClient, stage: Stage) -> None:
+def test_a_stream_holds_no_database_connection(viewer: FlaskClient, records: Records) -> None:
     answers = [viewer.get("/live?t=overview", buffered=False) for _ in range(3)]
     for answer in answers:
         assert next(events(answer))[0] == "resync"
     busy = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND "
     eventually(
-        lambda: stage.value(
+        lambda: records.value(
             f"{busy} application_name = 'fencepost web' AND state LIKE 'idle in%%'"
         ) == 0
     )  # fmt: skip

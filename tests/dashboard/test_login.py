@@ -14,22 +14,22 @@ from flask.testing import FlaskClient
 from fencepost import accounts
 from fencepost.dashboard.ui.errors import safe_next
 from support.factories import stop_time
-from support.stage import PASSWORD, Stage
+from support.records import PASSWORD, Records
 
 Post = Callable[..., Any]
 
 
-def test_a_right_password_opens_a_session(app: Flask, stage: Stage, post: Post) -> None:
-    stage.user("Dana", "viewer")
+def test_a_right_password_opens_a_session(app: Flask, records: Records, post: Post) -> None:
+    records.user("Dana", "viewer")
     client = app.test_client()
     answer = post(client, "/login", name=" dana ", password=PASSWORD)
     assert (answer.status_code, answer.location) == (303, "/overview")
     assert client.get("/overview").status_code == 200
 
 
-def test_a_login_form_from_before_another_tabs_login_still_leads_on(app, stage, post, token):
-    stage.user()
-    stage.user("eve", "viewer")
+def test_a_login_form_from_before_another_tabs_login_still_leads_on(app, records, post, token):
+    records.user()
+    records.user("eve", "viewer")
     client = app.test_client()
     opened = {"csrf_token": token(client), "password": PASSWORD}
     post(client, "/login", name="dana", password=PASSWORD)
@@ -43,8 +43,8 @@ def test_a_login_form_from_before_another_tabs_login_still_leads_on(app, stage, 
     assert ">eve<" in client.get("/overview").text
 
 
-def test_a_login_leads_back_to_what_was_asked_for(app: Flask, stage: Stage, post: Post) -> None:
-    stage.user()
+def test_a_login_leads_back_to_what_was_asked_for(app: Flask, records: Records, post: Post) -> None:
+    records.user()
     client = app.test_client()
     asked = client.get("/deliveries?state=dlq&limit=25")
     assert asked.location == "/login?next=/deliveries?state%3Ddlq%26limit%3D25"
@@ -54,16 +54,16 @@ def test_a_login_leads_back_to_what_was_asked_for(app: Flask, stage: Stage, post
 
 @pytest.mark.bad_input(86)
 def test_unknown_people_and_wrong_passwords_get_the_same_answer(
-    app: Flask, stage: Stage, post: Post
+    app: Flask, records: Records, post: Post
 ) -> None:
-    stage.user()
+    records.user()
     client = app.test_client()
     tries = [("dana", "wrong"), ("nobody", "wrong"), ("dana", ""), ("", ""), ("dana", "x" * 2000)]
     for name, password in tries:
         answer = post(client, "/login", name=name, password=password)
         assert answer.status_code == 422
         assert "The name or the password is wrong." in answer.text
-    assert stage.value("SELECT count(*) FROM webhook_sessions") == 1  # the one made for the test
+    assert records.value("SELECT count(*) FROM webhook_sessions") == 1  # the one made for the test
 
 
 @pytest.mark.bad_input(86)
@@ -78,9 +78,9 @@ def test_more_than_a_form_can_be_is_refused(app: Flask, post: Post) -> None:
 
 
 @pytest.mark.bad_input(86)
-def test_guessing_is_slowed_down(app: Flask, stage: Stage, post: Post) -> None:
-    stage.user()
-    stop_time(stage.conn, stage.value("SELECT now()"))
+def test_guessing_is_slowed_down(app: Flask, records: Records, post: Post) -> None:
+    records.user()
+    stop_time(records.conn, records.value("SELECT now()"))
     client = app.test_client()
     answers = [post(client, "/login", name="dana", password="guess") for _ in range(7)]
     assert answers[-1].status_code == 429
@@ -91,11 +91,11 @@ def test_guessing_is_slowed_down(app: Flask, stage: Stage, post: Post) -> None:
 
 @pytest.mark.bad_input(86)
 def test_who_logged_in_here_before_is_not_kept_out_by_those_who_guess(
-    app: Flask, stage: Stage, post: Post
+    app: Flask, records: Records, post: Post
 ) -> None:
-    stage.user()
-    stage.user("eve")
-    stop_time(stage.conn, stage.value("SELECT now()"))
+    records.user()
+    records.user("eve")
+    stop_time(records.conn, records.value("SELECT now()"))
     known, other = app.test_client(), app.test_client()
     post(known, "/login", name="dana", password=PASSWORD)
     post(other, "/login", name="eve", password=PASSWORD)
@@ -113,10 +113,10 @@ def test_who_logged_in_here_before_is_not_kept_out_by_those_who_guess(
 
 
 def test_a_login_ends_the_session_that_was_open_in_the_browser(
-    app: Flask, stage: Stage, post: Post
+    app: Flask, records: Records, post: Post
 ) -> None:
-    before = stage.user("eve")
-    stage.user()
+    before = records.user("eve")
+    records.user()
     client, copied = app.test_client(), app.test_client()
     for each in (client, copied):
         each.set_cookie("fencepost_session", before)
@@ -136,8 +136,8 @@ def test_a_flood_of_logins_is_turned_away_and_says_when_to_come_back(
 
 
 @pytest.mark.bad_input(85)
-def test_logging_out_ends_the_session_everywhere(app: Flask, stage: Stage, post: Post) -> None:
-    cookie = stage.user()
+def test_logging_out_ends_the_session_everywhere(app: Flask, records: Records, post: Post) -> None:
+    cookie = records.user()
     client, copied = app.test_client(), app.test_client()
     for each in (client, copied):
         each.set_cookie("fencepost_session", cookie)
@@ -146,9 +146,9 @@ def test_logging_out_ends_the_session_everywhere(app: Flask, stage: Stage, post:
 
 
 def test_a_new_login_has_a_new_form_token(
-    app: Flask, stage: Stage, post: Post, token: Callable[[FlaskClient], str]
+    app: Flask, records: Records, post: Post, token: Callable[[FlaskClient], str]
 ) -> None:
-    stage.user()
+    records.user()
     client = app.test_client()
     before = token(client)
     post(client, "/login", name="dana", password=PASSWORD)
@@ -164,23 +164,23 @@ def test_a_made_up_cookie_is_nobody(app: Flask, cookie: str) -> None:
 
 
 @pytest.mark.bad_input(85)
-def test_a_disabled_user_is_out_at_once(app: Flask, stage: Stage) -> None:
+def test_a_disabled_user_is_out_at_once(app: Flask, records: Records) -> None:
     client = app.test_client()
-    client.set_cookie("fencepost_session", stage.user())
+    client.set_cookie("fencepost_session", records.user())
     assert client.get("/overview").status_code == 200
-    stage.conn.execute("UPDATE webhook_users SET disabled_at = fencepost_now()")
+    records.conn.execute("UPDATE webhook_users SET disabled_at = fencepost_now()")
     assert client.get("/overview").status_code == 302
 
 
 @pytest.mark.bad_input(85)
-def test_a_demoted_user_is_demoted_at_once(stage: Stage, admin: FlaskClient) -> None:
+def test_a_demoted_user_is_demoted_at_once(records: Records, admin: FlaskClient) -> None:
     assert admin.get("/subscriptions/new").status_code == 200
-    stage.conn.execute("UPDATE webhook_users SET role = 'viewer'")
+    records.conn.execute("UPDATE webhook_users SET role = 'viewer'")
     assert admin.get("/subscriptions/new").status_code == 403
 
 
-def test_a_link_is_good_for_one_login(app: Flask, stage: Stage, post: Post) -> None:
-    link = f"/login/{stage.link()}"
+def test_a_link_is_good_for_one_login(app: Flask, records: Records, post: Post) -> None:
+    link = f"/login/{records.link()}"
     client = app.test_client()
     for _ in range(2):  # looking at it spends nothing
         assert "Log in" in client.get(link).text
@@ -191,8 +191,8 @@ def test_a_link_is_good_for_one_login(app: Flask, stage: Stage, post: Post) -> N
     assert "used already" in again.text
 
 
-def test_a_cookie_on_plain_http_has_a_plain_name(app: Flask, stage: Stage, post: Post) -> None:
-    stage.user()
+def test_a_cookie_on_plain_http_has_a_plain_name(app: Flask, records: Records, post: Post) -> None:
+    records.user()
     answer = post(app.test_client(), "/login", name="dana", password=PASSWORD)
     (cookie,) = session_cookies(answer, "fencepost_session")
     assert "HttpOnly" in cookie
@@ -201,9 +201,9 @@ def test_a_cookie_on_plain_http_has_a_plain_name(app: Flask, stage: Stage, post:
 
 
 def test_a_cookie_behind_tls_is_bound_to_the_host(
-    make_app: Callable[..., Flask], stage: Stage
+    make_app: Callable[..., Flask], records: Records
 ) -> None:
-    stage.user()
+    records.user()
     client = make_app(proxy_hops=1).test_client()
     tls = {"X-Forwarded-Proto": "https"}
     page = client.get("/login", headers=tls)
@@ -244,8 +244,8 @@ def test_a_page_of_ours_is_kept(wanted: str) -> None:
 
 
 @pytest.mark.bad_input(80, 81)
-def test_a_hostile_next_never_leaves_the_site(app: Flask, stage: Stage, post: Post) -> None:
-    stage.user()
+def test_a_hostile_next_never_leaves_the_site(app: Flask, records: Records, post: Post) -> None:
+    records.user()
     for wanted in ("////evil.com", "/%5Cevil.com", "//evil.com", "/a%0d%0aX: y", "https:evil.com"):
         answer = post(app.test_client(), f"/login?next={wanted}", name="dana", password=PASSWORD)
         assert answer.location == "/overview"

@@ -13,7 +13,7 @@ from fencepost.store.rollups import fold, read_progress
 from fencepost.worker import metrics as worker_metrics
 from support.factories import pass_time
 from support.moves import roll
-from support.stage import Stage
+from support.records import Records
 
 ROOT = Path(__file__).resolve().parents[2]
 RULES = (ROOT / "deploy/prometheus/fencepost.rules.yml").read_text(encoding="utf-8")
@@ -26,10 +26,10 @@ def read(client: FlaskClient) -> dict[str, float]:
     return {name: float(value) for name, value in samples}
 
 
-def test_totals_are_those_of_the_whole_system(viewer: FlaskClient, stage: Stage) -> None:
-    stage.conn.execute("UPDATE webhook_rollup_progress SET begun_at = '2020-01-01'")
-    stage.dead(stage.subscription().id, 3)
-    roll(stage.conn)
+def test_totals_are_those_of_the_whole_system(viewer: FlaskClient, records: Records) -> None:
+    records.conn.execute("UPDATE webhook_rollup_progress SET begun_at = '2020-01-01'")
+    records.dead(records.subscription().id, 3)
+    roll(records.conn)
     told = read(viewer)
     assert told["fencepost_dead_total"] == told["fencepost_dead_letters"] == 3
     assert told["fencepost_attempts_total"] == told["fencepost_failed_total"] == 3
@@ -37,32 +37,32 @@ def test_totals_are_those_of_the_whole_system(viewer: FlaskClient, stage: Stage)
     assert told['fencepost_segment_seconds{quantile="0.99",segment="in_flight"}'] > 0
 
 
-def test_totals_never_fall(viewer: FlaskClient, stage: Stage) -> None:
-    stage.conn.execute("UPDATE webhook_rollup_progress SET begun_at = '2020-01-01'")
-    stage.dead(stage.subscription().id, 3)
-    roll(stage.conn)
+def test_totals_never_fall(viewer: FlaskClient, records: Records) -> None:
+    records.conn.execute("UPDATE webhook_rollup_progress SET begun_at = '2020-01-01'")
+    records.dead(records.subscription().id, 3)
+    roll(records.conn)
     before = read(viewer)
-    pass_time(stage.conn, 40 * 24 * 3600.0)
-    at = read_progress(stage.conn).fold_before
+    pass_time(records.conn, 40 * 24 * 3600.0)
+    at = read_progress(records.conn).fold_before
     assert at is not None
-    while not fold(stage.conn, before=at, keep=timedelta(days=1)):
+    while not fold(records.conn, before=at, keep=timedelta(days=1)):
         pass
-    assert stage.value("SELECT count(*) FROM webhook_rollups") == 0  # all are forgotten
-    pass_time(stage.conn, 0)  # else the login has ended
+    assert records.value("SELECT count(*) FROM webhook_rollups") == 0  # all are forgotten
+    pass_time(records.conn, 0)  # else the login has ended
     after = read(viewer)
     assert {name: value for name, value in after.items() if name.endswith("_total")} == {
         name: value for name, value in before.items() if name.endswith("_total")
     }
 
 
-def test_c126_no_number_falls_below_nothing(viewer: FlaskClient, stage: Stage) -> None:
+def test_c126_no_number_falls_below_nothing(viewer: FlaskClient, records: Records) -> None:
     """Though the database's clock was set back: ages are differences of two moments."""
-    (late, *_) = stage.deliveries(stage.subscription().id, 3)
-    stage.send(late, 503)
-    stage.conn.execute("SELECT webhook_publish('order.paid', '{}')")
-    stage.beat("node-a-1f")
-    roll(stage.conn)
-    pass_time(stage.conn, -3600)
+    (late, *_) = records.deliveries(records.subscription().id, 3)
+    records.send(late, 503)
+    records.conn.execute("SELECT webhook_publish('order.paid', '{}')")
+    records.beat("node-a-1f")
+    roll(records.conn)
+    pass_time(records.conn, -3600)
     assert {name: value for name, value in read(viewer).items() if value < 0} == {}
 
 

@@ -72,26 +72,26 @@ class User:
 
 
 @pytest.fixture(params=["dashboard", "portal"])
-def user(request, app, stage):
+def user(request, app, records):
     if request.param == "portal":
-        return User(portal_client(app, stage), "/portal")
+        return User(portal_client(app, records), "/portal")
     return User(request.getfixturevalue("admin"), "")
 
 
 @pytest.fixture
-def sub(stage):
-    return stage.subscription(tenant="acme", **every_option())
+def sub(records):
+    return records.subscription(tenant="acme", **every_option())
 
 
 @pytest.fixture
-def stored(stage, endpoint_keyring):
+def stored(records, endpoint_keyring):
     return lambda sub: (
-        subscriptions.get_subscription(stage.conn, sub.id),
-        subscriptions.read_secrets(stage.conn, endpoint_keyring, sub.id),
+        subscriptions.get_subscription(records.conn, sub.id),
+        subscriptions.read_secrets(records.conn, endpoint_keyring, sub.id),
     )
 
 
-def test_a_new_form_is_short_and_sets_every_option(user, stage, sub, stored):
+def test_a_new_form_is_short_and_sets_every_option(user, records, sub, stored):
     assert Form(user.read("/subscriptions/new")).opened == []
     wanted, secrets = stored(sub)
     typed = every_option()
@@ -100,7 +100,7 @@ def test_a_new_form_is_short_and_sets_every_option(user, stage, sub, stored):
     typed |= {"headers": "X-Api-Key: header-secret", "success_statuses": "200, 409"}
     typed |= {"transform_kind": "expression", "parameters": "region = eu\r\n\r\norganization=org=7"}
     page = user.submit(status=201, name="typed", url=URL, **typed)
-    added, added_secrets = stored(subscriptions.find_subscription(stage.conn, "typed"))
+    added, added_secrets = stored(subscriptions.find_subscription(records.conn, "typed"))
     assert replace(added, id=sub.id, name=sub.name, created_at=sub.created_at) == wanted
     assert replace(added_secrets, secret=secrets.secret) == secrets
     assert signing.public_key(added_secrets.secret) in page
@@ -155,13 +155,13 @@ def test_an_error_is_at_its_field_and_loses_nothing(user, sub, stored):
     assert stored(sub) == before
 
 
-def test_a_trial_shows_each_outcome_and_saves_nothing(user, stage):
+def test_a_trial_shows_each_outcome_and_saves_nothing(user, records):
     for tenant, payload in (
         ("acme", b'{"id": "<b>", "total": 120}'), ("acme", b'{"total": 1}'), ("acme", b"{}"),
         ("acme", b'{"total": 120}'), ("other", b'{"id": "theirs", "total": 120}'),
     ):  # fmt: skip
-        (delivery,) = stage.deliveries(stage.subscription(tenant=tenant).id)
-        stage.give_payload(delivery, payload)
+        (delivery,) = records.deliveries(records.subscription(tenant=tenant).id)
+        records.give_payload(delivery, payload)
     typed = {"filter": CONDITION, "transform_kind": "expression", "transform": "[payload.id]"}
     page = user.submit(status=200, client_secret="typed", **typed, **{"try": "1"})
     outcomes = set(re.findall(r'data-outcome="(\w+)"', page))
@@ -169,34 +169,34 @@ def test_a_trial_shows_each_outcome_and_saves_nothing(user, stage):
     assert "&lt;b&gt;" in page
     assert "theirs" not in page
     assert Form(page).values.items() >= (typed | {"client_secret": "typed"}).items()
-    assert stage.value("SELECT count(*) FROM webhook_subscriptions") == 5
-    assert stage.value("SELECT count(*) FROM webhook_operator_actions WHERE action ~ 'try'") == 1
+    assert records.value("SELECT count(*) FROM webhook_subscriptions") == 5
+    assert records.value("SELECT count(*) FROM webhook_operator_actions WHERE action ~ 'try'") == 1
     assert "fault-filter" in user.submit(status=422, filter="1 +", **{"try": "1"})
 
 
-def test_a_certificate_is_marked_before_and_after_it_expires(user, stage, sub):
-    lasting = stage.subscription(tenant="acme", client_certificate=certificate(90))
+def test_a_certificate_is_marked_before_and_after_it_expires(user, records, sub):
+    lasting = records.subscription(tenant="acme", client_certificate=certificate(90))
     assert 'data-testid="certificate"' not in user.read(f"/subscriptions/{lasting.id}")
     assert "client certificate expires" in user.read(f"/subscriptions/{sub.id}")
     assert user.read("/subscriptions").count("certificate expires soon") == 1
-    stage.conn.execute(
+    records.conn.execute(
         "UPDATE webhook_subscriptions SET certificate_expires_at = now() WHERE id = %s", (sub.id,)
     )
     assert "client certificate expired" in user.read(f"/subscriptions/{sub.id}")
 
 
-def test_a_key_pair_is_rotated_in_its_own_words(user, stage, sub):
+def test_a_key_pair_is_rotated_in_its_own_words(user, records, sub):
     assert "new key pair" in user.read(f"/subscriptions/{sub.id}/confirm/rotate-secret")
     token = Form(user.read("/subscriptions/new")).values["csrf_token"]
     path = f"{user.root}/subscriptions/{sub.id}/rotate-secret"
     assert "New public key" in user.client.post(path, data={"csrf_token": token}).text
-    keys = [key for key, _ in subscriptions.list_public_keys(stage.conn, sub.id)]
+    keys = [key for key, _ in subscriptions.list_public_keys(records.conn, sub.id)]
     assert len(keys) == 2
     assert re.findall(r"whpk_[^<]+", user.read(f"/subscriptions/{sub.id}")) == keys
 
 
-def test_deliveries_say_what_an_option_did(user, stage, sub):
-    ids = play(stage, sub.id)
+def test_deliveries_say_what_an_option_did(user, records, sub):
+    ids = play(records, sub.id)
     page = {name: user.read(f"/deliveries/{id_}") for name, id_ in ids.items()}
     assert "there is no field total" in page["failed"]
     assert f"{sub.id}/edit#expressions" in page["failed"]
@@ -206,15 +206,15 @@ def test_deliveries_say_what_an_option_did(user, stage, sub):
     assert ("it answered 503" in page["tokenless"]) == (not user.root)
     assert "Deliveries are waiting" in user.read(f"/subscriptions/{sub.id}")
     assert "iltered out" in user.read("/deliveries")
-    event = stage.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", ids["tokenless"])
-    stage.beat()
+    event = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", ids["tokenless"])
+    records.beat()
     assert "your token server" in user.read(f"/subscriptions/{sub.id}/tests/{event}")
     assert "Authorization: Bearer ••••" in user.read(f"/deliveries/{ids['transformed']}/attempts/1")
     if not user.root:
         assert f"{sub.id}/edit#expressions" in user.read("/dlq")
 
 
-def test_pages_match_what_a_worker_did(admin, post, stage, settings, db_url):
+def test_pages_match_what_a_worker_did(admin, post, records, settings, db_url):
     answers = {"/200": Answer(200, body=b"error"), "/409": Answer(409)}
     with Receiver(lambda received: answers[received.target]) as receiver:
         for name, fields in {
@@ -226,12 +226,12 @@ def test_pages_match_what_a_worker_did(admin, post, stage, settings, db_url):
             },
             "picky": {"filter": f"has(payload.id) && {CONDITION}"},
         }.items():
-            stage.subscription(name, url=f"{receiver.url}/{name}", **fields)
-        event = stage.value("""SELECT webhook_publish('a', '{"id": "x", "total": 1}')""")
+            records.subscription(name, url=f"{receiver.url}/{name}", **fields)
+        event = records.value("""SELECT webhook_publish('a', '{"id": "x", "total": 1}')""")
         ended = "SELECT count(*) FROM webhook_deliveries WHERE last_status IS NOT NULL"
         with WorkerThread(Worker(settings(db_url))):
             requests = receiver.wait_for(2)
-            eventually(lambda: stage.value(ended) == 2)
+            eventually(lambda: records.value(ended) == 2)
     left_out = html.unescape(admin.get(f"/events/{event}").text).split('"left-out"')[1]
     assert ">picky<" in left_out
     assert f">{CONDITION}<" in left_out
@@ -254,12 +254,12 @@ def test_pages_match_what_a_worker_did(admin, post, stage, settings, db_url):
         if is_transformed:
             assert post(admin, f"{path}/payload/reveal", **{"as": "body"}).data == b"Hi x"
     revealed = "SELECT count(*) FROM webhook_operator_actions WHERE action = 'body.reveal'"
-    assert stage.value(revealed) == 2
+    assert records.value(revealed) == 2
 
 
-def test_only_its_customer_reads_a_transformed_body(app, stage, sub, viewer):
-    path = f"/deliveries/{play(stage, sub.id)['transformed']}"
-    owner, other = portal_client(app, stage), portal_client(app, stage, "other")
+def test_only_its_customer_reads_a_transformed_body(app, records, sub, viewer):
+    path = f"/deliveries/{play(records, sub.id)['transformed']}"
+    owner, other = portal_client(app, records), portal_client(app, records, "other")
     assert "Invoice in_7 paid" in owner.get(f"/portal{path}").text
     assert owner.get(f"/portal{path}/payload?as=body").data == b'{"text":"Invoice in_7 paid"}'
     assert other.get(f"/portal{path}/payload?as=body").status_code == 404

@@ -19,43 +19,43 @@ from fencepost.store.rollups import EVERYTHING
 from support.dashboard import matches, rows_of, tiles
 from support.factories import stop_time
 from support.moves import roll
-from support.stage import Stage, add_minute
+from support.records import Records, add_minute
 
 HX = {"HX-Request": "true"}
 MINUTE = timedelta(minutes=1)
 
 
 @pytest.fixture
-def busy(stage: Stage) -> UUID:
+def busy(records: Records) -> UUID:
     """A subscription with something of every kind."""
-    sub = stage.subscription("busy").id
-    stage.beat()
-    stage.deliveries(sub, 3)
-    stage.deliveries(sub, 2, due="fencepost_now() + interval '1 hour'")
-    leased, out, well, again, late = stage.deliveries(sub, 5)
-    stage.claim(leased)
-    stage.attempt(stage.claim(out))
-    stage.send(well, 200)
-    stage.send(again, 503)
-    stage.send(again, 200)
-    lease = stage.claim(late)
-    stage.attempt(lease)
-    stage.expire(late)
-    assert not stage.settle(lease, 200)
-    given_up, *_ = stage.dead(sub, 3)
-    stage.discard(given_up)
-    roll(stage.conn)
+    sub = records.subscription("busy").id
+    records.beat()
+    records.deliveries(sub, 3)
+    records.deliveries(sub, 2, due="fencepost_now() + interval '1 hour'")
+    leased, out, well, again, late = records.deliveries(sub, 5)
+    records.claim(leased)
+    records.attempt(records.claim(out))
+    records.send(well, 200)
+    records.send(again, 503)
+    records.send(again, 200)
+    lease = records.claim(late)
+    records.attempt(lease)
+    records.expire(late)
+    assert not records.settle(lease, 200)
+    given_up, *_ = records.dead(sub, 3)
+    records.discard(given_up)
+    roll(records.conn)
     return sub
 
 
 @pytest.mark.parametrize("narrowed", [False, True])
 def test_each_number_is_what_sql_counts_and_so_does_its_list(
-    viewer: FlaskClient, stage: Stage, busy: UUID, *, narrowed: bool
+    viewer: FlaskClient, records: Records, busy: UUID, *, narrowed: bool
 ) -> None:
-    other = stage.subscription("other").id
-    stage.deliveries(other, 4)
-    stage.dead(other, 1)
-    roll(stage.conn)
+    other = records.subscription("other").id
+    records.deliveries(other, 4)
+    records.dead(other, 1)
+    roll(records.conn)
     found = tiles(viewer.get(f"/overview?sub={busy}" if narrowed else "/overview").text)
     expected = {
         "waiting": "worker_id IS NULL AND next_attempt_at <= fencepost_now()",
@@ -64,7 +64,7 @@ def test_each_number_is_what_sql_counts_and_so_does_its_list(
         "dlq": "current_state = 'DLQ' AND discarded_at IS NULL",
     }
     for name, condition in expected.items():
-        counted = stage.value(
+        counted = records.value(
             f"SELECT count(*) FROM webhook_deliveries WHERE {condition}"
             " AND (subscription_id = %s OR NOT %s)",
             busy,
@@ -84,12 +84,12 @@ def test_each_number_is_what_sql_counts_and_so_does_its_list(
 
 
 def test_what_a_paused_subscription_holds_is_said_to_be_held(
-    viewer: FlaskClient, stage: Stage
+    viewer: FlaskClient, records: Records
 ) -> None:
-    stage.beat()
-    sub = stage.subscription().id
-    stage.deliveries(sub, 2)
-    stage.conn.execute(
+    records.beat()
+    sub = records.subscription().id
+    records.deliveries(sub, 2)
+    records.conn.execute(
         "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x',"
         " paused_at = fencepost_now()"
     )
@@ -100,11 +100,11 @@ def test_what_a_paused_subscription_holds_is_said_to_be_held(
     assert "1 is paused" in page
 
 
-def test_the_dlq_tells_what_it_gained(viewer: FlaskClient, stage: Stage) -> None:
-    sub = stage.subscription().id
-    old, _ = stage.dead(sub, 2)
+def test_the_dlq_tells_what_it_gained(viewer: FlaskClient, records: Records) -> None:
+    sub = records.subscription().id
+    old, _ = records.dead(sub, 2)
     before = "dead_at = dead_at - interval '2 hours'"
-    stage.conn.execute(f"UPDATE webhook_deliveries SET {before} WHERE id = %s", (old,))
+    records.conn.execute(f"UPDATE webhook_deliveries SET {before} WHERE id = %s", (old,))
     page = viewer.get("/overview").text
     assert tiles(page)["dlq"][0] == "2"
     link = re.search(r'href="([^"]*)">\+1 in 1 h<', page)
@@ -113,42 +113,42 @@ def test_the_dlq_tells_what_it_gained(viewer: FlaskClient, stage: Stage) -> None
 
 
 def test_delivered_is_by_the_minute_and_compared_with_the_period_before(
-    viewer: FlaskClient, stage: Stage
+    viewer: FlaskClient, records: Records
 ) -> None:
-    now = stage.value("SELECT fencepost_now()")
-    stop_time(stage.conn, now)
-    sub = stage.subscription().id
-    stage.conn.execute(
+    now = records.value("SELECT fencepost_now()")
+    stop_time(records.conn, now)
+    sub = records.subscription().id
+    records.conn.execute(
         "UPDATE webhook_subscriptions SET created_at = %s", (now - timedelta(days=1),)
     )
-    stage.deliveries(sub)
+    records.deliveries(sub)
     add_minute(
-        stage, sub, now - 10 * MINUTE, ended=130, delivered=122, first_delivered=117, retries=0
+        records, sub, now - 10 * MINUTE, ended=130, delivered=122, first_delivered=117, retries=0
     )
-    add_minute(stage, sub, now - 70 * MINUTE, ended=10, delivered=10, first_delivered=10)
+    add_minute(records, sub, now - 70 * MINUTE, ended=10, delivered=10, first_delivered=10)
     page = viewer.get("/overview").text
     minutes = (now - (now - 60 * MINUTE).replace(second=0, microsecond=0)) / MINUTE
     value = 122 / minutes
     assert tiles(page)["delivered"][0] == f"{value:.2g}"
     assert tiles(page)["first-try"][0] == "90.0"
     assert "\N{MINUS SIGN}10.0 pp" in page
-    stage.conn.execute("UPDATE webhook_subscriptions SET created_at = %s", (now - 20 * MINUTE,))
+    records.conn.execute("UPDATE webhook_subscriptions SET created_at = %s", (now - 20 * MINUTE,))
     page = viewer.get("/overview").text
     assert tiles(page)["delivered"][0] == "6.1", "there was nothing to deliver before"
     assert '"num">6.1<' in page
 
 
 def test_a_chart_draws_what_its_table_says_and_both_what_was_counted(
-    viewer: FlaskClient, stage: Stage
+    viewer: FlaskClient, records: Records
 ) -> None:
-    now = stage.value("SELECT fencepost_now()")
-    stop_time(stage.conn, now)
-    sub = stage.subscription().id
-    stage.deliveries(sub)
+    now = records.value("SELECT fencepost_now()")
+    stop_time(records.conn, now)
+    sub = records.subscription().id
+    records.deliveries(sub)
     took = {Measure.TOTAL * WIDTH + bucket_of(ms): n for ms, n in ((10, 30), (1000, 10))}
-    add_minute(stage, sub, now - 5 * MINUTE, ended=40, delivered=35, failed=5, dead=2,
+    add_minute(records, sub, now - 5 * MINUTE, ended=40, delivered=35, failed=5, dead=2,
                cells={9: 2, **took})  # fmt: skip
-    add_minute(stage, sub, now - 3 * MINUTE, ended=3, delivered=3,
+    add_minute(records, sub, now - 3 * MINUTE, ended=3, delivered=3,
                cells={Measure.TOTAL * WIDTH + bucket_of(50): 3})  # fmt: skip
     page = viewer.get("/overview?from=-15m").text
     *steps, together = rows_of(page, "outcomes-table")
@@ -169,12 +169,12 @@ def test_a_chart_draws_what_its_table_says_and_both_what_was_counted(
     assert len(steps) in {15, 16}
 
 
-def test_percentiles_of_few_durations_are_not_told(viewer: FlaskClient, stage: Stage) -> None:
-    now = stage.value("SELECT fencepost_now()")
-    sub = stage.subscription().id
-    stage.deliveries(sub)
+def test_percentiles_of_few_durations_are_not_told(viewer: FlaskClient, records: Records) -> None:
+    now = records.value("SELECT fencepost_now()")
+    sub = records.subscription().id
+    records.deliveries(sub)
     cell = Measure.IN_FLIGHT * WIDTH + bucket_of(100)
-    add_minute(stage, sub, now - 2 * MINUTE, ended=7, cells={cell: 7})
+    add_minute(records, sub, now - 2 * MINUTE, ended=7, cells={cell: 7})
     page = viewer.get("/overview?seg=in_flight").text
     row = page.split('data-seg="in_flight"')[1].split("</tr>")[0]
     assert "too few (n=7)" in row
@@ -199,15 +199,15 @@ def test_a_bad_parameter_is_named(viewer: FlaskClient, query: str, field: str) -
     "query", ["from=-15m", "from=-30d", "from=-3650d", "from=2026-01-01&to=2026-02-01", "from=-1s"]
 )
 def test_any_stretch_of_time_can_be_asked_for(
-    viewer: FlaskClient, stage: Stage, query: str
+    viewer: FlaskClient, records: Records, query: str
 ) -> None:
-    stage.deliveries(stage.subscription().id)
+    records.deliveries(records.subscription().id)
     page = viewer.get(f"/overview?{query}").text
     assert 1 <= len(rows_of(page, "outcomes-table")) <= 62
 
 
-def test_the_address_drops_what_is_usual(viewer: FlaskClient, stage: Stage) -> None:
-    stage.deliveries(stage.subscription().id)
+def test_the_address_drops_what_is_usual(viewer: FlaskClient, records: Records) -> None:
+    records.deliveries(records.subscription().id)
     asked = {**HX, "HX-Target": "div#results", "HX-Current-URL": "http://localhost/overview"}
     answer = viewer.get("/overview?sub=&from=-60m&seg=total", headers=asked)
     assert answer.text.lstrip().startswith('<div id="results"')
@@ -217,7 +217,7 @@ def test_the_address_drops_what_is_usual(viewer: FlaskClient, stage: Stage) -> N
 
 
 def test_a_newcomer_is_led_to_the_first_delivery(
-    as_role: Callable[[str], FlaskClient], stage: Stage
+    as_role: Callable[[str], FlaskClient], records: Records
 ) -> None:
     admin, viewer = as_role("admin"), as_role("viewer")
     page = admin.get("/overview").text
@@ -225,18 +225,18 @@ def test_a_newcomer_is_led_to_the_first_delivery(
     assert 'href="/subscriptions/new"' in page
     assert "curl http://localhost/api/v1/events/invoice.paid" in page
     assert "Send a test event" not in page
-    sub = stage.subscription().id
+    sub = records.subscription().id
     for client, may in ((as_role("operator"), True), (viewer, False)):
         assert (f"/subscriptions/{sub}/confirm/test" in client.get("/overview").text) is may
-    stage.deliveries(sub)
+    records.deliveries(sub)
     assert "Publish an event" not in viewer.get("/overview").text
 
 
-def test_it_says_when_no_worker_reports(viewer: FlaskClient, stage: Stage) -> None:
-    stage.deliveries(stage.subscription().id)
+def test_it_says_when_no_worker_reports(viewer: FlaskClient, records: Records) -> None:
+    records.deliveries(records.subscription().id)
     for worker, age in (("w-1", 41), ("w-2", 50), ("w-3", 4000)):
-        stage.beat(worker)
-        stage.conn.execute(
+        records.beat(worker)
+        records.conn.execute(
             "UPDATE webhook_workers SET beat_at = fencepost_now() - %s * interval '1 s'"
             " WHERE worker_id = %s",
             (age, worker),
@@ -246,7 +246,7 @@ def test_it_says_when_no_worker_reports(viewer: FlaskClient, stage: Stage) -> No
     assert "The last worker heartbeat was" in alarm
     assert "Not delivering." in page
     assert "0 <small>of 2 alive</small>" in page
-    stage.beat("w-1")
+    records.beat("w-1")
     page = viewer.get("/overview").text
     assert "The last worker heartbeat" not in page
     assert 'silent: <span class="mono">w-2' in page
@@ -265,15 +265,15 @@ def test_it_says_when_no_worker_reports(viewer: FlaskClient, stage: Stage) -> No
     ],
 )
 def test_a_subscription_fails_by_the_rule_that_stands_beside_it(
-    viewer: FlaskClient, stage: Stage, minutes_ago: int, counts: dict[str, int], *, fails: bool
+    viewer: FlaskClient, records: Records, minutes_ago: int, counts: dict[str, int], *, fails: bool
 ) -> None:
-    now = stage.value("SELECT fencepost_now()")
-    stop_time(stage.conn, now)
-    stage.beat()
-    sub = stage.subscription("under test").id
-    stage.subscription("a quiet one")
-    stage.deliveries(sub)
-    add_minute(stage, sub, now - minutes_ago * MINUTE, cells=None, **counts)
+    now = records.value("SELECT fencepost_now()")
+    stop_time(records.conn, now)
+    records.beat()
+    sub = records.subscription("under test").id
+    records.subscription("a quiet one")
+    records.deliveries(sub)
+    add_minute(records, sub, now - minutes_ago * MINUTE, cells=None, **counts)
     page = viewer.get("/overview").text
     assert ("1 of 2 subscriptions is failing" in page) is fails
     first = page.split('class="table subs"')[1].split('<tr id="row-')[1]
@@ -282,21 +282,21 @@ def test_a_subscription_fails_by_the_rule_that_stands_beside_it(
 
 
 @pytest.mark.slow
-def test_whose_replays_succeed_fails_no_more(viewer: FlaskClient, stage: Stage) -> None:
-    stage.beat()
-    sub, other = (stage.subscription(name).id for name in ("it was down", "it is down"))
-    first, second = stage.dead(sub, 2)
-    stage.dead(other, 1)
-    roll(stage.conn)
+def test_whose_replays_succeed_fails_no_more(viewer: FlaskClient, records: Records) -> None:
+    records.beat()
+    sub, other = (records.subscription(name).id for name in ("it was down", "it is down"))
+    first, second = records.dead(sub, 2)
+    records.dead(other, 1)
+    roll(records.conn)
     page = viewer.get("/overview").text
     assert "2 of 2 subscriptions are failing" in page
     for id_, name in ((sub, "it was down"), (other, "it is down")):
         assert f'<a href="/subscriptions/{id_}">{name}</a>' in page.split('id="charts"')[0]
-    stage.send_again(first)
+    records.send_again(first)
     assert "2 of 2 subscriptions are failing" in viewer.get("/overview").text
-    stage.send_again(second)
+    records.send_again(second)
     for id_ in (first, second):
-        stage.send(id_, 200)
+        records.send(id_, 200)
     page = viewer.get("/overview").text
     assert "1 of 2 subscriptions is failing" in page
     assert "it was down" not in page.split('id="charts"')[0].split('data-testid="sentence"')[1]
@@ -304,34 +304,34 @@ def test_whose_replays_succeed_fails_no_more(viewer: FlaskClient, stage: Stage) 
 
 @pytest.mark.slow
 def test_a_region_is_rendered_again_only_when_something_happened(
-    viewer: FlaskClient, stage: Stage, busy: UUID
+    viewer: FlaskClient, records: Records, busy: UUID
 ) -> None:
-    stop_time(stage.conn, stage.value("SELECT fencepost_now()"))
+    stop_time(records.conn, records.value("SELECT fencepost_now()"))
     paths = [f"/_f/overview/{name}" for name in ("tiles", "charts", "tables")]
     tags = {path: viewer.get(path).headers["ETag"] for path in paths}
 
     def again(path: str) -> Any:
         return viewer.get(path, headers={**HX, "If-None-Match": tags[path]}).status_code
 
-    stage.beat()
+    records.beat()
     assert [again(path) for path in paths] == [304, 304, 304]
-    (new,) = stage.deliveries(busy)
-    stage.send(new, 200)
-    roll(stage.conn)
+    (new,) = records.deliveries(busy)
+    records.send(new, 200)
+    roll(records.conn)
     assert [again(path) for path in paths] == [200, 200, 200]
 
 
 @pytest.mark.slow
-def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, stage: Stage) -> None:
-    sub = stage.subscription("shop").id
-    stage.dead(sub, 2)
+def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, records: Records) -> None:
+    sub = records.subscription("shop").id
+    records.dead(sub, 2)
     kinds = {
         "dlq.growing": (EVERYTHING, 120, "120 deliveries entered the DLQ"),
         "subscription.failing": (sub, 0.9, "90% of the latest attempts for shop fail"),
         "transaction.old": (EVERYTHING, 2400, "has been open for 40 m"),
     }
     for kind, (whose, value, _) in kinds.items():
-        stage.conn.execute(
+        records.conn.execute(
             "INSERT INTO webhook_alerts VALUES (gen_random_uuid(), %s, %s, %s, NULL,"
             " fencepost_now(), fencepost_now(), fencepost_now())",
             (kind, whose, value),
@@ -343,11 +343,11 @@ def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, stage: Sta
         for url in re.findall(r'href="([^"]*)"', note):
             assert viewer.get(html.unescape(url)).status_code == 200
     assert matches(viewer, "/dlq?from=-1h") == "2"
-    stage.conn.execute("UPDATE webhook_alerts SET closed_at = fencepost_now()")
+    records.conn.execute("UPDATE webhook_alerts SET closed_at = fencepost_now()")
     assert 'data-testid="alert"' not in viewer.get("/overview").text
 
 
-def test_an_alert_that_goes_on_is_shown_before_older_ones_that_have_passed(viewer, stage):
+def test_an_alert_that_goes_on_is_shown_before_older_ones_that_have_passed(viewer, records):
     def note():
         return re.findall(r'data-testid="alert">(.*?)[.]', viewer.get("/overview").text)
 
@@ -355,7 +355,7 @@ def test_an_alert_that_goes_on_is_shown_before_older_ones_that_have_passed(viewe
         INSERT INTO webhook_alerts
         SELECT gen_random_uuid(), 'subscription.failing', %s, 1, NULL, at, at, at
           FROM (SELECT fencepost_now() - %s AS at) t"""
-    stage.conn.execute(add, (stage.subscription("fixed", tenant="acme").id, 3 * MINUTE))
+    records.conn.execute(add, (records.subscription("fixed", tenant="acme").id, 3 * MINUTE))
     assert note()[0].startswith("Not seen lately: 100% of the latest attempts for acme/fixed")
-    stage.conn.execute(add, (stage.subscription("broken", tenant="zeta").id, 0 * MINUTE))
+    records.conn.execute(add, (records.subscription("broken", tenant="zeta").id, 0 * MINUTE))
     assert note()[0].startswith("100% of the latest attempts for zeta/broken fail (began")

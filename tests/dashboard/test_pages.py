@@ -14,7 +14,7 @@ from flask.testing import FlaskClient
 from fencepost.dashboard.security import CONTENT_SECURITY_POLICY
 from fencepost.store import backlog
 from support.factories import stop_time
-from support.stage import Stage
+from support.records import Records
 from support.tour import FOR_STRANGERS, Tour, pages, tour
 
 HX = {"HX-Request": "true"}
@@ -25,8 +25,8 @@ def asking(target: str, **more: str) -> dict[str, str]:
 
 
 @pytest.fixture
-def places(stage: Stage) -> Tour:
-    return tour(stage)
+def places(records: Records) -> Tour:
+    return tour(records)
 
 
 @pytest.fixture
@@ -101,9 +101,9 @@ def test_a_list_answers_with_the_block_that_htmx_names(viewer: FlaskClient) -> N
     ],
 )
 def test_the_frame_says_where_a_page_belongs(
-    admin: FlaskClient, stage: Stage, path: str, section: str
+    admin: FlaskClient, records: Records, path: str, section: str
 ) -> None:
-    (delivery,) = stage.deliveries(stage.subscription().id)
+    (delivery,) = records.deliveries(records.subscription().id)
     nav = admin.get(path.format(delivery)).text.partition("</nav>")[0]
     assert section in nav
     assert nav.count("aria-current") == 1
@@ -143,12 +143,12 @@ def regions_of(client: FlaskClient, paths: list[str]) -> list[str]:
 
 @pytest.mark.slow
 def test_a_region_is_not_sent_twice(
-    app: Flask, admin: FlaskClient, paths: list[str], stage: Stage
+    app: Flask, admin: FlaskClient, paths: list[str], records: Records
 ) -> None:
     found = regions_of(admin, paths)
     regions = {rule.rule for rule in app.url_map.iter_rules() if rule.rule.startswith("/_f/")}
     assert len(found) >= len(regions)
-    stop_time(stage.conn, stage.value("SELECT fencepost_now()"))  # some follow the clock
+    stop_time(records.conn, records.value("SELECT fencepost_now()"))  # some follow the clock
     for path in sorted(each.replace("&amp;", "&") for each in found):
         answer = admin.get(path, headers=HX)
         assert answer.status_code == 200, path
@@ -160,20 +160,20 @@ def test_a_region_is_not_sent_twice(
         again = admin.get(path, headers={**HX, "If-None-Match": tag})
         assert (again.status_code, again.data) == (304, b""), path
         assert admin.post(path).status_code == 405
-    (waiting,) = stage.deliveries(stage.subscription("other").id)
+    (waiting,) = records.deliveries(records.subscription("other").id)
     before = admin.get(f"/_f/deliveries/{waiting}/timeline").headers["ETag"]
-    stage.send(waiting, 200)
+    records.send(waiting, 200)
     after = admin.get(f"/_f/deliveries/{waiting}/timeline", headers={"If-None-Match": before})
     assert after.status_code == 200
 
 
 @pytest.mark.slow
 def test_a_region_that_is_shared_is_the_same_for_everybody(
-    app: Flask, admin: FlaskClient, paths: list[str], stage: Stage
+    app: Flask, admin: FlaskClient, paths: list[str], records: Records
 ) -> None:
     other, shared = app.test_client(), set()
-    other.set_cookie("fencepost_session", stage.user("somebody else", "admin"))
-    stop_time(stage.conn, stage.value("SELECT fencepost_now()"))
+    other.set_cookie("fencepost_session", records.user("somebody else", "admin"))
+    stop_time(records.conn, records.value("SELECT fencepost_now()"))
     for path in (each.replace("&amp;", "&") for each in regions_of(admin, paths)):
         with app.test_request_context(path):
             view = app.view_functions[request.endpoint or ""]
@@ -217,15 +217,15 @@ def test_an_unknown_parameter_is_passed_over(viewer: FlaskClient, query: str) ->
 
 @pytest.mark.bad_input(77)
 @pytest.mark.parametrize("query", ["q=%25", "q=_", "q=%5C", "q=%27", "type=a_b", "worker=%25"])
-def test_a_wildcard_is_a_letter(viewer: FlaskClient, stage: Stage, query: str) -> None:
-    stage.deliveries(stage.subscription().id)
+def test_a_wildcard_is_a_letter(viewer: FlaskClient, records: Records, query: str) -> None:
+    records.deliveries(records.subscription().id)
     assert "0 match." in viewer.get(f"/deliveries?{query}").text
 
 
 @pytest.mark.bad_input(74)
-def test_a_cursor_belongs_to_its_filter(viewer: FlaskClient, stage: Stage) -> None:
-    sub = stage.subscription()
-    stage.deliveries(sub.id, 30)
+def test_a_cursor_belongs_to_its_filter(viewer: FlaskClient, records: Records) -> None:
+    sub = records.subscription()
+    records.deliveries(sub.id, 30)
     page = viewer.get("/deliveries?limit=25").text
     next_url = re.search(r'rel="next" href="([^"]+)"', page)
     assert next_url is not None
@@ -235,8 +235,8 @@ def test_a_cursor_belongs_to_its_filter(viewer: FlaskClient, stage: Stage) -> No
     assert viewer.get(f"{url[:-1]}!").status_code == 422
 
 
-def test_pages_follow_each_other_without_a_gap(viewer: FlaskClient, stage: Stage) -> None:
-    ids = stage.deliveries(stage.subscription().id, 60)
+def test_pages_follow_each_other_without_a_gap(viewer: FlaskClient, records: Records) -> None:
+    ids = records.deliveries(records.subscription().id, 60)
     seen: list[str] = []
     url: str | None = "/deliveries?limit=25"
     while url is not None:
@@ -271,10 +271,10 @@ def test_an_error_is_a_line_to_htmx(operator: FlaskClient) -> None:
 
 
 @pytest.mark.bad_input(72, 87)
-def test_hostile_text_is_shown_and_not_run(admin: FlaskClient, stage: Stage) -> None:
+def test_hostile_text_is_shown_and_not_run(admin: FlaskClient, records: Records) -> None:
     hostile = "<img src=x onerror=alert(1)>\"'</script>"
-    sub = stage.subscription(hostile)
-    (delivery,) = stage.deliveries(sub.id)
+    sub = records.subscription(hostile)
+    (delivery,) = records.deliveries(sub.id)
     for path in ("/overview", "/deliveries", f"/deliveries/{delivery}", "/subscriptions",
                  f"/subscriptions/{sub.id}", f"/deliveries?sub={sub.id}"):  # fmt: skip
         page = admin.get(path).text
@@ -317,15 +317,15 @@ def test_forwarded_headers_count_only_from_our_proxies(
 
 
 def test_only_what_waits_for_a_paused_subscription_is_called_held(
-    viewer: FlaskClient, stage: Stage
+    viewer: FlaskClient, records: Records
 ) -> None:
-    sub = stage.subscription()
-    (waiting,), (dead,) = stage.deliveries(sub.id), stage.dead(sub.id, 1)
+    sub = records.subscription()
+    (waiting,), (dead,) = records.deliveries(sub.id), records.dead(sub.id, 1)
     pause = "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'theirs', "
-    stage.conn.execute(f"{pause} paused_at = fencepost_now()")
+    records.conn.execute(f"{pause} paused_at = fencepost_now()")
     assert "It is held: its subscription is paused (theirs)." in page(viewer, waiting)
     assert "It is held" not in page(viewer, dead)
-    stage.conn.execute("UPDATE webhook_subscriptions SET removed_at = fencepost_now()")
+    records.conn.execute("UPDATE webhook_subscriptions SET removed_at = fencepost_now()")
     assert "It is held" not in page(viewer, waiting)
 
 
@@ -334,7 +334,7 @@ def page(client: FlaskClient, delivery: UUID) -> str:
 
 
 def test_many_dead_letters_are_counted_by_a_worker_for_metrics(
-    viewer: FlaskClient, stage: Stage, monkeypatch: pytest.MonkeyPatch
+    viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def told() -> float:
         found = re.search(
@@ -344,23 +344,23 @@ def test_many_dead_letters_are_counted_by_a_worker_for_metrics(
         return float(found[1])
 
     monkeypatch.setattr(backlog, "FEW", 2)
-    sub = stage.subscription()
-    stage.dead(sub.id, 4)
+    sub = records.subscription()
+    records.dead(sub.id, 4)
     assert told() == 4
-    with stage.conn.transaction():
-        backlog.recount(stage.conn)
-    stage.dead(sub.id, 1)
+    with records.conn.transaction():
+        backlog.recount(records.conn)
+    records.dead(sub.id, 1)
     assert told() == 4
 
 
-def test_health_and_metrics(app: Flask, viewer: FlaskClient, stage: Stage) -> None:
-    stage.dead(stage.subscription().id, 3)
+def test_health_and_metrics(app: Flask, viewer: FlaskClient, records: Records) -> None:
+    records.dead(records.subscription().id, 3)
     anybody = app.test_client()
     assert anybody.get("/healthz").json == {"status": "ok"}
     assert anybody.get("/readyz").json == {"status": "ok"}
     told: Any = viewer.get("/metrics").text
     assert "fencepost_dead_letters 3.0" in told
-    stage.conn.execute("UPDATE fencepost_schema_version SET version_num = '0000'")
+    records.conn.execute("UPDATE fencepost_schema_version SET version_num = '0000'")
     unready = anybody.get("/readyz")
     assert unready.status_code == 503
     assert "fencepost migrate" in unready.text

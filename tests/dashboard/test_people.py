@@ -12,7 +12,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 from support.factories import stop_time
-from support.stage import PASSWORD, Stage
+from support.records import PASSWORD, Records
 
 pytestmark = pytest.mark.slow
 
@@ -27,8 +27,8 @@ def the_link(answer: Any) -> str:
     return found[1]
 
 
-def user_id(stage: Stage, name: str) -> UUID:
-    found: UUID = stage.value("SELECT id FROM webhook_users WHERE name = %s", name)
+def user_id(records: Records, name: str) -> UUID:
+    found: UUID = records.value("SELECT id FROM webhook_users WHERE name = %s", name)
     return found
 
 
@@ -50,7 +50,7 @@ def test_an_invited_person_chooses_a_password(app: Flask, admin: FlaskClient, po
 
 
 def test_another_password_needs_the_old_one_and_ends_other_sessions(
-    app: Flask, as_role: Callable[[str], FlaskClient], post: Post, stage: Stage
+    app: Flask, as_role: Callable[[str], FlaskClient], post: Post, records: Records
 ) -> None:
     viewer, elsewhere = as_role("viewer"), app.test_client()
     post(elsewhere, "/login", name="viewer person", password=PASSWORD)
@@ -63,14 +63,14 @@ def test_another_password_needs_the_old_one_and_ends_other_sessions(
     assert answer.status_code == 303
     assert elsewhere.get("/overview").status_code == 302
     assert viewer.get("/overview").status_code == 200
-    stop_time(stage.conn, stage.value("SELECT now()"))
+    stop_time(records.conn, records.value("SELECT now()"))
     for _ in range(6):
         answer = post(viewer, "/settings/password", current="guess", password=PASSWORD)
     assert "Too many attempts" in answer.text
 
 
 def test_people_see_and_end_their_sessions(
-    app: Flask, as_role: Callable[[str], FlaskClient], post: Post, stage: Stage
+    app: Flask, as_role: Callable[[str], FlaskClient], post: Post, records: Records
 ) -> None:
     here = as_role("viewer")
     others = [app.test_client() for _ in range(3)]
@@ -90,14 +90,14 @@ def test_people_see_and_end_their_sessions(
     assert post(here, "/settings/end-sessions").status_code == 303
     assert [client.get("/overview").status_code for client in others] == [302] * 3
     assert here.get("/overview").status_code == 200
-    assert stage.value("SELECT count(*) FROM webhook_sessions") == 2
+    assert records.value("SELECT count(*) FROM webhook_sessions") == 2
 
 
 def test_an_admin_changes_what_somebody_may_do(
-    admin: FlaskClient, as_role: Callable[[str], FlaskClient], post: Post, stage: Stage
+    admin: FlaskClient, as_role: Callable[[str], FlaskClient], post: Post, records: Records
 ) -> None:
     operator = as_role("operator")
-    path = f"/settings/users/{user_id(stage, 'operator person')}"
+    path = f"/settings/users/{user_id(records, 'operator person')}"
     assert "operator person" in admin.get("/settings/users").text
     assert "operator person" in admin.get(path).text
     assert post(admin, f"{path}/set-role", role="viewer").location == path
@@ -109,7 +109,7 @@ def test_an_admin_changes_what_somebody_may_do(
     assert post(admin, f"{path}/enable").status_code == 303
     assert the_link(post(admin, f"{path}/reset-password"))
     assert post(admin, f"{path}/end-sessions").status_code == 303
-    acts = stage.conn.execute(
+    acts = records.conn.execute(
         "SELECT action, outcome FROM webhook_operator_actions WHERE actor = 'user admin person'"
         " AND target = %s ORDER BY id",
         (path.rpartition("/")[2],),
@@ -121,8 +121,8 @@ def test_an_admin_changes_what_somebody_may_do(
     ]  # fmt: skip
 
 
-def test_the_last_admin_cannot_leave(admin: FlaskClient, post: Post, stage: Stage) -> None:
-    path = f"/settings/users/{user_id(stage, 'admin person')}"
+def test_the_last_admin_cannot_leave(admin: FlaskClient, post: Post, records: Records) -> None:
+    path = f"/settings/users/{user_id(records, 'admin person')}"
     for name, fields in (("set-role", {"role": "viewer"}), ("disable", {})):
         answer = post(admin, f"{path}/{name}", **fields)
         assert answer.status_code == 409
@@ -139,7 +139,7 @@ def test_a_person_who_cannot_be_added(
 
 
 def test_an_admin_makes_and_revokes_tokens(
-    app: Flask, admin: FlaskClient, post: Post, stage: Stage
+    app: Flask, admin: FlaskClient, post: Post, records: Records
 ) -> None:
     wanted = {"name": "shop", "role": "operator", "scopes": ["events", "stats"], "days": "30"}
     page = post(admin, "/settings/tokens", **wanted)
@@ -153,7 +153,7 @@ def test_an_admin_makes_and_revokes_tokens(
     listed = admin.get("/settings/tokens").text
     assert text[1] not in listed
     assert "events, stats" in listed
-    token_id = stage.value("SELECT id FROM webhook_api_tokens")
+    token_id = records.value("SELECT id FROM webhook_api_tokens")
     assert post(admin, f"/settings/tokens/{token_id}/revoke").status_code == 303
     assert client.get("/api/v1/stats", headers=headers).status_code == 401
     assert post(admin, f"/settings/tokens/{token_id}/revoke").status_code == 404
@@ -163,9 +163,9 @@ def test_an_admin_makes_and_revokes_tokens(
     "fields", [{"name": ""}, {"role": "root"}, {"scopes": "all"}, {"days": "-1"}, {"days": "0"}]
 )
 def test_a_token_that_cannot_be_made(
-    admin: FlaskClient, post: Post, stage: Stage, fields: dict[str, str]
+    admin: FlaskClient, post: Post, records: Records, fields: dict[str, str]
 ) -> None:
     answer = post(admin, "/settings/tokens", **{"name": "ci", "role": "viewer", **fields})
     assert answer.status_code == 422
     assert 'class="fault"' in answer.text
-    assert stage.value("SELECT count(*) FROM webhook_api_tokens") == 0
+    assert records.value("SELECT count(*) FROM webhook_api_tokens") == 0

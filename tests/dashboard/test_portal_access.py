@@ -27,8 +27,8 @@ OWN_HOME = r"/portal/s/\w+/subscriptions"
 
 
 @pytest.fixture
-def api(app, stage):
-    return Api(app.test_client(), {"admin": stage.token("admin")})
+def api(app, records):
+    return Api(app.test_client(), {"admin": records.token("admin")})
 
 
 def use(client, link, **options):
@@ -56,15 +56,15 @@ def test_a_link_is_used_up_by_its_button_alone(app, api):
     assert client.get("/portal", follow_redirects=True).status_code == 200
 
 
-def test_link_and_session_last_as_long_as_stated(app, api, stage):
-    now, client = stage.value("SELECT date_trunc('second', fencepost_now())"), app.test_client()
-    factories.stop_time(stage.conn, now)
+def test_link_and_session_last_as_long_as_stated(app, api, records):
+    now, client = records.value("SELECT date_trunc('second', fencepost_now())"), app.test_client()
+    factories.stop_time(records.conn, now)
     terms = {"expires_in": 60, "session_expires_in": 7200}
     early, late = (api.post("/tenants/acme/portal-link", json=terms) for _ in range(2))
     assert datetime.fromisoformat(late["expires_at"]) == now + timedelta(seconds=60)
     use(client, early["url"])
     for seconds, status in ((60, 200), (7199, 200), (7200, 401)):
-        factories.stop_time(stage.conn, now + timedelta(seconds=seconds))
+        factories.stop_time(records.conn, now + timedelta(seconds=seconds))
         assert outside(use(client, late["url"])) == (410, "gone")
         assert client.get(HOME).status_code == status
     target = client.get(HOME, headers={"HX-Request": "true"}).headers["HX-Redirect"]
@@ -73,10 +73,10 @@ def test_link_and_session_last_as_long_as_stated(app, api, stage):
         assert api.post("/tenants/a/portal-link", json={field: bad}, status=422)["field"] == field
 
 
-def test_ending_sessions_and_removal_close_the_portal_for_one_tenant(app, api, stage):
-    other = portal_client(app, stage, "globex")
+def test_ending_sessions_and_removal_close_the_portal_for_one_tenant(app, api, records):
+    other = portal_client(app, records, "globex")
     for method, path in (("POST", "/tenants/acme/end-sessions"), ("DELETE", "/tenants/acme")):
-        client, unused = portal_client(app, stage), portal_link(stage)
+        client, unused = portal_client(app, records), portal_link(records)
         api.call(method, path)
         assert outside(client.get(HOME)) == (401, "out")
         assert outside(use(client, unused)) == (410, "gone")
@@ -94,8 +94,8 @@ def test_an_operator_opens_the_portal_and_stays_logged_in(admin, post):
     assert "ended: 0." in post(admin, "/tenants/acme/end-sessions").text
 
 
-def test_links_and_logins_work_on_their_own_side_only(app, stage):
-    client, ours, theirs = app.test_client(), f"/login/{stage.link()}", portal_link(stage)
+def test_links_and_logins_work_on_their_own_side_only(app, records):
+    client, ours, theirs = app.test_client(), f"/login/{records.link()}", portal_link(records)
     assert outside(use(client, f"/portal{ours}")) == (410, "gone")
     assert use(client, theirs.removeprefix("/portal")).status_code == 422
     assert use(client, ours).status_code == use(client, theirs).status_code == 303
@@ -104,21 +104,21 @@ def test_links_and_logins_work_on_their_own_side_only(app, stage):
     client.set_cookie("fencepost_session", guest)
     client.set_cookie("fencepost_portal_session", user, path="/portal")
     assert client.get("/overview").status_code == 302
-    headers = {"Authorization": f"Bearer {stage.token('admin')}"}
+    headers = {"Authorization": f"Bearer {records.token('admin')}"}
     assert outside(client.get(HOME, headers=headers)) == (401, "out")
 
 
-def test_an_old_tab_works_until_another_tenant_logs_in(app, stage):
-    client = portal_client(app, stage)
+def test_an_old_tab_works_until_another_tenant_logs_in(app, records):
+    client = portal_client(app, records)
     for tenant, status in (("acme", 200), ("globex", 403)):
-        use(client, portal_link(stage, tenant))
+        use(client, portal_link(records, tenant))
         assert client.get(HOME, headers={"HX-Request": "true"}).status_code == status
         client.post(HOME, data={"url": "https://hooks.example.test/in", "event_types": "*"})
-    assert stage.value("SELECT array_agg(tenant) FROM webhook_subscriptions") == ["acme"]
+    assert records.value("SELECT array_agg(tenant) FROM webhook_subscriptions") == ["acme"]
 
 
-def test_other_routes_are_missing_and_read_only_changes_nothing(app, stage):
-    client = portal_client(app, stage, read_only=True)
+def test_other_routes_are_missing_and_read_only_changes_nothing(app, records):
+    client = portal_client(app, records, read_only=True)
     for route in routes(app):
         if not route.in_portal or (route.method != "GET" and route.needs != "public"):
             path = "/portal" + re.sub(r"<\w+>", "1", route.path)
@@ -126,12 +126,12 @@ def test_other_routes_are_missing_and_read_only_changes_nothing(app, stage):
             assert status == (403 if route.in_portal else 404), route
 
 
-def test_no_page_shows_or_links_to_anything_internal(make_app, stage):
-    app, places = make_app(environment=INSIDE, node_name=INSIDE), portal_tour(stage)
+def test_no_page_shows_or_links_to_anything_internal(make_app, records):
+    app, places = make_app(environment=INSIDE, node_name=INSIDE), portal_tour(records)
     endpoints = {name for name, view in app.view_functions.items() if is_in_portal(view)}
     assert set(places) == endpoints & {rule.endpoint for rule in pages(app)}
     for read_only in (False, True):
-        client, seen = portal_client(app, stage, read_only=read_only), set()
+        client, seen = portal_client(app, records, read_only=read_only), set()
         wanted = [HOME] if read_only else [path for paths in places.values() for path in paths]
         for path in wanted:  # which grows
             if (form := re.sub("=[^&]*", "", path)) in seen or "/static/" in path:
@@ -146,9 +146,9 @@ def test_no_page_shows_or_links_to_anything_internal(make_app, stage):
         assert_nothing_internal(client.get(path).text, INSIDE)
 
 
-def test_only_the_portal_can_be_framed(make_app, stage):
+def test_only_the_portal_can_be_framed(make_app, records):
     app = make_app(portal_origins=PRODUCT)
-    client = portal_client(app, stage)
+    client = portal_client(app, records)
     framed = CONTENT_SECURITY_POLICY.replace("ancestors 'none'", f"ancestors {PRODUCT}")
     for path, who in product(("/subscriptions", "/login/x", "/no"), (client, app.test_client())):
         assert who.get(path).headers["Content-Security-Policy"] == CONTENT_SECURITY_POLICY
@@ -156,10 +156,10 @@ def test_only_the_portal_can_be_framed(make_app, stage):
     assert client.post("/portal/logout", headers={"Origin": PRODUCT}).status_code == 403
 
 
-def test_cookies_are_partitioned_where_browsers_accept_that(make_app, stage):
+def test_cookies_are_partitioned_where_browsers_accept_that(make_app, records):
     app = make_app(portal_origins=PRODUCT, public_url="https://hooks.test")
     for base in ("https://hooks.test", "http://127.0.0.1:8080", "http://hooks.test"):
-        answer = use(app.test_client(), portal_link(stage) + "?theme=dark", base_url=base)
+        answer = use(app.test_client(), portal_link(records) + "?theme=dark", base_url=base)
         cookies = answer.headers.getlist("Set-Cookie")
         assert len(cookies) == 4
         for cookie in cookies:
@@ -168,10 +168,10 @@ def test_cookies_are_partitioned_where_browsers_accept_that(make_app, stage):
             assert found == {base != "http://hooks.test"}
 
 
-def test_the_portal_works_below_a_prefix_which_cannot_lead_out(make_app, stage):
+def test_the_portal_works_below_a_prefix_which_cannot_lead_out(make_app, records):
     client = make_app(proxy_hops=1).test_client()
     client.environ_base["HTTP_X_FORWARDED_PREFIX"] = "/hooks"
-    link = Api(client, {"admin": stage.token("admin")}).post("/tenants/acme/portal-link")["url"]
+    link = Api(client, {"admin": records.token("admin")}).post("/tenants/acme/portal-link")["url"]
     assert re.fullmatch(f"/hooks{OWN_HOME}", use(client, link).location)
     paths = re.findall(r'(?:href|src|action)="(/[^"]*)', client.get(f"/hooks{HOME}").text)
     assert {path[:14] for path in paths} == {"/hooks/portal/"}

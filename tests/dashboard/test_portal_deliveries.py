@@ -25,28 +25,28 @@ BY_OPERATOR = {"actor": "user dana", "reason": "globex owes"}
 
 
 @pytest.fixture
-def sub(stage):
-    return stage.subscription(tenant="acme").id
+def sub(records):
+    return records.subscription(tenant="acme").id
 
 
 @pytest.fixture
-def guest(app, stage):
-    return portal_client(app, stage)
+def guest(app, records):
+    return portal_client(app, records)
 
 
 @pytest.fixture
-def api(app, stage):
-    return Api(app.test_client(), {"admin": stage.token("admin", tenant="acme")})
+def api(app, records):
+    return Api(app.test_client(), {"admin": records.token("admin", tenant="acme")})
 
 
-def end(stage, id_, cause=Cause.RETRY, **how):
-    lease, origin = stage.claim(id_), State.LEASED
+def end(records, id_, cause=Cause.RETRY, **how):
+    lease, origin = records.claim(id_), State.LEASED
     if cause not in {Cause.RELEASE, Cause.REFUSE}:
-        stage.attempt(lease)
+        records.attempt(lease)
         origin = State.ATTEMPTED
     if cause in {Cause.RETRY, Cause.RELEASE}:
         how["delay"] = timedelta(minutes=30)
-    settle_many(stage.conn, [Settlement(lease, origin, cause, **how)], worker_id=lease.worker_id)
+    settle_many(records.conn, [Settlement(lease, origin, cause, **how)], worker_id=lease.worker_id)
 
 
 def read(guest, path):
@@ -56,12 +56,12 @@ def read(guest, path):
     return answer.text
 
 
-def test_one_page_has_timeline_answer_and_payload_even_if_read_only(app, stage, sub, viewer):
-    guest, (id_,) = portal_client(app, stage, read_only=True), stage.deliveries(sub)
-    stage.give_payload(id_, b'{"note": "<b>paid"}')
+def test_one_page_has_timeline_answer_and_payload_even_if_read_only(app, records, sub, viewer):
+    guest, (id_,) = portal_client(app, records, read_only=True), records.deliveries(sub)
+    records.give_payload(id_, b'{"note": "<b>paid"}')
     for attempt, body in enumerate((b"starting up", b"<i>busy"), 1):
-        end(stage, id_, status=503, error=ErrorClass.HTTP_5XX)
-        stage.answer(id_, attempt, body)
+        end(records, id_, status=503, error=ErrorClass.HTTP_5XX)
+        records.answer(id_, attempt, body)
     page = read(guest, f"/deliveries/{id_}")
     for text in (
         "Your server answered 503",
@@ -76,31 +76,31 @@ def test_one_page_has_timeline_answer_and_payload_even_if_read_only(app, stage, 
     assert guest.get(f"/portal/deliveries/{id_}/payload").data == b'{"note": "<b>paid"}'
     assert guest.post(f"/portal/deliveries/{id_}/replay").status_code == 403
     assert viewer.get(f"/deliveries/{id_}/payload").status_code == 404
-    stranger = portal_client(app, stage, "globex")
+    stranger = portal_client(app, records, "globex")
     assert stranger.get(f"/portal/deliveries/{id_}/payload").status_code == 404
 
 
-def test_a_large_payload_is_a_download(guest, stage, sub):
-    (id_,) = stage.deliveries(sub)
-    stage.give_payload(id_, b"x" * (delivery.MOST_SHOWN + 1))
+def test_a_large_payload_is_a_download(guest, records, sub):
+    (id_,) = records.deliveries(sub)
+    records.give_payload(id_, b"x" * (delivery.MOST_SHOWN + 1))
     page = read(guest, f"/deliveries/{id_}")
     assert "x" * 100 not in page
     assert f"/deliveries/{id_}/payload" in page
 
 
-def test_a_test_is_shown_as_its_type_with_a_badge(guest, stage, sub):
-    factories.describe(stage.conn, "a.b", example={})
+def test_a_test_is_shown_as_its_type_with_a_badge(guest, records, sub):
+    factories.describe(records.conn, "a.b", example={})
     guest.post(f"/portal/subscriptions/{sub}/test", data={"event_type": "a.b"})
-    stage.conn.execute("DELETE FROM webhook_payloads")  # the factory seals its own
-    factories.fan_out(stage.conn)
-    id_ = stage.value("SELECT id FROM webhook_deliveries")
+    records.conn.execute("DELETE FROM webhook_payloads")  # the factory seals its own
+    factories.fan_out(records.conn)
+    id_ = records.value("SELECT id FROM webhook_deliveries")
     for path in ("/deliveries", f"/deliveries/{id_}", f"/subscriptions/{sub}"):
         assert re.search(r'>a\.b(</\w+>)? ?<span class="tag">test<', read(guest, path)), path
 
 
-def test_only_operators_see_a_schema_finding(api, viewer, stage, sub):
-    stage.deliveries(sub)
-    event = stage.value(
+def test_only_operators_see_a_schema_finding(api, viewer, records, sub):
+    records.deliveries(sub)
+    event = records.value(
         "INSERT INTO webhook_schema_findings"
         " SELECT id, event_type, '<total> is required' FROM webhook_events RETURNING event_id"
     )
@@ -113,8 +113,8 @@ def test_the_operators_charts_cannot_be_asked_for_as_a_fragment(guest, sub):
     assert "percentiles" not in read(guest, f"/subscriptions/{sub}")
 
 
-def test_no_step_of_a_troubled_delivery_shows_the_inside(guest, api, stage, sub):
-    (id_,) = stage.deliveries(sub)
+def test_no_step_of_a_troubled_delivery_shows_the_inside(guest, api, records, sub):
+    (id_,) = records.deliveries(sub)
 
     def check():
         read(guest, f"/deliveries/{id_}?all=1&tab=audit")
@@ -125,26 +125,26 @@ def test_no_step_of_a_troubled_delivery_shows_the_inside(guest, api, stage, sub)
         assert not any(row["fencing_token"] for row in (found, *timeline["rows"]))
 
     check()
-    lease = stage.claim(id_)
+    lease = records.claim(id_)
     check()
     assert api.get("/deliveries?worker=worker-a")["data"] == []
-    stage.attempt(lease)
+    records.attempt(lease)
     check()
-    stage.expire(id_)
-    assert not stage.settle(lease, 200)
+    records.expire(id_)
+    assert not records.settle(lease, 200)
     check()
     for reason in ("paused", "tenant_paused", "limited", "draining", "key_unavailable"):
-        end(stage, id_, Cause.RELEASE, reason=reason, message="set FENCEPOST_KEYS")
+        end(records, id_, Cause.RELEASE, reason=reason, message="set FENCEPOST_KEYS")
     check()
     for error in ErrorClass:
         is_shown = error in plain.EXPRESSION_ERRORS  # it is about the customer's own expression
         message = "there is no field total" if is_shown else f"{INSIDE} port 80: refused"
-        end(stage, id_, error=error, message=message, detail={"ip": INSIDE})
-    end(stage, id_, Cause.REFUSE, error=ErrorClass.INVALID_URL, reason="invalid_url")
+        end(records, id_, error=error, message=message, detail={"ip": INSIDE})
+    end(records, id_, Cause.REFUSE, error=ErrorClass.INVALID_URL, reason="invalid_url")
     check()
     for act in (deliveries.replay_delivery, deliveries.discard_delivery):
-        with stage.conn.transaction():
-            act(stage.conn, id_, **BY_OPERATOR)
+        with records.conn.transaction():
+            act(records.conn, id_, **BY_OPERATOR)
         check()
     assert "more stages" in read(guest, f"/_f/deliveries/{id_}/timeline")
 
@@ -162,37 +162,37 @@ def test_a_long_wait_for_the_next_try_leaves_the_axis_to_the_attempts():
     assert (fall.room_ms, fall.rows[-1].bars[0].growth) == (None, 0)
 
 
-def test_operators_reasons_for_a_pause_are_hidden(guest, api, stage, sub):
-    (id_,) = stage.deliveries(sub)
+def test_operators_reasons_for_a_pause_are_hidden(guest, api, records, sub):
+    (id_,) = records.deliveries(sub)
     api.post(f"/subscriptions/{sub}/pause", json={"reason": "moving"})
     assert api.get(f"/subscriptions/{sub}")["paused_reason"] == "moving"
     api.post(f"/subscriptions/{sub}/resume")
     for pause, what in ((subscriptions.pause_subscription, sub), (tenants.pause_tenant, "acme")):
-        with stage.conn.transaction():
-            pause(stage.conn, what, **BY_OPERATOR)
+        with records.conn.transaction():
+            pause(records.conn, what, **BY_OPERATOR)
         assert "paused" in read(guest, f"/deliveries/{id_}")
     for path in (f"/subscriptions/{sub}", "/tenants/acme"):
         assert api.get(path)["paused_reason"] == "paused by an operator"
 
 
-def test_an_answer_from_the_inside_is_withheld(make_app, guest, api, operator, stage, sub):
-    (id_,) = stage.deliveries(sub)
+def test_an_answer_from_the_inside_is_withheld(make_app, guest, api, operator, records, sub):
+    (id_,) = records.deliveries(sub)
     moved = "302 Found to http://intranet/, not followed"
-    end(stage, id_, status=302, error=ErrorClass.REDIRECT, message=moved, detail={"ip": INSIDE})
-    stage.answer(id_, 1, b"intranet", status=302)
+    end(records, id_, status=302, error=ErrorClass.REDIRECT, message=moved, detail={"ip": INSIDE})
+    records.answer(id_, 1, b"intranet", status=302)
     path = f"/deliveries/{id_}/attempts/1"
     attempt = api.get(path)
     assert (attempt["response"], attempt["ip"]) == (None, None)
     assert "intranet" not in read(guest, path) + str(attempt)
     assert "intranet" in operator.get(path).text
     allowing = make_app(tenant_allow_networks="10.0.0.0/8")
-    assert "intranet" in read(portal_client(allowing, stage), path)
+    assert "intranet" in read(portal_client(allowing, records), path)
 
 
-def test_the_list_filters_by_status_and_id(guest, stage, sub):
-    (failed, cancelled), (pending, delivered) = stage.dead(sub, 2), stage.deliveries(sub, 2)
-    stage.discard(cancelled)
-    stage.send(delivered, 200)
+def test_the_list_filters_by_status_and_id(guest, records, sub):
+    (failed, cancelled), (pending, delivered) = records.dead(sub, 2), records.deliveries(sub, 2)
+    records.discard(cancelled)
+    records.send(delivered, 200)
     for query, id_ in (
         ("status=failed", failed),
         ("status=pending&from=-1d", pending),
@@ -205,14 +205,14 @@ def test_the_list_filters_by_status_and_id(guest, stage, sub):
     assert guest.get("/portal/deliveries?status=lost").status_code == 422
 
 
-def test_replay_takes_one_click_and_survives_two(guest, stage, sub):
-    id_, cancelled = stage.dead(sub, 2)
-    stage.discard(cancelled)
+def test_replay_takes_one_click_and_survives_two(guest, records, sub):
+    id_, cancelled = records.dead(sub, 2)
+    records.discard(cancelled)
     read(guest, f"/deliveries/{id_}/confirm/replay")
     for _ in range(2):
         assert guest.post(f"/portal/deliveries/{id_}/replay").status_code == 303
     assert "You replayed it" in read(guest, f"/deliveries/{id_}")
-    trail = deliveries.read_trail(stage.conn, id_)
+    trail = deliveries.read_trail(records.conn, id_)
     assert [row.state for row in trail].count("REPLAYED") == 1
     assert trail[-1].fencing_token == 1
     assert guest.post(f"/portal/deliveries/{id_}/discard").status_code == 404

@@ -12,7 +12,7 @@ from werkzeug.test import Client
 from fencepost.client import Fencepost
 from fencepost.dashboard.__main__ import Plan, Server
 from fencepost.dashboard.ui.errors import safe_next
-from support.stage import PASSWORD
+from support.records import PASSWORD
 from support.tour import FOR_STRANGERS, faults, tour
 
 pytestmark = pytest.mark.slow
@@ -44,7 +44,7 @@ def form_token(page):
     return re.search(r'name="csrf_token" value="([^"]+)"', page.text)[1]
 
 
-def test_every_address_on_every_page_and_region_has_the_prefix(app, admin, stage):
+def test_every_address_on_every_page_and_region_has_the_prefix(app, admin, records):
     regions = set()
 
     def check(client, path, status=200):
@@ -55,7 +55,7 @@ def test_every_address_on_every_page_and_region_has_the_prefix(app, admin, stage
             if "/_f/" in address:
                 regions.add(html.unescape(address).removeprefix("/webhooks"))
 
-    for endpoint, paths in tour(stage).items():
+    for endpoint, paths in tour(records).items():
         for path in paths:
             check(app.test_client() if endpoint in FOR_STRANGERS else admin, path)
     for path, status in faults().items():
@@ -68,8 +68,8 @@ def test_every_address_on_every_page_and_region_has_the_prefix(app, admin, stage
 
 
 @pytest.mark.parametrize(("scheme", "mark"), [("http", ""), ("https", "__Secure-")])
-def test_a_login_and_its_cookies_stay_below_the_prefix(proxy, stage, scheme, mark):
-    stage.user()
+def test_a_login_and_its_cookies_stay_below_the_prefix(proxy, records, scheme, mark):
+    records.user()
     browser = Client(
         lambda environ, start: proxy(environ | {"HTTP_X_FORWARDED_PROTO": scheme}, start)
     )
@@ -113,9 +113,9 @@ def test_without_a_proxy_the_prefix_is_ignored(make_app):
     assert "/webhooks" not in make_app().test_client().get("/login", headers=PREFIX).text
 
 
-def test_the_api_names_addresses_below_the_prefix(proxy, admin, stage):
-    api, headers = Client(proxy), {"Authorization": f"Bearer {stage.token('admin')}"}
-    stage.subscription()
+def test_the_api_names_addresses_below_the_prefix(proxy, admin, records):
+    api, headers = Client(proxy), {"Authorization": f"Bearer {records.token('admin')}"}
+    records.subscription()
     for things, body in {
         "subscriptions": {"name": "second", "url": "http://127.0.0.1:8000/"},
         "replays": {"filter": {}, "reason": "fixed"},
@@ -133,12 +133,12 @@ def test_the_api_names_addresses_below_the_prefix(proxy, admin, stage):
     assert admin.get("/openapi.json").json["servers"] == [{"url": "/"}]
 
 
-def test_the_client_takes_a_url_with_a_path(proxy, stage):
-    stage.subscription("orders")
+def test_the_client_takes_a_url_with_a_path(proxy, records):
+    records.subscription("orders")
     with make_server("127.0.0.1", 0, proxy) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
-            with Fencepost(f"http://127.0.0.1:{server.port}/webhooks/", stage.token()) as client:
+            with Fencepost(f"http://127.0.0.1:{server.port}/webhooks/", records.token()) as client:
                 assert [each["name"] for each in client.subscriptions.list()] == ["orders"]
         finally:
             server.shutdown()
@@ -151,8 +151,8 @@ def test_nginx_drops_idle_connections_before_the_dashboard_does(settings, db_url
 
 
 @pytest.mark.parametrize("server_gives", [{}, {"gunicorn.socket": object()}])
-def test_bodies_and_streams_work_without_the_socket_of_gunicorn(viewer, stage, server_gives):
-    headers = {"Authorization": f"Bearer {stage.token('admin')}"}
+def test_bodies_and_streams_work_without_the_socket_of_gunicorn(viewer, records, server_gives):
+    headers = {"Authorization": f"Bearer {records.token('admin')}"}
     sent = viewer.post("/api/v1/events/a.b", json={}, headers=headers, environ_base=server_gives)
     assert sent.status_code == 202
     with viewer.get("/live?t=dlq", environ_base=server_gives) as stream:

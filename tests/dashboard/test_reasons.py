@@ -77,42 +77,42 @@ def test_what_is_ours_never_uses_up_a_schedule_unless_it_crashes_workers():
 # Each reason gets a tenant with one subscription, and lasts for twelve minutes.
 
 
-def slow_down(stage, sub):
-    stage.deliveries(sub.id)
-    stage.conn.execute(
+def slow_down(records, sub):
+    records.deliveries(sub.id)
+    records.conn.execute(
         "INSERT INTO webhook_slowdowns (subscription_id, worker_id, since, share, error)"
         " VALUES (%s, 'worker-a', fencepost_now(), 1, 'timeout')",
         (sub.id,),
     )
 
 
-def set_aside(stage, sub):
-    (id_,) = stage.deliveries(sub.id, due="fencepost_now() + interval '1 day'")
-    refused.note_refused(stage.conn, "claim", {id_: psycopg.DataError("a trigger says no")})
+def set_aside(records, sub):
+    (id_,) = records.deliveries(sub.id, due="fencepost_now() + interval '1 day'")
+    refused.note_refused(records.conn, "claim", {id_: psycopg.DataError("a trigger says no")})
 
 
-def pause_tenant(stage, sub):
-    stage.deliveries(sub.id)
-    tenants.pause_tenant(stage.conn, sub.tenant, reason=None, actor="test")
+def pause_tenant(records, sub):
+    records.deliveries(sub.id)
+    tenants.pause_tenant(records.conn, sub.tenant, reason=None, actor="test")
 
 
-def wait(stage, sub):
-    stage.deliveries(sub.id)
+def wait(records, sub):
+    records.deliveries(sub.id)
 
 
-def lack_edit(stage, sub):
+def lack_edit(records, sub):
     """tests/fleet/test_health.py has a real node."""
-    stage.deliveries(sub.id)
-    stage.conn.execute(
+    records.deliveries(sub.id)
+    records.conn.execute(
         "CREATE OR REPLACE VIEW webhook_tenants_behind AS"
         f" SELECT id::text AS tenant FROM webhook_tenants WHERE id = '{sub.tenant}'"
     )
 
 
-def need_newer_worker(stage, sub):
-    stage.deliveries(sub.id)
+def need_newer_worker(records, sub):
+    records.deliveries(sub.id)
     query = "UPDATE webhook_subscriptions SET needs_revision = '9999' WHERE id = %s"
-    stage.conn.execute(query, (sub.id,))
+    records.conn.execute(query, (sub.id,))
 
 
 WAITS = {
@@ -123,15 +123,15 @@ WAITS = {
     "limited": wait,
     "slowed": slow_down,
     "set_aside": set_aside,
-    "crash_suspect": lambda stage, sub: stage.deliveries(sub.id, lane=2),
-    "fan_out": lambda stage, sub: stage.value(
+    "crash_suspect": lambda records, sub: records.deliveries(sub.id, lane=2),
+    "fan_out": lambda records, sub: records.value(
         "SELECT webhook_publish('invoice.paid', '{}', tenant => %s)", sub.tenant
     ),
-    "moving": lambda stage, sub: stage.conn.execute(
+    "moving": lambda records, sub: records.conn.execute(
         "INSERT INTO webhook_residents (tenant, state) VALUES (%s, 'leaving')", (sub.tenant,)
     ),
-    "paused": lambda stage, sub: subscriptions.pause_subscription(
-        stage.conn, sub.id, reason=None, actor="test"
+    "paused": lambda records, sub: subscriptions.pause_subscription(
+        records.conn, sub.id, reason=None, actor="test"
     ),
     "tenant_paused": pause_tenant,
 }
@@ -150,31 +150,31 @@ def ending(reason, lease):
     return Settlement(lease, State.ATTEMPTED, Cause.RETRY, timedelta(days=1), status, error=error)
 
 
-def fail_once(stage, settle, in_flight, subs):
+def fail_once(records, settle, in_flight, subs):
     """Let new deliveries of each subscription end for its reason, through a worker's step."""
     many = {"failed": 10, "payload_erased": 20}
     reasons = {
         id_: REASONS[code]
         for code, sub in subs.items()
-        for id_ in stage.deliveries(sub.id, many.get(code, 1))
+        for id_ in records.deliveries(sub.id, many.get(code, 1))
     }
-    with psycopg.connect(stage.url) as blocker:  # claims skip locked rows
+    with psycopg.connect(records.url) as blocker:  # claims skip locked rows
         blocker.execute(
             "SELECT FROM webhook_deliveries WHERE id <> ALL (%s) FOR UPDATE", ([*reasons],)
         )
         room = Room(slots=1000, share=1000)
-        claims = claim_due(stage.conn, worker_id=WORKER, lease=LEASE, room=room, visits=200)
+        claims = claim_due(records.conn, worker_id=WORKER, lease=LEASE, room=room, visits=200)
     taken = in_flight.take(claims, until=math.inf)
     assert len(taken) == len(reasons)
     endings = [ending(reasons[one.lease.delivery_id], one.lease) for one in taken]
     sent = [one for one, end in zip(taken, endings, strict=True) if end.state is State.ATTEMPTED]
-    attempt_claimed(stage.conn, *sent)
+    attempt_claimed(records.conn, *sent)
     for each in endings:
         settle.put(each)
     settle()
 
 
-def look(app, stage, fencepost, subs):
+def look(app, records, fencepost, subs):
     """Return what the operator and each customer see."""
     client = app.test_client()
 
@@ -183,7 +183,7 @@ def look(app, stage, fencepost, subs):
         assert answer.status_code == 200, answer.text
         return answer
 
-    token = stage.token()
+    token = records.token()
     listed = {
         one["name"]: one for one in get("/api/v1/subscriptions?limit=100", token).json["data"]
     }
@@ -192,20 +192,20 @@ def look(app, stage, fencepost, subs):
     samples = [sample for family in families for sample in family.samples]
     viewer = app.test_client()
     viewer.set_cookie(
-        "fencepost_session", stage.user(f"viewer {len(subs)} {[*subs][-1]}", "viewer")
+        "fencepost_session", records.user(f"viewer {len(subs)} {[*subs][-1]}", "viewer")
     )
     table, commanded = (
         viewer.get("/subscriptions").text,
         fencepost.run("subscription", "list").stdout,
     )
-    findings = list(doctor.check_health(stage.conn))
+    findings = list(doctor.check_health(records.conn))
     return {
         code: SimpleNamespace(
             id=sub.id,
             api=listed[sub.name],
             tenant=owners[sub.tenant],
-            bound=get(f"/api/v1/subscriptions/{sub.id}", stage.token(tenant=sub.tenant)).json,
-            portal=portal_client(app, stage, sub.tenant)
+            bound=get(f"/api/v1/subscriptions/{sub.id}", records.token(tenant=sub.tenant)).json,
+            portal=portal_client(app, records, sub.tenant)
             .get(f"/portal/subscriptions/{sub.id}")
             .text,
             row=table.split(f'<tr id="row-{sub.id}"')[1].split("</th>")[0],
@@ -217,17 +217,17 @@ def look(app, stage, fencepost, subs):
     }
 
 
-def watch(app, stage, db_url, environ, keyring):
-    start = stage.value("SELECT fencepost_now()")
+def watch(app, records, db_url, environ, keyring):
+    start = records.value("SELECT fencepost_now()")
     subs = {
-        code: stage.subscription(f"hook {n}", tenant=f"t{n}", **TERMS.get(code, {}))
+        code: records.subscription(f"hook {n}", tenant=f"t{n}", **TERMS.get(code, {}))
         for n, code in enumerate(CODES)
         if code not in OF_ALL_WORKERS
     }
-    stage.beat()
+    records.beat()
     for code in (code for code in subs if REASONS[code].source in {Source.QUEUE, Source.PAUSE}):
-        with stage.conn.transaction():
-            WAITS[code](stage, subs[code])
+        with records.conn.transaction():
+            WAITS[code](records, subs[code])
     failing = {code: sub for code, sub in subs.items() if code not in WAITS}
     clock = iter(range(0, 10**6, 100)).__next__
     in_flight = InFlight(concurrency=1000, share=1000, backlog=1000, clock=time.monotonic)
@@ -238,17 +238,17 @@ def watch(app, stage, db_url, environ, keyring):
         )  # fmt: skip
         evaluate = Alerts(link, producer=Producer(keyring), keep=timedelta(days=1))
         for minute in range(60, 73):
-            stop_time(stage.conn, start + minute * MINUTE)
-            stage.beat()
-            fail_once(stage, settle, in_flight, failing)
-            roll(stage.conn)
+            stop_time(records.conn, start + minute * MINUTE)
+            records.beat()
+            fail_once(records, settle, in_flight, failing)
+            roll(records.conn)
             evaluate()
-    opened, notices = alerts.read_open(stage.conn), alerts.claim_notices(stage.conn)
+    opened, notices = alerts.read_open(records.conn), alerts.claim_notices(records.conn)
     fencepost = Commands(environ, db_url)
-    seen = look(app, stage, fencepost, subs)
+    seen = look(app, records, fencepost, subs)
     for code, change in OF_ALL_WORKERS.items():
-        stage.conn.execute(f"UPDATE webhook_workers SET {change}")
-        seen |= look(app, stage, fencepost, {code: subs["busy"]})
+        records.conn.execute(f"UPDATE webhook_workers SET {change}")
+        seen |= look(app, records, fencepost, {code: subs["busy"]})
     for one in seen.values():
         one.alerts = [each for each in opened if each.subscription_id in {None, one.id}]
         one.notices = [each for each in notices if each.subscription_id == one.id]
@@ -263,7 +263,7 @@ def case(request):
     """A reason, and what was seen of it. The first test sets up all of them in its database."""
     if not _SEEN:
         _SEEN["tried"] = True  # so that a failure is not repeated for every case
-        needs = ("app", "stage", "db_url", "environ", "keyring")
+        needs = ("app", "records", "db_url", "environ", "keyring")
         _SEEN.update(watch(*map(request.getfixturevalue, needs)))
     return REASONS[request.param], _SEEN[request.param]
 

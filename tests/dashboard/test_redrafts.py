@@ -14,13 +14,13 @@ from support import factories, moves
 from support.dashboard import portal_client
 
 
-def stored(stage, url):
-    return bulk.get(stage.conn, Replay, UUID(url[-36:]))
+def stored(records, url):
+    return bulk.get(records.conn, Replay, UUID(url[-36:]))
 
 
-def batch(stage, url, limit=100):
+def batch(records, url, limit=100):
     """Run one batch, and return the deliveries that the replay has queued."""
-    conn, id_ = stage.conn, UUID(url[-36:])
+    conn, id_ = records.conn, UUID(url[-36:])
     with conn.transaction(), moves.acting_as(conn, "worker"):
         bulk.requeue_batch(conn, bulk.lock(conn, Replay, id_), limit)
     query = "SELECT id FROM webhook_deliveries WHERE replay_id = %s"
@@ -29,38 +29,38 @@ def batch(stage, url, limit=100):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("in_portal", [False, True])
-def test_the_rest_is_exactly_what_was_not_reached(app, operator, post, stage, in_portal):
-    sub = stage.subscription(tenant="acme").id
-    dead = set(stage.dead(sub, 5))
-    client, root = (portal_client(app, stage), "/portal") if in_portal else (operator, "")
+def test_the_rest_is_exactly_what_was_not_reached(app, operator, post, records, in_portal):
+    sub = records.subscription(tenant="acme").id
+    dead = set(records.dead(sub, 5))
+    client, root = (portal_client(app, records), "/portal") if in_portal else (operator, "")
 
     def send(path, **fields):
         return client.post(path, data=fields) if in_portal else post(client, path, **fields)
 
     url = send(f"{root}/replays/new", since="-1d").location
     send(f"{url}/start", reason="outage", confirm=5)
-    sent = batch(stage, url, 2)
+    sent = batch(records, url, 2)
     assert send(f"{url}/redraft").status_code == 409
     send(f"{url}/cancel")
     for each in sent:
-        stage.send(each, 404)  # back in the DLQ
-    stage.dead(sub, 1)
+        records.send(each, 404)  # back in the DLQ
+    records.dead(sub, 1)
     assert "Replay the remaining 3" in client.get(url).text
 
     expired = send(f"{url}/redraft").location
-    stage.conn.execute("UPDATE webhook_replays SET expires_at = fencepost_now()")
+    records.conn.execute("UPDATE webhook_replays SET expires_at = fencepost_now()")
     assert f'action="{expired}/redraft"' in client.get(expired).text
     rest = send(f"{expired}/redraft").location
     assert "Replay 3 deliveries?" in client.get(rest).text
     send(f"{rest}/start", reason="outage", confirm=3)
-    assert batch(stage, rest) == dead - sent
+    assert batch(records, rest) == dead - sent
     assert "Nothing to replay" in client.get(send(f"{url}/redraft").location).text
 
 
-def test_the_rest_starts_from_the_same_terms_which_can_be_changed(operator, post, draft, stage):
-    stage.dead(stage.subscription().id, 3)
+def test_the_rest_starts_from_the_same_terms_which_can_be_changed(operator, post, draft, records):
+    records.dead(records.subscription().id, 3)
     url = draft(operator)
-    assert not bulk.is_redraft(stored(stage, url))
+    assert not bulk.is_redraft(stored(records, url))
     post(operator, f"{url}/start", reason="outage", confirm=3, rate="2.5", order="newest_first")
     post(operator, f"{url}/cancel")
     rest = post(operator, f"{url}/redraft").location
@@ -68,57 +68,57 @@ def test_the_rest_starts_from_the_same_terms_which_can_be_changed(operator, post
     for shown in ('value="outage"', 'value="2.5"', 'value="newest_first" checked'):
         assert shown in page
     post(operator, f"{rest}/start", reason="outage", confirm=3, rate="", order="oldest_first")
-    assert stored(stage, rest).terms == {"rate_per_second": None, "order": "oldest_first"}
+    assert stored(records, rest).terms == {"rate_per_second": None, "order": "oldest_first"}
 
 
-def test_the_rest_of_a_backfill_keeps_its_period(operator, post, stage):
+def test_the_rest_of_a_backfill_keeps_its_period(operator, post, records):
     def publish(count):
         for _ in range(count):
-            stage.value("SELECT webhook_publish('a.b', '{}')")
-        factories.fan_out(stage.conn)
+            records.value("SELECT webhook_publish('a.b', '{}')")
+        factories.fan_out(records.conn)
 
     publish(5)
-    sub = stage.subscription().id
+    sub = records.subscription().id
     url = post(operator, f"/subscriptions/{sub}/backfill", since="-1h").location
     post(operator, f"{url}/start", reason="late", confirm=5)
-    batch(stage, url, 2)
+    batch(records, url, 2)
     post(operator, f"{url}/cancel")
     assert "Send the remaining 3" in operator.get(url).text
-    rest = stored(stage, post(operator, f"{url}/redraft").location)
-    assert (rest.eligible, rest.filter) == (3, stored(stage, url).filter)
+    rest = stored(records, post(operator, f"{url}/redraft").location)
+    assert (rest.eligible, rest.filter) == (3, stored(records, url).filter)
 
 
 @pytest.mark.parametrize("states", [["dlq", "delivered"], ["dlq", "delivered", "retried"]])
-def test_a_mixed_selection_offers_to_leave_out_what_was_delivered(operator, post, stage, states):
-    sub = stage.subscription().id
-    (delivered,) = stage.deliveries(sub)
-    stage.send(delivered, 200)
-    dead = stage.dead(sub, 2)
-    stage.dead(sub, 1)
+def test_a_mixed_selection_offers_to_leave_out_what_was_delivered(operator, post, records, states):
+    sub = records.subscription().id
+    (delivered,) = records.deliveries(sub)
+    records.send(delivered, 200)
+    dead = records.dead(sub, 2)
+    records.dead(sub, 1)
     url = post(operator, "/replays", pick=[delivered, *dead], state=states).location
     assert "Replay only the other 2" in operator.get(url).text
     url = post(operator, f"{url}/redraft", without="delivered").location
     assert "Replay only the other" not in operator.get(url).text
     post(operator, f"{url}/start", reason="fixed", confirm=2)
-    assert batch(stage, url) == set(dead)
+    assert batch(records, url) == set(dead)
 
 
-def test_an_outage_is_replayed_by_from_and_to_in_the_readers_zone(operator, post, stage):
+def test_an_outage_is_replayed_by_from_and_to_in_the_readers_zone(operator, post, records):
     def typed():
-        return f"{read_clock(stage.conn).astimezone(ZoneInfo('Asia/Tokyo')):%Y-%m-%dT%H:%M}"
+        return f"{read_clock(records.conn).astimezone(ZoneInfo('Asia/Tokyo')):%Y-%m-%dT%H:%M}"
 
-    sub, dead, times = stage.subscription().id, [], []
+    sub, dead, times = records.subscription().id, [], []
     for seconds in (0, 240, 480):
-        dead.append(stage.dead(sub, 2))
-        factories.pass_time(stage.conn, seconds + 120)
+        dead.append(records.dead(sub, 2))
+        factories.pass_time(records.conn, seconds + 120)
         times.append(typed())
-        factories.pass_time(stage.conn, seconds + 240)
+        factories.pass_time(records.conn, seconds + 240)
     assert "since the last success" in operator.get("/replays/new").text
     form = {"shown": "-1d,,,", "tz": "Asia/Tokyo", "sub": sub, "from": "custom"}
     wrong = post(operator, "/replays/new", **form, from_at=times[1], to_at=times[0])
     assert (wrong.status_code, "must be earlier than To" in wrong.text) == (422, True)
     url = post(operator, "/replays/new", **form, from_at=times[0], to_at=times[1]).location
     post(operator, f"{url}/start", reason="outage", confirm=2)
-    assert batch(stage, url) == set(dead[1])
+    assert batch(records, url) == set(dead[1])
     url = post(operator, "/replays/new", **form | {"from": "last-success"}).location
-    assert stored(stage, url).eligible == 4
+    assert stored(records, url).eligible == 4

@@ -43,11 +43,11 @@ def found(conn, keyring, text, **more):
 
 
 @pytest.fixture
-def sent(stage, keyring):
+def sent(records, keyring):
     """Two tenants share a reference and a key. Each event has a dead letter there and at "*"."""
-    conn = stage.conn
+    conn = records.conn
     for tenant in ("acme", "globex", "*"):
-        stage.subscription(tenant=tenant)
+        records.subscription(tenant=tenant)
     with conn.transaction():
         ids = {tenant: send(conn, keyring, tenant) for tenant in ("acme", "globex")}
         ids["other"] = send(conn, keyring, "acme", "1")
@@ -56,9 +56,9 @@ def sent(stage, keyring):
     return {name: str(id_) for name, id_ in ids.items()}
 
 
-def client_of(app, stage, tenant=None):
+def client_of(app, records, tenant=None):
     client = app.test_client()
-    client.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {stage.token('operator', tenant=tenant)}"
+    client.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {records.token('operator', tenant=tenant)}"
     return client
 
 
@@ -103,12 +103,12 @@ def test_fingerprints_are_counted_when_tenants_share_a_key(superuser, keyring, m
     assert keys.count_by_key(superuser, keys.FINGERPRINTS, keyring).total() == 3
 
 
-def test_the_api_finds_what_each_token_may_see(app, stage, sent):
+def test_the_api_finds_what_each_token_may_see(app, records, sent):
     def read(client, path, field, **params):
         answer = client.get(f"/api/v1/{path}", query_string=params)
         return sorted(row[field] or "" for row in answer.json["data"])
 
-    anyone, acme = client_of(app, stage), client_of(app, stage, "acme")
+    anyone, acme = client_of(app, records), client_of(app, records, "acme")
     for q in (ORDER, f"order:{ORDER}", "shared"):
         assert read(anyone, "search", "id", q=q) == sorted([sent["acme"], sent["globex"]])
         assert read(acme, "search", "id", q=q) == [sent["acme"]]
@@ -151,33 +151,33 @@ def start(client, kind, scope):
     [("acme", {}, ["acme", "acme"]), (None, {"q": ORDER}, ["acme", "globex", None, None])],
 )
 @pytest.mark.usefixtures("sent")
-def test_a_bulk_action_keeps_to_its_scope(app, stage, kind, bound, scope, touched):
-    conn, id_ = stage.conn, start(client_of(app, stage, bound), kind, scope)
+def test_a_bulk_action_keeps_to_its_scope(app, records, kind, bound, scope, touched):
+    conn, id_ = records.conn, start(client_of(app, records, bound), kind, scope)
     with conn.transaction(), acting_as(conn, "worker"):
         while replay := bulk.take_due(conn):
             bulk.requeue_batch(conn, replay, 1)
         while discard := bulk.take_running(conn):
             bulk.discard_batch(conn, discard, 1)
     assert bulk.get(conn, kind, id_).state == "DONE"
-    assert touched == stage.value(
+    assert touched == records.value(
         "SELECT array_agg(tenant ORDER BY tenant) FROM webhook_deliveries"
         " WHERE dead_at IS NULL OR discarded_at IS NOT NULL"
     )
     for table in (f"webhook_{kind.thing}s", "webhook_operator_actions"):
-        assert ORDER not in stage.value(f"SELECT json_agg(t)::text FROM {table} t")
+        assert ORDER not in records.value(f"SELECT json_agg(t)::text FROM {table} t")
 
 
 @pytest.mark.usefixtures("sent")
-def test_an_expired_draft_is_repeated_with_its_reference(operator, stage, draft, post):
+def test_an_expired_draft_is_repeated_with_its_reference(operator, records, draft, post):
     url = draft(operator, q="order:1")
-    stage.conn.execute("UPDATE webhook_replays SET expires_at = created_at")
+    records.conn.execute("UPDATE webhook_replays SET expires_at = created_at")
     (written,) = re.findall(r'name="filter" value="([^"]+)"', operator.get(url).text)
     post(operator, "/replays", all="1", filter=html.unescape(written))
-    assert stage.value("SELECT array_agg(matched) FROM webhook_replays") == [2, 2]
+    assert records.value("SELECT array_agg(matched) FROM webhook_replays") == [2, 2]
 
 
-def test_an_interrupted_index_build_is_repeated(stage, db_url, monkeypatch):
-    conn, name = stage.conn, "webhook_subscriptions_by_prefix"
+def test_an_interrupted_index_build_is_repeated(records, db_url, monkeypatch):
+    conn, name = records.conn, "webhook_subscriptions_by_prefix"
     for _ in range(2):
         make_subscription(conn)
     conn.execute(f"DROP INDEX {name}")
@@ -187,7 +187,7 @@ def test_an_interrupted_index_build_is_repeated(stage, db_url, monkeypatch):
     upgrade = command.upgrade
     monkeypatch.setattr(command, "upgrade", lambda config, _: upgrade(config, "0035"))
     migrate(db_url)
-    assert stage.value(f"SELECT indisvalid FROM pg_index WHERE indexrelid = '{name}'::regclass")
+    assert records.value(f"SELECT indisvalid FROM pg_index WHERE indexrelid = '{name}'::regclass")
 
 
 @pytest.mark.parametrize("id_", ["\N{ROCKET}" * 128, str(UUID(int=1))], ids=["long", "uuid"])

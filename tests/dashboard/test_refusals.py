@@ -7,21 +7,21 @@ from typing import Any
 
 from flask.testing import FlaskClient
 
-from support.stage import Stage
+from support.records import Records
 
 
 def test_a_change_that_comes_too_late_is_logged_as_refused(
-    operator: FlaskClient, post: Callable[..., Any], draft: Callable[..., str], stage: Stage
+    operator: FlaskClient, post: Callable[..., Any], draft: Callable[..., str], records: Records
 ) -> None:
-    sub = stage.subscription()
-    (delivered,) = stage.deliveries(sub.id)
-    stage.send(delivered, 200)
-    stage.dead(sub.id, 1)
+    sub = records.subscription()
+    (delivered,) = records.deliveries(sub.id)
+    records.send(delivered, 200)
+    records.dead(sub.id, 1)
     replay = draft(operator)
     assert post(operator, f"{replay}/cancel").status_code == 303
     for path in (f"/deliveries/{delivered}/discard", f"{replay}/resume"):
         assert post(operator, path, reason="obsolete").status_code == 409
-    found = stage.conn.execute(
+    found = records.conn.execute(
         "SELECT action, target, affected, address, request_id IS NOT NULL"
         "  FROM webhook_operator_actions WHERE outcome = 'refused' ORDER BY id"
     ).fetchall()

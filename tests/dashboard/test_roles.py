@@ -15,7 +15,7 @@ from flask.testing import FlaskClient
 import fencepost.store
 from fencepost.dashboard.auth import PUBLIC, Role, action_name, requires
 from support.access import Route, as_markdown, routes
-from support.stage import Stage
+from support.records import Records
 
 ID = str(UUID(int=7))
 API = "/api/"
@@ -52,14 +52,14 @@ def test_a_route_that_declares_nothing_serves_nobody(app: Flask, admin: FlaskCli
 @pytest.mark.slow
 @pytest.mark.bad_input(28, 62, 84)
 def test_every_route_is_open_to_those_it_says_and_closed_to_all_others(
-    app: Flask, stage: Stage, as_role: Callable[[str], FlaskClient], token: Callable[..., str]
+    app: Flask, records: Records, as_role: Callable[[str], FlaskClient], token: Callable[..., str]
 ) -> None:
     """Ask for everything as everybody; ``-s`` prints what was found."""
 
     def ask(role: Role | None) -> Asker:
         browser = app.test_client() if role is None else as_role(role)
         form = {"csrf_token": token(browser)}
-        bearer = {} if role is None else {"Authorization": f"Bearer {stage.token(role)}"}
+        bearer = {} if role is None else {"Authorization": f"Bearer {records.token(role)}"}
 
         def status(route: Route) -> int:
             is_api = route.path.startswith(API)
@@ -78,7 +78,7 @@ def test_every_route_is_open_to_those_it_says_and_closed_to_all_others(
 
     askers = {role: ask(role) for role in (None, *Role)}
     # Without a password to check, "another password" is refused for what it lacks.
-    stage.conn.execute("UPDATE webhook_sessions SET by_link = true")
+    records.conn.execute("UPDATE webhook_sessions SET by_link = true")
     lines = ["| | anonymous | viewer | operator | admin |", "|---|---|---|---|---|"]
     for route in routes(app):
         if route.path == "/logout":  # which would do it
@@ -95,7 +95,7 @@ def test_every_route_is_open_to_those_it_says_and_closed_to_all_others(
         role: sum(not each.is_open_to(role) for each in routes(app) if each.method != "GET")
         for role in Role
     }
-    denied = stage.conn.execute(
+    denied = records.conn.execute(
         "SELECT split_part(actor, ' ', 2), count(*) FROM webhook_operator_actions"
         " WHERE outcome = 'denied' GROUP BY 1"
     ).fetchall()
@@ -126,14 +126,14 @@ def test_what_is_denied_has_the_name_of_what_is_done(app: Flask) -> None:
 
 @pytest.mark.bad_input(84)
 def test_a_denied_change_is_logged_with_why_and_from_where(
-    viewer: FlaskClient, stage: Stage
+    viewer: FlaskClient, records: Records
 ) -> None:
-    sub = stage.subscription()
+    sub = records.subscription()
     path = f"/subscriptions/{sub.id}/pause"
     headers = {"X-Forwarded-For": "192.0.2.1"}  # from a client, not from a proxy of ours
     answer = viewer.post(path, headers=headers)
     assert answer.status_code == 403
-    found = stage.conn.execute(
+    found = records.conn.execute(
         "SELECT actor, action, target, params, affected, address, length(request_id)"
         "  FROM webhook_operator_actions WHERE outcome = 'denied'"
     ).fetchall()
@@ -143,9 +143,9 @@ def test_a_denied_change_is_logged_with_why_and_from_where(
     ]
 
 
-def test_a_viewer_sees_no_buttons(viewer: FlaskClient, stage: Stage) -> None:
-    sub = stage.subscription()
-    (dead,) = stage.dead(sub.id, 1)
+def test_a_viewer_sees_no_buttons(viewer: FlaskClient, records: Records) -> None:
+    sub = records.subscription()
+    (dead,) = records.dead(sub.id, 1)
     for path in (f"/deliveries/{dead}", "/dlq", "/subscriptions", f"/subscriptions/{sub.id}"):
         page = viewer.get(path).text
         main = page[page.index("<main") : page.index("</main")]
@@ -156,8 +156,8 @@ def test_a_viewer_sees_no_buttons(viewer: FlaskClient, stage: Stage) -> None:
     assert "/settings/users" not in viewer.get("/settings").text
 
 
-def test_a_token_reads_metrics_and_pages_but_posts_no_form(app: Flask, stage: Stage) -> None:
-    client, headers = app.test_client(), {"Authorization": f"Bearer {stage.token('admin')}"}
+def test_a_token_reads_metrics_and_pages_but_posts_no_form(app: Flask, records: Records) -> None:
+    client, headers = app.test_client(), {"Authorization": f"Bearer {records.token('admin')}"}
     assert client.get("/metrics", headers=headers).status_code == 200
     assert client.get("/overview", headers=headers).status_code == 200
     assert client.get("/settings", headers=headers).status_code == 200
@@ -166,11 +166,11 @@ def test_a_token_reads_metrics_and_pages_but_posts_no_form(app: Flask, stage: St
 
 
 @pytest.mark.bad_input(28)
-def test_a_token_for_a_part_of_the_api_is_for_nothing_else(app: Flask, stage: Stage) -> None:
+def test_a_token_for_a_part_of_the_api_is_for_nothing_else(app: Flask, records: Records) -> None:
     client = app.test_client()
 
     def status(method: str, path: str, *scopes: str) -> int:
-        headers = {"Authorization": f"Bearer {stage.token('operator', scopes=scopes)}"}
+        headers = {"Authorization": f"Bearer {records.token('operator', scopes=scopes)}"}
         return client.open(path, method=method, headers=headers, data="{}").status_code
 
     assert status("GET", "/metrics", "metrics") == 200
@@ -180,7 +180,7 @@ def test_a_token_for_a_part_of_the_api_is_for_nothing_else(app: Flask, stage: St
     assert status("GET", "/metrics", "events") == 403
     assert status("POST", f"/api/v1/deliveries/{ID}/replay", "events", "stats") == 403
     assert status("POST", f"/api/v1/deliveries/{ID}/replay", "events", "deliveries") == 415
-    params = stage.value(
+    params = records.value(
         "SELECT params FROM webhook_operator_actions WHERE outcome = 'denied'"
         " AND action = 'delivery.replay'"
     )

@@ -11,7 +11,7 @@ from flask.testing import FlaskClient
 
 from fencepost.store import bulk
 from support.factories import trail
-from support.stage import Stage
+from support.records import Records
 
 pytestmark = pytest.mark.slow
 
@@ -20,16 +20,16 @@ Draft = Callable[..., str]
 
 
 def test_progress_tells_outcomes_apart_and_names_the_first_failures(
-    operator: FlaskClient, post: Post, draft: Draft, stage: Stage
+    operator: FlaskClient, post: Post, draft: Draft, records: Records
 ) -> None:
-    dead = stage.dead(stage.subscription().id, 4)
+    dead = records.dead(records.subscription().id, 4)
     url = draft(operator)
     post(operator, f"{url}/start", reason="mended", confirm="4")
-    stage.requeue()
-    stage.send(dead[0], 200)
-    stage.send(dead[1], 404)
-    stage.send(dead[2], 503)
-    stage.count_outcomes()
+    records.requeue()
+    records.send(dead[0], 200)
+    records.send(dead[1], 404)
+    records.send(dead[2], 503)
+    records.count_outcomes()
     page = operator.get(url).text
     numbers = dict(re.findall(r'<b data-testid="replay-([a-z-]+)">(\d+)</b>', page))
     assert numbers == {
@@ -43,17 +43,17 @@ def test_progress_tells_outcomes_apart_and_names_the_first_failures(
 
 
 def test_one_that_paused_itself_says_why_wherever_it_is_shown(
-    operator: FlaskClient, admin: FlaskClient, post: Post, draft: Draft, stage: Stage
+    operator: FlaskClient, admin: FlaskClient, post: Post, draft: Draft, records: Records
 ) -> None:
-    dead = stage.dead(stage.subscription().id, 55)
+    dead = records.dead(records.subscription().id, 55)
     url = draft(operator)
     started = {"reason": "mended", "confirm": "55", "rate": "52"}
     post(operator, f"{url}/start", **started)
-    stage.requeue()
+    records.requeue()
     for one in dead:
-        if stage.value("SELECT replay_id FROM webhook_deliveries WHERE id = %s", one):
-            stage.send(one, 503)
-    stage.count_outcomes()
+        if records.value("SELECT replay_id FROM webhook_deliveries WHERE id = %s", one):
+            records.send(one, 503)
+    records.count_outcomes()
     why = "of its last 50 attempts failed"
     for path in (url, "/replays", "/overview", "/_f/replays/running"):
         assert why in operator.get(path).text, path
@@ -63,9 +63,9 @@ def test_one_that_paused_itself_says_why_wherever_it_is_shown(
 
 
 def test_the_bar_of_running_replays_refreshes_and_goes(
-    operator: FlaskClient, post: Post, draft: Draft, stage: Stage
+    operator: FlaskClient, post: Post, draft: Draft, records: Records
 ) -> None:
-    stage.dead(stage.subscription().id, 1)
+    records.dead(records.subscription().id, 1)
     url = draft(operator)
     post(operator, f"{url}/start", reason="mended", confirm="1")
     topic = f'data-topic="replay:{url.removeprefix("/replays/")}"'
@@ -74,15 +74,15 @@ def test_the_bar_of_running_replays_refreshes_and_goes(
     assert topic in region.text
     unchanged = {"If-None-Match": region.headers["ETag"]}
     assert operator.get("/_f/replays/running", headers=unchanged).status_code == 304
-    stage.requeue()
+    records.requeue()
     assert operator.get("/_f/replays/running").text.strip().endswith("hidden>\n</aside>")
     assert "running-replays" not in operator.get("/subscriptions").text
 
 
 def test_a_replay_is_paused_resumed_and_cancelled(
-    operator: FlaskClient, post: Post, draft: Draft, stage: Stage
+    operator: FlaskClient, post: Post, draft: Draft, records: Records
 ) -> None:
-    stage.dead(stage.subscription().id, 3)
+    records.dead(records.subscription().id, 3)
     url = draft(operator)
     post(operator, f"{url}/start", reason="mended", confirm="3", rate="0.5")
     for action, shown in (("pause", "paused"), ("resume", "running"), ("cancel", "cancelled")):
@@ -101,9 +101,9 @@ def test_a_replay_is_paused_resumed_and_cancelled(
 
 
 def test_a_discard_is_cancelled(
-    operator: FlaskClient, post: Post, draft: Draft, stage: Stage
+    operator: FlaskClient, post: Post, draft: Draft, records: Records
 ) -> None:
-    stage.dead(stage.subscription().id, 3)
+    records.dead(records.subscription().id, 3)
     url = draft(operator, "discards")
     post(operator, f"{url}/start", reason="obsolete", confirm="3")
     assert "Stop the remaining 3?" in operator.get(f"{url}/confirm/cancel").text
@@ -112,21 +112,21 @@ def test_a_discard_is_cancelled(
 
 
 def test_a_discard_gives_up_what_was_counted_and_shows_how_far_it_is(
-    operator: FlaskClient, post: Post, draft: Draft, stage: Stage
+    operator: FlaskClient, post: Post, draft: Draft, records: Records
 ) -> None:
-    sub = stage.subscription()
-    dead = stage.dead(sub.id, 3)
+    sub = records.subscription()
+    dead = records.dead(sub.id, 3)
     url = draft(operator, "discards")
-    late = stage.dead(sub.id, 1)
+    late = records.dead(sub.id, 1)
     post(operator, f"{url}/start", reason="obsolete", confirm="3")
     assert "A discard of 3 is running" in operator.get("/dlq").text
-    assert trail(stage.conn, dead[0])[-1] == "DLQ", "nothing is done while somebody waits"
-    with stage.conn.transaction():
-        run = bulk.take_running(stage.conn)
+    assert trail(records.conn, dead[0])[-1] == "DLQ", "nothing is done while somebody waits"
+    with records.conn.transaction():
+        run = bulk.take_running(records.conn)
         assert run is not None
-        bulk.discard_batch(stage.conn, run)
-    assert trail(stage.conn, dead[0])[-2:] == ["DISCARDED", "DLQ"]
-    assert "DISCARDED" not in trail(stage.conn, late[0])
+        bulk.discard_batch(records.conn, run)
+    assert trail(records.conn, dead[0])[-2:] == ["DISCARDED", "DLQ"]
+    assert "DISCARDED" not in trail(records.conn, late[0])
     assert '<b data-testid="discard-done">3</b> of 3 discarded' in operator.get(url).text
     region = operator.get(f"/_f{url}/progress")
     etag = {"If-None-Match": region.headers["ETag"]}

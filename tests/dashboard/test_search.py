@@ -10,19 +10,19 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.store import deliveries
-from support.stage import Stage
+from support.records import Records
 
 
 @pytest.fixture
-def event(stage: Stage) -> UUID:
-    sub = stage.subscription("orders -> acme")
-    stage.deliveries(sub.id)
-    found: UUID = stage.value("SELECT event_id FROM webhook_deliveries")
+def event(records: Records) -> UUID:
+    sub = records.subscription("orders -> acme")
+    records.deliveries(sub.id)
+    found: UUID = records.value("SELECT event_id FROM webhook_deliveries")
     return found
 
 
-def key(stage: Stage, text: str, event_id: UUID) -> None:
-    stage.conn.execute(
+def key(records: Records, text: str, event_id: UUID) -> None:
+    records.conn.execute(
         "INSERT INTO webhook_idempotency_keys (key, event_id) VALUES (%s, %s)", (text, event_id)
     )
 
@@ -33,9 +33,9 @@ def found(client: FlaskClient, text: str) -> str | None:
     return answer.headers.get("Location")
 
 
-def test_an_id_leads_to_its_page(viewer: FlaskClient, stage: Stage, event: UUID) -> None:
-    delivery = stage.value("SELECT id FROM webhook_deliveries")
-    sub = stage.value("SELECT id FROM webhook_subscriptions")
+def test_an_id_leads_to_its_page(viewer: FlaskClient, records: Records, event: UUID) -> None:
+    delivery = records.value("SELECT id FROM webhook_deliveries")
+    sub = records.value("SELECT id FROM webhook_subscriptions")
     assert found(viewer, f" {delivery}\n") == f"/deliveries/{delivery}"
     assert found(viewer, str(event).upper()) == f"/events/{event}"
     assert found(viewer, str(sub)) == f"/subscriptions/{sub}"
@@ -46,9 +46,9 @@ def test_an_id_leads_to_its_page(viewer: FlaskClient, stage: Stage, event: UUID)
 
 
 def test_a_key_leads_to_its_event_in_whole_and_by_its_beginning(
-    viewer: FlaskClient, stage: Stage, event: UUID
+    viewer: FlaskClient, records: Records, event: UUID
 ) -> None:
-    key(stage, "ord_88213", event)
+    key(records, "ord_88213", event)
     assert found(viewer, "ord_88213") == f"/events/{event}"
     assert found(viewer, "ord_88") == f"/events/{event}"
     assert found(viewer, "ord%") is None
@@ -57,19 +57,19 @@ def test_a_key_leads_to_its_event_in_whole_and_by_its_beginning(
 
 
 def test_the_whole_key_comes_before_those_that_go_on(
-    viewer: FlaskClient, stage: Stage, event: UUID
+    viewer: FlaskClient, records: Records, event: UUID
 ) -> None:
     for text in ("inv-1", "inv-10", "inv-11~"):
-        key(stage, text, event)
+        key(records, text, event)
     assert found(viewer, "inv-1") == f"/events/{event}"
     page = viewer.get("/search?q=inv").text
     assert "4 results for" in page  # with the event type invoice.paid
     assert page.index("inv-1<") < page.index("inv-10<") < page.index("inv-11~<")
 
 
-def test_names_of_subscriptions_and_workers(viewer: FlaskClient, stage: Stage) -> None:
-    sub = stage.subscription("orders -> acme")
-    stage.beat("node-a-1f")
+def test_names_of_subscriptions_and_workers(viewer: FlaskClient, records: Records) -> None:
+    sub = records.subscription("orders -> acme")
+    records.beat("node-a-1f")
     assert found(viewer, "ORDERS") == f"/subscriptions/{sub.id}"
     assert found(viewer, "node-a") == "/deliveries?worker=node-a-1f"
 
@@ -89,15 +89,15 @@ def test_what_is_nothing_says_what_was_looked_at(viewer: FlaskClient, text: str)
     assert "<img src=x>" not in answer.text
 
 
-def publish(stage: Stage, key: str, event_type: str = "a.b") -> UUID:
+def publish(records: Records, key: str, event_type: str = "a.b") -> UUID:
     query = "SELECT webhook_publish(%s, '{}', idempotency_key => %s)"
-    event: UUID = stage.value(query, event_type, key)
+    event: UUID = records.value(query, event_type, key)
     return event
 
 
-def test_the_middle_of_names_keys_and_types_matches(viewer: FlaskClient, stage: Stage) -> None:
-    sub = stage.subscription("eu 100%_billing", tenant="big-globex-inc")
-    event = publish(stage, "shop_ORD_88213_paid", "invoice.overdue.final")
+def test_the_middle_of_names_keys_and_types_matches(viewer: FlaskClient, records: Records) -> None:
+    sub = records.subscription("eu 100%_billing", tenant="big-globex-inc")
+    event = publish(records, "shop_ORD_88213_paid", "invoice.overdue.final")
     assert found(viewer, "0%_BILL") == f"/subscriptions/{sub.id}"
     assert found(viewer, "globex") == "/tenants/big-globex-inc"
     assert found(viewer, "ord_882") == f"/events/{event}"
@@ -107,13 +107,13 @@ def test_the_middle_of_names_keys_and_types_matches(viewer: FlaskClient, stage: 
 
 
 def test_a_partial_search_says_so_and_continues(
-    viewer: FlaskClient, stage: Stage, monkeypatch: pytest.MonkeyPatch
+    viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deliveries, "EVENTS_SEARCHED", 2)
     monkeypatch.setattr(deliveries, "NAMES_SEARCHED", 1)
-    stage.subscription("one")
-    stage.subscription("two")
-    oldest, _, newest = sorted(publish(stage, f"shop-4711-{number}") for number in range(3))
+    records.subscription("one")
+    records.subscription("two")
+    oldest, _, newest = sorted(publish(records, f"shop-4711-{number}") for number in range(3))
     page = viewer.get("/search?q=4711").text
     assert f"/events/{newest}" in page
     assert f"/events/{oldest}" not in page

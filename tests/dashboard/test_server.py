@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from support.stage import Stage
+from support.records import Records
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -64,9 +64,9 @@ def ask(port: int, path: str) -> int | None:
 
 
 def test_open_streams_do_not_delay_the_end(
-    process: subprocess.Popen[bytes], port: int, stage: Stage
+    process: subprocess.Popen[bytes], port: int, records: Records
 ) -> None:
-    cookie = {"Cookie": f"fencepost_session={stage.user()}"}
+    cookie = {"Cookie": f"fencepost_session={records.user()}"}
     streams = []
     for _ in range(3):
         conn = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
@@ -85,16 +85,16 @@ def test_open_streams_do_not_delay_the_end(
 
 
 def test_each_process_has_connections_of_its_own_and_gives_them_back(
-    process: subprocess.Popen[bytes], port: int, stage: Stage
+    process: subprocess.Popen[bytes], port: int, records: Records
 ) -> None:
     ours = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'fencepost web'"
     ours += " AND datname = current_database()"
     for _ in range(20):
         assert ask(port, "/readyz") == 200
-    assert 1 <= stage.value(ours) <= 16
+    assert 1 <= records.value(ours) <= 16
     process.send_signal(signal.SIGTERM)
     process.wait(30)
-    eventually(lambda: stage.value(ours) == 0)
+    eventually(lambda: records.value(ours) == 0)
 
 
 @pytest.mark.parametrize(

@@ -13,18 +13,18 @@ from support.factories import publish
     ("step", "pages", "region"),
     [("fan-out", "events", "deliveries"), ("claim", "deliveries", "head")],
 )
-def test_the_overview_and_its_page_say_why_a_row_is_set_aside(viewer, stage, step, pages, region):
-    sub = stage.subscription().id
-    bad, good = publish(stage.conn, "a.b", 2) if pages == "events" else stage.deliveries(sub, 2)
-    note_refused(stage.conn, step, {bad: psycopg.Error("not <this> one")})
+def test_the_overview_and_its_page_say_why_a_row_is_set_aside(viewer, records, step, pages, region):
+    sub = records.subscription().id
+    bad, good = publish(records.conn, "a.b", 2) if pages == "events" else records.deliveries(sub, 2)
+    note_refused(records.conn, step, {bad: psycopg.Error("not <this> one")})
     assert f'href="/{pages}/{bad}"' in viewer.get("/overview").text
     for path in ("/overview", f"/{pages}/{bad}", f"/_f/{pages}/{bad}/{region}"):
         assert "not &lt;this&gt; one" in viewer.get(path).text
     assert "Set aside" not in viewer.get(f"/{pages}/{good}").text
 
 
-def test_a_delivery_that_has_moved_is_no_longer_shown_as_set_aside(viewer, stage):
-    (bad,) = stage.deliveries(stage.subscription().id)
-    note_refused(stage.conn, "replay", {bad: psycopg.Error("not this one")})
-    stage.send(bad, 200)
+def test_a_delivery_that_has_moved_is_no_longer_shown_as_set_aside(viewer, records):
+    (bad,) = records.deliveries(records.subscription().id)
+    note_refused(records.conn, "replay", {bad: psycopg.Error("not this one")})
+    records.send(bad, 200)
     assert "Set aside" not in viewer.get(f"/deliveries/{bad}").text

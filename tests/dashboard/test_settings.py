@@ -9,15 +9,15 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui.layout import PREFERENCES
-from support.stage import Stage
+from support.records import Records
 
 pytestmark = pytest.mark.slow
 
 
 def test_what_is_saved_holds_on_every_page(
-    viewer: FlaskClient, post: Callable[..., Any], stage: Stage
+    viewer: FlaskClient, post: Callable[..., Any], records: Records
 ) -> None:
-    stage.deliveries(stage.subscription().id, 30)
+    records.deliveries(records.subscription().id, 30)
     answer = post(viewer, "/settings", theme="dark", times="UTC", shortcuts="off", rows="25")
     assert (answer.status_code, answer.headers["Location"]) == (303, "/settings?saved=1")
     page = viewer.get("/deliveries").text

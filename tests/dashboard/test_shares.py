@@ -32,15 +32,15 @@ def state(app):
     return found
 
 
-def api_of(app, stage, tenant):
-    return Api(app.test_client(), {"admin": stage.token("admin", tenant=tenant)})
+def api_of(app, records, tenant):
+    return Api(app.test_client(), {"admin": records.token("admin", tenant=tenant)})
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("by", ["token", "session"])
-def test_every_route_counts_against_the_tenants_share(app, stage, token, state, by):
-    ids = furnish(app, stage, "ours", "acme") | {"prefix": "ours"}
-    caller, other = Caller(app, stage, by, token), api_of(app, stage, "globex")
+def test_every_route_counts_against_the_tenants_share(app, records, token, state, by):
+    ids = furnish(app, records, "ours", "acme") | {"prefix": "ours"}
+    caller, other = Caller(app, records, by, token), api_of(app, records, "globex")
     with state.pages.turn("acme"):
         for route in caller.routes:
             assert caller.ask(route, ids)[:3] == ("202" if route.path in PUBLISHING else "429"), (
@@ -55,16 +55,16 @@ def test_every_route_counts_against_the_tenants_share(app, stage, token, state, 
     assert state.pages.count("acme") == state.publishing.count("acme") == 0
 
 
-def test_a_known_credential_is_refused_without_a_query(app, stage, state, monkeypatch):
-    api = api_of(app, stage, "acme")
+def test_a_known_credential_is_refused_without_a_query(app, records, state, monkeypatch):
+    api = api_of(app, records, "acme")
     api.get("/subscriptions")
     monkeypatch.delattr("fencepost.store.people.read_token")
     with state.pages.turn("acme"):
         assert api.call("GET", "/subscriptions", status=429).headers["Retry-After"] == "1"
 
 
-def test_an_export_keeps_its_turn_until_it_is_read_or_dropped(app, stage, state):
-    headers = {"Authorization": f"Bearer {stage.token(tenant='acme')}"}
+def test_an_export_keeps_its_turn_until_it_is_read_or_dropped(app, records, state):
+    headers = {"Authorization": f"Bearer {records.token(tenant='acme')}"}
     for end in ("get_data", "close"):
         export = app.test_client().get("/dlq/export.csv", headers=headers)
         assert state.pages.count("acme") == 1
@@ -72,8 +72,8 @@ def test_an_export_keeps_its_turn_until_it_is_read_or_dropped(app, stage, state)
         assert state.pages.count("acme") == 0
 
 
-def test_publishing_and_probes_go_on_while_pages_have_all_they_may(app, stage):
-    api, threads = api_of(app, stage, None), app.extensions["fencepost_admission"].page_threads
+def test_publishing_and_probes_go_on_while_pages_have_all_they_may(app, records):
+    api, threads = api_of(app, records, None), app.extensions["fencepost_admission"].page_threads
     with app.app_context():
         engine = db.engine
     engine.pool._timeout = 0.01  # noqa: SLF001
@@ -94,14 +94,14 @@ def test_publishing_and_probes_go_on_while_pages_have_all_they_may(app, stage):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("by", ["token", "session"])
-def test_no_route_holds_a_connection_while_an_expression_runs(app, stage, token, monkeypatch, by):
+def test_no_route_holds_a_connection_while_an_expression_runs(app, records, token, monkeypatch, by):
     with app.app_context():
         pool, run, seen = db.engine.pool, Sandbox.run_some, []
-    api = api_of(app, stage, "acme")
+    api = api_of(app, records, "acme")
     cursor = api.post("/listen/poll", json={})["cursor"]
-    ids = furnish(app, stage, "ours", "acme") | {"prefix": "ours"}
-    stage.conn.execute("UPDATE webhook_subscriptions SET filter = 'has(payload.a)'")
-    caller, evaluating = Caller(app, stage, by, token), set()
+    ids = furnish(app, records, "ours", "acme") | {"prefix": "ours"}
+    records.conn.execute("UPDATE webhook_subscriptions SET filter = 'has(payload.a)'")
+    caller, evaluating = Caller(app, records, by, token), set()
     monkeypatch.setattr(
         Sandbox, "run_some", lambda *a, **k: seen.append(pool.checkedout()) or run(*a, **k)
     )
@@ -120,9 +120,9 @@ def test_no_route_holds_a_connection_while_an_expression_runs(app, stage, token,
 
 
 @pytest.mark.slow
-def test_a_flood_of_slow_pages_is_its_tenants_problem(stage, environ, db_url, tmp_path):
+def test_a_flood_of_slow_pages_is_its_tenants_problem(records, environ, db_url, tmp_path):
     bind = f"127.0.0.1:{free_port()}"
-    tokens = {name: stage.token("admin", tenant=name) for name in ("acme", "globex")}
+    tokens = {name: records.token("admin", tenant=name) for name in ("acme", "globex")}
 
     def ask(tenant, path, **body):
         headers = {"Authorization": f"Bearer {tokens[tenant]}"} if tenant else {}
@@ -133,12 +133,12 @@ def test_a_flood_of_slow_pages_is_its_tenants_problem(stage, environ, db_url, tm
     process = start(settings, tmp_path / "log", f"http://{bind}")
     waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = %s::regclass"
     try:
-        with ThreadPoolExecutor(40) as threads, stage.conn.transaction():
-            stage.conn.execute("LOCK webhook_replays")
+        with ThreadPoolExecutor(40) as threads, records.conn.transaction():
+            records.conn.execute("LOCK webhook_replays")
             flood = [threads.submit(ask, "acme", "/api/v1/replays") for _ in range(40)]
             answers = (each.result() for each in as_completed(flood))
             assert next(one for one in answers if one.status_code == 429).headers["Retry-After"]
-            assert stage.value(waiting, "webhook_replays") <= admission.FOR_PAGES.running
+            assert records.value(waiting, "webhook_replays") <= admission.FOR_PAGES.running
             assert ask(None, "/readyz").status_code == 200
             assert ask("globex", "/api/v1/subscriptions").status_code == 200
             for tenant in tokens:

@@ -57,26 +57,26 @@ def log_in(app, provider):
     return go
 
 
-def users(stage):
-    return [(user.name, user.role) for user in people.list_users(stage.conn)]
+def users(records):
+    return [(user.name, user.role) for user in people.list_users(records.conn)]
 
 
-def audit(stage):
+def audit(records):
     query = "SELECT actor, action, outcome, params FROM webhook_operator_actions ORDER BY id"
-    return stage.conn.execute(query).fetchall()
+    return records.conn.execute(query).fetchall()
 
 
 def is_in(client):
     return client.get("/settings").status_code == 200
 
 
-def test_the_first_login_adds_the_user_and_leads_to_the_page_asked_for(log_in, stage):
+def test_the_first_login_adds_the_user_and_leads_to_the_page_asked_for(log_in, records):
     client, answer = log_in(next="/deliveries?state=dlq")
     assert (answer.status_code, answer.location) == (303, "/deliveries?state=dlq")
     assert is_in(client)
     assert client.get_cookie("fencepost_sso") is None
-    assert users(stage) == [("dana", "operator")]
-    added, login = audit(stage)
+    assert users(records) == [("dana", "operator")]
+    added, login = audit(records)
     assert added[:3] == ("single sign-on", "user.add", "done")
     assert login == ("user dana", "user.login", "done", {"by": "sso"})
 
@@ -86,29 +86,31 @@ def test_a_next_page_that_is_foreign_or_too_long_becomes_the_overview(log_in, wa
     assert log_in(next=wanted)[1].location == "/overview"
 
 
-def test_the_highest_role_wins_and_follows_the_claims(log_in, provider, stage):
+def test_the_highest_role_wins_and_follows_the_claims(log_in, provider, records):
     provider.person("u1", preferred_username="dana", groups=["support", "leads", "sre"])
     first, _ = log_in()
-    assert users(stage) == [("dana", "admin")]
+    assert users(records) == [("dana", "admin")]
     provider.person("u1", preferred_username="renamed", groups=["support"])
     second, _ = log_in()
-    assert users(stage) == [("dana", "viewer")]
+    assert users(records) == [("dana", "viewer")]
     assert (is_in(first), is_in(second)) == (False, True)
     provider.person("u1", groups=[])
     third, answer = log_in()
     assert (answer.status_code, is_in(second), is_in(third)) == (403, False, False)
-    assert audit(stage)[-1][:3] == ("user dana", "user.login", "denied")
+    assert audit(records)[-1][:3] == ("user dana", "user.login", "denied")
 
 
-def test_without_a_match_only_a_default_role_lets_in(log_in, provider, stage, make_app, registered):
+def test_without_a_match_only_a_default_role_lets_in(
+    log_in, provider, records, make_app, registered
+):
     provider.person("u1", email="<b>\0@example.com", groups=["sales"])
     client, answer = log_in()
-    assert (answer.status_code, is_in(client), users(stage)) == (403, False, [])
+    assert (answer.status_code, is_in(client), users(records)) == (403, False, [])
     assert "&lt;b&gt;" in answer.text
-    ((*_, outcome, params),) = audit(stage)
+    ((*_, outcome, params),) = audit(records)
     assert (outcome, params["subject"], params["values"]) == ("denied", "u1", ["sales"])
     assert is_in(log_in(at=make_app(**registered, oidc_default_role="viewer"))[0])
-    assert [role for _, role in users(stage)] == ["viewer"]
+    assert [role for _, role in users(records)] == ["viewer"]
 
 
 @pytest.mark.parametrize(
@@ -129,13 +131,13 @@ def test_a_claim_is_found_by_its_name(name, claims, values):
     assert oidc.claim_values(claims, name) == values
 
 
-def test_claims_that_the_id_token_lacks_come_from_userinfo(log_in, provider, stage):
+def test_claims_that_the_id_token_lacks_come_from_userinfo(log_in, provider, records):
     thin = {"groups": None, "preferred_username": None}
     provider.behave(id_token=thin, userinfo={"sub": "somebody else"})
     assert not is_in(log_in()[0])
     provider.behave(id_token=thin)
     assert is_in(log_in()[0])
-    assert users(stage) == [("dana", "operator")]
+    assert users(records) == [("dana", "operator")]
 
 
 def test_an_access_token_is_used_however_soon_it_expires(log_in, provider):
@@ -148,36 +150,42 @@ def test_an_access_token_is_used_however_soon_it_expires(log_in, provider):
         assert is_in(log_in()[0]), tokens
 
 
-def test_people_of_one_name_stay_apart(log_in, provider, stage):
-    stage.user("Dana", "admin")
+def test_people_of_one_name_stay_apart(log_in, provider, records):
+    records.user("Dana", "admin")
     provider.person("u2", preferred_username="dana", groups=["support"])
     provider.person("u3", preferred_username="d" * 300, groups=["support"])
     for subject in ("u1", "u2", "u1", "u3"):
         assert is_in(log_in(subject)[0])
-    assert users(stage)[:3] == [("Dana", "admin"), ("dana (2)", "operator"), ("dana (3)", "viewer")]
-    with stage.conn.transaction():
-        other = people.sync_user(stage.conn, issuer="other", subject="u1", name="x", role="viewer")
+    assert users(records)[:3] == [
+        ("Dana", "admin"),
+        ("dana (2)", "operator"),
+        ("dana (3)", "viewer"),
+    ]
+    with records.conn.transaction():
+        other = people.sync_user(
+            records.conn, issuer="other", subject="u1", name="x", role="viewer"
+        )
     assert other.name == "x"
 
 
-def test_first_logins_at_the_same_time_add_one_user(log_in, stage):
+def test_first_logins_at_the_same_time_add_one_user(log_in, records):
     with ThreadPoolExecutor(4) as pool:
         assert all(is_in(client) for client, _ in pool.map(log_in, ["u1"] * 4))
-    assert users(stage) == [("dana", "operator")]
+    assert users(records) == [("dana", "operator")]
 
 
-def test_a_disabled_user_stays_out(log_in, stage):
+def test_a_disabled_user_stays_out(log_in, records):
     log_in()
-    with stage.conn.transaction():
-        people.disable_user(stage.conn, people.find_user(stage.conn, "dana").id, actor="cli")
+    with records.conn.transaction():
+        people.disable_user(records.conn, people.find_user(records.conn, "dana").id, actor="cli")
     client, answer = log_in()
     assert (answer.status_code, is_in(client)) == (403, False)
-    assert audit(stage)[-1][3]["denied"] == "dana is disabled"
+    assert audit(records)[-1][3]["denied"] == "dana is disabled"
 
 
-def test_such_a_user_gets_no_password_link_or_role_from_us(app, log_in, stage, admin, post):
+def test_such_a_user_gets_no_password_link_or_role_from_us(app, log_in, records, admin, post):
     client, _ = log_in()
-    conn, id_ = stage.conn, people.find_user(stage.conn, "dana").id
+    conn, id_ = records.conn, people.find_user(records.conn, "dana").id
     assert 'type="password"' not in client.get("/settings").text
     assert post(client, "/settings/password", current="!", password=PASSWORD).status_code == 422
     assert post(app.test_client(), "/login", name="dana", password="!").status_code == 422
@@ -190,7 +198,7 @@ def test_such_a_user_gets_no_password_link_or_role_from_us(app, log_in, stage, a
         people.set_password(conn, id_, hash_password(PASSWORD), actor="cli")
     # What an older release would do.
     assert not is_password(
-        "!", stage.value("SELECT min(password_hash) FROM webhook_users WHERE subject = 'u1'")
+        "!", records.value("SELECT min(password_hash) FROM webhook_users WHERE subject = 'u1'")
     )
     with pytest.raises(psycopg.errors.CheckViolation):
         conn.execute("UPDATE webhook_users SET password_hash = 'x' WHERE id = %s", (id_,))
@@ -198,7 +206,7 @@ def test_such_a_user_gets_no_password_link_or_role_from_us(app, log_in, stage, a
     assert post(app.test_client(), f"/login/{link}").status_code == 422
 
 
-def test_an_id_token_that_is_not_valid_is_refused_and_recorded(log_in, provider, stage):
+def test_an_id_token_that_is_not_valid_is_refused_and_recorded(log_in, provider, records):
     offered = {"id_token_signing_alg_values_supported": ["none", "HS256", "RS256"]}
     claims = [
         {"iss": "https://other.example"}, {"aud": "another client"}, {"azp": "another client"},
@@ -211,7 +219,7 @@ def test_an_id_token_that_is_not_valid_is_refused_and_recorded(log_in, provider,
         provider.behave(metadata=offered, **fault)
         client, answer = log_in()
         assert (answer.status_code, is_in(client)) == (403, False), fault
-    assert [outcome for _, _, outcome, _ in audit(stage)] == ["denied"] * len(faults)
+    assert [outcome for _, _, outcome, _ in audit(records)] == ["denied"] * len(faults)
     provider.behave(metadata=offered, id_token={"unknown": 1})
     assert is_in(log_in()[0]), "signing again does no harm by itself"
 
@@ -293,12 +301,12 @@ def test_metadata_that_cannot_be_used_gets_a_page_that_says_why(app, provider):
 
 @pytest.mark.parametrize("reason", ["cannot be reached", "did not answer"])
 def test_passwords_work_while_the_provider_is_down(
-    make_app, registered, stage, post, monkeypatch, reason
+    make_app, registered, records, post, monkeypatch, reason
 ):
     monkeypatch.setattr(oidc, "TIMEOUT_SECONDS", 0.2)
-    with stage.conn.transaction():
+    with records.conn.transaction():
         hashed = hash_password(PASSWORD)
-        people.add_user(stage.conn, "root", password_hash=hashed, role="admin", actor="cli")
+        people.add_user(records.conn, "root", password_hash=hashed, role="admin", actor="cli")
     with socket.socket() as down:
         down.bind(("127.0.0.1", 0))
         if reason == "did not answer":
@@ -333,17 +341,17 @@ def test_authlib_is_imported_only_when_it_is_needed():
 
 
 def test_the_doctor_checks_the_provider_and_the_fallback(
-    settings, registered, log_in, provider, stage
+    settings, registered, log_in, provider, records
 ):
     def levels(**changes):
         chosen = settings(**registered | changes)
-        found = [*doctor.check_provider(chosen), *doctor.check_fallback(stage.conn, chosen)]
+        found = [*doctor.check_provider(chosen), *doctor.check_fallback(records.conn, chosen)]
         return [finding.level for finding in found]
 
     provider.person("u1", groups=["leads"])
     log_in()
     assert levels() == ["ok", "warning"]
-    stage.user("root", "admin")
+    records.user("root", "admin")
     assert levels() == levels(oidc_issuer=f"{provider.url}/") == ["ok"]
     assert levels(oidc_default_role="viewer") == ["ok", "warning"]
     assert levels(oidc_issuer=f"{provider.url}/another") == ["problem"]

@@ -16,17 +16,21 @@ from support.moves import roll
 
 
 @pytest.mark.slow
-def test_the_gauge_goes_on_beyond_what_is_counted(viewer, stage, monkeypatch):
+def test_the_gauge_goes_on_beyond_what_is_counted(viewer, records, monkeypatch):
     def scrape():
         lines = viewer.get("/metrics").text.splitlines()
         gauges = (line.split('"') for line in lines if line.startswith("fencepost_deliveries{"))
         return {phase: float(value.strip("} ")) for _, phase, value in gauges}
 
-    make_deliveries(stage.conn, make_subscription(stage.conn), 10_500)
-    make_deliveries(stage.conn, make_subscription(stage.conn, state="paused", paused_reason="x"), 3)
+    make_deliveries(records.conn, make_subscription(records.conn), 10_500)
+    make_deliveries(
+        records.conn, make_subscription(records.conn, state="paused", paused_reason="x"), 3
+    )
     exact = {"waiting": 10_503, "held": 3, "sleeping": 0, "in_flight": 0}
     assert scrape() == exact
-    assert backlog.read_backlog(stage.conn).held == 3  # although "waiting" has stopped before them
+    assert (
+        backlog.read_backlog(records.conn).held == 3
+    )  # although "waiting" has stopped before them
     monkeypatch.setattr(backlog, "EXACT_UPTO", 100)
     assert scrape() == exact  # the sample is the whole table
     monkeypatch.setattr(backlog, "SAMPLED_PAGES", 150)
@@ -35,39 +39,41 @@ def test_the_gauge_goes_on_beyond_what_is_counted(viewer, stage, monkeypatch):
     assert estimated == pytest.approx(exact, rel=0.2)
 
 
-def test_what_waits_for_a_key_or_is_set_aside_is_not_cut_off(stage, monkeypatch):
+def test_what_waits_for_a_key_or_is_set_aside_is_not_cut_off(records, monkeypatch):
     monkeypatch.setattr(settlements, "COUNT_CAP", 9)
-    ids = make_deliveries(stage.conn, make_subscription(stage.conn), 50)
-    settlements.note_keyless(stage.conn, dict.fromkeys(ids, "no key"))
-    assert [each.count for each in settlements.read_keyless(stage.conn)] == [50]
+    ids = make_deliveries(records.conn, make_subscription(records.conn), 50)
+    settlements.note_keyless(records.conn, dict.fromkeys(ids, "no key"))
+    assert [each.count for each in settlements.read_keyless(records.conn)] == [50]
     rows = [uuid4() for _ in range(10_500)]
-    refused.note_refused(stage.conn, "claim", dict.fromkeys(rows, psycopg.DataError("no")))
-    assert [each.count for each in refused.read_refused(stage.conn)] == [10_500]
+    refused.note_refused(records.conn, "claim", dict.fromkeys(rows, psycopg.DataError("no")))
+    assert [each.count for each in refused.read_refused(records.conn)] == [10_500]
 
 
-def test_an_alert_says_when_it_has_not_counted_all_dead_letters(stage, monkeypatch):
+def test_an_alert_says_when_it_has_not_counted_all_dead_letters(records, monkeypatch):
     monkeypatch.setattr(alerts.alerts, "MOST_COUNTED", 110)
-    ids = stage.dead(stage.subscription().id, 120)
-    stage.conn.execute(
+    ids = records.dead(records.subscription().id, 120)
+    records.conn.execute(
         "UPDATE webhook_deliveries SET dead_at = fencepost_now() WHERE id = %s", ids[:1]
     )
-    stage.discard(ids[0])
-    (reading,) = (one for one in alerts.read_wrong(stage.conn) if one.kind == AlertKind.DLQ_GROWING)
+    records.discard(ids[0])
+    (reading,) = (
+        one for one in alerts.read_wrong(records.conn) if one.kind == AlertKind.DLQ_GROWING
+    )
     now = datetime.now(UTC)
     alert = Alert(uuid4(), reading.kind, None, None, reading.value, reading.note, now, now, None)
     assert alert.summary.startswith("109 or more deliveries")
     assert replace(alert, note=None).summary.startswith("109 deliveries")
 
 
-def test_fenced_writes_of_others_do_not_hide_those_of_a_subscription(stage, monkeypatch):
+def test_fenced_writes_of_others_do_not_hide_those_of_a_subscription(records, monkeypatch):
     monkeypatch.setattr(backlog, "CAP_OF_EACH", 3)
-    ours, theirs = make_subscription(stage.conn), make_subscription(stage.conn)
+    ours, theirs = make_subscription(records.conn), make_subscription(records.conn)
     for sub, count in ((ours, 2), (theirs, 5)):
-        stage.conn.execute(
+        records.conn.execute(
             "INSERT INTO webhook_fenced_writes"
             " (delivery_id, worker_id, fencing_token, would_write, noted_at)"
             " SELECT unnest(%s::uuid[]), 'w', 1, 'DELIVERED', fencepost_now()",
-            (make_deliveries(stage.conn, sub, count),),
+            (make_deliveries(records.conn, sub, count),),
         )
-    roll(stage.conn)
-    assert backlog.count_fenced(stage.conn, ours).count == 2
+    roll(records.conn)
+    assert backlog.count_fenced(records.conn, ours).count == 2

@@ -32,12 +32,12 @@ def decoded(text):
 @pytest.mark.parametrize(
     ("by", "role"), [("token", "admin"), ("token", "customer"), ("session", "")]
 )
-def test_no_route_shows_a_setting_or_a_counter(make_app, stage, token, by, role):
+def test_no_route_shows_a_setting_or_a_counter(make_app, records, token, by, role):
     app = make_app(environment=mark("environment"), node_name=mark("node"))
     sequences = "SELECT setval(oid, %s) FROM pg_class WHERE relkind = 'S'"
-    stage.conn.execute(sequences, (COUNTER,))
-    ids = furnish(app, stage, "ours", "acme") | {"prefix": "ours"}
-    caller = Caller(app, stage, by, token, role=role)
+    records.conn.execute(sequences, (COUNTER,))
+    ids = furnish(app, records, "ours", "acme") | {"prefix": "ours"}
+    caller = Caller(app, records, by, token, role=role)
     for route in caller.routes:
         if route.method == "GET":
             given = {"limit": "1"} if route.path == "/api/v1/audit" else {}
@@ -45,10 +45,10 @@ def test_no_route_shows_a_setting_or_a_counter(make_app, stage, token, by, role)
             assert not find(text, STEM, str(COUNTER // 100)), route
 
 
-def test_a_tenants_cursors_work_but_cannot_be_read(app, stage):
-    furnish(app, stage, "ours", "acme")
+def test_a_tenants_cursors_work_but_cannot_be_read(app, records):
+    furnish(app, records, "ours", "acme")
     for tenant in (None, "acme"):
-        api = Api(app.test_client(), {"admin": stage.token("admin", tenant=tenant)})
+        api = Api(app.test_client(), {"admin": records.token("admin", tenant=tenant)})
         cursor = api.post("/listen/poll", json={})["cursor"]
         assert (b'"upto"' in decoded(cursor)) == (tenant is None)
         api.post("/listen/poll", json={"cursor": cursor})
@@ -58,20 +58,20 @@ def test_a_tenants_cursors_work_but_cannot_be_read(app, stage):
 
 
 @pytest.mark.slow
-def test_a_tenants_stream_neither_tells_nor_takes_a_position(app, stage):
-    now = stage.value("SELECT pg_current_xact_id()::text")
+def test_a_tenants_stream_neither_tells_nor_takes_a_position(app, records):
+    now = records.value("SELECT pg_current_xact_id()::text")
     for tenant in (None, "acme"):
-        headers = {"Authorization": f"Bearer {stage.token(tenant=tenant)}", "Last-Event-ID": now}
+        headers = {"Authorization": f"Bearer {records.token(tenant=tenant)}", "Last-Event-ID": now}
         with app.test_client().get("/live?t=overview", headers=headers) as stream:
             first = next(part for part in stream.iter_encoded() if part.startswith(b"event:"))
         assert (first == b"event: resync\ndata: {}\n\n") == (tenant is not None)
 
 
 @pytest.mark.parametrize("own", [None, "*"])
-def test_a_customers_name_does_not_hide_the_operators(stage, own):
-    theirs = [stage.subscription("crm", tenant=tenant) for tenant in ("acme", "globex")]
+def test_a_customers_name_does_not_hide_the_operators(records, own):
+    theirs = [records.subscription("crm", tenant=tenant) for tenant in ("acme", "globex")]
     with pytest.raises(ConflictError):
-        find_subscription(stage.conn, "crm")
-    ours = stage.subscription("crm", tenant=own)
-    assert find_subscription(stage.conn, "crm") == ours
-    assert find_subscription(stage.conn, "crm", "acme") == theirs[0]
+        find_subscription(records.conn, "crm")
+    ours = records.subscription("crm", tenant=own)
+    assert find_subscription(records.conn, "crm") == ours
+    assert find_subscription(records.conn, "crm", "acme") == theirs[0]

@@ -9,18 +9,18 @@ from fencepost.subscriptions.spec import MASK
 from support import factories
 
 
-def a_subscription(stage):
-    id_ = stage.subscription().id
+def a_subscription(records):
+    id_ = records.subscription().id
     return f"/subscriptions/{id_}/edit", f"/subscriptions/{id_}/update", "max_in_flight"
 
 
-def a_tenant(stage):
-    stage.subscription(tenant="acme")
+def a_tenant(records):
+    records.subscription(tenant="acme")
     return "/tenants/acme/confirm/update", "/tenants/acme/update", "max_in_flight"
 
 
-def an_event_type(stage):
-    factories.describe(stage.conn, "invoice.paid", "An invoice was paid.")
+def an_event_type(records):
+    factories.describe(records.conn, "invoice.paid", "An invoice was paid.")
     return "/event-types/invoice.paid/~edit", "/event-types/invoice.paid/update", "group"
 
 
@@ -30,8 +30,8 @@ def inputs(page):
 
 
 @pytest.mark.parametrize("make", [a_subscription, a_tenant, an_event_type])
-def test_the_second_of_two_open_forms_is_refused(make, admin, post, stage):
-    url, save, field = make(stage)
+def test_the_second_of_two_open_forms_is_refused(make, admin, post, records):
+    url, save, field = make(records)
     opened = inputs(admin.get(url).text)
     assert post(admin, save, **opened | {field: "7"}).status_code == 303
     refused = post(admin, save, **opened | {field: "8"})
@@ -46,17 +46,17 @@ def test_the_second_of_two_open_forms_is_refused(make, admin, post, stage):
 
 
 @pytest.mark.parametrize("make", [a_subscription, a_tenant, an_event_type])
-def test_a_refused_form_gets_the_other_edit_where_nothing_was_typed(make, admin, post, stage):
-    url, save, field = make(stage)
+def test_a_refused_form_gets_the_other_edit_where_nothing_was_typed(make, admin, post, records):
+    url, save, field = make(records)
     opened = inputs(admin.get(url).text)
     post(admin, save, **opened | {field: "7"})
     refused = post(admin, save, **opened)
     assert (refused.status_code, inputs(refused.text)[field]) == (422, "7")
 
 
-def test_it_gets_the_other_edits_event_types(admin, post, stage):
-    factories.describe(stage.conn, "invoice.paid", "An invoice was paid.")
-    url, save, _ = a_subscription(stage)
+def test_it_gets_the_other_edits_event_types(admin, post, records):
+    factories.describe(records.conn, "invoice.paid", "An invoice was paid.")
+    url, save, _ = a_subscription(records)
     post(admin, save, event_types="invoice.paid")
     opened = inputs(admin.get(url).text) | {"event_types": "", "picked": "invoice.paid"}
     post(admin, save, event_types="invoice.*")
@@ -65,8 +65,8 @@ def test_it_gets_the_other_edits_event_types(admin, post, stage):
     assert 'value="invoice.paid" checked' not in refused
 
 
-def test_lists_are_merged_item_by_item(admin, post, stage):
-    url, save, _ = a_subscription(stage)
+def test_lists_are_merged_item_by_item(admin, post, records):
+    url, save, _ = a_subscription(records)
     post(admin, save, event_types="a.a a.b", warned="a.a a.b", headers="X-Kept: 1\nX-Gone: 2")
     opened = inputs(admin.get(url).text)
     theirs = {"event_types": "a.a a.c", "headers": f"X-Kept: {MASK}\nX-Theirs: 3"}
@@ -76,14 +76,14 @@ def test_lists_are_merged_item_by_item(admin, post, stage):
     headers = re.search(r'<textarea [^>]*name="headers"[^>]*>([^<]*)', refused)[1]
     again = inputs(refused) | {"headers": headers, "warned": "a.d"}
     assert post(admin, save, **again).status_code == 303
-    types, names = stage.conn.execute(
+    types, names = records.conn.execute(
         "SELECT event_types, header_names FROM webhook_subscriptions"
     ).fetchone()
     assert (set(types), set(names)) == ({"a.c", "a.d"}, {"X-Kept", "X-Ours", "X-Theirs"})
 
 
-def test_a_change_behind_a_mask_is_noticed(admin, post, stage):
-    url, save, _ = a_subscription(stage)
+def test_a_change_behind_a_mask_is_noticed(admin, post, records):
+    url, save, _ = a_subscription(records)
     post(admin, save, event_types="*", headers="X-Key: one")
     opened = inputs(admin.get(url).text)
     post(admin, save, event_types="*", headers="X-Key: two")

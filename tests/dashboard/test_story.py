@@ -22,7 +22,7 @@ from support.trails import Trail, failed_once, fenced_out, late, taken_in
 
 
 def told(timeline: Timeline) -> list[tuple[str, str, int]]:
-    return [(stage.title, stage.outcome, len(stage.segments)) for stage in stages(timeline)]
+    return [(records.title, records.outcome, len(records.segments)) for records in stages(timeline)]
 
 
 def bars(drawn: Waterfall) -> list[Bar]:
@@ -65,7 +65,9 @@ def test_a_release_and_a_claim_that_died_sent_nothing() -> None:
     trail = taken_in().add(20, "LEASED", "a", 1).add(25, "RELEASED", "a", 1, reason="draining")
     trail.add(25, "RETRIED", "a", 1, delay_ms=0).add(30, "LEASED", "b", 2)
     trail.add(60, "LEASE_EXPIRED", "b", 2).add(60, "RETRIED", "c", 2, delay_ms=0)
-    found = [stage for stage in stages(trail.build(70)) if stage.worker_id and not stage.is_lane]
+    found = [
+        records for records in stages(trail.build(70)) if records.worker_id and not records.is_lane
+    ]
     assert [(one.title, one.outcome, one.was_sent) for one in found] == [
         ("Before attempt 1", "released: draining", False),
         ("Before attempt 1", "lease lost", False),
@@ -75,7 +77,7 @@ def test_a_release_and_a_claim_that_died_sent_nothing() -> None:
 def test_what_people_did_stands_where_they_did_it() -> None:
     trail = dead().add(50_000, "REPLAYED", "user al", operator="user al", reason="mended")
     trail.add(50_000, "RETRIED", "user al", delay_ms=0)
-    act = next(stage for stage in stages(trail.build(50_100)) if stage.act_ms is not None)
+    act = next(records for records in stages(trail.build(50_100)) if records.act_ms is not None)
     assert (act.title, act.act_ms) == ("Replayed", 50_000)
     assert act.note == "Replayed by user al: mended"
     waiting = taken_in().add(500, "DISCARDED", "al", operator="al").add(500, "DLQ", "al")

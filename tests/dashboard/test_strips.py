@@ -14,7 +14,7 @@ from flask.testing import FlaskClient
 
 from fencepost.dashboard.charts.strips import draw
 from fencepost.deliveries.timeline import Timeline
-from support.stage import Stage
+from support.records import Records
 from support.trails import Trail, failed_once, fenced_out, taken_in
 
 pytestmark = pytest.mark.slow
@@ -82,26 +82,26 @@ def test_nothing_is_drawn_of_nothing() -> None:
 
 
 @pytest.fixture
-def event(stage: Stage) -> UUID:
+def event(records: Records) -> UUID:
     """An event that met three subscriptions."""
-    first, second, third = (stage.subscription(name).id for name in ("a", "b", "c"))
-    (well,) = stage.deliveries(first)
-    found: UUID = stage.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", well)
-    (late,), (_,) = (stage.deliveries(each, event_id=found) for each in (second, third))
-    stage.send(well, 200)
-    lease = stage.claim(late)
-    stage.attempt(lease)
-    stage.expire(late)
-    stage.settle(lease, 200)
-    stage.send(late, 404)
+    first, second, third = (records.subscription(name).id for name in ("a", "b", "c"))
+    (well,) = records.deliveries(first)
+    found: UUID = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", well)
+    (late,), (_,) = (records.deliveries(each, event_id=found) for each in (second, third))
+    records.send(well, 200)
+    lease = records.claim(late)
+    records.attempt(lease)
+    records.expire(late)
+    records.settle(lease, 200)
+    records.send(late, 404)
     return found
 
 
 def test_the_page_draws_what_the_timelines_of_the_api_say(
-    app: Flask, viewer: FlaskClient, stage: Stage, event: UUID
+    app: Flask, viewer: FlaskClient, records: Records, event: UUID
 ) -> None:
     page = viewer.get(f"/events/{event}").text
-    headers = {"Authorization": f"Bearer {stage.token('viewer')}"}
+    headers = {"Authorization": f"Bearer {records.token('viewer')}"}
     ids = re.findall(r'<tbody id="delivery-([^"]*)"', page)
     assert len(ids) == 3
     for id_ in ids:
@@ -127,18 +127,18 @@ def test_a_wide_event_shows_the_first_and_leads_to_the_rest(
 
 
 def test_it_is_drawn_again_while_something_goes_on(
-    as_role: Callable[[str], FlaskClient], stage: Stage, event: UUID
+    as_role: Callable[[str], FlaskClient], records: Records, event: UUID
 ) -> None:
     viewer, path = as_role("viewer"), f"/_f/events/{event}/deliveries"
     tag = viewer.get(path).headers["ETag"]
     (waiting,) = [
         row[0]
-        for row in stage.conn.execute(
+        for row in records.conn.execute(
             "SELECT id FROM webhook_deliveries WHERE event_id = %s AND current_state = 'ENCRYPTED'",
             (event,),
         )
     ]
-    stage.send(waiting, 200)
+    records.send(waiting, 200)
     after = viewer.get(path, headers={"If-None-Match": tag})
     assert after.status_code == 200
     again = viewer.get(path, headers={"If-None-Match": after.headers["ETag"]})

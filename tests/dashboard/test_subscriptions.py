@@ -17,7 +17,7 @@ from fencepost.stats.histograms import bucket_of
 from support.dashboard import matches, rows_of, tiles
 from support.factories import stop_time
 from support.moves import roll
-from support.stage import Stage, add_minute
+from support.records import Records, add_minute
 
 MINUTE = timedelta(minutes=1)
 ROW = re.compile(r'<tr id="row-([^"]*)" data-testid')
@@ -33,21 +33,21 @@ def cell(row: str, label: str) -> str:
 
 
 @pytest.fixture
-def three(stage: Stage) -> Any:
+def three(records: Records) -> Any:
     """Three that differ: ``calm`` does well, ``slow`` is slow, ``torn`` retries and loses."""
-    now = stage.value("SELECT fencepost_now()")
-    stop_time(stage.conn, now)
+    now = records.value("SELECT fencepost_now()")
+    stop_time(records.conn, now)
     took = {"calm": 10, "slow": 60_000, "torn": 100}
     counts = {
         "calm": {"ended": 100, "retries": 1, "delivered": 99, "first_delivered": 99},
         "slow": {"ended": 40, "retries": 10, "delivered": 30, "first_delivered": 30},
         "torn": {"ended": 50, "retries": 30, "delivered": 10, "first_delivered": 8, "dead": 2},
     }
-    subs = {name: stage.subscription(name).id for name in took}
+    subs = {name: records.subscription(name).id for name in took}
     for name, sub in subs.items():
         cells = {Measure.TOTAL * WIDTH + bucket_of(took[name]): 30}
-        add_minute(stage, sub, now - 4 * MINUTE, cells=cells, **counts[name])
-    stage.dead(subs["torn"], 2)
+        add_minute(records, sub, now - 4 * MINUTE, cells=cells, **counts[name])
+    records.dead(subs["torn"], 2)
     return subs
 
 
@@ -72,8 +72,8 @@ def test_the_table_is_sorted_by_what_the_address_says(
     assert marked == ([(direction, sort)] if sort != "failing" else [])
 
 
-def test_a_row_says_what_the_figures_say(viewer: FlaskClient, three: Any, stage: Stage) -> None:
-    stage.deliveries(three["torn"], 2)
+def test_a_row_says_what_the_figures_say(viewer: FlaskClient, three: Any, records: Records) -> None:
+    records.deliveries(three["torn"], 2)
     page = viewer.get("/subscriptions").text
     row = page.split(f'<tr id="row-{three["torn"]}"')[1].split("</tr>")[0]
     assert "failing</span>" in row
@@ -89,10 +89,10 @@ def test_a_row_says_what_the_figures_say(viewer: FlaskClient, three: Any, stage:
         assert matches(viewer, html.unescape(link[1])) == expected
 
 
-def test_only_those_of_a_state_are_shown(viewer: FlaskClient, three: Any, stage: Stage) -> None:
+def test_only_those_of_a_state_are_shown(viewer: FlaskClient, three: Any, records: Records) -> None:
     assert names(viewer.get("/subscriptions?state=failing").text) == ["torn"]
     assert "No paused subscriptions." in viewer.get("/subscriptions?state=paused").text
-    stage.conn.execute(
+    records.conn.execute(
         "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x',"
         " paused_at = fencepost_now() WHERE id = %s",
         (three["calm"],),
@@ -106,10 +106,10 @@ def test_only_those_of_a_state_are_shown(viewer: FlaskClient, three: Any, stage:
 
 @pytest.mark.slow
 def test_more_than_a_table_holds_are_paged_through_by_age(
-    viewer: FlaskClient, stage: Stage
+    viewer: FlaskClient, records: Records
 ) -> None:
     for n in range(103):
-        stage.subscription(f"number {n:03}")
+        records.subscription(f"number {n:03}")
     page = viewer.get("/subscriptions").text
     assert "100 of 103." in page
     url: str | None = "/subscriptions?sort=newest"
@@ -119,23 +119,23 @@ def test_more_than_a_table_holds_are_paged_through_by_age(
         seen += names(page)
         found = re.search(r'rel="next" href="([^"]*)"', page)
         url = html.unescape(found[1]) if found else None
-    rows = stage.conn.execute("SELECT name FROM webhook_subscriptions ORDER BY id DESC")
+    rows = records.conn.execute("SELECT name FROM webhook_subscriptions ORDER BY id DESC")
     assert seen == [row[0] for row in rows]
 
 
 @pytest.mark.slow
 def test_its_page_counts_what_sql_counts_and_what_its_lists_count(
-    viewer: FlaskClient, stage: Stage
+    viewer: FlaskClient, records: Records
 ) -> None:
-    sub = stage.subscription("one").id
-    stage.deliveries(stage.subscription("another").id, 5)
-    stage.deliveries(sub, 3)
-    stage.deliveries(sub, 2, due="fencepost_now() + interval '1 hour'")
-    well, again = stage.deliveries(sub, 2)
-    stage.send(well, 200)
-    stage.send(again, 503)
-    stage.dead(sub, 4)
-    roll(stage.conn)
+    sub = records.subscription("one").id
+    records.deliveries(records.subscription("another").id, 5)
+    records.deliveries(sub, 3)
+    records.deliveries(sub, 2, due="fencepost_now() + interval '1 hour'")
+    well, again = records.deliveries(sub, 2)
+    records.send(well, 200)
+    records.send(again, 503)
+    records.dead(sub, 4)
+    roll(records.conn)
     page = viewer.get(f"/subscriptions/{sub}").text
     found = tiles(page)
     assert {name: value for name, (value, _) in found.items()} == {
@@ -158,13 +158,13 @@ def test_its_page_counts_what_sql_counts_and_what_its_lists_count(
 
 @pytest.mark.slow
 def test_its_page_begins_with_how_it_failed_last(
-    operator: FlaskClient, viewer: FlaskClient, stage: Stage
+    operator: FlaskClient, viewer: FlaskClient, records: Records
 ) -> None:
-    sub = stage.subscription().id
+    sub = records.subscription().id
     assert 'data-testid="complaint"' not in operator.get(f"/subscriptions/{sub}").text
-    first, second = stage.deliveries(sub, 2)
-    stage.send(first, 503)
-    stage.answer(first, 1, b"the disk is full")
+    first, second = records.deliveries(sub, 2)
+    records.send(first, 503)
+    records.answer(first, 1, b"the disk is full")
     said = [
         client.get(f"/subscriptions/{sub}")
         .text.split('data-testid="complaint">')[1]
@@ -174,19 +174,19 @@ def test_its_page_begins_with_how_it_failed_last(
     assert f'href="/deliveries/{first}/attempts/1">503</a> <q>the disk is full</q>' in said[0]
     assert "503</a>" in said[1]
     assert "disk" not in said[1]
-    stage.conn.execute("UPDATE webhook_responses SET sealed = 'spoilt'")
+    records.conn.execute("UPDATE webhook_responses SET sealed = 'spoilt'")
     assert "503</a></p>" in operator.get(f"/subscriptions/{sub}").text
     for delivery in (first, second):
-        stage.send(delivery, 200)
+        records.send(delivery, 200)
     assert 'data-testid="complaint"' not in operator.get(f"/subscriptions/{sub}").text
 
 
 def test_a_pause_says_who_made_it_and_when(
-    as_role: Callable[[str], FlaskClient], post: Callable[..., Any], stage: Stage
+    as_role: Callable[[str], FlaskClient], post: Callable[..., Any], records: Records
 ) -> None:
-    sub = stage.subscription().id
-    stage.deliveries(sub, 2)
-    stage.deliveries(sub, due="fencepost_now() + interval '1 hour'")
+    sub = records.subscription().id
+    records.deliveries(sub, 2)
+    records.deliveries(sub, due="fencepost_now() + interval '1 hour'")
     operator = as_role("operator")
     question = operator.get(f"/subscriptions/{sub}/confirm/pause").text
     assert "2 deliveries are waiting, 1 is not due yet." in question
@@ -195,7 +195,7 @@ def test_a_pause_says_who_made_it_and_when(
     said = " ".join(re.sub(r"<[^>]*>", "", bar.split("</p>")[0]).split())
     assert re.search(r"Paused \S+( \w+)* by user operator person: they move house\. 2 due", said)
     post(operator, f"/subscriptions/{sub}/resume")
-    stage.conn.execute(
+    records.conn.execute(
         "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'HTTP 410',"
         " paused_at = fencepost_now() + interval '1 second'"
     )
@@ -203,8 +203,8 @@ def test_a_pause_says_who_made_it_and_when(
     assert "by a worker: HTTP 410." in bar
 
 
-def test_nothing_yet_says_for_how_long(viewer: FlaskClient, stage: Stage) -> None:
-    sub = stage.subscription(event_types=["orders.*", "invoice.paid"]).id
+def test_nothing_yet_says_for_how_long(viewer: FlaskClient, records: Records) -> None:
+    sub = records.subscription(event_types=["orders.*", "invoice.paid"]).id
     page = viewer.get(f"/subscriptions/{sub}").text
     assert "no event of type invoice.paid or orders.*" in page or (
         "no event of type orders.* or invoice.paid" in page
@@ -223,9 +223,9 @@ def test_nothing_yet_says_for_how_long(viewer: FlaskClient, stage: Stage) -> Non
     ],
 )  # fmt: skip
 def test_the_strip_shows_each_wait_of_a_budget(
-    stage: Stage, fields: dict[str, Any], waits: list[int], left_out: int, ends: int
+    records: Records, fields: dict[str, Any], waits: list[int], left_out: int, ends: int
 ) -> None:
-    strip = draw_strip(stage.subscription(**fields))
+    strip = draw_strip(records.subscription(**fields))
     shown = [each.after.total_seconds() for each in strip.tries if each.after is not None]
     assert shown == waits
     assert strip.left_out == left_out
@@ -233,8 +233,8 @@ def test_the_strip_shows_each_wait_of_a_budget(
     assert [each.number for each in strip.tries] == list(range(1, len(waits) + 2))
 
 
-def test_replays_start_from_the_selected_window(operator: FlaskClient, stage: Stage) -> None:
-    path = f"/subscriptions/{stage.subscription().id}"
+def test_replays_start_from_the_selected_window(operator: FlaskClient, records: Records) -> None:
+    path = f"/subscriptions/{records.subscription().id}"
     page = operator.get(f"{path}?from=2020-03-01T10:00:00Z&to=2020-03-01T12:00:00Z").text
     for dialog in ("/replays/new", f"{path}/backfill"):
         form = operator.get(html.unescape(re.findall(rf'href="({dialog}[^"]*)"', page)[0])).text

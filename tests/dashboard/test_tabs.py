@@ -14,20 +14,20 @@ BROWSER = {"Accept": "text/html"}
 FORM = {"url": "https://hooks.example.test/in", "event_types": "*"}
 
 
-def log_in(client, stage, tenant="acme", **terms):
+def log_in(client, records, tenant="acme", **terms):
     """Return the root of the new login's pages, and its forms' token."""
-    link = portal_link(stage, tenant, **terms)
+    link = portal_link(records, tenant, **terms)
     client.get(link)
     root = client.post(link).location.removesuffix("/subscriptions")
     return root, form_token(client.get(f"{root}/subscriptions").text)
 
 
 @pytest.mark.slow
-def test_every_route_of_a_login_ignores_the_later_ones(app, stage):
+def test_every_route_of_a_login_ignores_the_later_ones(app, records):
     client = app.test_client()
-    reader, token = log_in(client, stage, read_only=True)
-    ended, ended_token = log_in(client, stage)
-    latest, latest_token = log_in(client, stage)
+    reader, token = log_in(client, records, read_only=True)
+    ended, ended_token = log_in(client, records)
+    latest, latest_token = log_in(client, records)
     client.post(f"{ended}/logout", data={"csrf_token": ended_token})
     assert client.get_cookie(COOKIE, path=ended) is None
     for route in routes(app):
@@ -40,41 +40,41 @@ def test_every_route_of_a_login_ignores_the_later_ones(app, stage):
     assert client.get(f"{latest}/subscriptions/new").status_code == 200
 
 
-def test_a_form_sent_to_an_address_without_a_login_must_be_the_latest_logins(app, stage):
+def test_a_form_sent_to_an_address_without_a_login_must_be_the_latest_logins(app, records):
     client = app.test_client()
-    tokens = [log_in(client, stage, tenant)[1] for tenant in ("acme", "globex")]
+    tokens = [log_in(client, records, tenant)[1] for tenant in ("acme", "globex")]
     for token, status in zip(("", "é", *tokens), (403, 403, 403, 201), strict=True):
         answer = client.post("/portal/subscriptions", data=FORM | {"csrf_token": token})
         assert answer.status_code == status
-    assert stage.value("SELECT array_agg(tenant) FROM webhook_subscriptions") == ["globex"]
+    assert records.value("SELECT array_agg(tenant) FROM webhook_subscriptions") == ["globex"]
 
 
-def test_a_login_with_only_the_shared_cookie_gets_its_own(app, stage):
+def test_a_login_with_only_the_shared_cookie_gets_its_own(app, records):
     client = app.test_client()
-    root, _ = log_in(client, stage)
+    root, _ = log_in(client, records)
     client.delete_cookie(COOKIE, path=root)
     answer = client.get("/portal/deliveries?q=a%26b", headers=BROWSER)
     assert answer.location == f"{root}/deliveries?q=a%26b"
-    log_in(client, stage, "globex")
+    log_in(client, records, "globex")
     assert "Logged in as acme" in client.get(answer.location).text
 
 
-def test_next_leads_to_the_new_logins_page(app, stage):
+def test_next_leads_to_the_new_logins_page(app, records):
     client = app.test_client()
-    old, _ = log_in(client, stage)
+    old, _ = log_in(client, records)
     for wanted, page in (
         ("/portal/replays", "/replays"),
         (f"{old}/replays", "/replays"),
         ("/settings", "/subscriptions"),
     ):
-        link = portal_link(stage, "globex")
+        link = portal_link(records, "globex")
         url = client.post(f"{link}?next={wanted}").location
         assert re.fullmatch(rf"/portal/s/\w+{page}", url)
         assert "Logged in as globex" in client.get(url).text
 
 
-def test_tabs_that_are_restored_together_share_their_token(app, stage):
-    cookie, one, other = stage.user(), app.test_client(), app.test_client()
+def test_tabs_that_are_restored_together_share_their_token(app, records):
+    cookie, one, other = records.user(), app.test_client(), app.test_client()
     for client in (one, other):
         client.set_cookie("fencepost_session", cookie)
     token, _ = (form_token(client.get("/replays").text) for client in (one, other))

@@ -15,24 +15,24 @@ NAMED = {"acme": "acme", "a/b:ü 5%": "a/b:%C3%BC%205%25", None: None}
 
 
 @pytest.mark.slow
-def test_only_subscriptions_for_every_tenant_are_told(app, stage, settings, db_url, admin, post):
-    api = Api(app.test_client(), {"admin": stage.token("admin")})
+def test_only_subscriptions_for_every_tenant_are_told(app, records, settings, db_url, admin, post):
+    api = Api(app.test_client(), {"admin": records.token("admin")})
     producer = app.extensions["fencepost"].producer()
     polls = [{"tenant": tenant} for tenant in ("*", "acme")]
     polls = [one | {"cursor": api.post("/listen/poll", json=one)["cursor"]} for one in polls]
     worker = Worker(settings(db_url, tenant_allow_networks="127.0.0.0/8"))
     with Receiver() as archive, Receiver() as own, WorkerThread(worker):
-        stage.subscription("archive", url=archive.url, tenant="*")
-        stage.subscription("own", url=own.url, tenant="acme")
+        records.subscription("archive", url=archive.url, tenant="*")
+        records.subscription("own", url=own.url, tenant="acme")
         for tenant in NAMED:  # leased by the fan-out
-            with stage.conn.transaction():
-                publish(stage.conn, "a.b", {"n": tenant}, tenant=tenant, producer=producer)
+            with records.conn.transaction():
+                publish(records.conn, "a.b", {"n": tenant}, tenant=tenant, producer=producer)
         archive.wait_for(3)
         for tenant in NAMED:  # claimed
-            stage.value("SELECT webhook_publish('a.b', '{}', tenant => %s)", tenant)
+            records.value("SELECT webhook_publish('a.b', '{}', tenant => %s)", tenant)
         requests = archive.wait_for(6) + own.wait_for(2)
 
-    tenants = dict(stage.conn.execute("SELECT id::text, tenant FROM webhook_events").fetchall())
+    tenants = dict(records.conn.execute("SELECT id::text, tenant FROM webhook_events").fetchall())
     for n, got in enumerate(requests):
         expected = NAMED[tenants[got.header("webhook-id")]] if n < 6 else None
         path = f"/deliveries/{got.header('Fencepost-Delivery')}"

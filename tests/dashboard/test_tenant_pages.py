@@ -16,13 +16,13 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def customers(stage):
+def customers(records):
     """Two failing tenants, and a subscription to everyone's events."""
     for tenant, count in (("acme", 2), ("globex", 3), ("*", 4)):
-        sub = stage.subscription(f"hook of {tenant}", tenant=tenant)
-        stage.dead(sub.id, count)
-        stage.deliveries(sub.id, count + 3)
-    roll(stage.conn)
+        sub = records.subscription(f"hook of {tenant}", tenant=tenant)
+        records.dead(sub.id, count)
+        records.deliveries(sub.id, count + 3)
+    roll(records.conn)
 
 
 def links(page):
@@ -33,8 +33,8 @@ def part(page, name):
     return re.search(rf'data-testid="{name}"[^>]*>(.*?)</(p|dd|tr)>', page, re.DOTALL)[1]
 
 
-def test_without_tenants_no_list_mentions_them(viewer, stage):
-    stage.dead(stage.subscription().id, 1)
+def test_without_tenants_no_list_mentions_them(viewer, records):
+    records.dead(records.subscription().id, 1)
     for path in ("/overview", "/deliveries", "/dlq", "/subscriptions", "/dlq/export.csv"):
         assert "tenant" not in viewer.get(path).text.lower(), path
 
@@ -67,10 +67,10 @@ def test_tiles_lead_to_what_they_count_and_name_who_is_affected(viewer, monkeypa
 
 
 @pytest.mark.usefixtures("customers")
-def test_a_tenant_is_replayed_paused_and_limited_from_its_page(admin, post, stage):
+def test_a_tenant_is_replayed_paused_and_limited_from_its_page(admin, post, records):
     scope = re.search(r'name="filter" value="([^"]*)', admin.get("/tenants/acme").text)[1]
     assert post(admin, "/replays", all="1", filter=html.unescape(scope)).status_code == 303
-    assert stage.value("SELECT eligible FROM webhook_replays") == 2
+    assert records.value("SELECT eligible FROM webhook_replays") == 2
     post(admin, "/tenants/acme/pause", reason="unpaid")
     assert "5 due" in part(admin.get("/tenants/acme").text, "paused")
     assert links(part(admin.get("/overview").text, "paused-tenants")) == ["/tenants/acme"]
@@ -82,14 +82,14 @@ def test_a_tenant_is_replayed_paused_and_limited_from_its_page(admin, post, stag
     assert part(page, "limits") == "2.5 per second, 7 in flight"
     assert 'data-testid="paused"' not in page
     assert admin.get("/tenants/nobody").status_code == 404
-    stage.value("SELECT webhook_publish('invoice.paid', '{}', tenant => 'nobody')")
+    records.value("SELECT webhook_publish('invoice.paid', '{}', tenant => 'nobody')")
     assert admin.get("/tenants/nobody").status_code == 200
 
 
-def test_any_id_stays_text(operator, stage):
+def test_any_id_stays_text(operator, records):
     ids = ["..", "a/pause", "a/confirm/pause", " <img> \"&' %2F?#ü ", "=cmd"]
     for id_ in ids:
-        stage.dead(stage.subscription(tenant=id_).id, 1)
+        records.dead(records.subscription(tenant=id_).id, 1)
     urls = [url for url in links(operator.get("/tenants").text) if url.startswith("/tenants/")]
     pages = [operator.get(url).text for url in urls]
     assert {html.unescape(re.search("<h1>(.*)</h1>", page)[1]) for page in pages} == set(ids)
@@ -100,15 +100,15 @@ def test_any_id_stays_text(operator, stage):
     assert {row["tenant"] for row in rows} == {*ids[:-1], "'=cmd"}
 
 
-def test_the_list_is_paged_and_searched(viewer, stage):
-    stage.conn.execute("INSERT INTO webhook_tenants (id) SELECT generate_series(1, 60)")
+def test_the_list_is_paged_and_searched(viewer, records):
+    records.conn.execute("INSERT INTO webhook_tenants (id) SELECT generate_series(1, 60)")
     (following,) = (url for url in links(viewer.get("/tenants").text) if "after=" in url)
     for url, count in ((following, 10), ("/tenants?tenant=7", 6), ("/tenants?tenant=x", 0)):
         assert viewer.get(url).text.count('data-testid="tenant"') == count
 
 
-def test_the_form_sets_a_tenant_once(admin, post, stage):
-    sub = stage.subscription()
+def test_the_form_sets_a_tenant_once(admin, post, records):
+    sub = records.subscription()
     path, fields = f"/subscriptions/{sub.id}", {"name": "n", "url": sub.endpoint_masked}
     for tenant, status in ((" ", 422), ("acme", 303), ("globex", 422), ("", 303)):
         assert post(admin, f"{path}/update", **fields, tenant=tenant).status_code == status
@@ -116,9 +116,9 @@ def test_the_form_sets_a_tenant_once(admin, post, stage):
 
 
 @pytest.mark.usefixtures("customers")
-def test_a_bound_user_has_own_figures_and_no_dead_links(app, stage):
+def test_a_bound_user_has_own_figures_and_no_dead_links(app, records):
     client = app.test_client()
-    client.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {stage.token('admin', tenant='acme')}"
+    client.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {records.token('admin', tenant='acme')}"
     page = client.get("/overview").text
     assert tiles(page)["waiting"][0] == "5"
     assert "2 to the DLQ" in page

@@ -33,11 +33,11 @@ def read(connection):
 
 @pytest.mark.slow
 def test_others_are_served_beside_more_connections_than_the_server_takes(
-    stage, environ, db_url, tmp_path
+    records, environ, db_url, tmp_path
 ):
     port = free_port()
     site = f"http://127.0.0.1:{port}"
-    tokens = {name: f"Bearer {stage.token('admin', tenant=name)}" for name in ("acme", "globex")}
+    tokens = {name: f"Bearer {records.token('admin', tenant=name)}" for name in ("acme", "globex")}
 
     def ask(tenant, path, **body):
         method, headers = "POST" if body else "GET", {"Authorization": tokens.get(tenant)}

@@ -44,26 +44,26 @@ def names(page):
     return re.findall(r"<a data-main [^>]*>([^<]*)", page)
 
 
-def fail(stage, sub, error, *, is_dead=False, is_sent=True):
-    (id_,) = stage.deliveries(sub)
-    lease = stage.claim(id_)
+def fail(records, sub, error, *, is_dead=False, is_sent=True):
+    (id_,) = records.deliveries(sub)
+    lease = records.claim(id_)
     if is_sent:
-        stage.attempt(lease)
+        records.attempt(lease)
     state = State.ATTEMPTED if is_sent else State.LEASED
     if is_dead:
         cause = Cause.REJECT if is_sent else Cause.REFUSE
         outcome = Settlement(lease, state, cause, error=error, reason=error)
     else:
         outcome = Settlement(lease, state, Cause.RETRY, error=error, delay=timedelta(hours=1))
-    settle_many(stage.conn, [outcome], worker_id=lease.worker_id)
-    note_health(stage.conn, failing=[sub], succeeding=[])
+    settle_many(records.conn, [outcome], worker_id=lease.worker_id)
+    note_health(records.conn, failing=[sub], succeeding=[])
     return id_
 
 
-def time_out(stage, sub):
-    fail(stage, sub, ErrorClass.TIMEOUT)
-    stage.beat()
-    stage.conn.execute(
+def time_out(records, sub):
+    fail(records, sub, ErrorClass.TIMEOUT)
+    records.beat()
+    records.conn.execute(
         "INSERT INTO webhook_slowdowns (subscription_id, worker_id, since, share, error)"
         " VALUES (%s, 'worker-a', fencepost_now(), 1, 'timeout')",
         (sub,),
@@ -71,20 +71,20 @@ def time_out(stage, sub):
 
 
 def test_a_receiver_that_times_out_is_shown_as_slowed_down_and_failing(
-    viewer, stage, db_url, settings, endpoint_keyring
+    viewer, records, db_url, settings, endpoint_keyring
 ):
     with Receiver(Answer(hold=True)) as receiver:
-        sub, _ = subscribe(stage.conn, endpoint_keyring, receiver.url, deadline_seconds=1)
-        publish(stage.conn, "order.paid", 200)
+        sub, _ = subscribe(records.conn, endpoint_keyring, receiver.url, deadline_seconds=1)
+        publish(records.conn, "order.paid", 200)
         with WorkerThread(Worker(settings(db_url))):
 
             def row():
                 text = words(part(viewer.get("/subscriptions").text, f"row-{sub}"))
-                return re.search("failing began ", text) and read_slowdowns(stage.conn, [sub])
+                return re.search("failing began ", text) and read_slowdowns(records.conn, [sub])
 
             eventually(row)
             page = viewer.get(f"/subscriptions/{sub}").text
-            last = stage.value("SELECT id FROM webhook_deliveries ORDER BY id DESC LIMIT 1")
+            last = records.value("SELECT id FROM webhook_deliveries ORDER BY id DESC LIMIT 1")
             delivery = words(viewer.get(f"/deliveries/{last}").text)
             receiver.release()
     assert re.search(r"ended with timeout.* Backlog: 200, ", words(part(page, "slowed")))
@@ -94,19 +94,19 @@ def test_a_receiver_that_times_out_is_shown_as_slowed_down_and_failing(
     assert "free slot" not in delivery
 
 
-def test_one_timeout_is_failing_until_a_success(stage):
-    sub = stage.subscription().id
-    time_out(stage, sub)
-    assert [each.id for each in backlog.list_failing(stage.conn)] == [sub]
-    note_health(stage.conn, failing=[], succeeding=[sub])
-    assert [each.id for each in backlog.list_failing(stage.conn)] == []
+def test_one_timeout_is_failing_until_a_success(records):
+    sub = records.subscription().id
+    time_out(records, sub)
+    assert [each.id for each in backlog.list_failing(records.conn)] == [sub]
+    note_health(records.conn, failing=[], succeeding=[sub])
+    assert [each.id for each in backlog.list_failing(records.conn)] == []
 
 
-def test_a_customer_learns_why_a_delivery_waits(app, stage):
-    sub = stage.subscription(tenant="acme").id
-    time_out(stage, sub)
-    waiting, _ = stage.deliveries(sub, 2)
-    customer = portal_client(app, stage)
+def test_a_customer_learns_why_a_delivery_waits(app, records):
+    sub = records.subscription(tenant="acme").id
+    time_out(records, sub)
+    waiting, _ = records.deliveries(sub, 2)
+    customer = portal_client(app, records)
     for path in (f"deliveries/{waiting}", f"subscriptions/{sub}"):
         page = customer.get(f"/portal/{path}").text
         assert_nothing_internal(page)
@@ -115,13 +115,13 @@ def test_a_customer_learns_why_a_delivery_waits(app, stage):
     assert str(waiting) in customer.get(link, follow_redirects=True).text
 
 
-def test_one_fault_is_one_row_that_opens_and_replays_its_deliveries(operator, post, stage):
+def test_one_fault_is_one_row_that_opens_and_replays_its_deliveries(operator, post, records):
     for number in range(4):
-        sub = stage.subscription(f"s{number}", url=f"https://h{number}.example.test/").id
-        fail(stage, sub, ErrorClass.DNS)
+        sub = records.subscription(f"s{number}", url=f"https://h{number}.example.test/").id
+        fail(records, sub, ErrorClass.DNS)
         if number:
-            fail(stage, sub, ErrorClass.DNS, is_dead=True)
-    fail(stage, sub, ErrorClass.TLS)
+            fail(records, sub, ErrorClass.DNS, is_dead=True)
+    fail(records, sub, ErrorClass.TLS)
     page = operator.get("/dlq").text
     row = part(page, "cause-dns-0")
     assert re.match(r"dns Likely us\. 4 hosts .* DNS resolver\. 4 4 4 3 ", words(row))
@@ -130,7 +130,7 @@ def test_one_fault_is_one_row_that_opens_and_replays_its_deliveries(operator, po
     assert (matches(operator, retrying), matches(operator, dead)) == ("4", "3")
     for scope in re.findall(r'name="filter" value="([^"]+)', row):
         assert post(operator, "/replays", all="1", filter=html.unescape(scope)).status_code == 303
-    assert stage.value("SELECT array_agg(eligible ORDER BY id) FROM webhook_replays") == [4, 3]
+    assert records.value("SELECT array_agg(eligible ORDER BY id) FROM webhook_replays") == [4, 3]
     answers = words(operator.get(f"/subscriptions/{sub}").text)
     assert "Deliveries dns 2 tls 1" in answers
 
@@ -158,34 +158,34 @@ def test_whose_fault_it_looks_like(error, status, hosts, minutes_apart, verdict)
     assert (cause.verdict[0], cause.first_at) == (verdict, start)
 
 
-def test_a_test_event_is_not_the_last_success(stage):
-    sub = stage.subscription(tenant="acme").id
-    stage.send(*stage.deliveries(sub, event_type="fencepost.test"), 200)
-    roll(stage.conn)
-    assert backlog.read_streaks(stage.conn, [sub])[sub].last_success_at is None
-    assert read_activity(stage.conn, get_tenant(stage.conn, "acme")).last_success_at is None
+def test_a_test_event_is_not_the_last_success(records):
+    sub = records.subscription(tenant="acme").id
+    records.send(*records.deliveries(sub, event_type="fencepost.test"), 200)
+    roll(records.conn)
+    assert backlog.read_streaks(records.conn, [sub])[sub].last_success_at is None
+    assert read_activity(records.conn, get_tenant(records.conn, "acme")).last_success_at is None
 
 
-def test_a_last_success_is_found_behind_many_newer_deliveries(viewer, stage):
-    sub, idle = stage.subscription(tenant="acme").id, stage.subscription("idle").id
-    (first,) = stage.deliveries(sub)
-    stage.send(first, 200)
-    exact = stage.value("SELECT updated_at FROM webhook_deliveries")
-    streaks = backlog.read_streaks(stage.conn, [sub, idle])
+def test_a_last_success_is_found_behind_many_newer_deliveries(viewer, records):
+    sub, idle = records.subscription(tenant="acme").id, records.subscription("idle").id
+    (first,) = records.deliveries(sub)
+    records.send(first, 200)
+    exact = records.value("SELECT updated_at FROM webhook_deliveries")
+    streaks = backlog.read_streaks(records.conn, [sub, idle])
     assert (streaks[sub].last_success_at, streaks[idle].last_success_at) == (exact, None)
-    fail(stage, sub, ErrorClass.TLS)
-    stage.deliveries(sub, backlog.NEWEST)
-    roll(stage.conn)
-    found = backlog.read_streaks(stage.conn, [sub])[sub].last_success_at
+    fail(records, sub, ErrorClass.TLS)
+    records.deliveries(sub, backlog.NEWEST)
+    roll(records.conn)
+    found = backlog.read_streaks(records.conn, [sub])[sub].last_success_at
     assert timedelta() <= exact - found < timedelta(minutes=2)
     row = part(viewer.get("/tenants").text, "tenant")
     for label in ("Failing since", "Last success"):
         assert re.search(f'data-label="{label}"[^>]*><time', row)
 
 
-def test_lists_sort_by_what_waits_and_match_the_middle_of_names(viewer, stage):
+def test_lists_sort_by_what_waits_and_match_the_middle_of_names(viewer, records):
     for name, count in (("a-shop", 1), ("b-100%", 0), ("c-Shop-eu", 3)):
-        stage.deliveries(stage.subscription(name, tenant=name.rstrip("%")).id, count)
+        records.deliveries(records.subscription(name, tenant=name.rstrip("%")).id, count)
     for path, field, full in (("subscriptions", "q", "b-100%"), ("tenants", "tenant", "b-100")):
         assert names(viewer.get(f"/{path}?sort=waiting").text) == ["c-Shop-eu", "a-shop", full]
         assert names(viewer.get(f"/{path}?{field}=SHO").text) == ["a-shop", "c-Shop-eu"]
@@ -193,29 +193,29 @@ def test_lists_sort_by_what_waits_and_match_the_middle_of_names(viewer, stage):
         assert viewer.get(f"/{path}?{field}=%00").status_code == 422
 
 
-def test_a_bound_operator_sees_only_its_own_causes(stage):
+def test_a_bound_operator_sees_only_its_own_causes(records):
     for tenant in ("acme", "globex"):
-        fail(stage, stage.subscription(tenant=tenant).id, ErrorClass.DNS)
-    with stage.conn.transaction():
-        confine(stage.conn, "acme")
+        fail(records, records.subscription(tenant=tenant).id, ErrorClass.DNS)
+    with records.conn.transaction():
+        confine(records.conn, "acme")
         everything = DeliveryFilter(is_bound=True)
-        (cause,) = backlog.read_causes(stage.conn, everything, DeadGroups([])).rows
+        (cause,) = backlog.read_causes(records.conn, everything, DeadGroups([])).rows
     assert (cause.subscriptions, cause.retrying) == (1, 1)
 
 
-def test_a_refusal_before_the_request_is_no_attempt(stage):
-    sub = stage.subscription().id
-    id_ = fail(stage, sub, ErrorClass.FILTER_FAILED, is_dead=True, is_sent=False)
-    causes = read_story(stage.conn, id_).explanation.causes
+def test_a_refusal_before_the_request_is_no_attempt(records):
+    sub = records.subscription().id
+    id_ = fail(records, sub, ErrorClass.FILTER_FAILED, is_dead=True, is_sent=False)
+    causes = read_story(records.conn, id_).explanation.causes
     assert causes[0] == "No request was sent because of filter_failed."
-    end = replace(read_story(stage.conn, id_).timeline.rows[-1], detail={"reason": "filtered"})
+    end = replace(read_story(records.conn, id_).timeline.rows[-1], detail={"reason": "filtered"})
     assert describe(end) == "Closed without a request, which is not a failure"
 
 
 @pytest.mark.parametrize("home", ["", "/portal"])
-def test_rotating_now_stops_every_old_secret(app, admin, post, stage, home):
-    sub = stage.subscription(tenant="acme").id
-    customer = portal_client(app, stage)
+def test_rotating_now_stops_every_old_secret(app, admin, post, records, home):
+    sub = records.subscription(tenant="acme").id
+    customer = portal_client(app, records)
     path = f"{home}/subscriptions/{sub}"
     assert (
         "If it has leaked"
@@ -228,4 +228,4 @@ def test_rotating_now_stops_every_old_secret(app, admin, post, stage, home):
             post(admin, f"{path}/rotate-secret", overlap_seconds=seconds)
         signing = "SELECT count(*) FROM webhook_signing_secrets WHERE "
         signing += "(expires_at <= fencepost_now()) IS NOT TRUE"
-        assert stage.value(signing) == valid
+        assert records.value(signing) == valid

@@ -10,7 +10,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 from fencepost.encryption.keyring import Keyring
-from support.stage import Stage
+from support.records import Records
 
 pytestmark = pytest.mark.slow
 
@@ -21,14 +21,14 @@ MASKED = "https://hooks.example.test/in/***?***"
 
 @pytest.mark.parametrize("role", ["viewer", "operator", "admin"])
 def test_a_whole_url_is_for_admins(
-    role: str, app: Flask, stage: Stage, as_role: Callable[[str], FlaskClient]
+    role: str, app: Flask, records: Records, as_role: Callable[[str], FlaskClient]
 ) -> None:
-    sub = stage.subscription(url=URL)
-    (failed,) = stage.deliveries(sub.id)
-    stage.send(failed, 503)
+    sub = records.subscription(url=URL)
+    (failed,) = records.deliveries(sub.id)
+    records.send(failed, 503)
     page, delivery = f"/subscriptions/{sub.id}", f"/deliveries/{failed}"
     browser, program = as_role(role), app.test_client()
-    bearer = {"Authorization": f"Bearer {stage.token(role)}"}
+    bearer = {"Authorization": f"Bearer {records.token(role)}"}
     found = {path: browser.get(path) for path in (
         page, "/subscriptions", "/subscriptions?sort=newest", delivery, f"{delivery}?tab=attempts",
         f"{delivery}?tab=audit", f"{delivery}/attempts/1", f"{delivery}/trail.csv", "/audit",
@@ -46,9 +46,9 @@ def test_a_whole_url_is_for_admins(
     assert told is None or told["url"] == (URL if role == "admin" else MASKED)
 
 
-def test_what_an_admin_read_can_be_sent_back(app: Flask, stage: Stage) -> None:
-    sub = stage.subscription(url=URL)
-    client, headers = app.test_client(), {"Authorization": f"Bearer {stage.token('admin')}"}
+def test_what_an_admin_read_can_be_sent_back(app: Flask, records: Records) -> None:
+    sub = records.subscription(url=URL)
+    client, headers = app.test_client(), {"Authorization": f"Bearer {records.token('admin')}"}
     path = f"/api/v1/subscriptions/{sub.id}"
     read: Any = client.get(path, headers=headers).json
     for url in (read["url"], MASKED):
@@ -56,9 +56,11 @@ def test_what_an_admin_read_can_be_sent_back(app: Flask, stage: Stage) -> None:
         assert (changed["name"], changed["url"]) == ("new", URL)
 
 
-def test_without_its_key_a_url_stays_masked(make_app: Callable[..., Flask], stage: Stage) -> None:
-    sub = stage.subscription(url=URL)
+def test_without_its_key_a_url_stays_masked(
+    make_app: Callable[..., Flask], records: Records
+) -> None:
+    sub = records.subscription(url=URL)
     client = make_app(endpoint_keys=Keyring.generate()).test_client()
-    headers = {"Authorization": f"Bearer {stage.token('admin')}"}
+    headers = {"Authorization": f"Bearer {records.token('admin')}"}
     told: Any = client.get(f"/api/v1/subscriptions/{sub.id}", headers=headers).json
     assert told["url"] == MASKED

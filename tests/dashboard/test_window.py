@@ -17,7 +17,7 @@ from flask.testing import FlaskClient
 from fencepost.dashboard.views import audit
 from fencepost.store import outages
 from support.dashboard import portal_client
-from support.stage import Stage, add_minute
+from support.records import Records, add_minute
 
 pytestmark = pytest.mark.slow
 
@@ -53,10 +53,10 @@ def berlin(viewer: FlaskClient) -> FlaskClient:
 
 
 def test_the_zone_is_the_browsers_unless_another_is_chosen(
-    viewer: FlaskClient, stage: Stage, post: Callable[..., Any]
+    viewer: FlaskClient, records: Records, post: Callable[..., Any]
 ) -> None:
-    stage.token()
-    stage.conn.execute(
+    records.token()
+    records.conn.execute(
         "INSERT INTO webhook_operator_actions (actor, action, target, outcome, created_at)"
         " VALUES ('user old', 'x', 'y', 'done', '2020-07-01 22:30:05Z')"
     )
@@ -89,9 +89,9 @@ def test_a_region_is_sent_again_in_another_zone(viewer: FlaskClient) -> None:
 
 @pytest.mark.parametrize("path", ["/deliveries", "/dlq", "/audit", "/overview", "/subscriptions"])
 def test_typed_times_become_a_url_that_means_the_same_in_any_zone(
-    berlin: FlaskClient, stage: Stage, path: str
+    berlin: FlaskClient, records: Records, path: str
 ) -> None:
-    stage.dead(stage.subscription().id, 1)
+    records.dead(records.subscription().id, 1)
     answer = submit(berlin, path, from_at="2026-07-01T02:00", to_at="2026-07-01T04:00")
     assert bounds(answer) == ("2026-07-01T00:00:00Z", "2026-07-01T02:00:00Z")
     berlin.set_cookie("fencepost_zone", "Asia/Tokyo")
@@ -141,11 +141,11 @@ def test_an_impossible_window_is_explained_and_kept(
 # Since the last success
 
 
-def failed(stage: Stage, sub: UUID, received: datetime, at: datetime, count: int = 1) -> None:
+def failed(records: Records, sub: UUID, received: datetime, at: datetime, count: int = 1) -> None:
     """Add dead letters that were received a second apart, up to ``received``."""
-    ids = stage.deliveries(sub, count)
-    stage.conn.execute("ALTER TABLE webhook_deliveries DISABLE TRIGGER USER")
-    stage.conn.execute(
+    ids = records.deliveries(sub, count)
+    records.conn.execute("ALTER TABLE webhook_deliveries DISABLE TRIGGER USER")
+    records.conn.execute(
         """
         UPDATE webhook_deliveries d
            SET id = fencepost_uuid7_floor(o.at), created_at = o.at, current_state = 'DLQ',
@@ -157,7 +157,7 @@ def failed(stage: Stage, sub: UUID, received: datetime, at: datetime, count: int
         """,
         {"ids": ids, "received": received, "at": at},
     )
-    stage.conn.execute("ALTER TABLE webhook_deliveries ENABLE TRIGGER USER")
+    records.conn.execute("ALTER TABLE webhook_deliveries ENABLE TRIGGER USER")
 
 
 def start_of(client: FlaskClient, url: str) -> datetime:
@@ -172,53 +172,56 @@ def success() -> datetime:
 
 
 def test_the_outage_is_found_even_after_the_receiver_has_recovered(
-    app: Flask, viewer: FlaskClient, stage: Stage, success: datetime
+    app: Flask, viewer: FlaskClient, records: Records, success: datetime
 ) -> None:
-    sub = stage.subscription(tenant="acme").id
+    sub = records.subscription(tenant="acme").id
     add_minute(
-        stage, stage.subscription("healthy", tenant="acme").id, success + 170 * MINUTE, delivered=1
+        records,
+        records.subscription("healthy", tenant="acme").id,
+        success + 170 * MINUTE,
+        delivered=1,
     )
-    stage.conn.execute("UPDATE webhook_subscriptions SET tenant_since = '2020-01-01'")
-    add_minute(stage, sub, success, delivered=1)
-    failed(stage, sub, success - 60 * MINUTE, success - 59 * MINUTE)  # an earlier failure
-    failed(stage, sub, success + MINUTE, success + 120 * MINUTE)
+    records.conn.execute("UPDATE webhook_subscriptions SET tenant_since = '2020-01-01'")
+    add_minute(records, sub, success, delivered=1)
+    failed(records, sub, success - 60 * MINUTE, success - 59 * MINUTE)  # an earlier failure
+    failed(records, sub, success + MINUTE, success + 120 * MINUTE)
     assert start_of(viewer, f"/dlq?sub={sub}") == success
 
     waiting = success - 2 * MINUTE
-    failed(stage, sub, waiting, success + 30 * MINUTE)
+    failed(records, sub, waiting, success + 30 * MINUTE)
     for minutes in (119, 120, 121):  # the last request timed out after the first success
-        add_minute(stage, sub, success + minutes * MINUTE, delivered=1)
+        add_minute(records, sub, success + minutes * MINUTE, delivered=1)
     assert start_of(viewer, f"/deliveries?sub={sub}") == waiting
     assert start_of(viewer, "/deliveries?tenant=acme") == waiting
     assert start_of(viewer, f"/subscriptions/{sub}?") == waiting
-    assert start_of(portal_client(app, stage), "/portal/deliveries?") == waiting
+    assert start_of(portal_client(app, records), "/portal/deliveries?") == waiting
 
 
 def test_a_long_backlog_at_the_last_success_is_included(
-    viewer: FlaskClient, stage: Stage, success: datetime, monkeypatch: pytest.MonkeyPatch
+    viewer: FlaskClient, records: Records, success: datetime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outages, "SAMPLE", 3)
-    sub = stage.subscription().id
-    add_minute(stage, sub, success, delivered=1)
-    failed(stage, sub, success, success + 60 * MINUTE, count=61)
+    sub = records.subscription().id
+    add_minute(records, sub, success, delivered=1)
+    failed(records, sub, success, success + 60 * MINUTE, count=61)
     assert success - 2 * MINUTE <= start_of(viewer, f"/deliveries?sub={sub}") <= success - MINUTE
 
 
-def test_without_any_success_everything_is_included(viewer: FlaskClient, stage: Stage) -> None:
-    sub = stage.subscription()
-    (dead,) = stage.dead(sub.id, 1)
+def test_without_any_success_everything_is_included(viewer: FlaskClient, records: Records) -> None:
+    sub = records.subscription()
+    (dead,) = records.dead(sub.id, 1)
     page = viewer.get(f"/deliveries?sub={sub.id}&from=last-success", follow_redirects=True)
     assert f"row-{dead}" in page.text
 
 
 def test_the_last_success_needs_one_subscription_of_ones_own(
-    app: Flask, viewer: FlaskClient, stage: Stage
+    app: Flask, viewer: FlaskClient, records: Records
 ) -> None:
     assert "Choose one subscription or tenant" in viewer.get("/dlq?from=last-success").text
-    theirs = stage.subscription(tenant="other").id
-    stage.dead(theirs, 1)
-    stage.subscription(tenant="acme")
-    customer = portal_client(app, stage)
+    theirs = records.subscription(tenant="other").id
+    records.dead(theirs, 1)
+    records.subscription(tenant="acme")
+    customer = portal_client(app, records)
     assert customer.get(f"/portal/deliveries?sub={theirs}&from=last-success").status_code == 404
     assert "No delivery has failed" in customer.get("/portal/deliveries?from=last-success").text
 
@@ -227,9 +230,9 @@ def test_the_last_success_needs_one_subscription_of_ones_own(
 
 
 def test_error_pages_keep_the_navigation_for_a_user(
-    app: Flask, viewer: FlaskClient, stage: Stage, monkeypatch: pytest.MonkeyPatch
+    app: Flask, viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stage.subscription(tenant="acme")
+    records.subscription(tenant="acme")
     monkeypatch.setattr(audit, "list_logged", None)
     errors = {"/nowhere": 404, "/settings/tokens": 403, "/dlq?limit=7": 422, "/audit": 500}
     for path, status in errors.items():
@@ -238,7 +241,7 @@ def test_error_pages_keep_the_navigation_for_a_user(
         assert NAVIGATION in answer.text
         assert ">Tenants</a>" in answer.text
     assert NAVIGATION not in app.test_client().get("/nowhere").text
-    page = portal_client(app, stage).get("/portal/workers").text
+    page = portal_client(app, records).get("/portal/workers").text
     assert ">Endpoints</a>" in page
     assert ">Workers</a>" not in page
 

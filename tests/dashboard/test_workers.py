@@ -7,7 +7,7 @@ import re
 from flask import Flask
 from flask.testing import FlaskClient
 
-from support.stage import Stage
+from support.records import Records
 
 
 def test_a_newcomer_is_told_how_to_start_one(viewer: FlaskClient) -> None:
@@ -16,16 +16,18 @@ def test_a_newcomer_is_told_how_to_start_one(viewer: FlaskClient) -> None:
     assert "fencepost worker" in page
 
 
-def test_each_worker_shows_what_it_holds_and_how_it_is(viewer: FlaskClient, stage: Stage) -> None:
-    first, *_ = stage.deliveries(stage.subscription().id, 2)
+def test_each_worker_shows_what_it_holds_and_how_it_is(
+    viewer: FlaskClient, records: Records
+) -> None:
+    first, *_ = records.deliveries(records.subscription().id, 2)
     for worker, age in (("alive", 1), ("late", 20), ("silent", 60)):
-        stage.beat(worker)
-        stage.conn.execute(
+        records.beat(worker)
+        records.conn.execute(
             "UPDATE webhook_workers SET beat_at = fencepost_now() - %s * interval '1 second'"
             " WHERE worker_id = %s",
             (age, worker),
         )
-    stage.claim(first, "alive")
+    records.claim(first, "alive")
     rows = {
         part.split('"')[0]: part.split("</tr>")[0]
         for part in viewer.get("/workers").text.split('<tr id="row-')[1:]
@@ -42,19 +44,19 @@ def test_each_worker_shows_what_it_holds_and_how_it_is(viewer: FlaskClient, stag
 _NONE = "\N{EN DASH}"
 
 
-def test_it_says_how_much_a_worker_gets_done(viewer: FlaskClient, stage: Stage) -> None:
+def test_it_says_how_much_a_worker_gets_done(viewer: FlaskClient, records: Records) -> None:
     for worker, age in (("busy", 1), ("idle", 1), ("older-release", 1), ("gone", 600)):
-        stage.beat(worker)
-        stage.conn.execute(
+        records.beat(worker)
+        records.conn.execute(
             "UPDATE webhook_workers SET beat_at = fencepost_now() - %s * interval '1 second'"
             " WHERE worker_id = %s",
             (age, worker),
         )
-    stage.conn.execute(
+    records.conn.execute(
         "UPDATE webhook_workers SET attempts_per_minute = 1482.4, p95_ms = 212"
         " WHERE worker_id IN ('busy', 'gone')"
     )
-    stage.conn.execute(
+    records.conn.execute(
         "UPDATE webhook_workers SET attempts_per_minute = 0 WHERE worker_id = 'idle'"
     )
     page = viewer.get("/workers").text
@@ -70,25 +72,27 @@ def test_it_says_how_much_a_worker_gets_done(viewer: FlaskClient, stage: Stage) 
     assert shown("older-release") == shown("gone") == [_NONE, _NONE]
 
 
-def test_a_lease_of_a_worker_that_nobody_knows_is_shown(viewer: FlaskClient, stage: Stage) -> None:
-    (only,) = stage.deliveries(stage.subscription().id)
-    stage.claim(only, "worker-gone")
+def test_a_lease_of_a_worker_that_nobody_knows_is_shown(
+    viewer: FlaskClient, records: Records
+) -> None:
+    (only,) = records.deliveries(records.subscription().id)
+    records.claim(only, "worker-gone")
     page = viewer.get("/workers").text
     assert 'id="row-worker-gone"' in page
     assert "silent" in page
 
 
-def test_refused_writes_are_listed(app: Flask, viewer: FlaskClient, stage: Stage) -> None:
-    (only,) = stage.deliveries(stage.subscription().id)
-    stage.beat("worker-a")
-    late = stage.claim(only, "worker-a")
-    stage.attempt(late)
-    stage.expire(only)
-    assert not stage.settle(late, 200)
+def test_refused_writes_are_listed(app: Flask, viewer: FlaskClient, records: Records) -> None:
+    (only,) = records.deliveries(records.subscription().id)
+    records.beat("worker-a")
+    late = records.claim(only, "worker-a")
+    records.attempt(late)
+    records.expire(only)
+    assert not records.settle(late, 200)
     page = viewer.get("/workers").text
     assert f'href="/deliveries/{only}"' in page
     assert "DELIVERED" in page
-    headers = {"Authorization": f"Bearer {stage.token('viewer')}"}
+    headers = {"Authorization": f"Bearer {records.token('viewer')}"}
     found = app.test_client().get("/api/v1/workers", headers=headers).json
     assert found is not None
     (worker,) = found["data"]
@@ -98,11 +102,13 @@ def test_refused_writes_are_listed(app: Flask, viewer: FlaskClient, stage: Stage
     assert write["would_write"] == "DELIVERED"
 
 
-def test_the_region_is_sent_again_only_when_it_changed(viewer: FlaskClient, stage: Stage) -> None:
-    stage.beat()
+def test_the_region_is_sent_again_only_when_it_changed(
+    viewer: FlaskClient, records: Records
+) -> None:
+    records.beat()
     first = viewer.get("/_f/workers")
     again = viewer.get("/_f/workers", headers={"If-None-Match": first.headers["ETag"]})
     assert (first.status_code, again.status_code) == (200, 304)
-    stage.beat()
+    records.beat()
     after = viewer.get("/_f/workers", headers={"If-None-Match": first.headers["ETag"]})
     assert after.status_code == 200

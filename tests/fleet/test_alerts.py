@@ -55,7 +55,7 @@ def test_the_first_node_with_workers_raises_an_alert_about_another(servers, look
     a, b, c = servers.join("b", "c")
     add_workers(b, c)
     assert look(b, c) == [("b", "node.no_workers", "open", "Node a has no workers")]
-    (alert,) = alerts.read_open(b.stage.conn)
+    (alert,) = alerts.read_open(b.records.conn)
     assert (alert_json(alert)["node"], alert.subscription_id) == ("a", None)
     assert "node" not in alert_json(replace(alert, node=None))
 
@@ -73,13 +73,13 @@ def test_the_first_node_with_workers_raises_an_alert_about_another(servers, look
     a.start()
     servers.catch_up("b")
     assert [told[:3] for told in look(a, b)] == [("b", "node.away", "closed")]
-    assert [one.node for one in alerts.read_open(b.stage.conn)] == ["c"]
+    assert [one.node for one in alerts.read_open(b.records.conn)] == ["c"]
 
 
 def test_stale_copies_held_wal_and_a_lost_slot_are_raised(fleet, look, monkeypatch):
     add_workers(*fleet)
     fleet.a.rows("UPDATE webhook_nodes SET marked_at = marked_at - interval '1 hour'")
-    eventually(lambda: nodes.read_status(fleet.b.stage.conn).mark_age > 3000)
+    eventually(lambda: nodes.read_status(fleet.b.records.conn).mark_age > 3000)
     slot = fleet.b.value("SELECT subname FROM pg_subscription")
     fleet.b.rows(f"ALTER SUBSCRIPTION {slot} DISABLE")
     monkeypatch.setattr(nodes, "MOST_KEPT", 0)
@@ -96,7 +96,7 @@ def test_stale_copies_held_wal_and_a_lost_slot_are_raised(fleet, look, monkeypat
 def test_a_subscription_is_spoken_for_by_its_tenants_node_or_the_owner(fleet, look):
     add_workers(*fleet)
     fleet.tenant("acme", "b")
-    owner, soon = fleet.a.stage.conn, datetime.now(UTC) + timedelta(days=3)
+    owner, soon = fleet.a.records.conn, datetime.now(UTC) + timedelta(days=3)
     for name, tenant in (("ours", None), ("of all", "*"), ("here", "globex"), ("there", "acme")):
         id_ = make_subscription(owner, name=name, tenant=tenant, certificate_expires_at=soon)
         with owner.transaction():
@@ -115,7 +115,7 @@ def test_a_subscription_is_spoken_for_by_its_tenants_node_or_the_owner(fleet, lo
         ("b", "endpoint.paused", "there"),
         ("b", "subscription.paused", "acme/there is paused: x"),
     ]
-    assert [one.node for one in alerts.read_open(fleet.b.stage.conn)] == ["b"]
+    assert [one.node for one in alerts.read_open(fleet.b.records.conn)] == ["b"]
 
 
 def test_a_notice_waits_for_a_move_and_for_the_owner_who_knows_who_paused(fleet, look, monkeypatch):
@@ -123,7 +123,7 @@ def test_a_notice_waits_for_a_move_and_for_the_owner_who_knows_who_paused(fleet,
         return [subject for _, kind, _, subject in look(fleet.b) if kind == "endpoint.paused"]
 
     fleet.tenant("acme", "b")
-    owner = fleet.a.stage.conn
+    owner = fleet.a.records.conn
     make_subscription(owner, tenant="acme")
     for name in ("by us", "by them"):
         with owner.transaction():

@@ -33,13 +33,13 @@ def app(fleet, new_app):
 
 @pytest.fixture
 def api(fleet, app):
-    return Api(app.test_client(), {"admin": fleet.a.stage.token("admin")})
+    return Api(app.test_client(), {"admin": fleet.a.records.token("admin")})
 
 
 @pytest.fixture
 def operator(fleet, app):
     client = app.test_client()
-    client.set_cookie("fencepost_session", fleet.a.stage.user(name()))
+    client.set_cookie("fencepost_session", fleet.a.records.user(name()))
     client.environ_base["HTTP_X_CSRF_TOKEN"] = form_token(client.get("/replays/new").text)
     return client
 
@@ -55,11 +55,11 @@ def name():
 
 
 def subscription(fleet, *, a=0, b=0, **fields):
-    sub = fleet.a.stage.subscription(name(), **fields).id
+    sub = fleet.a.records.subscription(name(), **fields).id
     fleet.catch_up()
     for node, count in ((fleet.a, a), (fleet.b, b)):
         if count:
-            node.stage.dead(sub, count)
+            node.records.dead(sub, count)
     return str(sub)
 
 
@@ -82,15 +82,15 @@ def start(api, *subs, **terms):
 
 def run(*nodes):
     for node in nodes:
-        with node.stage.conn.transaction(), moves.acting_as(node.stage.conn, "worker"):
-            node.stage.requeue()
-            while discard := bulk.take_running(node.stage.conn):
-                bulk.discard_batch(node.stage.conn, discard)
+        with node.records.conn.transaction(), moves.acting_as(node.records.conn, "worker"):
+            node.records.requeue()
+            while discard := bulk.take_running(node.records.conn):
+                bulk.discard_batch(node.records.conn, discard)
 
 
 def states(fleet, url):
     kind = Replay if "replays" in url else Discard
-    return [s.state for node in fleet for s in bulk.get_many(node.stage.conn, kind, [url[-36:]])]
+    return [s.state for node in fleet for s in bulk.get_many(node.records.conn, kind, [url[-36:]])]
 
 
 def logged(fleet, url):
@@ -159,10 +159,10 @@ def test_one_replay_sends_exactly_what_was_counted_on_all_nodes(fleet, api, oper
         (sub, 8),
         (other, 7),
     ]
-    one, two = (bulk.get(node.stage.conn, Replay, drafted["id"]) for node in fleet)
+    one, two = (bulk.get(node.records.conn, Replay, drafted["id"]) for node in fleet)
     assert one.filter == two.filter
     assert "First drafted" not in operator.get(url).text
-    fleet.b.stage.dead(sub, 1)
+    fleet.b.records.dead(sub, 1)
 
     api.post(f"{url}/start", json={"confirm": one.eligible}, status=422)
     assert states(fleet, url) == ["DRAFT", "DRAFT"]
@@ -193,7 +193,7 @@ def test_nodes_share_a_subscriptions_rate(fleet, api, sub):
         " GROUP BY p.next_batch_at"
     )
     for node, batches in ((fleet.a, 1), (fleet.b, 2)):
-        conn = node.stage.conn
+        conn = node.records.conn
         with conn.transaction(), moves.acting_as(conn, "worker"):
             for _ in range(batches):
                 bulk.requeue_batch(conn, bulk.take_due(conn))
@@ -204,13 +204,13 @@ def test_nodes_share_a_subscriptions_rate(fleet, api, sub):
 def test_what_a_cancel_left_is_redrafted_on_every_node(fleet, api, operator, sub):
     url = start(api, sub, rate_per_second=4)
     for node in fleet:
-        with node.stage.conn.transaction():
-            bulk.requeue_batch(node.stage.conn, bulk.take_due(node.stage.conn))
+        with node.records.conn.transaction():
+            bulk.requeue_batch(node.records.conn, bulk.take_due(node.records.conn))
     for verb, state in (("pause", "PAUSED"), ("resume", "RUNNING"), ("cancel", "CANCELLED")):
         api.post(f"{url}/redraft", status=409)
         assert api.post(f"{url}/{verb}")["state"] == state
         assert states(fleet, url) == [state, state]
-    fleet.b.stage.dead(sub, 1)
+    fleet.b.records.dead(sub, 1)
 
     rest = api.post(f"{url}/redraft", status=201)
 
@@ -223,7 +223,7 @@ def test_what_a_cancel_left_is_redrafted_on_every_node(fleet, api, operator, sub
 
 def test_a_discard_of_picked_rows_spans_nodes(fleet, api, operator):
     sub = subscription(fleet)
-    picked = [node.stage.dead(sub, 2)[0] for node in fleet]
+    picked = [node.records.dead(sub, 2)[0] for node in fleet]
     url = operator.post("/discards", data={"pick": picked}).location
     assert operator.post(f"{url}/start", data={"reason": "spam", "confirm": 2}).status_code == 303
     assert operator.get("/dlq").text.count(url) == 1
@@ -237,7 +237,7 @@ def test_a_backfill_finds_the_events_of_all_nodes(fleet, api):
     kind = name()
     for node in (fleet.a, fleet.b, fleet.b):
         node.publish(kind)
-        factories.fan_out(node.stage.conn)
+        factories.fan_out(node.records.conn)
     sub = subscription(fleet, event_types=[kind])
     first = api.post(f"/subscriptions/{sub}/backfill", json={"since": "-1h"}, status=201)
     url = "/replays/" + api.post(f"/replays/{first['id']}/redraft", status=201)["id"]
@@ -251,7 +251,7 @@ def test_a_share_that_paused_itself_can_be_resumed_while_others_run(fleet, api, 
     fleet.b.rows(
         "UPDATE webhook_replays SET recent = array_fill(true, '{50}') WHERE id = %s", url[-36:]
     )
-    fleet.b.stage.count_outcomes()
+    fleet.b.records.count_outcomes()
     page = operator.get(url).text
     assert all(each in page for each in (f"{url}/pause", f"{url}/resume", "replay-paused"))
     run(fleet.a)
@@ -263,7 +263,7 @@ def test_a_share_that_paused_itself_can_be_resumed_while_others_run(fleet, api, 
 def test_nothing_is_claimed_about_a_node_that_is_away(fleet, api, operator, sub):
     running, drafted = start(api, sub), f"/replays/{draft(api, sub)['id']}"
     own = subscription(fleet, tenant=name())
-    (picked,) = fleet.a.stage.dead(own, 1)
+    (picked,) = fleet.a.records.dead(own, 1)
 
     with away(fleet.b, api):
         draft(api, sub, status=503)
@@ -348,8 +348,8 @@ def test_a_start_that_a_crash_cut_short_can_be_completed(
 def test_a_customer_replays_within_its_limit_and_sees_no_nodes(fleet, app, api):
     tenant, sub = tenant_on_b(fleet, 3)
     fleet.a.rows("UPDATE webhook_tenants SET former_nodes = '{a}' WHERE id = %s", tenant)
-    fleet.a.stage.dead(sub, 1)
-    client, link = app.test_client(), portal_link(fleet.a.stage, tenant)
+    fleet.a.records.dead(sub, 1)
+    client, link = app.test_client(), portal_link(fleet.a.records, tenant)
     client.post(link, data={"csrf_token": form_token(client.get(link).text)})
     fleet.catch_up()
     client.environ_base["HTTP_X_CSRF_TOKEN"] = form_token(client.get("/portal/replays/new").text)

@@ -74,7 +74,7 @@ def test_a_request_reaches_every_node_that_answers(fleet, new_app):
 
 
 def test_a_page_whose_node_fails_in_the_middle_is_read_from_another(fleet, new_app):
-    app, token = new_app(fleet.a), fleet.a.stage.token("admin")
+    app, token = new_app(fleet.a), fleet.a.records.token("admin")
     fleet.catch_up()
 
     def view():
@@ -130,7 +130,7 @@ def test_the_node_in_the_settings_is_reached_their_way(fleet, new_app):
 
 def test_a_dashboard_follows_the_beginning_and_the_end_of_a_fleet(servers, new_app):
     a = servers.start("a")
-    api = Api(new_app(a).test_client(), {"admin": a.stage.token("admin")})
+    api = Api(new_app(a).test_client(), {"admin": a.records.token("admin")})
 
     def names():
         return [each["name"] for each in api.get("/nodes")["data"]]

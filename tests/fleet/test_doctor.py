@@ -19,7 +19,7 @@ def faults(fleet, environ, monkeypatch):
     """Runs the doctor on node b of a healthy fleet, and returns what it finds wrong."""
     monkeypatch.setattr(doctor, "COPY_SECONDS", LIMIT)
     for node in fleet:
-        make_healthy(node.stage.conn)
+        make_healthy(node.records.conn)
         node.rows("UPDATE webhook_workers SET beat_at = beat_at + interval '1 hour'")
 
     def run():
@@ -37,13 +37,13 @@ def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypa
     def ahead_on_b(conn, read=health.read_server):
         server = read(conn)
         return replace(
-            server, clock=server.clock + 3600 * (conn.info.host == fleet.b.stage.conn.info.host)
+            server, clock=server.clock + 3600 * (conn.info.host == fleet.b.records.conn.info.host)
         )
 
     fleet.tenant("acme", "b")
-    fleet.a.stage.subscription()
+    fleet.a.records.subscription()
     assert list(faults()) == [("a", "replication")]
-    assert health.read_replication(fleet.a.stage.conn).standbys == 0
+    assert health.read_replication(fleet.a.records.conn).standbys == 0
 
     fleet.a.rows("ALTER SYSTEM SET max_slot_wal_keep_size = '1GB'")
     fleet.a.rows("SELECT pg_reload_conf()")

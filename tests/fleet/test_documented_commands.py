@@ -38,7 +38,7 @@ def test_the_commands_lead_from_one_node_to_three_and_back_to_two(servers, envir
         Program(environ(a.url), tmp_path / "a.log", name="a"),
         Terminal(tmp_path, shell, name="fleet") as terminal,
     ):
-        a.stage.subscription(url=receiver.url, tenant="acme")
+        a.records.subscription(url=receiver.url, tenant="acme")
         a.publish(tenant="acme")
         for commands, shown in typed:
             terminal.follow(commands, shown)
@@ -50,4 +50,4 @@ def test_the_commands_lead_from_one_node_to_three_and_back_to_two(servers, envir
         assert terminal.shows("2 events")
         eventually(lambda: len({each.header("webhook-id") for each in receiver.wait_for(2)}) == 2)
     assert "fencepost_copier" in b.value("SELECT subconninfo FROM pg_subscription")
-    assert [node.name for node in fleet.read_fleet(a.stage.conn)] == ["a", "b"]
+    assert [node.name for node in fleet.read_fleet(a.records.conn)] == ["a", "b"]

@@ -10,7 +10,7 @@ from fencepost.shapes import NODES_AWAY
 from fencepost.store.tenants import BATCH, erase_batch
 from support.dashboard import Api, assert_nothing_internal, form_token, portal_client, portal_link
 from support.kms import AwsKms
-from support.stage import PASSWORD
+from support.records import PASSWORD
 from support.waiting import eventually
 
 NEW = {"name": "orders", "url": "http://127.0.0.1:9009/hook"}
@@ -23,7 +23,7 @@ def app(fleet, new_app):
 
 @pytest.fixture
 def api(fleet, app):
-    return Api(app.test_client(), {"admin": fleet.a.stage.token("admin")})
+    return Api(app.test_client(), {"admin": fleet.a.records.token("admin")})
 
 
 def bound(api, tenant):
@@ -64,12 +64,12 @@ def test_an_edit_answers_once_the_nodes_have_it_but_does_not_wait_for_long(fleet
 
 def test_a_tenant_cannot_redirect_earlier_deliveries_of_any_node(fleet, api):
     sub = api.subscribe()["id"]
-    (earlier,) = fleet.b.stage.deliveries(sub)
+    (earlier,) = fleet.b.records.deliveries(sub)
     api.call("PATCH", f"/subscriptions/{sub}", json={"tenant": "heir"}, status=200)
     theirs, moved = bound(api, "heir"), {"url": "http://127.0.0.1:9010/"}
     own = api.post("/subscriptions", json=NEW, headers=theirs, status=201)["id"]
     api.call("PATCH", f"/subscriptions/{sub}", json=moved, headers=theirs, status=409)
-    fleet.b.stage.discard(earlier)
+    fleet.b.records.discard(earlier)
     api.call("PATCH", f"/subscriptions/{sub}", json=moved, headers=theirs, status=200)
     fleet.b.crash()
     api.call("PATCH", f"/subscriptions/{sub}", json=NEW, headers=theirs, status=503)
@@ -79,10 +79,10 @@ def test_a_tenant_cannot_redirect_earlier_deliveries_of_any_node(fleet, api):
 def test_without_the_owner_all_goes_on_but_edits_and_logins(fleet, app, api):
     api.post("/tenants", json={"tenant": "acme", "node": "b"}, status=201)
     sub, theirs = api.subscribe(tenant="acme")["id"], bound(api, "acme")
-    dead, obsolete = fleet.b.stage.dead(sub, 2)
-    fleet.a.stage.user("dana", "admin")
-    link = portal_link(fleet.a.stage)
-    operator, customer = app.test_client(), portal_client(app, fleet.a.stage)
+    dead, obsolete = fleet.b.records.dead(sub, 2)
+    fleet.a.records.user("dana", "admin")
+    link = portal_link(fleet.a.records)
+    operator, customer = app.test_client(), portal_client(app, fleet.a.records)
     assert log_in(operator).status_code == 303
     fleet.a.crash()
 
@@ -127,11 +127,11 @@ def test_without_the_owner_all_goes_on_but_edits_and_logins(fleet, app, api):
 
 def test_a_removed_tenant_returns_only_when_its_node_has_found_all_its_events(fleet, api):
     api.post("/tenants", json={"tenant": "acme", "node": "b"}, status=201)
-    fleet.b.stage.dead(api.subscribe(tenant="acme")["id"], BATCH + 1)
+    fleet.b.records.dead(api.subscribe(tenant="acme")["id"], BATCH + 1)
     assert api.get("/tenants/acme")["dead_letters"] == BATCH + 1
     assert api.call("DELETE", "/tenants/acme", status=202).json["state"] == "removing"
     api.post("/tenants", json={"tenant": "acme"}, status=409)
-    while erase_batch(fleet.b.stage.conn, "acme"):
+    while erase_batch(fleet.b.records.conn, "acme"):
         pass
     assert api.get("/tenants/acme")["state"] == "removed"
     api.post("/tenants", json={"tenant": "acme"}, status=201)

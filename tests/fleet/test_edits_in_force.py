@@ -26,8 +26,8 @@ from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.dashboard import Api, form_token, portal_client, portal_link
 from support.receiver import Receiver
+from support.records import PASSWORD
 from support.signatures import verify_standard
-from support.stage import PASSWORD
 from support.waiting import eventually
 from support.workers import WorkerThread
 
@@ -169,14 +169,14 @@ def test_every_edit_is_listed(shared, new_app):
     assert commands == {" ".join(edit.command.split()[:2]) for edit in EDITS if edit.command}
 
 
-def prepare(stage, keyring, edit, receiver):
+def prepare(records, keyring, edit, receiver):
     """Create what one edit works on, and return the values of its placeholders."""
-    tenant, conn = f"t{uuid4().hex[:10]}", stage.conn
+    tenant, conn = f"t{uuid4().hex[:10]}", records.conn
     values = {"tenant": tenant, "url": f"{receiver.url}/{tenant}", "event_type": f"of.{tenant}"}
     types = ["c.d"] if edit.before == "other types" else ["*"]
     with conn.transaction():
         tenants.create_tenant(conn, tenant, {}, node="b", actor="test")
-        id_ = stage.subscription(
+        id_ = records.subscription(
             tenant, tenant=tenant, url=f"{values['url']}/old", event_types=types
         ).id
         if edit.before == "paused":
@@ -189,14 +189,14 @@ def prepare(stage, keyring, edit, receiver):
             fields = {"name": values["event_type"], "schema": {}, "validation": "note"}
             event_types.add_event_type(conn, fields, actor="test")
         elif edit.action.startswith("user."):
-            stage.user(tenant)
+            records.user(tenant)
             values["user_id"] = people.find_user(conn, tenant).id
         elif edit.action.startswith("token."):
             values["token_id"] = people.create_token(conn, tenant, role="viewer", actor="test")[
                 0
             ].id
         elif edit.ends_access_of == "tenant":
-            portal_link(stage, tenant)
+            portal_link(records, tenant)
     return {name: str(value) for name, value in values.items()} | {"subscription_id": str(id_)}
 
 
@@ -209,11 +209,11 @@ class Doors:
     """Makes an edit, and returns whether the answer said that it is not in force."""
 
     def __init__(self, app, owner, environ):
-        self.app, self._stage = app, owner.stage
-        self.api = Api(app.test_client(), {"admin": owner.stage.token("admin")})
+        self.app, self._records = app, owner.records
+        self.api = Api(app.test_client(), {"admin": owner.records.token("admin")})
         self._commands = Commands(environ, owner.url)
         self._operator, name = app.test_client(), f"admin-{uuid4().hex[:8]}"
-        owner.stage.user(name, "admin")
+        owner.records.user(name, "admin")
         login = {"csrf_token": form_token(self._operator.get("/login").text), "name": name}
         self._operator.post("/login", data=login | {"password": PASSWORD})
         token = form_token(self._operator.get("/settings").text)
@@ -230,7 +230,7 @@ class Doors:
         if door == "page":
             return partial(self._post, self._operator, path, form)
         if door == "portal":
-            customer = portal_client(self.app, self._stage, values["tenant"])
+            customer = portal_client(self.app, self._records, values["tenant"])
             return partial(self._post, customer, path, form)
         if door == "apply":
             return partial(self._run, "apply -f -", json.dumps(filled(edit.applied, values)))
@@ -300,9 +300,11 @@ def test_what_is_published_after_an_edit_obeys_it(
         return "Nodes-Away" not in str(doors.api.call("GET", "/nodes").headers)
 
     with Receiver() as receiver:
-        cases = [(way, prepare(shared.a.stage, endpoint_keyring, way[1], receiver)) for way in ways]
+        cases = [
+            (way, prepare(shared.a.records, endpoint_keyring, way[1], receiver)) for way in ways
+        ]
         make = [doors.open(*way, values) for way, values in cases]
-        unedited = prepare(shared.a.stage, endpoint_keyring, Edit(""), receiver)["tenant"]
+        unedited = prepare(shared.a.records, endpoint_keyring, Edit(""), receiver)["tenant"]
         shared.catch_up()
         with trouble(shared) as before_publishing:
             eventually(are_all_up)
@@ -315,7 +317,7 @@ def test_what_is_published_after_an_edit_obeys_it(
                 doors.api.publish(f"a.b?tenant={values['tenant']}", b"{}", status=status)
                 if edit.ends_access_of:
                     subject = values[edit.ends_access_of]
-                    assert edits.is_access_held(shared.b.stage.conn, subject), (door, edit)
+                    assert edits.is_access_held(shared.b.records.conn, subject), (door, edit)
             doors.api.publish(f"a.b?tenant={unedited}", b"{}")
             free = {values["tenant"] for way, values in cases if not way[1].waits} | {unedited}
             with WorkerThread(Worker(settings(shared.b.url))):
@@ -330,7 +332,7 @@ def test_what_is_published_after_an_edit_obeys_it(
 
     for (_, edit, *_), values in cases:
         if edit.action.endswith("_secret"):
-            with (conn := shared.a.stage.conn).transaction():
+            with (conn := shared.a.records.conn).transaction():
                 id_ = values["subscription_id"]
                 _, secret = subscriptions.reveal_secret(conn, endpoint_keyring, id_, actor="test")
             (request,) = [one for one in receiver.requests if values["tenant"] in one.target]

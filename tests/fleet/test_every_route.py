@@ -13,12 +13,12 @@ PLACEHOLDER = re.compile(r"<(?:any\('?([\w-]+).*?\):|\w+:)?(\w+)>")
 
 
 def fill(fleet, node, tenant, api):
-    """Stage a tenant with rows of every kind, and return the routes' parameters."""
+    """Make a tenant with rows of every kind, and return the routes' parameters."""
     fleet.tenant(tenant, node.name)
     sub = api.subscribe(tenant=tenant)["id"]
-    (delivery,) = node.stage.deliveries(sub)
-    node.stage.send(delivery, 404)
-    node.stage.give_payload(delivery, b"{}")
+    (delivery,) = node.records.deliveries(sub)
+    node.records.send(delivery, 404)
+    node.records.give_payload(delivery, b"{}")
     scope = {"filter": {"sub": sub, "state": "dlq"}}
     return {
         "tenant": tenant,
@@ -45,13 +45,13 @@ def paths_of(app, values, *, portal=False):
 
 
 def test_no_read_fails_and_a_node_that_is_away_is_named(fleet, new_app):
-    app, cookie = new_app(fleet.b), fleet.a.stage.user("dana", "admin")
-    factories.describe(fleet.a.stage.conn, "invoice.paid", "Paid.")
-    api = Api(app.test_client(), {"admin": fleet.a.stage.token("admin")})
+    app, cookie = new_app(fleet.b), fleet.a.records.user("dana", "admin")
+    factories.describe(fleet.a.records.conn, "invoice.paid", "Paid.")
+    api = Api(app.test_client(), {"admin": fleet.a.records.token("admin")})
     on_a, on_b = fill(fleet, fleet.a, "acme", api), fill(fleet, fleet.b, "globex", api)
-    theirs = {"Authorization": f"Bearer {fleet.a.stage.token('admin', tenant='globex')}"}
+    theirs = {"Authorization": f"Bearer {fleet.a.records.token('admin', tenant='globex')}"}
     ours = {"Authorization": f"Bearer {api.tokens['admin']}"}
-    operator, customer = app.test_client(), portal_client(app, fleet.a.stage, "globex")
+    operator, customer = app.test_client(), portal_client(app, fleet.a.records, "globex")
     operator.set_cookie("fencepost_session", cookie)
     paths = sorted(paths_of(app, on_a) | paths_of(app, on_b))
 

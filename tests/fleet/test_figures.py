@@ -22,7 +22,7 @@ from fencepost.store.each import each_of
 from fencepost.store.rollups import EVERYTHING
 from support.dashboard import assert_nothing_internal, portal_client, tiles
 from support.moves import roll
-from support.stage import add_minute
+from support.records import add_minute
 from support.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
@@ -35,20 +35,20 @@ VARYING = re.compile(
 
 
 def play(owner, places, catch_up):
-    """Stage a history, in which a slow tenant is on the second place and a fast one on the last."""
+    """Make a history, in which a slow tenant is on the second place and a fast one on the last."""
     first, slow, fast = places
     subs = {
-        name: owner.stage.subscription(name, tenant=tenant).id
+        name: owner.records.subscription(name, tenant=tenant).id
         for name, tenant in (("all", "*"), ("acme-in", "acme"), ("zeta-in", "zeta"))
     }
     owner.rows("UPDATE webhook_subscriptions SET created_at = '2020-01-01'")
-    with owner.stage.conn.transaction():
-        event_types.add_event_type(owner.stage.conn, {"name": "a.b"}, actor="test")
+    with owner.records.conn.transaction():
+        event_types.add_event_type(owner.records.conn, {"name": "a.b"}, actor="test")
     catch_up()
     for number, node in enumerate(places):
-        node.stage.beat(f"worker-{number}")
+        node.records.beat(f"worker-{number}")
         node.rows("UPDATE webhook_workers SET beat_at = '2100-01-01'")
-        node.stage.dead(subs["all"], number + 1)
+        node.records.dead(subs["all"], number + 1)
         node.rows(
             "INSERT INTO webhook_schema_findings (event_id, event_type, message)"
             " VALUES (%s, 'a.b', %s)",
@@ -56,22 +56,22 @@ def play(owner, places, catch_up):
             f"finding {number}",
         )
         node.rows("INSERT INTO webhook_published_types VALUES (%s, now())", f"only.on{number}")
-    slow.stage.dead(subs["acme-in"], 4)
-    slow.stage.send(slow.stage.deliveries(subs["acme-in"])[0], 503, "worker-1")
+    slow.records.dead(subs["acme-in"], 4)
+    slow.records.send(slow.records.deliveries(subs["acme-in"])[0], 503, "worker-1")
     slow.rows(
         "UPDATE webhook_deliveries SET next_attempt_at = next_attempt_at + interval '1 h'"
         " WHERE current_state = 'RETRIED'"
     )
-    fast.stage.send(fast.stage.deliveries(subs["zeta-in"])[0], 200, "worker-2")
+    fast.records.send(fast.records.deliveries(subs["zeta-in"])[0], 200, "worker-2")
     for node, name, count in ((first, "all", 2), (slow, "all", 2), (fast, "zeta-in", 3)):
-        node.stage.deliveries(subs[name], count)
+        node.records.deliveries(subs[name], count)
     return subs
 
 
 def add_traffic(node, sub, at, count, ms):
     cells = {each * WIDTH + bucket_of(ms): count for each in (Measure.IN_FLIGHT, Measure.TOTAL)}
     counts = ("received", "attempts", "ended", "delivered", "first_delivered")
-    add_minute(node.stage, sub, at, cells=cells, **dict.fromkeys(counts, count))
+    add_minute(node.records, sub, at, cells=cells, **dict.fromkeys(counts, count))
 
 
 @pytest.fixture(scope="module")
@@ -87,12 +87,12 @@ def staged(new_servers):
         sides = []
         for places, catch_up in (((single,) * 3, tuple), (spread, servers.catch_up)):
             owner = places[0]
-            token, cookie = owner.stage.token("admin"), owner.stage.user("root", "admin")
+            token, cookie = owner.records.token("admin"), owner.records.user("root", "admin")
             subs = play(owner, places, catch_up)
             add_traffic(places[1], subs["acme-in"], past, 10, 5000)
             add_traffic(places[2], subs["zeta-in"], past + timedelta(minutes=1), 990, 20)
             for node in set(places):
-                roll(node.stage.conn)
+                roll(node.records.conn)
                 # Staged events have random ids, so their type is noted only by chance.
                 node.rows("DELETE FROM webhook_published_types WHERE name NOT LIKE 'only.%'")
             places[-1].rows("INSERT INTO webhook_published_types VALUES ('a.b', now())")
@@ -177,7 +177,7 @@ def test_statistics_are_those_of_one_database(staged, clients):
         get(*pair, "/api/v1/stats").json for pair in zip(clients, staged.sides, strict=True)
     )
     assert many["states"] == one["states"]
-    oldest = min(figures.read_as_of(staged.servers.nodes[name].stage.conn) for name in "abc")
+    oldest = min(figures.read_as_of(staged.servers.nodes[name].records.conn) for name in "abc")
     assert abs(datetime.fromisoformat(many["as_of"]) - oldest) < timedelta(milliseconds=1)
 
 
@@ -201,10 +201,10 @@ def test_metrics_add_up_to_those_of_one_database(staged, clients):
 
 
 def test_alerts_and_missing_workers_of_any_node_are_shown(fleet, new_app):
-    side = SimpleNamespace(subs={}, token=fleet.a.stage.token())
+    side = SimpleNamespace(subs={}, token=fleet.a.records.token())
     client = new_app(fleet.a).test_client()
-    client.set_cookie("fencepost_session", fleet.a.stage.user())
-    fleet.a.stage.beat()
+    client.set_cookie("fencepost_session", fleet.a.records.user())
+    fleet.a.records.beat()
     for node, kind, minutes in ((fleet.a, "node.stale", 9), (fleet.b, "dlq.growing", 3)):
         node.rows(
             "INSERT INTO webhook_alerts (id, subscription_id, kind, value, note, since, opened_at,"
@@ -231,7 +231,7 @@ def test_a_tenant_is_erased_once_its_node_says_so(fleet, new_app):
 
 def test_the_portal_shows_its_nodes_figures_but_no_node(staged, new_app):
     side = staged.sides[1]
-    client = portal_client(new_app(side.owner), side.owner.stage)
+    client = portal_client(new_app(side.owner), side.owner.records)
     for path in ("/portal/subscriptions", f"/portal/subscriptions/{side.subs['acme-in']}"):
         page = client.get(path).text
         assert "503" in page
@@ -245,7 +245,7 @@ def test_health_comes_from_the_tenants_node(staged, clients):
         return {each.get("name") or each["tenant"]: each["health"] for each in subs + tenants}
 
     side, node = staged.sides[1], staged.servers.nodes["b"]
-    token = side.owner.stage.token(tenant="acme")
+    token = side.owner.records.token(tenant="acme")
     own = clients[1].get("/api/v1/tenants/acme", headers={"Authorization": f"Bearer {token}"})
     before = healths()
     assert before["acme"] == before["acme-in"] == own.json["health"] != "healthy"
@@ -287,7 +287,7 @@ def test_the_others_answer_while_a_node_is_away(staged, clients, name, waiting):
 
 def test_history_counts_once_when_its_rollups_are_on_another_node(fleet):
     """As after a move, which takes a tenant's deliveries along and leaves its statistics."""
-    sub = fleet.a.stage.subscription().id
+    sub = fleet.a.records.subscription().id
     fleet.catch_up()
     now = datetime.now(UTC)
     hour = now.replace(minute=0, second=0, microsecond=0) - timedelta(hours=5)
@@ -299,17 +299,17 @@ def test_history_counts_once_when_its_rollups_are_on_another_node(fleet):
                 " VALUES (%s, 60, %s, 3, 2, 2, 0, 2, 2, 0, 0, 0, 0, 0, 0, '{}', '{}')",
                 whose, at,
             )  # fmt: skip
-    fleet.b.stage.deliveries(sub)
+    fleet.b.records.deliveries(sub)
     fleet.b.rows("ALTER TABLE webhook_deliveries DISABLE TRIGGER ALL")
     moved = "UPDATE webhook_deliveries SET id = fencepost_uuid7_floor(%s), created_at = %s"
     fleet.b.rows(moved, hour, hour)
     for node in fleet:
-        roll(node.stage.conn)
+        roll(node.records.conn)
     fleet.b.rows("DELETE FROM webhook_rollups")
-    both = each_of(fleet.a.stage.conn, fleet.b.stage.conn)
+    both = each_of(fleet.a.records.conn, fleet.b.records.conn)
     stats = figures.add_up_stats(both, Window(now - timedelta(hours=12), now), None, None)
     assert (stats.received, stats.states[State.DELIVERED]) == (3, 2)
-    assert outages.find_start(fleet.b.stage.conn, sub, both) == hour
+    assert outages.find_start(fleet.b.records.conn, sub, both) == hour
 
 
 def test_a_success_on_one_node_ends_only_the_failures_before_it():

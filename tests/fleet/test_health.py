@@ -9,12 +9,15 @@ def test_a_node_that_lacks_an_edit_is_the_reason(fleet, new_app, monkeypatch):
     monkeypatch.setattr(context, "COPY_SECONDS", 0)
     client = new_app(fleet.a).test_client()
     fleet.tenant("acme", "b")
-    tokens = {"admin": fleet.a.stage.token("admin"), "viewer": fleet.a.stage.token(tenant="acme")}
+    tokens = {
+        "admin": fleet.a.records.token("admin"),
+        "viewer": fleet.a.records.token(tenant="acme"),
+    }
     api = Api(client, tokens)
     id_ = api.subscribe(tenant="acme")["id"]
     fleet.catch_up()
-    fleet.b.stage.deliveries(id_, due="fencepost_now() - interval '2 minutes'")
-    fleet.b.stage.beat()
+    fleet.b.records.deliveries(id_, due="fencepost_now() - interval '2 minutes'")
+    fleet.b.records.beat()
     fleet.b.rows("UPDATE webhook_workers SET beat_at = '2100-01-01'")
 
     def seen(role, id_=id_):
@@ -31,7 +34,7 @@ def test_a_node_that_lacks_an_edit_is_the_reason(fleet, new_app, monkeypatch):
         assert seen("admin", new) == ("failing", "node_behind")
         assert seen("viewer", new) == ("failing", "sender")
         api.post(f"/subscriptions/{id_}/pause")
-        owner, node = fleet.a.stage.conn, fleet.b.stage.conn
+        owner, node = fleet.a.records.conn, fleet.b.records.conn
         (found,) = doctor.check_health(node, with_pauses=False, owner=owner)
         assert found.message.startswith("acme/new is failing: ")
         metrics = client.get("/metrics", headers={"Authorization": f"Bearer {tokens['admin']}"})

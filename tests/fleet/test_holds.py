@@ -34,7 +34,7 @@ LEASE = timedelta(seconds=30)
 @pytest.fixture
 def api(shared, new_app, monkeypatch):
     monkeypatch.setattr(context, "COPY_SECONDS", 0)
-    yield Api(new_app(shared.a).test_client(), {"admin": shared.a.stage.token("admin")})
+    yield Api(new_app(shared.a).test_client(), {"admin": shared.a.records.token("admin")})
     shared.a.rows("UPDATE webhook_subscriptions SET removed_at = now() WHERE removed_at IS NULL")
     shared.b.rows("DELETE FROM webhook_outbox; DELETE FROM webhook_tenant_outbox")
     shared.catch_up()
@@ -144,7 +144,7 @@ def test_a_backlog_waits_too_and_the_hold_shows(shared, api, tenant, environ, mo
     ]
     shared.catch_up()
     for id_ in subs:
-        shared.b.stage.deliveries(id_)
+        shared.b.records.deliveries(id_)
     with shared.stalled():
         for id_ in subs[:3]:
             api.call("DELETE", f"/subscriptions/{id_}", status=204)
@@ -169,7 +169,7 @@ def test_held_events_keep_the_types_of_their_time_through_a_repair(shared, api, 
                 {each: shared.b.publish(f"{each}.x", tenant=tenant) for each in "ab"}[prefix]
             )
         shared.join("b")
-    conn, sealed = shared.b.stage.conn, fanout.Sealed("k", b"sealed", None)
+    conn, sealed = shared.b.records.conn, fanout.Sealed("k", b"sealed", None)
     with conn.transaction():
         fanout.fan_out(conn, [(row, sealed) for row in fanout.lock_outbox(conn, 10)], worker_id="w")
     while missed.make_up(conn):
@@ -202,7 +202,7 @@ def test_a_worker_learns_of_edits_that_nobody_waited_for(shared, api, tenant, mo
     shared.tenant(tenant, "b")
     id_ = api.subscribe(tenant="*")["id"]
     shared.catch_up()
-    shared.b.stage.deliveries(id_)
+    shared.b.records.deliveries(id_)
     with shared.stalled():
         with connect(shared.a.url, role="worker") as conn:  # as after a 410
             conn.execute(
@@ -259,7 +259,7 @@ def test_a_revoked_token_works_neither_on_the_short_path_nor_without_the_owner(
     fleet, environ, tmp_path
 ):
     fleet.tenant("acme", "b")
-    revoked, kept = fleet.a.stage.token("operator"), fleet.a.stage.token("admin")
+    revoked, kept = fleet.a.records.token("operator"), fleet.a.records.token("admin")
     fleet.catch_up()
     address = f"127.0.0.1:{dashboard.free_port()}"
     settings = environ(fleet.a.url, bind=address, dashboard_processes=1)

@@ -68,7 +68,7 @@ def test_a_signal_undoes_a_move_like_ctrl_c(shared, tenant, environ, number):
         assert b"on node a, and nothing is left unfinished" in os.read(terminal, 1000)
         os.close(terminal)
     assert states(shared, tenant) == ["here", "gone"]
-    assert not moves.list_moves(shared.a.stage.conn)
+    assert not moves.list_moves(shared.a.records.conn)
 
 
 def test_a_connection_that_a_signal_left_busy_is_replaced(shared):
@@ -85,11 +85,11 @@ def test_a_killed_move_is_an_alert_until_a_worker_has_finished_it(
 
     monkeypatch.setattr(steps, "MOVE_SECONDS", 0.1)
     with Receiver() as receiver:
-        shared.a.stage.subscription(tenant, tenant=tenant, url=receiver.url)
+        shared.a.records.subscription(tenant, tenant=tenant, url=receiver.url)
         with switching(shared, f"other-{tenant}", environ):
             assert "move_stalled" not in problems()
         eventually(lambda: "move_stalled" in problems())
-        conns = {node.name: node.stage.conn for node in shared}
+        conns = {node.name: node.records.conn for node in shared}
         readings = alerts.read_wrong_nodes(Reached(read_fleet(conns["a"]), conns, {}))
         assert AlertKind.NODE_MOVE_STALLED in {one.kind for one in readings}
 

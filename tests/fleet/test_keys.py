@@ -23,7 +23,7 @@ def test_a_key_is_in_use_until_no_node_needs_it(fleet, environ, monkeypatch):
     old = environ()
     rings = {name: f"{Keyring.generate()},{old[f'FENCEPOST_{name.upper()}']}" for name in KMS}
     fleet.tenant("acme", "b")
-    fleet.a.stage.subscription()
+    fleet.a.records.subscription()
     fleet.catch_up()
     for node in fleet:
         Commands(environ, node.url).run(*PUBLISH)
@@ -34,7 +34,7 @@ def test_a_key_is_in_use_until_no_node_needs_it(fleet, environ, monkeypatch):
     assert "'acme' is moving" in run("list", status=1).stderr
     fleet.b.rows("UPDATE webhook_residents SET state = 'here'")
 
-    with fleet.b.stage.conn.transaction(), monkeypatch.context() as patch:
+    with fleet.b.records.conn.transaction(), monkeypatch.context() as patch:
         fleet.b.rows("LOCK webhook_subscriptions IN SHARE MODE")
         patch.setattr(keys, "COPY_SECONDS", 0.2)
         assert "node b, so it still needs the old keys" in run("rotate", status=1).stderr

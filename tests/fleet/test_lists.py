@@ -17,7 +17,7 @@ from fencepost.store import deliveries, events, fanout
 from fencepost.store.audit import log_action
 from fencepost.store.fleet.moves import Mover
 from support.dashboard import Api, form_token, portal_client
-from support.stage import add_minute
+from support.records import add_minute
 
 HOMES = {"acme": "b", "globex": "c", "initech": "a"}
 CONFIGURATION = (
@@ -32,7 +32,7 @@ HISTORY = (
 
 
 def send(node, tenant, key):
-    conn, keyring = node.stage.conn, node.stage._keyring  # noqa: SLF001
+    conn, keyring = node.records.conn, node.records._keyring  # noqa: SLF001
     with conn.transaction():
         id_ = publish(
             conn, f"paid.{tenant}", {"by": tenant}, tenant=tenant, idempotency_key=key,
@@ -46,19 +46,19 @@ def send(node, tenant, key):
 def copy(source, target, table):
     target.rows(f"ALTER TABLE {table} DISABLE TRIGGER ALL")
     with (
-        source.stage.conn.cursor().copy(f"COPY (TABLE {table}) TO STDOUT") as out,
-        target.stage.conn.cursor().copy(f"COPY {table} FROM STDIN") as into,
+        source.records.conn.cursor().copy(f"COPY (TABLE {table}) TO STDOUT") as out,
+        target.records.conn.cursor().copy(f"COPY {table} FROM STDIN") as into,
     ):
         for block in out:
             into.write(block)
 
 
 @pytest.fixture(scope="module")
-def world(new_servers):
+def simulation(new_servers):
     """Three nodes, and ``one``, a single database with the rows of them all."""
     with new_servers() as servers:
         servers.join("b", "c")
-        owner, chance = servers.a.stage, random.Random(21)
+        owner, chance = servers.a.records, random.Random(21)
         for tenant, node in HOMES.items():
             servers.tenant(tenant, node)
         subs = {tenant: owner.subscription(f"to {tenant}", tenant=tenant).id for tenant in HOMES}
@@ -70,13 +70,13 @@ def world(new_servers):
             tenant = chance.choice(list(HOMES))
             node = servers.nodes[HOMES[tenant]]
             ids[tenant].append(send(node, tenant, f"invoice-{n:02}"))
-            log_action(node.stage.conn, actor="user test", action="test.note", target=str(n))
+            log_action(node.records.conn, actor="user test", action="test.note", target=str(n))
         for tenant, id_ in chance.sample([(t, id_) for t in ids for id_ in ids[t]], 24):
-            stage = servers.nodes[HOMES[tenant]].stage
-            stage.attempt(lease := stage.claim(id_))
-            stage.settle(lease, chance.choice((200, 404, 404, 503)), delay=7200)
+            records = servers.nodes[HOMES[tenant]].records
+            records.attempt(lease := records.claim(id_))
+            records.settle(lease, chance.choice((200, 404, 404, 503)), delay=7200)
         for name in "ab":
-            servers.nodes[name].stage.beat(f"worker-{name}")
+            servers.nodes[name].records.beat(f"worker-{name}")
         one = servers.start("one")
         for tenant in HOMES:
             one.rows("INSERT INTO webhook_tenants (id) VALUES (%s)", tenant)
@@ -95,13 +95,13 @@ def visitor(app, cookie, tokens):
 
 
 @pytest.fixture
-def many(world, new_app):
-    return visitor(new_app(world.servers.b), world.cookie, world.tokens)
+def many(simulation, new_app):
+    return visitor(new_app(simulation.servers.b), simulation.cookie, simulation.tokens)
 
 
 @pytest.fixture
-def one(world, new_app):
-    return visitor(new_app(world.servers.one), world.cookie, world.tokens)
+def one(simulation, new_app):
+    return visitor(new_app(simulation.servers.one), simulation.cookie, simulation.tokens)
 
 
 def walk(api, path, way="next", cursor=None, **options):
@@ -125,8 +125,8 @@ def results(who, path):
     return html.unescape(page)
 
 
-def test_the_api_lists_the_same_pages_in_both_directions(world, many, one):
-    subs = "&".join(f"sub={id_}" for id_ in list(world.subs.values())[:2])
+def test_the_api_lists_the_same_pages_in_both_directions(simulation, many, one):
+    subs = "&".join(f"sub={id_}" for id_ in list(simulation.subs.values())[:2])
     for query in (
         "",
         "sort=oldest",
@@ -147,7 +147,7 @@ def test_the_api_lists_the_same_pages_in_both_directions(world, many, one):
         assert walk(many.api, path, "prev", back) == walk(one.api, path, "prev", back)
     assert many.api.get("/dlq") == one.api.get("/dlq")
     bound = walk(many.api, "/deliveries?limit=7", role="viewer")
-    assert {row["id"] for row in rows_of(bound)} == set(map(str, world.ids["acme"]))
+    assert {row["id"] for row in rows_of(bound)} == set(map(str, simulation.ids["acme"]))
 
 
 def test_the_node_that_stops_scanning_first_ends_the_page(many, one, monkeypatch):
@@ -160,11 +160,11 @@ def test_the_node_that_stops_scanning_first_ends_the_page(many, one, monkeypatch
     assert "At least" in results(many, "/deliveries?min_attempts=1")
 
 
-def test_the_list_its_regions_and_its_export_are_the_same(world, many, one, monkeypatch):
+def test_the_list_its_regions_and_its_export_are_the_same(simulation, many, one, monkeypatch):
     monkeypatch.setattr(lists, "BATCH", 7)
     last = results(one, "/deliveries?from=&before=end")
     top = re.search(r"before=([\w-]{20,})", last)[1]
-    shown = pack_ids(ids[0] for ids in world.ids.values())
+    shown = pack_ids(ids[0] for ids in simulation.ids.values())
     for path, text in {
         "/deliveries?from=": "60 match",
         "/deliveries?from=&before=end": "invoice-00",
@@ -180,8 +180,8 @@ def test_the_list_its_regions_and_its_export_are_the_same(world, many, one, monk
     assert "deliveries-first-10-of-60.csv" in name
 
 
-def test_search_finds_the_same(world, many, one):
-    id_ = str(world.ids["globex"][0])
+def test_search_finds_the_same(simulation, many, one):
+    id_ = str(simulation.ids["globex"][0])
     for text in (id_, id_[:8], "invoice-07", "invoice-", "order:4", "to glob", "worker-b"):
         found = one.api.get("/search", query_string={"q": text})
         assert found["data"]
@@ -202,9 +202,9 @@ def test_a_search_of_older_events_goes_on_where_every_node_has_been(many, monkey
     assert sorted(keys) == [f"invoice-{n:02}" for n in range(60)]
 
 
-def test_every_page_of_a_delivery_is_served_by_its_node(world, many, one):
+def test_every_page_of_a_delivery_is_served_by_its_node(simulation, many, one):
     for tenant, name in HOMES.items():
-        id_, event = world.servers.nodes[name].rows(
+        id_, event = simulation.servers.nodes[name].rows(
             "SELECT id, event_id FROM webhook_deliveries WHERE current_state = 'DLQ'"
         )[0]
         at = f"/deliveries/{id_}"
@@ -250,9 +250,9 @@ def test_a_cursor_of_the_audit_log_from_before_the_fleet_is_refused(many, one):
     assert "leave after out" in one.api.call("GET", f"/audit?after={cursor}", status=422).text
 
 
-def test_workers_are_listed_with_their_nodes(world, many, one):
+def test_workers_are_listed_with_their_nodes(simulation, many, one):
     for name in "ab":
-        world.servers.nodes[name].stage.beat(f"worker-{name}")
+        simulation.servers.nodes[name].records.beat(f"worker-{name}")
     found = {row["worker_id"]: row["fleet_node"] for row in many.api.get("/workers")["data"]}
     assert list(found.items()) == [("worker-b", "b"), ("worker-a", "a")]
     assert not any("fleet_node" in row for row in one.api.get("/workers")["data"])
@@ -271,13 +271,13 @@ def test_a_trial_takes_the_newest_events_of_all_nodes(many, one):
 @pytest.fixture
 def pair(fleet, new_app):
     """A dead letter of initech on ``a`` and one of acme on ``b``."""
-    owner, ids = fleet.a.stage, {}
+    owner, ids = fleet.a.records, {}
     for tenant, node in (("initech", fleet.a), ("acme", fleet.b)):
         fleet.tenant(tenant, node.name)
         sub = owner.subscription(tenant=tenant).id
         fleet.catch_up()
-        (ids[node.name],) = node.stage.dead(sub, 1)
-        node.stage.give_payload(ids[node.name], b'{"paid": "in full"}')
+        (ids[node.name],) = node.records.dead(sub, 1)
+        node.records.give_payload(ids[node.name], b'{"paid": "in full"}')
     tokens = {"admin": owner.token("admin"), "operator": owner.token("operator", tenant="acme")}
     who = visitor(new_app(fleet.a, tenant_replays_per_hour=1), owner.user(), tokens)
     fleet.catch_up()
@@ -285,7 +285,7 @@ def pair(fleet, new_app):
 
 
 def test_actions_happen_and_are_logged_on_the_node(fleet, pair):
-    at, guest = f"/deliveries/{pair.b}", portal_client(pair.app, fleet.a.stage)
+    at, guest = f"/deliveries/{pair.b}", portal_client(pair.app, fleet.a.records)
     fleet.catch_up()
     form = {"csrf_token": form_token(pair.browser.get(f"{at}/confirm/discard").text)}
     event = pair.api.get(at)["event_id"]
@@ -335,14 +335,14 @@ def test_after_a_move_everything_is_found_on_the_new_node(fleet, pair):
 
 def test_the_last_success_is_that_of_the_node_with_the_outage(fleet, pair):
     success = fleet.b.value("SELECT date_trunc('minute', fencepost_now() - interval '1 hour')")
-    add_minute(fleet.b.stage, pair.sub, success, delivered=1)
+    add_minute(fleet.b.records, pair.sub, success, delivered=1)
     for query in (f"sub={pair.sub}", "tenant=acme"):
         url = pair.browser.get(f"/deliveries?{query}&from=last-success").location
         assert f"from={success:%Y-%m-%dT%H:%M}" in url
 
 
 def test_without_a_node_the_rest_answers_and_says_so(fleet, pair, monkeypatch):
-    fleet.a.stage.deliveries(fleet.a.value("SELECT subscription_id FROM webhook_deliveries"), 2)
+    fleet.a.records.deliveries(fleet.a.value("SELECT subscription_id FROM webhook_deliveries"), 2)
     monkeypatch.setattr(lists, "BATCH", 1)
     download = pair.browser.get("/deliveries/export.csv", buffered=False)
     fleet.b.crash()

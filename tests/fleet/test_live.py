@@ -40,12 +40,12 @@ def join(hub, *topics, **more):
 
 def test_changes_on_any_node_reach_those_they_concern(fleet, hub):
     fleet.tenant("acme", "b")
-    sub = fleet.a.stage.subscription(tenant="acme").id
+    sub = fleet.a.records.subscription(tenant="acme").id
     fleet.catch_up()
-    (delivery,) = fleet.b.stage.deliveries(sub)
+    (delivery,) = fleet.b.records.deliveries(sub)
     operator, watcher = join(hub, "dlq", mark=7), join(hub, f"delivery:{delivery}")
     acme, other = (join(hub, "dlq", tenant=tenant) for tenant in ("acme", "other"))
-    fleet.b.stage.send(delivery, 404)
+    fleet.b.records.send(delivery, 404)
     assert hear(operator, "dlq") == hear(acme, "dlq") == {"delta": 1}
     eventually(lambda: hear(watcher, "delivery")["state"] == "DLQ")
     update = hub.wait(other, seconds=0)
@@ -54,8 +54,8 @@ def test_changes_on_any_node_reach_those_they_concern(fleet, hub):
 
 
 def test_the_owner_may_hang_or_be_away_and_sessions_still_end(fleet, hub):
-    sub = fleet.a.stage.subscription().id
-    sessions = [session_key(fleet.a.stage.user(name)) for name in ("dana", "erin")]
+    sub = fleet.a.records.subscription().id
+    sessions = [session_key(fleet.a.records.user(name)) for name in ("dana", "erin")]
     fleet.catch_up()
     revoked, viewer = (join(hub, "dlq", session=each) for each in sessions)
     fleet.a.rows("DELETE FROM webhook_sessions WHERE token_hash = %s", sessions[0])
@@ -65,7 +65,7 @@ def test_the_owner_may_hang_or_be_away_and_sessions_still_end(fleet, hub):
     try:
         for (pid,) in pids:
             os.kill(pid, signal.SIGSTOP)
-        fleet.b.stage.dead(sub, 2)
+        fleet.b.records.dead(sub, 2)
         assert hear(viewer, "dlq") == {"delta": 2}
         hear(viewer, "resync")
     finally:
@@ -77,7 +77,7 @@ def test_the_owner_may_hang_or_be_away_and_sessions_still_end(fleet, hub):
 
     fleet.a.crash()
     hear(viewer, "resync")
-    fleet.b.stage.dead(sub, 1)
+    fleet.b.records.dead(sub, 1)
     assert hear(viewer, "dlq") == {"delta": 1}
     viewer.pending.clear()
     fleet.a.start()

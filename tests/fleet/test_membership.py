@@ -45,12 +45,12 @@ def copies(node):
 
 def test_a_node_gets_what_exists_and_what_follows_with_its_limits(servers, admin):
     a, b = servers.start("a"), servers.start("b")
-    before = a.stage.subscription("before", tenant="acme", max_in_flight=2)
-    a.stage.user()
-    a.stage.token(tenant="acme")
+    before = a.records.subscription("before", tenant="acme", max_in_flight=2)
+    a.records.user()
+    a.records.token(tenant="acme")
     assert "max_slot_wal_keep_size" in admin("node", "join", "b", b.superuser_url).stderr
-    after = a.stage.subscription("after", ordered=True)
-    later = a.stage.subscription("later")
+    after = a.records.subscription("after", ordered=True)
+    later = a.records.subscription("later")
     a.rows("UPDATE webhook_subscriptions SET rate_limit_per_second = 5 WHERE id = %s", later.id)
     version = b.value("SELECT version FROM webhook_catalogue_version")
     a.rows("INSERT INTO webhook_event_types (name) VALUES ('a.b')")
@@ -68,7 +68,7 @@ def test_a_node_gets_what_exists_and_what_follows_with_its_limits(servers, admin
 
 
 def test_a_node_refuses_edits_and_the_events_of_other_nodes(fleet, keyring):
-    fleet.a.stage.subscription()
+    fleet.a.records.subscription()
     fleet.tenant("near", "b")
     fleet.tenant("far", None)
     for edit in (
@@ -99,8 +99,8 @@ def test_a_node_refuses_edits_and_the_events_of_other_nodes(fleet, keyring):
 
 def test_what_a_node_learns_reaches_the_owner_when_that_is_back(fleet, settings):
     with Receiver(in_turn(410)) as receiver:
-        fleet.a.stage.subscription(url=receiver.url)
-        token = fleet.a.stage.token()
+        fleet.a.records.subscription(url=receiver.url)
+        token = fleet.a.records.token()
         fleet.catch_up()
         fleet.a.crash()
         fleet.b.publish()
@@ -115,7 +115,7 @@ def test_what_a_node_learns_reaches_the_owner_when_that_is_back(fleet, settings)
 
 
 def test_a_pause_does_not_count_for_a_subscription_that_was_changed_since(fleet):
-    sub = fleet.a.stage.subscription()
+    sub = fleet.a.records.subscription()
     fleet.catch_up()
     with connect(fleet.b.url, role="worker") as conn:
         conn.execute(
@@ -134,7 +134,7 @@ def test_a_pause_does_not_count_for_a_subscription_that_was_changed_since(fleet)
 
 
 def test_what_is_learned_during_a_report_is_reported_next(fleet, monkeypatch):
-    fleet.a.stage.token()
+    fleet.a.records.token()
     fleet.catch_up()
     use = "UPDATE webhook_api_tokens SET last_used_at = now()"
     fleet.b.rows(use)
@@ -146,29 +146,29 @@ def test_what_is_learned_during_a_report_is_reported_next(fleet, monkeypatch):
 
 def test_each_node_erases_its_part_of_a_removed_tenant(fleet):
     fleet.tenant("acme", "b")
-    sub = fleet.a.stage.subscription(tenant="acme")
+    sub = fleet.a.records.subscription(tenant="acme")
     fleet.catch_up()
-    fleet.b.stage.dead(sub.id, 3)
-    with fleet.b.stage.conn.transaction():
-        bulk.draft_replay(fleet.b.stage.conn, DeliveryFilter(tenant=("acme",)), actor="test")
-    with fleet.a.stage.conn.transaction():
-        tenants.remove_tenant(fleet.a.stage.conn, "acme", actor="test")
-    tenants.erase_batch(fleet.a.stage.conn, "acme")
+    fleet.b.records.dead(sub.id, 3)
+    with fleet.b.records.conn.transaction():
+        bulk.draft_replay(fleet.b.records.conn, DeliveryFilter(tenant=("acme",)), actor="test")
+    with fleet.a.records.conn.transaction():
+        tenants.remove_tenant(fleet.a.records.conn, "acme", actor="test")
+    tenants.erase_batch(fleet.a.records.conn, "acme")
     fleet.catch_up()
     assert fleet.b.value("SELECT erased_at FROM webhook_tenants") is None
     assert fleet.b.value("SELECT state FROM webhook_replays") == "CANCELLED"
-    while tenants.erase_batch(fleet.b.stage.conn, "acme"):
+    while tenants.erase_batch(fleet.b.records.conn, "acme"):
         pass
     assert fleet.b.value("SELECT erased_at FROM webhook_tenants")
     assert not fleet.b.rows("SELECT FROM webhook_payloads")
 
 
 def test_joining_again_repairs_a_node_whose_slot_was_lost(fleet, admin):
-    kept = fleet.a.stage.subscription("kept")
-    fleet.a.stage.user()
+    kept = fleet.a.records.subscription("kept")
+    fleet.a.records.user()
     fleet.catch_up()
     arrived = fleet.b.value("SELECT created_at FROM webhook_subscriptions")
-    fleet.b.stage.deliveries(kept.id, 2)
+    fleet.b.records.deliveries(kept.id, 2)
     fleet.b.crash()
     fleet.a.rows("ALTER SYSTEM SET max_slot_wal_keep_size = '1MB'")
     fleet.a.rows("SELECT pg_reload_conf()")
@@ -192,7 +192,7 @@ def test_joining_again_repairs_a_node_whose_slot_was_lost(fleet, admin):
 
 
 def test_a_repair_drops_what_the_owner_lost_in_a_failover(fleet, admin):
-    fleet.a.stage.subscription(tenant="acme")
+    fleet.a.records.subscription(tenant="acme")
     fleet.catch_up()
     fleet.b.rows(
         f"ALTER SUBSCRIPTION {fleet.b.value('SELECT subname FROM pg_subscription')} DISABLE"
@@ -206,7 +206,7 @@ def test_a_repair_drops_what_the_owner_lost_in_a_failover(fleet, admin):
 
 def test_a_worker_of_the_release_before_runs_on_a_node(fleet, environ, tmp_path):
     with Receiver(in_turn(410)) as receiver:
-        fleet.a.stage.subscription(url=receiver.url, ordered=True)
+        fleet.a.records.subscription(url=receiver.url, ordered=True)
         fleet.catch_up()
         fleet.b.publish()
         fleet.b.publish()
@@ -224,10 +224,10 @@ def test_a_worker_of_the_release_before_runs_on_a_node(fleet, environ, tmp_path)
 def test_a_node_that_is_upgraded_after_the_owner_catches_up(fleet):
     add = "ALTER TABLE webhook_subscriptions ADD COLUMN {} text"
     fleet.b.rows(add.format("node_first"))
-    fleet.a.stage.subscription("one")
+    fleet.a.records.subscription("one")
     fleet.catch_up()
     fleet.a.rows(add.format("owner_first"))
-    fleet.a.stage.subscription("two")
+    fleet.a.records.subscription("two")
     eventually(lambda: fleet.b.value("SELECT apply_error_count FROM pg_stat_subscription_stats"))
     fleet.b.publish()
     fleet.b.rows(add.format("owner_first"))
@@ -237,7 +237,7 @@ def test_a_node_that_is_upgraded_after_the_owner_catches_up(fleet):
 
 def test_a_join_that_cannot_work_says_why_and_leaves_nothing_behind(servers, admin, environ):
     a, b = servers.start("a"), servers.start("b", wal_level="replica")
-    b.stage.subscription()
+    b.records.subscription()
 
     def refusal(*args, status=1):
         return admin("node", "join", *args, status=status).stderr
@@ -274,7 +274,7 @@ def test_a_join_that_cannot_work_says_why_and_leaves_nothing_behind(servers, adm
 
 def test_a_node_leaves_only_when_it_is_empty_and_then_refuses_events(fleet, admin):
     fleet.tenant("acme", "b")
-    fleet.a.stage.token()
+    fleet.a.records.token()
     fleet.b.publish()
     assert "'acme'" in admin("node", "leave", "b", status=1).stderr
     fleet.a.rows("UPDATE webhook_tenants SET node = NULL")
@@ -310,16 +310,16 @@ def test_the_tenants_of_a_lost_node_go_to_the_owner_and_it_cannot_return(servers
 
 def test_a_node_that_leaves_keeps_nothing_for_a_removal_to_erase(fleet, admin):
     fleet.tenant("acme", "b")
-    fleet.a.stage.subscription(tenant="other")
+    fleet.a.records.subscription(tenant="other")
     fleet.catch_up()
     name = fleet.b.value("SELECT subname FROM pg_subscription")
     fleet.b.rows(f"ALTER SUBSCRIPTION {name} DISABLE")
     eventually(lambda: not fleet.a.value("SELECT active FROM pg_replication_slots"))
-    with fleet.a.stage.conn.transaction():
-        tenants.remove_tenant(fleet.a.stage.conn, "acme", actor="test")
+    with fleet.a.records.conn.transaction():
+        tenants.remove_tenant(fleet.a.records.conn, "acme", actor="test")
     assert "has not reached it" in admin("node", "leave", "b", status=1).stderr
     admin("node", "join", "b", fleet.b.superuser_url)
-    tenants.erase_batch(fleet.b.stage.conn, "acme")
+    tenants.erase_batch(fleet.b.records.conn, "acme")
     admin("node", "leave", "b")
     assert fleet.b.value("SELECT endpoint_origin FROM webhook_subscriptions") == "(erased)"
     admin("node", "join", "b", fleet.b.superuser_url)
@@ -327,7 +327,7 @@ def test_a_node_that_leaves_keeps_nothing_for_a_removal_to_erase(fleet, admin):
 
 
 def test_a_report_is_kept_if_the_owners_address_leads_elsewhere(fleet):
-    fleet.a.stage.subscription()
+    fleet.a.records.subscription()
     fleet.a.rows(
         "UPDATE webhook_nodes SET address = (SELECT address FROM webhook_nodes WHERE name = 'b')"
     )

@@ -14,7 +14,7 @@ from support.dashboard import Api, portal_client
 def dashboard(fleet, new_app):
     """Return an app, its API, and the endpoint of a tenant on node b."""
     app = new_app(fleet.a)
-    api = Api(app.test_client(), {"admin": fleet.a.stage.token("admin")})
+    api = Api(app.test_client(), {"admin": fleet.a.records.token("admin")})
     fleet.tenant("globex", "b")
     return app, api, api.subscribe(tenant="globex")["id"]
 
@@ -29,7 +29,7 @@ def test_a_customers_page_goes_on_if_the_owner_dies_just_after_the_login_check(
     fleet, new_app, monkeypatch
 ):
     app, _, _ = dashboard(fleet, new_app)
-    customer, bind = portal_client(app, fleet.a.stage, "globex"), auth.bind
+    customer, bind = portal_client(app, fleet.a.records, "globex"), auth.bind
     fleet.catch_up()
 
     def bind_then_crash(tenant):
@@ -46,7 +46,7 @@ def test_pages_that_hold_one_node_and_need_the_other_do_not_block_each_other(
 ):
     monkeypatch.setattr(database, "POOL_SIZE", 2)
     app, _, sub = dashboard(fleet, new_app)
-    cookie, (delivery,) = fleet.a.stage.user("dana", "admin"), fleet.b.stage.deliveries(sub)
+    cookie, (delivery,) = fleet.a.records.user("dana", "admin"), fleet.b.records.deliveries(sub)
     count, together, on_b = dead_letters.count, threading.Barrier(4), threading.Semaphore(0)
 
     def count_together(ctx, scope):  # for the navigation, with a connection in hand
@@ -80,11 +80,11 @@ def test_a_node_that_was_not_migrated_is_explained(fleet, new_app):
 
 def test_a_customer_sees_an_endpoint_that_has_not_reached_its_node(fleet, new_app):
     app, api, first = dashboard(fleet, new_app)
-    customer = portal_client(app, fleet.a.stage, "globex")
-    theirs = {"Authorization": f"Bearer {fleet.a.stage.token('admin', tenant='globex')}"}
+    customer = portal_client(app, fleet.a.records, "globex")
+    theirs = {"Authorization": f"Bearer {fleet.a.records.token('admin', tenant='globex')}"}
     pause = {"reason": "our own maintenance"}
     api.client.post(f"/api/v1/subscriptions/{first}/pause", json=pause, headers=theirs)
-    (delivery,) = fleet.b.stage.deliveries(first)
+    (delivery,) = fleet.b.records.deliveries(first)
     assert "our own maintenance" in customer.get(f"/portal/subscriptions/{first}").text
     assert "by an operator" not in customer.get(f"/portal/deliveries/{delivery}").text
     timeline = api.client.get(f"/api/v1/deliveries/{delivery}/timeline", headers=theirs)
@@ -92,7 +92,7 @@ def test_a_customer_sees_an_endpoint_that_has_not_reached_its_node(fleet, new_ap
 
     name = fleet.b.value("SELECT subname FROM pg_subscription")
     fleet.b.rows(f"ALTER SUBSCRIPTION {name} DISABLE")
-    sub = fleet.a.stage.subscription("late", tenant="globex").id
+    sub = fleet.a.records.subscription("late", tenant="globex").id
     for path in ("/subscriptions", f"/subscriptions/{sub}", f"/subscriptions/{sub}/confirm/pause"):
         assert customer.get(f"/portal{path}").status_code == 200, path
         assert api.client.get(path, headers=theirs).status_code == 200, path
@@ -102,9 +102,9 @@ def test_a_customer_sees_an_endpoint_that_has_not_reached_its_node(fleet, new_ap
 
 def test_a_pause_is_not_blamed_on_somebody_else_while_the_owner_is_away(fleet, new_app):
     app, api, sub = dashboard(fleet, new_app)
-    customer = portal_client(app, fleet.a.stage, "globex")
-    operator = log_in(app, fleet.a.stage.user("dana", "admin"))
-    theirs = {"Authorization": f"Bearer {fleet.a.stage.token('admin', tenant='globex')}"}
+    customer = portal_client(app, fleet.a.records, "globex")
+    operator = log_in(app, fleet.a.records.user("dana", "admin"))
+    theirs = {"Authorization": f"Bearer {fleet.a.records.token('admin', tenant='globex')}"}
     api.client.post(
         f"/api/v1/subscriptions/{sub}/pause", json={"reason": "repairs"}, headers=theirs
     )
@@ -118,8 +118,8 @@ def test_operators_are_told_of_a_move_and_of_figures_that_are_unknown(fleet, new
     app, api, sub = dashboard(fleet, new_app)
     fleet.tenant("acme", "a")
     other = api.subscribe(tenant="acme")["id"]
-    operator = log_in(app, fleet.a.stage.user("dana", "admin"))
-    theirs = {"Authorization": f"Bearer {fleet.a.stage.token('admin', tenant='globex')}"}
+    operator = log_in(app, fleet.a.records.user("dana", "admin"))
+    theirs = {"Authorization": f"Bearer {fleet.a.records.token('admin', tenant='globex')}"}
     fleet.a.rows("INSERT INTO webhook_moves (tenant, source, target) VALUES ('globex', 'b', 'a')")
     for path in ("/tenants/globex", "/nodes"):
         page = operator.get(path).text
@@ -146,8 +146,8 @@ def test_a_bound_token_reads_no_node_names_on_the_operators_pages(fleet, new_app
     _, api, sub = dashboard(fleet, new_app)
     fleet.a.rows("UPDATE webhook_tenants SET former_nodes = '{a}'")
     for node in fleet:
-        node.stage.dead(sub, 1)
-    theirs = Api(api.client, {"admin": fleet.a.stage.token("admin", tenant="globex")})
+        node.records.dead(sub, 1)
+    theirs = Api(api.client, {"admin": fleet.a.records.token("admin", tenant="globex")})
     scope = {"filter": {"state": "dlq"}, "reason": "fixed"}
     replay = f"/replays/{theirs.post('/replays', json=scope, status=201)['id']}"
     theirs.post(f"{replay}/start")

@@ -64,7 +64,7 @@ def has_parcel(node):
 
 
 def fan_out(node):
-    conn, sealed = node.stage.conn, fanout.Sealed("k", b"sealed", None)
+    conn, sealed = node.records.conn, fanout.Sealed("k", b"sealed", None)
     with conn.transaction():
         rows = [(row, row.payload and sealed) for row in fanout.lock_outbox(conn, 1000)]
         fanout.fan_out(conn, rows, worker_id="worker-a")
@@ -76,14 +76,14 @@ def ids(node, tenant):
 
 
 def fill(fleet, tenant, node):
-    """Stage a delivered, a dead, a retried and a new delivery, and two waiting events."""
-    sub = fleet.a.stage.subscription(tenant, tenant=tenant)
+    """Make a delivered, a dead, a retried and a new delivery, and two waiting events."""
+    sub = fleet.a.records.subscription(tenant, tenant=tenant)
     fleet.catch_up()
     for n in range(4):
         node.publish(tenant=tenant, key=f"k{n}")
     fan_out(node)
     for id_, status in zip(ids(node, tenant), (200, 404, 503), strict=False):
-        node.stage.send(id_, status)
+        node.records.send(id_, status)
     for n in (4, 5):
         node.publish(tenant=tenant, key=f"k{n}")
     return sub
@@ -104,14 +104,14 @@ def contents(node, tenant):
         query = (
             f"SELECT to_jsonb(t) - %(local)s::text[] FROM {table} t WHERE {part.rows} ORDER BY 1"
         )
-        found[table] = node.stage.conn.execute(query, {**of, "local": local}).fetchall()
+        found[table] = node.records.conn.execute(query, {**of, "local": local}).fetchall()
     return found
 
 
 def check(fleet):
     """Check that no move is unfinished, and that every invariant holds."""
     for node in fleet:
-        assert verify(node.stage.conn).rows == {}
+        assert verify(node.records.conn).rows == {}
         assert not has_parcel(node)
         assert not node.rows("SELECT FROM webhook_receipts")
         assert not node.rows("SELECT FROM webhook_residents WHERE state IN ('leaving', 'arriving')")
@@ -122,15 +122,15 @@ def check(fleet):
             "SELECT event_id FROM webhook_tenant_idempotency_keys"
             " EXCEPT SELECT id FROM webhook_events"
         )
-    assert not moves.list_moves(fleet.a.stage.conn)
+    assert not moves.list_moves(fleet.a.records.conn)
 
 
 def counted(fleet, sub):
     """Return the deliveries, attempts and successes in the statistics of all nodes."""
     sums = []
     for node in fleet:
-        with node.stage.conn.transaction():
-            rollups.roll_up(node.stage.conn, transactions=10**6)
+        with node.records.conn.transaction():
+            rollups.roll_up(node.records.conn, transactions=10**6)
         sums += node.rows(
             "SELECT received, attempts, delivered FROM webhook_rollups WHERE subscription_id = %s",
             sub.id,
@@ -157,8 +157,8 @@ def test_under_load_each_event_is_sent_once_and_in_order(fleet, settings, keyrin
         receiver = stack.enter_context(Receiver(Answer(delay=0.01)))
         paths = {"/own": "acme", "/all": "*"}
         for path, whose in paths.items():
-            fleet.a.stage.subscription(path, url=receiver.url + path, tenant=whose, ordered=True)
-        fleet.a.stage.subscription("free", url=receiver.url + "/free", tenant="acme")
+            fleet.a.records.subscription(path, url=receiver.url + path, tenant=whose, ordered=True)
+        fleet.a.records.subscription("free", url=receiver.url + "/free", tenant="acme")
         fleet.a.rows("UPDATE webhook_tenants SET max_in_flight = 2")
         fleet.catch_up()
         conns = [stack.enter_context(psycopg.connect(node.url, autocommit=True)) for node in fleet]
@@ -191,17 +191,17 @@ def test_under_load_each_event_is_sent_once_and_in_order(fleet, settings, keyrin
 def test_everything_arrives_unchanged_and_can_return(shared, tenant, keyring):
     a, b = shared
     sub = fill(shared, tenant, a)
-    shared.a.stage.subscription("all", tenant="*", event_types=["with.refs"])
+    shared.a.records.subscription("all", tenant="*", event_types=["with.refs"])
     with psycopg.connect(a.url) as conn:
         event = fencepost.publish(
             conn, "with.refs", {}, tenant=tenant, refs={"order": "4711"},
             producer=Producer(keyring=keyring),
         )  # fmt: skip
     fan_out(a)
-    events.index_refs(a.stage.conn, keyring, [event])
+    events.index_refs(a.records.conn, keyring, [event])
     a.publish(tenant=tenant)
     _, dead, _, new, *_ = ids(a, tenant)
-    a.stage.answer(dead, 1, b"no")
+    a.records.answer(dead, 1, b"no")
     for statement, *values in (
         ("webhook_filtered VALUES (%s, gen_random_uuid(), 'false')", event),
         ("webhook_schema_findings VALUES (%s, 'with.refs', 'wrong')", event),
@@ -216,7 +216,7 @@ def test_everything_arrives_unchanged_and_can_return(shared, tenant, keyring):
         a.rows(f"INSERT INTO {statement}", *values)
 
     def seen(node):
-        conn = node.stage.conn
+        conn = node.records.conn
         rows = [deliveries.get_delivery(conn, id_) for id_ in ids(node, tenant)]
         failing = node.rows(
             "SELECT f.since, n.since FROM webhook_failing_subscriptions f"
@@ -232,17 +232,17 @@ def test_everything_arrives_unchanged_and_can_return(shared, tenant, keyring):
     assert seen(b) == before
     assert not any(seen(a)[0].values())
     assert not seen(a)[2]
-    hashes = list(events.hash_ref(b.stage.conn, keyring, "order:4711"))
+    hashes = list(events.hash_ref(b.records.conn, keyring, "order:4711"))
     assert b.value("SELECT event_id FROM webhook_reference_hashes WHERE hash = ANY(%s)", hashes)
     check(shared)
 
-    with b.stage.conn.transaction():
-        deliveries.replay_delivery(b.stage.conn, dead, actor="test")
-    b.stage.send(dead, 200)
+    with b.records.conn.transaction():
+        deliveries.replay_delivery(b.records.conn, dead, actor="test")
+    b.records.send(dead, 200)
     before = seen(b)
     move(shared, tenant, "a")
     assert seen(a) == before
-    assert factories.trail(a.stage.conn, dead)[-1] == "DELIVERED"
+    assert factories.trail(a.records.conn, dead)[-1] == "DELIVERED"
     assert counted(shared, sub) == [7, 4, 2]
     place = a.rows("SELECT node, former_nodes FROM webhook_tenants WHERE id = %s", tenant)
     assert place == [(None, ["b"])]
@@ -274,7 +274,7 @@ def test_a_move_that_is_interrupted_after_any_step_can_be_finished(shared, tenan
                 break
         assert [state(node, tenant) for node in shared].count("here") <= 1
         assert not set(ids(here, tenant)) & set(ids(there, tenant))
-        assert not any(each.is_running for each in moves.list_moves(shared.a.stage.conn))
+        assert not any(each.is_running for each in moves.list_moves(shared.a.records.conn))
         move(shared, tenant, there.name)
         assert contents(there, tenant) == before, done
         check(shared)
@@ -296,8 +296,8 @@ def test_an_interrupted_move_is_shown_and_repeats_are_duplicates_meanwhile(share
         assert "is moving" in command.run("tenant", "show", tenant).stderr
         again = command.run("tenant", "move", tenant, "--to", "a", status=1, one_line=False)
         assert "another command" in again.stderr
-        with a.stage.conn.transaction():
-            events.erase_event(a.stage.conn, first, actor="test")
+        with a.records.conn.transaction():
+            events.erase_event(a.records.conn, first, actor="test")
     assert f"tenant move {tenant} --to b" in command.run("tenant", "show", tenant).stderr
     assert [b.publish(tenant=tenant, key=key) for key in ("k0", "late")] == [first, late]
     with pytest.raises(psycopg.Error, match="node b"):
@@ -377,32 +377,32 @@ def test_a_tenant_without_a_row_waits_for_older_transactions(shared, tenant, mon
 
 def test_the_target_sends_nothing_until_a_lease_has_ended_and_its_holder_is_fenced(shared, tenant):
     a, b = shared
-    shared.a.stage.subscription(tenant, tenant=tenant, ordered=True)
+    shared.a.records.subscription(tenant, tenant=tenant, ordered=True)
     for _ in range(2):
         a.publish(tenant=tenant)
     fan_out(a)
     first, second = ids(a, tenant)
-    lease = a.stage.claim(first)
-    a.stage.attempt(lease)
+    lease = a.records.claim(first)
+    a.records.attempt(lease)
     with moving(shared, tenant, "b") as steps:
         until(steps, lambda transfer: transfer.phase is Phase.WAITING)
         assert ids(b, tenant) == [second]
         with pytest.raises(AssertionError):  # nothing is claimed
-            b.stage.claim(second)
+            b.records.claim(second)
         b.publish(tenant=tenant)
         fan_out(b)
         for node in shared:
-            factories.pass_time(node.stage.conn, 31)
+            factories.pass_time(node.records.conn, 31)
         list(steps)
-    assert not a.stage.settle(lease, 200)
+    assert not a.records.settle(lease, 200)
     assert ids(b, tenant)[:2] == [first, second]
-    assert b.stage.claim(first).fencing_token == lease.fencing_token + 1
+    assert b.records.claim(first).fencing_token == lease.fencing_token + 1
 
 
 def test_a_delivery_that_is_claimed_while_the_move_locks_it_is_still_sent(shared, tenant, keyring):
     a, b = shared
-    a.stage.subscription("raced", tenant="*", event_types=["raced.claim"], ordered=True)
-    a.stage.subscription(tenant, tenant=tenant, event_types=["other"])
+    a.records.subscription("raced", tenant="*", event_types=["raced.claim"], ordered=True)
+    a.records.subscription(tenant, tenant=tenant, event_types=["other"])
     shared.catch_up()
     with psycopg.connect(a.url) as conn:
         event = fencepost.publish(
@@ -419,9 +419,9 @@ def test_a_delivery_that_is_claimed_while_the_move_locks_it_is_still_sent(shared
             )
             moved = pool.submit(move, shared, tenant, "b")
             eventually(lambda: moved.done() or a.rows(waiting))
-            lease = a.stage.claim(delivery)
+            lease = a.records.claim(delivery)
         eventually(lambda: not a.rows(waiting))
-        eventually(lambda: a.stage.attempt(lease) or a.stage.settle(lease, 200))
+        eventually(lambda: a.records.attempt(lease) or a.records.settle(lease, 200))
         moved.result()
     assert b.value("SELECT current_state FROM webhook_deliveries WHERE id = %s", delivery) == (
         "DELIVERED"
@@ -430,10 +430,10 @@ def test_a_delivery_that_is_claimed_while_the_move_locks_it_is_still_sent(shared
 
 def test_waiting_events_reach_a_subscription_that_is_newer_on_the_target(servers, tenant):
     a = servers.start("a")
-    factories.pass_time(a.stage.conn, -40 * 86400)  # b has no partition for that day
+    factories.pass_time(a.records.conn, -40 * 86400)  # b has no partition for that day
     a.rows("SELECT webhook_ensure_partitions()")
     fill(servers, tenant, a)
-    factories.pass_time(a.stage.conn, 0)
+    factories.pass_time(a.records.conn, 0)
     servers.join("b")
     move(servers, tenant, "b")
     fan_out(servers.b)
@@ -458,7 +458,7 @@ def test_edits_reach_the_rows_that_were_in_a_parcel(shared, tenant, environ):
         list(steps)
     assert command.json("tenant", "show", tenant)["state"] == "removing"
     assert "still erasing" in command.run("tenant", "create", tenant, status=1).stderr
-    while tenants.erase_batch(b.stage.conn, tenant):
+    while tenants.erase_batch(b.records.conn, tenant):
         pass
     assert not contents(b, tenant)["webhook_payloads"]
     assert command.json("tenant", "show", tenant)["state"] == "removed"
@@ -467,24 +467,24 @@ def test_edits_reach_the_rows_that_were_in_a_parcel(shared, tenant, environ):
 
 def test_a_running_replay_or_a_backlog_without_tenant_stops_the_move(shared, tenant):
     a, _ = shared
-    sub = a.stage.subscription(tenant, event_types=["no.other"])
-    (early,) = a.stage.deliveries(sub.id)
+    sub = a.records.subscription(tenant, event_types=["no.other"])
+    (early,) = a.records.deliveries(sub.id)
     a.rows("UPDATE webhook_subscriptions SET tenant = %s WHERE id = %s", tenant, sub.id)
     with pytest.raises(ConflictError, match="before it was given"):
         move(shared, tenant, "b")
-    a.stage.send(early, 200)
-    a.stage.dead(sub.id, 2)
-    with a.stage.conn.transaction():
-        draft = bulk.draft_replay(a.stage.conn, DeliveryFilter(tenant=(tenant,)), actor="test")
-        bulk.start_replay(a.stage.conn, draft.id, actor="test", reason="fixed")
+    a.records.send(early, 200)
+    a.records.dead(sub.id, 2)
+    with a.records.conn.transaction():
+        draft = bulk.draft_replay(a.records.conn, DeliveryFilter(tenant=(tenant,)), actor="test")
+        bulk.start_replay(a.records.conn, draft.id, actor="test", reason="fixed")
     with pytest.raises(ConflictError, match="cancel"):
         move(shared, tenant, "b")
-    assert not moves.list_moves(a.stage.conn)
+    assert not moves.list_moves(a.records.conn)
     assert state(a, tenant) == "here"
-    with a.stage.conn.transaction():
-        bulk.move(a.stage.conn, type(draft), draft.id, "cancel", actor="test")
+    with a.records.conn.transaction():
+        bulk.move(a.records.conn, type(draft), draft.id, "cancel", actor="test")
     move(shared, tenant, "b")
-    assert factories.trail(a.stage.conn, early)[-1] == "DELIVERED"
+    assert factories.trail(a.records.conn, early)[-1] == "DELIVERED"
 
 
 def test_only_a_move_gets_past_the_guards(shared, tenant):

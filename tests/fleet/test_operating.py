@@ -41,7 +41,7 @@ def test_an_edit_returns_once_the_nodes_have_it_or_names_them(fleet, on, monkeyp
     def add(name):
         return on(fleet.a).run("subscription", "add", name, "http://127.0.0.1/").stderr
 
-    with fleet.b.stage.conn.transaction(), monkeypatch.context() as patch:
+    with fleet.b.records.conn.transaction(), monkeypatch.context() as patch:
         fleet.b.rows("LOCK webhook_subscriptions IN SHARE MODE")
         patch.setattr(context, "COPY_SECONDS", 0.05)
         assert "Node b does not have this change yet" in add("late")
@@ -57,9 +57,9 @@ def test_an_edit_returns_once_the_nodes_have_it_or_names_them(fleet, on, monkeyp
 
 def test_commands_find_the_node_of_a_tenant_or_an_id(fleet, on):
     fleet.tenant("acme", "b")
-    sub = fleet.a.stage.subscription("shop", tenant="acme")
+    sub = fleet.a.records.subscription("shop", tenant="acme")
     fleet.catch_up()
-    (dead,) = fleet.b.stage.dead(sub.id, 1)
+    (dead,) = fleet.b.records.dead(sub.id, 1)
     a = on(fleet.a)
 
     published = a.json("publish", "a.b", "--data", "{}", "--tenant", "acme")["id"]
@@ -84,9 +84,9 @@ def test_commands_find_the_node_of_a_tenant_or_an_id(fleet, on):
 
 
 def test_commands_can_cover_all_nodes(fleet, on):
-    sub = fleet.a.stage.subscription("shop")
+    sub = fleet.a.records.subscription("shop")
     fleet.catch_up()
-    dead = [str(each) for node in fleet for each in node.stage.dead(sub.id, 2)]
+    dead = [str(each) for node in fleet for each in node.records.dead(sub.id, 2)]
     b = on(fleet.b)
 
     def ids(*command):

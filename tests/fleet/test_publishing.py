@@ -27,7 +27,7 @@ def shared(new_servers):
 
 @pytest.fixture
 def api(shared, new_app):
-    token = shared.a.stage.token("admin")
+    token = shared.a.records.token("admin")
     shared.catch_up()
     return Api(new_app(shared.b).test_client(), {"admin": token})
 
@@ -43,7 +43,7 @@ def batch(api, event_type, *lines):
 
 
 def bound(fleet, tenant):
-    token = fleet.a.stage.token("admin", tenant=tenant)
+    token = fleet.a.records.token("admin", tenant=tenant)
     fleet.catch_up()
     return {"Authorization": f"Bearer {token}"}
 
@@ -54,7 +54,7 @@ def test_an_event_goes_to_its_tenants_node_and_is_found_there(shared, api):
     api.publish("one", b"{}", headers=bound(shared, "globex"))
     assert where(shared, "one") == [["acme", "new", None], ["globex", "globex"]]
     assert api.get(f"/events/{published['id']}")["tenant"] == "globex"
-    (dead,) = shared.b.stage.dead(api.subscribe(tenant="globex")["id"], 1)
+    (dead,) = shared.b.records.dead(api.subscribe(tenant="globex")["id"], 1)
     event = shared.b.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", dead)
     assert api.post(f"/events/{event}/erase")["erased_at"]
 
@@ -93,7 +93,7 @@ def test_a_failure_between_the_commits_of_a_batch_names_the_lines(shared, api, k
 def test_a_node_that_has_not_heard_of_its_tenant_is_not_taken_for_a_move(
     shared, new_app, environ, monkeypatch
 ):
-    token = shared.a.stage.token("admin")
+    token = shared.a.records.token("admin")
     api = Api(new_app(shared.a).test_client(), {"admin": token})
     monkeypatch.setattr(publishing, "MOVE_SECONDS", 0.1)
     with shared.stalled():
@@ -160,7 +160,7 @@ def test_the_short_path_serves_each_node_and_survives_the_owner(fleet, environ, 
     fleet.tenant("globex", "b")
     address = f"127.0.0.1:{dashboard.free_port()}"
     caller = requests.Session()
-    caller.headers["Authorization"] = f"Bearer {fleet.a.stage.token('operator')}"
+    caller.headers["Authorization"] = f"Bearer {fleet.a.records.token('operator')}"
     fleet.catch_up()
     settings = environ(fleet.a.url, bind=address, dashboard_processes=1)
     process = dashboard.start(settings, tmp_path / "log", f"http://{address}")

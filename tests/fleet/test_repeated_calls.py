@@ -7,7 +7,7 @@ def test_a_repeat_gets_the_first_answer_for_a_tenant_on_another_node(shared, new
     shared.tenant(tenant, "b")
     client = new_app(shared.a).test_client()
     for terms in ({}, {"tenant": tenant}):
-        api = Api(client, {"admin": shared.a.stage.token("admin", **terms)})
+        api = Api(client, {"admin": shared.a.records.token("admin", **terms)})
         shared.catch_up()
 
         def twice(path, api=api, **body):

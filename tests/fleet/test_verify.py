@@ -52,15 +52,15 @@ def test_tenants_and_their_events_are_where_they_are_listed(fleet, broken, envir
 
 
 def test_copies_equal_the_owners_rows_but_for_what_a_node_learns(fleet, broken, monkeypatch):
-    paused, edited = (fleet.a.stage.subscription(name).id for name in ("paused", "edited"))
-    fleet.a.stage.link()
-    fleet.a.stage.token()
+    paused, edited = (fleet.a.records.subscription(name).id for name in ("paused", "edited"))
+    fleet.a.records.link()
+    fleet.a.records.token()
     fleet.catch_up()
     fleet.b.rows("UPDATE webhook_api_tokens SET last_used_at = now()")
     fleet.b.rows("ALTER TABLE webhook_users ADD COLUMN upgraded boolean DEFAULT true")
-    with fleet.b.stage.conn.transaction():
+    with fleet.b.records.conn.transaction():
         fleet.b.rows("SET LOCAL ROLE fencepost_worker")
-        pause_gone(fleet.b.stage.conn, [paused], worker_id="w")
+        pause_gone(fleet.b.records.conn, [paused], worker_id="w")
     assert broken(status=0) == {}
 
     harm = (
@@ -75,7 +75,7 @@ def test_copies_equal_the_owners_rows_but_for_what_a_node_learns(fleet, broken, 
     ]
 
     monkeypatch.setattr(verify_fleet, "COPY_SECONDS", 0.05)
-    with fleet.b.stage.conn.transaction():
+    with fleet.b.records.conn.transaction():
         fleet.b.rows("LOCK webhook_nodes IN SHARE MODE")
         assert broken() == {"copies": [{"node": "b", "copy": "gets no changes"}]}
 
@@ -94,8 +94,8 @@ def test_a_fault_names_its_node_and_a_node_that_is_away_is_one(fleet, broken):
 
 def test_nothing_is_broken_at_any_step_of_a_move(fleet, broken):
     fleet.tenant("acme", None)
-    sub = fleet.a.stage.subscription(tenant="acme")
-    fleet.a.stage.deliveries(sub.id, 2)
+    sub = fleet.a.records.subscription(tenant="acme")
+    fleet.a.records.deliveries(sub.id, 2)
     fleet.a.publish(tenant="acme")
     with closing(Mover(fleet.a.url, in_schema="public", actor="test")) as mover:
         for _ in mover.move("acme", "b"):

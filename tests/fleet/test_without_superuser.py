@@ -25,13 +25,13 @@ def test_the_messages_name_the_rights_that_are_enough(servers, environ, has_copi
     run = Commands(environ, owner_url).run
     copier = make_conninfo(owner_url, user="copier", password="c")
     join = ["node", "join", "b", url, *["--replication-url", copier] * has_copier]
-    before = a.stage.subscription(tenant="acme")
+    before = a.records.subscription(tenant="acme")
 
     for node in (a, b):
         refusal = run(*join, status=2).stderr
-        assert node.stage.conn.info.host in refusal
+        assert node.records.conn.info.host in refusal
         node.rows(refusal.partition("as an administrator: ")[2])
-    is_enough = a.stage.conn.info.server_version >= 160000
+    is_enough = a.records.conn.info.server_version >= 160000
     assert b.value("SELECT rolsuper FROM pg_roles WHERE rolname = 'admin'") != is_enough
     if is_enough:
         without_password = make_conninfo(copier, password="")
@@ -39,7 +39,7 @@ def test_the_messages_name_the_rights_that_are_enough(servers, environ, has_copi
         assert "must have a password" in refusal
     run(*join)
     servers.joined.append("b")
-    after = a.stage.subscription("after", tenant="acme")
+    after = a.records.subscription("after", tenant="acme")
     servers.catch_up()
     assert set(b.rows("SELECT subscription_id FROM webhook_flows")) == {(before.id,), (after.id,)}
 

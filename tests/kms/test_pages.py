@@ -21,14 +21,14 @@ NEW = {"name": "shop", "url": "http://127.0.0.1:9009/path"}
 class Site:
     """A dashboard with keys in KMS. ``held`` has its busy connections at each call to KMS."""
 
-    def __init__(self, settings, stage, monkeypatch, tenant):
-        self.settings, self.stage, self.tenant, self.held = settings, stage, tenant, []
+    def __init__(self, settings, records, monkeypatch, tenant):
+        self.settings, self.records, self.tenant, self.held = settings, records, tenant, []
         self.answering = threading.Event()
         self.answering.set()
         app, call = create_app(settings), Kms._call  # noqa: SLF001
         with app.app_context():
             self.engine = models.engine
-        self.api = Api(app.test_client(), {"admin": stage.token("admin", tenant=tenant)})
+        self.api = Api(app.test_client(), {"admin": records.token("admin", tenant=tenant)})
 
         def noting(*args, **options):
             self.held.append(self.engine.pool.checkedout())
@@ -42,16 +42,16 @@ class Site:
         ring = self.settings.endpoint_keyring(DatabaseKeyStore(self.settings, "owner"))
         ring.wrapped.renew()
         spec = read_spec(NEW | {"tenant": self.tenant}, self.settings.endpoint_rules)
-        with self.stage.conn.transaction():
-            added, _ = add_subscription(self.stage.conn, ring, spec, actor="test")
+        with self.records.conn.transaction():
+            added, _ = add_subscription(self.records.conn, ring, spec, actor="test")
         self.held.clear()
         return f"/subscriptions/{added.id}"
 
 
 @pytest.fixture(params=[None, "acme"])
-def site(request, settings, db_url, stage, monkeypatch):
+def site(request, settings, db_url, records, monkeypatch):
     keys = {"keys": "aws-kms:alias/one", "endpoint_keys": "aws-kms:alias/two"}
-    found = Site(settings(db_url, **keys), stage, monkeypatch, request.param)
+    found = Site(settings(db_url, **keys), records, monkeypatch, request.param)
     yield found
     found.answering.set()
     found.engine.dispose()

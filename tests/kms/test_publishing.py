@@ -8,13 +8,13 @@ from fencepost.encryption.kms import Kms
 from support.dashboard import Api
 
 
-def test_the_key_is_fetched_before_the_transaction(settings, db_url, stage, monkeypatch):
+def test_the_key_is_fetched_before_the_transaction(settings, db_url, records, monkeypatch):
     app, make, held = create_app(settings(db_url, keys="aws-kms:alias/one")), Kms.make, []
     with app.app_context():
         engine = db.engine
     monkeypatch.setattr(Kms, "make", lambda *a: held.append(engine.pool.checkedout()) or make(*a))
     try:
-        Api(app.test_client(), {"admin": stage.token("admin")}).publish("a.b", b"{}")
+        Api(app.test_client(), {"admin": records.token("admin")}).publish("a.b", b"{}")
     finally:
         engine.dispose()
     assert held == [0]

@@ -17,7 +17,7 @@ from fencepost.store import backlog, bulk, events, fanout, people
 from fencepost.store.connections import confine
 from support.access import routes
 from support.dashboard import portal_client
-from support.stage import add_minute
+from support.records import add_minute
 
 PLACES = {"number": "1", "event_type": "a.b"}
 KINDS = {
@@ -37,7 +37,7 @@ VOLATILE = re.compile(r'"request_id": "\w+"|[\w-]{50,}\.[\w-]{6}\.[\w-]{27}')
 class Caller:
     """An admin of the tenant acme, by token or portal session. ``terms`` change the token."""
 
-    def __init__(self, app, stage, by, token, **terms):
+    def __init__(self, app, records, by, token, **terms):
         self.app, self.by, self.client, self.read = app, by, app.test_client(), set()
         read = self.read
 
@@ -57,10 +57,10 @@ class Caller:
         app.request_class = type("NotingRequest", (Request,), {"parameter_storage_class": Noting})
         if by == "token":
             self.root, self.csrf = "", token(self.client)
-            text = stage.token(**{"role": "admin", "tenant": "acme"} | terms)
+            text = records.token(**{"role": "admin", "tenant": "acme"} | terms)
             self.headers = {"Authorization": f"Bearer {text}"}
         else:
-            self.root, self.headers, self.client = "/portal", {}, portal_client(app, stage)
+            self.root, self.headers, self.client = "/portal", {}, portal_client(app, records)
             self.csrf = self.client.environ_base["HTTP_X_CSRF_TOKEN"]
         self.routes = [
             route
@@ -121,10 +121,10 @@ def address(route, ids):
     return re.sub(r"<(\w+)>", lambda found: known[found[1]], route.path)
 
 
-def furnish(app, stage, word, tenant):
+def furnish(app, records, word, tenant):
     """Create one of everything for an owner, named ``word``, and return the ids."""
-    conn, state = stage.conn, app.extensions["fencepost"]
-    sub = stage.subscription(word, tenant=tenant, event_types=[word]).id
+    conn, state = records.conn, app.extensions["fencepost"]
+    sub = records.subscription(word, tenant=tenant, event_types=[word]).id
     bound = None if tenant == "*" else tenant
     with conn.transaction():
         event = publish(
@@ -133,17 +133,17 @@ def furnish(app, stage, word, tenant):
         )  # fmt: skip
         fanout.fan_out(conn, [(*fanout.lock_outbox(conn, 1), None)], worker_id=word)
         events.index_refs(conn, state.keyring, [event])
-    delivery = stage.value("SELECT id FROM webhook_deliveries WHERE subscription_id = %s", sub)
-    stale = stage.claim(delivery, word)
-    stage.attempt(stale)
-    stage.expire(delivery)
-    stage.send(delivery, 404, word)
-    assert not stage.settle(stale, 200)
-    stage.answer(delivery, 1, word.encode())
-    stage.beat(word)
-    stage.deliveries(sub)
-    minute = stage.value("SELECT fencepost_now()") - timedelta(minutes=2)
-    add_minute(stage, sub, minute, received=7, attempts=7, ended=7, failed=7, dead=7)
+    delivery = records.value("SELECT id FROM webhook_deliveries WHERE subscription_id = %s", sub)
+    stale = records.claim(delivery, word)
+    records.attempt(stale)
+    records.expire(delivery)
+    records.send(delivery, 404, word)
+    assert not records.settle(stale, 200)
+    records.answer(delivery, 1, word.encode())
+    records.beat(word)
+    records.deliveries(sub)
+    minute = records.value("SELECT fencepost_now()") - timedelta(minutes=2)
+    add_minute(records, sub, minute, received=7, attempts=7, ended=7, failed=7, dead=7)
     with conn.transaction():
         conn.execute("UPDATE webhook_dead_groups_counted SET due_at = 'epoch'")
         backlog.recount(conn)

@@ -185,7 +185,7 @@ FAULTS: Final = read("""
 25 deadlocks, conflicts, waits for locks | two sessions in both orders
   postgres/publishing/publish_races: batches that share keys never deadlock
   postgres/publishing/publish_races: repeatable read refuses a key it cannot see
-  postgres/leases/interleavings: two workers that hear 410 from the same two never wait for each other
+  postgres/leases/interleavings: two workers that hear the same two 410s never wait for each other
 26 keeps an old snapshot | a reader whose transaction stays open under load
   chaos/bloat: dead rows go and indexes stay under twice their size
 27 is not vacuumed | likewise: vacuum removes nothing that a snapshot may see
@@ -345,7 +345,7 @@ CASES: Final = read("""
   postgres/sending/cases: c47 what is published while paused is held and stays in peoples hands
 48 parallel failures pause an endpoint many times, or never | hookdeck/outpost#596
   postgres/leases/settlements: a failure after five days without a success pauses once
-  postgres/leases/interleavings: two workers that hear 410 from the same two never wait for each other
+  postgres/leases/interleavings: two workers that hear the same two 410s never wait for each other
 50 one endpoint that hangs takes every slot | keygen-sh/keygen-api#771
   postgres/sending/cases: c50 one that hangs leaves room to another
 51 every failure is told, and nobody reads it any more | hookdeck/outpost#995

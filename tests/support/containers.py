@@ -177,8 +177,8 @@ def build(clone: Path, folder: Path) -> dict[str, Image]:  # noqa: C901 - a case
                 image = replace(image, workdir=path)
             case ["COPY", ".", target]:
                 copy_context(clone, image.at(target))
-            case ["COPY", stage, source, target]:
-                origin = stages[stage.removeprefix("--from=")]
+            case ["COPY", records, source, target]:
+                origin = stages[records.removeprefix("--from=")]
                 shutil.copytree(origin.at(source), image.at(target), symlinks=True)
             case ["ENV", *pairs]:
                 added = dict(Template(pair).substitute(image.env).split("=") for pair in pairs)

@@ -19,7 +19,7 @@ from flask.testing import FlaskClient
 from werkzeug.test import TestResponse
 
 from fencepost.store.people import make_portal_link
-from support.stage import Stage
+from support.records import Records
 from support.waiting import eventually
 
 
@@ -28,7 +28,7 @@ class Site:
     """A dashboard that answers, and the database behind it."""
 
     url: str
-    stage: Stage
+    records: Records
     environ: dict[str, str]
     process: subprocess.Popen[bytes]
     log: Path
@@ -140,16 +140,16 @@ def form_token(page: str) -> str:
     return str(re.findall(r'name="csrf_token" value="([^"]+)"', page)[0])
 
 
-def portal_link(stage: Stage, tenant: str = "acme", **terms: Any) -> str:
-    with stage.conn.transaction():
-        return make_portal_link(stage.conn, tenant, base_url="", actor="test", **terms).url
+def portal_link(records: Records, tenant: str = "acme", **terms: Any) -> str:
+    with records.conn.transaction():
+        return make_portal_link(records.conn, tenant, base_url="", actor="test", **terms).url
 
 
 def portal_client(
-    app: Flask, stage: Stage, tenant: str = "acme", *, read_only: bool = False
+    app: Flask, records: Records, tenant: str = "acme", *, read_only: bool = False
 ) -> FlaskClient:
     """A customer who is logged in below ``/portal``. Its requests carry the CSRF token."""
-    client, link = app.test_client(), portal_link(stage, tenant, read_only=read_only)
+    client, link = app.test_client(), portal_link(records, tenant, read_only=read_only)
     form = {"csrf_token": form_token(client.get(link).text)}
     assert client.post(link, data=form).status_code == 303
     (token,) = re.findall(r'"X-CSRF-Token":"([^"]+)"', client.get(link).text)

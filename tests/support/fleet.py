@@ -18,7 +18,7 @@ from fencepost.store import fleet
 from fencepost.store.fleet import membership
 from fencepost.store.schema import migrate
 from support.postgres import halt
-from support.stage import Stage
+from support.records import Records
 from support.waiting import LIMIT, eventually
 
 CONFIGURATION = {
@@ -44,7 +44,7 @@ def make_template(home):
 
 
 class Node:
-    """One server. ``url`` is Fencepost's login, and ``stage`` writes as the superuser."""
+    """One server. ``url`` is Fencepost's login, and ``records`` writes as the superuser."""
 
     def __init__(self, name, server, keyrings):
         self.name = name
@@ -52,15 +52,15 @@ class Node:
         self.url = server.start()
         self.superuser_url = server.superuser_url()
         self._keyrings = keyrings
-        self._stage = None
+        self._records = None
 
     @property
-    def stage(self):
-        self._stage = self._stage or Stage(self.superuser_url, *self._keyrings)
-        return self._stage
+    def records(self):
+        self._records = self._records or Records(self.superuser_url, *self._keyrings)
+        return self._records
 
     def rows(self, query, *params):
-        cursor = self.stage.conn.execute(query, params or None)
+        cursor = self.records.conn.execute(query, params or None)
         return [] if cursor.rownumber is None else cursor.fetchall()
 
     def value(self, query, *params):
@@ -87,9 +87,9 @@ class Node:
         self.server.start()
 
     def close(self):
-        if self._stage is not None:
-            self._stage.close()
-            self._stage = None
+        if self._records is not None:
+            self._records.close()
+            self._records = None
 
 
 class Servers:
@@ -152,9 +152,9 @@ class Servers:
 
     def catch_up(self, *names):
         """Wait until these nodes, or all, have what was committed on the owner."""
-        mark = fleet.mark_copies(self.a.stage.conn)
+        mark = fleet.mark_copies(self.a.records.conn)
         for name in names or self.joined:
-            assert fleet.wait_for_mark(self.nodes[name].stage.conn, mark, seconds=LIMIT)
+            assert fleet.wait_for_mark(self.nodes[name].records.conn, mark, seconds=LIMIT)
 
     @contextmanager
     def stalled(self, name="b"):

@@ -14,7 +14,7 @@ from fencepost.models import ErrorClass
 from fencepost.store.bodies import store_bodies
 from fencepost.store.settlements import settle_many
 from fencepost.worker import prepare
-from support.stage import Stage
+from support.records import Records
 
 CONDITION = "payload.total > 100"
 
@@ -52,23 +52,23 @@ def every_option() -> dict[str, Any]:
     }
 
 
-def play(stage: Stage, sub: UUID) -> dict[str, UUID]:
+def play(records: Records, sub: UUID) -> dict[str, UUID]:
     """Add one delivery for each way that a worker can end a lease because of these options."""
     names = ("failed", "filtered", "tokenless", "transformed")
-    ids = dict(zip(names, stage.deliveries(sub, 4, event_type="invoice.paid"), strict=True))
+    ids = dict(zip(names, records.deliveries(sub, 4, event_type="invoice.paid"), strict=True))
     for id_ in ids.values():
-        stage.give_payload(id_, b'{"id": "in_7", "total": 120}')
+        records.give_payload(id_, b'{"id": "in_7", "total": 120}')
     failed, filtered, tokenless, transformed = (
-        SimpleNamespace(lease=stage.claim(id_)) for id_ in ids.values()
+        SimpleNamespace(lease=records.claim(id_)) for id_ in ids.values()
     )
     ends = [
         prepare.refusal(failed, ErrorClass.FILTER_FAILED, "there is no field total"),
         prepare.filtered(filtered, CONDITION),
         prepare.release(tokenless, "token_unavailable", "it answered 503", timedelta(hours=1)),
     ]
-    settle_many(stage.conn, ends, worker_id="worker-a")
+    settle_many(records.conn, ends, worker_id="worker-a")
     body = Body("application/json", b'{"text":"Invoice in_7 paid"}')
-    store_bodies(stage.conn, stage._keyring, [(transformed, body)])  # noqa: SLF001
-    stage.attempt(transformed.lease)
-    stage.settle(transformed.lease, 200)
+    store_bodies(records.conn, records._keyring, [(transformed, body)])  # noqa: SLF001
+    records.attempt(transformed.lease)
+    records.settle(transformed.lease, 200)
     return ids

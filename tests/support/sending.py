@@ -30,8 +30,8 @@ def demanding(authority: trustme.CA) -> ssl.SSLContext:
 
 
 class Sending:
-    def __init__(self, stage, settings, endpoint_keyring):
-        self.db, self._settings, self._keyring = stage.conn, settings, endpoint_keyring
+    def __init__(self, records, settings, endpoint_keyring):
+        self.db, self._settings, self._keyring = records.conn, settings, endpoint_keyring
         self._rules = settings().endpoint_rules
 
     def subscribe(self, url, **fields):

@@ -50,7 +50,7 @@ def verify_prefixed(received: Received, secret: str) -> None:
 
 
 def verify_ed25519(received: Received, key: str) -> None:
-    """No official library verifies this; tests/postgres/sending/test_public_keys.py has one that does."""
+    """No official library verifies this; test_public_keys.py has one that does."""
     verify(received.body, received.headers, key, scheme="ed25519", now=received.at)
 
 

@@ -15,7 +15,7 @@ from fencepost.store import bulk, deliveries, subscriptions
 from fencepost.store.connections import confine
 from support import factories, options
 from support.dashboard import portal_link
-from support.stage import Stage, add_hour
+from support.records import Records, add_hour
 
 Tour = dict[str, list[str]]
 """Paths by the endpoint of their route."""
@@ -35,49 +35,49 @@ INSIDE: Final = "inside-only"
 TENANT: Final = "the-longest-id-".ljust(128, "w")
 
 
-def tour(stage: Stage) -> Tour:
+def tour(records: Records) -> Tour:
     """Play what the pages show, and give their addresses, each page in every form that it has."""
-    sub = stage.subscription("a subscription with a long name → " + "x" * 60)
-    waiting, sent, fenced, given_up = stage.deliveries(sub.id, 4)
-    stage.beat()
-    stage.send(sent, 503)
-    stage.send(sent, 200)
-    stage.give_payload(sent, b'{"invoice": 12345678901234567, "paid": true}')
-    lease = stage.claim(fenced)
-    stage.attempt(lease)
-    stage.expire(fenced)
-    stage.settle(lease, 200)
-    stage.send(given_up, 503)
-    stage.discard(given_up)
-    (dead, *_) = stage.dead(sub.id, 3)
-    paused = stage.subscription("paused by its receiver")
-    (held,) = stage.deliveries(paused.id)
-    stage.conn.execute(
+    sub = records.subscription("a subscription with a long name → " + "x" * 60)
+    waiting, sent, fenced, given_up = records.deliveries(sub.id, 4)
+    records.beat()
+    records.send(sent, 503)
+    records.send(sent, 200)
+    records.give_payload(sent, b'{"invoice": 12345678901234567, "paid": true}')
+    lease = records.claim(fenced)
+    records.attempt(lease)
+    records.expire(fenced)
+    records.settle(lease, 200)
+    records.send(given_up, 503)
+    records.discard(given_up)
+    (dead, *_) = records.dead(sub.id, 3)
+    paused = records.subscription("paused by its receiver")
+    (held,) = records.deliveries(paused.id)
+    records.conn.execute(
         "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'HTTP 410',"
         " paused_at = fencepost_now() WHERE id = %s",
         (paused.id,),
     )
-    add_hour(stage, sub.id)
-    event = stage.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", sent)
-    fresh = stage.value("SELECT webhook_publish('order.paid', '{}')")
-    draft, nothing = _draft(stage, sub.id), _draft(stage, uuid4())
-    running = _start(stage, _draft(stage, sub.id))
-    cancelled = _start(stage, _draft(stage, sub.id))
-    with stage.conn.transaction():
-        bulk.move(stage.conn, Replay, cancelled.id, "cancel", actor="test")
-    unsure, giving_up, gave_up = (_discard(stage, sub.id, state) for state in _DISCARDS)
-    stage.token("operator", scopes=["events"])
-    stage.user("a colleague")
-    who = stage.value("SELECT id FROM webhook_users WHERE name = 'a colleague'")
-    customer = stage.subscription("a customer's", tenant=TENANT)
-    (theirs,) = stage.dead(customer.id, 1)
-    picky = stage.subscription("with every option", **options.every_option()).id
-    played = options.play(stage, picky)
-    stage.conn.execute(
+    add_hour(records, sub.id)
+    event = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", sent)
+    fresh = records.value("SELECT webhook_publish('order.paid', '{}')")
+    draft, nothing = _draft(records, sub.id), _draft(records, uuid4())
+    running = _start(records, _draft(records, sub.id))
+    cancelled = _start(records, _draft(records, sub.id))
+    with records.conn.transaction():
+        bulk.move(records.conn, Replay, cancelled.id, "cancel", actor="test")
+    unsure, giving_up, gave_up = (_discard(records, sub.id, state) for state in _DISCARDS)
+    records.token("operator", scopes=["events"])
+    records.user("a colleague")
+    who = records.value("SELECT id FROM webhook_users WHERE name = 'a colleague'")
+    customer = records.subscription("a customer's", tenant=TENANT)
+    (theirs,) = records.dead(customer.id, 1)
+    picky = records.subscription("with every option", **options.every_option()).id
+    played = options.play(records, picky)
+    records.conn.execute(
         "INSERT INTO webhook_filtered (event_id, subscription_id, condition) VALUES (%s, %s, %s)",
         (event, picky, options.CONDITION),
     )
-    _describe(stage)
+    _describe(records)
     tenant = f"/tenants/{TENANT}"
     shown, confirm = f"/deliveries/{sent}", f"/subscriptions/{sub.id}/confirm"
     return {
@@ -120,7 +120,7 @@ def tour(stage: Stage) -> Tour:
         "replays.confirm_cancel": [f"/replays/{running.id}/confirm/cancel"],
         "search.index": ["/search", f"/search?q={str(waiting)[:8]}", "/search?q=nothing-like-it"],
         "session.login": ["/login"],
-        "session.link": [f"/login/{stage.link('a stranger')}"],
+        "session.link": [f"/login/{records.link('a stranger')}"],
         "settings.index": ["/settings"],
         "people.index": ["/settings/users"],
         "people.show": [f"/settings/users/{who}"],
@@ -145,32 +145,32 @@ def tour(stage: Stage) -> Tour:
     }  # fmt: skip
 
 
-def portal_tour(stage: Stage) -> Tour:
+def portal_tour(records: Records) -> Tour:
     """Like ``tour``, for the customer acme. Whatever it must not see is named ``INSIDE``."""
-    _describe(stage)
+    _describe(records)
     for tenant in (INSIDE, None, "*"):
-        stage.dead(stage.subscription(INSIDE, tenant=tenant).id, 1)
-    sub = stage.subscription("Billing", tenant="acme", event_types=["invoice.*"]).id
-    paused = stage.subscription("x" * 80, tenant="acme").id
-    sent, failed, retried, given_up = stage.deliveries(sub, 4, event_type="invoice.paid")
-    stage.beat(INSIDE)
-    stage.attempt(lease := stage.claim(sent, INSIDE))
-    stage.expire(sent, INSIDE)
-    stage.settle(lease, 200)
+        records.dead(records.subscription(INSIDE, tenant=tenant).id, 1)
+    sub = records.subscription("Billing", tenant="acme", event_types=["invoice.*"]).id
+    paused = records.subscription("x" * 80, tenant="acme").id
+    sent, failed, retried, given_up = records.deliveries(sub, 4, event_type="invoice.paid")
+    records.beat(INSIDE)
+    records.attempt(lease := records.claim(sent, INSIDE))
+    records.expire(sent, INSIDE)
+    records.settle(lease, 200)
     for delivery, status in ((sent, 200), (failed, 404), (retried, 503), (given_up, 404)):
-        stage.send(delivery, status, INSIDE)
-        stage.give_payload(delivery, b'{"invoice": 7, "paid": true}')
-    stage.answer(failed, 1, b"No such route", status=404)
-    (held,) = stage.deliveries(paused)
-    picky = stage.subscription("Chat", tenant="acme", **options.every_option()).id
-    played = options.play(stage, picky)
-    with stage.conn.transaction():
+        records.send(delivery, status, INSIDE)
+        records.give_payload(delivery, b'{"invoice": 7, "paid": true}')
+    records.answer(failed, 1, b"No such route", status=404)
+    (held,) = records.deliveries(paused)
+    picky = records.subscription("Chat", tenant="acme", **options.every_option()).id
+    played = options.play(records, picky)
+    with records.conn.transaction():
         by = {"actor": f"user {INSIDE}", "reason": INSIDE}
-        deliveries.discard_delivery(stage.conn, given_up, **by)
-        subscriptions.pause_subscription(stage.conn, paused, **by)
-        confine(stage.conn, "acme")
-        draft, running = _draft(stage, sub), _start(stage, _draft(stage, sub))
-    event = stage.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", failed)
+        deliveries.discard_delivery(records.conn, given_up, **by)
+        subscriptions.pause_subscription(records.conn, paused, **by)
+        confine(records.conn, "acme")
+        draft, running = _draft(records, sub), _start(records, _draft(records, sub))
+    event = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", failed)
     shown = f"/subscriptions/{sub}"
     found = {
         "subscriptions.index": ["/subscriptions"],
@@ -190,15 +190,15 @@ def portal_tour(stage: Stage) -> Tour:
         "replays.confirm_cancel": [f"/replays/{running.id}/confirm/cancel"],
         "docs.index": ["/docs", "/docs?type=invoice.paid"],
         "session.login": ["/login"],
-        "session.link": [portal_link(stage, expires_in=86400).removeprefix("/portal")],
+        "session.link": [portal_link(records, expires_in=86400).removeprefix("/portal")],
     }
     return {name: [f"/portal{path}" for path in paths] for name, paths in found.items()}
 
 
-def _describe(stage: Stage) -> None:
+def _describe(records: Records) -> None:
     schema = {"type": "object", "properties": {"invoice": {"type": "integer"}}}
     about = {"group": "Invoices", "example": {"invoice": 7}, "schema": schema}
-    factories.describe(stage.conn, "invoice.paid", "An invoice was paid in full.", **about)
+    factories.describe(records.conn, "invoice.paid", "An invoice was paid in full.", **about)
 
 
 def pages(app: Flask) -> list[Rule]:
@@ -228,27 +228,27 @@ def faults() -> dict[str, int]:
     }  # fmt: skip
 
 
-def _draft(stage: Stage, sub: UUID) -> Replay:
+def _draft(records: Records, sub: UUID) -> Replay:
     scope = DeliveryFilter(sub=(sub,), state=(State.DLQ,))
-    with stage.conn.transaction():
-        return bulk.draft_replay(stage.conn, scope, actor="test")
+    with records.conn.transaction():
+        return bulk.draft_replay(records.conn, scope, actor="test")
 
 
 _DISCARDS: Final = ("DRAFT", "RUNNING", "CANCELLED")
 
 
-def _discard(stage: Stage, sub: UUID, state: str) -> UUID:
+def _discard(records: Records, sub: UUID, state: str) -> UUID:
     """Order a discard, and bring it so far."""
-    with stage.conn.transaction():
+    with records.conn.transaction():
         scope = DeliveryFilter(sub=(sub,), state=(State.DLQ,))
-        found = bulk.draft_discard(stage.conn, scope, reason="obsolete", actor="test")
+        found = bulk.draft_discard(records.conn, scope, reason="obsolete", actor="test")
         if state != "DRAFT":
-            bulk.start(stage.conn, Discard, found.id, actor="test")
+            bulk.start(records.conn, Discard, found.id, actor="test")
         if state == "CANCELLED":
-            bulk.move(stage.conn, Discard, found.id, "cancel", actor="test")
+            bulk.move(records.conn, Discard, found.id, "cancel", actor="test")
     return found.id
 
 
-def _start(stage: Stage, draft: Replay) -> Replay:
-    with stage.conn.transaction():
-        return bulk.start_replay(stage.conn, draft.id, actor="test", reason="they mended it")
+def _start(records: Records, draft: Replay) -> Replay:
+    with records.conn.transaction():
+        return bulk.start_replay(records.conn, draft.id, actor="test", reason="they mended it")

@@ -325,14 +325,14 @@ def open_descriptors() -> int:
 # where it breaks off
 
 
-@pytest.mark.parametrize("stage", range(0, len(OK) - 2, 7))
+@pytest.mark.parametrize("records", range(0, len(OK) - 2, 7))
 @pytest.mark.parametrize("ending", ["close", "reset"])
 def test_a_connection_that_breaks_in_the_head_is_reset(
-    client: Client, serve: Serve, stage: int, ending: str
+    client: Client, serve: Serve, records: int, ending: str
 ) -> None:
     def play(peer: Peer) -> None:
         peer.read_request()
-        peer.send(OK[:stage])
+        peer.send(OK[:records])
         if ending == "reset":
             peer.pause(0.02)  # let the bytes arrive before the RST throws them away
             peer.reset()

@@ -24,54 +24,54 @@ PUBLISH = """SELECT webhook_publish('a.b', '{}', idempotency_key => %s, tenant =
 TABLES = ("payloads", "references", "reference_hashes", "tenant_idempotency_keys")
 
 
-def publish(stage, key, tenant="acme"):
-    event = stage.value(PUBLISH, key, tenant)
-    fan_out(stage.conn)
+def publish(records, key, tenant="acme"):
+    event = records.value(PUBLISH, key, tenant)
+    fan_out(records.conn)
     return event
 
 
-def kept(stage, event):
+def kept(records, event):
     query = "SELECT true FROM webhook_{} WHERE event_id = %s"
-    return {table for table in TABLES if stage.value(query.format(table), event)}
+    return {table for table in TABLES if records.value(query.format(table), event)}
 
 
-def delivery(stage, event, sub):
+def delivery(records, event, sub):
     query = "SELECT id FROM webhook_deliveries WHERE event_id = %s AND subscription_id = %s"
-    return stage.value(query, event, sub.id)
+    return records.value(query, event, sub.id)
 
 
-def change(stage, function, *args):
-    with stage.conn.transaction(), acting_as(stage.conn, "dashboard"):
-        return function(stage.conn, "acme", *args, actor="test")
+def change(records, function, *args):
+    with records.conn.transaction(), acting_as(records.conn, "dashboard"):
+        return function(records.conn, "acme", *args, actor="test")
 
 
-def erase(stage, *, hours=0):
-    pass_time(stage.conn, hours * 3600)
-    with stage.conn.transaction(), acting_as(stage.conn, "worker"):
-        while tenants.erase_batch(stage.conn, "acme"):
+def erase(records, *, hours=0):
+    pass_time(records.conn, hours * 3600)
+    with records.conn.transaction(), acting_as(records.conn, "worker"):
+        while tenants.erase_batch(records.conn, "acme"):
             pass
-    return tenants.get_tenant(stage.conn, "acme")
+    return tenants.get_tenant(records.conn, "acme")
 
 
-def test_only_the_skeleton_stays(stage, keyring, endpoint_keyring):
-    sub = stage.subscription(tenant="acme", url="https://acme.test/in", headers={"X-Key": "hush"})
-    other = stage.subscription(tenant="globex")
-    events = [publish(stage, key) for key in "abcd"]
-    foreign = publish(stage, "a", "globex")
-    index_refs(stage.conn, keyring, [*events, foreign])
+def test_only_the_skeleton_stays(records, keyring, endpoint_keyring):
+    sub = records.subscription(tenant="acme", url="https://acme.test/in", headers={"X-Key": "hush"})
+    other = records.subscription(tenant="globex")
+    events = [publish(records, key) for key in "abcd"]
+    foreign = publish(records, "a", "globex")
+    index_refs(records.conn, keyring, [*events, foreign])
     for event, status in zip(events, (200, 404, 503), strict=False):
-        stage.send(delivery(stage, event, sub), status)
-        stage.answer(delivery(stage, event, sub), 1, b"private")
-    with stage.conn.transaction():
+        records.send(delivery(records, event, sub), status)
+        records.answer(delivery(records, event, sub), 1, b"private")
+    with records.conn.transaction():
         for tenant in ("acme", "globex"):
-            bulk.draft_replay(stage.conn, DeliveryFilter(tenant=(tenant,)), actor="test")
+            bulk.draft_replay(records.conn, DeliveryFilter(tenant=(tenant,)), actor="test")
 
-    assert change(stage, tenants.remove_tenant).state == "removing"
-    assert erase(stage).state == "removed"
+    assert change(records, tenants.remove_tenant).state == "removing"
+    assert erase(records).state == "removed"
 
-    assert not any(kept(stage, event) for event in events)
-    assert kept(stage, foreign) == set(TABLES)
-    assert open_urls(stage.conn, endpoint_keyring, [sub.id, other.id]).keys() == {other.id}
+    assert not any(kept(records, event) for event in events)
+    assert kept(records, foreign) == set(TABLES)
+    assert open_urls(records.conn, endpoint_keyring, [sub.id, other.id]).keys() == {other.id}
     for query, expected in {
         "responses": 0,
         "signing_secrets": 1,
@@ -82,90 +82,92 @@ def test_only_the_skeleton_stays(stage, keyring, endpoint_keyring):
         "operator_actions WHERE params::text ~ 'acme.test'": 0,
         "operator_actions WHERE action IN ('subscription.add', 'tenant.remove')": 3,
     }.items():
-        assert stage.value(f"SELECT count(*) FROM webhook_{query}") == expected, query
-    sealed = stage.value("SELECT endpoint_sealed FROM webhook_subscriptions WHERE id = %s", sub.id)
+        assert records.value(f"SELECT count(*) FROM webhook_{query}") == expected, query
+    sealed = records.value(
+        "SELECT endpoint_sealed FROM webhook_subscriptions WHERE id = %s", sub.id
+    )
     assert endpoint_keyring.rewrap(sealed, context=("endpoint", str(sub.id)))
-    check(stage.conn)
+    check(records.conn)
 
 
-def test_requests_in_flight_and_deliveries_to_all_finish_first(stage):
-    own = stage.subscription(tenant="acme")
-    sending = publish(stage, "a")
-    lease = stage.claim(delivery(stage, sending, own))
-    stage.attempt(lease)
-    every = stage.subscription(tenant="*")
-    events = [sending, publish(stage, "b"), stage.value(PUBLISH, "c", "acme")]
-    change(stage, tenants.remove_tenant)
-    assert tenants.read_activity(stage.conn, erase(stage)).events_to_erase == 3
-    fan_out(stage.conn)
-    assert erase(stage, hours=1).state == "removing"
-    assert all("payloads" in kept(stage, event) for event in events)
+def test_requests_in_flight_and_deliveries_to_all_finish_first(records):
+    own = records.subscription(tenant="acme")
+    sending = publish(records, "a")
+    lease = records.claim(delivery(records, sending, own))
+    records.attempt(lease)
+    every = records.subscription(tenant="*")
+    events = [sending, publish(records, "b"), records.value(PUBLISH, "c", "acme")]
+    change(records, tenants.remove_tenant)
+    assert tenants.read_activity(records.conn, erase(records)).events_to_erase == 3
+    fan_out(records.conn)
+    assert erase(records, hours=1).state == "removing"
+    assert all("payloads" in kept(records, event) for event in events)
 
-    assert stage.settle(lease, 404)
-    stage.answer(lease.delivery_id, 1, b"late")
+    assert records.settle(lease, 404)
+    records.answer(lease.delivery_id, 1, b"late")
     for event in events[1:]:
-        stage.send(delivery(stage, event, every), 200)
-    removed = erase(stage, hours=2)
+        records.send(delivery(records, event, every), 200)
+    removed = erase(records, hours=2)
     assert removed.state == "removed"
-    assert tenants.read_activity(stage.conn, removed).dead_letters == 0
-    assert not any(kept(stage, event) for event in events)
-    assert stage.value("SELECT count(*) FROM webhook_responses") == 0
+    assert tenants.read_activity(records.conn, removed).dead_letters == 0
+    assert not any(kept(records, event) for event in events)
+    assert records.value("SELECT count(*) FROM webhook_responses") == 0
 
 
-def test_a_late_commit_is_erased_but_nothing_after_creating_it_again(stage):
-    first = publish(stage, "a")
-    with psycopg.connect(stage.url) as producer:
+def test_a_late_commit_is_erased_but_nothing_after_creating_it_again(records):
+    first = publish(records, "a")
+    with psycopg.connect(records.url) as producer:
         ((late,),) = producer.execute(PUBLISH, ("late", "acme"))
-        change(stage, tenants.remove_tenant)
-        assert erase(stage).state == "removed"
+        change(records, tenants.remove_tenant)
+        assert erase(records).state == "removed"
         with pytest.raises(psycopg.Error, match="removed"):
-            publish(stage, "b")
-        change(stage, tenants.create_tenant, {})
-        sub = stage.subscription(tenant="acme")
-    new = publish(stage, "a")
-    assert tenants.pick_to_erase(stage.conn) == "acme"
-    assert erase(stage).state == "active"
+            publish(records, "b")
+        change(records, tenants.create_tenant, {})
+        sub = records.subscription(tenant="acme")
+    new = publish(records, "a")
+    assert tenants.pick_to_erase(records.conn) == "acme"
+    assert erase(records).state == "active"
     assert new != first
-    assert not kept(stage, late)
-    assert delivery(stage, late, sub) is None
-    assert "payloads" in kept(stage, new)
-    stage.send(delivery(stage, new, sub), 200)
+    assert not kept(records, late)
+    assert delivery(records, late, sub) is None
+    assert "payloads" in kept(records, new)
+    records.send(delivery(records, new, sub), 200)
 
-    change(stage, tenants.remove_tenant)
-    erase(stage)
-    assert not kept(stage, new)
+    change(records, tenants.remove_tenant)
+    erase(records)
+    assert not kept(records, new)
 
 
-def test_a_worker_continues_where_a_batch_ended(stage, db_url):
-    stage.deliveries(stage.subscription(tenant="acme").id, 5)
-    removed = change(stage, tenants.remove_tenant)
-    assert tenants.erase_batch(stage.conn, "acme", most=2)
-    assert tenants.read_activity(stage.conn, removed).events_to_erase == 3
+def test_a_worker_continues_where_a_batch_ended(records, db_url):
+    records.deliveries(records.subscription(tenant="acme").id, 5)
+    removed = change(records, tenants.remove_tenant)
+    assert tenants.erase_batch(records.conn, "acme", most=2)
+    assert tenants.read_activity(records.conn, removed).events_to_erase == 3
     with pytest.raises(ConflictError, match="still erasing"):
-        change(stage, tenants.create_tenant, {})
+        change(records, tenants.create_tenant, {})
     db = StepConnection(db_url, name="test")
     step = Erasure(db, clock=lambda: 0)
     assert step() < step() == ERASURE_SECONDS
     db.close()
-    assert tenants.get_tenant(stage.conn, "acme").state == "removed"
+    assert tenants.get_tenant(records.conn, "acme").state == "removed"
 
 
-def test_a_subscription_cannot_slip_past_a_removal(stage):
-    stage.subscription(tenant="acme")
-    blockers, pid = "SELECT pg_blocking_pids(%s)", stage.conn.info.backend_pid
-    with ThreadPoolExecutor(1) as pool, psycopg.connect(stage.url) as remover:
+def test_a_subscription_cannot_slip_past_a_removal(records):
+    records.subscription(tenant="acme")
+    blockers, pid = "SELECT pg_blocking_pids(%s)", records.conn.info.backend_pid
+    with ThreadPoolExecutor(1) as pool, psycopg.connect(records.url) as remover:
         remover.execute("SELECT FROM webhook_tenants FOR NO KEY UPDATE")  # its first step
-        adding = pool.submit(stage.subscription, tenant="acme")
+        adding = pool.submit(records.subscription, tenant="acme")
         eventually(lambda: remover.execute(blockers, (pid,)).fetchone()[0])
         tenants.remove_tenant(remover, "acme", actor="test")
     assert isinstance(adding.exception(), ConflictError)
 
 
-def test_retention_deletes_references_and_keys_but_spares_the_outbox(stage, keyring):
-    old, waiting = publish(stage, "a"), stage.value(PUBLISH, "b", "acme")
-    index_refs(stage.conn, keyring, [old])
-    assert kept(stage, old) == set(TABLES)
-    pass_time(stage.conn, 2 * 86_400)
-    assert expire_events(stage.conn, keep=timedelta(days=1)).events == 1
-    assert not kept(stage, old)
-    assert stage.value("SELECT id FROM webhook_events") == waiting
+def test_retention_deletes_references_and_keys_but_spares_the_outbox(records, keyring):
+    old, waiting = publish(records, "a"), records.value(PUBLISH, "b", "acme")
+    index_refs(records.conn, keyring, [old])
+    assert kept(records, old) == set(TABLES)
+    pass_time(records.conn, 2 * 86_400)
+    assert expire_events(records.conn, keep=timedelta(days=1)).events == 1
+    assert not kept(records, old)
+    assert records.value("SELECT id FROM webhook_events") == waiting

@@ -32,7 +32,7 @@ from support.waiting import eventually
 from support.workers import WorkerThread
 
 OURS = "fencepost.dlq.growing"
-Trouble = Generator[None]
+RandomFaults = Generator[None]
 
 
 class Watch:
@@ -45,11 +45,11 @@ class Watch:
         self.step = Alerts(self.link, producer=Producer(keyring), keep=timedelta(days=30))
         self._keyring = keyring
 
-    def look(self, minutes: int, trouble: Trouble | None = None) -> list[dict[str, Any]]:
+    def look(self, minutes: int, faults: RandomFaults | None = None) -> list[dict[str, Any]]:
         """Look once a minute; give what the events say that were published meanwhile."""
         for _ in range(minutes):
-            if trouble is not None:
-                next(trouble)
+            if faults is not None:
+                next(faults)
             roll(self.conn)
             self.step()
             self.wait(60)
@@ -98,7 +98,7 @@ def report(conn: Connection[Any], *, ahead: float = 0) -> None:
 # What goes wrong, minute by minute; closed, it is well again.
 
 
-def deaths(conn: Connection[Any], sub: UUID, event_type: str) -> Trouble:
+def deaths(conn: Connection[Any], sub: UUID, event_type: str) -> RandomFaults:
     bury(conn, make_deliveries(conn, sub, 120, event_type=event_type))
     try:
         while True:
@@ -107,7 +107,7 @@ def deaths(conn: Connection[Any], sub: UUID, event_type: str) -> Trouble:
         conn.execute("UPDATE webhook_deliveries SET discarded_at = fencepost_now()")
 
 
-def failures(conn: Connection[Any], sub: UUID, event_type: str) -> Trouble:
+def failures(conn: Connection[Any], sub: UUID, event_type: str) -> RandomFaults:
     while True:
         ids = make_deliveries(conn, sub, 40, event_type=event_type)
         fail(conn, ids, delay=0)
@@ -116,7 +116,7 @@ def failures(conn: Connection[Any], sub: UUID, event_type: str) -> Trouble:
         yield
 
 
-def waits(conn: Connection[Any], sub: UUID, event_type: str) -> Trouble:
+def waits(conn: Connection[Any], sub: UUID, event_type: str) -> RandomFaults:
     ids = make_deliveries(conn, sub, 3, event_type=event_type)
     try:
         while True:
@@ -130,7 +130,7 @@ def pause(conn: Connection[Any], sub: UUID, why: str | None = "it answered 410 G
     conn.execute(change, ("paused" if why else "active", why, sub))
 
 
-def paused(conn: Connection[Any], sub: UUID, _: str) -> Trouble:
+def paused(conn: Connection[Any], sub: UUID, _: str) -> RandomFaults:
     pause(conn, sub)
     try:
         while True:
@@ -139,7 +139,7 @@ def paused(conn: Connection[Any], sub: UUID, _: str) -> Trouble:
         pause(conn, sub, None)
 
 
-def paused_tenant(conn: Connection[Any], _: UUID, event_type: str) -> Trouble:
+def paused_tenant(conn: Connection[Any], _: UUID, event_type: str) -> RandomFaults:
     (id_,) = make_deliveries(conn, make_subscription(conn, tenant="acme"), event_type=event_type)
     conn.execute("UPDATE webhook_tenants SET paused_reason = 'unpaid', paused_at = fencepost_now()")
     try:
@@ -150,7 +150,7 @@ def paused_tenant(conn: Connection[Any], _: UUID, event_type: str) -> Trouble:
         deliver(conn, [id_])
 
 
-def keyless(conn: Connection[Any], sub: UUID, event_type: str) -> Trouble:
+def keyless(conn: Connection[Any], sub: UUID, event_type: str) -> RandomFaults:
     (id_,) = make_deliveries(conn, sub, event_type=event_type)
     try:
         while True:
@@ -161,7 +161,7 @@ def keyless(conn: Connection[Any], sub: UUID, event_type: str) -> Trouble:
         deliver(conn, [id_])
 
 
-def wrong_clock(conn: Connection[Any], _: UUID, __: str) -> Trouble:
+def wrong_clock(conn: Connection[Any], _: UUID, __: str) -> RandomFaults:
     try:
         while True:
             report(conn, ahead=-61)
@@ -170,14 +170,14 @@ def wrong_clock(conn: Connection[Any], _: UUID, __: str) -> Trouble:
         report(conn)
 
 
-def forgotten_session(url: str) -> Trouble:
+def forgotten_session(url: str) -> RandomFaults:
     with psycopg.connect(url) as conn:
         conn.execute("SELECT 1")
         while True:
             yield
 
 
-TROUBLES: dict[AlertKind, Callable[[Connection[Any], UUID, str], Trouble]] = {
+TROUBLES: dict[AlertKind, Callable[[Connection[Any], UUID, str], RandomFaults]] = {
     AlertKind.DLQ_GROWING: deaths,
     AlertKind.RETRIES_HIGH: failures,
     AlertKind.SUBSCRIPTION_FAILING: failures,
@@ -202,21 +202,21 @@ def test_what_lasts_opens_one_alert_that_closes_when_it_is_well(
     sub = make_subscription(watch.conn)
     if kind is AlertKind.TRANSACTION_OLD:  # its age is real, and the test will not wait for it
         monkeypatch.setattr(alerts, "RULES", {**RULES, kind: replace(RULES[kind], least=1e-6)})
-        trouble = forgotten_session(db_url)
+        faults = forgotten_session(db_url)
     else:
-        trouble = TROUBLES[kind](watch.conn, sub, "invoice.paid")
+        faults = TROUBLES[kind](watch.conn, sub, "invoice.paid")
     if kind is AlertKind.TENANT_PAUSED:
-        assert of_kind(watch.look(1, trouble)) == []
+        assert of_kind(watch.look(1, faults)) == []
         watch.wait(RULES[kind].least - 60)
     minutes = RULES[kind].opens_after // timedelta(minutes=1)
-    assert of_kind(watch.look(minutes, trouble)) == []
-    (opened,) = of_kind(watch.look(2, trouble))
+    assert of_kind(watch.look(minutes, faults)) == []
+    (opened,) = of_kind(watch.look(2, faults))
     assert (opened["state"], opened["closed_at"]) == ("open", None)
     is_about_one = kind in (AlertKind.SUBSCRIPTION_FAILING, AlertKind.SUBSCRIPTION_PAUSED)
     assert opened["subscription_id"] == (str(sub) if is_about_one else None)
-    assert of_kind(watch.look(6, trouble)) == []
+    assert of_kind(watch.look(6, faults)) == []
     assert kind in {one.kind for one in alerts.read_open(watch.conn)}
-    trouble.close()
+    faults.close()
     (closed,) = of_kind(watch.look(13))
     assert closed["state"] == "closed"
     assert closed["summary"].startswith("Resolved after ")
@@ -230,9 +230,9 @@ def test_what_lasts_opens_one_alert_that_closes_when_it_is_well(
 def test_what_passes_soon_opens_none(watch: Watch) -> None:
     sub = make_subscription(watch.conn)
     for _ in range(3):
-        trouble = waits(watch.conn, sub, "invoice.paid")
-        assert watch.look(5, trouble) == []
-        trouble.close()
+        faults = waits(watch.conn, sub, "invoice.paid")
+        assert watch.look(5, faults) == []
+        faults.close()
         assert watch.look(1) == []
     next(failures(watch.conn, sub, "invoice.paid"))  # at one moment, however many
     assert watch.look(15) == []
@@ -241,9 +241,9 @@ def test_what_passes_soon_opens_none(watch: Watch) -> None:
 @pytest.mark.slow
 def test_what_comes_back_before_it_was_well_for_long_is_the_same_alert(watch: Watch) -> None:
     sub = make_subscription(watch.conn)
-    trouble = waits(watch.conn, sub, "invoice.paid")
-    assert [one["state"] for one in watch.look(8, trouble)] == ["open"]
-    trouble.close()
+    faults = waits(watch.conn, sub, "invoice.paid")
+    assert [one["state"] for one in watch.look(8, faults)] == ["open"]
+    faults.close()
     assert watch.look(3) == []
     assert watch.look(10, waits(watch.conn, sub, "invoice.paid")) == []
     assert len(alerts.read_open(watch.conn)) == 1
@@ -254,9 +254,9 @@ def test_what_alerts_send_never_opens_one(watch: Watch) -> None:
     """The endpoint that is to hear of alerts refuses them, in every way that there is."""
     wants = {"event_types": ["fencepost.*"], "event_type_patterns": ["fencepost.%"]}
     for begin in (deaths, failures, waits, paused):
-        trouble = begin(watch.conn, make_subscription(watch.conn, **wants), OURS)
-        assert watch.look(15, trouble) == []
-        trouble.close()
+        faults = begin(watch.conn, make_subscription(watch.conn, **wants), OURS)
+        assert watch.look(15, faults) == []
+        faults.close()
 
 
 def test_who_wants_everything_is_not_told_and_who_asks_is(watch: Watch) -> None:

@@ -26,8 +26,8 @@ HOUR = 3600
 
 
 @pytest.fixture
-def db(stage):
-    return stage.conn
+def db(records):
+    return records.conn
 
 
 @pytest.fixture

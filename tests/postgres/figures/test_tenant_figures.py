@@ -8,21 +8,21 @@ from fencepost.stats.alerts import AlertKind
 from fencepost.stats.figures import DAY, HOUR, Window, floor
 from fencepost.store import alerts, backlog, figures, rollups
 from support.factories import pass_time
-from support.stage import add_minute
+from support.records import add_minute
 
 
-def test_history_from_before_the_tenant_is_left_out(stage):
-    conn, now = stage.conn, stage.value("SELECT fencepost_now()")
-    old, new = stage.subscription(), stage.subscription(tenant="acme")
-    every = stage.subscription(tenant="*")
-    stage.deliveries(old.id, 2)
-    stage.dead(old.id, 2)
+def test_history_from_before_the_tenant_is_left_out(records):
+    conn, now = records.conn, records.value("SELECT fencepost_now()")
+    old, new = records.subscription(), records.subscription(tenant="acme")
+    every = records.subscription(tenant="*")
+    records.deliveries(old.id, 2)
+    records.dead(old.id, 2)
     noon = floor(now, DAY) - 3 * DAY + 12 * HOUR
     conn.execute("UPDATE webhook_subscriptions SET tenant = 'acme' WHERE id = %s", (old.id,))
     conn.execute("UPDATE webhook_subscriptions SET tenant_since = %s WHERE id = %s", (noon, old.id))
-    stage.deliveries(old.id)
+    records.deliveries(old.id)
     for sub, hours, count in ((old, -1, 1000), (every, 1, 100), (old, 2, 10), (new, -2, 1)):
-        add_minute(stage, sub.id, noon + hours * HOUR, delivered=count)
+        add_minute(records, sub.id, noon + hours * HOUR, delivered=count)
     assert rollups.fold(conn, before=now - DAY, keep=30 * DAY)
     rollups.sum_up(conn, floor(noon, DAY))
     stats = figures.read_stats(conn, since=timedelta(days=7), tenant="acme")
@@ -34,24 +34,24 @@ def test_history_from_before_the_tenant_is_left_out(stage):
     assert (standing.waiting, standing.dead, standing.oldest_dead_at) == (1, 0, None)
 
 
-def test_a_paused_tenant_is_not_late_but_its_paused_subscription_is_reported(stage):
+def test_a_paused_tenant_is_not_late_but_its_paused_subscription_is_reported(records):
     def kinds():
-        return {each.kind for each in alerts.read_wrong(stage.conn)}
+        return {each.kind for each in alerts.read_wrong(records.conn)}
 
-    stage.deliveries(stage.subscription(tenant="acme").id)
-    pass_time(stage.conn, 120)
+    records.deliveries(records.subscription(tenant="acme").id)
+    pass_time(records.conn, 120)
     assert AlertKind.QUEUE_OLD in kinds()
-    stage.conn.execute("UPDATE webhook_tenants SET paused_reason = 'unpaid', paused_at = now()")
+    records.conn.execute("UPDATE webhook_tenants SET paused_reason = 'unpaid', paused_at = now()")
     assert AlertKind.QUEUE_OLD not in kinds()
-    standing = backlog.read_backlog(stage.conn)
+    standing = backlog.read_backlog(records.conn)
     assert (standing.held, standing.oldest_due_at) == (1, None)
-    stage.conn.execute(
+    records.conn.execute(
         "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x', paused_at = now()"
     )
     assert AlertKind.SUBSCRIPTION_PAUSED in kinds()
 
 
-def test_a_tenants_event_that_is_not_fanned_out_is_late(stage):
-    stage.value("SELECT webhook_publish('invoice.paid', '{}', tenant => 'acme')")
-    pass_time(stage.conn, 120)
-    assert AlertKind.QUEUE_OLD in {each.kind for each in alerts.read_wrong(stage.conn)}
+def test_a_tenants_event_that_is_not_fanned_out_is_late(records):
+    records.value("SELECT webhook_publish('invoice.paid', '{}', tenant => 'acme')")
+    pass_time(records.conn, 120)
+    assert AlertKind.QUEUE_OLD in {each.kind for each in alerts.read_wrong(records.conn)}

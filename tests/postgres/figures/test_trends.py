@@ -12,49 +12,49 @@ from fencepost.store.figures import read_figures
 from fencepost.store.trends import read_trend
 from support.factories import stop_time
 from support.moves import roll
-from support.stage import Stage, add_minute
+from support.records import Records, add_minute
 
 
-def test_the_rollups_add_up_to_the_backlog_after_every_kind_of_move(stage: Stage) -> None:
-    sub = stage.subscription().id
-    now = stage.value("SELECT fencepost_now()")
-    sent, retried, dropped, lost, _ = stage.deliveries(sub, 5)
-    revived, buried = stage.dead(sub, 2)
+def test_the_rollups_add_up_to_the_backlog_after_every_kind_of_move(records: Records) -> None:
+    sub = records.subscription().id
+    now = records.value("SELECT fencepost_now()")
+    sent, retried, dropped, lost, _ = records.deliveries(sub, 5)
+    revived, buried = records.dead(sub, 2)
     moves = [
-        (lambda: stage.send(sent, 200), 4),
-        (lambda: stage.send(retried, 503), 4),
-        (lambda: stage.send_again(retried), 4),
-        (lambda: stage.send_again(sent), 5),
-        (lambda: stage.send_again(revived), 6),
-        (lambda: stage.discard(buried), 6),
-        (lambda: stage.discard(dropped), 5),
-        (lambda: stage.send_again(dropped), 6),
-        (lambda: stage.attempt(stage.claim(lost)), 6),
-        (lambda: stage.expire(lost), 6),
+        (lambda: records.send(sent, 200), 4),
+        (lambda: records.send(retried, 503), 4),
+        (lambda: records.send_again(retried), 4),
+        (lambda: records.send_again(sent), 5),
+        (lambda: records.send_again(revived), 6),
+        (lambda: records.discard(buried), 6),
+        (lambda: records.discard(dropped), 5),
+        (lambda: records.send_again(dropped), 6),
+        (lambda: records.attempt(records.claim(lost)), 6),
+        (lambda: records.expire(lost), 6),
     ]
     for move, size in moves:
         move()
-        roll(stage.conn)
-        figures = read_figures(stage.conn, Window(now - HOUR, now + HOUR), of=(Measure.PARKED,))
-        assert (figures.growth, read_trend(stage.conn).size) == (size, size)
+        roll(records.conn)
+        figures = read_figures(records.conn, Window(now - HOUR, now + HOUR), of=(Measure.PARKED,))
+        assert (figures.growth, read_trend(records.conn).size) == (size, size)
 
 
-def test_each_subscription_has_its_own_trend(stage: Stage) -> None:
-    now = stage.value("SELECT date_trunc('minute', fencepost_now())")
-    draining, filling = (stage.subscription(name).id for name in ("draining", "filling"))
-    stage.deliveries(draining, 20)
-    stage.deliveries(filling, 10)
-    stop_time(stage.conn, now)
-    stage.conn.execute("UPDATE webhook_rollup_progress SET as_of = %s", (now,))
-    add_minute(stage, draining, now - MINUTE, received=5, delivered=30)
-    add_minute(stage, filling, now - 2 * MINUTE, received=10)
-    assert read_trend(stage.conn, draining).in_words == (
+def test_each_subscription_has_its_own_trend(records: Records) -> None:
+    now = records.value("SELECT date_trunc('minute', fencepost_now())")
+    draining, filling = (records.subscription(name).id for name in ("draining", "filling"))
+    records.deliveries(draining, 20)
+    records.deliveries(filling, 10)
+    stop_time(records.conn, now)
+    records.conn.execute("UPDATE webhook_rollup_progress SET as_of = %s", (now,))
+    add_minute(records, draining, now - MINUTE, received=5, delivered=30)
+    add_minute(records, filling, now - 2 * MINUTE, received=10)
+    assert read_trend(records.conn, draining).in_words == (
         "shrinking by 5 a minute, empty in about 4 min"
     )
-    assert read_trend(stage.conn, filling) == Trend(10, 2)
-    assert read_trend(stage.conn, tenant="nobody") == Trend(0)
-    stop_time(stage.conn, now + HOUR)
-    assert read_trend(stage.conn, filling).in_words == "trend unknown"
+    assert read_trend(records.conn, filling) == Trend(10, 2)
+    assert read_trend(records.conn, tenant="nobody") == Trend(0)
+    stop_time(records.conn, now + HOUR)
+    assert read_trend(records.conn, filling).in_words == "trend unknown"
 
 
 @pytest.mark.parametrize(

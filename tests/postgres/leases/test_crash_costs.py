@@ -33,7 +33,7 @@ from support.factories import (
 )
 from support.invariants import check
 from support.moves import acting_as, attempt_claimed, claim, row_of, settle
-from support.world import LEASE, CrashError, World
+from support.simulation import LEASE, CrashError, Simulation
 
 ROUNDS = 3
 """Each loses up to two leases of a delivery."""
@@ -48,45 +48,48 @@ TERMS = (
 
 
 @pytest.fixture
-def world(fresh_database, settings, endpoint_keyring, monkeypatch):
+def simulation(fresh_database, settings, endpoint_keyring, monkeypatch):
     monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)
     monkeypatch.setattr(hooks, "_listeners", {})
-    with fresh_database() as url, closing(World(url, settings, endpoint_keyring)) as world:
-        yield world
+    with (
+        fresh_database() as url,
+        closing(Simulation(url, settings, endpoint_keyring)) as simulation,
+    ):
+        yield simulation
 
 
-def kill(world, worker):
-    world.crash(worker)
+def kill(simulation, worker):
+    simulation.crash(worker)
     raise CrashError
 
 
-def freeze_until_reaped(world, _worker):
-    world.wait(LEASE + 1)
+def freeze_until_reaped(simulation, _worker):
+    simulation.wait(LEASE + 1)
     for step in ("heartbeat", "reaper"):
-        world.workers[1].steps[step]()
+        simulation.workers[1].steps[step]()
 
 
-def cut_off_until_reaped(world, worker):
+def cut_off_until_reaped(simulation, worker):
     """The worker's session ends, as in a crash of the database."""
     with worker.link.use() as conn:
         conn.pgconn.exec_(b"SET ROLE NONE; SELECT pg_terminate_backend(pg_backend_pid())")
-    freeze_until_reaped(world, worker)
+    freeze_until_reaped(simulation, worker)
 
 
-def freeze_until_the_deadline(world, worker):
+def freeze_until_the_deadline(simulation, worker):
     worker.steps["stalls"]()
-    world.wait(LEASE / 2)
+    simulation.wait(LEASE / 2)
     for lease in list(worker.desk.open):
         worker.desk.answer(lease, Reply(None, ErrorClass.TIMEOUT, latency_ms=int(LEASE * 500)))
 
 
-def live(world, worker):
+def live(simulation, worker):
     """Take a worker through every moment, beginning with the leases of one that was killed."""
     for step in ("heartbeat", "reaper", "claim"):
-        world.workers[1].steps[step]()
-    world.crash(world.workers[1])
-    world.wait(LEASE + 1)
-    world.publish(1)
+        simulation.workers[1].steps[step]()
+    simulation.crash(simulation.workers[1])
+    simulation.wait(LEASE + 1)
+    simulation.publish(1)
     for step in ("heartbeat", "reaper", "fanout", "claim", "heartbeat"):
         worker.steps[step]()
     while worker.desk.open:
@@ -99,40 +102,44 @@ def live(world, worker):
     "fault", [kill, cut_off_until_reaped, freeze_until_reaped, freeze_until_the_deadline]
 )
 @pytest.mark.parametrize("moment", sorted(hooks.MOMENTS))
-def test_a_fault_at_any_moment_costs_no_attempt_and_no_place(world, moment, fault):
+def test_a_fault_at_any_moment_costs_no_attempt_and_no_place(simulation, moment, fault):
     for terms in TERMS:
-        world.subscribe(**terms)
-    world.root.execute("UPDATE webhook_subscriptions SET max_attempts = 1")
+        simulation.subscribe(**terms)
+    simulation.root.execute("UPDATE webhook_subscriptions SET max_attempts = 1")
     for _ in range(ROUNDS):
-        world.wait(3600)
-        world.publish(1)
-        world.workers[1].steps["fanout"]()
-        worker, times = world.workers[0], []
+        simulation.wait(3600)
+        simulation.publish(1)
+        simulation.workers[1].steps["fanout"]()
+        worker, times = simulation.workers[0], []
 
         def strike(_, worker=worker, times=times):
-            if worker.worker_id != world.workers[0].worker_id or times or not is_victims_turn():
+            if (
+                worker.worker_id != simulation.workers[0].worker_id
+                or times
+                or not is_victims_turn()
+            ):
                 return
-            times.append(world.now)
-            fault(world, worker)
+            times.append(simulation.now)
+            fault(simulation, worker)
 
-        def is_victims_turn(other=world.workers[1]):
-            return world.workers[1] is not other
+        def is_victims_turn(other=simulation.workers[1]):
+            return simulation.workers[1] is not other
 
         hooks.listen(moment, strike)
         with suppress(CrashError, DatabaseUnavailableError):
-            live(world, worker)
+            live(simulation, worker)
         assert len(times) == 1, f"no worker gets to {moment!r} here"
         for step in ("heartbeat", "heartbeat", "reaper"):  # reconnect, which holds reaping back
             with suppress(DatabaseUnavailableError):
-                world.workers[0].steps[step]()
-    world.calm_down()
-    world.check()
-    ends = world.root.execute(
+                simulation.workers[0].steps[step]()
+    simulation.calm_down()
+    simulation.check()
+    ends = simulation.root.execute(
         "SELECT current_state, attempt_count - budget_start, count(*) FROM webhook_deliveries"
         " GROUP BY 1, 2"
     )
-    assert ends.fetchall() == [("DELIVERED", 1, 2 * ROUNDS * len(world.witness.secrets))]
-    overtakers = world.root.execute(
+    assert ends.fetchall() == [("DELIVERED", 1, 2 * ROUNDS * len(simulation.witness.secrets))]
+    overtakers = simulation.root.execute(
         "SELECT d.id FROM webhook_deliveries d JOIN webhook_deliveries e USING (subscription_id)"
         " JOIN webhook_delivery_attempts a ON a.delivery_id = d.id AND a.state = 'ATTEMPTED'"
         " WHERE d.is_ordered AND d.position > e.position AND a.created_at < e.updated_at"
@@ -143,67 +150,73 @@ def test_a_fault_at_any_moment_costs_no_attempt_and_no_place(world, moment, faul
 AWAY = 4 * 86400
 
 
-def retry_of(world):
+def retry_of(simulation):
     query = "SELECT * FROM webhook_deliveries WHERE subscription_id = %s"
-    with world.root.cursor(row_factory=namedtuple_row) as cur:
-        return cur.execute(query, (list(world.witness.secrets)[-1],)).fetchone()
+    with simulation.root.cursor(row_factory=namedtuple_row) as cur:
+        return cur.execute(query, (list(simulation.witness.secrets)[-1],)).fetchone()
 
 
-def fail_once(world, reply):
+def fail_once(simulation, reply):
     """Send the last subscription's delivery when it is due, and let the others succeed."""
-    world.wait(max(0, (retry_of(world).next_attempt_at - world.now).total_seconds()))
-    worker = world.workers[0]
-    world.work(worker)
+    simulation.wait(max(0, (retry_of(simulation).next_attempt_at - simulation.now).total_seconds()))
+    worker = simulation.workers[0]
+    simulation.work(worker)
     for lease in list(worker.desk.open):
-        worker.desk.answer(lease, reply if lease.delivery_id == retry_of(world).id else Reply(200))
+        worker.desk.answer(
+            lease, reply if lease.delivery_id == retry_of(simulation).id else Reply(200)
+        )
     worker.steps["settle"]()
 
 
-def no_worker(world):
-    world.wait(AWAY)
+def no_worker(simulation):
+    simulation.wait(AWAY)
 
 
-def paused(world):
-    world.root.execute("UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x'")
-    world.wait(AWAY)
-    world.root.execute("UPDATE webhook_subscriptions SET state = 'active', paused_reason = NULL")
+def paused(simulation):
+    simulation.root.execute(
+        "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x'"
+    )
+    simulation.wait(AWAY)
+    simulation.root.execute(
+        "UPDATE webhook_subscriptions SET state = 'active', paused_reason = NULL"
+    )
 
 
-def sent_now_after_an_outage(world):
-    world.wait(AWAY)
-    with world.people.transaction():
-        replay_delivery(world.people, retry_of(world).id, actor="test")
+def sent_now_after_an_outage(simulation):
+    simulation.wait(AWAY)
+    with simulation.people.transaction():
+        replay_delivery(simulation.people, retry_of(simulation).id, actor="test")
 
 
-def given_back(world, cause, **more):
-    world.wait(AWAY / 2)
-    (held,) = claim(world.root)
+def given_back(simulation, cause, **more):
+    simulation.wait(AWAY / 2)
+    (held,) = claim(simulation.root)
     if cause is Cause.RETRY:
-        attempt_claimed(world.root, held)
-    world.wait(AWAY / 4)
-    settle(world.root, held.lease, cause, delay=timedelta(seconds=AWAY / 4), **more)
-    world.wait(AWAY / 4)
+        attempt_claimed(simulation.root, held)
+    simulation.wait(AWAY / 4)
+    settle(simulation.root, held.lease, cause, delay=timedelta(seconds=AWAY / 4), **more)
+    simulation.wait(AWAY / 4)
 
 
-def released(world):
-    given_back(world, Cause.RELEASE, reason="key_unavailable")
+def released(simulation):
+    given_back(simulation, Cause.RELEASE, reason="key_unavailable")
 
 
-def failed_locally(world):
-    given_back(world, Cause.RETRY, error=ErrorClass.LOCAL_ERROR, is_ours=True)
+def failed_locally(simulation):
+    given_back(simulation, Cause.RETRY, error=ErrorClass.LOCAL_ERROR, is_ours=True)
 
 
-def claimed_and_killed(world, *, attempts=False):
-    world.wait(AWAY / 2)
-    (held,) = claim(world.root)
+def claimed_and_killed(simulation, *, attempts=False):
+    simulation.wait(AWAY / 2)
+    (held,) = claim(simulation.root)
     if attempts:
-        attempt_claimed(world.root, held)
-    world.wait(AWAY / 2)
-    assert reap_expired(world.root, worker_id="r")
+        attempt_claimed(simulation.root, held)
+    simulation.wait(AWAY / 2)
+    assert reap_expired(simulation.root, worker_id="r")
 
 
-def attempted_and_killed(world):
-    claimed_and_killed(world, attempts=True)
+def attempted_and_killed(simulation):
+    claimed_and_killed(simulation, attempts=True)
 
 
 @pytest.mark.slow
@@ -219,61 +232,63 @@ def attempted_and_killed(world):
         attempted_and_killed,
     ],
 )
-def test_a_wait_that_the_receiver_did_not_cause_leaves_the_rest_of_the_schedule(world, wait):
+def test_a_wait_that_the_receiver_did_not_cause_leaves_the_rest_of_the_schedule(simulation, wait):
     """The receiver asks for 23 hours each time, so three days hold exactly four attempts."""
     busy = Reply(503, headers=(("Retry-After", str(23 * 3600)),))
-    world.subscribe(retry_preset="three-days", max_attempts=24)
-    world.publish(1)
-    world.workers[0].steps["fanout"]()
-    fail_once(world, busy)
-    world.wait(23 * 3600)
-    wait(world)
-    while (row := retry_of(world)).current_state != "DLQ":
-        world.root.execute("DELETE FROM webhook_failing_subscriptions")  # or it would be paused
-        fail_once(world, busy)
+    simulation.subscribe(retry_preset="three-days", max_attempts=24)
+    simulation.publish(1)
+    simulation.workers[0].steps["fanout"]()
+    fail_once(simulation, busy)
+    simulation.wait(23 * 3600)
+    wait(simulation)
+    while (row := retry_of(simulation)).current_state != "DLQ":
+        simulation.root.execute(
+            "DELETE FROM webhook_failing_subscriptions"
+        )  # or it would be paused
+        fail_once(simulation, busy)
     assert (row.attempt_count - row.budget_start, row.dead_reason) == (4, "budget_spent")
 
 
-def test_a_failure_without_a_stall_still_counts(world):
-    worker = world.workers[0]
-    world.publish(1)
+def test_a_failure_without_a_stall_still_counts(simulation):
+    worker = simulation.workers[0]
+    simulation.publish(1)
     worker.steps["stalls"]()
-    world.wait(60)
+    simulation.wait(60)
     worker.steps["stalls"]()
-    world.wait(1)
-    world.work(worker)
-    while world.answer(0, Reply(None, ErrorClass.TIMEOUT, latency_ms=10)):
+    simulation.wait(1)
+    simulation.work(worker)
+    while simulation.answer(0, Reply(None, ErrorClass.TIMEOUT, latency_ms=10)):
         worker.steps["settle"]()
-    used = world.root.execute("SELECT attempt_count - budget_start FROM webhook_deliveries")
+    used = simulation.root.execute("SELECT attempt_count - budget_start FROM webhook_deliveries")
     assert used.fetchall() == [(1,), (1,)]
 
 
 @pytest.mark.slow
-def test_suspects_do_not_wait_for_those_that_hang(world):
-    world.root.execute("UPDATE webhook_subscriptions SET removed_at = now()")
-    world.root.execute("UPDATE webhook_subscriptions SET event_type_patterns = '{}'")
+def test_suspects_do_not_wait_for_those_that_hang(simulation):
+    simulation.root.execute("UPDATE webhook_subscriptions SET removed_at = now()")
+    simulation.root.execute("UPDATE webhook_subscriptions SET event_type_patterns = '{}'")
     for n in range(100):
         id_, secret = subscribe(
-            world.root, world.endpoint_keyring, "http://127.0.0.1/", tenant=f"t{n}"
+            simulation.root, simulation.endpoint_keyring, "http://127.0.0.1/", tenant=f"t{n}"
         )
-        world.witness.secrets[id_].append(secret)
-    published = world.root.execute(
+        simulation.witness.secrets[id_].append(secret)
+    published = simulation.root.execute(
         "SELECT webhook_publish('a.b', '{}', tenant => id) FROM webhook_tenants"
     )
-    world.witness.payloads |= {id_: b"{}" for (id_,) in published}
+    simulation.witness.payloads |= {id_: b"{}" for (id_,) in published}
     for _ in range(2):
-        world.work(world.workers[0])
-        assert len(world.workers[0].desk.open) == 100
-        world.crash(world.workers[0])
-        world.wait(LEASE + 1)
-    worker = world.workers[0]
+        simulation.work(simulation.workers[0])
+        assert len(simulation.workers[0].desk.open) == 100
+        simulation.crash(simulation.workers[0])
+        simulation.wait(LEASE + 1)
+    worker = simulation.workers[0]
     for wait, sent in (
         (0, crashes.LARGEST_GROUP),
         (0, crashes.LARGEST_GROUP),
         (SUSPECT_SECONDS, 100),
     ):
-        world.wait(wait)
-        world.work(worker)
+        simulation.wait(wait)
+        simulation.work(worker)
         assert len(worker.desk.open) == sent
 
 

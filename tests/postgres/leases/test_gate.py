@@ -21,99 +21,99 @@ ROOM = Room(slots=100, share=100)
 CLIENT = {"token_url": "https://a.example/token", "client_id": "a", "client_secret": "b"}
 
 
-def need(stage, sub, revision):
+def need(records, sub, revision):
     query = "UPDATE webhook_subscriptions SET needs_revision = %s WHERE id = %s"
-    stage.conn.execute(query, (revision, sub.id))
+    records.conn.execute(query, (revision, sub.id))
 
 
-def claim(stage):
-    return claim_due(stage.conn, worker_id="w", lease=LEASE, room=ROOM).claimed
+def claim(records):
+    return claim_due(records.conn, worker_id="w", lease=LEASE, room=ROOM).claimed
 
 
-def served_from(stage):
-    return stage.value("SELECT serves_from FROM fencepost_schema_version")
+def served_from(records):
+    return records.value("SELECT serves_from FROM fencepost_schema_version")
 
 
-def needs(stage):
-    return stage.value("SELECT needs_revision FROM webhook_subscriptions")
+def needs(records):
+    return records.value("SELECT needs_revision FROM webhook_subscriptions")
 
 
 @pytest.fixture
-def edit(stage, settings, db_url, monkeypatch):
+def edit(records, settings, db_url, monkeypatch):
     def update(sub, *, bound_to=None, **fields):
         monkeypatch.setattr(Session, "caller", Caller("dana", bound_to))
-        ctx = Session(stage.conn, settings(db_url), "dashboard")
+        ctx = Session(records.conn, settings(db_url), "dashboard")
         return subscriptions.update(ctx, sub.id, fields)
 
     return update
 
 
 @pytest.mark.parametrize("tenant", [None, "acme"])
-def test_a_claim_skips_what_needs_a_later_revision(stage, tenant):
-    subs = {each: stage.subscription(str(each), tenant=tenant) for each in (None, head(), "9999")}
+def test_a_claim_skips_what_needs_a_later_revision(records, tenant):
+    subs = {each: records.subscription(str(each), tenant=tenant) for each in (None, head(), "9999")}
     for revision, sub in subs.items():
-        need(stage, sub, revision)
-        stage.deliveries(sub.id)
-    assert {one.subscription_id for one in claim(stage)} == {subs[None].id, subs[head()].id}
+        need(records, sub, revision)
+        records.deliveries(sub.id)
+    assert {one.subscription_id for one in claim(records)} == {subs[None].id, subs[head()].id}
 
-    stage.conn.execute("UPDATE webhook_subscriptions SET removed_at = fencepost_now()")
-    assert [one.subscription_id for one in claim(stage)] == [subs["9999"].id], "for the DLQ"
+    records.conn.execute("UPDATE webhook_subscriptions SET removed_at = fencepost_now()")
+    assert [one.subscription_id for one in claim(records)] == [subs["9999"].id], "for the DLQ"
 
 
-def test_the_fan_out_leases_what_the_workers_revision_can_send(stage, keyring):
-    known, newer = stage.subscription("known"), stage.subscription("newer")
-    need(stage, known, head())
-    need(stage, newer, "9999")
-    stage.beat("w")
-    with stage.conn.transaction():
-        publish(stage.conn, "a.b", {}, producer=Producer(keyring))
-    made = fanout.fan_out_and_lease(stage.conn, worker_id="w", lease=LEASE, room=ROOM, batch=9)
+def test_the_fan_out_leases_what_the_workers_revision_can_send(records, keyring):
+    known, newer = records.subscription("known"), records.subscription("newer")
+    need(records, known, head())
+    need(records, newer, "9999")
+    records.beat("w")
+    with records.conn.transaction():
+        publish(records.conn, "a.b", {}, producer=Producer(keyring))
+    made = fanout.fan_out_and_lease(records.conn, worker_id="w", lease=LEASE, room=ROOM, batch=9)
     assert (made.deliveries, [one.subscription_id for one in made.claimed]) == (2, [known.id])
 
 
 def test_an_edit_after_the_claim_releases_the_delivery(
-    stage, settings, db_url, keyring, endpoint_keyring
+    records, settings, db_url, keyring, endpoint_keyring
 ):
-    sub = stage.subscription()
-    stage.give_payload(*stage.deliveries(sub.id), b"{}")
-    claimed = claim(stage)
-    need(stage, sub, "9999")
+    sub = records.subscription()
+    records.give_payload(*records.deliveries(sub.id), b"{}")
+    claimed = claim(records)
+    need(records, sub, "9999")
     preparer = Preparer(
         settings(db_url), keyring=keyring, endpoint_keyring=endpoint_keyring, clock=time.monotonic
     )
-    ready, released = preparer.prepare(stage.conn, claimed)
+    ready, released = preparer.prepare(records.conn, claimed)
     assert (ready, [one.reason for one in released]) == ([], ["unsupported"])
 
 
 @pytest.mark.parametrize("option", [{"resource": "urn:a"}, {"parameters": {"a": "b"}}])
-def test_a_new_option_waits_for_workers_of_0_3_0_and_then_shuts_them_out(stage, edit, option):
-    sub = edit(stage.subscription(tenant="acme"), oauth2=CLIENT)
-    stage.conn.execute(WORKER, ("old", "0.3.0", 0))
+def test_a_new_option_waits_for_workers_of_0_3_0_and_then_shuts_them_out(records, edit, option):
+    sub = edit(records.subscription(tenant="acme"), oauth2=CLIENT)
+    records.conn.execute(WORKER, ("old", "0.3.0", 0))
     for bound_to, message in ((None, "while a worker of 0.3.0 runs"), ("acme", "try again later$")):
         with pytest.raises(InvalidInputError, match=f"^oauth2.{min(option)} .*{message}"):
             edit(sub, oauth2=CLIENT | option, bound_to=bound_to)
-    assert (needs(stage), served_from(stage)) == (None, "0054")
+    assert (needs(records), served_from(records)) == (None, "0054")
 
-    stage.conn.execute("UPDATE webhook_workers SET beat_at = beat_at - interval '31 s'")
+    records.conn.execute("UPDATE webhook_workers SET beat_at = beat_at - interval '31 s'")
     sub = edit(sub, oauth2=CLIENT | option, bound_to="acme")
-    assert (needs(stage), served_from(stage)) == (GATE, GATE)
+    assert (needs(records), served_from(records)) == (GATE, GATE)
     with pytest.raises(psycopg.errors.CannotConnectNow, match=r"0\.3\.0 is too old"):
-        stage.conn.execute(WORKER + " ON CONFLICT DO NOTHING", ("old", "0.3.0", 0))
+        records.conn.execute(WORKER + " ON CONFLICT DO NOTHING", ("old", "0.3.0", 0))
 
     sub = edit(sub, name="renamed")
-    assert needs(stage) == GATE
+    assert needs(records) == GATE
     edit(sub, oauth2=CLIENT)
-    assert needs(stage) is None
+    assert needs(records) is None
 
 
-def test_an_edit_keeps_what_a_later_release_needs(stage, edit):
-    sub = stage.subscription()
-    need(stage, sub, "9999")
+def test_an_edit_keeps_what_a_later_release_needs(records, edit):
+    sub = records.subscription()
+    need(records, sub, "9999")
     edit(sub, name="renamed")
-    assert needs(stage) == "9999"
+    assert needs(records) == "9999"
 
 
 @pytest.mark.parametrize("version", ["0.1.0", "0.2.0.dev0"])
-def test_a_worker_that_slept_through_the_migration_gets_no_heartbeat(stage, version):
+def test_a_worker_that_slept_through_the_migration_gets_no_heartbeat(records, version):
     with pytest.raises(psycopg.errors.CannotConnectNow):
-        stage.conn.execute(WORKER, ("old", version, 0))
+        records.conn.execute(WORKER, ("old", version, 0))

@@ -227,7 +227,7 @@ def test_a_locked_subscription_holds_up_no_outcome_and_is_paused_afterwards(db_u
         assert row == (1,)
 
 
-def test_two_workers_that_hear_410_from_the_same_two_never_wait_for_each_other(
+def test_two_workers_that_hear_the_same_two_410s_never_wait_for_each_other(
     db_url: str,
 ) -> None:
     with psycopg.connect(db_url) as a, psycopg.connect(db_url) as b:

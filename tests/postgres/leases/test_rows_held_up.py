@@ -15,20 +15,20 @@ from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import Reply
 from fencepost.store.refused import read_refused
-from support.world import LEASE, World
+from support.simulation import LEASE, Simulation
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def world(
+def simulation(
     db_url: str,
     settings: MakeSettings,
     endpoint_keyring: Keyring,
     monkeypatch: pytest.MonkeyPatch,
-) -> Iterator[World]:
+) -> Iterator[Simulation]:
     monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)  # nobody else lays anything down
-    with closing(World(db_url, settings, endpoint_keyring)) as found:
+    with closing(Simulation(db_url, settings, endpoint_keyring)) as found:
         for worker in found.workers:  # what waits for a lock gives up sooner
             with worker.link.use() as conn:
                 conn.execute("SET lock_timeout = '50ms'")
@@ -42,21 +42,21 @@ def other(superuser_url: str) -> Iterator[Connection[Any]]:
         yield conn
 
 
-def answer_all(world: World) -> None:
-    while world.answer(0, Reply(200)):
+def answer_all(simulation: Simulation) -> None:
+    while simulation.answer(0, Reply(200)):
         pass
 
 
-def let_time_pass(world: World, *, answers: bool = True) -> None:
+def let_time_pass(simulation: Simulation, *, answers: bool = True) -> None:
     """Let all workers go on for longer than two leases."""
     for _ in range(8):
-        world.wait(LEASE / 3)
-        for worker in world.workers:
+        simulation.wait(LEASE / 3)
+        for worker in simulation.workers:
             for name in ("heartbeat", "reaper", "fanout", "claim", "settle"):
                 with suppress(psycopg.OperationalError):  # what a loop tries again
                     worker.steps[name]()
         if answers:
-            answer_all(world)
+            answer_all(simulation)
 
 
 def lock_one(other: Connection[Any]) -> UUID:
@@ -68,46 +68,48 @@ def lock_one(other: Connection[Any]) -> UUID:
     return UUID(str(row[0]))
 
 
-def states(world: World) -> dict[UUID, str]:
-    return dict(world.root.execute("SELECT id, current_state FROM webhook_deliveries").fetchall())
+def states(simulation: Simulation) -> dict[UUID, str]:
+    return dict(
+        simulation.root.execute("SELECT id, current_state FROM webhook_deliveries").fetchall()
+    )
 
 
-def check_that_all_was_sent_once(world: World) -> None:
-    let_time_pass(world)
-    told = world.told()
-    assert set(states(world).values()) == {"DELIVERED"}
+def check_that_all_was_sent_once(simulation: Simulation) -> None:
+    let_time_pass(simulation)
+    told = simulation.told()
+    assert set(states(simulation).values()) == {"DELIVERED"}
     assert (told["DELIVERED"], told["LEASE_EXPIRED"]) == (told["ATTEMPTED"], 0)
     assert not any(name.startswith("refused") for name in told)
-    world.check()
+    simulation.check()
 
 
 @pytest.mark.parametrize("is_answered", [True, False])
 def test_a_delivery_that_stays_locked_holds_up_no_other_and_is_sent_once(
-    world: World, other: Connection[Any], *, is_answered: bool
+    simulation: Simulation, other: Connection[Any], *, is_answered: bool
 ) -> None:
-    world.publish(3 if is_answered else 1)  # nothing more leaves while nobody answers
-    world.work(world.workers[1])
+    simulation.publish(3 if is_answered else 1)  # nothing more leaves while nobody answers
+    simulation.work(simulation.workers[1])
     locked = lock_one(other)
-    let_time_pass(world, answers=is_answered)
+    let_time_pass(simulation, answers=is_answered)
     if is_answered:
-        waiting = {id_ for id_, state in states(world).items() if state != "DELIVERED"}
+        waiting = {id_ for id_, state in states(simulation).items() if state != "DELIVERED"}
         assert locked in waiting
         assert len(waiting) in (1, 3)  # of an ordered subscription, those behind it
     other.rollback()
-    check_that_all_was_sent_once(world)
+    check_that_all_was_sent_once(simulation)
 
 
 def test_a_delivery_that_is_locked_before_its_attempt_is_sent_once_it_is_free(
-    world: World, other: Connection[Any]
+    simulation: Simulation, other: Connection[Any]
 ) -> None:
-    world.publish(2)
+    simulation.publish(2)
     locked: list[UUID] = []
-    assert world.stall(0, "claim", lambda: locked.append(lock_one(other)))
-    assert world.workers[0].desk.open  # those of its batch
-    let_time_pass(world)
-    assert states(world)[locked[0]] == "LEASED"
+    assert simulation.stall(0, "claim", lambda: locked.append(lock_one(other)))
+    assert simulation.workers[0].desk.open  # those of its batch
+    let_time_pass(simulation)
+    assert states(simulation)[locked[0]] == "LEASED"
     other.rollback()
-    check_that_all_was_sent_once(world)
+    check_that_all_was_sent_once(simulation)
 
 
 @pytest.mark.parametrize(
@@ -122,16 +124,16 @@ def test_a_delivery_that_is_locked_before_its_attempt_is_sent_once_it_is_free(
     ],
 )
 def test_an_answered_request_is_not_sent_again_because_something_was_locked(
-    world: World, other: Connection[Any], lock: str
+    simulation: Simulation, other: Connection[Any], lock: str
 ) -> None:
-    world.publish(2)
-    for worker in world.workers:
-        world.work(worker)
+    simulation.publish(2)
+    for worker in simulation.workers:
+        simulation.work(worker)
     other.execute(lock)
-    answer_all(world)
-    let_time_pass(world)
+    answer_all(simulation)
+    let_time_pass(simulation)
     other.rollback()
-    check_that_all_was_sent_once(world)
+    check_that_all_was_sent_once(simulation)
 
 
 REFUSALS = {
@@ -145,56 +147,56 @@ REFUSALS = {
 
 @pytest.mark.parametrize("step", REFUSALS)
 def test_a_delivery_that_the_database_refuses_is_noted_and_holds_up_no_other(
-    world: World, step: str
+    simulation: Simulation, step: str
 ) -> None:
-    world.publish(1 if step == "renew" else 3)
-    world.workers[1].steps["fanout"]()
+    simulation.publish(1 if step == "renew" else 3)
+    simulation.workers[1].steps["fanout"]()
     if step not in ("claim", "attempt"):
-        world.work(world.workers[1])
-    (bad,) = world.root.execute(
+        simulation.work(simulation.workers[1])
+    (bad,) = simulation.root.execute(
         "SELECT d.id FROM webhook_deliveries d JOIN webhook_subscriptions s"
         " ON s.id = d.subscription_id WHERE NOT s.ordered ORDER BY d.worker_id, d.id LIMIT 1"
     ).fetchone() or [None]
-    world.root.execute(
+    simulation.root.execute(
         "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS"
         " $$ BEGIN RAISE 'not this one'; END $$"
     )
-    world.root.execute(
+    simulation.root.execute(
         "CREATE TRIGGER odd BEFORE UPDATE ON webhook_deliveries FOR EACH ROW"
         f" WHEN (NEW.id = '{bad}' AND {REFUSALS[step]}) EXECUTE FUNCTION refuse()"
     )
     if step == "renew":  # while the request is open for longer than a lease
-        let_time_pass(world, answers=False)
+        let_time_pass(simulation, answers=False)
     elif step == "reap":
-        world.crash(world.workers[1])
-    let_time_pass(world)
-    (noted,) = read_refused(world.root)
+        simulation.crash(simulation.workers[1])
+    let_time_pass(simulation)
+    (noted,) = read_refused(simulation.root)
     assert (noted.step, noted.error, noted.count, noted.example) == (step, "not this one", 1, bad)
-    assert {id_ for id_, state in states(world).items() if state != "DELIVERED"} <= {bad}
-    world.root.execute("DROP TRIGGER odd ON webhook_deliveries")
-    let_time_pass(world)
-    world.calm_down()
-    assert states(world)[bad] == "DELIVERED"
-    world.check()
+    assert {id_ for id_, state in states(simulation).items() if state != "DELIVERED"} <= {bad}
+    simulation.root.execute("DROP TRIGGER odd ON webhook_deliveries")
+    let_time_pass(simulation)
+    simulation.calm_down()
+    assert states(simulation)[bad] == "DELIVERED"
+    simulation.check()
     if step != "reap":
-        assert world.told()["DELIVERED"] == world.told()["ATTEMPTED"]
+        assert simulation.told()["DELIVERED"] == simulation.told()["ATTEMPTED"]
 
 
 def test_a_worker_sends_a_new_event_ahead_of_what_was_published_before_it_started(
-    world: World,
+    simulation: Simulation,
 ) -> None:
-    world.root.execute("UPDATE webhook_subscriptions SET max_in_flight = 2 WHERE NOT ordered")
-    world.publish(40)
-    world.wait(1)
+    simulation.root.execute("UPDATE webhook_subscriptions SET max_in_flight = 2 WHERE NOT ordered")
+    simulation.publish(40)
+    simulation.wait(1)
     for turn in range(8):
-        world.work(world.workers[1])
-        answer_all(world)
+        simulation.work(simulation.workers[1])
+        answer_all(simulation)
         if turn == 0:
-            world.publish(1)
-        world.wait(2)
-    sent = world.root.execute(
+            simulation.publish(1)
+        simulation.wait(2)
+    sent = simulation.root.execute(
         "SELECT attempt_count FROM webhook_deliveries WHERE NOT is_ordered ORDER BY position"
     ).fetchall()
     assert sent[-1] == (1,)
     assert sent.count((0,)) > 20
-    world.check()
+    simulation.check()

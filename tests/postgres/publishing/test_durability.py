@@ -41,9 +41,9 @@ def note_commits(conn, *tables):
 
 
 @pytest.fixture
-def off(stage):
-    name = sql.Identifier(stage.conn.info.dbname)
-    stage.conn.execute(sql.SQL("ALTER DATABASE {} SET synchronous_commit = off").format(name))
+def off(records):
+    name = sql.Identifier(records.conn.info.dbname)
+    records.conn.execute(sql.SQL("ALTER DATABASE {} SET synchronous_commit = off").format(name))
 
 
 @pytest.mark.usefixtures("off")
@@ -57,10 +57,10 @@ def test_every_connection_of_ours_turns_it_on(db_url):
 
 
 @pytest.mark.usefixtures("off")
-def test_the_api_and_the_command_line_commit_durably(stage, db_url, settings, environ):
-    with stage.conn.transaction():
-        token = people.create_token(stage.conn, "ci", role="admin", actor="test")[1]
-    commits = note_commits(stage.conn, "webhook_events", "webhook_subscriptions")
+def test_the_api_and_the_command_line_commit_durably(records, db_url, settings, environ):
+    with records.conn.transaction():
+        token = people.create_token(records.conn, "ci", role="admin", actor="test")[1]
+    commits = note_commits(records.conn, "webhook_events", "webhook_subscriptions")
     app = create_app(settings(db_url))
     api, fencepost = Api(app.test_client(), {"admin": token}), Commands(environ, db_url)
     for write in (
@@ -109,8 +109,8 @@ def test_a_session_that_cannot_be_configured_still_commits_durably(conn):
 
 @pytest.mark.programs
 @pytest.mark.usefixtures("off")
-def test_publishing_through_a_pooler_is_durable_and_leaves_nothing_behind(stage, db_url, keyring):
-    commits = note_commits(stage.conn, "webhook_events")
+def test_publishing_through_a_pooler_is_durable_and_leaves_nothing_behind(records, db_url, keyring):
+    commits = note_commits(records.conn, "webhook_events")
     with pooling(db_url, connections=1) as pooler, psycopg.connect(pooler.url("fencepost")) as conn:
         publish(conn, "a.b", {}, producer=Producer(keyring))
         conn.commit()

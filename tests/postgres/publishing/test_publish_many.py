@@ -174,10 +174,10 @@ def test_a_test_event_is_for_one_subscription(
     conn: Connection[Any], producer: Producer, keyring: Keyring
 ) -> None:
     subscription_id = producer.seal(NewEvent("a", b"")).id
-    event_id = publish_test(conn, subscription_id, {"hello": "world"}, producer=producer)
+    event_id = publish_test(conn, subscription_id, {"hello": "simulation"}, producer=producer)
     row = conn.execute("SELECT id, event_type, only_subscription_id FROM webhook_events").fetchone()
     assert row == (event_id, "fencepost.test", subscription_id)
-    assert stored(conn, keyring) == [b'{"hello":"world"}']
+    assert stored(conn, keyring) == [b'{"hello":"simulation"}']
 
 
 @pytest.mark.slow

@@ -25,9 +25,9 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def failed(stage, settings, db_url, endpoint_keyring):
+def failed(records, settings, db_url, endpoint_keyring):
     """One dead letter and one retry without a token, and a dead letter with a real 503."""
-    sending = Sending(stage, partial(settings, db_url), endpoint_keyring)
+    sending = Sending(records, partial(settings, db_url), endpoint_keyring)
     with Receiver(503) as down:
         client = {"token_url": down.url, "client_id": "a", "client_secret": "b"}
         subscribe = partial(sending.subscribe, down.url, tenant="acme", max_attempts=1)
@@ -35,17 +35,17 @@ def failed(stage, settings, db_url, endpoint_keyring):
         hour = {"backoff_base_seconds": 3600, "backoff_cap_seconds": 3600}
         subscribe(name="retried", oauth2=client, max_attempts=2, **hour)
         subscribe(name="plain")
-        stage.conn.execute("SELECT webhook_publish('a', '{}', tenant => 'acme')")
+        records.conn.execute("SELECT webhook_publish('a', '{}', tenant => 'acme')")
         with sending.worker():
             sending.rows("FAILED", 3)
-            eventually(lambda: stage.value("SELECT sum(dead) FROM webhook_rollups"))
+            eventually(lambda: records.value("SELECT sum(dead) FROM webhook_rollups"))
         yield dead.id
 
 
 @pytest.fixture
-def dashboard(environ, db_url, stage, tmp_path):
+def dashboard(environ, db_url, records, tmp_path):
     """Start the dashboard of a release, and return an admin's session with it."""
-    started, cookie, token = [], stage.user("root", "admin"), stage.token("admin")
+    started, cookie, token = [], records.user("root", "admin"), records.token("admin")
 
     def run(release=None):
         url = f"http://{(address := f'127.0.0.1:{free_port()}')}"
@@ -73,7 +73,7 @@ def dashboard(environ, db_url, stage, tmp_path):
         stop(process)
 
 
-def test_both_releases_read_them(failed, dashboard, stage, environ, db_url, tmp_path):
+def test_both_releases_read_them(failed, dashboard, records, environ, db_url, tmp_path):
     new, old = dashboard(), dashboard("0.3.0")
 
     def errors(query):
@@ -92,13 +92,13 @@ def test_both_releases_read_them(failed, dashboard, stage, environ, db_url, tmp_
     assert new("/api/v1/replays", "POST", json=mixed, is_ok=False).json()["field"] == "err"
     wanted = {"filter": {"err": "token_unavailable", "state": "dlq"}, "reason": "mended"}
     replay = new("/api/v1/replays", "POST", json=wanted).json()["id"]
-    ids = [id_ for (id_,) in stage.conn.execute("SELECT id FROM webhook_deliveries")]
+    ids = [id_ for (id_,) in records.conn.execute("SELECT id FROM webhook_deliveries")]
     shared = ["/deliveries", *(f"/deliveries/{id_}" for id_ in ids), f"/subscriptions/{failed}"]
     for path in ("/", "/dlq", "/subscriptions", "/tenants", f"/replays/{replay}", *shared):
         old(path)
     for path in ("/stats", "/dlq", f"/replays/{replay}", *shared):
         old(f"/api/v1{path}")
-    link = portal_link(stage)
+    link = portal_link(records)
     old(link, "POST", data={"csrf_token": form_token(old(link).text)})
     for path in ("/subscriptions", *shared):
         old(f"/portal{path}")
@@ -108,31 +108,31 @@ def test_both_releases_read_them(failed, dashboard, stage, environ, db_url, tmp_
     of_old = of_release("0.3.0", environ(db_url))
     with Program(environ(db_url) | of_old, log, name="old"):
         query = "SELECT count(*) FROM webhook_delivery_attempts WHERE state = 'RELEASED'"
-        eventually(lambda: stage.value(query))  # as that release does without a token
-    assert stage.value(query.replace("RELEASED", "REPLAYED")) == 1
+        eventually(lambda: records.value(query))  # as that release does without a token
+    assert records.value(query.replace("RELEASED", "REPLAYED")) == 1
     assert "Traceback" not in log.read_text()
 
 
-def test_health_and_counted_groups_tell_them_from_a_503(failed, stage, monkeypatch):
-    diagnosis = read_diagnoses(stage.conn, [failed])[failed]
+def test_health_and_counted_groups_tell_them_from_a_503(failed, records, monkeypatch):
+    diagnosis = read_diagnoses(records.conn, [failed])[failed]
     assert "token_unavailable" in [each.reason.code for each in diagnosis.problems]
     monkeypatch.setattr(backlog, "FEW", 0)
-    with stage.conn.transaction():
-        stage.conn.execute("UPDATE webhook_dead_groups_counted SET due_at = '2000-01-01'")
-        backlog.recount(stage.conn)
+    with records.conn.transaction():
+        records.conn.execute("UPDATE webhook_dead_groups_counted SET due_at = '2000-01-01'")
+        backlog.recount(records.conn)
     for error in ("token_unavailable", "http_5xx"):
         scope = DeliveryFilter.from_json({"state": "dlq", "discarded": "0", "err": error})
-        groups = backlog.read_groups(stage.conn, scope)
+        groups = backlog.read_groups(records.conn, scope)
         assert groups.as_of
         assert [(row.error, row.count) for row in groups.rows] == [(error, 1)]
-    rows = stage.conn.execute(str(select(Delivery.last_error))).fetchall()
+    rows = records.conn.execute(str(select(Delivery.last_error))).fetchall()
     assert sorted(rows) == [("http_5xx",), ("token_unavailable",), ("token_unavailable",)]
 
 
 @pytest.mark.usefixtures("failed")
-def test_the_operator_is_alerted_and_the_customer_told(stage):
-    db = stage.conn
-    retried = stage.value("SELECT id FROM webhook_subscriptions WHERE name = 'retried'")
+def test_the_operator_is_alerted_and_the_customer_told(records):
+    db = records.conn
+    retried = records.value("SELECT id FROM webhook_subscriptions WHERE name = 'retried'")
     roll(db)
     for seconds in (900, 1800, 2700):
         pass_time(db, seconds)

@@ -23,8 +23,8 @@ from conftest import MakeSettings
 from fencepost.deliveries.states import Fact, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import ErrorClass, Reply
-from support import world as acts
-from support.world import FAULTS, LEASE, STATEMENTS, Fault, World
+from support import simulation as acts
+from support.simulation import FAULTS, LEASE, STATEMENTS, Fault, Simulation
 
 STORIES = int(os.environ.get("TEST_MODEL", "0"))
 
@@ -57,35 +57,35 @@ IN_MANY = {
 class Story(RuleBasedStateMachine):
     """Each rule is something that happens; what came of it is counted over all stories."""
 
-    begin: ClassVar[Callable[[], AbstractContextManager[World]]]
+    begin: ClassVar[Callable[[], AbstractContextManager[Simulation]]]
     seen: ClassVar[Counter[str]] = Counter()
 
     def __init__(self) -> None:
         super().__init__()
         self._open = ExitStack()
-        self.world = self._open.enter_context(type(self).begin())
-        self.world.publish(2)
+        self.simulation = self._open.enter_context(type(self).begin())
+        self.simulation.publish(2)
 
     def _note(self, what: str, more: str = "", *, happened: bool = True) -> None:
         self.seen.update({what: int(happened), f"{what}{more}": int(happened)})
 
     @rule(events=st.integers(0, 2), seconds=st.sampled_from([0, 1, 11, LEASE + 1, 120, 4000]))
     def go_on(self, events: int, seconds: float) -> None:
-        self.world.publish(events)
-        self.world.wait(seconds)
+        self.simulation.publish(events)
+        self.simulation.wait(seconds)
         self._note("go on")
 
     @rule(who=WHO, which=st.integers(0, 3), replies=st.lists(st.sampled_from(REPLIES), max_size=6))
     def work(self, who: int, which: int, replies: list[Reply]) -> None:
-        self.world.work(self.world.workers[who])
+        self.simulation.work(self.simulation.workers[who])
         self._note("work")
         for reply in replies:
-            happened = self.world.answer(which, reply)
+            happened = self.simulation.answer(which, reply)
             self._note("answer", f" {reply.status or reply.error}", happened=happened)
 
     @rule(who=WHO, name=st.sampled_from(sorted(STATEMENTS)), fault=st.sampled_from(FAULTS))
     def fail(self, who: int, name: str, fault: Fault) -> None:
-        happened = self.world.fail(who, name, fault)
+        happened = self.simulation.fail(who, name, fault)
         self._note("fault", f" at {name}: {fault}", happened=happened)
 
     @rule(
@@ -96,27 +96,27 @@ class Story(RuleBasedStateMachine):
     )
     def stall(self, who: int, name: str, seconds: float, act: acts.Act) -> None:
         def meanwhile() -> None:
-            self.world.wait(seconds)
+            self.simulation.wait(seconds)
             self.act(act, who)
-            self.world.work(self.world.workers[1 - who])
+            self.simulation.work(self.simulation.workers[1 - who])
 
-        happened = self.world.stall(who, name, meanwhile)
+        happened = self.simulation.stall(who, name, meanwhile)
         self._note("stall", f" at {name}", happened=happened)
 
     @rule(act=st.sampled_from(acts.ACTS), which=st.integers(0, 5))
     def act(self, act: acts.Act, which: int) -> None:
-        self._note("act", f" {act.__name__}", happened=acts.do(self.world, act, which))
+        self._note("act", f" {act.__name__}", happened=acts.do(self.simulation, act, which))
 
     @invariant()
     def holds(self) -> None:
-        self.world.check()
+        self.simulation.check()
 
     def teardown(self) -> None:
         with self._open:
             if sys.exc_info()[0] is None:
-                self.world.calm_down()
-                self.world.check()
-                self.seen.update(self.world.told())
+                self.simulation.calm_down()
+                self.simulation.check()
+                self.seen.update(self.simulation.told())
 
 
 @pytest.mark.slow
@@ -129,12 +129,12 @@ def test_every_rule_holds_whatever_follows_what(
     monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)  # nobody else lays anything down
 
     @contextmanager
-    def begin() -> Iterator[World]:
+    def begin() -> Iterator[Simulation]:
         with (
             fresh_database() as url,
-            closing(World(url, settings, endpoint_keyring)) as world,
+            closing(Simulation(url, settings, endpoint_keyring)) as simulation,
         ):
-            yield world
+            yield simulation
 
     Story.begin = begin
     Story.seen.clear()

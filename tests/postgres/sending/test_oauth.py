@@ -81,9 +81,9 @@ def token_server(life=3600, tls=None):
 
 
 @pytest.fixture
-def sending(stage, settings, db_url, endpoint_keyring, monkeypatch):
+def sending(records, settings, db_url, endpoint_keyring, monkeypatch):
     monkeypatch.setenv("AUTHLIB_INSECURE_TRANSPORT", "1")
-    return Sending(stage, partial(settings, db_url), endpoint_keyring)
+    return Sending(records, partial(settings, db_url), endpoint_keyring)
 
 
 def bearers(receiver):

@@ -64,9 +64,9 @@ def authweave():
 
 
 @pytest.fixture
-def sent(stage, settings, db_url, endpoint_keyring):
+def sent(records, settings, db_url, endpoint_keyring):
     """A request that was signed during a rotation, with the old and the new public key."""
-    sending = Sending(stage, partial(settings, db_url), endpoint_keyring)
+    sending = Sending(records, partial(settings, db_url), endpoint_keyring)
     with Receiver() as receiver, sending.worker():
         subscription, old = sending.subscribe(receiver.url, signature_scheme="ed25519")
         with sending.db.transaction():

@@ -21,8 +21,8 @@ DAY = 86_400
 
 
 @pytest.fixture(params=["curl", "requests"])
-def sending(request, stage, settings, db_url, endpoint_keyring):
-    return Sending(stage, partial(settings, db_url, transport=request.param), endpoint_keyring)
+def sending(request, records, settings, db_url, endpoint_keyring):
+    return Sending(records, partial(settings, db_url, transport=request.param), endpoint_keyring)
 
 
 def test_the_success_rules_decide(sending):
@@ -122,9 +122,9 @@ def test_a_proxy_that_is_down_uses_no_attempt(sending, tmp_path, monkeypatch):
 
 
 def test_a_worker_announces_an_expiring_certificate(
-    stage, settings, db_url, endpoint_keyring, caplog
+    records, settings, db_url, endpoint_keyring, caplog
 ):
-    sending = Sending(stage, partial(settings, db_url), endpoint_keyring)
+    sending = Sending(records, partial(settings, db_url), endpoint_keyring)
     ends = datetime.now(UTC) + timedelta(days=20)
     certificate, key = pem(trustme.CA().issue_cert("a.test", common_name="ours", not_after=ends))
     with Receiver() as other, Receiver() as hook:
@@ -141,8 +141,8 @@ def test_a_worker_announces_an_expiring_certificate(
     assert "certificate.expiring subscription=" in caplog.text
 
 
-def test_a_certificate_is_announced_once_per_stage(stage):
-    db, ends = stage.conn, datetime.now(UTC) + timedelta(days=40)
+def test_a_certificate_is_announced_once_per_stage(records):
+    db, ends = records.conn, datetime.now(UTC) + timedelta(days=40)
     make_subscription(db, certificate_expires_at=ends)
 
     def due(days):

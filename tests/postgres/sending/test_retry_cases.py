@@ -22,7 +22,7 @@ from support.dashboard import free_port
 from support.factories import pass_time, publish, subscribe, trail
 from support.invariants import check
 from support.receiver import Answer, Receiver
-from support.stage import RULES
+from support.records import RULES
 from support.waiting import eventually
 from support.workers import WorkerThread
 

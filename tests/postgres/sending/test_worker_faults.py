@@ -26,9 +26,9 @@ from support.factories import make_subscription, pass_time, subscribe, trail
 from support.invariants import check
 from support.network import Line
 from support.receiver import Answer, Receiver
+from support.simulation import LEASE, Simulation
 from support.waiting import eventually
 from support.workers import SteppedWorker, WorkerThread
-from support.world import LEASE, World
 
 pytestmark = pytest.mark.slow
 
@@ -186,19 +186,19 @@ def test_after_an_outage_nobody_reaps_before_answers_could_be_written(
 ) -> None:
     """Else each answer that came during the outage would be asked for again."""
     monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)  # nobody else lays anything down
-    with closing(World(db_url, settings, endpoint_keyring)) as world:
-        other, holder = world.workers
-        world.publish(1)
-        world.work(other)
-        world.work(holder)
-        while world.answer(0, Reply(200)):
+    with closing(Simulation(db_url, settings, endpoint_keyring)) as simulation:
+        other, holder = simulation.workers
+        simulation.publish(1)
+        simulation.work(other)
+        simulation.work(holder)
+        while simulation.answer(0, Reply(200)):
             pass
-        for worker in world.workers:
+        for worker in simulation.workers:
             worker.link.close()
-        world.wait(LEASE + 1)
-        world.work(other)
-        world.work(holder)
-        told = world.told()
+        simulation.wait(LEASE + 1)
+        simulation.work(other)
+        simulation.work(holder)
+        told = simulation.told()
         assert (told["DELIVERED"], told["LEASE_EXPIRED"]) == (told["ATTEMPTED"], 0)
 
 

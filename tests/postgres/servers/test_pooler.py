@@ -37,7 +37,7 @@ from support.factories import subscribe
 from support.invariants import check
 from support.postgres import Pooler, pooling
 from support.receiver import Receiver
-from support.stage import Stage
+from support.records import Records
 from support.waiting import eventually
 from support.workers import WorkerThread
 
@@ -344,7 +344,7 @@ def test_everything_works_through_it_and_leaves_nothing_behind(
 ) -> None:
     """Worker, dashboard and producers at once, each with more clients than connections."""
     names = {role: login(role) for role in ("worker", "dashboard", "producer")}
-    stage = Stage(superuser_url, endpoint_keyring)
+    records = Records(superuser_url, endpoint_keyring)
     app = create_app(settings(pooler.url(names["dashboard"])), streams=3)
     worker = Worker(settings(pooler.url(names["worker"]), lease_seconds=2))
     producer = Producer.of(settings(pooler.url(names["producer"])))
@@ -356,7 +356,7 @@ def test_everything_works_through_it_and_leaves_nothing_behind(
     ):
         subscribe(db, endpoint_keyring, receiver.url)
         viewer = app.test_client()
-        viewer.set_cookie("fencepost_session", stage.user("v", "viewer"))
+        viewer.set_cookie("fencepost_session", records.user("v", "viewer"))
         for n in range(20):
             with one.transaction(), other.transaction():
                 publish(one, "a.b", {"n": n}, producer=producer)
@@ -378,4 +378,4 @@ def test_everything_works_through_it_and_leaves_nothing_behind(
     app.extensions["fencepost"].hub.close()
     with app.app_context():
         models.engine.dispose()
-    stage.close()
+    records.close()

@@ -17,7 +17,7 @@ NOISE = ("ERR_", "Failed to load", "Failed to fetch", "status 50", "warning")
 
 
 @dataclass(frozen=True)
-class Lively:
+class LiveSite:
     """The dashboard, its worker's receiver, and how to make something happen."""
 
     site: Site
@@ -25,14 +25,14 @@ class Lively:
 
     def subscribe(self, name: str, **fields: object) -> Subscription:
         """Add a subscription to ``<name>.happened`` whose endpoint is the receiver."""
-        return self.site.stage.subscription(
+        return self.site.records.subscription(
             name, url=f"{self.receiver.url}/{name}", event_types=[f"{name}.happened"], **fields
         )
 
     def publish(self, name: str, count: int) -> None:
         """Publish so many events, each in a transaction of its own."""
         for _ in range(count):
-            self.site.stage.conn.execute(
+            self.site.records.conn.execute(
                 "SELECT webhook_publish(%s, '{}'::text::bytea)", (f"{name}.happened",)
             )
 
@@ -40,7 +40,7 @@ class Lively:
         """Wait until the worker has brought so many deliveries into that state."""
         eventually(
             lambda: (
-                self.site.stage.value(
+                self.site.records.value(
                     "SELECT count(*) FROM webhook_deliveries"
                     " WHERE subscription_id = %s AND current_state = %s",
                     sub,
@@ -53,12 +53,12 @@ class Lively:
     def wait_for(self, delivery: UUID, state: str) -> None:
         """Wait until the worker has brought one delivery into that state."""
         query = "SELECT current_state FROM webhook_deliveries WHERE id = %s"
-        eventually(lambda: self.site.stage.value(query, delivery) == state)
+        eventually(lambda: self.site.records.value(query, delivery) == state)
 
     def ids(self, sub: UUID) -> list[UUID]:
         """List a subscription's deliveries, oldest first."""
         query = "SELECT id FROM webhook_deliveries WHERE subscription_id = %s ORDER BY id"
-        return [row[0] for row in self.site.stage.conn.execute(query, (sub,))]
+        return [row[0] for row in self.site.records.conn.execute(query, (sub,))]
 
 
 def is_live(page: Page) -> None:

@@ -1,7 +1,7 @@
-"""A small world on its own time: workers taken step by step, receivers, and what goes wrong.
+"""A simulation on its own clock: workers taken step by step, receivers, and what goes wrong.
 
 Database, statements and steps are the real ones. What a receiver must never see is looked at as
-each request leaves, everything else by ``World.check``.
+each request leaves, everything else by ``Simulation.check``.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class CrashError(BaseException):
     """The process is gone: nothing of it handles this."""
 
 
-class World:
+class Simulation:
     """Everything is committed at once, to a database of its own.
 
     Args:
@@ -306,78 +306,84 @@ class World:
         raise AssertionError(f"these are left for ever: {left}")
 
 
-# What people do in a ``World``, each to one of the deliveries or subscriptions there are.
+# What people do in a ``Simulation``, each to one of the deliveries or subscriptions there are.
 
-Act = Callable[[World, int], object]
+Act = Callable[[Simulation, int], object]
 
 
-def do(world: World, act: Act, which: int) -> bool:
+def do(simulation: Simulation, act: Act, which: int) -> bool:
     """Let somebody act; False: it is refused as things stand, or there is nothing to do it to."""
-    with suppress(ConflictError, ZeroDivisionError), world.people.transaction():
-        act(world, which)
+    with suppress(ConflictError, ZeroDivisionError), simulation.people.transaction():
+        act(simulation, which)
         return True
     return False
 
 
-def replay(world: World, which: int) -> None:
-    deliveries.replay_delivery(world.people, _delivery(world, which), actor="dana")
+def replay(simulation: Simulation, which: int) -> None:
+    deliveries.replay_delivery(simulation.people, _delivery(simulation, which), actor="dana")
 
 
-def discard(world: World, which: int) -> None:
-    deliveries.discard_delivery(world.people, _delivery(world, which), actor="dana")
+def discard(simulation: Simulation, which: int) -> None:
+    deliveries.discard_delivery(simulation.people, _delivery(simulation, which), actor="dana")
 
 
-def replay_many(world: World, which: int) -> None:
+def replay_many(simulation: Simulation, which: int) -> None:
     states = (State.DLQ, State.RETRIED, State.DELIVERED)[: 1 + which % 3]
-    draft = draft_replay(world.people, DeliveryFilter(state=states), reason="x", actor="dana")
-    bulk.start(world.people, Replay, draft.id, actor="dana")
+    draft = draft_replay(simulation.people, DeliveryFilter(state=states), reason="x", actor="dana")
+    bulk.start(simulation.people, Replay, draft.id, actor="dana")
 
 
-def discard_many(world: World, which: int) -> None:
+def discard_many(simulation: Simulation, which: int) -> None:
     states = (State.DLQ, State.RETRIED)[: 1 + which % 2]
-    draft = draft_discard(world.people, DeliveryFilter(state=states), reason="x", actor="dana")
-    bulk.start(world.people, Discard, draft.id, actor="dana")
+    draft = draft_discard(simulation.people, DeliveryFilter(state=states), reason="x", actor="dana")
+    bulk.start(simulation.people, Discard, draft.id, actor="dana")
 
 
-def pause(world: World, which: int) -> None:
-    subscriptions.pause_subscription(world.people, _subscription(world, which), actor="dana")
+def pause(simulation: Simulation, which: int) -> None:
+    subscriptions.pause_subscription(
+        simulation.people, _subscription(simulation, which), actor="dana"
+    )
 
 
-def resume(world: World, which: int) -> None:
-    subscriptions.resume_subscription(world.people, _subscription(world, which), actor="dana")
+def resume(simulation: Simulation, which: int) -> None:
+    subscriptions.resume_subscription(
+        simulation.people, _subscription(simulation, which), actor="dana"
+    )
 
 
-def remove(world: World, which: int) -> None:
-    subscriptions.remove_subscription(world.people, _subscription(world, which), actor="dana")
-    world.subscribe(max_in_flight=1 + which)
+def remove(simulation: Simulation, which: int) -> None:
+    subscriptions.remove_subscription(
+        simulation.people, _subscription(simulation, which), actor="dana"
+    )
+    simulation.subscribe(max_in_flight=1 + which)
 
 
-def rotate(world: World, which: int) -> None:
-    id_ = _subscription(world, which)
-    _, secret = rotate_secret(world.people, world.endpoint_keyring, id_, actor="dana")
-    world.witness.secrets[id_].append(secret)
+def rotate(simulation: Simulation, which: int) -> None:
+    id_ = _subscription(simulation, which)
+    _, secret = rotate_secret(simulation.people, simulation.endpoint_keyring, id_, actor="dana")
+    simulation.witness.secrets[id_].append(secret)
 
 
-def revoke(world: World, which: int) -> None:
-    revoke_secret(world.people, _subscription(world, which), actor="dana")
+def revoke(simulation: Simulation, which: int) -> None:
+    revoke_secret(simulation.people, _subscription(simulation, which), actor="dana")
 
 
-def change_keys(world: World, which: int) -> None:
+def change_keys(simulation: Simulation, which: int) -> None:
     """Seal with the other key from now on, and wrap anew what the first has sealed."""
     del which
-    world.keys.reverse()
-    ring = Keyring.parse(",".join(world.keys))
+    simulation.keys.reverse()
+    ring = Keyring.parse(",".join(simulation.keys))
     (payloads, *_) = keys.KINDS
-    for _ in keys.rewrap(world.root, ring, payloads):
+    for _ in keys.rewrap(simulation.root, ring, payloads):
         pass
 
 
-def restart(world: World, which: int) -> None:
-    world.drain(world.workers[which % 2])
+def restart(simulation: Simulation, which: int) -> None:
+    simulation.drain(simulation.workers[which % 2])
 
 
-def kill(world: World, which: int) -> None:
-    world.crash(world.workers[which % 2])
+def kill(simulation: Simulation, which: int) -> None:
+    simulation.crash(simulation.workers[which % 2])
 
 
 ACTS: Final[Sequence[Act]] = (
@@ -386,20 +392,20 @@ ACTS: Final[Sequence[Act]] = (
 )  # fmt: skip
 
 
-def _delivery(world: World, which: int) -> UUID:
-    return _one_of(world, which, "SELECT id FROM webhook_deliveries ORDER BY position, id")
+def _delivery(simulation: Simulation, which: int) -> UUID:
+    return _one_of(simulation, which, "SELECT id FROM webhook_deliveries ORDER BY position, id")
 
 
-def _subscription(world: World, which: int) -> UUID:
+def _subscription(simulation: Simulation, which: int) -> UUID:
     return _one_of(
-        world,
+        simulation,
         which,
         "SELECT id FROM webhook_subscriptions WHERE removed_at IS NULL ORDER BY created_at, name",
     )
 
 
-def _one_of(world: World, which: int, query: str) -> UUID:
-    found: list[tuple[Any, ...]] = world.people.execute(query.encode()).fetchall()
+def _one_of(simulation: Simulation, which: int, query: str) -> UUID:
+    found: list[tuple[Any, ...]] = simulation.people.execute(query.encode()).fetchall()
     return UUID(str(found[which % len(found)][0]))
 
 

@@ -1,4 +1,4 @@
-"""Sets up data for dashboard tests by running a worker's steps one at a time."""
+"""Makes users, subscriptions and deliveries in any state, by running a worker's steps."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _LEASE = timedelta(seconds=30)
 _OUTCOMES = {200: Cause.SUCCEED, 503: Cause.RETRY, 404: Cause.REJECT}
 
 
-class Stage:
+class Records:
     """Creates users, subscriptions and deliveries, committing each immediately.
 
     ``url`` is a superuser's. The keyrings must match the dashboard under test. Without ``keyring``,
@@ -285,12 +285,12 @@ _TYPICAL = {
 
 
 def add_minute(
-    stage: Stage, sub: UUID, at: datetime, *, cells: dict[int, int] | None = None, **counts: int
+    records: Records, sub: UUID, at: datetime, *, cells: dict[int, int] | None = None, **counts: int
 ) -> None:
     """Insert one minute of statistics for a subscription and for the total."""
     places = ", ".join(["%s"] * (len(_NAMES) + 5))
     for whose in (sub, EVERYTHING):
-        stage.conn.execute(
+        records.conn.execute(
             f"INSERT INTO webhook_rollups VALUES ({places}) ON CONFLICT DO NOTHING",
             (
                 whose, 1, at.replace(second=0, microsecond=0), *(counts.get(n, 0) for n in _NAMES),
@@ -299,9 +299,9 @@ def add_minute(
         )  # fmt: skip
 
 
-def add_hour(stage: Stage, sub: UUID) -> None:
+def add_hour(records: Records, sub: UUID) -> None:
     """Insert a busy hour that ended two minutes ago and includes a one-minute outage."""
-    now: datetime = stage.value("SELECT fencepost_now()")
+    now: datetime = records.value("SELECT fencepost_now()")
     chance = random.Random(60)
     for minute in range(2, 60):
         ended = chance.randrange(180, 260)
@@ -313,7 +313,7 @@ def add_hour(stage: Stage, sub: UUID) -> None:
                 took = middle * chance.lognormvariate(0, 0.7)
                 cells[measure * WIDTH + bucket_of(took)] += ended // 40
         add_minute(
-            stage, sub, now - timedelta(minutes=minute), cells=dict(cells),
+            records, sub, now - timedelta(minutes=minute), cells=dict(cells),
             received=ended, attempts=ended, ended=ended, retries=failed, failed=failed, dead=dead,
             delivered=ended - failed, first_delivered=ended - failed - failed // 2,
         )  # fmt: skip

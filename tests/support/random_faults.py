@@ -42,7 +42,7 @@ def environ_of(url: str, keys: str, endpoint_keys: str) -> dict[str, str]:
     }
 
 
-class Trouble:
+class RandomFaults:
     """Runs workers, injects faults and restarts the workers that die.
 
     ``environ`` comes from ``environ_of``. Logs go in ``folder``. The same ``seed`` produces the
