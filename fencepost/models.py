@@ -277,7 +277,7 @@ class BulkAction(ABC):
     finished_at: datetime | None
     tenant: str | None = None  # set if a token or session of this tenant drafted it
     nodes: Mapping[str, int | None] | None = None  # in a fleet, what is eligible on each
-    shares: Mapping[str, BulkAction | None] = field(default_factory=dict)
+    portions: Mapping[str, BulkAction | None] = field(default_factory=dict)
     """Not a column: what a fleet's action was added up from, by node. None did not answer."""
 
     @property
@@ -287,13 +287,13 @@ class BulkAction(ABC):
 
     @property
     def unread(self) -> list[str]:
-        """The nodes whose shares could not be read."""
-        return [name for name, share in self.shares.items() if share is None]
+        """The nodes whose portions could not be read."""
+        return [name for name, portion in self.portions.items() if portion is None]
 
     @property
     def states(self) -> set[str]:
-        """Its own state and those of its shares."""
-        return {self.state, *(share.state for share in self.shares.values() if share)}
+        """Its own state and those of its portions."""
+        return {self.state, *(portion.state for portion in self.portions.values() if portion)}
 
     @property
     @abstractmethod

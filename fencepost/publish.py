@@ -19,7 +19,7 @@ from fencepost import connections, events, schemas
 from fencepost.connections import AnyConnection, Steps
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import WrappedKey
-from fencepost.encryption.sealing import seal_refs
+from fencepost.encryption.references import seal_refs
 from fencepost.errors import (
     IdempotencyConflictError,
     InvalidInputError,

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from fencepost import connections
-from fencepost.encryption.sealing import open_refs
+from fencepost.encryption.references import open_refs
 from fencepost.events import Id, as_text, check_tenant, is_json
 from fencepost.publish import Producer, _in_schema, _producer_of_this_process
 from fencepost.settings.producing import load_for_producer

@@ -80,7 +80,7 @@ def read_timeline(delivery_id: str) -> shapes.Timeline:
 
 @blueprint.post("/deliveries/<delivery_id>/replay")
 @requires("operator")
-@accepts(shapes.Because)
+@accepts(shapes.Reason)
 def replay_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
     """Send a waiting delivery now, or resend a finished one with a new set of attempts."""
     id_ = read_id(delivery_id, "delivery")
@@ -89,7 +89,7 @@ def replay_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
 
 @blueprint.post("/deliveries/<delivery_id>/discard")
 @requires("operator")
-@accepts(shapes.Because)
+@accepts(shapes.Reason)
 def discard_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
     """Discard a delivery. Nothing is deleted, but bulk replays skip it."""
     id_ = read_id(delivery_id, "delivery")

@@ -14,7 +14,6 @@ from typing import Final
 
 import psycopg
 from flask import Blueprint, Response, make_response, request
-from psycopg_pool import PoolTimeout
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolExhaustedError
 from werkzeug.exceptions import HTTPException, MethodNotAllowed, default_exceptions
@@ -199,7 +198,7 @@ def describe(error: Exception) -> Problem:
         return _from_http(error)
     if isinstance(error, LineError) and not error.parses:
         return Problem(400, "invalid_json", str(error), line=error.line)
-    if isinstance(error, psycopg.Error | DBAPIError | PoolExhaustedError | PoolTimeout):
+    if isinstance(error, psycopg.Error | DBAPIError | PoolExhaustedError):
         return _from_database(error)
     return _from_ours(error)
 
@@ -221,8 +220,6 @@ def _from_ours(error: Exception) -> Problem:
 
 
 def _from_database(error: Exception) -> Problem:
-    if isinstance(error, PoolTimeout):
-        return _unavailable("database_unavailable", "Timed out waiting for a database connection.")
     if (ours := as_ours(error)) is not None:
         return _from_ours(ours)
     cause = error.orig if isinstance(error, DBAPIError) else error

@@ -91,7 +91,7 @@ def read_event(event_id: str) -> shapes.Event:
 
 @blueprint.post("/events/<event_id>/erase")
 @requires("admin")
-@accepts(shapes.Because)
+@accepts(shapes.Reason)
 def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
     """Permanently delete an event's payload, references and responses. Timelines are kept."""
     id_ = locate_event(event_id)

@@ -78,7 +78,7 @@ class Found(NamedTuple):
 @blueprint.post("/listen/poll")
 @requires("operator")
 @accepts(shapes.ListenRequest)
-def poll_events(body: dict[str, Any]) -> shapes.Heard:
+def poll_events(body: dict[str, Any]) -> shapes.PollResult:
     """Get the events since the last poll, as the requests that a worker would make of them.
 
     The first poll has no cursor and returns no events. A cursor is valid for a day, and can be

@@ -47,7 +47,7 @@ def read_stats() -> shapes.Stats:
 @blueprint.get("/stats/steps")
 @requires("viewer")
 @takes(shapes.StatsQuery)
-def read_steps() -> shapes.Course:
+def read_steps() -> shapes.TimeSeries:
     """Get statistics as a time series of up to 60 steps, each at least a minute long."""
     query = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     sub = query.sub[0] if query.sub else None

@@ -139,7 +139,7 @@ def list_tokens() -> shapes.Listing[shapes.Token]:
 
 @blueprint.post("/tokens")
 @requires("admin")
-@accepts(shapes.TokenWish)
+@accepts(shapes.TokenRequest)
 def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
     """Create a token. Its secret text is returned only once.
 

@@ -129,7 +129,7 @@ def remove_subscription(subscription_id: str, body: dict[str, Any]) -> Done:
 
 @blueprint.post("/subscriptions/<subscription_id>/pause")
 @requires("operator")
-@accepts(shapes.Because)
+@accepts(shapes.Reason)
 def pause_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
     """Pause a subscription. Its deliveries wait until it is resumed."""
     id_ = read_id(subscription_id, "subscription")

@@ -99,7 +99,7 @@ def remove_tenant(tenant: str, body: dict[str, Any]) -> Accepted[shapes.Tenant]:
 
 @blueprint.post("/tenants/<tenant:tenant>/pause")
 @requires("operator")
-@accepts(shapes.Because)
+@accepts(shapes.Reason)
 def pause_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Pause a tenant. Its own deliveries wait until it is resumed; those to `*` go on."""
     with ctx.acting("tenant.pause", tenant, asked=body) as (conn, actor):

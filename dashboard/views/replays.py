@@ -296,7 +296,7 @@ def _failures(replay: Replay) -> Sequence[Delivery]:
         return []
     places: dict[UUID, int] = {id_: place for place, id_ in enumerate(replay.first_failures)}
     query = select(Delivery).where(Delivery.id.in_(places))
-    found = ops.bulk.on_shares(ctx, replay, lambda _: db.session.scalars(query).all())
+    found = ops.bulk.on_portions(ctx, replay, lambda _: db.session.scalars(query).all())
     return sorted((row for rows in found for row in rows), key=lambda row: places[row.id])
 
 

@@ -11,8 +11,7 @@ from fencepost import logs
 from fencepost.local.signals import interrupt_on_signals
 
 _EXTRA: Final = frozenset(
-    {"alembic", "argon2", "click", "flask", "gunicorn", "psycopg_pool", "requests", "rich"}
-    | {"sqlalchemy"}
+    {"alembic", "argon2", "click", "flask", "gunicorn", "requests", "rich"} | {"sqlalchemy"}
 )
 
 

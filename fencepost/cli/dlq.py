@@ -213,7 +213,7 @@ def _watch(db: Session, started: Replay) -> Replay:
     action, tick = started, threading.Event()
     with progress(f"Sending{_again(started)}", started.eligible) as show:
         while action.state in ("RUNNING", "PAUSED"):
-            if not action.requeued and not any(ops.bulk.on_shares(db, action, is_worker_alive)):
+            if not action.requeued and not any(ops.bulk.on_portions(db, action, is_worker_alive)):
                 say(f"No worker is alive: replay {action.id} will continue when one starts.")
                 break
             tick.wait(_POLL_SECONDS)

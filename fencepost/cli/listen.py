@@ -166,7 +166,7 @@ def listen_command(
 
 
 def _listen(
-    client: Fencepost, terms: shapes.ListenRequest, first: shapes.Heard, forwarder: Forwarder
+    client: Fencepost, terms: shapes.ListenRequest, first: shapes.PollResult, forwarder: Forwarder
 ) -> None:
     shown = forwarder.shown_secret(first["subscription"])
     _announce(first, forwarder)
@@ -178,7 +178,7 @@ def _listen(
             forwarder.handle(event, sub)
 
 
-def _announce(first: shapes.Heard, forwarder: Forwarder) -> None:
+def _announce(first: shapes.PollResult, forwarder: Forwarder) -> None:
     sub, tenant = first["subscription"], first["tenant"]
     if sub:
         what = f"the deliveries of {sub['name']}"
@@ -197,8 +197,8 @@ def _announce(first: shapes.Heard, forwarder: Forwarder) -> None:
 
 
 def _follow(
-    client: Fencepost, terms: shapes.ListenRequest, heard: shapes.Heard
-) -> Iterator[shapes.Heard]:
+    client: Fencepost, terms: shapes.ListenRequest, heard: shapes.PollResult
+) -> Iterator[shapes.PollResult]:
     """Poll forever. After an outage, continue from the last response."""
     terms = terms | {"cursor": heard["cursor"]}
     if heard["subscription"]:

@@ -112,9 +112,9 @@ class Fencepost:
         """Permanently delete an event's payload, references and responses. Timelines are kept."""
         return self._api.post(shapes.Event, "events", event_id, "erase", reason=reason)
 
-    def listen(self, **terms: Unpack[shapes.ListenRequest]) -> shapes.Heard:
+    def listen(self, **terms: Unpack[shapes.ListenRequest]) -> shapes.PollResult:
         """Return the events since ``cursor``, or start without one. It is audited."""
-        return self._api.post(shapes.Heard, "listen", "poll", **terms)
+        return self._api.post(shapes.PollResult, "listen", "poll", **terms)
 
     def stats(
         self,
@@ -138,10 +138,10 @@ class Fencepost:
         until: Bound = None,
         sub: Id | None = None,
         tenant: str | None = None,
-    ) -> shapes.Course:
+    ) -> shapes.TimeSeries:
         """Return statistics as a time series."""
         return self._api.get(
-            shapes.Course, "stats", "steps", **scope(since, until), sub=sub, tenant=tenant
+            shapes.TimeSeries, "stats", "steps", **scope(since, until), sub=sub, tenant=tenant
         )
 
     def search(self, text: str, *, tenant: str | None = None) -> list[shapes.Found]:

@@ -61,17 +61,13 @@ class Keyring:
 
     @classmethod
     def parse(
-        cls,
-        text: str,
-        *,
-        name: str = "FENCEPOST_KEYS",
-        purpose: Purpose = "payloads",
-        key_store: KeyStore | None = None,
+        cls, text: str, *, purpose: Purpose = "payloads", key_store: KeyStore | None = None
     ) -> Self:
-        """Build a keyring from the text of the setting ``name``. See ``Entries.parse``.
+        """Build a keyring from the text of the setting for ``purpose``. See ``Entries.parse``.
 
         ``key_store`` stores the KMS-wrapped keys. Producers have none.
         """
+        name = SETTINGS[purpose]
         entries = Entries.parse(text, name=name)
         wrapped = None
         if entries.kms_keys:

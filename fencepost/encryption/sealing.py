@@ -24,14 +24,11 @@ Releases up to 0.2.0 wrote a fully random nonce, which matches no check value.
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import zlib
-from collections.abc import Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
-from uuid import UUID
+from typing import Final
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -39,9 +36,6 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.hmac import HMAC
 
 from fencepost.errors import KeyUnavailableError, UndecryptableError
-
-if TYPE_CHECKING:
-    from fencepost.encryption.keyring import Keyring
 
 KEY_BYTES: Final = 32
 KEY_ID_MAX: Final = 32
@@ -152,16 +146,6 @@ def is_wrapped_by(key: bytes, blob: bytes) -> bool:
     """Return whether ``key`` wraps ``blob``, without decrypting it."""
     start = _wrapped_at(blob)
     return blob[start : start + _CHECK_BYTES] == check_value(key)[:_CHECK_BYTES]
-
-
-def seal_refs(keyring: Keyring, event_id: UUID, refs: Mapping[str, str]) -> bytes:
-    """Encrypt an event's references with the payload keyring."""
-    return keyring.seal(json.dumps(dict(refs)).encode(), context=("references", str(event_id)))
-
-
-def open_refs(keyring: Keyring, event_id: UUID, blob: bytes) -> dict[str, str]:
-    """Reverse ``seal_refs``. Raises like ``Keyring.open``."""
-    return dict(json.loads(keyring.open(blob, context=("references", str(event_id)))))
 
 
 def _wrap(data_key: bytes, *, key: bytes, key_id: str, place: bytes) -> bytes:

@@ -1,7 +1,7 @@
 """Reading, drafting, starting and stopping bulk actions on all nodes.
 
-Each node concerned has a share under the same id. Nodes commit one after another, so an action can
-reach only some of them. It then raises an error that says so, and repeating it completes it.
+Each node concerned has a portion under the same id. Nodes commit one after another, so an action
+can reach only some of them. It then raises an error that says so, and repeating it completes it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.bulk_shares import fractions, merge_parts, merge_shares
+from fencepost.deliveries.bulk_portions import fractions, merge_parts, merge_portions
 from fencepost.deliveries.filters import DeliveryFilter, Page, Position
 from fencepost.deliveries.merging import merge_pages
 from fencepost.deliveries.states import State
@@ -37,7 +37,7 @@ _DONE: Final = {"start": "started", "pause": "paused", "resume": "resumed", "can
 
 
 class PartlyChangedError(DatabaseUnavailableError):
-    """A node did not answer, so its share of a bulk action is as it was."""
+    """A node did not answer, so its portion of a bulk action is as it was."""
 
 
 class _NoMatchError(Exception):
@@ -89,13 +89,13 @@ def list_parts(
     ctx: Context, replay: Replay, *, limit: int = bulk.MOST_PARTS
 ) -> Sequence[ReplayPart]:
     """List a replay's parts, largest first."""
-    found = on_shares(ctx, replay, lambda conn: bulk.list_parts(conn, replay.id, limit=limit))
+    found = on_portions(ctx, replay, lambda conn: bulk.list_parts(conn, replay.id, limit=limit))
     return merge_parts(found, limit)
 
 
 def measure_parts(ctx: Context, replay: Replay) -> bulk.Parts:
     """Return the number and size of a replay's parts."""
-    found = on_shares(ctx, replay, lambda conn: bulk.measure_parts(conn, replay.id))
+    found = on_portions(ctx, replay, lambda conn: bulk.measure_parts(conn, replay.id))
     return bulk.Parts(
         sum(each.count for each in found),
         max(each.largest for each in found),
@@ -103,9 +103,9 @@ def measure_parts(ctx: Context, replay: Replay) -> bulk.Parts:
     )
 
 
-def on_shares(ctx: Context, action: BulkAction, work: Callable[[Connection[Any]], T]) -> list[T]:
-    """Return what ``work`` returns on each node that has a share of the action and answers."""
-    return ctx.each(work, _named(ctx, action.shares))
+def on_portions(ctx: Context, action: BulkAction, work: Callable[[Connection[Any]], T]) -> list[T]:
+    """Return what ``work`` returns on each node that has a portion of the action and answers."""
+    return ctx.each(work, _named(ctx, action.portions))
 
 
 def _as_wholes(ctx: Context, kind: type[B], rows: Sequence[B]) -> Sequence[B]:
@@ -114,11 +114,11 @@ def _as_wholes(ctx: Context, kind: type[B], rows: Sequence[B]) -> Sequence[B]:
 
 def _gather(ctx: Context, kind: type[B], ids: Sequence[UUID]) -> list[B]:
     found: dict[UUID, dict[str, B]] = {id_: {} for id_ in ids}
-    for name, shares in _by_node(ctx, lambda conn: bulk.get_many(conn, kind, ids)).items():
-        for share in shares:
-            found[share.id][name] = share
+    for name, portions in _by_node(ctx, lambda conn: bulk.get_many(conn, kind, ids)).items():
+        for portion in portions:
+            found[portion.id][name] = portion
     names = {node.name for node in ctx.fleet}
-    return [merge_shares(shares, names) for shares in found.values() if shares]
+    return [merge_portions(portions, names) for portions in found.values() if portions]
 
 
 def _by_node(
@@ -197,7 +197,7 @@ def _draft(
     timeout: str,
     may_leave_out: bool,
 ) -> B:
-    """Draft a bulk action by calling ``make(conn, scope, actor=, share_of=)`` on each node.
+    """Draft a bulk action by calling ``make(conn, scope, actor=, portion_of=)`` on each node.
 
     Raises NodeAwayError if a node that may have matches is away, unless ``may_leave_out`` is set.
     Nothing is left out of a customer's draft, since a customer could not be told what is missing.
@@ -215,7 +215,7 @@ def _draft(
     )
     counted = _by_node(ctx, count)
     absent = [node.name for node in ctx.nodes() if node.name not in counted]
-    matched = sum(share.matched for share, _ in filter(None, counted.values()))
+    matched = sum(portion.matched for portion, _ in filter(None, counted.values()))
     is_complete = not absent or 0 < len(set(scope.id)) == matched
     left_out = [] if is_complete else sorted(_may_match(ctx, scope).intersection(absent))
     if left_out and (ctx.caller.tenant is not None or not may_leave_out):
@@ -248,7 +248,9 @@ def _redraft(ctx: Context, id_: UUID, *, without_delivered: bool, may_leave_out:
             timeout=COUNT_TIMEOUT,
             may_leave_out=may_leave_out,
         )
-    unfinished = [name for name, share in was.shares.items() if share and share.state != "DONE"]
+    unfinished = [
+        name for name, portion in was.portions.items() if portion and portion.state != "DONE"
+    ]
     count = partial(
         _count,
         ctx,
@@ -275,12 +277,12 @@ def _count(
     timeout: str,
     keeps_empty: bool = False,
 ) -> tuple[B, Mapping[UUID, int]] | None:
-    """Draft this node's share, and return it with its count for each subscription."""
+    """Draft this node's portion, and return it with its count for each subscription."""
     with suppress(_NoMatchError), ctx.transaction(timeout=timeout) as conn:
-        share = make(conn, actor=ctx.caller.name, share_of=id_)
-        if not (share.matched or keeps_empty):
+        portion = make(conn, actor=ctx.caller.name, portion_of=id_)
+        if not (portion.matched or keeps_empty):
             raise _NoMatchError
-        return share, bulk.count_parts(conn, id_)
+        return portion, bulk.count_parts(conn, id_)
     return None
 
 
@@ -296,21 +298,23 @@ def _join(
     count: Callable[..., Any],
     left_out: Iterable[str],
 ) -> B:
-    """Record the other shares in each one. Until then, the draft is expired and not logged."""
+    """Record the other portions in each one. Until then, the draft is expired and not logged."""
     kept = {name: result for name, result in counted.items() if result}
     if not kept:
         kept = _by_node(ctx, partial(count, keeps_empty=True), _named(ctx, counted)[:1])
-    nodes = dict.fromkeys(left_out) | {name: share.eligible for name, (share, _) in kept.items()}
+    nodes = dict.fromkeys(left_out) | {
+        name: portion.eligible for name, (portion, _) in kept.items()
+    }
     joined: dict[str, B] = {}
-    for name, (share, parts) in kept.items():
+    for name, (portion, parts) in kept.items():
         with _on(ctx, name), ctx.transaction() as conn:
             shared = fractions(parts, (each for _, each in kept.values()))
-            joined[name] = bulk.join_share(conn, share, nodes, shared)
+            joined[name] = bulk.join_portion(conn, portion, nodes, shared)
             if len(joined) == len(kept):
                 bulk.log(
-                    conn, merge_shares(joined, nodes), "draft", actor=ctx.caller.name, affected=0
+                    conn, merge_portions(joined, nodes), "draft", actor=ctx.caller.name, affected=0
                 )
-    return merge_shares(joined, nodes)
+    return merge_portions(joined, nodes)
 
 
 # Starting and stopping
@@ -336,7 +340,7 @@ def start(
     action = find(ctx, kind, id_)
     if action.unread:
         raise ctx.node_away(*action.unread)
-    first, *others = action.shares
+    first, *others = action.portions
     with _on(ctx, first), act() as (conn, actor):
         _check_not_cancelled(action)
         started = begin(conn, actor=actor, whole=action)
@@ -356,7 +360,7 @@ def move(
     *,
     asked: Mapping[str, object] | None = None,
 ) -> B:
-    """Pause, resume or cancel a bulk action. Resuming also starts the shares that never started."""
+    """Pause, resume or cancel a bulk action. Resuming also starts its unstarted portions."""
     act = partial(ctx.acting, f"{kind.thing}.{verb}", id_, asked=asked)
     if not ctx.nodes():
         with act() as (conn, actor):
@@ -365,7 +369,7 @@ def move(
     from_states, values = bulk.TRANSITIONS[verb]
     is_restart = verb == "resume" and action.started_at is not None
     names = _in_states(action, [*from_states, "DRAFT"] if is_restart else from_states)
-    with _on(ctx, next(name for name, share in action.shares.items() if share)), act():
+    with _on(ctx, next(name for name, portion in action.portions.items() if portion)), act():
         if verb == "resume":
             _check_not_cancelled(action)
         if not (names or action.unread or action.state == values["state"]):
@@ -373,13 +377,15 @@ def move(
 
     def change(conn: Connection[Any]) -> bool:
         is_started = is_restart and bulk.follow(conn, action)
-        return is_started or bulk.move_share(conn, kind, id_, verb)
+        return is_started or bulk.move_portion(conn, kind, id_, verb)
 
     return _spread(ctx, action, verb, names, change, logged_as=verb)
 
 
 def _in_states(action: BulkAction, states: Collection[str]) -> list[str]:
-    return [name for name, share in action.shares.items() if share and share.state in states]
+    return [
+        name for name, portion in action.portions.items() if portion and portion.state in states
+    ]
 
 
 def _check_not_cancelled(action: BulkAction) -> None:
@@ -399,7 +405,7 @@ def _spread(
     *,
     logged_as: str | None,
 ) -> B:
-    """Change the shares on these nodes, with one audit entry. Raise if any share is not reached."""
+    """Change the portions on these nodes, with one audit entry. Raise if one is not reached."""
     missed, actor = list(action.unread), ctx.caller.name
     for place, name in enumerate(names):
         try:
@@ -407,7 +413,9 @@ def _spread(
                 is_changed = change(conn)
                 if is_changed and logged_as:
                     rest = names[place:]
-                    affected = sum(each.remaining for each in map(action.shares.get, rest) if each)
+                    affected = sum(
+                        each.remaining for each in map(action.portions.get, rest) if each
+                    )
                     bulk.log(conn, action, logged_as, actor=actor, affected=affected, nodes=rest)
             logged_as = None if is_changed else logged_as
         except DatabaseUnavailableError:
@@ -420,7 +428,7 @@ def _spread(
             f"This {action.thing} was not {_DONE[verb]} on node {' and '.join(sorted(missed))},"
             f" which did not answer. To finish, {verb} it again when the node is back."
         )
-    for name in [name for name in action.shares if name not in missed][:1]:
+    for name in [name for name in action.portions if name not in missed][:1]:
         with suppress(DatabaseUnavailableError), _on(ctx, name):
             ctx.log_refusal(f"{action.thing}.{verb}", action.id, message)
     raise PartlyChangedError(message)
@@ -431,8 +439,8 @@ def advance_discard(ctx: Context, discard: Discard) -> Discard:
 
     def run(_: Connection[Any]) -> None:
         with ctx.transaction() as conn:
-            if (share := bulk.lock(conn, Discard, discard.id)).state == "RUNNING":
-                bulk.discard_batch(conn, share)
+            if (portion := bulk.lock(conn, Discard, discard.id)).state == "RUNNING":
+                bulk.discard_batch(conn, portion)
 
-    on_shares(ctx, discard, run)
+    on_portions(ctx, discard, run)
     return find(ctx, Discard, discard.id)

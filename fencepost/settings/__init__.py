@@ -332,9 +332,7 @@ class Settings:
     def endpoint_keyring(self, shelf: KeyStore | None = None) -> Keyring:
         """Return the endpoint keys, or raise SettingsError."""
         text = self._secret("endpoint_keys", Keyring.generate)
-        return Keyring.parse(
-            text, name="FENCEPOST_ENDPOINT_KEYS", purpose="endpoints", key_store=shelf
-        )
+        return Keyring.parse(text, purpose="endpoints", key_store=shelf)
 
     def secret(self) -> bytes:
         """Return the key that signs cookies and cursors, or raise SettingsError."""

@@ -74,6 +74,7 @@ __all__ = [
     "FencedDelivery",
     "FencedWrite",
     "Figures",
+    "FilteredSubscription",
     "Finding",
     "Found",
     "FoundThings",
@@ -99,12 +100,14 @@ __all__ = [
     "Opaque",
     "Payload",
     "Percentiles",
+    "PollResult",
     "PortalLink",
     "PortalTerms",
     "PublicKeys",
     "PublishQuery",
     "Published",
     "PublishedBatch",
+    "Reason",
     "Replay",
     "ReplayDraft",
     "ReplayPart",
@@ -128,9 +131,11 @@ __all__ = [
     "Tenant",
     "TenantId",
     "TestEvent",
+    "TimeSeries",
     "Timeline",
     "Token",
     "TokenQuery",
+    "TokenRequest",
     "TokenWish",
     "TokenWithText",
     "TraceParent",
@@ -172,7 +177,7 @@ Moment: TypeAlias = Annotated[
 ]
 Count: TypeAlias = Annotated[int, Meta(ge=0)]
 StateName: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*State]})]
-Reason: TypeAlias = Annotated[
+ReasonText: TypeAlias = Annotated[
     str,
     Meta(
         description="a one-line reason, shown in the timeline",
@@ -453,7 +458,7 @@ class Delivery(TypedDict):
     updated_at: Moment
 
 
-class LeftOut(TypedDict):
+class FilteredSubscription(TypedDict):
     """A subscription whose filter left an event out."""
 
     subscription_id: Id
@@ -478,7 +483,9 @@ class Event(TypedDict):
         str | None, Meta(description="why the payload does not match its schema; null if bound")
     ]
     deliveries: Annotated[list[Delivery] | None, Meta(description="null until fanned out")]
-    filtered: Annotated[list[LeftOut], Meta(description="who did not get it; 200 at most")]
+    filtered: Annotated[
+        list[FilteredSubscription], Meta(description="who did not get it; 200 at most")
+    ]
 
 
 class Row(TypedDict):
@@ -634,19 +641,19 @@ Order: TypeAlias = Literal["oldest_first", "newest_first"]
 Filter: TypeAlias = dict[str, list[str]]
 
 
-class Because(TypedDict, total=False):
+class Reason(TypedDict, total=False):
     """The reason for an action."""
 
-    reason: Reason | None
+    reason: ReasonText | None
 
 
-class Draft(Because):
+class Draft(Reason):
     """The deliveries to act on. Without `state`, the filter selects dead letters."""
 
     filter: DeliveryFilter
 
 
-class Start(Because, total=False):
+class Start(Reason, total=False):
     """A request to start a draft."""
 
     confirm: Annotated[
@@ -670,7 +677,7 @@ class ReplayStart(Start, Pace):
     """A request to start a replay. Omitted fields keep their drafted values."""
 
 
-class BackfillTerms(Because, total=False):
+class BackfillTerms(Reason, total=False):
     """The end and rate of a backfill."""
 
     until: Bound
@@ -1095,7 +1102,7 @@ class HeardEvent(TypedDict):
     headers: Annotated[dict[str, str], Meta(description="without timestamp, signature and secrets")]
 
 
-class Heard(TypedDict):
+class PollResult(TypedDict):
     """The next events. If there are none, wait a moment before polling again."""
 
     data: list[HeardEvent]
@@ -1338,7 +1345,7 @@ class TokenQuery(OfTenant):
     """Parameters for listing tokens."""
 
 
-class TokenWish(NewToken, TokenTerms):
+class TokenRequest(NewToken, TokenTerms):
     """A request to create an API token."""
 
 
@@ -1422,7 +1429,7 @@ class Step(Figures):
     received: Count
 
 
-class Course(Period):
+class TimeSeries(Period):
     """Statistics for a time window, as a time series."""
 
     subscription_id: Id | None
@@ -1558,3 +1565,11 @@ class Alerts(TypedDict):
     """Open alerts followed by closed ones, newest first."""
 
     data: list[Alert]
+
+
+# The names that 0.3.0 had for these.
+Because = Reason
+TokenWish = TokenRequest
+Heard = PollResult
+Course = TimeSeries
+LeftOut = FilteredSubscription

@@ -89,7 +89,7 @@ def event_json(
         deliveries=listed,
         refs=refs or {},
         schema_finding=schema_finding,
-        filtered=[to_shape(shapes.LeftOut, each) for each in filtered],
+        filtered=[to_shape(shapes.FilteredSubscription, each) for each in filtered],
     )
 
 
@@ -307,7 +307,7 @@ def series_json(
     step: timedelta,
     sub: UUID | None,
     tenant: str | None = None,
-) -> shapes.Course:
+) -> shapes.TimeSeries:
     """Convert a time series."""
     return {
         "from": moment(window.since),

@@ -20,7 +20,8 @@ SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts)::float8 A
 HAVING count(*) FILTER (WHERE d.counts) >= %(least)s
 
 -- name: retries_high
--- Attempts in the latest rollups, minus those for our own events, which 0.2.0 workers count in the last cells.
+-- Count the attempts in the latest rollups. Rollups that 0.2 wrote include our own events and list them in their last cells, so
+-- subtract those.
 SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL AS note
   FROM (SELECT sum(r.ended - o.ended) AS ended, sum(r.retries - o.retries) AS retries
           FROM webhook_rollups r
@@ -78,8 +79,8 @@ SELECT NULL::uuid AS subscription_id, extract(epoch FROM t.now - o.at)::float8 A
  WHERE t.now - o.at >= %(least)s * interval '1 second'
 
 -- name: is_ours
--- Whether this database speaks for the subscription s. In a fleet that is its tenant's node, or else the owner, and no node
--- during a move.
+-- Whether this database raises the alerts of subscription s. In a fleet, only its tenant's node does, or the owner if it has no
+-- tenant. During a move no node does.
 coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.tenant),
          coalesce((SELECT t.node FROM webhook_tenants t WHERE t.id = s.tenant), (SELECT o.name FROM webhook_nodes o WHERE o.is_owner))
          IS NOT DISTINCT FROM (SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)))
@@ -90,7 +91,8 @@ SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
   FROM webhook_subscriptions s
  WHERE s.state = 'paused' AND s.removed_at IS NULL
    AND EXISTS (SELECT FROM unnest(s.event_type_patterns || s.tenant_patterns) AS p(pattern) WHERE p.pattern NOT LIKE 'fencepost.%%')
-   -- An alert that is open here stays open, or a move would announce that the pause has ended.
+   -- Keep an alert that is already open on this node. Otherwise moving the tenant would close it, and announce that the pause has
+   -- ended.
    AND ({is_ours} OR (SELECT true FROM webhook_alerts a
                        WHERE a.closed_at IS NULL AND a.kind = 'subscription.paused' AND a.subscription_id = s.id))
 
@@ -253,8 +255,8 @@ wrong AS (
     SELECT a.subscription_id, 'failing', a.since
       FROM webhook_alerts a WHERE a.closed_at IS NULL AND a.opened_at IS NOT NULL AND a.kind = 'subscription.failing'
     UNION ALL
-    -- In case an older worker evaluates the alerts, which leaves out quiet endpoints. Rollups show that they still fail,
-    -- and leave out the notices themselves.
+    -- Also find quiet endpoints that still fail, because a worker of 0.3.0 opens no alert for them. Read their failures from the
+    -- rollups, which do not count the notices themselves.
     SELECT f.subscription_id, 'failing', f.since
       FROM webhook_failing_subscriptions f CROSS JOIN t
      WHERE (SELECT true FROM webhook_rollups r
@@ -277,11 +279,11 @@ told AS (
 )
 SELECT fencepost_uuid7(t.now) AS id, n.kind, greatest(n.since, s.tenant_since) AS since,
        s.tenant, s.id AS subscription_id, s.name, s.endpoint_masked AS url,
-       -- An operator's own words are not for customers.
+       -- Leave out the operator's reason for a pause: it is not meant for customers.
        CASE WHEN n.kind = 'failing' OR s.paused_reason LIKE 'failing without one success %%' THEN 'failing'
             WHEN s.paused_reason = 'the endpoint answered 410 Gone' THEN 'gone'
             ELSE 'manual' END AS reason,
-       -- An unexpected event that keeps failing would hold up an ordered endpoint.
+       -- Send an ordered endpoint only the notices that it subscribes to: if it rejected one, its later events would wait.
        ARRAY(SELECT o.id FROM webhook_subscriptions o
               WHERE o.tenant = s.tenant AND o.id <> s.id AND o.state = 'active' AND o.removed_at IS NULL
                 AND (NOT o.ordered OR 'fencepost.endpoint.' || n.kind LIKE ANY (o.tenant_patterns))
@@ -293,7 +295,7 @@ SELECT fencepost_uuid7(t.now) AS id, n.kind, greatest(n.since, s.tenant_since) A
  WHERE n.kind = 'failing' OR NOT {is_paused_by_customer}
 
 -- name: is_paused_by_customer
--- A customer who paused the subscription s knows already.
+-- Send no notice if the customer paused subscription s itself.
 ((SELECT o.tenant FROM webhook_operator_actions o
    WHERE o.target = s.id::text AND o.action = 'subscription.pause' AND o.outcome = 'done'
    ORDER BY o.id DESC LIMIT 1) IS NOT NULL)

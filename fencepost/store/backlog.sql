@@ -247,7 +247,7 @@ SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(most)s) c) AS waiting,
 SELECT least(100, 100.0 * %(pages)s * current_setting('block_size')::integer / greatest(1, pg_relation_size('webhook_deliveries')))::real
 
 -- name: sample_backlog
--- The same pages every time, so that the estimate moves with the backlog and not by chance.
+-- Sample the same pages every time, so that the estimate changes only when the backlog does.
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
 SELECT coalesce(sum(d.due), 0) AS waiting, coalesce(sum(d.due) FILTER (WHERE s.is_paused), 0) AS held,
        coalesce(sum(d.sleeping), 0) AS sleeping, coalesce(sum(d.in_flight), 0) AS in_flight
@@ -322,7 +322,8 @@ SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
         LIMIT 1) f
 
 -- name: read_health
--- The time of an answer is not indexed, so search the newest deliveries. While it fails, those may all be waiting.
+-- The time of an answer is not indexed, so search the newest deliveries. While the endpoint fails, all of those may still be
+-- waiting.
 SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.paused_at AS tenant_paused_at,
        f.since AS failing_since, a.id AS delivery_id, a.last_status AS status, a.updated_at AS at,
        webhook_error(a.last_error, a.last_status) AS error

@@ -91,7 +91,7 @@ def read_body(conn: Connection[Any], keyring: Keyring, delivery_id: UUID) -> Bod
 
 
 @dataclass(frozen=True, slots=True)
-class LeftOut:
+class FilteredSubscription:
     """A subscription that did not get an event, and the condition that was false."""
 
     subscription_id: UUID
@@ -99,9 +99,13 @@ class LeftOut:
     condition: str
 
 
-def list_filtered(conn: Connection[Any], event_id: UUID, *, limit: int = 200) -> list[LeftOut]:
+def list_filtered(
+    conn: Connection[Any], event_id: UUID, *, limit: int = 200
+) -> list[FilteredSubscription]:
     """Return the subscriptions whose filters left an event out."""
-    return fetch_all(conn, LeftOut, _SQL.list_filtered, {"id": event_id, "limit": limit})
+    return fetch_all(
+        conn, FilteredSubscription, _SQL.list_filtered, {"id": event_id, "limit": limit}
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
--- What filters and transformations read and leave behind.
+-- What filters and transformations read, and the transformed bodies that they store.
 
 -- name: read_contexts
 SELECT i.id AS delivery_id, e.tenant, e.created_at, e.only_subscription_id IS NOT NULL AS is_for_one,

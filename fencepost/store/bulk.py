@@ -92,7 +92,7 @@ def columns(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
             column=column("started_by"), other="an operator", name=sql.SQL("started_by")
         ),
     }
-    names = (each.name for each in fields(kind) if each.name != "shares")
+    names = (each.name for each in fields(kind) if each.name != "portions")
     return sql.SQL(", ").join(hidden.get(name, column(name)) for name in names)
 
 
@@ -150,14 +150,14 @@ def draft(
     reason: str | None,
     failed_since: datetime | None = None,
     original: UUID | None = None,
-    share_of: UUID | None = None,
+    portion_of: UUID | None = None,
     **terms: object,
 ) -> B:
     """Count the deliveries in ``scope`` and store a draft, without changing any of them.
 
     A scope without ``state`` means the DLQ. ``reason`` may be left until the start, and ``terms``
     are extra parameters for ``statement``. ``original`` is the replay that a redraft comes from.
-    With ``share_of``, this is a node's share of the action with that id; see ``join_share``.
+    With ``portion_of``, this is a node's portion of the action with that id; see ``join_portion``.
     """
     need_transaction(conn)
     scope = _storable(conn, pin(conn, scope.of_dead_letters()))
@@ -172,7 +172,7 @@ def draft(
         "original": original,
         **terms,
     }
-    return _store(conn, kind, statement, params, share_of, conditions=conditions)
+    return _store(conn, kind, statement, params, portion_of, conditions=conditions)
 
 
 def _store(
@@ -180,13 +180,13 @@ def _store(
     kind: type[B],
     statement: LiteralString,
     params: Mapping[str, Any],
-    share_of: UUID | None,
+    portion_of: UUID | None,
     **parts: sql.Composable,
 ) -> B:
-    life = DRAFT_LIFE if share_of is None else timedelta(0)
-    params = {**params, "share_of": share_of, "life": life}
+    life = DRAFT_LIFE if portion_of is None else timedelta(0)
+    params = {**params, "portion_of": portion_of, "life": life}
     (action,) = _query(conn, kind, statement, params, **parts)
-    if share_of is None:
+    if portion_of is None:
         log(conn, action, "draft", actor=params["actor"], affected=0)
     else:
         _check_not_moving(conn, action)
@@ -251,7 +251,7 @@ def start(
     """Start a draft on its stored scope. Starting it again with the same values does nothing.
 
     ``reason`` and the columns in ``terms`` override the draft's values unless they are None.
-    The columns in ``cleared`` are set to NULL. In a fleet, ``whole`` is what this is a share of.
+    The columns in ``cleared`` are set to NULL. In a fleet, ``whole`` is what this is a portion of.
 
     Raises:
         ConflictError: the draft is expired, cancelled or empty, or was started with other values.
@@ -436,7 +436,7 @@ def log(
     affected: int,
     nodes: Sequence[str] = (),
 ) -> None:
-    """Add an audit log entry. ``nodes`` are those affected, if not all that have a share."""
+    """Add an audit log entry. ``nodes`` are those affected, if not all that have a portion."""
     params = {"filter": action.filter, "reason": action.reason, **action.terms}
     if action.nodes and action.tenant is None:  # a tenant can read its own entries
         params["nodes"] = list(nodes) or sorted(name for name, n in action.nodes.items() if n)
@@ -459,7 +459,7 @@ class Parts:
     """Summary of a replay's parts, of which there is one per subscription.
 
     Attributes:
-        count: a part that several nodes share counts with this node's fraction.
+        count: a part that several nodes portion counts with this node's fraction.
         largest: the most eligible deliveries in any part.
         longest: the most deliveries left to requeue in any part, which determines the end time.
     """
@@ -478,7 +478,7 @@ def draft_replay(
     newest_first: bool = False,
     actor: str,
     failed_since: datetime | None = None,
-    share_of: UUID | None = None,
+    portion_of: UUID | None = None,
 ) -> Replay:
     """Draft a replay. ``rate`` is per second and subscription; None means full speed.
 
@@ -500,7 +500,7 @@ def draft_replay(
         actor=actor,
         reason=reason,
         failed_since=failed_since,
-        share_of=share_of,
+        portion_of=portion_of,
         rate=check_rate(rate),
         is_newest_first=newest_first,
         with_discarded=bool(scope.discarded),
@@ -513,7 +513,7 @@ def redraft(
     *,
     actor: str,
     without_delivered: bool = False,
-    share_of: UUID | None = None,
+    portion_of: UUID | None = None,
 ) -> Replay:
     """Draft the part of a stopped or unstarted replay that it has not reached, on the same terms.
 
@@ -543,7 +543,7 @@ def redraft(
         reason=was.reason,
         failed_since=time_in(was.filter, FAILED_SINCE),
         original=was.id,
-        share_of=share_of,
+        portion_of=portion_of,
         rate=was.rate_per_second,
         is_newest_first=was.is_newest_first,
         with_discarded=bool(scope.discarded),
@@ -751,7 +751,7 @@ def draft_backfill(
     reason: str | None = None,
     rate: float | None = None,
     actor: str,
-    share_of: UUID | None = None,
+    portion_of: UUID | None = None,
 ) -> Replay:
     """Draft a replay of the events that a subscription would get today but has no delivery for."""
     sub = get_subscription(conn, subscription_id)
@@ -763,16 +763,16 @@ def draft_backfill(
         MISSED_SINCE: moment_texts(since),
         "to": moment_texts(until or read_clock(conn)),
     }
-    return _draft_backfill(conn, sub, stored, reason, rate, actor=actor, share_of=share_of)
+    return _draft_backfill(conn, sub, stored, reason, rate, actor=actor, portion_of=portion_of)
 
 
 def redraft_backfill(
-    conn: Connection[Any], was: Replay, *, actor: str, share_of: UUID | None = None
+    conn: Connection[Any], was: Replay, *, actor: str, portion_of: UUID | None = None
 ) -> Replay:
     """Draft what is still missing from a backfill's period, on the same terms."""
     sub = get_subscription(conn, UUID(was.filter["sub"][0]))
     return _draft_backfill(
-        conn, sub, was.filter, was.reason, was.rate_per_second, actor=actor, share_of=share_of
+        conn, sub, was.filter, was.reason, was.rate_per_second, actor=actor, portion_of=portion_of
     )
 
 
@@ -784,7 +784,7 @@ def _draft_backfill(
     rate: float | None,
     *,
     actor: str,
-    share_of: UUID | None,
+    portion_of: UUID | None,
 ) -> Replay:
     need_transaction(conn)
     params = _missed_by(sub, stored) | {
@@ -794,7 +794,7 @@ def _draft_backfill(
         "actor": actor,
     }
     wanted = sql.SQL(_SQL.wanted).format(range=sql.SQL(_SQL.backfill_range))
-    return _store(conn, Replay, _SQL.draft_backfill, params, share_of, wanted=wanted)
+    return _store(conn, Replay, _SQL.draft_backfill, params, portion_of, wanted=wanted)
 
 
 def _missed_by(sub: Subscription, stored: Mapping[str, list[str]]) -> dict[str, object]:
@@ -846,11 +846,11 @@ def draft_discard(
     *,
     reason: str | None = None,
     actor: str,
-    share_of: UUID | None = None,
+    portion_of: UUID | None = None,
 ) -> Discard:
     """Draft a discard. Deliveries are eligible unless leased, delivered or already discarded."""
     return draft(
-        conn, Discard, _SQL.draft_discard, scope, actor=actor, reason=reason, share_of=share_of
+        conn, Discard, _SQL.draft_discard, scope, actor=actor, reason=reason, portion_of=portion_of
     )
 
 
@@ -881,7 +881,7 @@ def discard_batch(conn: Connection[Any], discard: Discard, limit: int = DISCARD_
     return run_batch(conn, discard, _SQL.discard_batch, params, picked=picked, moves=moves)
 
 
-# A node's share of a bulk action in a fleet. The caller logs changes, once for all nodes.
+# A node's portion of a bulk action in a fleet. The caller logs changes, once for all nodes.
 
 
 def count_parts(conn: Connection[Any], id_: UUID) -> Mapping[UUID, int]:
@@ -894,48 +894,48 @@ def sole_tenants(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str | 
     return fetch_column(conn, _SQL.sole_tenants, {"subs": list(subs)})
 
 
-def join_share(
+def join_portion(
     conn: Connection[Any],
-    share: B,
+    portion: B,
     nodes: Mapping[str, int | None],
     fractions: Mapping[UUID, float],
 ) -> B:
-    """Record the other shares in a drafted one, which can be started from then on."""
-    params = {"id": share.id, "nodes": Jsonb(nodes), "life": DRAFT_LIFE}
-    (joined,) = _query(conn, type(share), _SQL.join_share, params)
+    """Record the other portions in a drafted one, which can be started from then on."""
+    params = {"id": portion.id, "nodes": Jsonb(nodes), "life": DRAFT_LIFE}
+    (joined,) = _query(conn, type(portion), _SQL.join_portion, params)
     if fractions:
         conn.execute(
             _SQL.set_fractions,
-            {"id": share.id, "subs": list(fractions), "fractions": list(fractions.values())},
+            {"id": portion.id, "subs": list(fractions), "fractions": list(fractions.values())},
         )
     return joined
 
 
 def follow(conn: Connection[Any], started: BulkAction) -> bool:
-    """Start a share on the terms of one that was started, even if it has expired since.
+    """Start a portion on the terms of one that was started, even if it has expired since.
 
     Returns False if it is not a draft.
     """
-    share = lock(conn, type(started), started.id)
-    if share.state != "DRAFT":
+    portion = lock(conn, type(started), started.id)
+    if portion.state != "DRAFT":
         return False
-    _check_not_moving(conn, share)
+    _check_not_moving(conn, portion)
     # A tenant cannot read the reason that an operator gave.
     values: dict[str, object] = {"state": "RUNNING", "reason": started.reason or "resumed"}
     if isinstance(started, Replay):
         values["rate_per_second"] = started.rate_per_second
         values["is_newest_first"] = started.is_newest_first
-    _change(conn, share, _SQL.start, values, actor=started.started_by)
+    _change(conn, portion, _SQL.start, values, actor=started.started_by)
     return True
 
 
-def move_share(conn: Connection[Any], kind: type[BulkAction], id_: UUID, verb: Move) -> bool:
-    """Pause, resume or cancel a share. Return False if its state does not allow that."""
+def move_portion(conn: Connection[Any], kind: type[BulkAction], id_: UUID, verb: Move) -> bool:
+    """Pause, resume or cancel a portion. Return False if its state does not allow that."""
     from_states, values = TRANSITIONS[verb]
-    share = lock(conn, kind, id_)
-    if share.state not in from_states:
+    portion = lock(conn, kind, id_)
+    if portion.state not in from_states:
         return False
-    _change(conn, share, _SQL.move, values, from_states=from_states)
+    _change(conn, portion, _SQL.move, values, from_states=from_states)
     return True
 
 

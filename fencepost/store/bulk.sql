@@ -93,7 +93,7 @@ counted AS MATERIALIZED (
 )
 INSERT INTO webhook_discards
        (id, filter, snapshot, reason, matched, eligible, created_by, created_at, expires_at)
-SELECT coalesce(%(share_of)s, fencepost_uuid7(t.now)), %(filter)s, pg_current_snapshot(), %(reason)s, c.matched,
+SELECT coalesce(%(portion_of)s, fencepost_uuid7(t.now)), %(filter)s, pg_current_snapshot(), %(reason)s, c.matched,
        c.eligible, %(actor)s, t.now, t.now + %(life)s
   FROM counted c CROSS JOIN t
 RETURNING {columns}
@@ -198,12 +198,12 @@ drafted AS (
     INSERT INTO webhook_replays
            (id, filter, is_newest_first, snapshot, reason, rate_per_second, matched, eligible, already_delivered,
             not_eligible, created_by, created_at, expires_at)
-    SELECT coalesce(%(share_of)s, fencepost_uuid7(t.now)), %(filter)s, %(is_newest_first)s,
+    SELECT coalesce(%(portion_of)s, fencepost_uuid7(t.now)), %(filter)s, %(is_newest_first)s,
            coalesce(o.snapshot, pg_current_snapshot()),
            %(reason)s, %(rate)s, c.matched, c.eligible, c.already_delivered, c.not_eligible, %(actor)s,
            coalesce(o.created_at, t.now), t.now + %(life)s
       FROM t
-      -- A redraft inherits the two columns that unmoved_since_draft reads.
+      -- A redraft copies the snapshot and created_at of the first draft, so that it covers no delivery that the first did not.
       LEFT JOIN webhook_replays o ON o.id = %(original)s
      CROSS JOIN (SELECT coalesce(sum(n), 0) AS matched,
                         coalesce(sum(n) FILTER (WHERE obstacle IS NULL), 0) AS eligible,
@@ -224,7 +224,8 @@ parts AS (
 SELECT {columns} FROM drafted
 
 -- name: unmoved_since_original
--- Counts all that unmoved_since_draft lets a batch pick. That one needs xmin, which a tenant's view does not have.
+-- Count every delivery that a batch will be allowed to pick. This repeats unmoved_since_draft without xmin, which tenants' views
+-- lack.
 {conditions}
 AND d.updated_at < (SELECT r.created_at FROM webhook_replays r WHERE r.id = %(original)s)
     + CASE WHEN pg_visible_in_snapshot(d.moved_in, (SELECT r.snapshot FROM webhook_replays r WHERE r.id = %(original)s))
@@ -408,7 +409,7 @@ SELECT 'worker ' || %(worker_id)s, 'replay.pause', p.id::text, jsonb_build_objec
 RETURNING target AS id, params ->> 'reason' AS reason
 
 -- name: failed_since
--- The last move of a delivery that is RETRIED or in the DLQ dates its last failure.
+-- A delivery that is RETRIED or in the DLQ was last written when it failed, so that write gives the time of its failure.
 {conditions} AND d.last_error IS NOT NULL AND d.updated_at >= %(failed_since)s
 
 -- name: backfill_range
@@ -427,7 +428,8 @@ SELECT e.id
 
 -- name: draft_backfill
 WITH
--- Not a join: the statistics take a new subscription for empty, and a nested loop would then be quadratic.
+-- Look deliveries up instead of joining: the statistics show none for a new subscription, so a join would become a quadratic
+-- nested loop.
 missed AS (
     {wanted}
     EXCEPT
@@ -438,7 +440,7 @@ t AS MATERIALIZED (SELECT fencepost_now() AS now),
 drafted AS (
     INSERT INTO webhook_replays
            (id, filter, snapshot, reason, rate_per_second, matched, eligible, created_by, created_at, expires_at)
-    SELECT coalesce(%(share_of)s, fencepost_uuid7(t.now)), %(filter)s, pg_current_snapshot(), %(reason)s, %(rate)s,
+    SELECT coalesce(%(portion_of)s, fencepost_uuid7(t.now)), %(filter)s, pg_current_snapshot(), %(reason)s, %(rate)s,
            c.n, c.n, %(actor)s, t.now, t.now + %(life)s
       FROM (SELECT count(*) AS n FROM missed) c CROSS JOIN t
     RETURNING *
@@ -450,7 +452,7 @@ part AS (
 SELECT {columns} FROM drafted
 
 -- name: hold_retention
--- Retention would not see the new deliveries of an event that it is deleting.
+-- Keep retention from running meanwhile: it could delete an event without seeing the deliveries that this backfill adds to it.
 SELECT FROM webhook_retention FOR SHARE
 
 -- name: hold_subscription
@@ -466,7 +468,7 @@ UPDATE webhook_replay_parts SET next_batch_at = fencepost_now() + interval '1 se
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 s AS MATERIALIZED (SELECT * FROM webhook_subscriptions WHERE id = %(subscription_id)s AND removed_at IS NULL),
--- Ids within one millisecond are in no order, so a stretch ends between two milliseconds.
+-- End each range between two milliseconds, because ids within one millisecond are in no order.
 edge AS MATERIALIZED (
     SELECT (left(e.id::text, 13) || '-ffff-ffff-ffffffffffff')::uuid AS id
       FROM webhook_events e
@@ -474,7 +476,7 @@ edge AS MATERIALIZED (
      ORDER BY e.id
     OFFSET %(looks)s - 1 LIMIT 1
 ),
--- An event's place in the outbox survives only in its deliveries.
+-- Read an event's position from its other deliveries: the outbox row that held it is gone.
 looked AS MATERIALIZED (
     SELECT e.id, own.subscription_id IS NULL AS is_missing, row_number() OVER published AS place,
            max(own.position) OVER published AS behind
@@ -542,7 +544,7 @@ trail AS (
                                                'sealed_by', h.sealed_by))) AS a(seq, state, detail)
      WHERE (h.delivery_id IN (SELECT id FROM made)) IS TRUE   -- hashed, whatever the estimates
 ),
--- The cursor stays until the stretch has nothing left to pick.
+-- Advance the cursor only when this range has no eligible events left.
 done AS MATERIALIZED (
     SELECT m.n AS requeued, NULL::timestamptz AS last_at, false AS is_at_end,
            CASE WHEN p.is_through THEN (SELECT id FROM edge) END AS last_id,
@@ -557,8 +559,8 @@ SELECT subscription_id, eligible FROM webhook_replay_parts WHERE replay_id = %(i
 -- name: sole_tenants
 SELECT DISTINCT CASE WHEN tenant_since IS NULL THEN nullif(tenant, '*') END FROM webhook_subscriptions WHERE id = ANY (%(subs)s)
 
--- name: join_share
--- A share is drafted as expired, so that it cannot start before it knows the others.
+-- name: join_portion
+-- A portion is drafted as already expired, so that it cannot start before it knows the other portions. This gives it its life.
 UPDATE {table} SET nodes = %(nodes)s, expires_at = expires_at + %(life)s WHERE id = %(id)s RETURNING {columns}
 
 -- name: set_fractions
@@ -567,7 +569,8 @@ UPDATE webhook_replay_parts p SET fraction = f.fraction
  WHERE p.replay_id = %(id)s AND p.subscription_id = f.subscription_id
 
 -- name: covers
--- The action may still touch deliveries of the tenant's events. Their snapshot would mean nothing on another node.
+-- Whether a bulk action may still touch deliveries of this tenant's events. The tenant cannot move then, because the action's
+-- snapshot means nothing on another node.
 coalesce(r.filter -> 'tenant' ? {tenant}, true) AND r.eligible > 0
 AND EXISTS (SELECT FROM webhook_subscriptions s WHERE s.tenant IN ({tenant}, '*') AND {has_subscription})
 

@@ -15,7 +15,6 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import tuple_row
 from psycopg.types.json import set_json_dumps
 from psycopg.types.numeric import Int8Dumper
-from psycopg_pool import PoolTimeout
 
 from fencepost.connections import wrong_node
 from fencepost.errors import DatabaseUnavailableError, SchemaError, SettingsError
@@ -288,8 +287,6 @@ def errors_as_ours() -> Iterator[None]:
     """Translate outages, pool timeouts and the database's own refusals into our errors."""
     try:
         yield
-    except PoolTimeout as error:
-        raise DatabaseUnavailableError("No database connection came free in time.") from error
     except psycopg.Error as error:
         if ours := wrong_node(error) or unstorable(error):
             raise ours from error

@@ -21,7 +21,7 @@ SELECT s.id, t.now, t.is_confined, s.name, s.tenant,
               array_agg(r.dead) AS dead, bool_or(r.failed > 0) AS has_failed
          FROM (SELECT r.starts_at, {failed} - own.failed AS failed, r.delivered - own.delivered AS delivered, r.dead
                  FROM webhook_rollups r
-                -- Workers of 0.2.0 count our own events too, and say so in the last cells.
+                -- Rollups that 0.2 wrote include our own events, and list them in their last cells.
                 CROSS JOIN LATERAL (
                       SELECT coalesce(sum(u.count) FILTER (WHERE u.cell < {ours} + 2), 0) AS failed,
                              coalesce(sum(u.count) FILTER (WHERE u.cell >= {ours} + 2), 0) AS delivered
@@ -56,7 +56,8 @@ SELECT s.id, t.now, t.is_confined, s.name, s.tenant,
 greatest(r.failed, r.dead, r.ended - r.delivered - r.lease_expiries)
 
 -- name: stuck
--- What waits outside the queues of subscriptions: each of these is empty while nothing is wrong.
+-- Find what is stuck outside the subscriptions' queues: in the outbox, set aside, or under an expired lease. All these are empty
+-- while nothing is wrong.
 t AS MATERIALIZED (SELECT fencepost_now() AS now, fencepost_now() - %(late)s AS late),
 obstacles AS MATERIALIZED (SELECT * FROM webhook_obstacles),
 -- The oldest events that await fan-out, under their tenant ('' for none) and again under '*'.
@@ -109,7 +110,7 @@ awaited AS MATERIALIZED (
      GROUP BY s.id, s.tenant, u.refusal
 ),
 behind AS MATERIALIZED (SELECT * FROM webhook_tenants_behind),
--- Everything that is overdue has a reason, if only that workers are behind.
+-- Give every overdue delivery a reason. If nothing else explains it, the workers are busy.
 late AS (
     SELECT h.id, h.tenant, h.due_at AS since, h.head_id AS example_id,
            CASE WHEN h.needs_upgrade THEN 'workers_too_old'
@@ -126,8 +127,8 @@ SELECT h.subscription_id AS id, h.reason, h.since, h.message, h.example_id
   FROM subs s
  CROSS JOIN LATERAL (SELECT * FROM webhook_releases h WHERE h.subscription_id = s.id OFFSET 0) h
  CROSS JOIN LATERAL (SELECT * FROM webhook_deliveries d WHERE d.id = h.example_id OFFSET 0) d
- -- A note applies while its example waits or is being tried again, and is not overdue. Workers note only some of their
- -- releases, so a fresh note outlasts further ones.
+ -- A noted release still applies while its example delivery waits or is being tried again, and is not overdue. Workers note only
+ -- some releases, so a recent note also applies if its example has been released again since.
  WHERE d.next_attempt_at IS NOT NULL AND h.due_at > (SELECT late FROM t)
    AND (d.seq = h.seq OR (d.worker_id IS NOT NULL AND d.seq <= h.seq + 2) OR h.noted_at > (SELECT now FROM t) - %(fresh)s)
 UNION ALL
@@ -154,8 +155,8 @@ SELECT a.id, nullif(a.tenant, '') AS tenant, min(u.since) AS since, current_user
  GROUP BY a.id, a.tenant
 
 -- name: list_suspects
--- A superset of the subscriptions that are neither healthy nor paused. Those that wait come first: their reasons are
--- few and the operator's. The order of the others says nothing about them, so any part of it is a sample.
+-- List the subscriptions that may be unhealthy, for read_signs to examine. Those whose deliveries wait come first, because the
+-- operator must see every such reason. The others are in random order, so that any part of them is a fair sample.
 WITH RECURSIVE
 {stuck},
 -- A skip scan finds the head of each lane that is not empty.
@@ -230,7 +231,7 @@ SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL)
          WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL) AS tenant_paused
 
 -- name: note_releases
--- "since" starts anew if the last example was not given back again soon after it fell due.
+-- Keep "since" only if this release follows the last example's due time closely. After a longer gap it is a new problem.
 INSERT INTO webhook_releases AS h (subscription_id, reason, message, example_id, seq, due_at, since, noted_at)
 SELECT d.subscription_id, i.reason, i.message, d.id, d.seq, d.next_attempt_at, t.now, t.now
   FROM unnest(%(ids)s::uuid[], %(reasons)s::text[], %(messages)s::text[]) AS i(id, reason, message)

@@ -12,7 +12,7 @@ SELECT name, description, group_name AS "group", example, schema, validation, de
  ORDER BY name
 
 -- name: list_entries
--- A producer that puts ids into its types makes any number of undescribed ones, hence their limit.
+-- Limit the undescribed types, because a producer that puts ids into its type names creates any number of them.
 -- The range and order keep the count on its index, even if one type has all the findings.
 SELECT * FROM (
     SELECT name, t.description, t.group_name AS "group", t.validation, t.deprecated, t.updated_at, true AS described,

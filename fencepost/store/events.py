@@ -15,7 +15,8 @@ from psycopg import Connection
 from psycopg.rows import dict_row
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.encryption.sealing import KEY_BYTES, open_refs, seal_refs
+from fencepost.encryption.references import open_refs, seal_refs
+from fencepost.encryption.sealing import KEY_BYTES
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
 from fencepost.models import Event
 from fencepost.store.audit import check_reason, log_action, need_transaction

@@ -66,7 +66,8 @@ SELECT r.event_id, r.clear, r.sealed
                                 ORDER BY o.id DESC LIMIT %(most)s))
 
 -- name: read_unhashed
--- Adds some that were missed earlier. Their lock keeps an erasure from deleting them before their hashes are stored.
+-- Store the hashes of references that have none yet. Lock the references, or an erasure could delete them before their hashes are
+-- stored.
 WITH missed AS MATERIALIZED (
     SELECT r.event_id FROM webhook_references r WHERE r.retry_at <= (SELECT fencepost_now())
      ORDER BY r.retry_at LIMIT 200 FOR NO KEY UPDATE SKIP LOCKED

@@ -2,7 +2,7 @@
 -- An array in a subquery hides its length from the planner, which then keeps one plan instead of planning every batch.
 
 -- name: fall_asleep
--- The mark must be set before the transaction id is taken. The projection runs only once the CTE has its row.
+-- Set the time until which this worker sleeps, and only then take a transaction id. The CTE enforces that order.
 WITH marked AS MATERIALIZED (
     SELECT setval('webhook_asleep_until', extract(epoch FROM fencepost_now())::bigint + %(seconds)s)
 )
@@ -32,7 +32,7 @@ SELECT 'webhook_outbox_' || 'webhook_outbox'::regclass::oid AS name;
 SELECT pg_notify('webhook_outbox_' || 'webhook_outbox'::regclass::oid, 'test');
 
 -- name: routing
--- The columns that decide who gets an event. Each further one makes a lone event's statement slower to start.
+-- The columns that decide who gets an event. Keep this list short: each column adds to the start-up time of the statement.
 s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since, s.filter, s.removed_at,
 s.event_type_patterns, s.tenant_patterns, s.former_types
 
@@ -77,7 +77,8 @@ with_tenant AS MATERIALIZED (
 )
 
 -- name: recipients
--- The subscriptions that get the event e, by the types that they had when it was published. One that it names gets it regardless.
+-- The subscriptions that get event e, by the event types that they had when it was published. A subscription that the event is
+-- addressed to gets it whatever its types.
 SELECT s.id, s.max_attempts, s.ordered, nullif(s.tenant, '*') AS tenant, s.has_filter
   FROM (SELECT m.id, m.created_at, m.max_attempts, m.ordered, m.tenant, m.tenant_since, m.has_filter
           FROM (SELECT * FROM without_tenant WHERE e.tenant IS NULL UNION ALL SELECT * FROM with_tenant WHERE e.tenant IS NOT NULL) m
@@ -110,7 +111,7 @@ WITH {matches}
 SELECT e.event_type, e.tenant, (SELECT count(*) FROM ({recipients}) s) FROM ({pairs}) e;
 
 -- name: pairs
--- Event types with their tenants, in the place of events.
+-- Lists of event types and their tenants, which stand in for events when we only ask which subscriptions have a filter.
 SELECT *, NULL::uuid AS only_subscription_id, 'infinity'::timestamptz AS created_at
   FROM unnest((SELECT %(types)s::text[]), (SELECT %(tenants)s::text[])) AS k(event_type, tenant)
 
@@ -138,7 +139,7 @@ SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_o
 
 -- name: waiting
 -- The rows of one outbox that are not set aside. Statements add their own order, limit and lock.
--- A large plaintext comes empty, and is read once it is known to be in the batch.
+-- A large plaintext payload is returned empty here, and read later if its event makes it into the batch.
 SELECT o.id, o.event_id, e.payload_bytes AS size,
        CASE WHEN o.payload IS NOT NULL AND e.payload_bytes > %(most_bytes)s::bigint THEN '' ELSE o.payload END AS payload, e.event_type, e.content_type, e.idempotency_key IS NOT NULL AS is_keyed,
        o.event_id IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out') AS was_refused,
@@ -158,7 +159,7 @@ SELECT o.id, o.event_id, e.payload_bytes AS size,
  OR {tenant} IS NULL AND (SELECT starts_with(a.event_type, 'fencepost.') FROM webhook_events a WHERE a.id = o.event_id))
 
 -- name: past_held
--- For events without a tenant: starts the scan behind those that are held.
+-- Start the scan of events without a tenant after those that are held.
 o.id >= (SELECT webhook_first_unheld_without_tenant())
 
 -- name: lock_outbox
@@ -257,7 +258,8 @@ matched AS MATERIALIZED (
            CASE WHEN g.sealed IS NULL THEN 'producer' ELSE 'fan-out' END AS sealed_by, s.tenant
       FROM gone g
      CROSS JOIN t
-      -- By key: with many subscriptions their estimated cost is so high that a bad join here looks no worse.
+      -- Look rows up by key. With many subscriptions the whole plan is estimated so costly that the planner would not avoid a bad
+      -- join here.
      CROSS JOIN LATERAL (SELECT * FROM webhook_events e WHERE e.id = g.event_id OFFSET 0) e
       LEFT JOIN LATERAL (SELECT p.key_id FROM webhook_payloads p WHERE p.event_id = e.id OFFSET 0) p ON true
      CROSS JOIN LATERAL ({recipients}) s

@@ -22,7 +22,7 @@ SELECT coalesce(sum(r.written_in), 0)::bigint FROM {runs} CROSS JOIN LATERAL ({r
 r.xmin::text::bigint AS written_in
 
 -- name: activity
--- Replaces written_in for a tenant, whose views have no xmin.
+-- Stands in for written_in in a tenant's views, which have no xmin: the sum of the counters also rises with every change.
 r.received::bigint + r.attempts + r.ended + r.failed + r.lease_expiries + r.replayed + r.discarded + r.fenced AS written_in
 
 -- name: read_sources

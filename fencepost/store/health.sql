@@ -119,7 +119,7 @@ SELECT format('%%I.%%I', current_schema(), i.relname) AS name, s.bytes
  ORDER BY s.bytes DESC;
 
 -- name: read_replication
--- Any role can count the standbys, but not see their details. The nodes of a fleet are none.
+-- Count the standbys, which any role can do without seeing their details. A fleet's nodes also replicate, but are not standbys.
 SELECT pg_is_in_recovery() AS is_standby,
        current_setting('synchronous_standby_names') AS waits_for,
        (SELECT count(*) FROM pg_stat_replication s
@@ -135,7 +135,7 @@ SELECT r.slot_name::text AS name, k.bytes
  ORDER BY k.bytes DESC;
 
 -- name: list_fleet_triggers
--- Those that fire when they should: REPLICA or ALWAYS for what arrives by replication.
+-- List the triggers that are enabled in the right mode: those for replicated rows must be REPLICA or ALWAYS.
 SELECT c.relname || '.' || t.tgname
   FROM pg_trigger t JOIN pg_class c ON c.oid = t.tgrelid
  WHERE starts_with(t.tgname, 'webhook_fleet_') AND c.relnamespace = current_schema()::regnamespace

@@ -193,12 +193,9 @@ SELECT m.id, m.current_state, m.from_state, m.holder, m.reason FROM moved m;
 SELECT pg_postmaster_start_time() AS started_at, fencepost_now() AS now;
 
 -- name: claim_due
--- A skip scan from a rotating cursor gives a turn to each subscription without a tenant that has waiting deliveries,
--- and then to each such tenant, so one backlog never delays another. Beside tenants, those without one share a single
--- tenant's room, and leases.py continues with the tenants once it is used. n numbers the turns, and k the subscriptions
--- within a tenant's turn.
--- A visit finds the first delivery of the lowest lane. Higher lanes are read only if they are not empty.
--- Three parts follow in two forms, so that installations without tenants do not pay for them.
+-- Lease due deliveries, in turns, so that one backlog never delays another. docs/architecture.md, "The claim", explains the
+-- steps. n numbers the turns, and k the subscriptions within a tenant's turn. The parts visited, able and summary each have a
+-- form without tenants, so that installations without any do not pay for them.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 refused AS MATERIALIZED (
@@ -302,8 +299,8 @@ suspects AS MATERIALIZED (
             WINDOW so_far AS (ROWS UNBOUNDED PRECEDING)) x
      WHERE place_in_group <= ceil(%(suspects)s / 2 ^ least(30, greatest(0, most_expiries - %(suspect_from)s)))
 ),
--- Live deliveries go first but leave a fifth of the room to old work, averaged over turns if the room is below five.
--- Old work also gets any room that they do not use.
+-- Leave a fifth of a subscription's room to old work (replays, retries and backlog), and give the rest to live deliveries. If the
+-- room is below five, old work gets its fifth on average over several turns. It also gets whatever live deliveries leave unused.
 rooms AS MATERIALIZED (
     SELECT o.n, o.k, o.tenant, o.subscription_id, o.resumed_at, o.due_by, o.waited_at, o.waited_for, o.has_replays,
            o.head_id, o.live_at, o.live_position,
@@ -315,7 +312,7 @@ rooms AS MATERIALIZED (
 due AS (
     SELECT d.place, l.subscription_id, l.n, l.k, l.tenant, l.due_by, l.resumed_at, l.waited_at, l.waited_for
       FROM (SELECT *, (room + %(turn)s) / 5 AS fifth FROM rooms ORDER BY head_id IS NOT NULL AND tenant IS NULL, n, k) l
-      -- Live deliveries that overtake a backlog in their own lane, from where find_live saw the first.
+      -- First take the live deliveries that may overtake a backlog in their lane, starting where find_live saw the first one.
      CROSS JOIN LATERAL (
            SELECT ARRAY(
                   SELECT d.ctid AS place FROM webhook_deliveries d
@@ -355,7 +352,8 @@ due AS (
            LIMIT l.room) d
      LIMIT %(slots)s - (SELECT count(*) FROM suspects)
 ),
--- The planner takes an array for ten rows. Its estimate of "due" grows with the backlog, until the update scans the table.
+-- Pass the rows through an array, which the planner estimates at ten rows, so that the update never scans the table. Its estimate
+-- of "due" itself grows with the backlog.
 picked AS MATERIALIZED (
     SELECT p.*, v.resumed_at AS tenant_resumed_at, v.waited_at AS tenant_waited_at, v.waited_for AS tenant_waited_for,
            (SELECT now FROM t)
@@ -474,8 +472,8 @@ summary AS (
 )
 
 -- name: waits_with_tenant
--- Implies the condition of the tenants' indexes, in terms that have no statistics. Those usually say that nothing waits,
--- and sorting all waiting deliveries then looks as cheap as one probe.
+-- Selects waiting deliveries of tenants, and implies the condition of their indexes. It is written in expressions that have no
+-- statistics: those of the plain columns usually say that nothing waits, and the planner would then sort all waiting deliveries.
 d.worker_id IS NULL AND isfinite(d.next_attempt_at)::int <> 0 AND length(d.tenant) <> 0
 
 -- name: by_due_time
@@ -483,7 +481,8 @@ d.worker_id IS NULL AND isfinite(d.next_attempt_at)::int <> 0 AND length(d.tenan
 coalesce(d.tenant, '') = v.tenant AND coalesce(d.tenant, '') <> '' AND coalesce(d.worker_id, '') = ''
 
 -- name: visited_with_tenants
--- A subscription that has waiting deliveries of a tenant is left to that tenant's turn.
+-- Walk the subscriptions that have waiting deliveries, and mark those that belong to a tenant: these are served in their tenant's
+-- turn.
 walked AS (
     SELECT %(cursor)s::uuid AS subscription_id, 0::smallint AS lane, NULL::timestamptz AS due_at, false AS is_owned, 0 AS n
     UNION ALL
@@ -567,7 +566,8 @@ circled AS (
              FROM webhook_subscriptions s WHERE s.id = coalesce(f.subscription_id, v.first_id) OFFSET 0) s
      WHERE v.k < %(depth)s AND v.skipped < %(skips)s AND s.id IS DISTINCT FROM v.start_id
 ),
--- The turns that passed too many. The next turn goes on from here, so every subscription is still reached.
+-- The tenants whose turn ended because it passed too many subscriptions with nothing due. Their next turn continues from here, so
+-- every subscription is still reached.
 stopped AS MATERIALIZED (
     SELECT v.tenant, v.n, v.k, v.subscription_id,
            (SELECT d.next_attempt_at FROM webhook_deliveries d
@@ -575,7 +575,8 @@ stopped AS MATERIALIZED (
              ORDER BY d.next_attempt_at LIMIT 1) AS next_due_at
       FROM circled v WHERE v.skipped = %(skips)s
 ),
--- They also visit the subscriptions of the tenant's oldest and newest due deliveries, in an order that changes with each turn.
+-- Such a turn also visits the subscriptions of the tenant's oldest and newest due deliveries, in an order that changes with each
+-- turn.
 found AS (
     SELECT n, k, tenant, subscription_id FROM circled WHERE is_due
     UNION ALL
@@ -627,7 +628,7 @@ wanting AS MATERIALIZED (
       FROM allowed o
 ),
 -- A tenant's flow row is locked like a subscription's, to spend its allowance or to record where its turn ended.
--- Up to seven tenants divide the free slots so that a part remains for the next one.
+-- With up to seven tenants, divide the free slots so that some remain for the next tenant that has work.
 turns AS MATERIALIZED (
     SELECT v.tenant, f.version IS NOT NULL AS is_locked,
            CASE WHEN v.allowance IS NOT NULL AND f.version IS NULL THEN 0
@@ -663,7 +664,8 @@ tenants_left AS MATERIALIZED (
                         (array_agg(subscription_id ORDER BY k DESC))[1] AS served, max(k) AS served_k
                    FROM moved WHERE tenant IS NOT NULL GROUP BY tenant) m ON m.tenant = v.tenant
 ),
--- A turn that took nothing although slots remained moves on too, past the subscriptions that could not start.
+-- Also advance a turn that took nothing although slots were free, so that the next one starts after the subscriptions that could
+-- not send.
 tenants_spent AS (
     UPDATE webhook_tenant_flows f
        SET version = f.version + 1, tokens = coalesce(l.tokens, f.tokens), refilled_at = (SELECT now FROM t),

@@ -1,7 +1,8 @@
 -- Finds new events by the transaction that published them. listen.py explains how.
 
 -- name: look
--- The index is empty until somebody listens, so its statistics are often stale. Without sorts, no other index has the order.
+-- Forbid sorts, so that only the index by transaction can give the order. It is empty until somebody listens, so its statistics
+-- are often stale.
 SELECT date_part('epoch', now()) AS now, pg_snapshot_xmax(s)::text::bigint AS xmax,
        ARRAY(SELECT x::text::bigint FROM pg_snapshot_xip(s) AS x) AS running,
        set_config('enable_seqscan', 'off', true), set_config('enable_sort', 'off', true), set_config('jit', 'off', true)
@@ -18,7 +19,7 @@ AND CASE WHEN e.only_subscription_id IS NOT NULL THEN e.only_subscription_id = c
          WHEN e.event_type LIKE 'fencepost.%%' THEN e.event_type LIKE ANY (%(own_patterns)s::text[])
          ELSE e.event_type LIKE ANY (%(patterns)s::text[]) END
 AND (e.event_type LIKE ANY (%(asked)s::text[]) OR replace(e.event_type, %(test_prefix)s, '') LIKE ANY (%(asked)s::text[]))
--- Rows restored from another cluster carry transaction ids that this one uses again.
+-- Leave out rows that were restored from another cluster, whose transaction ids this cluster uses again.
 AND e.created_at > to_timestamp(%(started_at)s) - interval '1 hour'
 
 -- name: read_new

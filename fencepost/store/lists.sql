@@ -78,7 +78,7 @@ coalesce(d.last_error, '') = %(f_err)s
 d.last_error = ANY (%(f_err)s)
 
 -- name: err_5xx
--- Without a status, it stands for token_unavailable.
+-- A stored http_5xx without a status means token_unavailable.
 (d.last_error <> 'http_5xx' OR CASE WHEN %(f_answered)s THEN d.last_status IS NOT NULL ELSE d.last_status IS NULL END)
 
 -- name: min_attempts

@@ -10,7 +10,7 @@ ON CONFLICT (name_key) DO NOTHING
 RETURNING {columns}
 
 -- name: add_identity
--- Adds nothing if the name is taken, or another login of this person was first.
+-- Add nothing if the name is taken, or if a concurrent login has already added this person.
 INSERT INTO webhook_users AS u (id, name, name_key, password_hash, role, issuer, subject)
 VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(name_key)s, '!', %(role)s, %(issuer)s, %(subject)s)
 ON CONFLICT DO NOTHING
@@ -54,11 +54,11 @@ VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, %(role)s, %
 RETURNING {columns}
 
 -- name: lock_token
--- A revocation waits for the child that this token is making, and then names it.
+-- Lock the token that is making another. A concurrent revocation then waits, and can list the new token.
 SELECT {columns} FROM {tokens} WHERE id = %(id)s AND revoked_at IS NULL FOR SHARE
 
 -- name: list_children
--- Revoked ones are followed too, since their children may still be valid.
+-- Follow revoked tokens too, because the tokens that they made may still be valid.
 WITH RECURSIVE
 made AS MATERIALIZED (
     SELECT {columns}, parent_id FROM webhook_api_tokens WHERE parent_id IS NOT NULL

@@ -123,7 +123,9 @@ def roll_up(conn: Connection[Any], *, transactions: int) -> Rolled:
     if result is None:
         raise LookupError("webhook_rollup_progress is empty")
     if is_restored:
-        conn.execute(_SQL.begin_anew, params | {"ran_at": at.ran_at, "noted_in": at.noted_in})
+        conn.execute(
+            _SQL.restart_after_restore, params | {"ran_at": at.ran_at, "noted_in": at.noted_in}
+        )
         return Rolled(result.rows, is_caught_up=False)
     return result
 

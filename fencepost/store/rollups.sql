@@ -27,7 +27,7 @@ SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest, n.newest - ((n.newest 
 SELECT set_config(name, 'off', true), set_config('work_mem', '32MB', true)
   FROM unnest('{enable_seqscan, enable_nestloop, enable_mergejoin, enable_sort, jit}'::text[]) AS name
 
--- name: begin_anew
+-- name: restart_after_restore
 -- After counting the rows restored from another cluster, continue with this cluster's transaction ids. They will repeat
 -- those of restored rows, so begun_at keeps these from being counted again.
 UPDATE webhook_rollup_progress p

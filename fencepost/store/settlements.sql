@@ -132,7 +132,7 @@ noted AS (
 missed AS MATERIALIZED (
     SELECT i.* FROM i WHERE (i.id, i.token) NOT IN (SELECT id, token FROM moved)
 ),
--- Still ours in this snapshot, so the row was locked. If the lease was lost just now, the next try sees that.
+-- If the lease is still ours in this snapshot, the row was only locked. If it was lost just now, the next try finds that out.
 locked AS MATERIALIZED (
     SELECT i.id, i.token
       FROM missed i

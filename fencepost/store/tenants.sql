@@ -129,7 +129,7 @@ UPDATE webhook_tenants
  WHERE id = %(id)s
 
 -- name: pick_to_erase
--- At random, so that a large or failing removal does not hold up the others.
+-- Choose a removal at random, so that a large or failing one does not hold up the others.
 SELECT p.tenant
   FROM (SELECT r.tenant FROM webhook_removals r WHERE r.last_id IS NOT NULL
         UNION ALL

@@ -11,7 +11,6 @@ import pytest
 import sqlalchemy.exc
 from flask import Blueprint, Flask, abort
 from flask.testing import FlaskClient
-from psycopg_pool import PoolTimeout
 from werkzeug.exceptions import BadRequest, MethodNotAllowed, TooManyRequests, Unauthorized
 
 from fencepost import errors
@@ -46,7 +45,6 @@ TABLE: list[tuple[Exception, int, str]] = [
     (errors.DatabaseUnavailableError("away"), 503, "database_unavailable"),
     (errors.SchemaError("old"), 503, "schema_unknown"),
     (TooSlowError("slow"), 503, "too_slow"),
-    (PoolTimeout(), 503, "database_unavailable"),
     (sqlalchemy.exc.TimeoutError(), 503, "database_unavailable"),
     (psycopg.OperationalError("connection refused"), 503, "database_unavailable"),
     (psycopg.InterfaceError("the connection is closed"), 503, "database_unavailable"),

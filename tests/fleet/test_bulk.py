@@ -184,7 +184,7 @@ def test_one_replay_sends_exactly_what_was_counted_on_all_nodes(fleet, api, oper
     api.post(f"{url}/cancel", status=409)
 
 
-def test_nodes_share_a_subscriptions_rate(fleet, api, sub):
+def test_nodes_portion_a_subscriptions_rate(fleet, api, sub):
     alone = subscription(fleet, b=5)
     url = start(api, sub, alone, rate_per_second=4)
     wait = (
@@ -246,7 +246,7 @@ def test_a_backfill_finds_the_events_of_all_nodes(fleet, api):
     assert [api.get(url)[key] for key in ("state", "requeued")] == ["DONE", 3]
 
 
-def test_a_share_that_paused_itself_can_be_resumed_while_others_run(fleet, api, operator, sub):
+def test_a_portion_that_paused_itself_can_be_resumed_while_others_run(fleet, api, operator, sub):
     url = start(api, sub)
     fleet.b.rows(
         "UPDATE webhook_replays SET recent = array_fill(true, '{50}') WHERE id = %s", url[-36:]
@@ -314,7 +314,7 @@ def test_a_group_counts_the_nodes_where_it_is_too_small_to_be_listed(fleet, app,
 
 
 def test_a_draft_that_a_crash_cut_short_cannot_start(fleet, api, sub, monkeypatch):
-    with crashing(fleet.b, api, monkeypatch, "join_share", at_call=2):
+    with crashing(fleet.b, api, monkeypatch, "join_portion", at_call=2):
         draft(api, sub, status=503)
     url = f"/replays/{fleet.a.value('SELECT id FROM webhook_replays ORDER BY id DESC LIMIT 1')}"
     assert logged(fleet, url) == []

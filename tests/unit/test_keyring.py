@@ -86,7 +86,7 @@ def test_a_generated_keyring_parses_and_is_another_each_time() -> None:
 )
 def test_a_bad_keyring_is_refused_without_quoting_keys(text: str, fault: str) -> None:
     with pytest.raises(SettingsError) as caught:
-        Keyring.parse(text, name="FENCEPOST_ENDPOINT_KEYS")
+        Keyring.parse(text, purpose="endpoints")
     assert fault in str(caught.value)
     assert str(caught.value).startswith("FENCEPOST_ENDPOINT_KEYS: ")
     for encoded in (KEY, OTHER_KEY, "changeme", base64.b64encode(bytes(32)).decode()):

@@ -19,7 +19,7 @@ SELECT DISTINCT e.kind
         OR (SELECT %(node)s IN (m.source, m.target) FROM webhook_moves m WHERE m.tenant = e.tenant))
 
 -- name: has_older_workers
--- Holds came with version 0.4.
+-- Whether a worker of 0.3.0 runs on this node. It sends without waiting for an edit that the node lacks.
 SELECT EXISTS (SELECT FROM webhook_workers w
                 WHERE w.state <> 'stopped' AND w.beat_at > fencepost_now() - %(silence)s AND w.version ~ '^0[.][0-3][.]')
 

@@ -1,7 +1,8 @@
 -- Joining and leaving a fleet, as an administrator.
 
 -- name: list_missing_rights
--- The statements that grant them. Hosted servers have roles of their own for some, so this only explains a refusal.
+-- The GRANT statements for the rights that the login lacks. They only explain a refusal, because hosted servers grant some of
+-- these through roles of their own.
 SELECT format(statement, current_user, current_database())
   FROM pg_roles me
  CROSS JOIN LATERAL (VALUES
@@ -92,7 +93,8 @@ INSERT INTO webhook_residents (tenant) SELECT t.id FROM webhook_tenants t WHERE 
     ON CONFLICT DO NOTHING
 
 -- name: prepare_source
--- Whatever the database's own settings are, the node must read back the same values.
+-- Fix the formats of text values, so that the node reads back exactly what the owner wrote, whatever either database's settings
+-- are.
 SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0;
 SET DateStyle = ISO; SET IntervalStyle = postgres; SET extra_float_digits = 1
 
@@ -106,7 +108,8 @@ SELECT attname FROM pg_attribute WHERE attrelid = %(table)s::regclass AND attnum
 INSERT INTO {table} ({columns}) SELECT {columns} FROM {copied} ON CONFLICT (id) DO UPDATE SET ({columns}) = ({excluded})
 
 -- name: forget_unknown
--- The owner lacks these only if a failover or a restore lost them. A tenant's id may come again, and would then conflict.
+-- Remove the subscriptions and tenants that the owner lacks, which happens only if a failover or a restore lost them. A tenant is
+-- deleted outright, or its row would conflict when the owner creates it again.
 UPDATE webhook_subscriptions s SET removed_at = fencepost_now(), config_version = config_version + 1
  WHERE s.removed_at IS NULL AND NOT EXISTS (SELECT FROM copied_webhook_subscriptions c WHERE c.id = s.id);
 WITH
@@ -115,7 +118,7 @@ flows AS (DELETE FROM webhook_tenant_flows f USING gone WHERE f.tenant = gone.id
 DELETE FROM webhook_residents r USING gone WHERE r.tenant = gone.id
 
 -- name: forget_lateness
--- A new node has missed nothing.
+-- A new node has fanned out nothing yet, so no subscription has missed events on it.
 DELETE FROM webhook_late_subscriptions
 
 -- name: list_subscriptions
@@ -123,7 +126,7 @@ SELECT subname, obj_description(oid, 'pg_subscription') FROM pg_subscription
  WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()) AND %(publication)s = ANY (subpublications)
 
 -- name: read_source
--- Only a superuser may.
+-- Only a superuser may read a subscription's connection string.
 SELECT subconninfo FROM pg_subscription
  WHERE subname = %(name)s AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())
 
@@ -134,18 +137,18 @@ COMMENT ON SUBSCRIPTION {name} IS {comment}
 ALTER SUBSCRIPTION {name} DISABLE
 
 -- name: stop_logging
--- The statement that subscribes may have a password.
+-- Keep the statement that creates the subscription out of the server's log, because it may contain a password.
 SELECT set_config(name, setting, false)
   FROM (VALUES ('log_statement', 'none'), ('log_min_error_statement', 'panic'), ('log_min_duration_statement', '-1')) AS s(name, setting)
  WHERE has_parameter_privilege(name, 'SET')
 
 -- name: subscribe
--- Streaming would send every large transaction of the owner, only for it to turn out empty.
+-- Turn streaming off. It would send the node every large transaction of the owner, although few touch the copied tables.
 CREATE SUBSCRIPTION {name} CONNECTION {source} PUBLICATION {of}
   WITH (create_slot = false, copy_data = false, slot_name = {slot}, streaming = off, synchronous_commit = on)
 
 -- name: unsubscribe
--- Without a slot, dropping needs no connection to the owner.
+-- Detach the slot first, so that the subscription can be dropped without a connection to the owner.
 ALTER SUBSCRIPTION {name} DISABLE; ALTER SUBSCRIPTION {name} SET (slot_name = NONE); DROP SUBSCRIPTION {name}
 
 -- name: stop_sender
@@ -155,7 +158,7 @@ SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots WHERE sl
 SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = %(slot)s
 
 -- name: lock_node
--- Creating a tenant on the node, or moving one there, now waits.
+-- Lock the node's row, so that no tenant is created on it or moved there while it leaves.
 SELECT FROM webhook_nodes WHERE name = %(name)s FOR UPDATE
 
 -- name: list_tenants
@@ -184,7 +187,8 @@ SELECT what FROM (VALUES
 SELECT DISTINCT tenant FROM webhook_subscriptions WHERE tenant <> '*'
 
 -- name: forget_access
--- Nothing could revoke these any more. The subscriptions stay, because the node's history names them.
+-- Delete the copied credentials: revocations no longer reach a node that has left. Keep the subscriptions, because the node's
+-- history refers to them.
 DELETE FROM webhook_signing_secrets; DELETE FROM webhook_users; DELETE FROM webhook_api_tokens;
 DELETE FROM webhook_tenant_tokens; DELETE FROM webhook_tenant_sessions; DELETE FROM webhook_reports;
 UPDATE webhook_subscriptions SET removed_at = fencepost_now(), config_version = config_version + 1 WHERE removed_at IS NULL

@@ -11,7 +11,8 @@ SELECT l.subscription_id, l.since, l.last_id, s.tenant
    FOR UPDATE OF l SKIP LOCKED
 
 -- name: wait_for_fan_out
--- One may have begun before the subscription arrived. Retention would not see the new deliveries of an event that it is deleting.
+-- Wait for a running fan-out, which may have begun before the subscription arrived. Also keep retention away: it could delete an
+-- event without seeing its new deliveries.
 SELECT FROM webhook_retention FOR SHARE; SELECT pg_advisory_xact_lock(hashtextextended('webhook_fan_out', 0))
 
 -- name: make_up

@@ -1,7 +1,8 @@
 -- Moving a tenant between nodes, as the owner of the tables. moves.py explains the steps.
 
 -- name: begin
--- A commit on one node must be durable before the other acts on it. Tables fill and drain faster than they are analysed.
+-- Commit synchronously, because the other node acts on each commit. Forbid sequential scans, because a move fills and empties
+-- tables faster than they are analysed.
 SELECT set_config(name, setting, true)
   FROM (VALUES ('fencepost.moving', 'on'), ('statement_timeout', '0'), ('idle_in_transaction_session_timeout', '60s'),
                ('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on')),
@@ -12,7 +13,8 @@ SELECT set_config(name, setting, true)
 SELECT pg_try_advisory_xact_lock('webhook_moves'::regclass::oid::integer, hashtext(%(tenant)s))
 
 -- name: limit_lock
--- The lock ends with a command that is frozen, or whose machine is gone. Having no parameters, this also releases the snapshot.
+-- Release the move's lock if its command freezes or its machine is gone. A statement without parameters also releases the
+-- transaction's snapshot.
 SET LOCAL idle_in_transaction_session_timeout = '5min';
 SET LOCAL tcp_keepalives_idle = 10; SET LOCAL tcp_keepalives_interval = 5; SET LOCAL tcp_keepalives_count = 3
 
@@ -52,7 +54,7 @@ SELECT what FROM (VALUES
        ('workers have not yet found all that its removal must erase',
         EXISTS (SELECT FROM webhook_removals r JOIN webhook_tenants t ON t.id = r.tenant
                  WHERE r.tenant = %(tenant)s AND r.last_id IS NOT NULL AND t.removed_at IS NULL)),
-       -- Their events belong to no tenant and stay, so newer ones would overtake them.
+       -- The events of those deliveries have no tenant, so they stay on this node, and newer events would overtake them.
        ('a subscription has unfinished deliveries from before it was given to the tenant',
         EXISTS (SELECT FROM webhook_subscriptions s JOIN webhook_deliveries d ON d.subscription_id = s.id
                  WHERE s.tenant = %(tenant)s AND s.tenant_since IS NOT NULL AND s.removed_at IS NULL
@@ -60,7 +62,8 @@ SELECT what FROM (VALUES
  WHERE is_there
 
 -- name: find_unseen_producer
--- A transaction from before the tenant had its row may publish without locking it. Autovacuum has no user.
+-- Find a transaction that is older than the tenant's row: it may publish without locking that row. Autovacuum, which has no user,
+-- does not count.
 SELECT coalesce(o.name, 'unknown')
   FROM webhook_residents r
   JOIN (SELECT 'process ' || a.pid, greatest(age(a.backend_xmin), age(a.backend_xid)) FROM pg_stat_activity a
@@ -81,15 +84,16 @@ VALUES (%(tenant)s, %(state)s, CASE (SELECT name FROM webhook_this_node) WHEN %(
     ON CONFLICT (tenant) DO UPDATE SET state = excluded.state, peer = excluded.peer
 
 -- name: wait_for_producers
--- They hold the row FOR KEY SHARE. An update under this lock also fails those whose snapshot still shows it as here.
+-- Wait for open producers, which hold this row FOR KEY SHARE. Updating the row under this lock also fails the producers whose
+-- older snapshot still shows the tenant here.
 SELECT FROM webhook_residents WHERE tenant = %(tenant)s FOR UPDATE
 
 -- name: stop_sending
--- Claims pass over a tenant without this row. Fan-out still leases what has neither limit nor order.
+-- Claims skip a tenant that lacks this row. The fan-out still leases deliveries that have no limit and no order.
 DELETE FROM webhook_tenant_flows WHERE tenant = %(tenant)s
 
 -- name: start_sending
--- With empty buckets, since the other node may have just used a full one.
+-- Start with empty rate buckets, because the other node may just have used a full one.
 WITH started AS (
     INSERT INTO webhook_tenant_flows (tenant, tokens) VALUES (%(tenant)s, 0) ON CONFLICT DO NOTHING RETURNING tenant
 )
@@ -110,7 +114,7 @@ SELECT json_agg(k)::text FROM webhook_tenant_idempotency_keys k
  WHERE k.tenant = %(tenant)s AND age(k.xmin) BETWEEN 0 AND age(%(horizon)s::xid)
 
 -- name: forget_stray_keys
--- Their events stayed on the other node, or expired there.
+-- Delete the idempotency keys whose events stayed on the other node, or expired there.
 DELETE FROM webhook_tenant_idempotency_keys k
  WHERE k.tenant = %(tenant)s AND (SELECT true FROM webhook_events e WHERE e.id = k.event_id) IS NULL
 
@@ -133,7 +137,8 @@ WITH new AS MATERIALIZED (
 UPDATE webhook_tenant_outbox o SET id = new.id FROM new WHERE o.id = new.was
 
 -- name: read_arrivals
--- When the subscriptions reached this node, and the last of the tenant's events that may have missed their latest change.
+-- Read when each subscription reached this node, and the newest event of the tenant that was published before its latest change
+-- arrived.
 SELECT coalesce(json_agg(s), '[]')::text
   FROM (SELECT s.id, s.config_version, s.created_at, s.tenant_since, s.updated_at,
                (SELECT e.created_at FROM webhook_events e
@@ -151,7 +156,8 @@ SELECT NOT EXISTS (SELECT FROM {arrivals}
                     WHERE (SELECT s.config_version >= a.config_version FROM webhook_subscriptions s WHERE s.id = a.id) IS NOT TRUE)
 
 -- name: align_arrivals
--- Fan-out must not pass over a subscription that came here later, and verify must not expect one that came there later.
+-- A subscription reaches each node at its own time. Use the earlier arrival, so that the fan-out does not skip the moved events,
+-- and keep the later update, so that verify expects no delivery that the source never made.
 UPDATE webhook_subscriptions s
    SET created_at = least(s.created_at, a.created_at), tenant_since = least(s.tenant_since, a.tenant_since),
        updated_at = CASE WHEN a.missed_at >= s.updated_at + %(grace)s THEN a.updated_at ELSE s.updated_at END
@@ -180,7 +186,8 @@ INSERT INTO {table} AS old ({columns}) SELECT {values} FROM json_populate_record
 SELECT FROM webhook_tenant_outbox WHERE tenant = %(tenant)s FOR UPDATE
 
 -- name: list_urgent
--- What a newer event could overtake on the target: the outbox, and the backlog of ordered subscriptions for every tenant.
+-- List the events that a newer one could overtake on the target: those in the outbox, and those that an ordered subscription for
+-- every tenant still has to get.
 SELECT o.event_id FROM webhook_tenant_outbox o WHERE o.tenant = %(tenant)s
 UNION
 SELECT d.event_id
@@ -203,7 +210,7 @@ SELECT e.id, e.id FROM webhook_events e
  ORDER BY e.tenant, e.id LIMIT %(most)s
 
 -- name: divide_events
--- Into parcels of a few megabytes at most.
+-- Divide events into parcels of at most a few megabytes.
 SELECT array_agg(e.id)
   FROM (SELECT e.id, sum(1 + e.payload_bytes / 4096 + (SELECT count(*) FROM webhook_deliveries d WHERE d.event_id = e.id))
                      OVER (ORDER BY e.id) AS weight
@@ -246,7 +253,8 @@ SELECT (SELECT count(*) FROM ready), ARRAY(SELECT id FROM ready)::text,
        ARRAY(SELECT d.id FROM d WHERE (d.event_id IN (SELECT id FROM ready)) IS TRUE)::text
 
 -- name: note_departures
--- A replay stays on this node, and would wait for these outcomes forever.
+-- Count the departing deliveries as passed on. Their replay stays on this node, and would otherwise wait for their outcomes
+-- forever.
 WITH
 d AS MATERIALIZED (
     SELECT d.id, d.seq, d.replay_id FROM webhook_deliveries d
@@ -287,7 +295,7 @@ DELETE FROM webhook_parcels WHERE tenant = %(tenant)s AND id = ANY (%(parcels)s)
 DELETE FROM webhook_receipts WHERE tenant = %(tenant)s
 
 -- name: hold_trail
--- Retention would drop a partition whose deliveries it does not see yet.
+-- Keep retention from dropping a partition of the trail whose deliveries this transaction has not committed yet.
 SELECT pg_advisory_xact_lock_shared(hashtextextended('webhook_expire_trail', 0))
 
 -- name: list_missing_partitions

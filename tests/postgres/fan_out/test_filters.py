@@ -129,8 +129,8 @@ def test_a_filter_decides_who_gets_a_delivery(db, add, send, work, tenant, owner
     assert set(met) == {(large, filtered), (large, plain), (small, plain), (in_clear, plain)}
     assert [bodies.list_filtered(db, event) for event in (large, small, in_clear)] == [
         [],
-        [bodies.LeftOut(filtered, "large", "payload.total > 100")],
-        [bodies.LeftOut(filtered, "large", 'event.type.startsWith("invoice.")')],
+        [bodies.FilteredSubscription(filtered, "large", "payload.total > 100")],
+        [bodies.FilteredSubscription(filtered, "large", 'event.type.startsWith("invoice.")')],
     ]
     db.execute("UPDATE webhook_subscriptions SET updated_at = now() - interval '1 day'")
     check(db)

@@ -1,4 +1,4 @@
-"""Adding up a bulk action from the shares that the nodes of a fleet have of it."""
+"""Adding up a bulk action from the portions that the nodes of a fleet have of it."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ _COUNTS: Final = {
     "discard": ("skipped", "discarded"),
 }
 _PRECEDENCE: Final = ("RUNNING", "UNKNOWN", "PAUSED", "FAILED", "CANCELLED", "DONE", "DRAFT")
-"""The whole is in the first of these states that any share is in."""
+"""The whole is in the first of these states that any portion is in."""
 
 
-def merge_shares(found: Mapping[str, B], fleet: Container[str]) -> B:
-    """Return the whole, given the share of each node that answered and the names of all nodes.
+def merge_portions(found: Mapping[str, B], fleet: Container[str]) -> B:
+    """Return the whole, given the portion of each node that answered and the names of all nodes.
 
-    The deliveries of a share that cannot be read count as remaining.
+    The deliveries of a portion that cannot be read count as remaining.
     """
     nodes = next((each.nodes for each in found.values() if each.nodes), None)
     counts = nodes or {name: each.eligible for name, each in found.items()}
-    # A node that was left out may have drafted its share too late.
+    # A node that was left out may have drafted its portion too late.
     parts = [each for name, each in sorted(found.items()) if counts.get(name) is not None]
     unread = {name: n for name, n in counts.items() if n and name not in found and name in fleet}
     needed = [name for name, n in counts.items() if n and name in found]
-    shares = {name: found.get(name) for name in sorted([*needed, *unread] or found)}
+    portions = {name: found.get(name) for name in sorted([*needed, *unread] or found)}
     starts = [each.started_at for each in parts if each.started_at]
-    states = {each.state if each else "UNKNOWN" for each in shares.values()}
+    states = {each.state if each else "UNKNOWN" for each in portions.values()}
     if starts and "DRAFT" in states:  # the start did not reach every node
         states.add("PAUSED")
     state = min(states, key=_PRECEDENCE.index)
@@ -54,7 +54,7 @@ def merge_shares(found: Mapping[str, B], fleet: Container[str]) -> B:
         started_at=min(starts, default=None),
         finished_at=max(ends, default=None) if state in {"FAILED", "CANCELLED", "DONE"} else None,
         nodes=nodes,
-        shares=shares,
+        portions=portions,
         **sums,
         **_of_replays([each for each in parts if isinstance(each, Replay)]),
     )

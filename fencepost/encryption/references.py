@@ -1,0 +1,19 @@
+"""Encrypting an event's references."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from uuid import UUID
+
+from fencepost.encryption.keyring import Keyring
+
+
+def seal_refs(keyring: Keyring, event_id: UUID, refs: Mapping[str, str]) -> bytes:
+    """Encrypt an event's references with the payload keyring."""
+    return keyring.seal(json.dumps(dict(refs)).encode(), context=("references", str(event_id)))
+
+
+def open_refs(keyring: Keyring, event_id: UUID, blob: bytes) -> dict[str, str]:
+    """Reverse ``seal_refs``. Raises like ``Keyring.open``."""
+    return dict(json.loads(keyring.open(blob, context=("references", str(event_id)))))
