@@ -27,11 +27,10 @@ from fencepost.cli.terminal import (
 from fencepost.deliveries.explanation import in_words
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
-from fencepost.errors import ConflictError
+from fencepost.errors import ConflictError, NodeAwayError
 from fencepost.models import BulkAction, Discard, Replay
 from fencepost.shapes.convert import discard_json, replay_json
 from fencepost.store import bulk
-from fencepost.store.health import is_worker_alive
 from fencepost.store.subscriptions import find_subscription
 
 B = TypeVar("B", bound=BulkAction)
@@ -210,22 +209,33 @@ def _replay_counts(draft: Replay) -> str:
 
 def _watch(db: Session, started: Replay) -> Replay:
     """Show progress until the replay ends. Return early if no worker is running."""
-    action, tick = started, threading.Event()
+    tick = threading.Event()
     with progress(f"Sending{_again(started)}", started.eligible) as show:
-        while action.state in ("RUNNING", "PAUSED"):
-            if not action.requeued and not any(ops.bulk.on_portions(db, action, is_worker_alive)):
-                say(f"No worker is alive: replay {action.id} will continue when one starts.")
-                break
-            tick.wait(_POLL_SECONDS)
-            action = ops.bulk.find(db, Replay, action.id)
+        while (action := ops.bulk.find(db, Replay, started.id)).state in ("RUNNING", "PAUSED"):
             show(action.requeued + action.skipped)
             if action.paused_reason is not None:
                 raise ConflictError(
                     f"Replay {action.id} paused itself: {action.paused_reason}."
                     f" Resume it on its page, or with POST /api/v1/replays/{action.id}/resume."
                 )
+            if ops.bulk.awaits_worker(db, action):
+                say(f"No worker is alive: replay {action.id} will continue when one starts.")
+                break
+            tick.wait(_POLL_SECONDS)
+        show(action.requeued + action.skipped)
+    return _checked(action)
+
+
+def _checked(action: B) -> B:
+    """Return an action that was watched to its end. Raise if it failed, or a node went away."""
+    name = f"{action.thing.capitalize()} {action.id}"
     if action.state == "FAILED":
-        raise ConflictError(f"Replay {action.id} failed: {action.failure}")
+        raise ConflictError(f"{name} failed: {action.failure}")
+    if action.unread:
+        nodes = " and ".join(action.unread)
+        raise NodeAwayError(
+            f"{name} is not finished on node {nodes}; it continues when that is back."
+        )
     return action
 
 
@@ -265,9 +275,7 @@ def _finish(db: Session, started: Discard) -> Discard:
             show(action.discarded + action.skipped)
             if action.state == "RUNNING" and action == before:  # waiting for locked deliveries
                 tick.wait(_POLL_SECONDS)
-    if action.state == "FAILED":
-        raise ConflictError(f"Discard {action.id} failed: {action.failure}")
-    return action
+    return _checked(action)
 
 
 def _print_discard(action: Discard, *, as_json: bool) -> None:

@@ -23,6 +23,7 @@ from fencepost import logs
 from fencepost.cli.terminal import say
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import (
+    ConflictError,
     NodeAwayError,
     NotFoundError,
     SettingsError,
@@ -112,7 +113,11 @@ class Session(Context):
         with suppress(UndoError), ExitStack() as stack:
             for conn in (self._here, *self._others.values()):
                 stack.enter_context(conn.transaction())
-            yield
+            try:
+                yield
+            except ConflictError:
+                stack.close()  # keeps the refusal in the audit log
+                raise
 
     @property
     def fleet(self) -> Fleet:

@@ -27,6 +27,7 @@ from fencepost.operations.context import Context
 from fencepost.publish import uuid7
 from fencepost.store import bulk
 from fencepost.store.fleet import Node
+from fencepost.store.health import is_worker_alive
 from fencepost.store.lists import pin, read_clock
 
 B = TypeVar("B", bound=BulkAction)
@@ -101,6 +102,18 @@ def measure_parts(ctx: Context, replay: Replay) -> bulk.Parts:
         max(each.largest for each in found),
         max(each.longest for each in found),
     )
+
+
+def awaits_worker(ctx: Context, replay: Replay) -> bool:
+    """Return whether all that is left of a replay is on nodes where no worker can begin it."""
+
+    def is_served(conn: Connection[Any]) -> bool | None:
+        portion = bulk.get(conn, Replay, replay.id)
+        if portion.state not in {"RUNNING", "PAUSED"}:
+            return None
+        return bool(portion.requeued) or is_worker_alive(conn)
+
+    return set(on_portions(ctx, replay, is_served)) - {None} == {False}
 
 
 def on_portions(ctx: Context, action: BulkAction, work: Callable[[Connection[Any]], T]) -> list[T]:

@@ -14,6 +14,7 @@ from fencepost.operations import dead_letters
 from fencepost.store import bulk
 from fencepost.store.fleet.moves import Mover
 from support import factories, moves
+from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, form_token, portal_link
 from support.waiting import eventually
 
@@ -372,7 +373,7 @@ def test_a_customer_replays_within_its_limit_and_sees_no_nodes(fleet, app, api):
     assert "node" not in str([node.rows(query, tenant) for node in fleet])
 
 
-def test_bulk_actions_and_a_tenants_move_exclude_each_other(fleet, api):
+def test_bulk_actions_and_a_tenants_move_exclude_each_other(fleet, api, environ):
     tenant, sub = tenant_on_b(fleet, 2)
     unrelated = subscription(fleet, b=1)
     running, drafted = start(api, sub), draft(api, sub, things="discards")
@@ -388,6 +389,11 @@ def test_bulk_actions_and_a_tenants_move_exclude_each_other(fleet, api):
 
         assert tenant in draft(api, sub, status=409)["detail"]
         api.post(f"{running}/redraft", status=409)
+        Commands(environ, fleet.b.url).run("dlq", "replay", "--tenant", tenant, "--yes", status=1)
+        refused = (
+            "SELECT action FROM webhook_operator_actions WHERE actor LIKE 'cli %%' AND outcome = %s"
+        )
+        assert fleet.b.rows(refused, "refused") == [("replay.draft",)]
         start(api, unrelated)
         list(steps)
 

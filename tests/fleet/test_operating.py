@@ -4,7 +4,7 @@ from uuid import uuid4
 
 import pytest
 
-from fencepost import __version__
+from fencepost import __version__, operations
 from fencepost.operations import context
 from support.commands import WORKER, Commands
 from support.waiting import LIMIT
@@ -118,6 +118,41 @@ def test_commands_can_cover_all_nodes(fleet, on):
         "Node a is away, so this leaves it out.\n",
     )
     assert "needs node a" in b.run("dlq", "discard", "--all-nodes", "--yes", status=1).stderr
+
+
+def test_a_replay_is_not_awaited_on_a_node_without_a_worker(fleet, on, monkeypatch):
+    sub = fleet.a.records.subscription("shop")
+    fleet.catch_up()
+    for node in fleet:
+        node.records.dead(sub.id, 1)
+    fleet.a.records.beat()
+    awaits_worker = operations.bulk.awaits_worker
+
+    def after_a_is_done(db, replay):
+        assert not awaits_worker(db, replay)
+        fleet.a.rows("UPDATE webhook_replays SET state = 'DONE', finished_at = now() RETURNING 1")
+        return awaits_worker(db, replay)
+
+    monkeypatch.setattr(operations.bulk, "awaits_worker", after_a_is_done)
+    assert "No worker is alive" in on(fleet.a).run("dlq", "replay", "--all-nodes", "--yes").stderr
+
+
+@pytest.mark.parametrize("verb", ["replay", "discard"])
+def test_a_bulk_command_fails_if_a_node_goes_away_half_way(fleet, on, monkeypatch, verb):
+    sub = fleet.a.records.subscription("shop")
+    fleet.catch_up()
+    fleet.b.records.dead(sub.id, 1)
+    fleet.a.records.dead(sub.id, 1)
+    start = operations.bulk.start
+
+    def then_crash(*args, **kwargs):
+        started = start(*args, **kwargs)
+        fleet.b.crash()
+        return started
+
+    monkeypatch.setattr(operations.bulk, "start", then_crash)
+    ended = on(fleet.a).run_quietly("dlq", verb, "--all-nodes", "--yes", status=1)
+    assert "is not finished on node b; it continues when that is back." in ended.stderr
 
 
 def test_an_edit_on_any_node_goes_to_the_owner(fleet, on):
