@@ -7,7 +7,7 @@ from functools import partial
 
 from soak import run_in_folder
 from soak_fleet import Endpoint, judge_arrivals, soak
-from support.trouble import ABSENCE, CRASH, CUT, FREEZE, KILL
+from support.random_faults import ABSENCE, CRASH, CUT, FREEZE, KILL
 
 SEED = int(os.environ.get("TEST_SEED", "11"))
 ACKNOWLEDGED = {(1, "t"): "first", (3, "t"): "second", (5, "t"): "third"}
