@@ -322,7 +322,7 @@ class Results:
 
 
 def find(
-    conn: Connection[Any], text: str, *, keyring: Keyring | None, tenant: str | None
+    conn: Connection[Any], text: str, *, keyring: Keyring | None, tenant: str | None = None
 ) -> Results:
     """Search like ``look_up``, with a result that ``merge_results`` takes."""
     return Results(*_look_up(conn, text.strip(), keyring, tenant))

@@ -92,9 +92,7 @@ def test_two_backfills_and_a_crash_double_nothing(records, monkeypatch, tenant, 
     plain, owned = publish(records, tenant=None, count=7), publish(records)
     sub = records.subscription(tenant=tenant).id
     both = start(records, sub), start(records, sub)
-    assert records.value(
-        "SELECT bool_and(state = 'PAUSED') FROM webhook_replays"
-    )  # for version 0.2
+    assert records.value("SELECT bool_and(state = 'RUNNING') FROM webhook_replays")
     with records.conn.transaction(force_rollback=True):
         batch(records.conn, both[0])
 

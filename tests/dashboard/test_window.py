@@ -14,7 +14,7 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.views import audit
+from fencepost.operations import audit
 from fencepost.store import outages
 from support.dashboard import portal_client
 from support.records import Records, add_minute

@@ -14,6 +14,7 @@ from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import text
 
 from fencepost.dashboard.app import create_app
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet as nodes
 from fencepost.dashboard.db import pools
 from fencepost.dashboard.db.database import POOL_SIZE, bind, connection
@@ -67,7 +68,7 @@ def test_a_request_reaches_every_node_that_answers(fleet, new_app):
         fleet.a.crash()
         assert (nodes.each(name), nodes.away(), name()) == (["b"], ["a"], "b")
         with pytest.raises(NodeAwayError):
-            nodes.locate(lambda: False)
+            ctx.locate(lambda _: False)
     assert answers(app) == ("b", ["b"], ["a"])
     fleet.a.start()
     eventually(lambda: answers(app) == ("a", ["a", "b"], []))

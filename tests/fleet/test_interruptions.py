@@ -29,7 +29,7 @@ FENCEPOST = [sys.executable, "-P", "-m", "fencepost"]
 PATIENT = [
     *FENCEPOST[:2],
     "-c",
-    "from fencepost.store import moves; moves.PATIENCE *= 100; import fencepost.__main__",
+    "from fencepost.store.fleet import moves; moves.PATIENCE *= 100; import fencepost.__main__",
 ]
 
 

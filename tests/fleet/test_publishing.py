@@ -119,7 +119,9 @@ def test_a_publisher_waits_for_a_moving_tenant_but_not_forever(shared, api, monk
 
     monkeypatch.setattr(publishing, "MOVE_SECONDS", 60)
     refused, find = threading.Event(), publishing._find_node  # noqa: SLF001
-    monkeypatch.setattr(publishing, "_find_node", lambda n: (n == "a" and refused.set()) or find(n))
+    monkeypatch.setattr(
+        publishing, "_find_node", lambda ctx, n: (n == "a" and refused.set()) or find(ctx, n)
+    )
     with ThreadPoolExecutor() as caller:
         waiting = caller.submit(batch, api, "moved", {"tenant": "nomad"}, {"tenant": "globex"})
         assert refused.wait(60)

@@ -25,7 +25,7 @@ def test_the_messages_name_the_rights_that_are_enough(servers, environ, has_copi
     run = Commands(environ, owner_url).run
     copier = make_conninfo(owner_url, user="copier", password="c")
     join = ["node", "join", "b", url, *["--replication-url", copier] * has_copier]
-    before = a.records.subscription(tenant="acme")
+    before = a.records.subscription(tenant="acme", max_in_flight=2)
 
     for node in (a, b):
         refusal = run(*join, status=2).stderr
@@ -39,7 +39,7 @@ def test_the_messages_name_the_rights_that_are_enough(servers, environ, has_copi
         assert "must have a password" in refusal
     run(*join)
     servers.joined.append("b")
-    after = a.records.subscription("after", tenant="acme")
+    after = a.records.subscription("after", tenant="acme", max_in_flight=2)
     servers.catch_up()
     assert set(b.rows("SELECT subscription_id FROM webhook_flows")) == {(before.id,), (after.id,)}
 

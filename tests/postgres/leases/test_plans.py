@@ -21,6 +21,7 @@ from conftest import _create
 from fencepost.store.connections import prefer_indexes
 from fencepost.store.leases import _CLAIM, _CLAIM_WITH_TENANTS, FIRST, Room, attempt_many, claim_due
 from fencepost.store.queries import load
+from fencepost.store.schema import head
 from support.factories import make_deliveries, make_subscription
 from support.moves import deliver
 from support.postgres import Explained
@@ -76,6 +77,7 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
         "claim_due": {
             "worker_id": "w",
             "lease": LEASE,
+            "revision": head(),
             "cursor": FIRST,
             "tenant_cursor": "",
             "common_room": BATCH,

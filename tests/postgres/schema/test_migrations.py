@@ -33,7 +33,8 @@ USED: dict[str, LiteralString] = {
         SELECT p.proname, p.proargnames[:n]::text, (p.proargtypes::oid[])[:n - 1]::text,
                pg_get_function_result(p.oid), p.proargnames[p.pronargs + 1:]::text
           FROM pg_proc p, generate_series(p.pronargs - p.pronargdefaults, p.pronargs::int) AS n
-         WHERE p.pronamespace = 'public'::regnamespace""",
+         WHERE p.pronamespace = 'public'::regnamespace
+           AND p.prorettype <> 'trigger'::regtype -- which no program can call""",
     "rights": """
         SELECT grantee, table_name, column_name, privilege_type
           FROM information_schema.column_privileges

@@ -41,7 +41,7 @@ def test_the_code_decides_and_the_wording_does_not(records, db_url, code):
 def test_real_failures_reach_their_tenant_without_addresses(records, settings, db_url):
     answers = {
         "/down": Answer(503),
-        "/moved": Answer(302, headers=(("Location", "https://inner.example/"),)),
+        "/moved": Answer(302, headers={"Location": "https://inner.example/"}),
         "/slow": Answer(delay=5),
         "/token": Answer(401),
     }

@@ -275,6 +275,8 @@ def test_a_worker_of_0_3_0_leaves_new_parameters_to_newer_ones(sending, environ,
         sending.subscribe(f"{receiver.url}/old", name="old", oauth2=server.client)
         sending.subscribe(f"{receiver.url}/new", oauth2=server.client | {"resource": "urn:api"})
         publish(sending.db, "invoice.paid")
+        # Somebody rolls back, and forgets to remove the option.
+        sending.db.execute("UPDATE fencepost_schema_version SET serves_from = '0054'")
         with Program(of_release("0.3.0", environ(db_url)), tmp_path / "log", name="old"):
             sending.rows("DELIVERED")
             sending.rows("RELEASED")
