@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -15,6 +16,7 @@ from fencepost.cli.filtering import dlq_options, page_options, print_deliveries,
 from fencepost.cli.root import Command, Group
 from fencepost.cli.session import Session, UndoError, connected
 from fencepost.cli.terminal import (
+    Show,
     combine,
     confirm,
     json_option,
@@ -36,6 +38,8 @@ from fencepost.store.subscriptions import find_subscription
 B = TypeVar("B", bound=BulkAction)
 _DEFAULT_REASON: Final = "from the command line"
 _POLL_SECONDS: Final = 0.25
+_MOST_NAMED: Final = 3
+_COUNTS: Final = ("matched", "eligible", "not_eligible", "discarded")
 
 _bulk_options = combine(
     dlq_options,
@@ -57,10 +61,12 @@ def _confirm_and_start(
         action = draft()
         if dry_run or not action.eligible:
             raise UndoError
-    say(describe(action))
+    say(describe(action) + " This is a dry run, so nothing is changed." * dry_run)
     if dry_run or not action.eligible:
         return action
     kind, count = type(action), action.eligible
+    for other in ops.bulk.list_running(db, kind, _MOST_NAMED):
+        say(f"{_name(other)} is not finished yet; it has {other.remaining} to go.")
     try:
         confirm(f"{kind.thing} {count}", str(count), yes=yes, hint="preview with --dry-run, then")
     except (click.ClickException, click.Abort):
@@ -186,12 +192,39 @@ def _follow(db: Session, action: Replay, *, as_json: bool) -> None:
     if action.state != "DRAFT":
         action = _watch(db, action)
     if as_json:
-        print_json(replay_json(action))
+        _print_json(replay_json(action))
     elif action.state == "DRAFT":
         click.echo(f"0 sent{_again(action)}")
     else:
         click.echo(f"replay {action.id}: {action.state}, {action.requeued} sent{_again(action)},"
                    f" {action.skipped} skipped, {action.remaining} to go")  # fmt: skip
+
+
+def _print_json(action: Mapping[str, object]) -> None:
+    """Print a bulk action. Of a draft, which was rolled back, only the counts are true."""
+    is_draft = action["state"] == "DRAFT"
+    print_json({name: value for name, value in action.items() if name in _COUNTS or not is_draft})
+
+
+def _name(action: BulkAction) -> str:
+    return f"{action.thing.capitalize()} {action.id}"
+
+
+def _matches(draft: BulkAction) -> str:
+    return "1 dead letter matches" if draft.matched == 1 else f"{draft.matched} dead letters match"
+
+
+@contextmanager
+def _watching(action: BulkAction, what: str) -> Iterator[Show]:
+    """Show progress. Ctrl-C ends only the watching, so say how to end the action."""
+    try:
+        with progress(what, action.eligible) as show:
+            yield show
+    except KeyboardInterrupt:
+        raise click.ClickException(
+            f"{_name(action)} continues on the workers. To stop it, cancel it on its page, or with"
+            f" POST /api/v1/{action.thing}s/{action.id}/cancel."
+        ) from None
 
 
 def _again(action: Replay) -> str:
@@ -204,13 +237,13 @@ def _replay_counts(draft: Replay) -> str:
     not_eligible = draft.matched - draft.eligible
     why = in_words(draft.not_eligible)
     left = f", {not_eligible} of them cannot be sent again: {why}" if not_eligible else ""
-    return f"{draft.matched} dead letters match{left}."
+    return f"{_matches(draft)}{left}."
 
 
 def _watch(db: Session, started: Replay) -> Replay:
     """Show progress until the replay ends. Return early if no worker is running."""
     tick = threading.Event()
-    with progress(f"Sending{_again(started)}", started.eligible) as show:
+    with _watching(started, f"Sending{_again(started)}") as show:
         while (action := ops.bulk.find(db, Replay, started.id)).state in ("RUNNING", "PAUSED"):
             show(action.requeued + action.skipped)
             if action.paused_reason is not None:
@@ -228,7 +261,7 @@ def _watch(db: Session, started: Replay) -> Replay:
 
 def _checked(action: B) -> B:
     """Return an action that was watched to its end. Raise if it failed, or a node went away."""
-    name = f"{action.thing.capitalize()} {action.id}"
+    name = _name(action)
     if action.state == "FAILED":
         raise ConflictError(f"{name} failed: {action.failure}")
     if action.unread:
@@ -263,13 +296,13 @@ def discard(*, reason: str | None, dry_run: bool, yes: bool, as_json: bool, **fi
 
 
 def _discard_counts(draft: Discard) -> str:
-    return f"{draft.matched} dead letters match, {draft.eligible} of them can be discarded."
+    return f"{_matches(draft)}, {draft.eligible} of them can be discarded."
 
 
 def _finish(db: Session, started: Discard) -> Discard:
     """Process batches until the discard is done. Workers may take some of them."""
     action, tick = started, threading.Event()
-    with progress("Discarding", started.eligible) as show:
+    with _watching(started, "Discarding") as show:
         while action.state == "RUNNING":
             before, action = action, ops.bulk.advance_discard(db, action)
             show(action.discarded + action.skipped)
@@ -280,7 +313,7 @@ def _finish(db: Session, started: Discard) -> Discard:
 
 def _print_discard(action: Discard, *, as_json: bool) -> None:
     if as_json:
-        print_json(discard_json(action))
+        _print_json(discard_json(action))
     else:
         skipped = f", {action.skipped} skipped" if action.skipped else ""
         click.echo(f"{action.discarded} discarded{skipped}")

@@ -13,11 +13,12 @@ from fencepost.cli.session import Session
 from fencepost.cli.terminal import combine, print_json, print_with_tenants, say
 from fencepost.deliveries.filters import PARAMETERS, Cursors, DeliveryFilter, Parameter
 from fencepost.deliveries.states import WAITING, State
-from fencepost.errors import InvalidInputError
+from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.events import EVERY_TENANT
 from fencepost.models import Delivery, ErrorClass
 from fencepost.shapes.convert import delivery_json
 from fencepost.store.subscriptions import find_subscription, get_subscription
+from fencepost.store.tenants import get_tenant
 
 _CHOICES: Final = {
     "state": click.Choice([state.lower() for state in State], case_sensitive=False),
@@ -79,6 +80,11 @@ def read_scope(db: Session, options: Mapping[str, Any]) -> DeliveryFilter:
     except InvalidInputError as error:
         hint = _flags(PARAMETERS[error.field])[0] if error.field in PARAMETERS else None
         raise click.BadParameter(str(error), param_hint=hint) from error
+    for tenant in scope.tenant:
+        try:
+            get_tenant(db.conn, tenant)
+        except NotFoundError as error:
+            say(str(error))
     cover(db, scope.tenant or [sub.tenant for sub in subs], all_nodes=options["all_nodes"])
     return ops.deliveries.for_caller(db, scope)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pty
+import signal
 import subprocess
 import sys
 import threading
@@ -12,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from fencepost import operations
 from fencepost.store.bulk import requeue_batch, take_due
 from fencepost.store.connections import connect
 from support.commands import Commands
@@ -53,6 +55,8 @@ def test_a_dry_run_counts_and_changes_nothing(fencepost: Commands, records: Reco
     for action in ("replay", "discard"):
         found = fencepost.json("dlq", action, "--dry-run")
         assert (found["matched"], found["eligible"]) == (3, 3)
+        assert found.keys().isdisjoint({"id", "state", "expires_at"}), "there is no such draft"
+        assert "dry run" in fencepost.run("dlq", action, "--dry-run").stderr
     assert counts(records) == {"DLQ": 3}
     assert records.value("SELECT count(*) FROM webhook_replays") == 0
 
@@ -112,6 +116,27 @@ def test_without_a_worker_the_replay_waits_and_says_so(
     assert "No worker is alive" in done.stderr
     assert "RUNNING" in done.stdout
     assert counts(records) == {"DLQ": 2}
+    first = records.value("SELECT id FROM webhook_replays")
+    again = fencepost.run("dlq", "replay", "--yes")
+    assert f"Replay {first} is not finished yet; it has 2 to go." in again.stderr
+
+
+@pytest.mark.parametrize(
+    ("action", "step"), [("replay", "awaits_worker"), ("discard", "advance_discard")]
+)
+def test_ctrl_c_says_what_continues_and_how_to_stop_it(
+    fencepost, records, monkeypatch, action, step
+):
+    records.dead(records.subscription().id, 1)
+    monkeypatch.setattr(operations.bulk, step, lambda *_: signal.raise_signal(signal.SIGINT))
+    said = fencepost.run("dlq", action, "--yes", status=1, one_line=False).stderr
+    running = records.value(f"SELECT id FROM webhook_{action}s WHERE state = 'RUNNING'")
+    assert "1 dead letter matches" in said
+    assert f"POST /api/v1/{action}s/{running}/cancel" in said
+
+
+def test_an_unknown_tenant_is_pointed_out(fencepost):
+    assert "no tenant 'nosuch'" in fencepost.run("dlq", "list", "--tenant=nosuch").stderr
 
 
 @pytest.mark.slow
