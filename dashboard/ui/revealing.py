@@ -20,7 +20,7 @@ from fencepost.deliveries import plain
 from fencepost.deliveries.states import Fact
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, NotFoundError, UndecryptableError
-from fencepost.models import ErrorClass
+from fencepost.models import Delivery, ErrorClass
 from fencepost.shapes import Key
 from fencepost.store.backlog import read_last_failures
 from fencepost.store.subscriptions import open_urls
@@ -84,19 +84,12 @@ def read_last_failure(sub: UUID) -> LastFailure | None:
 
 
 def _read_last_failure(sub: UUID) -> LastFailure | None:
-    conn = connection()
-    found = read_last_failures(conn, [sub]).get(sub)
+    found = read_last_failures(connection(), [sub]).get(sub)
     if found is None:
         return None
-    attempt: int | None = found.attempt
-    try:
-        rows = read_attempt(conn, found.delivery_id, found.attempt)
-    except NotFoundError:
-        rows, attempt = [], None
-    said = next((row.error_message for row in rows if row.state == Fact.FAILED), None)
+    attempt, said = _read_message(found.delivery_id, found.attempt)
     if is_portal():
-        answer = f": {said}" if said and found.error == ErrorClass.TOKEN_UNAVAILABLE else ""
-        said = plain.outcome(found.status, found.error) + answer
+        said = _plainly(found.status, found.error, said)
     return LastFailure(
         found.delivery_id,
         attempt,
@@ -105,6 +98,26 @@ def _read_last_failure(sub: UUID) -> LastFailure | None:
         words=read_excerpt(found.delivery_id, attempt) if attempt else None,
         hint=plain.hint(found.status, found.error),
     )
+
+
+def read_outcome(delivery: Delivery) -> str:
+    """Return how a delivery's last attempt ended, in plain words."""
+    _, said = _read_message(delivery.id, delivery.attempt_count)
+    return _plainly(delivery.last_status, delivery.last_error, said)
+
+
+def _read_message(delivery_id: UUID, attempt: int) -> tuple[int | None, str | None]:
+    """Return an attempt's number, if it was made, and the message of its failure."""
+    try:
+        rows = read_attempt(connection(), delivery_id, attempt)
+    except NotFoundError:
+        return None, None
+    return attempt, next((row.error_message for row in rows if row.state == Fact.FAILED), None)
+
+
+def _plainly(status: int | None, error: str | None, said: str | None) -> str:
+    answer = f": {said}" if said and error == ErrorClass.TOKEN_UNAVAILABLE else ""
+    return plain.outcome(status, error) + answer
 
 
 def read_answer(delivery_id: UUID, attempt: int) -> tuple[Response | None, str | None]:

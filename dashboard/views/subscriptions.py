@@ -27,7 +27,7 @@ from fencepost.dashboard.ui.htmx import is_htmx, render, render_list, render_reg
 from fencepost.dashboard.ui.names import locate_event, one_of, read_id, subscriptions_of
 from fencepost.dashboard.ui.periods import Period, read_period
 from fencepost.dashboard.ui.presentation import minute
-from fencepost.dashboard.ui.revealing import read_answer, read_last_failure, whole_url
+from fencepost.dashboard.ui.revealing import read_answer, read_last_failure, read_outcome, whole_url
 from fencepost.deliveries import filters, plain
 from fencepost.deliveries.filters import ActionFilter, DeliveryFilter, Page
 from fencepost.deliveries.retry import PRESETS, RetryPolicy
@@ -574,6 +574,7 @@ def test_result(subscription_id: str, event_id: str) -> Response:
         answer, _ = read_answer(delivery.id, delivery.attempt_count)
         context |= {
             "outcome": "delivered" if delivery.current_state is State.DELIVERED else "failed",
+            "said": read_outcome(delivery),
             "content": answer and read_content(answer.body, encoding_of(answer)),
             "is_cut": answer and answer.is_truncated,
         }

@@ -387,3 +387,8 @@ def test_namesakes_from_another_installation_are_added_once(fencepost):
     for printed in ("2 added", "2 unchanged"):
         file = json.dumps({"subscriptions": entries})
         assert printed in fencepost.run("apply", "-f", "-", stdin=file).stdout
+
+    entries[0]["url"] += "/moved"
+    file = json.dumps({"subscriptions": entries})
+    planned = fencepost.run("apply", "-f", "-", "--dry-run", stdin=file).stdout
+    assert "matches none of this name" in planned

@@ -181,7 +181,10 @@ def test_a_customer_reads_the_token_servers_answer(app, records):
         message=said,
         detail={"code": FailureCode.TOKEN_REFUSED},
     )
-    assert said in portal_client(app, records).get(f"/portal/subscriptions/{sub}").text
+    customer, page = portal_client(app, records), f"/portal/subscriptions/{sub}"
+    event = records.value("SELECT event_id FROM webhook_deliveries")
+    assert said in customer.get(page).text
+    assert said in customer.get(f"{page}/tests/{event}").text
 
 
 def test_a_failure_that_a_worker_forgot_to_clear_is_not_failing(records, at):

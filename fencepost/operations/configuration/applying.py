@@ -35,6 +35,7 @@ _NO_LIMITS: Final = dict.fromkeys(("max_in_flight", "rate_limit_per_second"))
 # They replace a missing or invalid value, so that an entry's other fields are checked too.
 _PLACEHOLDERS: Final = {"name": "unnamed", "id": "unnamed", "url": "https://example.com/"}
 _LONGEST_SHOWN: Final = 300
+_NO_MATCH: Final = "id: matches none of this name; to change one instead, use its id from `export`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,7 +200,8 @@ class Plan:
                 name = " ".join((entry.fields.get("name") or "").split())
                 owner = entry.fields.get("tenant")
                 owners.add(owner)
-                self._plan_subscription(section, entry, self._take(entry, stored[name, owner]))
+                old = self._take(entry, stored[name, owner])
+                self._plan_subscription(section, entry, old, has_namesake=bool(stored[name, owner]))
         for sub in (sub for subs in stored.values() for sub in subs) if prune else ():
             is_covered = sub.tenant in owners if tenant is None else sub.tenant == tenant
             if is_covered and section_of(sub.event_types) in self._file.sections:
@@ -230,7 +232,9 @@ class Plan:
             )
         return namesakes.pop(namesakes.index(matches[0])) if matches else None
 
-    def _plan_subscription(self, section: str, entry: Entry, old: Subscription | None) -> None:
+    def _plan_subscription(
+        self, section: str, entry: Entry, old: Subscription | None, *, has_namesake: bool
+    ) -> None:
         try:
             secrets = subscriptions.read_secrets(self._conn, self._keyring, old.id) if old else None
         except FencepostError as error:
@@ -249,6 +253,8 @@ class Plan:
             details = _differences(
                 {name: getattr(blank, name) for name in OPTIONS}, new, is_new=True
             )
+            if has_namesake:
+                details.append(_NO_MATCH)
             run = partial(insert, self._ctx, spec)
             self.generated += spec.secret is None
         else:
