@@ -49,7 +49,10 @@ from fencepost.subscriptions.options import Terms
 from fencepost.subscriptions.spec import FIELDS, MASK
 from fencepost.text import format_moment
 
-_CLEARABLE: Final = [name for name in FIELDS if name not in {"name", "url", "tenant"}]
+_CLEARABLE: Final = [
+    *(name for name in FIELDS if name not in {"name", "url", "tenant"}),
+    *(f"oauth2.{part}" for part in ("scope", "audience", "resource", "parameters", "client_auth")),
+]
 _WHICH = combine(
     click.argument("which", metavar="SUBSCRIPTION"),
     tenant_option("Look only among this tenant's subscriptions."),
@@ -138,7 +141,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
     "--clear",
     metavar="FIELD",
     multiple=True,
-    help="Remove a field or restore its default, such as filter or oauth2. Repeatable.",
+    help="Remove a field or restore its default, such as filter or oauth2.scope. Repeatable.",
 )
 @json_option
 def edit(
@@ -157,11 +160,8 @@ def edit(
     the other headers and OAuth2 values.
     """
     fields = read_fields({**options, "tenant": set_tenant})
-    for name in (each.replace("-", "_") for each in clear):
-        if name not in _CLEARABLE:
-            raise click.BadParameter(f"use {', '.join(_CLEARABLE)}", param_hint="--clear")
-        if fields.setdefault(name, None) is not None:
-            raise click.UsageError(f"{name} is both set and cleared; choose one")
+    for name in sorted(clear, key=len, reverse=True):  # parts before their whole
+        _clear(fields, name.replace("-", "_").replace("oauth2_", "oauth2."))
     if not fields and not remove_header:
         raise click.UsageError("nothing to change; give an option such as --url")
 
@@ -183,6 +183,15 @@ def edit(
     _warn_expiry([sub])
 
 
+def _clear(fields: dict[str, Any], name: str) -> None:
+    if name not in _CLEARABLE:
+        raise click.BadParameter(f"use {', '.join(_CLEARABLE)}", param_hint="--clear")
+    whole, _, part = name.rpartition(".")
+    values = fields.setdefault(whole, {}) if whole else fields
+    if values.setdefault(part, None) is not None:
+        raise click.UsageError(f"{name} is both set and cleared; choose one")
+
+
 def _merge(
     fields: dict[str, Any], old: Subscription, *, removed_headers: tuple[str, ...]
 ) -> dict[str, Any]:
@@ -190,8 +199,11 @@ def _merge(
     if fields.get("headers", removed_headers):
         fields["headers"] = _merge_headers(old, fields.get("headers", {}), removed_headers)
     if fields.get("oauth2") and old.oauth2:
-        parameters = old.oauth2.get("parameters", {}) | fields["oauth2"].get("parameters", {})
+        given = fields["oauth2"].get("parameters", {})
+        parameters = None if given is None else old.oauth2.get("parameters", {}) | given
         fields["oauth2"] = {**old.oauth2, **fields["oauth2"], "parameters": parameters}
+    elif "oauth2" in fields and not any((fields["oauth2"] or {}).values()):
+        fields["oauth2"] = None  # only parts were cleared, of a client that does not exist
     return fields
 
 

@@ -194,25 +194,29 @@ def _check_workers(ctx: Context, new: Subscription, old: Subscription | None) ->
     """Refuse an option that 0.3.0 lacks while one of its workers runs, on any node.
 
     Later workers skip a subscription that needs a newer one. A node that is away stops its old
-    workers itself, when the subscription arrives.
+    workers itself, when the subscription arrives. The first use shuts out every program of 0.3.0,
+    so tenants wait a day longer: ending an upgrade is the operator's decision.
     """
     options = newer_options(new, new.oauth2).keys() - (
         newer_options(old, old.oauth2) if old else ()
     )
     if not options:
         return
-    is_blocked = has_workers_without_gate(ctx.conn)
+    is_bound = ctx.caller.tenant is not None
+    is_blocked = has_workers_without_gate(ctx.conn, within_a_day=is_bound)
     for node in ctx.fleet.nodes[1:]:
         with suppress(DatabaseUnavailableError, OperationalError), ctx.lender()(node) as conn:
-            is_blocked = is_blocked or has_workers_without_gate(conn)
+            is_blocked = is_blocked or has_workers_without_gate(conn, within_a_day=is_bound)
     if is_blocked:
         why = (
-            "is not available yet; try again later"
-            if ctx.caller.tenant is not None
+            "is not available yet; try again tomorrow"
+            if is_bound
             else "cannot be used while a worker of 0.3.0 runs, which does not know it; upgrade or"
-            " stop the workers that `fencepost doctor` names"
+            " stop the workers that `fencepost doctor` names. A killed one counts for 30 seconds"
         )
-        raise InvalidInputError(min(options).partition(".")[0], f"{min(options)} {why}")
+        field, _, part = min(options).partition(".")
+        message = f"{field}: {part} {why}" if part else f"{field} {why}"
+        raise InvalidInputError(field, message, part=part or None)
 
 
 def rotate_secret(

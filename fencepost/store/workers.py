@@ -122,9 +122,16 @@ def forget_workers(conn: Connection[Any], *, after: timedelta = timedelta(days=7
     conn.execute(_SQL.forget_workers, {"after": after})
 
 
-def has_workers_without_gate(conn: Connection[Any]) -> bool:
-    """Return whether a worker runs that does not skip the subscriptions that need a newer one."""
-    return bool(fetch_value(conn, _SQL.has_workers_before, {"revision": GATE}))
+def has_workers_without_gate(conn: Connection[Any], *, within_a_day: bool) -> bool:
+    """Return whether a worker that ignores ``needs_revision`` runs, or ran ``within_a_day``."""
+    params = {"revision": GATE, "within_a_day": within_a_day}
+    return bool(fetch_value(conn, _SQL.has_workers_before, params))
+
+
+def list_gated(conn: Connection[Any]) -> list[UUID] | None:
+    """Return the subscriptions with options that 0.3.0 lacks, or None while it can still run."""
+    row = conn.execute(_SQL.list_gated, {"revision": GATE}).fetchone()
+    return row[0] if row else None
 
 
 def find_workers_without_key(

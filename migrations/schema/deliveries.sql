@@ -342,17 +342,18 @@ REVOKE ALL ON FUNCTION webhook_admit_worker() FROM PUBLIC;
 
 
 -- Returns the lowest and the highest revision of the running workers.
-CREATE FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text) RETURNS record
+CREATE FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text, OUT oldest_of_day text) RETURNS record
     LANGUAGE sql STABLE SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     AS $$
-SELECT min(w.revision), max(w.revision) FROM webhook_workers w
- WHERE w.state <> 'stopped' AND w.beat_at > fencepost_now() - interval '30 seconds'
+SELECT min(w.revision) FILTER (WHERE r.is_running), max(w.revision) FILTER (WHERE r.is_running), min(w.revision)
+  FROM webhook_workers w, LATERAL (SELECT w.state <> 'stopped' AND w.beat_at > fencepost_now() - interval '30 seconds' AS is_running) r
+ WHERE w.beat_at > fencepost_now() - interval '24 hours'
 $$;
-REVOKE ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text) TO fencepost_worker;
-GRANT ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text) TO fencepost_tenant;
+REVOKE ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text, OUT oldest_of_day text) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text, OUT oldest_of_day text) TO fencepost_worker;
+GRANT ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text, OUT oldest_of_day text) TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text, OUT oldest_of_day text) TO fencepost_tenant;
 
 
 -- Rows that the database refused to write. They are retried later, so that the rest of their batch goes on.

@@ -20,11 +20,12 @@ REVOKE ALL ON FUNCTION webhook_admit_worker() FROM PUBLIC;
 UPDATE webhook_workers SET revision = CASE left(version, 4) WHEN '0.1.' THEN '0001' WHEN '0.2.' THEN '0023' ELSE '0054' END;
 CREATE TRIGGER webhook_workers_admit BEFORE INSERT ON webhook_workers FOR EACH ROW EXECUTE FUNCTION webhook_admit_worker();
 
-CREATE FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text)
+CREATE FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text, OUT oldest_of_day text)
     LANGUAGE sql STABLE SECURITY DEFINER SET search_path FROM CURRENT
     AS $$
-SELECT min(w.revision), max(w.revision) FROM webhook_workers w
- WHERE w.state <> 'stopped' AND w.beat_at > fencepost_now() - interval '30 seconds'
+SELECT min(w.revision) FILTER (WHERE r.is_running), max(w.revision) FILTER (WHERE r.is_running), min(w.revision)
+  FROM webhook_workers w, LATERAL (SELECT w.state <> 'stopped' AND w.beat_at > fencepost_now() - interval '30 seconds' AS is_running) r
+ WHERE w.beat_at > fencepost_now() - interval '24 hours'
 $$;
 REVOKE ALL ON FUNCTION webhook_worker_revisions() FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION webhook_worker_revisions() TO fencepost_worker, fencepost_dashboard, fencepost_tenant;

@@ -5,6 +5,7 @@ import time
 import psycopg
 import pytest
 
+from fencepost.cli.doctor import check_schema
 from fencepost.cli.session import Session
 from fencepost.errors import InvalidInputError
 from fencepost.operations import subscriptions
@@ -14,7 +15,7 @@ from fencepost.store import fanout
 from fencepost.store.leases import Room, claim_due
 from fencepost.store.schema import GATE, head
 from fencepost.worker.prepare import Preparer
-from support.commands import WORKER
+from support.commands import WORKER, Commands
 from support.moves import LEASE
 
 ROOM = Room(slots=100, share=100)
@@ -89,13 +90,16 @@ def test_an_edit_after_the_claim_releases_the_delivery(
 def test_a_new_option_waits_for_workers_of_0_3_0_and_then_shuts_them_out(records, edit, option):
     sub = edit(records.subscription(tenant="acme"), oauth2=CLIENT)
     records.conn.execute(WORKER, ("old", "0.3.0", 0))
-    for bound_to, message in ((None, "while a worker of 0.3.0 runs"), ("acme", "try again later$")):
-        with pytest.raises(InvalidInputError, match=f"^oauth2.{min(option)} .*{message}"):
+    for bound_to, message in (
+        (None, "while a worker of 0.3.0 runs"),
+        ("acme", "try again tomorrow$"),
+    ):
+        with pytest.raises(InvalidInputError, match=f"^oauth2: {min(option)} .*{message}"):
             edit(sub, oauth2=CLIENT | option, bound_to=bound_to)
     assert (needs(records), served_from(records)) == (None, "0054")
 
     records.conn.execute("UPDATE webhook_workers SET beat_at = beat_at - interval '31 s'")
-    sub = edit(sub, oauth2=CLIENT | option, bound_to="acme")
+    sub = edit(sub, oauth2=CLIENT | option)
     assert (needs(records), served_from(records)) == (GATE, GATE)
     with pytest.raises(psycopg.errors.CannotConnectNow, match=r"0\.3\.0 is too old"):
         records.conn.execute(WORKER + " ON CONFLICT DO NOTHING", ("old", "0.3.0", 0))
@@ -104,6 +108,39 @@ def test_a_new_option_waits_for_workers_of_0_3_0_and_then_shuts_them_out(records
     assert needs(records) == GATE
     edit(sub, oauth2=CLIENT)
     assert needs(records) is None
+
+
+def test_a_tenant_cannot_end_an_upgrade_on_its_first_day(records, edit):
+    sub, new = records.subscription(tenant="acme"), CLIENT | {"resource": "urn:a"}
+    records.conn.execute(WORKER, ("old", "0.3.0", 23 * 3600))
+    records.conn.execute("UPDATE webhook_workers SET state = 'stopped'")
+    with pytest.raises(InvalidInputError, match="not available yet") as refused:
+        edit(sub, oauth2=new, bound_to="acme")
+    assert (refused.value.part, served_from(records)) == ("resource", "0054")
+
+    records.conn.execute("UPDATE webhook_workers SET beat_at = beat_at - interval '2 h'")
+    edit(sub, oauth2=new, bound_to="acme")
+    assert served_from(records) == GATE
+
+
+def test_doctor_names_what_to_clear_before_a_rollback(records, edit, environ, db_url):
+    def named():
+        said = [each.message for each in check_schema(records.conn)]
+        return [text.rpartition(": ")[2] for text in said if "0.3.0" in text]
+
+    sub = edit(records.subscription(), oauth2=CLIENT | {"scope": "write"})
+    assert named() == []
+    edit(sub, oauth2=CLIENT | {"scope": "write", "resource": "urn:a", "parameters": {"a": "b"}})
+    assert named() == [str(sub.id)]
+
+    commands = Commands(environ, db_url)
+    clear = ("--clear=oauth2.resource", "--clear=oauth2-parameters")
+    left = commands.json("subscription", "edit", sub.id, *clear)["oauth2"]
+    assert (left["scope"], left.get("resource"), named()) == ("write", None, ["none"])
+    plain = records.subscription("plain").id
+    assert commands.json("subscription", "edit", plain, *clear)["oauth2"] is None
+    both = commands.run("subscription", "edit", sub.id, *clear, "--oauth2-resource=a", status=2)
+    assert "oauth2.resource is both set and cleared" in both.stderr
 
 
 def test_an_edit_keeps_what_a_later_release_needs(records, edit):
