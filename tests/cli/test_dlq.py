@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import pty
-import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -128,7 +128,7 @@ def test_ctrl_c_says_what_continues_and_how_to_stop_it(
     fencepost, records, monkeypatch, action, step
 ):
     records.dead(records.subscription().id, 1)
-    monkeypatch.setattr(operations.bulk, step, lambda *_: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr(operations.bulk, step, Mock(side_effect=KeyboardInterrupt))
     said = fencepost.run("dlq", action, "--yes", status=1, one_line=False).stderr
     running = records.value(f"SELECT id FROM webhook_{action}s WHERE state = 'RUNNING'")
     assert "1 dead letter matches" in said
