@@ -301,6 +301,10 @@ class Survey:
         rows.sort(key=lambda row: (-row[1].dead, -row[1].failed, row[1].name, row[0]))
         return [id_ for id_, _ in rows]
 
+    def ranked(self) -> list[UUID]:
+        """Return all, in the order of ``Health``."""
+        return [id_ for health in Health for id_ in self.having(health)]
+
     def count(self) -> Counter[str]:
         """Count subscriptions by health and by the code of each reason, estimates included."""
         return count_words(self.found.values()) + self.estimates

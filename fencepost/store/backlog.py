@@ -233,12 +233,14 @@ class Fenced:
 
     count: int
     last_at: datetime | None
+    last_id: UUID | None = None  # the delivery of the latest
 
     @classmethod
     def merged(cls, parts: Sequence[Fenced]) -> Fenced:
         """Return the count of several nodes."""
         last_at = latest(part.last_at for part in parts)
-        return cls(last_at=last_at, **_add_up(parts, ("count",), CAP_OF_EACH))
+        last_id = next((part.last_id for part in parts if part.last_at == last_at), None)
+        return cls(last_at=last_at, last_id=last_id, **_add_up(parts, ("count",), CAP_OF_EACH))
 
 
 @dataclass(frozen=True, slots=True)

@@ -424,7 +424,7 @@ SELECT d.last_status AS status, count(*), CASE WHEN d.last_status IS NULL THEN w
 
 -- name: count_fenced
 -- Ids increase with time.
-SELECT count(*) AS count, max(f.noted_at) AS last_at
+SELECT count(*) AS count, max(f.noted_at) AS last_at, (array_agg(f.delivery_id ORDER BY f.noted_at DESC))[1] AS last_id
   FROM (SELECT f.noted_at, f.delivery_id
           FROM webhook_fenced_writes f
          ORDER BY f.id DESC

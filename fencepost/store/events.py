@@ -132,6 +132,32 @@ def read_refs(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> dict[s
     return {} if row is None else row.open(keyring)
 
 
+@dataclass(frozen=True, slots=True)
+class Label:
+    """What its publisher calls an event."""
+
+    refs: tuple[str, ...] = ()
+    key: str | None = None  # the idempotency key
+
+    @property
+    def text(self) -> str:
+        """Its references, or else its key. Empty if it has neither."""
+        return ", ".join(self.refs) or self.key or ""
+
+
+def read_labels(
+    conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
+) -> dict[UUID, Label]:
+    """Return the events' labels, without the references that cannot be decrypted."""
+    labels = {}
+    for id_, clear, sealed, key in conn.execute(_SQL.read_labels, {"ids": list(event_ids)}):
+        refs: Mapping[str, str] = {}
+        with suppress(KeyUnavailableError, UndecryptableError):
+            refs = _Refs(id_, clear, sealed).open(keyring)
+        labels[id_] = Label(tuple(refs[name] for name in sorted(refs)), key)
+    return labels
+
+
 def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]) -> None:
     """Seal the references that are in clear, and store the hashes that find these events.
 

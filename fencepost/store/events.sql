@@ -58,6 +58,12 @@ SELECT f.event_id, f.message, f.created_at
 -- name: read_refs
 SELECT r.event_id, r.clear, r.sealed FROM webhook_references r WHERE r.event_id = %(id)s
 
+-- name: read_labels
+SELECT e.id AS event_id, r.clear, r.sealed, e.idempotency_key
+  FROM webhook_events e
+  LEFT JOIN LATERAL (SELECT r.clear, r.sealed FROM webhook_references r WHERE r.event_id = e.id LIMIT 1) r ON true
+ WHERE e.id = ANY (%(ids)s)
+
 -- name: read_waiting_refs
 SELECT r.event_id, r.clear, r.sealed
   FROM webhook_references r

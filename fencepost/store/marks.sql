@@ -1,0 +1,22 @@
+-- The timelines in the rows of a list.
+
+-- name: read_marks
+-- The ids are repeated so that the planner can prune the trail's daily partitions.
+SELECT m.delivery_id, m.seq, m.state, m.at, m.status, m.latency_ms
+  FROM (SELECT a.*
+          FROM unnest(%(ids)s::uuid[]) AS o(id)
+         CROSS JOIN LATERAL (
+               SELECT a.delivery_id, a.seq, a.state::text, a.created_at AS at, a.http_status_code AS status, a.latency_ms
+                 FROM webhook_delivery_attempts a
+                WHERE a.delivery_id = o.id AND a.delivery_id = ANY (%(ids)s)
+                ORDER BY a.seq DESC
+                LIMIT %(newest)s) a
+         WHERE a.state IN ('ATTEMPTED', 'DELIVERED', 'FAILED', 'LEASE_EXPIRED', 'RELEASED', 'DLQ')
+         UNION ALL
+        SELECT f.delivery_id, NULL, 'FENCED', f.noted_at, NULL, NULL
+          FROM webhook_fenced_writes f
+         WHERE f.delivery_id = ANY (%(ids)s)) m
+ ORDER BY m.delivery_id, m.seq, m.at
+
+-- name: count_fenced
+SELECT count(*) FROM webhook_fenced_writes f WHERE f.delivery_id = ANY (%(ids)s)
