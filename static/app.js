@@ -37,7 +37,7 @@
     return `${Math.floor(n / 86400)} d ${pad(Math.floor((n % 86400) / 3600))} h`;
   }
 
-  /* These match dashboard/presentation.py, so the first tick changes nothing. */
+  /* These match dashboard/ui/presentation.py, so the first tick changes nothing. */
   const clocks = {};
   function absolute(moment, unit) {
     const timeZone = root.dataset.zone;
@@ -82,7 +82,7 @@
 
   function nextTimeForm() {
     keep("times", FORMS[(FORMS.indexOf(form()) + 1) % FORMS.length]);
-    put(byId("time-form"), form() === "relative" ? "ago" : form());
+    put(byId("times"), form());
     const zone = form() === "UTC" ? "UTC" : root.dataset.ownZone;
     if (zone !== root.dataset.zone) {
       // The server draws charts and fills in From and To. Other pages may show a secret only once.
@@ -113,7 +113,7 @@
     const { target } = event;
     if (!target.closest?.(".window")) return;
     const { from, from_at, to_at, shown } = target.form.elements;
-    if (target !== from) {
+    if (target.name !== "from") {
       event.stopPropagation();
       if (target === from_at) from.value = "custom";
     } else if (from.value === "custom") event.stopPropagation();
@@ -153,7 +153,7 @@
   document.body.addEventListener("toast", ({ detail }) => toast(detail.text ?? detail.value));
 
   /* regions.js handles errors in live regions. */
-  const isFilter = (element) => element?.matches?.("form.bar, form[method=get]:has(.window)");
+  const isFilter = (element) => element?.matches?.("form.filters");
   const isRegion = (element) => element?.dataset && "asOf" in element.dataset;
 
   document.addEventListener("htmx:response:error", ({ detail: { ctx } }) => {
@@ -256,9 +256,11 @@
   function step(by) {
     const rows = all("main [data-main]");
     if (!rows.length) return;
-    const here = rows.indexOf(document.activeElement);
+    const shown = document.querySelector("tr[aria-current] [data-main]"); // in the panel
+    const here = rows.indexOf(shown ?? document.activeElement);
     const at = here < 0 ? (by > 0 ? 0 : rows.length - 1) : here + by;
     rows[Math.max(0, Math.min(rows.length - 1, at))].focus();
+    if (shown) document.activeElement.click();
   }
 
   const KEYS = {
@@ -275,7 +277,7 @@
     c: copyId,
     i: () => click("[data-rescale]"),
     Escape: () => click("[data-whole]"),
-    r: () => click("[data-replay]"),
+    r: () => click(document.querySelector("#panel:not([hidden])") ? "#panel [data-replay]" : "[data-replay]"),
     ".": () => click("#new-rows button, #new-rows a"),
   };
 

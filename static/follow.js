@@ -13,6 +13,7 @@
   function whyPaused() {
     if (root.dataset.live === "paused") return "live updates are paused.";
     if (has("dialog[open]")) return "a dialog is open.";
+    if (has("#panel:not([hidden])")) return "a delivery is open.";
     if (has("#rows input:checked")) return "rows are selected.";
     if (has("#results").getBoundingClientRect().top < -1) return "scroll to the top to resume.";
     if (has("#rows :focus")) return "a row has the focus.";

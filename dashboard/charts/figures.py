@@ -13,9 +13,17 @@ from werkzeug.utils import cached_property  # Python 3.11's has one lock for all
 from fencepost import operations as ops
 from fencepost.dashboard.charts import lines_and_bars
 from fencepost.dashboard.charts.comparison import Comparison, resolution
-from fencepost.dashboard.charts.lines_and_bars import Bars, Earlier, Format, Lines, whole_number
+from fencepost.dashboard.charts.lines_and_bars import (
+    Bars,
+    Earlier,
+    Format,
+    Lines,
+    Scale,
+    whole_number,
+)
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.names import first_added
 from fencepost.dashboard.ui.periods import COMPARISONS, Period
 from fencepost.deliveries.filters import moment_texts
 from fencepost.deliveries.timeline import SegmentKind
@@ -42,51 +50,51 @@ ENOUGH: Final = 20  # with fewer samples, p95 and p99 are just the maximum
 
 OUTCOMES: Final[Mapping[str, str]] = {
     "delivered": "delivered",
-    "failed": "failed, retried",
-    "dead": "to the DLQ",
+    "failed": "failed, will retry",
+    "dead": "dead letters",
 }
 PERCENTILES: Final[Mapping[str, str]] = {"p50": "p50", "p95": "p95", "p99": "p99"}
 RETRIES: Final[Mapping[str, str]] = {"retries": "retry rate"}
 BACKLOG: Final[Mapping[str, str]] = {"backlog": "backlog"}
 
 SEGMENTS: Final[Mapping[str, str]] = {
-    kind: presentation.SEGMENTS[kind].label for kind in SegmentKind if kind in MEASURES
-} | {TOTAL: "end to end"}
+    kind: presentation.SEGMENTS[kind].label.capitalize() for kind in SegmentKind if kind in MEASURES
+} | {TOTAL: "End to end"}
 
 _MARKS: Final[Mapping[float, str]] = {
-    0.1: "0.1 ms", 1: "1 ms", 10: "10 ms", 100: "100 ms", 1e3: "1 s", 1e4: "10 s", 6e4: "1 m",
-    6e5: "10 m", 3.6e6: "1 h", 3.6e7: "10 h", 3.6e8: "4 d", 3.6e9: "42 d", 3.6e10: "1 y",
+    0.1: "0.1 ms", 1: "1 ms", 10: "10 ms", 100: "100 ms", 1e3: "1 s", 1e4: "10 s", 6e4: "1 min",
+    6e5: "10 min", 3.6e6: "1 h", 3.6e7: "10 h", 3.6e8: "4 d", 3.6e9: "42 d", 3.6e10: "1 y",
 }  # fmt: skip
 
 DEFINITIONS: Final[Mapping[str, str]] = {
-    "delivered": "Successful deliveries per minute in this period, not counting the time "
-    "before the subscription existed.",
-    "first_try": "Share of first attempts that succeeded in this period. The change is "
-    "relative to the period chosen under Compare with, or else to the previous one.",
-    "waiting": "Due, but not yet claimed by a worker. Deliveries of paused subscriptions are "
-    "held, and do not count as the oldest.",
-    "sleeping": "Not due yet, usually because a retry is scheduled.",
-    "in_flight": "Claimed by a worker or being sent. p95 is request latency in this period.",
-    "fenced": "Writes refused in the last hour because the worker had lost its lease.",
-    "dlq": "Dead letters that have not been discarded, and how many arrived in the last hour.",
-    "workers": f"Alive: last heartbeat within {LATE_AFTER.seconds} s. Late: within "
-    f"{SILENT_AFTER.seconds} s. Silent: within the last hour.",
-    "failing": f"Failing: {health.FAILING_SHARE:.0%} or more of the attempts of the last "
+    "Health": f"Failing: {health.FAILING_SHARE:.0%} or more of the attempts of the last "
     f"{health.RECENT.seconds // 60} minutes fail, or nothing gets through. Recovering: it was "
     f"failing within {health.RECOVERY.seconds // 60} minutes. Degraded: over "
     f"{health.DEGRADED_SHARE:.0%} fail, or deliveries are late. Test events do not count.",
-    "retry_rate": "Share of the attempts finished in this period that were retries.",
-    "tries": "Attempts in this period per delivery that succeeded or entered the DLQ.",
-    "p95": "95th percentile of the end-to-end time of deliveries that finished in this "
-    f"period, accurate to {RELATIVE_ERROR:.0%}.",
-    "last_error": f"The most recent failure among the newest {backlog.NEWEST} failed deliveries "
-    "and the newest dead letter.",
-    "outcomes": "Attempts by outcome, at the time they finished. Failures that are retried "
-    "are counted separately from those that go to the DLQ.",
-    "backlog": "Deliveries that are waiting, scheduled for retry or in flight, including those of "
+    "Delivered": "Successful deliveries in this period. The rate leaves out the time before the "
+    "subscription existed. A change is relative to the period under Compare with, or else to the "
+    "previous one.",
+    "First attempt": "Share of first attempts that succeeded in this period.",
+    "Retry rate": "Share of the attempts finished in this period that were retries.",
+    "Attempts": "Attempts in this period per delivery that succeeded or became a dead letter.",
+    "Time in state": "Duration of each stage that finished in this period, accurate to "
+    f"{RELATIVE_ERROR:.0%}. p95 and p99 need at least {ENOUGH} samples. End to end is from receipt "
+    "to outcome.",
+    "Backlog": "Deliveries that are queued, in flight or waiting to retry, including those of "
     f"paused subscriptions. The trend covers the last {TREND_WINDOW.seconds // 60} minutes.",
-    "percentiles": "Duration of each stage that finished in this period, accurate to "
-    f"{RELATIVE_ERROR:.0%}. p95 and p99 need at least {ENOUGH} samples.",
+    "Queued": "Due, but not yet claimed by a worker. Deliveries of paused subscriptions are "
+    "held, and do not count as the oldest.",
+    "In flight": "Claimed by a worker or being sent.",
+    "Waiting to retry": "Not due yet, usually because a retry is scheduled.",
+    "Dead letters": "Deliveries in the DLQ that have not been discarded. Nothing retries them.",
+    "Outcomes": "Attempts by outcome, at the time they finished. Click a bar for the deliveries "
+    "received at that time (not retries of older ones), or its red part for the dead letters. Drag "
+    "across any chart to zoom in; Esc cancels.",
+    "Last failure": f"The most recent one among the newest {backlog.NEWEST} failed deliveries "
+    "and the newest dead letter.",
+    "Fenced": "Writes that were refused because the worker had lost its lease.",
+    "Workers": f"Alive: last heartbeat within {LATE_AFTER.seconds} s. Late: within "
+    f"{SILENT_AFTER.seconds} s. Silent: within the last hour.",
 }
 CHART_CONTEXT: Final[dict[str, Any]] = {
     "defined": DEFINITIONS,
@@ -142,14 +150,16 @@ class Charts:
     @cached_property
     def backlog(self) -> Lines:
         """The backlog at the end of each step."""
-        sizes = self._sizes(self.course, self._period.window.until)
+        sizes, step = self._sizes(self.course, self._period.window.until), self._period.step
+        active = (at for at, each in self.course.steps if each != Figures())
+        began = min(first_added() or g.now, next(active, g.now))
         earlier = None
         if (series := self._earlier_course) is not None:
             before = self._sizes(series, self.comparison.drawn.until)
             earlier = self._align("backlog", before, whole_number)
         return lines_and_bars.trace(
             [
-                (at, {"backlog": size if at <= g.now else None}, None)
+                (at, {"backlog": size if began < at + step and at <= g.now else None}, None)
                 for (at, _), size in zip(self.course.steps, sizes, strict=True)
             ],
             keys=BACKLOG,
@@ -200,6 +210,13 @@ class Charts:
             zone=presentation.zone(),
             earlier=self._earlier("retry rate", lambda each: each.retry_rate, presentation.percent),
         )
+
+    @cached_property
+    def ranges(self) -> Scale:
+        """The scale that the percentiles of all states share."""
+        found = (percentile_values(each).values() for each in self.figures.percentiles())
+        values = [value for each in found for value in each if value is not None]
+        return lines_and_bars.logarithmic(values, named=_MARKS)
 
     @property
     def figures(self) -> Figures:

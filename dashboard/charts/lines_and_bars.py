@@ -176,15 +176,6 @@ def whole_number(value: float) -> str:
     return f"{value:,.0f}"
 
 
-def spark(values: Sequence[int]) -> str:
-    """Return a sparkline's path in a 100 by 100 box; empty for fewer than two values."""
-    highest, last = max(values, default=0) or 1, len(values) - 1
-    if last < 1:
-        return ""
-    points = ((100 * n / last, 100 - 100 * value / highest) for n, value in enumerate(values))
-    return "M" + "L".join(f"{x:.2f} {y:.2f}" for x, y in points)
-
-
 def _places(count: int) -> Iterator[tuple[float, float]]:
     for n in range(count):
         yield round(100 * n / count, 3), round(100 / count, 3)

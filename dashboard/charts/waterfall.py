@@ -283,7 +283,7 @@ def _open(timeline: Timeline, segment: Segment) -> Stage:
             stage.title = "Received"
             stage.note = f"by {segment.worker_id}" if segment.worker_id else ""
         case SegmentKind.SLEEPING:
-            stage.title, stage.note = "Retry scheduled", _why_asleep(timeline, segment)
+            stage.title, stage.note = "Waiting to retry", _why_asleep(timeline, segment)
         case SegmentKind.PARKED:
             states = {row.seq: row.state for row in timeline.rows}
             seq = segment.seq or 0

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from fencepost.settings import Settings
 
 _BLACK, _WHITE = "#000000", "#ffffff"
-_LIGHT_PANEL, _DARK_PANEL = "#f6f7f9", "#1b222b"  # app.css's backgrounds with the least contrast
+_LIGHT_PANEL, _DARK_PANEL = "#f4f5f7", "#1b2029"  # app.css's backgrounds with the least contrast
 _TINT: Final = 0.12  # the most accent that it mixes into them
 _AA: Final = 4.6  # WCAG's 4.5, and room for rounding
 

@@ -18,15 +18,13 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal, word
 from fencepost.dashboard.ui import names, presentation
 from fencepost.dashboard.ui.names import names_of
-from fencepost.dashboard.ui.presentation import Look
 from fencepost.dashboard.ui.window import QUICK
 from fencepost.deliveries.filters import PARAMETERS, DeliveryFilter, ids, moment
 from fencepost.deliveries.states import FINISHED, State
 from fencepost.errors import InvalidInputError
-from fencepost.models import ErrorClass
 from fencepost.store.lists import pin
 
-_PLAIN: Final = frozenset({"tenant", "sub", "state", "from", "to"})
+_IN_BAR: Final = frozenset({"tenant", "sub", "q", "status", "from", "to"})
 _LABELS: Final = {name: each.label for name, each in PARAMETERS.items()} | {"status": "status"}
 _STATUSES: Final[Mapping[str, set[str]]] = {
     "delivered": {"delivered"},
@@ -43,9 +41,6 @@ class FilterForm:
     """The values and choices of the filter bar."""
 
     chosen: Mapping[str, Sequence[str]]
-    subscriptions: Sequence[tuple[UUID, str]]
-    states: Sequence[tuple[str, Look]]
-    errors: Sequence[str]
 
     def value(self, name: str) -> str:
         """Return a field's first value, or an empty string."""
@@ -65,24 +60,21 @@ class FilterForm:
         return f"{_bound(since)} to {_bound(until)}" if since else f"before {_bound(until)}"
 
     @property
-    def more(self) -> int:
-        """The number of active filters under "More filters"."""
-        return len(self.chosen.keys() - _PLAIN)
+    def states(self) -> list[tuple[str, str]]:
+        """The value and label of each state of the trail."""
+        return [(state.lower(), presentation.STATES[state].label) for state in State]
 
 
-def read(chosen: Mapping[str, Sequence[str]]) -> FilterForm:
-    """Build the form from a filter's canonical parameters."""
-    tenants = chosen.get("tenant", ())
-    offered = dict(names.choices(tenants[0] if len(tenants) == 1 else None))
-    picked = [UUID(text) for text in chosen.get("sub", ())]
-    # Keep a selected subscription even if it was removed or is beyond the list's limit.
-    offered |= names.names_of([each for each in picked if each not in offered])
-    return FilterForm(
-        chosen=chosen,
-        subscriptions=list(offered.items()),
-        states=[(state.lower(), presentation.STATUSES[state]) for state in State],
-        errors=[item.value for item in ErrorClass],
-    )
+def tabs(params: Mapping[str, list[str]]) -> list[tuple[str, dict[str, Any], bool]]:
+    """Return each status of a delivery, the filter for it, and whether that is the chosen one."""
+    groups: dict[str, list[str]] = {"All": []}
+    for state, look in presentation.STATUSES.items():
+        groups.setdefault(look.label + "s" * (state is State.DLQ), []).append(state.lower())
+    chosen = set(params.get("state", ()))
+    return [
+        (label, {**params, "state": states}, set(states) == chosen)
+        for label, states in groups.items()
+    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +84,7 @@ class Chip:
     label: str
     value: str
     without_url: str
+    is_in_bar: bool  # a button or a tab shows it already
 
 
 def chips(
@@ -102,13 +95,14 @@ def chips(
 ) -> Sequence[Chip]:
     """Return a chip for each active filter value."""
     result = []
+    is_tab = any(is_chosen for *_, is_chosen in tabs(params))
     for name, values in params.items():
         for value in values:
             others = [other for other in values if other != value]
             rest: dict[str, Any] = {**params, **kept, name: others}
-            result.append(
-                Chip(word(_LABELS[name]), _shown(name, value, names), url_for(endpoint, **rest))
-            )
+            is_in_bar = is_tab if name == "state" else name in _IN_BAR and not others
+            shown, url = _shown(name, value, names), url_for(endpoint, **rest)
+            result.append(Chip(word(_LABELS[name]), shown, url, is_in_bar))
     return result
 
 
@@ -124,7 +118,9 @@ def _shown(name: str, value: str, names: Mapping[UUID, str]) -> str:
     if name == "sub":
         return names.get(UUID(value), value)
     if name == "state":
-        return presentation.STATUSES[State(value.upper())].label
+        return presentation.STATES[value.upper()].label
+    if name == "err":
+        return presentation.CAUSES[value]
     if name == "from":
         return QUICK.get(value) or _bound(value)
     return _bound(value) if name == "to" else value

@@ -39,7 +39,7 @@ from fencepost.dashboard.runtime import (
     site_root,
     word,
 )
-from fencepost.dashboard.ui import branding, filters, names, presentation, zones
+from fencepost.dashboard.ui import branding, choices, filters, names, presentation, zones
 from fencepost.deliveries.filters import DeliveryFilter, moment
 from fencepost.errors import InvalidInputError, NodeAwayError
 from fencepost.models import Replay
@@ -48,7 +48,16 @@ from fencepost.settings.values import IMAGE_TYPES
 from fencepost.text import keep_lines
 
 YEAR_SECONDS: Final = 365 * 86400
-_SERVED: Final = frozenset({".css", ".js", ".svg"})
+_FONT: Final = ".woff2"  # a stylesheet names it, so its name has a version instead of a hash
+_SERVED: Final = frozenset({".css", ".js", ".svg", _FONT})
+_TYPES: Final = {**IMAGE_TYPES, _FONT: "font/woff2"}  # not every Python knows WebP and WOFF2
+_MACROS: Final = {
+    "ui": "_ui.html",
+    "fig": "_figures.html",
+    "filters": "_filters.html",
+    "list_of": "deliveries/_rows.html",
+}
+"""They are globals, so that a block that is rendered on its own can use them too."""
 _MOST_RUNNING: Final = 3
 _BELONGS_TO: Final = {"events": "deliveries", "discards": "dlq"}
 """The navigation section for pages that have no link of their own."""
@@ -84,9 +93,11 @@ def init_app(app: Flask) -> None:
     app.jinja_env.globals["version"] = __version__
     app.jinja_env.globals.update(portal=is_portal, site_root=site_root, word=word, logo=_logo)
     app.jinja_env.globals.update(all_nodes=fleet.fleet, nodes_unreachable=fleet.unreachable)
-    # As globals, so that a block rendered on its own can use the macros too.
-    app.jinja_env.globals["ui"] = app.jinja_env.get_template("_ui.html").module
-    app.jinja_env.globals["fig"] = app.jinja_env.get_template("_figures.html").module
+    app.jinja_env.globals.update(picker=choices.picker, opened=names.opened)
+    app.jinja_env.globals["asset"] = _asset_url
+    for name, template in _MACROS.items():  # last, because each sees only the globals before it
+        app.jinja_env.globals[name] = app.jinja_env.get_template(template).module
+    app.register_blueprint(choices.blueprint)
     app.context_processor(_context)
 
 
@@ -95,11 +106,15 @@ def _safe_to_show(value: object) -> object:
     return keep_lines(value) if type(value) is str else value  # markup is already escaped
 
 
+def _asset_url(name: str) -> str:
+    return _assets().url(name)
+
+
 def _logo() -> str:
     settings = runtime().settings
     if not settings.portal_logo or branding.logo_origin(settings):
         return settings.portal_logo
-    return _assets().url(branding.logo_name(settings))
+    return _asset_url(branding.logo_name(settings))
 
 
 def _is_for_operators(actor: Actor | None) -> bool:
@@ -228,7 +243,8 @@ class Assets:
         found = {str(path.relative_to(folder)): path.read_bytes() for path in paths}
         for name, content in {**found, **(added or {})}.items():
             stem, _, suffix = name.rpartition(".")
-            self.names[name] = f"{stem}.{hashlib.sha256(content).hexdigest()[:12]}.{suffix}"
+            hashed = f"{stem}.{hashlib.sha256(content).hexdigest()[:12]}.{suffix}"
+            self.names[name] = name if name.endswith(_FONT) else hashed
             self._files[self.names[name]] = content
         self.build = hashlib.sha256(" ".join(self._files).encode()).hexdigest()[:12]
 
@@ -243,11 +259,10 @@ class Assets:
 
 
 def serve_assets(app: Flask, added: Mapping[str, bytes]) -> Assets:
-    """Register the static routes and the ``asset`` template function."""
+    """Register the static routes."""
     assets = Assets(resource("static"), added)
     app.extensions["fencepost_assets"] = assets
     app.register_blueprint(blueprint)
-    app.jinja_env.globals["asset"] = assets.url
     return assets
 
 
@@ -259,7 +274,7 @@ def file(name: str) -> Response:
     content = _assets().find(name)
     if content is None:
         abort(404)
-    media = IMAGE_TYPES.get(Path(name).suffix)  # not every Python knows WebP
+    media = _TYPES.get(Path(name).suffix)
     response = send_file(
         BytesIO(content), media, download_name=Path(name).name, etag=name, max_age=YEAR_SECONDS
     )

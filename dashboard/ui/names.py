@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
 
@@ -13,13 +14,11 @@ from sqlalchemy import Select, select
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.models import Event, Subscription, Tenant, db
+from fencepost.dashboard.db.models import Subscription, Tenant, db
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import InvalidInputError, NotFoundError
-from fencepost.store.fleet import Node
 
-MOST_CHOICES: Final = 500  # in a filter; other subscriptions link to it from their own page
+MOST_CHOICES: Final = 500  # in a form; other subscriptions link to it from their own page
 _MAX_PACKED_IDS: Final = 100
 _WIDTH: Final = 22  # 16 bytes in base64 without padding
 
@@ -32,20 +31,14 @@ def names_of(ids: Collection[UUID]) -> Mapping[UUID, str]:
     return {row.id: row.name for row in db.session.execute(query)}
 
 
-def keys_of(events: Collection[UUID], among: Sequence[Node] | None = None) -> Mapping[UUID, str]:
-    """Return idempotency keys by event id, omitting events without one."""
-    if not events:
-        return {}
-    query = select(Event.id, Event.idempotency_key).where(
-        Event.id.in_(events), Event.idempotency_key.is_not(None)
-    )
-    found = fleet.each(lambda: db.session.execute(query).all(), among)
-    return {row.id: row.idempotency_key for rows in found for row in rows}
-
-
 def has_tenants() -> bool:
     """Return whether there is any tenant. Until then, lists do not mention them."""
     return db.session.scalar(select(Tenant.id).limit(1)) is not None
+
+
+def first_added() -> datetime | None:
+    """Return when the first subscription was added. There were no deliveries before."""
+    return db.session.scalar(select(Subscription.created_at).order_by(Subscription.id).limit(1))
 
 
 def subscriptions_of(tenant: str | None) -> Select[Any]:
@@ -54,9 +47,9 @@ def subscriptions_of(tenant: str | None) -> Select[Any]:
     return query if tenant is None else query.where(Subscription.tenant == tenant)
 
 
-def choices(tenant: str | None = None) -> Sequence[tuple[UUID, str]]:
-    """Return the subscriptions to offer in a filter, sorted by name."""
-    tenant = tenant or g.actor.tenant
+def choices() -> Sequence[tuple[UUID, str]]:
+    """Return the subscriptions to offer in a form, sorted by name."""
+    tenant = g.actor.tenant
     query = (
         subscriptions_of(tenant)
         .add_columns(Subscription.name, Subscription.tenant)
@@ -75,6 +68,11 @@ def read_id(text: str, thing: str) -> UUID:
     if id_ is None:
         raise NotFoundError(f"There is no {thing} {text[:80]}.")
     return id_
+
+
+def opened() -> UUID | None:
+    """Return the delivery that the address asks to show beside its list, if any."""
+    return parse_id(request.args.get("open", ""))
 
 
 def read_attempt_number(text: str) -> int:

@@ -12,16 +12,16 @@ from fencepost.dashboard.runtime import is_portal
 from fencepost.dashboard.ui import zones
 from fencepost.deliveries import plain
 from fencepost.deliveries.explanation import FENCED_OUT, WAIT_REASONS, format_duration, wait_reason
-from fencepost.deliveries.states import HELD, Fact, Phase, State
+from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
 from fencepost.events import tested_type
 from fencepost.models import (
     CERTIFICATE_WARNING,
     COUNT_CAP,
     Delivery,
+    ErrorClass,
     Tenant,
     TrailRow,
-    phase_of,
 )
 from fencepost.stats.health import Health
 
@@ -201,65 +201,94 @@ class Look:
     """How a state is displayed. Colour is never the only cue."""
 
     label: str
-    tone: str  # a colour in app.css
-    glyph: str  # an icon in layout.html
+    tone: str  # a tone of app.css
+    glyph: str  # an icon in _glyphs.html
 
 
 STATES: Final[Mapping[str, Look]] = {
-    State.RECEIVED: Look("received", "ingest", "inbox"),
-    State.ENCRYPTED: Look("encrypted", "wait", "lock"),
-    State.LEASED: Look("leased", "prep", "hand"),
-    State.ATTEMPTED: Look("attempted", "inflight", "arrow"),
-    State.RETRIED: Look("retried", "backoff", "loop"),
-    State.DELIVERED: Look("delivered", "ok", "check"),
-    State.DLQ: Look("in DLQ", "dlq", "square"),
-    Fact.FAILED: Look("failed", "fail", "cross"),
+    State.RECEIVED: Look("received", "quiet", "inbox"),
+    State.ENCRYPTED: Look("encrypted", "quiet", "lock"),
+    State.LEASED: Look("leased", "busy", "hand"),
+    State.ATTEMPTED: Look("attempted", "busy", "arrow"),
+    State.RETRIED: Look("retried", "warn", "loop"),
+    State.DELIVERED: Look("delivered", "quiet", "check"),
+    State.DLQ: Look("in DLQ", "bad", "dead"),
+    Fact.FAILED: Look("failed", "warn", "cross"),
     Fact.LEASE_EXPIRED: Look("lease expired", "fenced", "clock"),
-    Fact.RELEASED: Look("released", "ingest", "back"),
-    Fact.REPLAYED: Look("replayed", "prep", "replay"),
-    Fact.DISCARDED: Look("discarded", "dlq", "bin"),
+    Fact.RELEASED: Look("released", "quiet", "back"),
+    Fact.REPLAYED: Look("replayed", "busy", "replay"),
+    Fact.DISCARDED: Look("discarded", "quiet", "bin"),
     FENCED_OUT: Look("fenced out", "fenced", "noentry"),
 }
 """The rows of a trail."""
 
-FILTERED: Final = Look("filtered out", "ingest", "square")
+FILTERED: Final = Look("filtered out", "quiet", "square")
+_DISCARDED: Final = replace(STATES[Fact.DISCARDED], label="Discarded")
 
 TRIALS: Final[Mapping[str, Look]] = {
-    "sent": Look("would be sent", "ok", "check"),
-    "filtered": Look("left out", "ingest", "square"),
-    "filter_failed": Look("filter fails", "fail", "cross"),
-    "transform_failed": Look("transformation fails", "fail", "cross"),
-    "not_tried": Look("not tried", "wait", "clock"),
+    "sent": Look("would be sent", "quiet", "check"),
+    "filtered": Look("left out", "quiet", "square"),
+    "filter_failed": Look("filter fails", "bad", "cross"),
+    "transform_failed": Look("transformation fails", "bad", "cross"),
+    "not_tried": Look("not tried", "warn", "clock"),
 }
 """The outcomes of trying expressions on a past event."""
 
 TRANSFORMS: Final = {"slack": "Slack", "teams": "Microsoft Teams", "discord": "Discord"}
 
 STATUSES: Final[Mapping[State, Look]] = {
-    **{state: STATES[state] for state in State},
-    State.ENCRYPTED: Look("pending", "wait", "lock"),
-    State.RETRIED: Look("retry scheduled", "backoff", "loop"),
+    **dict.fromkeys((State.RECEIVED, State.ENCRYPTED), Look("Queued", "quiet", "clock")),
+    **dict.fromkeys((State.LEASED, State.ATTEMPTED), Look("In flight", "busy", "arrow")),
+    State.RETRIED: Look("Retrying", "warn", "loop"),
+    State.DELIVERED: Look("Delivered", "quiet", "check"),
+    State.DLQ: Look("Dead letter", "bad", "dead"),
 }
 """The current state of a delivery."""
 
+CAUSES: Final[Mapping[str, str]] = {
+    ErrorClass.HTTP_5XX: "The endpoint answered with an error",
+    ErrorClass.HTTP_4XX: "The endpoint rejected the request",
+    ErrorClass.REDIRECT: "The endpoint redirects elsewhere",
+    ErrorClass.BAD_RESPONSE: "The answer was not acceptable",
+    ErrorClass.TIMEOUT: "No answer in time",
+    ErrorClass.RESET: "The connection closed early",
+    ErrorClass.CONNECT: "Could not connect",
+    ErrorClass.DNS: "The host name was not found",
+    ErrorClass.TLS: "The secure connection failed",
+    ErrorClass.ADDRESS_FORBIDDEN: "The address is blocked",
+    ErrorClass.INVALID_URL: "The URL is not allowed",
+    ErrorClass.INVALID_HEADER: "A header cannot be sent",
+    ErrorClass.TOKEN_UNAVAILABLE: "No OAuth2 token",
+    ErrorClass.FILTER_FAILED: "The filter could not be evaluated",
+    ErrorClass.TRANSFORM_FAILED: "The transformation failed",
+    ErrorClass.PAYLOAD_ERASED: "The payload was erased",
+    ErrorClass.PAYLOAD_UNDECRYPTABLE: "The payload cannot be decrypted",
+    ErrorClass.KEY_UNAVAILABLE: "A key is missing",
+    ErrorClass.SUBSCRIPTION_REMOVED: "The subscription was removed",
+    ErrorClass.LEASE_EXPIRED: "Lease lost",
+    ErrorClass.CRASH_LOOP: "Its workers kept crashing",
+    ErrorClass.LOCAL_ERROR: "An error on our side",
+}
+"""What each class of failure is called. Its code is in the API, in exports and in tooltips."""
+
 SEGMENTS: Final[Mapping[SegmentKind, Look]] = {
-    SegmentKind.INGEST: Look("receiving", "ingest", "inbox"),
-    SegmentKind.WAITING: Look("waiting", "wait", "lock"),
-    SegmentKind.SLEEPING: Look("retry scheduled", "backoff", "loop"),
-    SegmentKind.HELD: Look("held, subscription paused", "wait", "pause"),
-    SegmentKind.PREPARING: Look("leased, preparing", "prep", "hand"),
-    SegmentKind.IN_FLIGHT: Look("request in flight", "inflight", "arrow"),
+    SegmentKind.INGEST: Look("receiving", "quiet", "inbox"),
+    SegmentKind.WAITING: Look("queued", "quiet", "clock"),
+    SegmentKind.SLEEPING: Look("waiting to retry", "warn", "loop"),
+    SegmentKind.HELD: Look("held, subscription paused", "quiet", "pause"),
+    SegmentKind.PREPARING: Look("preparing", "busy", "hand"),
+    SegmentKind.IN_FLIGHT: Look("in flight", "busy", "arrow"),
     SegmentKind.FENCED: Look("running without its lease", "fenced", "noentry"),
-    SegmentKind.PARKED: Look("closed or in DLQ", "dlq", "square"),
+    SegmentKind.PARKED: Look("closed or in DLQ", "quiet", "square"),
 }
 
 _PLAIN_STATUSES: Final[Mapping[str, Look]] = {
-    **dict.fromkeys(State, Look("Pending", "wait", "clock")),
-    **dict.fromkeys(HELD, Look("Sending", "inflight", "arrow")),
-    State.DELIVERED: Look("Delivered", "ok", "check"),
-    State.DLQ: Look("Failed", "fail", "cross"),
-    Fact.FAILED: Look("Retrying", "wait", "loop"),
-    Fact.DISCARDED: Look("Cancelled", "ingest", "square"),
+    **dict.fromkeys(State, Look("Pending", "quiet", "clock")),
+    **dict.fromkeys(HELD, Look("Sending", "busy", "arrow")),
+    State.DELIVERED: Look("Delivered", "quiet", "check"),
+    State.DLQ: Look("Failed", "bad", "cross"),
+    Fact.FAILED: Look("Retrying", "warn", "loop"),
+    Fact.DISCARDED: Look("Cancelled", "quiet", "square"),
 }
 _PLAIN_SEGMENTS: Final = {
     SegmentKind.INGEST: "event created",
@@ -277,43 +306,43 @@ _PLAIN_WAITS: Final[Mapping[str | None, str]] = {
 }
 
 REPLAYS: Final[Mapping[str, Look]] = {
-    "DRAFT": Look("draft", "ingest", "pen"),
-    "RUNNING": Look("running", "inflight", "arrow"),
-    "PAUSED": Look("paused", "wait", "pause"),
-    "CANCELLED": Look("cancelled", "dlq", "square"),
-    "UNKNOWN": Look("unknown", "wait", "clock"),
-    "DONE": Look("done", "ok", "check"),
-    "FAILED": Look("failed", "fail", "cross"),
+    "DRAFT": Look("Draft", "quiet", "pen"),
+    "RUNNING": Look("Running", "busy", "arrow"),
+    "PAUSED": Look("Paused", "warn", "pause"),
+    "CANCELLED": Look("Cancelled", "quiet", "square"),
+    "UNKNOWN": Look("Unknown", "warn", "clock"),
+    "DONE": Look("Done", "quiet", "check"),
+    "FAILED": Look("Failed", "bad", "cross"),
 }
 
 SUBSCRIPTIONS: Final[Mapping[str, Look]] = {
-    "active": Look("active", "ok", "check"),
-    "paused": Look("paused", "wait", "pause"),
-    "removed": Look("removed", "ingest", "square"),
+    "active": Look("Active", "quiet", "check"),
+    "paused": Look("Paused", "quiet", "paused"),
+    "removed": Look("Removed", "quiet", "square"),
 }
 
-TENANTS: Final[Mapping[str, Look]] = {**SUBSCRIPTIONS, "removing": Look("removing", "wait", "bin")}
+TENANTS: Final[Mapping[str, Look]] = {**SUBSCRIPTIONS, "removing": Look("Removing", "warn", "bin")}
 
 HEALTHS: Final[Mapping[str, Look]] = {
-    Health.HEALTHY: Look("healthy", "ok", "check"),
-    Health.DEGRADED: Look("degraded", "backoff", "clock"),
-    Health.RECOVERING: Look("recovering", "inflight", "loop"),
-    Health.FAILING: Look("failing", "fail", "cross"),
+    Health.HEALTHY: Look("Healthy", "ok", "healthy"),
+    Health.DEGRADED: Look("Degraded", "warn", "degraded"),
+    Health.RECOVERING: Look("Recovering", "busy", "recovering"),
+    Health.FAILING: Look("Failing", "bad", "failing"),
     Health.PAUSED: SUBSCRIPTIONS["paused"],
-    "unknown": Look("unknown", "ingest", "square"),
+    "unknown": Look("Unknown", "quiet", "square"),
 }
 
 WORKERS: Final[Mapping[str, Look]] = {
-    "alive": Look("alive", "ok", "check"),
-    "late": Look("late", "wait", "clock"),
-    "silent": Look("silent", "fail", "cross"),
-    "stopped": Look("stopped", "ingest", "square"),
+    "alive": Look("Alive", "ok", "healthy"),
+    "late": Look("Late", "warn", "clock"),
+    "silent": Look("Silent", "bad", "cross"),
+    "stopped": Look("Stopped", "quiet", "square"),
 }
 
 OUTCOMES: Final[Mapping[str, Look]] = {
-    "done": Look("done", "ok", "check"),
-    "denied": Look("denied", "fail", "noentry"),
-    "refused": Look("refused", "wait", "cross"),
+    "done": Look("Done", "quiet", "check"),
+    "denied": Look("Denied", "bad", "noentry"),
+    "refused": Look("Refused", "warn", "cross"),
 }
 """The entries of the audit log."""
 
@@ -322,9 +351,9 @@ def status(delivery: Delivery) -> Look:
     """Return the badge for a delivery's current state."""
     state = delivery.current_state
     if delivery.dead_reason == "filtered":
-        return replace(FILTERED, label="Filtered out") if is_portal() else FILTERED
+        return replace(FILTERED, label="Filtered out")
     if not is_portal():
-        return STATES[Fact.DISCARDED] if delivery.discarded_at else STATUSES[state]
+        return _DISCARDED if delivery.discarded_at else STATUSES[state]
     if state is State.RETRIED and delivery.last_error:
         return _PLAIN_STATUSES[Fact.FAILED]
     return _PLAIN_STATUSES[Fact.DISCARDED if delivery.discarded_at else state]
@@ -342,21 +371,25 @@ def certificate(expires_at: datetime | None, now: datetime) -> Look | None:
     if expires_at is None or expires_at - now > CERTIFICATE_WARNING:
         return None
     if expires_at <= now:
-        return Look("certificate expired", "fail", "cross")
-    return Look("certificate expires soon", "wait", "clock")
+        return Look("certificate expired", "bad", "cross")
+    return Look("certificate expires soon", "warn", "clock")
 
 
-def phase(delivery: Delivery, now: datetime) -> str:
-    """Return what a delivery is doing, or an empty string if its status makes that clear."""
-    if is_portal():
-        return ""
-    notes: dict[tuple[State, Phase | None], str] = {
-        (State.ENCRYPTED, Phase.SLEEPING): "not due yet",
-        (State.RETRIED, Phase.WAITING): "due",
-        (State.LEASED, Phase.INFLIGHT): "preparing",
-        (State.ATTEMPTED, Phase.INFLIGHT): "in flight",
-    }
-    return notes.get((delivery.current_state, phase_of(delivery, now)), "")
+def cause(error: str | None) -> str:
+    """Name a class of failure, also one that only a later version knows."""
+    return CAUSES.get(error or "", (error or "unknown").replace("_", " ").capitalize())
+
+
+def answer(status: int | None, error: str | None) -> str:
+    """Return an attempt's status, or else its cause. Empty if there was no attempt."""
+    if status:
+        return f"{status}{' (not a success)' * (error == ErrorClass.BAD_RESPONSE)}"
+    return cause(error) if error else ""
+
+
+def plural(number: int, one: str, many: str | None = None) -> str:
+    """Format a count with its noun: ``1 dead letter``, ``2 dead letters``."""
+    return f"{number:,} {one if number == 1 else many or one + 's'}"
 
 
 def segment_look(kind: SegmentKind) -> Look:

@@ -49,6 +49,14 @@ class Controls:
     """Both bounds and both inputs as rendered. An input that is sent back unchanged keeps its exact
     instant, and an edited one wins over the quick choice, also without JavaScript."""
 
+    @property
+    def in_words(self) -> str:
+        """The range, for its button."""
+        first, last = (text.replace("T", " ") for text in (self.from_at, self.to_at))
+        if self.chosen != CUSTOM:
+            return self.choices[self.chosen] + f" to {last}" * bool(last)
+        return f"{first} to {last or 'now'}" if first else f"Before {last}"
+
 
 def controls(
     since: str | None,
@@ -62,7 +70,7 @@ def controls(
     since, until = since or "", until or ""
     choices = ({"": "any time"} if any_time else {}) | dict(QUICK)
     choices |= {LAST_SUCCESS: "since the last success"} if last_success else {}
-    choices[CUSTOM] = "custom"
+    choices = {value: text.capitalize() for value, text in (choices | {CUSTOM: "custom"}).items()}
     if typed and "shown" in typed:
         chosen, from_at, to_at = (typed.get(name, "") for name in ("from", "from_at", "to_at"))
         return Controls(choices, chosen, from_at, to_at, str(_zone_of(typed)), typed["shown"])

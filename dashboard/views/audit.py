@@ -19,7 +19,7 @@ from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui.htmx import render_list
 from fencepost.dashboard.ui.layout import rows_per_page
 from fencepost.dashboard.ui.names import names_of
-from fencepost.deliveries.filters import OUTCOMES, ActionFilter, DeliveryFilter, parse_id
+from fencepost.deliveries.filters import ActionFilter, DeliveryFilter, parse_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import Action
 
@@ -62,7 +62,6 @@ def index() -> Response:
         newest_url=url_for(".index", **chosen) if after or before else None,
         prev_url=_at(chosen, before=cursors.write(page.prev, scope=mark)),
         next_url=_at(chosen, after=cursors.write(page.next, scope=mark)),
-        outcomes=OUTCOMES,
         in_fleet=bool(fleet.fleet()),
     )
 

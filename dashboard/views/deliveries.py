@@ -13,7 +13,8 @@ from fencepost.dashboard.ui import filters, layout
 from fencepost.dashboard.ui.filters import read_filter
 from fencepost.dashboard.ui.htmx import render_list, render_region
 from fencepost.dashboard.ui.lists import as_csv, count_news, read_listing
-from fencepost.dashboard.ui.names import keys_of, names_of, pack_ids, unpack_ids
+from fencepost.dashboard.ui.names import names_of, pack_ids, unpack_ids
+from fencepost.dashboard.ui.rows import Rows
 from fencepost.dashboard.views.overview import is_empty
 from fencepost.models import phase_of
 
@@ -32,11 +33,10 @@ def index() -> Response:
         url=listing.url,
         listing=listing,
         ids=pack_ids(row.id for row in listing.rows),
-        keys=keys_of(
-            {row.event_id for row in listing.rows}, ops.deliveries.nodes_for(ctx, listing.scope)
-        ),
+        drawn=Rows.of(listing.rows, ops.deliveries.nodes_for(ctx, listing.scope)),
+        tabs=filters.tabs(listing.params),
         gone=frozenset(),
-        form=filters.read(listing.params),
+        form=filters.FilterForm(listing.params),
         is_new=not listing.rows and is_empty(),
     )
 
@@ -57,16 +57,17 @@ def rows() -> Response:
     current = ops.deliveries.refresh(ctx, scope, unpack_ids(shown))
     rows = [row for row, _ in current]
     gone = frozenset(row.id for row, matches in current if not matches)
+    drawn = Rows.refreshed(rows, ops.deliveries.nodes_for(ctx, scope))
+    states = [(row.id, row.seq, phase_of(row, g.now), row.id in gone) for row in rows]
     return render_region(
-        "deliveries/list.html",
+        "deliveries/_body.html",
         "rows",
-        version=[(row.id, row.seq, phase_of(row, g.now), row.id in gone) for row in rows],
-        rows=rows,
+        version=(states, 0 if g.actor.tenant else drawn.count_fenced()),
+        drawn=drawn,
         gone=gone,
         ids=shown,
         params=filters.to_params(scope),
         names=names_of({row.subscription_id for row in rows}),
-        keys=keys_of({row.event_id for row in rows}, ops.deliveries.nodes_for(ctx, scope)),
     )
 
 

@@ -44,7 +44,7 @@ from fencepost.shapes import convert
 from fencepost.store import timelines
 from fencepost.store.bodies import read_contexts
 from fencepost.store.deliveries import get_delivery, read_trail
-from fencepost.store.events import get_event
+from fencepost.store.events import Label, get_event, read_labels
 from fencepost.store.refused import read_refusals
 from fencepost.store.timelines import ROWS_AT_ONCE, Story, read_story
 from fencepost.subscriptions import signing
@@ -55,6 +55,7 @@ TABS: Final = {
     "payload": "Payload",
     "audit": "Audit",
 }
+PANEL_TABS: Final = {"timeline": "Timeline", "exchange": "Request and response", "trail": "Trail"}
 _SUFFIXES: Final = {"application/json": "json", "text/plain": "txt", "application/xml": "xml"}
 
 MOST_SHOWN: Final = 65_536  # bytes; the portal offers a larger payload as a download
@@ -186,10 +187,25 @@ def head_region(delivery_id: str) -> Response:
     return _region(delivery_id, "deliveries/_tab.html", "head")
 
 
+@blueprint.get("/_f/deliveries/<delivery_id>/panel")
+@requires("viewer")
+def panel(delivery_id: str) -> Response:
+    """Show or refresh a delivery beside its list."""
+    tab = one_of("tab", tuple(PANEL_TABS))
+    context = read_page(locate_delivery(delivery_id), ViewOptions(until=_number("until")))
+    if tab == "exchange" and (last := context["delivery"].attempt_count):
+        context |= _read_attempt(context["story"], last)
+    context |= {"tab": tab, "panel_tabs": PANEL_TABS}
+    return _render_region("deliveries/_panel.html", "panel", context)
+
+
 def _region(delivery_id: str, template: str, block: str) -> Response:
     view = replace(read_options(), tab=block) if block in TABS else read_options()
-    context = read_page(locate_delivery(delivery_id), view)
-    story: Story = context["story"]
+    return _render_region(template, block, read_page(locate_delivery(delivery_id), view))
+
+
+def _render_region(template: str, block: str, context: dict[str, Any]) -> Response:
+    story, view = context["story"], context["view"]
     version = (
         story.delivery.seq, len(story.timeline.fenced), story.explanation, context["obstacle"],
         context["refusals"], request.query_string, g.actor, context["node"],
@@ -266,6 +282,7 @@ def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
         "words": read_excerpt(delivery.id, delivery.attempt_count) if delivery.last_error else None,
         "actions": _available_actions(story),
         "tabs": TABS,
+        "label": None if is_portal() else _read_label(delivery.event_id),
         "link": url_for(
             "deliveries.show", delivery_id=delivery.id, _external=True, **view.params()
         ),
@@ -304,6 +321,10 @@ def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
             logged = ops.audit.list_logged(ctx, ActionFilter(target=str(delivery.id)))
             context["acts"] = [each.row for each in logged.rows]
     return context
+
+
+def _read_label(event_id: UUID) -> Label:
+    return read_labels(connection(), ctx.keyring, [event_id]).get(event_id, Label())
 
 
 def _milliseconds(moment: datetime) -> int:

@@ -23,6 +23,7 @@ from fencepost.dashboard.ui.filters import chips, dead_letters, pinned_url, read
 from fencepost.dashboard.ui.htmx import render_list, render_region, shared
 from fencepost.dashboard.ui.lists import as_csv, count_news, read_listing
 from fencepost.dashboard.ui.names import names_of
+from fencepost.dashboard.ui.rows import Rows
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
@@ -63,6 +64,7 @@ def _list() -> Response:
         url=listing.url,
         listing=listing,
         obstacles=obstacles(listing.rows),
+        drawn=Rows.of(listing.rows, ops.deliveries.nodes_for(ctx, listing.scope)),
         past=None if listing.rows else read_past(),
         params=listing.params,
         kept=_ONE_BY_ONE,
@@ -109,7 +111,7 @@ def _frame(params: Mapping[str, list[str]]) -> dict[str, Any]:
     return {
         "totals": read_totals(),
         "running": ops.bulk.list_running(ctx, Discard, _MOST_RUNNING),
-        "form": filters.read(params),
+        "form": filters.FilterForm(params),
     }
 
 

@@ -16,7 +16,6 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.auth import in_portal, public, requires
-from fencepost.dashboard.charts import lines_and_bars
 from fencepost.dashboard.charts.comparison import Comparison
 from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
 from fencepost.dashboard.context import ctx
@@ -30,11 +29,12 @@ from fencepost.dashboard.ui.layout import Navigation
 from fencepost.dashboard.ui.names import names_of
 from fencepost.dashboard.ui.periods import Period, read_period
 from fencepost.dashboard.views.subscriptions import is_paused, read_table
-from fencepost.deliveries.timeline import SegmentKind
+from fencepost.deliveries.explanation import FENCED_OUT
+from fencepost.deliveries.reasons import Whose
 from fencepost.models import Keyless, Worker
 from fencepost.stats.alerts import Alert, AlertKind
-from fencepost.stats.figures import MEASURES, Figures, Percentiles, TimeSeries, Window
-from fencepost.stats.health import Health, Survey
+from fencepost.stats.figures import MEASURES, TOTAL, Figures, Window
+from fencepost.stats.health import Diagnosis, Health, Survey
 from fencepost.store.alerts import read_open
 from fencepost.store.backlog import (
     Backlog,
@@ -44,7 +44,7 @@ from fencepost.store.backlog import (
     read_backlog,
 )
 from fencepost.store.diagnoses import read_survey
-from fencepost.store.figures import read_figures, read_pulse, read_series
+from fencepost.store.figures import read_figures, read_pulse
 from fencepost.store.refused import Refused, read_refused
 from fencepost.store.settlements import read_keyless
 from fencepost.store.trends import list_overdue, read_outbox_head
@@ -76,11 +76,10 @@ def index() -> Response:
     """Show the overview."""
     period = read_period()
     charts = Charts(period)
-    tiles = _tiles_context(period, charts.course)
+    tiles = _tiles_context(period, charts.figures)
     return render_list(
         "overview/index.html",
         url=url_for(".index", **period.params()),
-        choices=names.choices(period.tenant),
         **_frame(period),
         **tiles,
         charts=charts,
@@ -111,7 +110,7 @@ def waiting() -> Response:
 @requires("viewer")
 @shared
 def tiles() -> Response:
-    """Refresh the status line and the tiles."""
+    """Refresh the verdict, the figures and what needs attention."""
     period = read_period()
     context = _tiles_context(period)
     version = (context["overview"].version, str(g.actor.role))
@@ -167,19 +166,20 @@ def _frame(period: Period) -> dict[str, Any]:
     return {"period": period, "link": link, "is_empty": is_empty(), **CHART_CONTEXT}
 
 
-def _tiles_context(period: Period, course: TimeSeries | None = None) -> dict[str, Any]:
+def _tiles_context(period: Period, figures: Figures | None = None) -> dict[str, Any]:
     newest = names.subscriptions_of(period.whose)
     return {
-        "overview": read_overview(period, g.now, course),
+        "overview": read_overview(period, g.now, figures),
         "newest": db.session.scalar(newest.order_by(Subscription.id.desc()).limit(1)),
         "most_named": _TENANTS_NAMED,
+        "fenced_out": FENCED_OUT,
         "api_root": request.url_root.rstrip("/"),
     }
 
 
 def _tables_context(period: Period, told: Overview | None = None) -> dict[str, Any]:
     """Return the context for the tables, reusing the tiles' data if available."""
-    failing = None if told is None else told.census.ids_failing
+    failing = None if told is None else told.census.ids_unhealthy
     return {
         "workers": read_workers(g.now) if told is None else told.workers,
         "read_table": partial(read_table, period, limit=_ROWS, failing=failing),
@@ -240,6 +240,8 @@ class SubscriptionCounts:
     paused_tenants: Sequence[str]  # one more than the page names, at most
     estimated: int = 0  # further failing ones, among those that were not examined
     degraded: int = 0
+    ids_unhealthy: Sequence[UUID] = ()  # worst first
+    attention: Sequence[tuple[UUID, Diagnosis]] = ()  # the first few of those
 
     @property
     def failing(self) -> int:
@@ -257,8 +259,6 @@ class Overview:
     figures: Figures
     before: Figures  # of the period that it is compared with
     recent: int  # deliveries that succeeded within _RECENT
-    trend: str  # SVG path of the sparkline
-    in_flight: Percentiles | None  # request latency
     fenced: Fenced
     workers: Workers
     census: SubscriptionCounts
@@ -298,31 +298,63 @@ class Overview:
     def verdict(self) -> str:
         """A short statement of whether deliveries are being sent."""
         if not (self.workers.working or self.is_bound or self.is_partial):
-            return "Not delivering."
+            return "Not delivering"
+        if self.exception:
+            return "Delivering to everyone except"
+        if self.census.failing and self.census.failing + self.census.paused >= self.census.total:
+            return "Deliveries are failing"
         if self.recent or self.standing.in_flight:
-            return "Delivering."
+            return "Delivering"
+        return self._why_idle
+
+    @property
+    def _why_idle(self) -> str:
         if self.keyless:
-            return "Deliveries are waiting for a key, and none succeeded in the last 5 minutes."
+            return "Deliveries are waiting for a key, and none succeeded in the last 5 minutes"
         oldest = self.standing.oldest_due_at
         if oldest is not None and self.now - oldest > _LONG_WAIT:
-            return "Deliveries are waiting, and none succeeded in the last 5 minutes."
+            return "Deliveries are waiting, and none succeeded in the last 5 minutes"
+        if self.census.failing:
+            return "Nothing was delivered in the last 5 minutes"
         if self.period.whose and self.census.paused_tenants:
-            return "Deliveries are held."
-        return "Some figures are missing." if self.is_partial else "Nothing to deliver right now."
+            return "Deliveries are held"
+        return "Some figures are missing" if self.is_partial else "Nothing to deliver right now"
+
+    @property
+    def exception(self) -> str:
+        """Who is failing while all others are delivered to. Empty if that is not the situation."""
+        census = self.census
+        is_working = self.recent and (self.workers.working or self.is_bound)
+        is_known = not (self.period.sub or self.is_partial or census.estimated or census.paused)
+        if not (is_working and is_known and 0 < census.failing < census.total):
+            return ""
+        if census.failing > 1:
+            return f"{census.failing:,} subscriptions"
+        return next(iter(census.worst.values()))
+
+    @property
+    def whose(self) -> Whose | None:
+        """Whose side the failures are on, if that is clear without comparing their causes."""
+        failing = [each for _, each in self.census.attention if each.health is Health.FAILING]
+        sides = {problem.reason.whose for each in failing for problem in each.problems[:1]}
+        if self.is_bound or self.census.failing >= _NAMED or len(sides) != 1:
+            return None
+        is_sound = self.exception and not (self.workers.overdue or self.workers.troubled)
+        return next(iter(sides)) if is_sound or sides == {Whose.SENDER} else None
 
     @property
     def version(self) -> object:
         """A value that changes with the tiles' content, but not with every heartbeat."""
         return (
-            self.period.params(), self.standing, self.figures, self.before, self.recent, self.trend,
+            self.period.params(), self.standing, self.figures, self.before, self.recent,
             self.fenced, self.census, self.workers.working, self.keyless,
             sorted(self.workers.troubled), self.workers.unserved, self.alerts, self.refused,
             [(worker.worker_id, health) for worker, health in self.workers.rows], self.verdict,
         )  # fmt: skip
 
 
-def read_overview(period: Period, now: datetime, course: TimeSeries | None = None) -> Overview:
-    """Load the data for the tiles. Pass ``course`` if the time series is already loaded."""
+def read_overview(period: Period, now: datetime, figures: Figures | None = None) -> Overview:
+    """Load the data for the tiles. Pass the period's ``figures`` if they are already loaded."""
     sub, tenant, is_bound = period.sub, period.whose, g.actor.tenant is not None
     reads = ops.figures.Reads(ctx, tenant)
     everywhere = ops.figures.Reads(ctx) if tenant else reads
@@ -331,29 +363,21 @@ def read_overview(period: Period, now: datetime, course: TimeSeries | None = Non
         if is_bound
         else (everywhere.add(read_keyless), everywhere.add(read_refused), everywhere.add(read_open))
     )
-    compared = MEASURES[SegmentKind.IN_FLIGHT] if period.vs else ()
+    compared = MEASURES[TOTAL] if period.vs else ()
     before = reads.add(read_figures, Comparison(period).window, sub, of=compared, tenant=tenant)
     recent = reads.add(read_figures, Window(now - _RECENT, now), sub, of=(), tenant=tenant)
     standing = reads.add(read_backlog, sub, tenant=tenant)
     fenced = reads.add(count_fenced, sub, tenant=tenant)
     survey = reads.add(read_survey, tenant=tenant)
-    if course is None:
-        course = reads.add(
-            read_series, period.window, period.step, sub, begins_at=period.drawn.since,
-            of=MEASURES[SegmentKind.IN_FLIGHT], tenant=tenant,
-        )()  # fmt: skip
+    if figures is None:
+        figures = reads.add(read_figures, period.window, sub, of=MEASURES[TOTAL], tenant=tenant)()
     return Overview(
         period=period,
         now=now,
         standing=standing(),
-        figures=course.whole,
+        figures=figures,
         before=before(),
         recent=recent().delivered,
-        # Omit the unfinished step, which would always look like a drop.
-        trend=lines_and_bars.spark(
-            [each.delivered for at, each in course.steps if at + period.step <= now]
-        ),
-        in_flight=course.whole.percentiles_of(SegmentKind.IN_FLIGHT),
         fenced=fenced(),
         workers=read_workers(now),
         census=count_subscriptions(tenant, ops.health.current(ctx, survey())),
@@ -389,17 +413,16 @@ def read_workers(now: datetime) -> Workers:
 def count_subscriptions(tenant: str | None, unhealthy: Survey) -> SubscriptionCounts:
     """Count the subscriptions of a tenant, or all."""
     present = names.subscriptions_of(tenant)
-    first = select(Subscription.created_at).order_by(Subscription.id).limit(1)
+    first = select(func.min(Subscription.created_at)).where(Subscription.tenant == tenant)
     paused = select(Tenant.id).where(Tenant.paused_reason.is_not(None), Tenant.removed_at.is_(None))
     if tenant is not None:
-        first = select(func.min(Subscription.created_at)).where(Subscription.tenant == tenant)
         paused = paused.where(Tenant.id == tenant)
-    failing = unhealthy.having(Health.FAILING)
+    failing, ranked = unhealthy.having(Health.FAILING), unhealthy.ranked()
     worst = {id_: unhealthy.found[id_] for id_ in failing[:_NAMED]}
     return SubscriptionCounts(
         total=count_rows(present),
         paused=count_rows(present.where(is_paused())),
-        since=db.session.scalar(first),
+        since=names.first_added() if tenant is None else db.session.scalar(first),
         ids_failing=failing,
         worst={id_: each.name if tenant else each.full_name for id_, each in worst.items()},
         affected=list_affected(connection(), failing) if tenant is None else (),
@@ -408,6 +431,8 @@ def count_subscriptions(tenant: str | None, unhealthy: Survey) -> SubscriptionCo
         ).all(),
         estimated=unhealthy.estimates[Health.FAILING],
         degraded=unhealthy.count()[Health.DEGRADED],
+        ids_unhealthy=ranked,
+        attention=[(id_, unhealthy.found[id_]) for id_ in ranked[:_NAMED]],
     )
 
 
@@ -480,4 +505,4 @@ def _link(alerts: Sequence[Alert]) -> AlertLink:
     if len(alerts) > 1 or first.subscription_id is None:
         return _LISTS[first.kind]
     params = {"subscription_id": str(first.subscription_id)}
-    return AlertLink("View subscription", "subscriptions.show", params)
+    return AlertLink("Inspect", "subscriptions.show", params)

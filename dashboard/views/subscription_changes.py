@@ -197,7 +197,7 @@ def change(subscription_id: str) -> BaseResponse:
         ops.subscriptions.update(ctx, id_, fields, review=_confirm_types)
     except InvalidInputError as error:
         return _form(subscriptions.get_subscription(connection(), id_), fault=error)
-    return go(url_for(".show", subscription_id=id_))
+    return go(url_for(".show", subscription_id=id_, tab=None if is_portal() else "settings"))
 
 
 def _confirm_types(terms: Terms, old: Subscription | None) -> None:

@@ -28,6 +28,7 @@ from fencepost.dashboard.ui.names import locate_event, one_of, read_id, subscrip
 from fencepost.dashboard.ui.periods import Period, read_period
 from fencepost.dashboard.ui.presentation import minute
 from fencepost.dashboard.ui.revealing import read_answer, read_last_failure, read_outcome, whole_url
+from fencepost.dashboard.ui.rows import Rows
 from fencepost.deliveries import filters, plain
 from fencepost.deliveries.filters import ActionFilter, DeliveryFilter, Page
 from fencepost.deliveries.retry import PRESETS, RetryPolicy
@@ -52,6 +53,7 @@ blueprint = Blueprint("subscriptions", __name__)
 
 _SCOPE: Final = "subscriptions"
 _SHOW: Final = "subscriptions/show.html"
+TABS: Final = ("activity", "deliveries", "settings")
 _ROWS: Final = 100  # shown when sorting by a metric, worst first
 SORTS: Final = ("failing", "waiting", "name", "retry_rate", "p95", "dlq")
 STATES: Final = ("failing", "recovering", "degraded", "paused")
@@ -91,7 +93,7 @@ def show(subscription_id: str) -> Response:
     """Show one subscription."""
     frame = _frame(subscription_id)
     id_, period = frame["id"], frame["period"]
-    context = frame | read_state(id_) | read_lists(id_, period)
+    context = frame | read_state(id_) | read_lists(id_, period, frame["tab"])
     return render_list(_SHOW, url=frame["link"](), charts=Charts(period), **context)
 
 
@@ -103,7 +105,7 @@ def state_region(subscription_id: str) -> Response:
     """Refresh the settings and backlog."""
     frame = _frame(subscription_id)
     context = read_state(frame["id"])
-    version = (context, frame["period"].params(), str(g.actor.role))
+    version = (context, frame["params"], str(g.actor.role))
     return render_region(_SHOW, "state", version=version, **frame | context)
 
 
@@ -131,9 +133,9 @@ def charts_region(subscription_id: str) -> Response:
 def lists_region(subscription_id: str) -> Response:
     """Refresh the responses, dead letters and newest deliveries."""
     frame = _frame(subscription_id)
-    context = read_lists(frame["id"], frame["period"])
-    newest = [(row.id, row.seq) for row in context["rows"]]
-    version = (context.get("answers"), context.get("groups"), newest, frame["period"].params())
+    context = read_lists(frame["id"], frame["period"], frame["tab"])
+    newest = [(row.id, row.seq) for row in context.get("rows", ())]
+    version = (context.get("answers"), context.get("groups"), newest, frame["params"])
     return render_region(_SHOW, "lists", version=version, **frame | context)
 
 
@@ -141,11 +143,17 @@ def _frame(subscription_id: str) -> dict[str, Any]:
     """Return the context that all regions of a subscription's page share."""
     id_ = read_id(subscription_id, "subscription")
     period = read_period(id_)
+    tab = None if is_portal() else one_of("tab", TABS)  # the portal has one page
+
+    def params(**other: str | None) -> dict[str, Any]:
+        given = period.params(**{"sub": None, "tab": tab, **other})
+        return {name: value for name, value in given.items() if (name, value) != ("tab", TABS[0])}
 
     def link(**other: str | None) -> str:
-        return url_for(".show", subscription_id=id_, **period.params(**{"sub": None, **other}))
+        return url_for(".show", subscription_id=id_, **params(**other))
 
-    return {"id": id_, "period": period, "link": link, **CHART_CONTEXT}
+    shown = {"id": id_, "period": period, "tab": tab, "tabs": TABS}
+    return shown | {"params": params(), "link": link, **CHART_CONTEXT}
 
 
 def _list() -> dict[str, Any]:
@@ -168,7 +176,7 @@ def _list() -> dict[str, Any]:
 
     context: dict[str, Any] = {
         "period": period, "link": link, "sort": sort, "state": state, "here": link(),
-        "q": name, "prev": None, "next": None, "states": STATES, **CHART_CONTEXT,
+        "q": name, "prev": None, "next": None, **CHART_CONTEXT,
     }  # fmt: skip
     if sort != NEWEST:
         table = read_table(period, sort=sort, state=state, name=name, limit=_ROWS)
@@ -265,14 +273,18 @@ def read_table(
     limit: int,
     failing: Sequence[UUID] | None = None,
 ) -> Table:
-    """Load the table. Pass ``failing`` if the failing subscriptions are already known."""
+    """Load the table. Pass ``failing`` if the unhealthy subscriptions are known, worst first."""
     having: Sequence[UUID] = ()
     unexamined = 0
     if state and state != Health.PAUSED:
         survey = ops.figures.read(ctx, read_survey, tenant=period.whose)
         having, unexamined = survey.having(Health(state)), 0 if name else survey.estimates[state]
         failing = having
-    worst = read_failing(period.whose) if failing is None else failing
+    worst = (
+        ops.figures.read(ctx, read_survey, tenant=period.whose).ranked()
+        if failing is None
+        else failing
+    )
     if sort == "waiting":
         worst = [
             each.id for each in ops.figures.read(ctx, backlog.count_waiting, tenant=g.actor.tenant)
@@ -281,11 +293,6 @@ def read_table(
     wanted, total = _find(query, worst)
     ids = _sorted(wanted, sort, worst, period)[:limit]
     return Table(_read_rows(ids, period), total + unexamined, sort)
-
-
-def read_failing(tenant: str | None) -> Sequence[UUID]:
-    """Return the failing subscriptions of a tenant, or all, worst first."""
-    return ops.figures.read(ctx, read_survey, tenant=tenant).having(Health.FAILING)
 
 
 def _select(
@@ -458,15 +465,17 @@ def read_state(id_: UUID) -> dict[str, Any]:
     }
 
 
-def read_lists(id_: UUID, period: Period) -> dict[str, Any]:
-    """Load a subscription's responses, dead letters and newest deliveries."""
+def read_lists(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]:
+    """Load what a tab lists: the responses and dead letters, or the newest deliveries."""
     own = DeliveryFilter(sub=(id_,))
     context: dict[str, Any] = {
-        "subscription": subscriptions.get_subscription(connection(), id_, with_removed=True),
-        "rows": ops.deliveries.list_page(ctx, own, limit=_RECENT_DELIVERIES).rows,
+        "subscription": subscriptions.get_subscription(connection(), id_, with_removed=True)
     }
-    if is_portal():
+    if tab == "settings":
         return context
+    if tab != "activity":
+        rows = ops.deliveries.list_page(ctx, own, limit=_RECENT_DELIVERIES).rows
+        return context | {"rows": rows, "drawn": Rows.of(rows)}
     samples = ops.figures.on_nodes(ctx)(
         lambda node: backlog.count_answers(node, id_, period.window)
     )

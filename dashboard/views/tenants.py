@@ -23,7 +23,7 @@ from fencepost.dashboard.db.models import Subscription, db
 from fencepost.dashboard.runtime import base_url, runtime
 from fencepost.dashboard.ui import actions
 from fencepost.dashboard.ui.filters import dead_letters
-from fencepost.dashboard.ui.htmx import go, render, render_region
+from fencepost.dashboard.ui.htmx import go, render, render_list, render_region
 from fencepost.dashboard.ui.layout import rows_per_page
 from fencepost.dashboard.ui.names import one_of, subscriptions_of
 from fencepost.dashboard.ui.periods import read_period
@@ -71,8 +71,9 @@ def index() -> Response:
     streaks: dict[str, list[backlog.Streak]] = {row.id: [] for row in page.rows}
     for id_, streak in ops.figures.read(ctx, backlog.read_streaks, owners).items():
         streaks[owners[id_]].append(streak)
-    return render(
+    return render_list(
         "tenants/list.html",
+        url=url_for(".index", tenant=wanted, sort=None if sort == "name" else sort),
         rows=page.rows,
         wanted=wanted,
         sort=sort,

@@ -20,7 +20,7 @@ from rich.console import Console
 from rich.table import Table
 
 from support import samples
-from support.browser import Watched
+from support.browser import Watched, choose
 from support.installation import DOORS, PASSWORD, Fencepost, HttpApi
 from support.programs import ReceiverProgram
 from support.receiver import Received
@@ -195,7 +195,7 @@ def replay_all_of(page: Page, endpoint: Endpoint, *, count: int) -> None:
     """Filter the DLQ, see how many match, say why, confirm, and watch it to its end."""
     shown = f"{count:,}"
     expect(page.get_by_test_id("replay-all")).to_contain_text(f"all {count + BYSTANDERS:,} that")
-    page.get_by_role("combobox", name="Subscription").select_option(endpoint.name)
+    choose(page, "Subscription", endpoint.name)
     expect(page.get_by_test_id("replay-all")).to_contain_text(f"all {shown} that match")
     assert f"sub={endpoint.id}" in page.url
     page.get_by_test_id("replay-all").click()
@@ -207,7 +207,7 @@ def replay_all_of(page: Page, endpoint: Endpoint, *, count: int) -> None:
     draft.get_by_test_id("replay-start").click()
     page.wait_for_url("**/replays/*")
     # Nothing is reloaded from here on: the page follows by itself.
-    expect(page.get_by_test_id("replay-state")).to_have_text("done")
+    expect(page.get_by_test_id("replay-state")).to_have_text("Done")
     delivered = page.get_by_test_id("replay-delivered")
     expect(delivered).to_have_text(shown, timeout=PATIENCE * 1000)
     expect(page.get_by_test_id("replay-requeued")).to_have_text(shown)

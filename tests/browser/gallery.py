@@ -80,7 +80,7 @@ def test_take_the_picture_of_the_readme(
     shop = site.records.subscription("shop")
     found = write(site.records.conn, shop.id, trail, begins=began)
     refuse(site.records.conn, found, a, 2, began + timedelta(seconds=49.3))
-    page = new_page("admin", at=site, color_scheme="light", viewport={"width": 1100, "height": 800})
+    page = new_page("admin", at=site, color_scheme="light", viewport={"width": 1400, "height": 800})
     page.goto(f"/deliveries/{found}")
     whole = page.locator("main").bounding_box()
     below = page.get_by_role("heading", name="What happened").bounding_box()

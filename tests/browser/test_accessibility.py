@@ -128,7 +128,7 @@ def test_numbers_that_tick_are_not_read_out(site: Site, page: Page) -> None:
     for status in (503, 503, 200):
         records.send(first, status)
     page.keyboard.press(".")
-    expect(page.get_by_test_id(f"row-{first}")).to_contain_text("delivered")
+    expect(page.get_by_test_id(f"row-{first}")).to_contain_text("Delivered")
     told = page.evaluate("told")
     assert told
     assert all(re.match(r"6 shown", each) for each in told), told

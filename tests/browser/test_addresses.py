@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from uuid import uuid4
 
 import pytest
 from playwright.sync_api import Page, expect
 
+from support.browser import choose, open_menu
 from support.dashboard import Site
 
 pytestmark = pytest.mark.check(8)
@@ -23,7 +25,7 @@ def rows(page: Page) -> list[str]:
 
 def view(page: Page) -> tuple[list[str], list[str], str]:
     """Give what a reader sees of a list, once it has its whole frame."""
-    expect(page.locator("header.top")).to_have_count(1)
+    expect(page.locator("header.side")).to_have_count(1)
     expect(page.locator("#results")).to_have_count(1)
     return rows(page), page.locator(".chip").all_inner_texts(), page.title()
 
@@ -32,24 +34,24 @@ def view(page: Page) -> tuple[list[str], list[str], str]:
 def filtered(site: Site, page: Page) -> Page:
     """A list behind five filters, set as a person sets them."""
     records = site.records
-    sub, other = records.subscription("five filters"), records.subscription("left out")
+    sub, other = records.subscription(f"five {uuid4().hex}"), records.subscription("left out")
     once, twice, waiting, elsewhere = *records.deliveries(sub.id, 3), *records.deliveries(other.id)
     for delivery in (once, twice, elsewhere):
         records.send(delivery, 200)
     records.send_again(twice)
     records.send(twice, 200)
     page.goto("/deliveries")
-    page.locator("[name=sub]").select_option(value=str(sub.id))
+    choose(page, "Subscription", sub.name)
     page.wait_for_url("**sub=**")
     expect(page.locator("#rows tr")).to_have_count(3)
-    page.locator("[name=state][value=delivered]").check(force=True)
+    open_menu(page, "Filter").get_by_label("delivered").check()
     page.wait_for_url("**state=delivered**")
-    page.get_by_text("More filters").click()
     for name, value in {"code": "2xx", "type": "invoice.*", "min_attempts": "2"}.items():
         page.locator(f"[name={name}]").fill(value)
         page.wait_for_url(f"**{name}=**")
     expect(page.locator("#rows tr")).to_have_count(1)
-    expect(page.locator(".chip")).to_have_count(6)
+    expect(page.locator(".chip")).to_have_count(3)
+    page.keyboard.press("Escape")
     assert rows(page) == [f"row-{twice}"]
     assert str(waiting) not in page.content()
     return page
@@ -69,24 +71,26 @@ def test_an_address_shows_somebody_else_the_same(
 def test_going_back_shows_the_whole_filtered_page_again(filtered: Page) -> None:
     seen, address = view(filtered), filtered.url
     filtered.locator("#rows [data-main]").click()
+    filtered.get_by_role("link", name="Full page").click()
     filtered.wait_for_url("**/deliveries/*-*")
     filtered.go_back()
+    filtered.get_by_role("button", name="Close").click()
     filtered.wait_for_url(address)
     assert view(filtered) == seen
     filtered.reload()
     assert view(filtered) == seen
     filtered.go_back()
-    expect(filtered.locator(".chip")).to_have_count(5)
+    expect(filtered.locator(".chip")).to_have_count(2)
     filtered.go_forward()
     filtered.wait_for_url(address)
-    expect(filtered.locator(".chip")).to_have_count(6)
+    expect(filtered.locator(".chip")).to_have_count(3)
     assert view(filtered) == seen
     assert not [text for text in filtered.evaluate(STORED) if "<" in text]
 
 
 def test_a_filter_that_is_taken_away_leaves_the_others(filtered: Page) -> None:
     filtered.locator(".chip", has_text="2xx").get_by_role("link").click()
-    expect(filtered.locator(".chip")).to_have_count(5)
+    expect(filtered.locator(".chip")).to_have_count(2)
     assert "code=" not in filtered.url
     filtered.get_by_role("link", name="Clear all").click()
     filtered.wait_for_url("**/deliveries")

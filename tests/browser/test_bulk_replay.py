@@ -83,7 +83,7 @@ def test_the_numbers_are_those_of_the_database_and_nothing_else_is_touched(
     page.wait_for_url(f"**/replays/{replay}")
     records.requeue()
     page.reload()
-    expect(page.get_by_test_id("replay-state")).to_contain_text("done")
+    expect(page.get_by_test_id("replay-state")).to_contain_text("Done")
     shown = numbers(page)
     assert (shown["requeued"], shown["skipped"], shown["remaining"]) == (15, 2, 0)
     replayed = f"SELECT count(*) FROM {TRAIL} WHERE a.state = 'REPLAYED'"
@@ -184,12 +184,12 @@ def test_it_goes_on_without_its_page_and_ends_when_told_to(
     page = context.new_page()
     page.goto(f"/replays/{replay}")
     is_live(page)
-    expect(page.get_by_test_id("replay-state")).to_contain_text("running")
+    expect(page.get_by_test_id("replay-state")).to_contain_text("Running")
     page.get_by_role("link", name="Cancel…").click()
     expect(page.get_by_role("dialog")).to_contain_text("Stop it")
     told_at = records.value("SELECT fencepost_now()")
     page.get_by_role("dialog").get_by_role("button", name="Stop it").click()
-    expect(page.get_by_test_id("replay-state")).to_contain_text("cancelled")
+    expect(page.get_by_test_id("replay-state")).to_contain_text("Cancelled")
     done = records.value(requeued, replay)
     eventually(lambda: records.value(
         "SELECT delivered = requeued FROM webhook_replays WHERE id = %s", replay))  # fmt: skip
@@ -208,7 +208,7 @@ def test_it_goes_on_without_its_page_and_ends_when_told_to(
     acts = records.conn.execute(
         "SELECT action, actor, params ->> 'reason' FROM webhook_operator_actions"
         " WHERE target = %s ORDER BY id", (str(replay),)).fetchall()  # fmt: skip
-    who = f"user {page.locator('.who').inner_text()}"
+    who = f"user {page.locator('.account .two').inner_text()}"
     assert acts[1:] == [
         ("replay.start", who, "they mended it"),
         ("replay.cancel", who, "they mended it"),

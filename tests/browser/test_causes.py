@@ -15,5 +15,5 @@ def test_the_dlq_fits_a_phone_when_a_group_cannot_be_replayed(new_page, site):
     page = new_page(viewport={"width": 320, "height": 640})
     for view in ("signature", "none"):
         page.goto(f"/dlq?sub={kept}&sub={removed}&group={view}")
-        assert "not replayable" in page.inner_text("#results")
+        assert "not replayable" in page.inner_text("#results").lower()
         assert page.evaluate("document.documentElement.scrollWidth") <= 320

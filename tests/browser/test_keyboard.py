@@ -8,6 +8,7 @@ from uuid import UUID
 import pytest
 from playwright.sync_api import Page, expect
 
+from support.browser import open_menu
 from support.dashboard import Site
 
 pytestmark = pytest.mark.check(13)
@@ -15,16 +16,14 @@ pytestmark = pytest.mark.check(13)
 FOCUS = """() => {
   const here = document.activeElement;
   const [box] = [...here.getClientRects()].filter((each) => each.width && each.height);
-  const ringed = here.closest('label.toggle') ?? here;
-  const { outlineStyle, outlineWidth } = getComputedStyle(ringed);
-  const shown = here.closest('label.toggle')?.getBoundingClientRect() ?? box;
-  const top = shown && document.elementFromPoint(
-    shown.left + Math.min(shown.width / 2, 20), shown.top + shown.height / 2);
+  const { outlineStyle, outlineWidth } = getComputedStyle(here);
+  const top = box && document.elementFromPoint(
+    box.left + Math.min(box.width / 2, 20), box.top + box.height / 2);
   return {
     name: here.outerHTML.slice(0, 120),
     over: here === document.body,
     ring: outlineStyle === 'none' ? 0 : parseFloat(outlineWidth),
-    seen: Boolean(top && (ringed.contains(top) || top.contains(ringed))),
+    seen: Boolean(top && (here.contains(top) || top.contains(here))),
   };
 }"""
 
@@ -91,7 +90,7 @@ def test_typing_is_only_typing(page: Page, dead: UUID) -> None:
 @pytest.mark.usefixtures("dead")
 def test_keys_work_after_a_click_into_a_box(page: Page) -> None:
     page.goto("/deliveries")
-    page.locator("label.toggle", has_text="in DLQ").click()
+    open_menu(page, "Filter").get_by_label("in DLQ").click()
     page.wait_for_url("**state=dlq**")
     page.keyboard.press("j")
     expect(page.locator("#rows [data-main]").first).to_be_focused()

@@ -39,10 +39,10 @@ def test_a_timeline_grows_without_a_reload(site: Site, page: Page) -> None:
     expect(page.locator("[data-seg=in_flight] .open-bar")).to_be_visible()
     records.settle(lease, 503)
     expect(rows).to_have_count(6)
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("retry scheduled")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("Retrying")
     records.send(delivery, 200, "worker-b")
     expect(rows).to_have_count(9)
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("delivered")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("Delivered")
     expect(page.locator("#lines tr").last).to_contain_text("HTTP 200 OK")
     assert page.evaluate("window.same") is True
     segments = page.locator("#timeline [data-seg]").evaluate_all(
@@ -61,10 +61,10 @@ def test_columns_stay_where_they_are_while_states_change(site: Site, page: Page)
     before = page.locator("main thead th").evaluate_all(columns)
     lease = records.claim(delivery)
     records.attempt(lease)
-    expect(page.locator("#rows")).to_contain_text("in flight")
+    expect(page.locator("#rows")).to_contain_text("In flight")
     assert page.locator("main thead th").evaluate_all(columns) == before
     records.settle(lease, 200)
-    expect(page.locator("#rows")).to_contain_text("delivered")
+    expect(page.locator("#rows")).to_contain_text("Delivered")
     assert page.locator("main thead th").evaluate_all(columns) == before
 
 
@@ -102,7 +102,7 @@ def test_the_numbers_of_the_overview_follow(site: Site, page: Page) -> None:
     records.deliveries(sub.id)
     watch(page, "/overview")
     tile = page.get_by_test_id("tile-dlq").locator(".value")
-    badge = page.locator("#nav-dlq .n")
+    badge = page.locator("#nav-dlq")
     before = int(tile.inner_text().replace(",", ""))
     records.dead(sub.id, 2)
     expect(tile).to_have_text(f"{before + 2:,}")
@@ -138,15 +138,15 @@ def test_a_list_stays_where_it_is_and_says_what_is_new(site: Site, page: Page) -
     page.mouse.wheel(0, 300)
     eventually(lambda: page.evaluate("scrollY") > 100)
     where = page.evaluate("scrollY")
-    page.get_by_text("More filters").evaluate("e => e.parentElement.open = true")
+    page.locator(".range").evaluate("e => e.open = true")
     records.send(first, 503)
-    expect(page.get_by_test_id(f"row-{first}")).to_contain_text("retry scheduled")
+    expect(page.get_by_test_id(f"row-{first}")).to_contain_text("Retrying")
     records.deliveries(sub.id, 2)
     expect(page.locator("#new-rows")).to_contain_text("2 new, show")
     assert page.locator("#rows tr").count() == 30
     expect(link).to_be_focused()
     assert abs(page.evaluate("scrollY") - where) < 300
-    assert page.locator("details.more").evaluate("e => e.open") is True
+    assert page.locator(".range").evaluate("e => e.open") is True
     page.keyboard.press(".")
     expect(page.locator("#rows tr")).to_have_count(32)
     expect(page.locator("#new-rows")).to_have_text("")
@@ -170,7 +170,7 @@ def test_a_pause_stops_every_request(site: Site, page: Page) -> None:
     assert not [url for url in asked if "/live?" in url or "/_f/" in url]
     page.keyboard.press("p")
     live(page)
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("retry scheduled")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("Retrying")
 
 
 @pytest.mark.check(5)
@@ -186,7 +186,7 @@ def test_a_restart_of_the_server_is_survived(site: Site, new_page: Callable[...,
     records.send(delivery, 200)
     site.process = start(site.environ, site.log, site.url)
     expect(page.locator("#live-pill")).to_have_text("live", timeout=40_000)
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("delivered")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("Delivered")
 
 
 @pytest.mark.check(5)
@@ -204,9 +204,9 @@ def test_a_region_that_cannot_be_refreshed_says_how_old_it_is(
     expect(banner).to_contain_text(
         re.compile(r"Could not refresh \(503\). Showing data as of \d\d:")
     )
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("pending")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("Queued")
     page.unroute("**/_f/deliveries/**")
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("delivered")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("Delivered")
     expect(banner).to_be_empty()
 
 

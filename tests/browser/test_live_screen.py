@@ -19,7 +19,7 @@ NOTE = """() => {
   window.rows = {}; window.tile = [];
   const note = () => {
     for (const row of document.querySelectorAll('#rows tr')) {
-      if (row.textContent.includes('delivered')) window.rows[row.id] ??= Date.now();
+      if (row.textContent.includes('Delivered')) window.rows[row.id] ??= Date.now();
     }
     const tile = document.querySelector('[data-testid=tile-dlq] .value')?.textContent;
     if (tile) window.tile.push([Date.now(), Number(tile.replace(/[^0-9]/g, ''))]);
@@ -58,7 +58,7 @@ def test_what_a_worker_does_is_on_the_screen_within_two_seconds(
         ]
         for name in ("DELIVERED", "REPLAYED")
     }
-    expect(rows.locator("#rows tr", has_text="delivered")).to_have_count(TRIES)
+    expect(rows.locator("#rows tr", has_text="Delivered")).to_have_count(TRIES)
     seen = rows.evaluate("window.rows")
     late = [
         seen[f"row-{delivery}"] - at
@@ -87,7 +87,6 @@ def test_fifty_transitions_move_nothing_that_is_in_use(
     picked = page.locator("input[name=pick]")
     for place in (1, 12, 39):  # the last one is delivered meanwhile
         picked.nth(place).check()
-    page.get_by_text("More filters").click()
     page.evaluate("scrollTo(0, 400)")
     held = page.locator("#rows [data-main]").nth(12)
     held.focus(timeout=15_000)
@@ -96,13 +95,14 @@ def test_fifty_transitions_move_nothing_that_is_in_use(
     eventually(lambda: page.evaluate("scrollY") == 400)
     box = held.bounding_box()
     page.evaluate("window.same = document.activeElement")
+    page.locator(".range").evaluate("e => e.open = true")
     live_site.publish("calm", 50)
     live_site.wait(sub, "DLQ", 90)
     live_site.site.records.send_again(live_site.ids(sub)[0])  # a row that is shown
     expect(page.locator("#new-rows")).to_have_text("50 new, show")
-    expect(page.locator("#rows tr").last).to_contain_text("delivered")
+    expect(page.locator("#rows tr").last).to_contain_text("Delivered")
     assert page.evaluate("document.activeElement === window.same && scrollY") == 400
-    assert page.locator("details.more").evaluate("e => e.open") is True
+    assert page.locator(".range").evaluate("e => e.open") is True
     assert [place for place in range(40) if picked.nth(place).is_checked()] == [1, 12, 39]
     expect(page.get_by_test_id("replay-selected")).to_have_text("Replay 3…")
     assert held.bounding_box() == box

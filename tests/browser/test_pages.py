@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from playwright.sync_api import Page, expect
 
-from support.browser import BETWEEN_REFRESHES, log_out
+from support.browser import BETWEEN_REFRESHES, choose, log_out, open_menu
 from support.dashboard import Site
 from support.records import PASSWORD
 
@@ -70,7 +70,7 @@ def test_a_link_logs_in_once(site: Site, new_page: Callable[..., Page]) -> None:
 def test_the_theme_is_remembered_without_a_flash(page: Page) -> None:
     page.emulate_media(color_scheme="light")
     page.goto("/overview")
-    page.get_by_role("button", name="Light or dark theme").click()
+    open_menu(page, "Account").get_by_role("button", name="Light or dark theme").click()
     page.add_init_script(
         """new MutationObserver(() => {
           if (document.body) window.firstTheme ??= document.documentElement.dataset.theme ?? '';
@@ -89,7 +89,7 @@ def test_times_are_shown_in_the_form_that_was_chosen(
     page.goto(f"/deliveries?q={delivery}")
     received = page.get_by_test_id(f"row-{delivery}").locator("time").last
     expect(received).to_contain_text("ago")
-    page.get_by_role("button", name="ago").click()
+    open_menu(page, "Account").get_by_role("button", name="Times: relative").click()
     expect(received).to_contain_text("+05:45")
     page.keyboard.press("u")
     expect(received).to_have_text(re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\dZ$"))
@@ -104,13 +104,13 @@ def test_c114_a_time_that_is_shown_filters_by_that_moment(
     page.goto("/login")  # where the browser reports its zone
     page.goto(f"/deliveries?q={delivery}")
     row = page.get_by_test_id(f"row-{delivery}")
-    page.get_by_role("button", name="ago").click()
+    open_menu(page, "Account").get_by_role("button", name="Times: relative").click()
     expect(row.locator("time").last).to_contain_text("+05:45")
     shown = row.locator("time").last.inner_text()
     page.goto(f"/deliveries?q={delivery}&from={shown}")
     expect(row).to_be_visible()
     page.goto(f"/deliveries?q={delivery}")
-    page.get_by_label("To", exact=True).fill(shown[:16].replace(" ", "T"))
+    open_menu(page, "Received").get_by_label("To", exact=True).fill(shown[:16].replace(" ", "T"))
     page.get_by_role("button", name="Apply").click()
     expect(row).to_have_count(0)
 
@@ -124,9 +124,9 @@ def test_a_telephone_shows_where_one_can_go(new_page: Callable[..., Page]) -> No
 
 def test_a_state_stands_on_the_line_of_the_text_beside_it(site: Site, page: Page) -> None:
     site.records.dead(site.records.subscription().id, 1)
-    page.goto("/deliveries?state=dlq")
-    bottoms = page.locator("#rows tr").first.evaluate(
-        """(row) => ['.state', '[data-label="Response"]'].map((selector) => {
+    page.goto("/audit")
+    bottoms = page.locator("tbody tr").first.evaluate(
+        """(row) => ['.state', '[data-label="Actor"]'].map((selector) => {
           const range = document.createRange();
           range.selectNodeContents(row.querySelector(selector));
           return range.getBoundingClientRect().bottom;
@@ -148,22 +148,24 @@ def test_deliveries_are_filtered_by_subscription_and_state(site: Site, page: Pag
     records.send(sent, 200)
     records.deliveries(other.id, 2)
     page.goto("/deliveries")
-    page.locator("[name=sub]").select_option(label="filtered one")
+    choose(page, "Subscription", "filtered one")
     expect(page.get_by_test_id("list-count")).to_contain_text("4 match.")
     page.wait_for_url(f"**/deliveries?sub={sub.id}&from=-1d")
-    page.get_by_text("delivered", exact=True).first.click()
+    expect(page.locator("#announce")).to_contain_text("4 shown")
+    expect(page.locator("[data-shows=sub] summary")).to_have_text("Subscription filtered one")
+    page.get_by_role("link", name="Delivered", exact=True).click()
     expect(page.get_by_test_id("list-count")).to_contain_text("1 matches.")
-    page.wait_for_url(f"**/deliveries?sub={sub.id}&state=delivered&from=-1d")
-    expect(page.locator(".chip")).to_have_count(3)
-    expect(page.locator("#announce")).to_contain_text("1 shown")
+    page.wait_for_url(f"**/deliveries?from=-1d&sub={sub.id}&state=delivered")
+    expect(page.locator("[data-shows=sub] summary")).to_have_text("Subscription filtered one")
     assert page.locator("html").count() == 1
     page.get_by_test_id(f"row-{sent}").get_by_role("link").first.click()
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("delivered")
+    page.get_by_role("link", name="Full page").click()
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("Delivered")
     page.go_back()
     expect(page.get_by_test_id("list-count")).to_contain_text("1 matches.")
     page.go_back()
     expect(page.get_by_test_id("list-count")).to_contain_text("4 match.")
-    expect(page.locator("header.top")).to_have_count(1)
+    expect(page.locator("header.side")).to_have_count(1)
     assert page.evaluate("Object.keys(sessionStorage).length") == 0
     page.reload()
     expect(page.get_by_test_id("list-count")).to_contain_text("4 match.")
@@ -172,14 +174,13 @@ def test_deliveries_are_filtered_by_subscription_and_state(site: Site, page: Pag
 def test_typing_asks_once_and_keeps_the_caret(site: Site, page: Page) -> None:
     site.records.deliveries(site.records.subscription().id)
     page.goto("/deliveries")
-    page.get_by_text("More filters").click()
+    open_menu(page, "Filter")
     asked: list[Any] = []
     page.on("request", lambda one: asked.append(one) if "/deliveries?" in one.url else None)
     box = page.get_by_role("combobox", name="Event type")
     box.press_sequentially("order", delay=20)
     expect(page.get_by_test_id("list-count")).to_contain_text("0 match.")
     box.press_sequentially(".x", delay=20)
-    box.press("Enter")
     page.wait_for_url("**/deliveries?type=order.x&from=-1d")
     expect(box).to_be_focused()
     # Each is redirected once, to the URL with its instants.
@@ -190,7 +191,7 @@ def test_a_filter_that_cannot_be_read_is_named_and_the_list_stays(site: Site, pa
     page.allow("422")  # type: ignore[attr-defined]
     site.records.deliveries(site.records.subscription().id)
     page.goto("/deliveries")
-    page.get_by_text("More filters").click()
+    open_menu(page, "Filter")
     box = page.get_by_role("combobox", name="Event type")
     box.fill("order.")
     expect(page.locator("#alerts")).to_contain_text("type: each must be an event type")

@@ -13,8 +13,8 @@ from support.tour import FOR_STRANGERS, Tour
 
 INLINE = "document.querySelectorAll('[style], style, script:not([src])').length"
 OVERFLOW = "document.documentElement.scrollWidth > document.documentElement.clientWidth"
-BACKGROUND = "getComputedStyle(document.body).backgroundColor"
-GROUND = {"light": "rgb(255, 255, 255)", "dark": "rgb(15, 20, 25)"}
+TEXT_COLOUR = "getComputedStyle(document.body).color"
+INK = {"light": "rgb(20, 24, 31)", "dark": "rgb(236, 239, 244)"}
 
 pytestmark = pytest.mark.check(1)
 
@@ -30,10 +30,10 @@ def look(page: Page, paths: Iterable[str]) -> None:
         assert page.evaluate(INLINE) == 0, path
         for width in (320, 768, 1280):
             page.set_viewport_size({"width": width, "height": 800})
-            for scheme, ground in GROUND.items():
+            for scheme, ink in INK.items():
                 page.emulate_media(color_scheme=scheme)
-                shown, overflows = page.evaluate(f"[{BACKGROUND}, {OVERFLOW}]")
-                assert shown == ground, path
+                shown, overflows = page.evaluate(f"[{TEXT_COLOUR}, {OVERFLOW}]")
+                assert shown == ink, path
                 too_wide += [f"{path} at {width}, {scheme}"] if overflows else []
     assert not too_wide
 

@@ -32,7 +32,7 @@ def test_an_error_leaves_a_region_as_it_is(
     assert page.locator("#timeline").inner_text().split("\n")[0] == before.split("\n")[0]
     expect(page.locator("h1")).not_to_contain_text(["no"])
     page.unroute("**/_f/deliveries/**")
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("delivered")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("Delivered")
     expect(page.locator("#alerts")).to_be_empty()
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, expect
 
+from support.browser import choose, open_menu
 from support.dashboard import Site
 
 
@@ -22,7 +23,7 @@ def test_all_that_match_are_replayed_behind_an_exact_count(site: Site, page: Pag
     records.dead(sub.id, 112)
     records.dead(other.id, 3)
     page.goto("/dlq")
-    page.locator("select[name=sub]").select_option(label="to replay")
+    choose(page, "Subscription", "to replay")
     expect(page.get_by_test_id("replay-all")).to_contain_text("Replay all 112 that match")
     page.get_by_test_id("replay-all").click()
     dialog = page.get_by_role("dialog")
@@ -41,7 +42,7 @@ def test_all_that_match_are_replayed_behind_an_exact_count(site: Site, page: Pag
     dialog.get_by_label("Type 112 to confirm").fill("112")
     dialog.get_by_test_id("replay-start").dblclick()
     page.wait_for_url("**/replays/*")
-    expect(page.get_by_test_id("replay-state")).to_contain_text("running")
+    expect(page.get_by_test_id("replay-state")).to_contain_text("Running")
     expect(page.locator("#live-pill")).to_have_text("live")
     started = "webhook_replays WHERE state = 'RUNNING' AND filter @> %s::jsonb"
     assert count(site, started, f'{{"sub": ["{sub.id}"]}}') == 1
@@ -84,14 +85,13 @@ def test_one_is_replayed_with_the_keyboard_alone(site: Site, page: Page) -> None
         page.keyboard.press("j")
     page.keyboard.press("k")
     page.keyboard.press("Enter")
-    page.wait_for_url("**/deliveries/*")
-    expect(page.locator("#live-pill")).to_have_text("live")  # until then the key is a plain link's
+    expect(page.get_by_test_id("panel")).to_be_visible()
     page.keyboard.press("r")
     dialog = page.get_by_role("dialog")
     expect(dialog.get_by_label("Reason")).to_be_focused()
     page.keyboard.type("g q j k")  # typing triggers nothing
     page.keyboard.press("Enter")
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("retry scheduled")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("Retrying")
     expect(page.locator("#lines")).to_contain_text("g q j k")
     assert count(site, "webhook_deliveries WHERE current_state = 'RETRIED'"
                  " AND subscription_id = %s", sub.id) == 1  # fmt: skip
@@ -123,7 +123,7 @@ def test_the_focus_is_never_under_the_header(site: Site, page: Page) -> None:
         page.keyboard.press("k")
         top, under = page.evaluate(
             "[document.activeElement.getBoundingClientRect().top,"
-            " document.querySelector('.table thead th').getBoundingClientRect().bottom]"
+            " document.querySelector('.rows thead').getBoundingClientRect().bottom]"
         )
         assert top >= under - 1
 
@@ -139,7 +139,9 @@ def test_everything_works_without_javascript(
     page = new_page(java_script_enabled=False)
     page.allow("422")  # type: ignore[attr-defined]
     page.goto("/dlq")
-    page.locator("select[name=sub]").select_option(label=f"plain {size}")
+    open_menu(page, "Subscription").get_by_role("searchbox").fill(f"plain {size}")
+    page.get_by_role("button", name="Find", exact=True).click()
+    page.get_by_role("radio", name=f"plain {size}").check()
     page.get_by_role("button", name="Apply").click()
     page.get_by_test_id("replay-all").click()
     page.wait_for_url("**/replays/*")
@@ -151,10 +153,10 @@ def test_everything_works_without_javascript(
         expect(page.locator("#fault-confirm")).to_be_visible()
         page.get_by_label(f"Type {size} to confirm").fill(str(size))
     page.get_by_test_id("replay-start").click()
-    expect(page.get_by_test_id("replay-state")).to_contain_text("running")
+    expect(page.get_by_test_id("replay-state")).to_contain_text("Running")
     page.get_by_role("link", name="Cancel…").click()
     page.get_by_role("button", name="Stop it").click()
-    expect(page.get_by_test_id("replay-state")).to_contain_text("cancelled")
+    expect(page.get_by_test_id("replay-state")).to_contain_text("Cancelled")
     expect(page.get_by_test_id("replay-remaining")).to_have_text(str(size))
 
 

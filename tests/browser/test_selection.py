@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, expect
 
+from support.browser import choose
 from support.dashboard import Site
 
 
@@ -35,7 +36,7 @@ def test_all_that_match_are_selected_in_so_many_words(site: Site, page: Page) ->
     dialog.get_by_label("Reason").fill("obsolete")
     dialog.get_by_test_id("discard-start").dblclick()
     page.wait_for_url("**/discards/*")
-    expect(page.get_by_test_id("discard-state")).to_contain_text("running")
+    expect(page.get_by_test_id("discard-state")).to_contain_text("Running")
     running = "SELECT count(*) FROM webhook_discards WHERE state = 'RUNNING' AND eligible = 60"
     assert records.value(running) == 1
 
@@ -48,7 +49,7 @@ def test_another_filter_clears_the_selection(site: Site, page: Page) -> None:
     page.goto(f"/dlq?group=none&sub={sub.id}")
     page.locator("input[name=pick]").first.check()
     expect(page.locator("#picked")).to_have_text("1 selected on this page.")
-    page.locator("select[name=from]").select_option("-1h")
+    choose(page, "Entered", "Last hour")
     page.wait_for_url("**from=-1h**")
     expect(page.locator("#picked")).to_have_text("Nothing is selected.")
     expect(page.locator("input[name=pick]:checked")).to_have_count(0)

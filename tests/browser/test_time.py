@@ -8,6 +8,7 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, Route, expect
 
+from support.browser import choose, open_menu
 from support.dashboard import Site
 from support.tour import Tour
 
@@ -37,15 +38,19 @@ def test_typed_times_wait_for_apply_and_a_quick_choice_clears_them(
     page.goto("/deliveries")
     expect(page.get_by_test_id("zone")).to_have_text("Europe/Berlin")
     since, until = (page.get_by_label(name, exact=True) for name in ("From", "To"))
+    menu = open_menu(page, "Received")
     since.fill("2026-07-01T04:00")
     until.fill("2026-07-01T02:00")
     page.get_by_role("button", name="Apply").click()
     expect(page.locator("#alerts")).to_contain_text("must be earlier than To")
+    open_menu(page, "Received")
     until.fill("2026-07-01T06:00")
     until.press("Enter")
     page.wait_for_url("**/deliveries?from=2026-07-01T02:00:00Z&to=2026-07-01T04:00:00Z")
     expect(page.locator("#alerts")).to_be_empty()
-    page.locator("select[name=from]").select_option("-1h")
+    expect(menu.locator("[data-value]")).to_have_text("2026-07-01 04:00 to 2026-07-01 06:00")
+    choose(page, "Received", "Last hour")
+    expect(menu.locator("[data-value]")).to_have_text("Last hour")
     page.wait_for_url("**/deliveries?from=-1h")
     expect(until).to_have_value("")
 
@@ -56,8 +61,9 @@ def test_without_scripts_the_controls_that_need_them_are_hidden(
     page = new_page(java_script_enabled=False)
     page.goto("/audit")
     expect(page.get_by_test_id("live-pill")).to_be_hidden()
-    page.get_by_label("From", exact=True).fill("2026-07-01T04:00")
-    page.get_by_role("button", name="Apply").click()
+    menu = open_menu(page, "When")
+    menu.get_by_label("From", exact=True).fill("2026-07-01T04:00")
+    menu.get_by_role("button", name="Apply").click()
     page.wait_for_url("**/audit?from=2026-07-01T04:00:00Z")
 
 

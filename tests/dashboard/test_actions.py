@@ -141,7 +141,7 @@ def test_a_subscription_is_added_and_its_secret_shown_once(
     assert secret is not None
     assert answer.headers["Cache-Control"] == "no-store"
     id_ = records.value("SELECT id FROM webhook_subscriptions")
-    page = admin.get(f"/subscriptions/{id_}").text
+    page = admin.get(f"/subscriptions/{id_}?tab=settings").text
     assert secret[0] not in page
     assert "invoice.*" in page
 
@@ -168,7 +168,7 @@ def test_a_subscription_is_edited_and_nothing_else_of_it_changes(
     )  # fmt: skip
     url, save = (f"/subscriptions/{sub.id}/{last}" for last in ("edit", "update"))
     assert operator.get(url).status_code == 403
-    assert url in admin.get(f"/subscriptions/{sub.id}").text
+    assert url in admin.get(f"/subscriptions/{sub.id}?tab=settings").text
     page = admin.get(url).text
     assert "0123456789abcdef" not in page
     given = dict(re.findall(r'<input id="[^"]*" name="([^"]*)"[^>]*? value="([^"]*)"', page))
@@ -222,10 +222,10 @@ def test_secrets_are_rotated_and_revoked(admin: FlaskClient, post: Post, records
         " WHERE expires_at IS NULL OR expires_at > fencepost_now()"
     )
     assert records.value(valid) == 2
-    assert "confirm/revoke-secret" in admin.get(f"/subscriptions/{sub.id}").text
+    assert "confirm/revoke-secret" in admin.get(f"/subscriptions/{sub.id}?tab=settings").text
     assert post(admin, f"/subscriptions/{sub.id}/revoke-secret").status_code == 303
     assert records.value(valid) == 1
-    assert "confirm/revoke-secret" not in admin.get(f"/subscriptions/{sub.id}").text
+    assert "confirm/revoke-secret" not in admin.get(f"/subscriptions/{sub.id}?tab=settings").text
 
 
 def test_a_removed_subscription_keeps_its_page(
@@ -234,7 +234,7 @@ def test_a_removed_subscription_keeps_its_page(
     sub = records.subscription()
     assert post(admin, f"/subscriptions/{sub.id}/remove").status_code == 303
     page = admin.get(f"/subscriptions/{sub.id}").text
-    assert "removed" in page
+    assert "Removed" in page
     assert "confirm/pause" not in page
     assert post(admin, f"/subscriptions/{sub.id}/pause").status_code == 404
 

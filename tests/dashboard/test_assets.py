@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import hashlib
+import re
 import tomllib
 from pathlib import Path
 
@@ -16,20 +17,25 @@ from fencepost.resources import resource
 STATIC = resource("static")
 VENDORED = tomllib.loads((STATIC / "vendor" / "VENDOR.toml").read_text())["file"]
 BUDGETS = {
-    "app.css": (24_000, 6_000),
+    "app.css": (11_000, 3_700),
     "app.js": (13_000, 4_600),
-    "charts.css": (10_500, 3_000),
+    "charts.css": (12_500, 3_500),
     "charts.js": (3_000, 1_400),
     "delivery.css": (8_000, 2_500),
     "delivery.js": (2_000, 1_000),
     "docs.css": (4_000, 1_400),
-    "follow.js": (2_000, 1_000),
+    "follow.js": (2_200, 1_000),
     "form.css": (2_000, 800),
     "live.js": (6_400, 2_400),
+    "menus.js": (4_200, 1_700),
     "narrow.css": (5_000, 1_700),
+    "panel.js": (3_000, 1_300),
+    "parts.css": (15_500, 3_900),
     "portal.css": (2_500, 1_000),
     "regions.js": (2_000, 1_000),
-    "selection.css": (2_300, 1_000),
+    "rows.css": (6_500, 2_300),
+    "rows.js": (1_000, 500),
+    "selection.css": (1_200, 600),
     "selection.js": (5_000, 2_000),
     "session.js": (1_300, 800),
     "subscriptions.css": (2_000, 800),
@@ -44,7 +50,9 @@ def test_a_vendored_file_is_what_it_was(entry: dict[str, str]) -> None:
 
 
 def test_every_vendored_file_is_declared() -> None:
-    found = {path.name for path in (STATIC / "vendor").iterdir() if path.suffix in {".js", ".css"}}
+    found = {
+        path.name for path in (STATIC / "vendor").iterdir() if path.suffix not in {".txt", ".toml"}
+    }
     assert found == {entry["name"] for entry in VENDORED}
 
 
@@ -81,3 +89,11 @@ def test_a_changed_file_has_another_name(tmp_path: Path) -> None:
     assert before.names["a.js"] != after.names["a.js"]
     assert before.build != after.build
     assert after.find(before.names["a.js"]) is None
+
+
+def test_the_stylesheet_finds_the_font_that_pages_preload(app):
+    client = app.test_client()
+    (name,) = re.findall(r'url\("([^"]+)"\)', (STATIC / "app.css").read_text())
+    assert f'rel="preload" href="/static/{name}"' in client.get("/login").text
+    with client.get(f"/static/{name}") as answer:
+        assert (answer.status_code, answer.mimetype) == (200, "font/woff2")

@@ -31,7 +31,7 @@ def test_the_reason_and_the_scope_are_in_words(
     draft = post(operator, "/replays", all="1", state="dlq", err="http_4xx").location
     assert post(operator, f"{draft}/start", reason="mended, INC-8").status_code == 303
     started = operator.get("/audit?action=replay.start").text
-    assert '"why">mended, INC-8</td>' in started
+    assert '"reason">mended, INC-8</td>' in started
     assert "filter: state dlq, err http_4xx" in started
     given_up = post(operator, "/discards", all="1", state="dlq").location
     assert f'href="{given_up}"' in operator.get("/audit?action=discard").text

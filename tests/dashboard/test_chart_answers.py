@@ -49,7 +49,7 @@ def test_a_bar_and_its_row_open_the_same_deliveries(viewer, records, sub, now):
     stop_time(records.conn, now)
     roll(records.conn)
     figure = viewer.get(f"/overview?sub={sub}").text.split('id="outcomes"')[1].split("</figure>")[0]
-    chart, table = figure.split("<details", 2)[1:]
+    chart, table = figure.split("<details")
     bar = next(each for each in chart.split("<g>") if "3 delivered" in each)
     links = re.findall(r'<a href="([^"]*)" tabindex="-1">', bar)
     assert [matches(viewer, html.unescape(url)) for url in links] == ["5", "2"]
@@ -67,7 +67,7 @@ def test_charts_and_tiles_compare_with_the_chosen_period(viewer, records, sub, n
     ]
     name = {"previous": "previous period", "day": "yesterday"}[vs]
     assert f"+50 % vs {name}" in page
-    assert f"+50.0 pp vs {name}" in page
+    assert "at the first attempt, +50.0 pp" in page
     assert '<path class="k-earlier"' in page
     assert "k-earlier" not in viewer.get("/overview?from=-15m").text
 
@@ -95,7 +95,7 @@ def test_the_backlog_is_drawn_for_any_window_and_the_one_before(viewer, records,
     page = viewer.get("/overview?from=-8m").text
     sizes = [row[1] for row in rows_of(page, "backlog-table")]
     assert sizes == ["0", "37", "37", "37", "17", "17", "17", "12"]
-    assert "12</strong> now, shrinking by 5 a minute, empty in about 2 min" in page
+    assert "12</strong> now; last 5 minutes: shrinking by 5 a minute, empty in about 2 min" in page
     page = viewer.get("/overview?from=-5m&to=-2m&vs=previous").text
     rows = [row[1:] for row in rows_of(page, "backlog-table")]
     assert rows == [["37", "0"], ["17", "37"], ["17", "37"]]
@@ -141,9 +141,9 @@ def test_a_late_queue_opens_at_the_longest_overdue_without_what_is_paused(viewer
         (rollups.EVERYTHING,),
     )
     page = viewer.get("/overview").text
-    alert = re.search(r'data-testid="alert">.*?href="([^"]*)"', page)[1]
+    alert = re.search(r'data-testid="alert">.*?<a [^>]*href="([^"]*)"', page)[1]
     assert listed(viewer.get(alert).text) == [first, second, third]
-    tile = re.search(r'href="([^"]*)">oldest ', page)[1]
+    tile = re.search(r'href="([^"]*)">Oldest waiting', page)[1]
     assert listed(viewer.get(tile).text) == [replayed, first, second, third]
     assert listed(viewer.get(f"{tile}?sub={sub}").text) == [replayed, second]
     assert listed(viewer.get(f"{tile}?tenant=acme").text) == [first, third]

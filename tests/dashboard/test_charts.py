@@ -118,8 +118,3 @@ def test_a_logarithmic_scale_begins_and_ends_at_what_is_named() -> None:
 def test_round_moments_are_named(steps: int, step: timedelta, labels: list[str]) -> None:
     ticks = stack(*[(1, 0)] * steps, step=step).x_ticks
     assert [tick.label.removesuffix("Z") for tick in ticks] == labels
-
-
-def test_a_spark_goes_from_edge_to_edge() -> None:
-    assert lines_and_bars.spark([0, 2, 1]) == "M0.00 100.00L50.00 0.00L100.00 50.00"
-    assert lines_and_bars.spark([]) == lines_and_bars.spark([5]) == ""

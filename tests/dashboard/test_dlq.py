@@ -37,9 +37,9 @@ def test_it_shows_causes_with_counts_and_what_to_do(
     )
     page = operator.get("/dlq").text
     first, second = rows_of(page)
-    assert first.startswith("http_4xx 404 shop 3 ")
+    assert first.startswith("The endpoint rejected the request 404 shop 3 ")
     assert "Replay 3…" in first
-    assert second.startswith("http_4xx 404 gone 1 ")
+    assert second.startswith("The endpoint rejected the request 404 gone 1 ")
     assert "not replayable" in second
     assert "The subscription was removed: there is nowhere to send them." in second
     assert "Replay all 4 that match…" in page
@@ -54,7 +54,7 @@ def test_a_cause_leads_to_its_rows_and_a_viewer_has_no_buttons(
     records.dead(records.subscription("other").id, 1)
     page = viewer.get("/dlq").text
     assert "<button" not in page[page.index('id="groups"') : page.index("</tbody>")]
-    link = re.search(r'data-main href="([^"]+)">http_4xx', page)
+    link = re.search(r'data-main href="([^"]+)"><span title="http_4xx">', page)
     assert link is not None
     rows = viewer.get(link[1].replace("&amp;", "&")).text
     assert set(re.findall(r'<tr id="row-([0-9a-f-]+)"', rows)) == {str(one) for one in dead}
@@ -76,11 +76,11 @@ def test_a_refresh_never_moves_a_group(viewer: FlaskClient, records: Records) ->
     records.dead(small.id, 5)
     records.dead(records.subscription("new").id, 9)
     region = viewer.get(address, headers=REGION)
-    order = [row.split()[2:4] for row in rows_of(region.text)]
+    order = [row.split()[6:8] for row in rows_of(region.text)]
     assert order == [["large", "2"], ["small", "6"], ["new", "9"]]
     same = viewer.get(address, headers={**REGION, "If-None-Match": region.headers["ETag"]})
     assert same.status_code == 304
-    fresh = [row.split()[2:4] for row in rows_of(viewer.get("/dlq").text)]
+    fresh = [row.split()[6:8] for row in rows_of(viewer.get("/dlq").text)]
     assert fresh == [["new", "9"], ["small", "6"], ["large", "2"]]
 
 
@@ -100,7 +100,7 @@ def test_many_say_as_of_when_they_were_counted(
 
 def test_an_empty_queue_tells_its_past(viewer: FlaskClient, records: Records) -> None:
     page = viewer.get("/dlq").text
-    assert "Nothing in the DLQ." in page
+    assert "No dead letters." in page
     assert "when they run out of attempts" in page
     records.conn.execute(
         "INSERT INTO webhook_rollups SELECT '00000000-0000-0000-0000-000000000000', 1,"
@@ -140,7 +140,7 @@ def test_the_oldest_page_is_one_step_away(viewer: FlaskClient, records: Records)
 def test_what_cannot_be_sent_again_says_why(viewer: FlaskClient, records: Records) -> None:
     records.dead(records.subscription().id, 1)
     records.conn.execute("UPDATE webhook_events SET erased_at = fencepost_now()")
-    assert "not replayable: payload erased" in viewer.get("/dlq?group=none").text
+    assert "Not replayable: payload erased" in viewer.get("/dlq?group=none").text
 
 
 def test_a_copied_link_fixes_the_times(viewer: FlaskClient, records: Records) -> None:

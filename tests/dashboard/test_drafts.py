@@ -48,7 +48,7 @@ def test_all_that_match_are_counted_exactly_and_started_by_their_number_and_a_re
     for _ in range(2):
         started = post(operator, f"{url}/start", reason="known", confirm="120")
         assert (started.status_code, started.location) == (303, url)
-    assert re.search(rf'data-testid="{thing}-state">.*?</svg>running', operator.get(url).text)
+    assert re.search(rf'data-testid="{thing}-state">.*?</svg>Running', operator.get(url).text)
 
 
 def test_the_dlq_offers_to_replay_all_that_match(operator: FlaskClient, records: Records) -> None:

@@ -179,7 +179,7 @@ def test_failures_slowdowns_and_limits_are_shown(customer, records):
         " VALUES (%s, 'worker-a', fencepost_now(), 1, 'http_5xx', 503)",
         (sub,),
     )
-    assert "failing all events 503" in said(read(customer.get(HOME)), f"row-{sub}")
+    assert "Failing all events 503" in said(read(customer.get(HOME)), f"row-{sub}")
     page = read(customer.get(f"/portal/_f/subscriptions/{sub}/state"))
     assert "Your server answered 503" in said(page, "complaint")
     assert "Your server answered 503" in said(page, "slowed")
@@ -188,7 +188,7 @@ def test_failures_slowdowns_and_limits_are_shown(customer, records):
     records.send(first, 200)
     settlements.note_health(records.conn, failing=[], succeeding=[sub])
     page = read(customer.get("/portal/_f/subscriptions"))
-    assert "healthy all events 200" in said(page, f"row-{sub}")
+    assert "Healthy all events 200" in said(page, f"row-{sub}")
 
 
 def call(app, records, path, *, by, **body):

@@ -46,9 +46,9 @@ def test_a_row_that_matches_no_longer_stays_and_says_so(
     records.send(one, 503)
     rows = viewer.get(region(page, "rows"), headers=HX).text
     assert shown(rows) == [other, one]
-    assert re.findall(r'row-([^"]+)" class="gone"', rows) == [str(one)]
-    assert "retry scheduled" in rows
-    assert ">due<" not in rows
+    assert re.findall(r'row-([^"]+)" class="[^"]* gone"', rows) == [str(one)]
+    assert "Retrying" in rows
+    assert "503, next <time" in rows
 
 
 def test_a_row_has_its_key_and_what_it_is_doing(viewer: FlaskClient, records: Records) -> None:
@@ -57,7 +57,7 @@ def test_a_row_has_its_key_and_what_it_is_doing(viewer: FlaskClient, records: Re
     records.attempt(records.claim(sent))
     page = viewer.get("/deliveries?phase=inflight").text
     assert "paid-7 &lt;b&gt;" in page
-    assert "in flight" in page
+    assert "<span>In flight</span>" in page
     assert shown(viewer.get("/deliveries?fenced=1").text) == []
     assert viewer.get("/deliveries?fenced=x").status_code == 422
 
@@ -99,7 +99,7 @@ def test_a_list_that_is_asked_for_nothing_shows_the_last_day(
     pass_time(records.conn, 0)
     empty = viewer.get("/deliveries").text
     assert "Nothing was received in the last 24 hours." in empty
-    assert '<option value="-1d" selected>' in empty
+    assert 'value="-1d" checked>' in empty
     assert 'aria-label="Active filters"' not in empty
     always = link(empty, "Show all time")
     assert shown(viewer.get(always).text) == [old]

@@ -192,7 +192,7 @@ def test_a_key_pair_is_rotated_in_its_own_words(user, records, sub):
     assert "New public key" in user.client.post(path, data={"csrf_token": token}).text
     keys = [key for key, _ in subscriptions.list_public_keys(records.conn, sub.id)]
     assert len(keys) == 2
-    assert re.findall(r"whpk_[^<]+", user.read(f"/subscriptions/{sub.id}")) == keys
+    assert re.findall(r"whpk_[^<]+", user.read(f"/subscriptions/{sub.id}?tab=settings")) == keys
 
 
 def test_deliveries_say_what_an_option_did(user, records, sub):

@@ -56,7 +56,8 @@ def test_each_number_is_what_sql_counts_and_so_does_its_list(
     records.deliveries(other, 4)
     records.dead(other, 1)
     roll(records.conn)
-    found = tiles(viewer.get(f"/overview?sub={busy}" if narrowed else "/overview").text)
+    page = viewer.get(f"/overview?sub={busy}" if narrowed else "/overview").text
+    found = tiles(page)
     expected = {
         "waiting": "worker_id IS NULL AND next_attempt_at <= fencepost_now()",
         "sleeping": "worker_id IS NULL AND next_attempt_at > fencepost_now()",
@@ -77,10 +78,12 @@ def test_each_number_is_what_sql_counts_and_so_does_its_list(
     # Of the first attempts that ended, one delivered; the others: 503, expired, dead letters.
     firsts, whole = (1, 6) if narrowed else (1, 7)
     assert found["first-try"][0] == f"{100 * firsts / whole:.1f}"
-    assert found["fenced"][0] == "1"
-    workers = viewer.get(found["fenced"][1]).text
+    assert int(found["backlog"][0]) == sum(int(found[name][0]) for name in list(expected)[:3])
+    fenced = page.split('data-testid="fenced"')[1].split("</li>")[0]
+    assert ">1 late write</a>" in fenced
+    workers, timeline = (viewer.get(url).text for url in re.findall(r'href="(/[^"]*)"', fenced))
     assert re.findall(r'data-label="Fenced, 1 h" class="num">(\d+)<', workers) == ["1"]
-    assert found["workers"][0] == "1"
+    assert "1 fenced out" in timeline
 
 
 def test_what_a_paused_subscription_holds_is_said_to_be_held(
@@ -107,7 +110,7 @@ def test_the_dlq_tells_what_it_gained(viewer: FlaskClient, records: Records) -> 
     records.conn.execute(f"UPDATE webhook_deliveries SET {before} WHERE id = %s", (old,))
     page = viewer.get("/overview").text
     assert tiles(page)["dlq"][0] == "2"
-    link = re.search(r'href="([^"]*)">\+1 in 1 h<', page)
+    link = re.search(r'href="([^"]*)">\+1 in the last hour<', page)
     assert link is not None
     assert matches(viewer, html.unescape(link[1])) == "1"
 
@@ -129,12 +132,13 @@ def test_delivered_is_by_the_minute_and_compared_with_the_period_before(
     page = viewer.get("/overview").text
     minutes = (now - (now - 60 * MINUTE).replace(second=0, microsecond=0)) / MINUTE
     value = 122 / minutes
-    assert tiles(page)["delivered"][0] == f"{value:.2g}"
+    assert tiles(page)["delivered"][0] == "122"
+    assert f">{value:.2g} a minute" in page
     assert tiles(page)["first-try"][0] == "90.0"
     assert "\N{MINUS SIGN}10.0 pp" in page
     records.conn.execute("UPDATE webhook_subscriptions SET created_at = %s", (now - 20 * MINUTE,))
     page = viewer.get("/overview").text
-    assert tiles(page)["delivered"][0] == "6.1", "there was nothing to deliver before"
+    assert ">6.1 a minute" in page, "there was nothing to deliver before"
     assert '"num">6.1<' in page
 
 
@@ -177,8 +181,8 @@ def test_percentiles_of_few_durations_are_not_told(viewer: FlaskClient, records:
     add_minute(records, sub, now - 2 * MINUTE, ended=7, cells={cell: 7})
     page = viewer.get("/overview?seg=in_flight").text
     row = page.split('data-seg="in_flight"')[1].split("</tr>")[0]
-    assert "too few (n=7)" in row
-    assert 'aria-current="true">request in flight' in row
+    assert ("too few" in row, 'data-label="n">7<' in row, "whisker" in row) == (True, True, False)
+    assert 'aria-current="true">In flight' in row
 
 
 @pytest.mark.parametrize(
@@ -244,12 +248,12 @@ def test_it_says_when_no_worker_reports(viewer: FlaskClient, records: Records) -
     page = viewer.get("/overview").text
     alarm = page.split('role="alert">')[-1].split("</p>")[0]
     assert "The last worker heartbeat was" in alarm
-    assert "Not delivering." in page
-    assert "0 <small>of 2 alive</small>" in page
+    assert "Not delivering</h1>" in page
+    assert "0 of 2 workers alive" in page
     records.beat("w-1")
     page = viewer.get("/overview").text
     assert "The last worker heartbeat" not in page
-    assert 'silent: <span class="mono">w-2' in page
+    assert "w-2 is silent" in page
 
 
 @pytest.mark.parametrize(
@@ -277,7 +281,7 @@ def test_a_subscription_fails_by_the_rule_that_stands_beside_it(
     page = viewer.get("/overview").text
     assert ("1 of 2 subscriptions is failing" in page) is fails
     first = page.split('class="table subs"')[1].split('<tr id="row-')[1]
-    assert ("failing</span>" in first) is fails
+    assert ("Failing</span>" in first) is fails
     assert "50% or more of the attempts" in page
 
 
@@ -299,7 +303,7 @@ def test_whose_replays_succeed_fails_no_more(viewer: FlaskClient, records: Recor
         records.send(id_, 200)
     page = viewer.get("/overview").text
     assert "1 of 2 subscriptions is failing" in page
-    assert "it was down" not in page.split('id="charts"')[0].split('data-testid="sentence"')[1]
+    assert "it was down" not in page.split('data-testid="sentence"')[1].split("</p>")[0]
 
 
 @pytest.mark.slow
@@ -336,7 +340,7 @@ def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, records: R
             " fencepost_now(), fencepost_now(), fencepost_now())",
             (kind, whose, value),
         )
-    notes = re.findall(r'data-testid="alert">(.*?)</p>', viewer.get("/overview").text)
+    notes = re.findall(r'data-testid="alert">.*?<p>(.*?)</li>', viewer.get("/overview").text)
     assert len(notes) == len(kinds)
     for note, (_, _, said) in zip(notes, kinds.values(), strict=True):
         assert said in note
@@ -349,7 +353,7 @@ def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, records: R
 
 def test_an_alert_that_goes_on_is_shown_before_older_ones_that_have_passed(viewer, records):
     def note():
-        return re.findall(r'data-testid="alert">(.*?)[.]', viewer.get("/overview").text)
+        return re.findall(r'data-testid="alert">.*?<p>(.*?)[.]', viewer.get("/overview").text)
 
     add = """
         INSERT INTO webhook_alerts
@@ -359,3 +363,32 @@ def test_an_alert_that_goes_on_is_shown_before_older_ones_that_have_passed(viewe
     assert note()[0].startswith("Not seen lately: 100% of the latest attempts for acme/fixed")
     records.conn.execute(add, (records.subscription("broken", tenant="zeta").id, 0 * MINUTE))
     assert note()[0].startswith("100% of the latest attempts for zeta/broken fail (began")
+
+
+@pytest.mark.parametrize(
+    ("failing", "verdict", "whose"),
+    [
+        (0, "Delivering", "None of 4 subscriptions"),
+        (1, "Delivering to everyone except t0/hook", "It is likely their side"),
+        (3, "Delivering to everyone except 3 subscriptions", "Is it us or them?"),
+        (4, "Deliveries are failing", "Is it us or them?"),
+    ],
+)
+def test_it_says_first_who_is_affected_and_whose_side_it_is(
+    viewer, records, failing, verdict, whose
+):
+    records.beat()
+    for number in range(4):
+        sub = records.subscription("hook", tenant=f"t{number}").id
+        for delivery in records.deliveries(sub, 2):
+            for status in (503, 503) if number < failing else (200,):
+                records.send(delivery, status)
+    roll(records.conn)
+    page = viewer.get("/overview").text
+    assert re.sub(r"<[^>]*>", "", re.search(r"<h1[^>]*>(.*?)</h1>", page)[1]) == verdict
+    assert whose in page
+    assert page.count('data-testid="unhealthy"') == min(failing, 3)
+    assert ("Nothing right now" in page) == (not failing)
+    assert page.split('data-testid="retrying"')[1].split("</div>")[0].count("<progress") == min(
+        failing, 3
+    )

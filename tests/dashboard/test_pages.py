@@ -63,7 +63,7 @@ def test_no_link_of_a_page_is_dead(admin: FlaskClient, paths: list[str]) -> None
         seen.add(kind)
         answer = admin.get(path)
         assert answer.status_code in {200, 302}, path
-        found = re.findall(r'(?:href|src|hx-get)="(/[^"#]*)"', answer.text)
+        found = re.findall(r'(?:href|src|hx-get)="(/[^"#]*)"', answer.data.decode(errors="replace"))
         answer.close()  # a static file is an open one
         wanted |= {each.replace("&amp;", "&") for each in found}
     assert len(seen) > 25
@@ -105,7 +105,7 @@ def test_the_frame_says_where_a_page_belongs(
 ) -> None:
     (delivery,) = records.deliveries(records.subscription().id)
     nav = admin.get(path.format(delivery)).text.partition("</nav>")[0]
-    assert section in nav
+    assert section in re.sub(r"<svg.*?</svg>| class=\"apart\"", "", nav)
     assert nav.count("aria-current") == 1
 
 

@@ -208,7 +208,7 @@ def look(app, records, fencepost, subs):
             portal=portal_client(app, records, sub.tenant)
             .get(f"/portal/subscriptions/{sub.id}")
             .text,
-            row=table.split(f'<tr id="row-{sub.id}"')[1].split("</th>")[0],
+            row=table.split(f'<tr id="row-{sub.id}"')[1].split("</td>")[0],
             line=next(line for line in commanded.splitlines() if str(sub.id) in line),
             affected=sum(one.value for one in samples if one.labels.get("reason") == code),
             findings=[one for one in findings if REASONS[code].detail in one.message],
@@ -282,7 +282,7 @@ def test_it_shows_in_the_health_of_the_subscription_and_its_tenant(case):
     words = "healthy|degraded|failing|recovering|paused|active|slowed down"
     heading = seen.portal.split('data-testid="subscription-state"')[1].split("</div>")[0]
     for text in (seen.row, heading, seen.line):
-        assert re.findall(words, re.sub(r"<[^>]*>", " ", text)) == [word]
+        assert re.findall(words, re.sub(r"<[^>]*>", " ", text).lower()) == [word]
 
 
 def test_metrics_and_doctor_name_it(case):

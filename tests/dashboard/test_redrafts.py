@@ -113,7 +113,7 @@ def test_an_outage_is_replayed_by_from_and_to_in_the_readers_zone(operator, post
         factories.pass_time(records.conn, seconds + 120)
         times.append(typed())
         factories.pass_time(records.conn, seconds + 240)
-    assert "since the last success" in operator.get("/replays/new").text
+    assert "Since the last success" in operator.get("/replays/new").text
     form = {"shown": "-1d,,,", "tz": "Asia/Tokyo", "sub": sub, "from": "custom"}
     wrong = post(operator, "/replays/new", **form, from_at=times[1], to_at=times[0])
     assert (wrong.status_code, "must be earlier than To" in wrong.text) == (422, True)

@@ -150,7 +150,7 @@ def test_a_viewer_sees_no_buttons(viewer: FlaskClient, records: Records) -> None
         page = viewer.get(path).text
         main = page[page.index("<main") : page.index("</main")]
         assert "Replay" not in main
-        assert "Pause" not in main
+        assert "/pause" not in main
         assert 'href="/subscriptions/new"' not in main
         assert '<form method="post"' not in main
     assert "/settings/users" not in viewer.get("/settings").text

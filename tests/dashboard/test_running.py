@@ -85,7 +85,7 @@ def test_a_replay_is_paused_resumed_and_cancelled(
     records.dead(records.subscription().id, 3)
     url = draft(operator)
     post(operator, f"{url}/start", reason="mended", confirm="3", rate="0.5")
-    for action, shown in (("pause", "paused"), ("resume", "running"), ("cancel", "cancelled")):
+    for action, shown in (("pause", "Paused"), ("resume", "Running"), ("cancel", "Cancelled")):
         assert post(operator, f"{url}/{action}").location == url
         found = re.search(
             r'data-testid="replay-state">.*?</svg>(\w+)', operator.get(url).text, re.DOTALL

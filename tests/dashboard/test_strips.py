@@ -53,7 +53,7 @@ def test_every_segment_stands_where_its_time_is(*, is_compressed: bool) -> None:
                 assert mark.width == pytest.approx(100 * mark.duration_ms / 60_000, abs=0.01)
         for before, after in pairwise(m for m in marks if m.kind != "fenced"):
             assert after.x == pytest.approx(before.x + before.width, abs=0.01)
-    assert "request in flight 100 ms, then retry scheduled 15 s" in strips.of[ONE].says
+    assert "in flight 100 ms, then waiting to retry 15 s" in strips.of[ONE].says
     assert strips.is_open
 
 

@@ -54,7 +54,7 @@ def three(records: Records) -> Any:
 @pytest.mark.parametrize(
     ("sort", "order"),
     [
-        ("failing", ["torn", "calm", "slow"]),
+        ("failing", ["torn", "slow", "calm"]),
         ("name", ["calm", "slow", "torn"]),
         ("retry_rate", ["torn", "slow", "calm"]),
         ("p95", ["slow", "torn", "calm"]),
@@ -76,13 +76,13 @@ def test_a_row_says_what_the_figures_say(viewer: FlaskClient, three: Any, record
     records.deliveries(three["torn"], 2)
     page = viewer.get("/subscriptions").text
     row = page.split(f'<tr id="row-{three["torn"]}"')[1].split("</tr>")[0]
-    assert "failing</span>" in row
+    assert "Failing</span>" in row
     assert cell(row, "First attempt") == "40.0 %"
     assert cell(row, "Retry rate") == "60.0 %"
     assert cell(row, "Attempts") == f"{50 / 12:.2f}"
-    assert cell(row, "p95 total").startswith(("99 ms", "100 ms", "101 ms"))
-    assert cell(row, "Last error").startswith("404 ")
-    for label, expected in (("Waiting", "2"), ("DLQ", "2")):
+    assert cell(row, "End to end, p95").startswith(("99 ms", "100 ms", "101 ms"))
+    assert cell(row, "Last failure").startswith("HTTP 404, ")
+    for label, expected in (("Queued", "2"), ("Dead letters", "2")):
         assert cell(row, label) == expected
         link = re.search(r'href="([^"]*)"', row.split(f'data-label="{label}"')[1])
         assert link is not None
@@ -149,7 +149,7 @@ def test_its_page_counts_what_sql_counts_and_what_its_lists_count(
     for url, count in links:
         assert matches(viewer, html.unescape(url)) == count
     groups = page.split('id="groups"')[1].split("</table>")[0]
-    assert "http_4xx 404" in groups
+    assert 'rejected the request</span> <span class="tag">404' in groups
     (link,) = re.findall(r'href="([^"]*)">4</a>', groups)
     assert matches(viewer, html.unescape(link)) == "4"
     rates = [row for row in rows_of(page, "retries-table") if row[-1] != "0"]
@@ -205,7 +205,7 @@ def test_a_pause_says_who_made_it_and_when(
 
 def test_nothing_yet_says_for_how_long(viewer: FlaskClient, records: Records) -> None:
     sub = records.subscription(event_types=["orders.*", "invoice.paid"]).id
-    page = viewer.get(f"/subscriptions/{sub}").text
+    page = viewer.get(f"/subscriptions/{sub}?tab=deliveries").text
     assert "no event of type invoice.paid or orders.*" in page or (
         "no event of type orders.* or invoice.paid" in page
     )
@@ -240,3 +240,24 @@ def test_replays_start_from_the_selected_window(operator: FlaskClient, records: 
         form = operator.get(html.unescape(re.findall(rf'href="({dialog}[^"]*)"', page)[0])).text
         assert 'value="2020-03-01T10:00' in form
         assert 'value="2020-03-01T12:00' in form
+
+
+def test_one_banner_gives_the_cause_and_the_next_step(operator, viewer, records):
+    def banner(client=operator):
+        page = client.get(f"/subscriptions/{sub}").text
+        assert page.count('data-testid="banner"') <= 1
+        return page.partition('data-testid="banner"')[2].partition("<nav")[0]
+
+    sub = records.subscription().id
+    assert banner() == ""
+    records.send(records.deliveries(sub)[0], 503)
+    records.dead(sub, 1)
+    roll(records.conn)
+    assert "so that the 1 still retrying keeps its attempts" in banner()
+    assert "1 dead letter</a>" in banner()
+    assert "Last failure" in banner(viewer)
+    assert "Next step" not in banner(viewer)
+    records.conn.execute(
+        "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x', paused_at = now()"
+    )
+    assert "confirm/resume" in banner()

@@ -121,12 +121,12 @@ def test_a_bound_user_has_own_figures_and_no_dead_links(app, records):
     client.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {records.token('admin', tenant='acme')}"
     page = client.get("/overview").text
     assert tiles(page)["waiting"][0] == "5"
-    assert "2 to the DLQ" in page
+    assert "2 dead letters" in page
     assert 'role="alert">N' not in page
     assert "Not delivering" not in page
     for path in {url.partition("?")[0] for url in links(page + client.get("/tenants/acme").text)}:
         with client.get(path) as answer:
-            assert (answer.status_code, "globex" in answer.text) == (200, False), path
+            assert (answer.status_code, b"globex" in answer.data) == (200, False), path
     for query, dead in (("", 2), ("?tenant=globex", 0)):
         stats = client.get(f"/api/v1/stats{query}").json
         steps = client.get(f"/api/v1/stats/steps{query}").json

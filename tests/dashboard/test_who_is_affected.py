@@ -80,15 +80,16 @@ def test_a_receiver_that_times_out_is_shown_as_slowed_down_and_failing(
 
             def row():
                 text = words(part(viewer.get("/subscriptions").text, f"row-{sub}"))
-                return re.search("failing began ", text) and read_slowdowns(records.conn, [sub])
+                return re.search("Failing began ", text) and read_slowdowns(records.conn, [sub])
 
             eventually(row)
             page = viewer.get(f"/subscriptions/{sub}").text
+            settings_page = viewer.get(f"/subscriptions/{sub}?tab=settings").text
             last = records.value("SELECT id FROM webhook_deliveries ORDER BY id DESC LIMIT 1")
             delivery = words(viewer.get(f"/deliveries/{last}").text)
             receiver.release()
-    assert re.search(r"ended with timeout.* Backlog: 200, ", words(part(page, "slowed")))
-    assert words(part(page, "limits")).endswith("in flight per worker for now")
+    assert re.search(r"No answer in time.* Backlog: 200, ", words(part(page, "slowed")))
+    assert words(part(settings_page, "limits")).endswith("in flight per worker for now")
     assert words(part(page, "last-success")) == "none known"
     assert re.search(r"slowed down to \d in flight .* because of timeout. Backlog: 200", delivery)
     assert "free slot" not in delivery
@@ -111,7 +112,7 @@ def test_a_customer_learns_why_a_delivery_waits(app, records):
         page = customer.get(f"/portal/{path}").text
         assert_nothing_internal(page)
         assert re.search(r"did not answer in time, so .* Backlog: 3", words(page))
-    link = html.unescape(re.search(r'href="([^"]+)', part(page, "failing-since"))[1])
+    link = html.unescape(re.search(r'href="([^"]+)">deliveries since the last', page)[1])
     assert str(waiting) in customer.get(link, follow_redirects=True).text
 
 
@@ -124,15 +125,19 @@ def test_one_fault_is_one_row_that_opens_and_replays_its_deliveries(operator, po
     fail(records, sub, ErrorClass.TLS)
     page = operator.get("/dlq").text
     row = part(page, "cause-dns-0")
-    assert re.match(r"dns Likely us\. 4 hosts .* DNS resolver\. 4 4 4 3 ", words(row))
-    assert words(part(page, "cause-tls-0")).startswith("tls Likely them. Only one host")
+    assert re.match(
+        r"The host name was not found Likely us\. 4 hosts .* DNS resolver\. 4 4 4 3 ", words(row)
+    )
+    assert words(part(page, "cause-tls-0")).startswith(
+        "The secure connection failed Likely them. Only one host"
+    )
     *_, retrying, dead = (html.unescape(url) for url in re.findall(r'href="([^"]+)', row))
     assert (matches(operator, retrying), matches(operator, dead)) == ("4", "3")
     for scope in re.findall(r'name="filter" value="([^"]+)', row):
         assert post(operator, "/replays", all="1", filter=html.unescape(scope)).status_code == 303
     assert records.value("SELECT array_agg(eligible ORDER BY id) FROM webhook_replays") == [4, 3]
     answers = words(operator.get(f"/subscriptions/{sub}").text)
-    assert "Deliveries dns 2 tls 1" in answers
+    assert "The host name was not found 2 The secure connection failed 1" in answers
 
 
 @pytest.mark.parametrize(

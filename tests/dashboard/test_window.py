@@ -27,10 +27,10 @@ MINUTE = timedelta(minutes=1)
 
 def fields(page: str) -> dict[str, str]:
     """Return what a browser would send for the time controls."""
-    found = re.search(r'<div class="window".*?</div>', page, re.DOTALL)
+    found = re.search(r'<div class="window".*?name="shown"[^>]*>', page, re.DOTALL)
     assert found is not None
     values = dict(re.findall(r'<input [^>]*name="(\w+)" value="([^"]*)"', found[0]))
-    values["from"] = re.findall(r'<option value="([^"]*)" selected', found[0])[0]
+    values["from"] = re.findall(r' value="([^"]*)" (?:selected|checked)', found[0])[0]
     return {name: html.unescape(value) for name, value in values.items()}
 
 

@@ -79,7 +79,7 @@ def test_a_lease_of_a_worker_that_nobody_knows_is_shown(
     records.claim(only, "worker-gone")
     page = viewer.get("/workers").text
     assert 'id="row-worker-gone"' in page
-    assert "silent" in page
+    assert "Silent" in page
 
 
 def test_refused_writes_are_listed(app: Flask, viewer: FlaskClient, records: Records) -> None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from importlib.resources import files
 from types import MappingProxyType
 from typing import Any, Final
+from urllib.parse import quote_plus
 
 import pytest
 from playwright.sync_api import Browser, Page, Playwright, expect, sync_playwright
@@ -85,8 +86,26 @@ BETWEEN_REFRESHES = (
 """A script's line before it logs out, which aborts refreshes under way: htmx would log that."""
 
 
+def open_menu(page, name):
+    """Open the menu whose button has this text or label, and return it."""
+    button = f'summary:is(:has-text("{name}"), [aria-label^="{name}"])'
+    menu = page.locator(f".drop:has(> {button})")
+    if menu.get_attribute("open") is None:
+        menu.locator("summary").click()
+    return menu
+
+
+def choose(page, name, value):
+    """Set a filter of the bar."""
+    menu = open_menu(page, name)
+    if (search := menu.get_by_role("searchbox")).count():
+        with page.expect_response(lambda answer: quote_plus(value) in answer.url):
+            search.fill(value)
+    menu.get_by_role("radio", name=value, exact=True).click()
+
+
 def log_out(frame) -> None:
-    button = frame.get_by_role("button", name="Log out", exact=True)
+    button = frame.get_by_text("Log out", exact=True)
     with frame.expect_navigation():
         button.evaluate(f"async (button) => {{ {BETWEEN_REFRESHES} button.click(); }}")
 

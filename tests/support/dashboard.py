@@ -170,7 +170,7 @@ def assert_nothing_internal(page: str, *hidden: str) -> None:
 # Pages of figures, read for what they say.
 
 _TILE = re.compile(
-    r'data-testid="tile-([a-z-]+)">.*?<a class="value" href="([^"]*)">(.*?)</a>', re.DOTALL
+    r'data-testid="tile-([a-z-]+)">.*?<a (?:class="value" )?href="([^"]*)">(.*?)</a>', re.DOTALL
 )
 
 

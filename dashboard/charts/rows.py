@@ -1,0 +1,110 @@
+"""The small timeline in each row of a list. All rows share one logarithmic scale."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from fencepost.deliveries.states import FINISHED, HELD, Fact, State
+from fencepost.models import Delivery
+from fencepost.store.marks import FENCED, Mark
+
+UNIT: Final = 0.25
+"""Seconds. A time is drawn at ``ln(1 + seconds / UNIT)``, as in ``rows.js``."""
+
+TICKS: Final[Mapping[int, Mapping[int, str]]] = {
+    600: {0: "0", 1: "1 s", 10: "10 s", 60: "1 min", 600: "10 min"},
+    6 * 3600: {0: "0", 1: "1 s", 60: "1 min", 900: "15 min", 6 * 3600: "6 h"},
+    4 * 86400: {0: "0", 10: "10 s", 300: "5 min", 3 * 3600: "3 h", 4 * 86400: "4 d"},
+    30 * 86400: {0: "0", 10: "10 s", 600: "10 min", 12 * 3600: "12 h", 30 * 86400: "30 d"},
+}
+"""The labels of each scale, by the seconds at which it ends."""
+
+_ENDS: Final[Mapping[str, str]] = {
+    State.DELIVERED: "done",
+    State.DLQ: "dead",
+    Fact.FAILED: "fail",
+    FENCED: "fenced",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Scale:
+    """Maps the time since a delivery was received to a position in percent."""
+
+    end: int  # a key of TICKS
+
+    @classmethod
+    def fitting(cls, rows: Iterable[Delivery], now: datetime) -> Scale:
+        """Return the shortest scale with room for every row, or else the longest."""
+        longest = max(
+            ((_end(row, now) - row.created_at).total_seconds() for row in rows), default=0
+        )
+        return cls(next((end for end in TICKS if end >= longest), max(TICKS)))
+
+    @property
+    def ticks(self) -> list[tuple[float, str]]:
+        """The position and text of each label."""
+        return [(self.x(seconds), text) for seconds, text in TICKS[self.end].items()]
+
+    def x(self, seconds: float) -> float:
+        """Return a position. What is beyond the scale is drawn at its end."""
+        inside = min(max(seconds, 0), self.end)
+        return round(100 * math.log1p(inside / UNIT) / math.log1p(self.end / UNIT), 2)
+
+
+class Request(NamedTuple):
+    """The time that one request took."""
+
+    start: float
+    stop: float
+    is_lost: bool = False  # its lease expired
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """One delivery's timeline."""
+
+    stop: float  # its outcome, or now
+    is_open: bool  # it grows with time
+    requests: Sequence[Request]
+    sending: float | None  # the start of a request that is in flight
+    points: Sequence[tuple[float, str]]  # with the name of a shape in ``deliveries/_rows.html``
+    due: float | None  # the next attempt, if that is still ahead
+
+
+def draw(row: Delivery, marks: Sequence[Mark], scale: Scale, now: datetime) -> Line:
+    """Lay out a delivery's attempts, waits and outcome."""
+
+    def x(at: datetime) -> float:
+        return scale.x((at - row.created_at).total_seconds())
+
+    is_open = row.current_state not in FINISHED
+    trail = [mark for mark in marks if mark.state != FENCED]
+    is_sending = bool(trail) and row.current_state is State.ATTEMPTED == trail[-1].state
+    due = row.next_attempt_at if is_open and row.current_state not in HELD else None
+    return Line(
+        stop=x(now if is_open else trail[-1].at if trail else row.updated_at),
+        is_open=is_open,
+        requests=[
+            Request(x(sent.at), x(end.at), end.state == Fact.LEASE_EXPIRED)
+            for sent, end in _requests(trail)
+        ],
+        sending=x(trail[-1].at) if is_sending else None,
+        points=[(x(mark.at), _ENDS[mark.state]) for mark in marks if mark.state in _ENDS],
+        due=x(due) if due and due > now else None,
+    )
+
+
+def _requests(trail: Sequence[Mark]) -> Iterator[tuple[Mark, Mark]]:
+    return (pair for pair in itertools.pairwise(trail) if pair[0].state == State.ATTEMPTED)
+
+
+def _end(row: Delivery, now: datetime) -> datetime:
+    if row.current_state in FINISHED:
+        return row.dead_at or row.updated_at
+    return max(now, row.next_attempt_at or now)

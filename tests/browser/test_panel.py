@@ -1,0 +1,110 @@
+"""A row opens beside its list, which holds still, and the filter bar's menus need no mouse."""
+
+import pytest
+from playwright.sync_api import expect
+
+from support.browser import open_menu, violations
+from support.live_site import watch
+from support.waiting import eventually
+
+
+@pytest.fixture
+def ids(site, page):
+    """Three dead letters, as the open list orders them."""
+    sub = site.records.subscription("beside the list").id
+    dead = sorted(map(str, site.records.dead(sub, 3)), reverse=True)
+    watch(page, f"/deliveries?sub={sub}")
+    return dead
+
+
+def shows(page, delivery):
+    expect(page.locator("#panel #delivery-id")).to_have_text(delivery)
+    expect(page.locator("tr[aria-current]")).to_have_attribute("id", f"row-{delivery}")
+    assert page.url.endswith(f"&open={delivery}")
+
+
+@pytest.mark.check(13)
+def test_keys_walk_on_in_the_same_tab_and_escape_goes_back_to_the_row(page, ids):
+    page.keyboard.press("j")
+    page.keyboard.press("Enter")
+    shows(page, ids[0])
+    page.locator("#tab-trail").click()
+    expect(page.locator("#panel .trail")).to_be_visible()
+    for key, place in (("j", 1), ("j", 2), ("j", 2), ("k", 1)):
+        page.keyboard.press(key)
+        shows(page, ids[place])
+    expect(page.locator("#panel .trail")).to_contain_text("in DLQ")
+    page.keyboard.press("r")
+    expect(page.get_by_role("dialog").get_by_label("Reason")).to_be_focused()
+    page.keyboard.press("Escape")
+    shows(page, ids[1])
+    page.keyboard.press("Escape")
+    expect(page.locator("#panel")).to_be_hidden()
+    expect(page.locator(f"#row-{ids[1]} [data-main]")).to_be_focused()
+    assert "open=" not in page.url
+
+
+@pytest.mark.check(8)
+def test_its_address_can_be_shared_and_is_the_full_page_without_scripts(page, ids, new_page):
+    page.locator(f"#row-{ids[1]} .outcome").click()
+    shows(page, ids[1])
+    other, plain = new_page("viewer"), new_page(java_script_enabled=False)
+    other.goto(page.url)
+    shows(other, ids[1])
+    plain.goto(page.url)
+    plain.wait_for_url(f"**/deliveries/{ids[1]}")
+
+
+@pytest.mark.check(2)
+def test_the_row_and_the_panel_follow_a_delivery(site, page):
+    records = site.records
+    sub = records.subscription("followed").id
+    (delivery,) = records.deliveries(sub)
+    records.attempt(lease := records.claim(delivery))
+    watch(page, f"/deliveries?sub={sub}&open={delivery}")
+    shows(page, str(delivery))
+    request = page.locator("#rows .span")
+    before = float(request.get_attribute("x2")[:-1])
+    eventually(lambda: float(request.get_attribute("x2")[:-1]) > before)
+    records.settle(lease, 200)
+    expect(page.locator("#rows .outcome")).to_contain_text("Delivered")
+    expect(page.locator("#panel").get_by_test_id("explanation")).to_contain_text("200")
+    shows(page, str(delivery))
+
+
+def test_on_a_phone_a_row_leads_to_its_page(page, ids):
+    page.set_viewport_size({"width": 390, "height": 800})
+    page.locator(f"#row-{ids[0]} .outcome").click()
+    page.wait_for_url(f"**/deliveries/{ids[0]}")
+
+
+@pytest.mark.check(13)
+def test_a_picker_takes_the_best_match_and_gives_the_focus_back(site, page):
+    for tenant in ("a-picked", "picked"):
+        site.records.subscription(tenant=tenant)
+    page.goto("/deliveries")
+    button = page.locator("[data-shows=tenant] summary")
+    button.press("Enter")
+    expect(page.get_by_role("searchbox", name="Find: tenant")).to_be_focused()
+    page.keyboard.type("picked")
+    page.keyboard.press("Enter")
+    page.wait_for_url("**/deliveries?tenant=picked&from=-1d")
+    expect(button).to_have_text("Tenant picked")
+    expect(button).to_be_focused()
+    expect(page.locator(".drop[open]")).to_have_count(0)
+
+
+@pytest.mark.check(14)
+def test_the_panel_and_the_menus_have_no_barrier(page, ids):
+    page.locator(f"#row-{ids[0]} [data-main]").click()
+    found = []
+    for tab in ("timeline", "exchange", "trail"):
+        page.locator(f"#tab-{tab}").click()
+        expect(page.locator(f"#tab-{tab}")).to_have_attribute("aria-current", "true")
+        found += violations(page)
+    page.emulate_media(color_scheme="dark")
+    for name in ("Subscription", "Filter", "Received", "Account"):
+        open_menu(page, name)
+        found += violations(page)
+        page.keyboard.press("Escape")
+    assert found == []

@@ -1,0 +1,183 @@
+"""Each row of a list draws its delivery's trail, and opens beside the list."""
+
+import math
+import re
+from datetime import timedelta
+from uuid import uuid4
+
+import psycopg
+import pytest
+
+from fencepost.dashboard.charts.rows import TICKS, Scale
+from fencepost.dashboard.ui.presentation import CAUSES
+from fencepost.models import ErrorClass
+from fencepost.store.events import index_refs
+from support.dashboard import portal_client
+
+
+def row_of(page, delivery):
+    return page.split(f'id="row-{delivery}"', 1)[1].split("</tr>", 1)[0]
+
+
+def words(row):
+    cell = row.split('class="outcome two">', 1)[1].split("</td>", 1)[0]
+    return " ".join(re.sub(r"<[^>]*>", " ", cell).split())
+
+
+def shapes(row):
+    return re.findall(r'href="#m-(?!grid)(\w+)"', row)
+
+
+@pytest.mark.parametrize(
+    ("statuses", "said", "drawn"),
+    [
+        ((), "Queued Due", []),
+        ((200,), "Delivered 200 in", ["done"]),
+        ((503,), "Retrying 503, next in", ["fail", "next"]),
+        ((503, 200), "Delivered 200 on attempt 2", ["fail", "done"]),
+        ((404, 404, 404), "Dead letter 404 on all 3 attempts", ["fail", "dead"] * 3),
+        ((503, 404), "Dead letter 404 after 2 attempts", ["fail", "fail", "dead"]),
+    ],
+)
+def test_a_row_draws_and_names_its_attempts(viewer, records, statuses, said, drawn):
+    (delivery,) = records.deliveries(records.subscription().id)
+    for status in statuses:
+        if records.value("SELECT dead_at FROM webhook_deliveries"):
+            records.send_again(delivery)
+        records.send(delivery, status)
+    row = row_of(viewer.get("/deliveries").text, delivery)
+    assert words(row).startswith(said)
+    assert (shapes(row), row.count('class="span')) == (drawn, len(statuses))
+    assert ("data-received" in row) == said.startswith(("Queued", "Retrying")), "only these grow"
+
+
+def test_a_late_write_shows_in_a_live_row_although_it_changes_nothing(viewer, records):
+    (delivery,) = records.deliveries(records.subscription().id)
+    records.attempt(lease := records.claim(delivery))
+    page = viewer.get("/deliveries").text
+    assert words(row_of(page, delivery)).startswith("In flight Attempt 1,")
+    records.expire(delivery)
+    records.send(delivery, 200, "worker-b")
+    region = re.search(r'id="rows" hx-get="([^"]*)"', page)[1].replace("&amp;", "&")
+    before = viewer.get(region)
+    again = {"If-None-Match": before.headers["ETag"]}
+    assert viewer.get(region, headers=again).status_code == 304
+
+    records.settle(lease, 200)
+    row = row_of(viewer.get(region, headers=again).text, delivery)
+    assert (words(row), shapes(row)) == ("Delivered 1 late write fenced", ["done", "fenced"])
+    assert 'class="span tone-fenced"' in row
+
+
+def test_a_row_leads_with_the_reference(viewer, records, keyring):
+    (delivery,) = records.deliveries(records.subscription().id)
+    event = records.value("SELECT event_id FROM webhook_deliveries")
+    records.conn.execute(
+        """INSERT INTO webhook_references (event_id, clear) VALUES (%s, '{"order": "<INV-7>"}')""",
+        (event,),
+    )
+    with records.conn.transaction():
+        index_refs(records.conn, keyring, [event])
+    for path in ("/deliveries", f"/deliveries/{delivery}", f"/_f/deliveries/{delivery}/panel"):
+        assert "&lt;INV-7&gt;" in viewer.get(path).text
+
+
+def test_fifty_rows_cost_no_more_statements_than_one(viewer, records, monkeypatch):
+    sub, seen, execute = records.subscription().id, [], psycopg.Cursor.execute
+    monkeypatch.setattr(
+        psycopg.Cursor,
+        "execute",
+        lambda cur, query, *more, **named: (
+            seen.append(str(query)) or execute(cur, query, *more, **named)
+        ),
+    )
+    counts = []
+    for count in (1, 49):
+        records.dead(sub, count)
+        seen.clear()
+        assert viewer.get("/deliveries").status_code == 200
+        counts.append(
+            [
+                sum(table in query for query in seen)
+                for table in ("delivery_attempts", "webhook_events")
+            ]
+        )
+    assert counts == [[1, 1], [1, 1]]
+
+
+def test_the_scale_fits_a_schedule_of_three_days(viewer, records):
+    (delivery,) = records.deliveries(records.subscription().id)
+    assert 'data-end="600"' in viewer.get("/deliveries").text
+    records.attempt(lease := records.claim(delivery))
+    records.settle(lease, 503, delay=timedelta(days=3).total_seconds())
+    page = viewer.get("/deliveries").text
+    assert 'data-end="345600"' in page
+    (x,) = re.findall(r'href="#m-next" x="([\d.]+)%"', page)
+    assert float(x) == pytest.approx(100 * math.log(4 * 259200) / math.log(4 * 345600), abs=0.02)
+    assert viewer.get("/_f/deliveries/rows?end=7").status_code == 422
+
+
+@pytest.mark.parametrize("end", TICKS)
+def test_nothing_is_drawn_outside_the_scale(end):
+    scale = Scale(end)
+    assert [scale.x(seconds) for seconds in (-5, 0, end, 9 * end)] == [0, 0, 100, 100]
+
+
+def test_every_cause_has_words():
+    assert CAUSES.keys() == set(ErrorClass)
+
+
+def test_the_panel_has_the_explanation_and_each_tab(as_role, records):
+    (delivery,) = records.deliveries(records.subscription().id)
+    client, panel = as_role("operator"), f"/_f/deliveries/{delivery}/panel"
+    assert "No request has been sent" in client.get(f"{panel}?tab=exchange").text
+    records.send(delivery, 503)
+    records.answer(delivery, 1, b"back at noon", status=503)
+    for tab, shown in (("", "waterfall"), ("exchange", "HTTP 503"), ("trail", "encrypted")):
+        text = client.get(f"{panel}?tab={tab}").text
+        assert "ended with 503" in text
+        assert shown in text
+    assert client.get(f"/_f/deliveries/{uuid4()}/panel").status_code == 404
+
+
+def test_an_address_with_a_panel_is_the_full_page_without_scripts(viewer, records):
+    (delivery,) = records.deliveries(records.subscription().id)
+    assert (
+        f'0; url=/deliveries/{delivery}"></noscript>'
+        in viewer.get(f"/deliveries?open={delivery}").text
+    )
+    assert "</noscript>" not in viewer.get("/deliveries?open=nonsense").text
+
+
+# Pickers
+
+
+def offered(page, name):
+    return re.findall(rf'name="{name}" value="[^"]*"[^>]*>([^<]+)<svg', page)
+
+
+def test_a_picker_finds_among_many_and_keeps_what_is_chosen(viewer, records):
+    records.conn.execute(
+        "INSERT INTO webhook_tenants (id) SELECT 'a-shop-' || n FROM generate_series(1, 40) n"
+    )
+    sub = records.subscription("100% orders", tenant="shop").id
+    found = viewer.get("/_f/choices/tenant?find_tenant=shop&tenant=a-shop-9").text
+    assert offered(found, "tenant")[:4] == ["All", "a-shop-9", "shop", "a-shop-1"]
+    assert "There are more" in found
+    for typed, names in (("SHOP/100", ["shop/100% orders"]), ("%25%25", []), ("_", [])):
+        assert offered(viewer.get(f"/_f/choices/sub?find_sub={typed}").text, "sub")[1:] == names
+    assert offered(viewer.get("/_f/choices/sub?tenant=a-shop-1").text, "sub") == ["All"]
+
+    assert offered(viewer.get(f"/dlq?sub={sub}").text, "sub") == ["All", "100% orders"]
+    without_scripts = viewer.get("/dlq?find_tenant=p-40").text
+    assert offered(without_scripts, "tenant") == ["All", "a-shop-40"]
+    assert 'data-shows="tenant" open' in without_scripts
+
+
+def test_a_picker_offers_a_customer_only_what_is_theirs(app, records):
+    records.subscription("ours", tenant="acme")
+    other = records.subscription("theirs", tenant="globex").id
+    customer = portal_client(app, records)
+    found = customer.get(f"/portal/_f/choices/sub?tenant=globex&sub={other}").text
+    assert offered(found, "sub") == ["All", str(other), "ours"]
+    assert "globex" not in customer.get("/portal/_f/choices/tenant").text
