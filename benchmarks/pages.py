@@ -286,7 +286,9 @@ def _paths(rule: Rule, samples: Samples) -> Mapping[str, Sequence[str]]:
         "tenant": samples.tenants,
         "event_type": {},  # this history has no catalogue
         "number": {"": ["1"]},
-        "name": {"": [_ACTIONS.get(rule.rule.split("/")[1], "test")]},
+        "name": {"tenants": ["tenant"], "subscriptions": ["sub"]}
+        if rule.endpoint == "choices.find"
+        else {"": [_ACTIONS.get(rule.rule.split("/")[1], "test")]},
     }
     unknown = rule.arguments - set(kinds)
     if unknown:

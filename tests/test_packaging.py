@@ -185,7 +185,7 @@ def test_the_tutorial_can_be_followed(server_env: Path) -> None:
 def fetch(url: str) -> str:
     """Return a page's text; a status of 400 or more is an error."""
     with urllib.request.urlopen(url, timeout=30) as answer:  # noqa: S310  # http, and ours
-        return str(answer.read().decode())
+        return str(answer.read().decode(errors="replace"))
 
 
 def free_port() -> int:
