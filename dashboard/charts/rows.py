@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, NamedTuple
@@ -62,7 +62,7 @@ class Request(NamedTuple):
 
     start: float
     stop: float
-    is_lost: bool = False  # its lease expired
+    is_lost: bool  # its lease expired
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,23 +85,22 @@ def draw(row: Delivery, marks: Sequence[Mark], scale: Scale, now: datetime) -> L
 
     is_open = row.current_state not in FINISHED
     trail = [mark for mark in marks if mark.state != FENCED]
-    is_sending = bool(trail) and row.current_state is State.ATTEMPTED == trail[-1].state
+    is_sending = (
+        row.current_state is State.ATTEMPTED and trail and trail[-1].state == State.ATTEMPTED
+    )
     due = row.next_attempt_at if is_open and row.current_state not in HELD else None
     return Line(
         stop=x(now if is_open else trail[-1].at if trail else row.updated_at),
         is_open=is_open,
         requests=[
             Request(x(sent.at), x(end.at), end.state == Fact.LEASE_EXPIRED)
-            for sent, end in _requests(trail)
+            for sent, end in itertools.pairwise(trail)
+            if sent.state == State.ATTEMPTED
         ],
         sending=x(trail[-1].at) if is_sending else None,
         points=[(x(mark.at), _ENDS[mark.state]) for mark in marks if mark.state in _ENDS],
         due=x(due) if due and due > now else None,
     )
-
-
-def _requests(trail: Sequence[Mark]) -> Iterator[tuple[Mark, Mark]]:
-    return (pair for pair in itertools.pairwise(trail) if pair[0].state == State.ATTEMPTED)
 
 
 def _end(row: Delivery, now: datetime) -> datetime:

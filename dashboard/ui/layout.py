@@ -286,7 +286,7 @@ def file(name: str) -> Response:
 @public
 def favicon() -> BaseResponse:
     """Redirect browsers that request the default icon path."""
-    return redirect(_assets().url("favicon.svg"))
+    return redirect(_asset_url("favicon.svg"))
 
 
 @blueprint.get("/robots.txt")

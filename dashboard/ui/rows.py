@@ -86,7 +86,7 @@ class Rows:
 
 
 def outcome(row: Delivery, marks: Sequence[Mark]) -> str:
-    """Say how a delivery's attempts have ended so far: ``503 on all 6 attempts``."""
+    """Describe the outcome of a delivery's attempts: ``503 on all 6 attempts``."""
     answer, attempts = presentation.answer(row.last_status, row.last_error), row.attempt_count
     match row.current_state:
         case State.LEASED:
