@@ -22,7 +22,8 @@ from psycopg import Connection
 
 from fencepost.bench.database import Database, own_database, workers
 from fencepost.bench.figures import Plan
-from fencepost.cli.demo import receivers
+from fencepost.demo.customers import DOWN
+from fencepost.demo.receivers import receivers
 from fencepost.publish import Producer, publish
 from fencepost.store import fanout
 from fencepost.store.events import index_refs
@@ -133,7 +134,7 @@ def time_requests(db: Database, tenant: str) -> None:
             base_url = f"http://127.0.0.1:{site.port}"
             link = make_portal_link(conn, tenant, base_url=base_url, actor="bench")
         with receivers() as targets, workers(db, 1):
-            cookies, ids = use_portal(link.url, targets[-1].url)
+            cookies, ids = use_portal(link.url, targets.url + DOWN.path)
         headers = {"": {"Cookie": cookies}, "/api": {"Authorization": f"Bearer {token}"}}
         print("  p50 ms  p95 ms  max ms      kB")
         for rule in [f"/portal/{page}" for page in PAGES] + [f"/api/v1/{url}" for url in URLS]:

@@ -13,6 +13,7 @@ from uuid import UUID
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
 from fencepost.subscriptions.options import Terms
 
+MAX_BODY_KEPT: Final = 4 * 1024  # bytes of a response
 COUNT_CAP: Final = 10_000
 """Counting stops here, to keep pages fast. A higher count means "more than this"."""
 

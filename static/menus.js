@@ -88,4 +88,8 @@
       close(drop, true);
     }
   }, true);
+
+  // On a phone the navigation is one row that scrolls.
+  const current = document.querySelector(".side .nav [aria-current]");
+  if (current) current.parentNode.scrollLeft = current.offsetLeft - 96;
 })();

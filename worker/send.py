@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import json
 import logging
 import random
 from collections import deque
@@ -28,6 +26,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.events import tested_type, trace_id
 from fencepost.logs import Lines
 from fencepost.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
+from fencepost.store.deliveries import seal_response
 from fencepost.store.leases import Attempted, SealedEndpoint
 from fencepost.store.settlements import Settlement
 from fencepost.store.workers import Failure
@@ -37,7 +36,7 @@ from fencepost.subscriptions.signing import sign
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.prepare import Endpoint, KeyWaits, Prepared, release
-from fencepost.worker.transport.base import MAX_BODY_KEPT, Inspected, Transport
+from fencepost.worker.transport.base import Inspected, Transport
 
 log = logging.getLogger(__name__)
 
@@ -248,17 +247,8 @@ class Sender:
         is_routine = settlement.cause is Cause.SUCCEED and self._keep != "all"
         if is_routine and not tested_type(sent.prepared.claimed.event_type):
             return settlement
-        kept = {
-            "status": reply.status,
-            "headers": reply.headers,
-            "body": base64.b64encode(reply.body[:MAX_BODY_KEPT]).decode(),
-            "is_truncated": reply.body_truncated or len(reply.body) > MAX_BODY_KEPT,
-        }
         attempted = sent.attempted
-        sealed = self._keyring.seal(
-            json.dumps(kept).encode(),
-            context=("response", str(attempted.id), str(attempted.attempt_count)),
-        )
+        sealed = seal_response(self._keyring, attempted.id, attempted.attempt_count, reply)
         return replace(settlement, response=sealed)
 
 

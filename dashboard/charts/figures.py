@@ -86,10 +86,10 @@ DEFINITIONS: Final[Mapping[str, str]] = {
     "held, and do not count as the oldest.",
     "In flight": "Claimed by a worker or being sent.",
     "Waiting to retry": "Not due yet, usually because a retry is scheduled.",
-    "Dead letters": "Deliveries in the DLQ that have not been discarded. Nothing retries them.",
-    "Outcomes": "Attempts by outcome, at the time they finished. Click a bar for the deliveries "
-    "received at that time (not retries of older ones), or its red part for the dead letters. Drag "
-    "across any chart to zoom in; Esc cancels.",
+    "Dead letters": "Deliveries that were given up, and not yet replayed or discarded.",
+    "Outcomes": "Attempts by outcome, at the time they finished; failures hang below the line. "
+    "Click a bar for the deliveries received at that time (not retries of older ones), or its red "
+    "part for the dead letters. Drag across any chart to zoom in; Esc cancels.",
     "Last failure": f"The most recent one among the newest {backlog.NEWEST} failed deliveries "
     "and the newest dead letter.",
     "Fenced": "Writes that were refused because the worker had lost its lease.",
@@ -136,11 +136,19 @@ class Charts:
             until=self._period.window.until,
             zone=presentation.zone(),
             earlier=self._earlier(
-                "total",
-                lambda each: share * (each.delivered + each.set_back + each.dead),
-                presentation.rate,
+                "delivered", lambda each: share * each.delivered, presentation.rate
             ),
         )
+
+    @property
+    def fenced(self) -> Sequence[tuple[float, int]]:
+        """The middle of each bar in whose time writes were fenced, and their number."""
+        steps = zip(self.outcomes.bars, self.course.steps, strict=True)
+        return [
+            (round(bar.x + bar.width / 2, 3), each.fenced)
+            for bar, (_, each) in steps
+            if each.fenced
+        ]
 
     @cached_property
     def trend(self) -> Trend:
@@ -201,14 +209,19 @@ class Charts:
     @cached_property
     def retries(self) -> Lines:
         """The retry rate over time."""
+        steps = self.course.steps
+        earlier = self._earlier("retry rate", lambda each: each.retry_rate, presentation.percent)
+        rates = [*(each.retry_rate or 0 for _, each in steps), *(earlier.known if earlier else ())]
         return lines_and_bars.trace(
-            [(at, {"retries": each.retry_rate}, each.ended) for at, each in self.course.steps],
+            [(at, {"retries": each.retry_rate}, each.ended) for at, each in steps],
             keys=RETRIES,
             step=self._period.step,
-            scale=lines_and_bars.linear(1, write=lambda share: f"{100 * share:.0f} %"),
+            scale=lines_and_bars.linear(
+                max([0.1, *rates]), write=lambda share: f"{100 * share:.0f} %"
+            ),
             write=presentation.percent,
             zone=presentation.zone(),
-            earlier=self._earlier("retry rate", lambda each: each.retry_rate, presentation.percent),
+            earlier=earlier,
         )
 
     @cached_property

@@ -11,6 +11,7 @@ from typing import Final
 
 _DAY: Final = timedelta(days=1)
 _LEAST: Final = 1.2  # minimum height in percent, so that small values stay visible
+_LEAST_SIDE: Final = 0.08  # of a two-sided scale
 _MOST_TICKS: Final = 6
 _TICK_STEPS: Final = (
     *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
@@ -39,7 +40,7 @@ class Bar:
     at: datetime
     x: float
     width: float
-    parts: tuple[Part, ...]  # bottom to top, including zeros
+    parts: tuple[Part, ...]  # top to bottom, including zeros
     title: str
     is_growing: bool  # the step has not ended yet
 
@@ -48,7 +49,7 @@ class Bar:
 class Bars:
     """Stacked bars over time."""
 
-    keys: Mapping[str, str]  # series and their labels, bottom to top
+    keys: Mapping[str, str]  # series and their labels, top to bottom
     bars: tuple[Bar, ...]
     x_ticks: tuple[Tick, ...]
     y_ticks: tuple[Tick, ...]
@@ -56,6 +57,11 @@ class Bars:
     step: timedelta
     earlier: Earlier | None
     earlier_path: str
+
+    def x(self, at: datetime) -> float | None:
+        """Return the position of a time, or None if it is outside the chart."""
+        share = (at - self.bars[0].at) / (self.step * len(self.bars))
+        return round(100 * share, 3) if 0 <= share <= 1 else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,9 +120,14 @@ def stack(
     zone: tzinfo = UTC,
     earlier: Earlier | None = None,
 ) -> Bars:
-    """Lay out a stacked bar for each ``(start, values)`` slot. The data ends at ``until``."""
-    highest = max((sum(numbers[key] for key in keys) for _, numbers in slots), default=0)
-    scale = linear(max([highest, *(earlier.known if earlier else ())]), write=whole_number)
+    """Lay out a bar for each ``(start, values)`` slot. The data ends at ``until``.
+
+    The first key rises above the zero line, and the others hang below it.
+    """
+    first, *others = keys
+    highest = max((numbers[first] for _, numbers in slots), default=0)
+    deepest = max((sum(numbers[key] for key in others) for _, numbers in slots), default=0)
+    scale = two_sided(max([highest, *(earlier.known if earlier else ())]), deepest)
     bars = []
     for (at, numbers), (x, width) in zip(slots, _places(len(slots)), strict=True):
         is_growing = at + step > until
@@ -182,17 +193,20 @@ def _places(count: int) -> Iterator[tuple[float, float]]:
 
 
 def _pile(numbers: Mapping[str, int], keys: Iterable[str], scale: Scale) -> Iterator[Part]:
-    """Stack values bottom to top, leaving room for every non-zero part."""
-    bottom, below = 100.0, 0
-    above = sum(numbers[key] > 0 for key in keys)
-    for key in keys:
-        below += numbers[key]
-        top = bottom
-        if numbers[key]:
-            above -= 1
-            top = round(max(min(scale.y(below), bottom - _LEAST), above * _LEAST), 2)
-        yield Part(key, numbers[key], top, round(bottom - top, 2))
+    """Place the first value above the zero line and the others below, each high enough to see."""
+    first, *others = keys
+    zero = top = scale.y(0)
+    peak = min(scale.y(numbers[first]), zero - _LEAST) if numbers[first] else zero
+    yield Part(first, numbers[first], round(peak, 2), round(zero - peak, 2))
+    depth, to_come = 0, sum(numbers[key] > 0 for key in others)
+    for key in others:
+        depth += numbers[key]
         bottom = top
+        if numbers[key]:
+            to_come -= 1
+            bottom = round(min(max(scale.y(-depth), top + _LEAST), 100 - to_come * _LEAST), 2)
+        yield Part(key, numbers[key], top, round(bottom - top, 2))
+        top = bottom
 
 
 def _summarize(
@@ -267,6 +281,19 @@ def linear(highest: float, *, write: Format) -> Scale:
     # Skip the middle tick if it would be a fractional count.
     shown = ticks if top % 2 == 0 or top < 1 else ticks[::2]
     return Scale(y=lambda value: round(100 - 100 * value / top, 2), ticks=shown)
+
+
+def two_sided(highest: float, deepest: float) -> Scale:
+    """Return a scale for counts above a zero line, and as negative values below it."""
+    unit = _round_up(max(1, (highest + deepest) / 4))
+    least = _LEAST_SIDE * max(1, highest + deepest)
+    top, depth = max(highest, least), max(deepest, least) if deepest else 0
+
+    def y(value: float) -> float:
+        return round(100 * (top - value) / (top + depth), 2)
+
+    marks = (n * unit for n in range(int(top // unit), -int(depth // unit) - 1, -1))
+    return Scale(y=y, ticks=tuple(Tick(y(mark), whole_number(abs(mark))) for mark in marks))
 
 
 def logarithmic(values: Iterable[float], *, named: Mapping[float, str]) -> Scale:

@@ -288,7 +288,7 @@ def _open(timeline: Timeline, segment: Segment) -> Stage:
             states = {row.seq: row.state for row in timeline.rows}
             seq = segment.seq or 0
             is_dead = states.get(seq) == State.DLQ and states.get(seq - 1) != Fact.DISCARDED
-            stage.title = "In DLQ" if is_dead else "Closed"
+            stage.title = "Dead letter" if is_dead else "Closed"
         case SegmentKind.FENCED:
             stage.title, stage.is_lane = f"{segment.worker_id} without its lease", True
             stage.worker_id, stage.fencing_token = segment.worker_id, segment.fencing_token

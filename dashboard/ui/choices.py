@@ -7,14 +7,16 @@ from dataclasses import dataclass
 from typing import Final
 
 from flask import Blueprint, g, get_template_attribute, request
-from sqlalchemy import func, select
+from sqlalchemy import func
 
 from fencepost.dashboard.auth import in_portal, requires
-from fencepost.dashboard.db.models import Subscription, Tenant, db
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.models import Subscription, db
 from fencepost.dashboard.runtime import word
 from fencepost.dashboard.ui.names import names_of, subscriptions_of
 from fencepost.deliveries import filters
 from fencepost.stats.health import full_name
+from fencepost.store.tenants import find_tenants
 
 blueprint = Blueprint("choices", __name__)
 
@@ -66,10 +68,8 @@ def _text(name: str) -> str:
 
 def _tenants(part: str) -> dict[str, str]:
     """Return the tenants whose id contains ``part``, after the one that has exactly that id."""
-    query = select(Tenant.id).order_by(Tenant.id).limit(MOST_SHOWN + 1)
-    exact = db.session.scalars(query.where(Tenant.id == part)).all()
-    others = db.session.scalars(query.where(Tenant.id.icontains(part, autoescape=True)))
-    return {id_: id_ for id_ in (*exact, *others)}
+    found = find_tenants(connection(), part, first=[part], limit=MOST_SHOWN + 1)
+    return {each.id: each.id for each in found}
 
 
 def _subscriptions(part: str) -> dict[str, str]:

@@ -131,6 +131,7 @@ def _context() -> dict[str, Any]:
         "actor": actor,
         "may": lambda role: actor is not None and actor.role.may(Role(role)),
         "environment": runtime().settings.environment if _is_for_operators(actor) else "",
+        "notice": runtime().settings.notice if actor and _is_for_operators(actor) else None,
         "company": runtime().settings.portal_name,
         "accent": runtime().settings.portal_accent,
         "is_partitioned": cookie_options()["partitioned"],

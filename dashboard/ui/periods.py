@@ -4,16 +4,21 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Final, cast
 from uuid import UUID
 
 from flask import g, request
+from sqlalchemy import Row, select
 
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.models import Delivery, db
 from fencepost.dashboard.ui.names import one_of
 from fencepost.dashboard.ui.presentation import minute
 from fencepost.dashboard.ui.window import QUICK, check_order
 from fencepost.deliveries import filters as read
 from fencepost.events import EVERY_TENANT, check_tenant
+from fencepost.publish import time_of
 from fencepost.stats.figures import MEASURES, TOTAL, Window, floor
 from fencepost.store.rollups import MINUTES_KEPT
 
@@ -24,6 +29,8 @@ COMPARISONS: Final = {
     "day": "yesterday",
     "week": "last week",
 }
+_SHORTEST: Final = timedelta(minutes=15)
+_LONGER: Final = (timedelta(hours=6), *(timedelta(days=days) for days in (1, 7, 30)))
 _HOUR: Final = timedelta(hours=1)
 _MOST_STEPS: Final = 60
 _STEPS: Final = (
@@ -45,6 +52,7 @@ class Period:
     seg: str  # the segment whose percentiles are charted
     tenant: str | None = None  # as given in the URL
     vs: str = ""  # one of COMPARISONS
+    is_default: bool = False  # the start was not given, and DEFAULT fits the data
 
     @property
     def whose(self) -> str | None:
@@ -84,15 +92,16 @@ class Period:
         given: dict[str, str | None] = {
             "tenant": self.tenant,
             "sub": None if self.sub is None else str(self.sub),
-            "from": self.text,
+            "from": None if self.is_default else self.text,
             "to": next(iter(read.moment_texts(self.until)), None),
             "seg": self.seg,
             "vs": self.vs,
             **other,
         }
-        defaults = {"from": read.moment_texts(DEFAULT)[0], "seg": TOTAL}
         return {
-            name: value for name, value in given.items() if value and value != defaults.get(name)
+            name: value
+            for name, value in given.items()
+            if value and (name, value) != ("seg", TOTAL)
         }
 
     def list_params(self) -> dict[str, str]:
@@ -109,18 +118,44 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
     tenant = request.args.get("tenant") or None
     if tenant is not None and not (allow_every and tenant == EVERY_TENANT):
         check_tenant(tenant)
-    since = read.moment("from", request.args.get("from") or None) or DEFAULT
+    if sub is None and (given := request.args.get("sub")):
+        (sub,) = read.ids("sub", [given])
+    asked = read.moment("from", request.args.get("from") or None)
     until = read.moment("to", request.args.get("to") or None)
     seg = one_of("seg", (TOTAL, *(kind for kind in MEASURES if kind != TOTAL)))
     now = cast("datetime", g.now)
+    # A live region keeps the range of its page, which names every range but the default.
+    is_page = not request.path.startswith("/_f/")
+    since = asked or (_fit(sub, tenant, now) if is_page and until is None else DEFAULT)
     window = Window(_pin(since, now), now if until is None else _pin(until, now))
     check_order(window.since, window.until)
-    if sub is None and (given := request.args.get("sub")):
-        (sub,) = read.ids("sub", [given])
     step = step_of(window)
     if window.since < floor(now - MINUTES_KEPT, _HOUR):  # older rollups are hourly
         step = max(step, _HOUR)
-    return Period(since, until, window, step, sub, seg, tenant, one_of("vs", tuple(COMPARISONS)))
+    vs, is_default = one_of("vs", tuple(COMPARISONS)), asked is None and since == DEFAULT
+    return Period(since, until, window, step, sub, seg, tenant, vs, is_default)
+
+
+def _fit(sub: UUID | None, tenant: str | None, now: datetime) -> timedelta:
+    """Return ``DEFAULT``, or less if all deliveries are newer, or more if all are older."""
+    whose = tenant or g.actor.tenant
+    found = [each for each in fleet.each(partial(_first_and_last, sub, whose)) if each[0]]
+    if not found:
+        return DEFAULT
+    if now - time_of(min(first for first, _ in found)) < _SHORTEST:
+        return _SHORTEST
+    age = now - time_of(max(last for _, last in found))
+    return next((length for length in (DEFAULT, *_LONGER) if age < length), DEFAULT)
+
+
+def _first_and_last(sub: UUID | None, tenant: str | None) -> Row[Any]:
+    ids = select(Delivery.id).limit(1)
+    if sub is not None:
+        ids = ids.where(Delivery.subscription_id == sub)
+    elif tenant is not None:
+        ids = ids.where(Delivery.tenant == tenant)
+    ends = (ids.order_by(order).scalar_subquery() for order in (Delivery.id, Delivery.id.desc()))
+    return db.session.execute(select(*ends)).one()
 
 
 def _pin(bound: datetime | timedelta, now: datetime) -> datetime:

@@ -212,7 +212,7 @@ STATES: Final[Mapping[str, Look]] = {
     State.ATTEMPTED: Look("attempted", "busy", "arrow"),
     State.RETRIED: Look("retried", "warn", "loop"),
     State.DELIVERED: Look("delivered", "quiet", "check"),
-    State.DLQ: Look("in DLQ", "bad", "dead"),
+    State.DLQ: Look("DLQ", "bad", "dead"),
     Fact.FAILED: Look("failed", "warn", "cross"),
     Fact.LEASE_EXPIRED: Look("lease expired", "fenced", "clock"),
     Fact.RELEASED: Look("released", "quiet", "back"),
@@ -279,7 +279,7 @@ SEGMENTS: Final[Mapping[SegmentKind, Look]] = {
     SegmentKind.PREPARING: Look("preparing", "busy", "hand"),
     SegmentKind.IN_FLIGHT: Look("in flight", "busy", "arrow"),
     SegmentKind.FENCED: Look("running without its lease", "fenced", "noentry"),
-    SegmentKind.PARKED: Look("closed or in DLQ", "quiet", "square"),
+    SegmentKind.PARKED: Look("closed or a dead letter", "quiet", "square"),
 }
 
 _PLAIN_STATUSES: Final[Mapping[str, Look]] = {

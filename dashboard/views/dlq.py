@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -19,12 +18,12 @@ from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import Event, Subscription, db
 from fencepost.dashboard.ui import filters
+from fencepost.dashboard.ui.dead_groups import Outlook, read_shown, to_sections
 from fencepost.dashboard.ui.filters import chips, dead_letters, pinned_url, read_filter
 from fencepost.dashboard.ui.htmx import render_list, render_region, shared
 from fencepost.dashboard.ui.lists import as_csv, count_news, read_listing
 from fencepost.dashboard.ui.names import names_of
 from fencepost.dashboard.ui.rows import Rows
-from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
@@ -39,7 +38,6 @@ blueprint = Blueprint("dlq", __name__)
 
 _ONE_BY_ONE: Final = {"group": "none"}
 _PAGING_PARAMS: Final = frozenset({"after", "before", "limit"})
-_MARK_LENGTH: Final = 8
 _MOST_RUNNING: Final = 20
 HOUR: Final = timedelta(hours=1)
 WEEK: Final = timedelta(days=7)
@@ -91,13 +89,16 @@ def _grouped(chosen: DeliveryFilter, before: Sequence[str] = ()) -> dict[str, An
     """Load the groups, keeping the order of those in ``before``."""
     params = chosen.to_params()
     grouped, causes = ops.dead_letters.read_groups_and_causes(ctx, chosen)
+    healths = ops.health.of_subscriptions(ctx, {row.subscription_id for row in grouped.rows})
     return {
         "causes": causes,
+        "healths": {id_: each.health for id_, each in healths.items()},
+        "outlook": Outlook.of(grouped, healths),
         "chosen": chosen,
         "dead": dead_letters(chosen),
         "retrying": replace(chosen, state=(State.RETRIED,)),
         "grouped": grouped,
-        "groups": shown_groups(grouped, dead_letters(chosen), before=before),
+        "sections": to_sections(grouped, causes.rows, dead_letters(chosen), before=before),
         "scope": dead_letters(chosen).to_params(),
         "chips": chips("dlq.index", params, names_of(set(chosen.sub)), {}),
         "past": None if grouped.rows else read_past(),
@@ -140,7 +141,7 @@ def groups() -> Response:
     return render_region(
         "dlq/groups.html",
         "groups",
-        version=(context["grouped"], context["causes"], before),
+        version=(context["grouped"], context["causes"], context["healths"], before),
         **context,
     )
 
@@ -201,37 +202,6 @@ def _read_past() -> Past:
     now = read_clock(conn)
     week = read_figures(conn, Window(now - WEEK, now), of=(), tenant=g.actor.tenant)
     return Past(read_last_entry(conn, tenant=g.actor.tenant), week.replayed)
-
-
-@dataclass(frozen=True, slots=True)
-class ShownGroup:
-    """A row of the grouped view."""
-
-    group: DeadGroup
-    mark: str  # a short hash of the group's key, used in element ids
-    params: Mapping[str, Sequence[str]] | None  # the filter that selects the group, if any
-
-
-def read_shown() -> list[str]:
-    """Return the marks of the groups that the browser shows, in their order."""
-    marks = request.args.get("shown", "")
-    return [marks[at : at + _MARK_LENGTH] for at in range(0, len(marks), _MARK_LENGTH)]
-
-
-def shown_groups(
-    grouped: DeadGroups, chosen: DeliveryFilter, *, before: Sequence[str] = ()
-) -> list[ShownGroup]:
-    """Order the groups: the visible ones (``before``) as they are, then new ones by size."""
-    rows = [_shown(group, chosen) for group in grouped.rows]
-    places = {mark: place for place, mark in enumerate(before)}
-    return sorted(rows, key=lambda row: places.get(row.mark, len(places)))
-
-
-def _shown(group: DeadGroup, chosen: DeliveryFilter) -> ShownGroup:
-    key = f"{group.subscription_id} {group.error} {group.status}"
-    scope = group.scope(chosen)
-    mark = hashlib.sha256(key.encode()).hexdigest()[:_MARK_LENGTH]
-    return ShownGroup(group, mark, None if scope is None else scope.to_params())
 
 
 def obstacles(rows: Collection[Delivery]) -> Mapping[UUID, str]:

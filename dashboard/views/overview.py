@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from functools import partial
+from functools import cache
 from typing import Any, Final, cast
 from uuid import UUID
 
@@ -18,6 +18,7 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import in_portal, public, requires
 from fencepost.dashboard.charts.comparison import Comparison
 from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
+from fencepost.dashboard.charts.retries import read_retries
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
@@ -51,7 +52,7 @@ from fencepost.store.trends import list_overdue, read_outbox_head
 
 blueprint = Blueprint("overview", __name__)
 
-_ROWS: Final = 20
+_ROWS: Final = 10
 _OVERDUE_ROWS: Final = 50
 _MINUTE: Final = timedelta(minutes=1)  # charts advance at this interval
 _MOMENT: Final = timedelta(seconds=10)  # deliveries fall due without any write
@@ -83,6 +84,7 @@ def index() -> Response:
         **_frame(period),
         **tiles,
         charts=charts,
+        outage=_outage(period, tiles["overview"].census.attention),
         **_tables_context(period, tiles["overview"]),
     )
 
@@ -129,9 +131,16 @@ def charts() -> Response:
     pulse = ops.figures.Reads(ctx, period.whose).add(
         read_pulse, period.drawn, period.sub, tenant=period.whose
     )()
-    version = (period.params(), pulse, _ticks(_MINUTE), frame["is_empty"])
+    survey = ops.figures.Reads(ctx, period.whose).add(read_survey, tenant=period.whose)()
+    outage = _outage(period, [(id_, survey.found[id_]) for id_ in survey.ranked()[:_NAMED]])
+    version = (period.params(), pulse, _ticks(_MINUTE), frame["is_empty"], outage)
     return render_region(
-        "overview/index.html", "charts", version=version, charts=Charts(period), **frame
+        "overview/index.html",
+        "charts",
+        version=version,
+        charts=Charts(period),
+        outage=outage,
+        **frame,
     )
 
 
@@ -166,6 +175,15 @@ def _frame(period: Period) -> dict[str, Any]:
     return {"period": period, "link": link, "is_empty": is_empty(), **CHART_CONTEXT}
 
 
+def _outage(period: Period, worst: Sequence[tuple[UUID, Diagnosis]]) -> tuple[datetime, str] | None:
+    """Return when the worst subscription in the charts began to fail, and its name."""
+    for id_, each in worst:
+        since = next((problem.since for problem in each.problems), None)
+        if since and each.health is Health.FAILING and period.sub in {None, id_}:
+            return since, each.name if period.whose else each.full_name
+    return None
+
+
 def _tiles_context(period: Period, figures: Figures | None = None) -> dict[str, Any]:
     newest = names.subscriptions_of(period.whose)
     return {
@@ -179,10 +197,17 @@ def _tiles_context(period: Period, figures: Figures | None = None) -> dict[str, 
 
 def _tables_context(period: Period, told: Overview | None = None) -> dict[str, Any]:
     """Return the context for the tables, reusing the tiles' data if available."""
-    failing = None if told is None else told.census.ids_unhealthy
+
+    @cache
+    def unhealthy() -> Sequence[UUID]:
+        if told is not None:
+            return told.census.ids_unhealthy
+        return ops.figures.read(ctx, read_survey, tenant=period.whose).ranked()
+
     return {
         "workers": read_workers(g.now) if told is None else told.workers,
-        "read_table": partial(read_table, period, limit=_ROWS, failing=failing),
+        "read_table": lambda: read_table(period, limit=_ROWS, failing=unhealthy()),
+        "read_retries": lambda: read_retries(period, unhealthy()),
     }
 
 
@@ -281,7 +306,7 @@ class Overview:
     @property
     def delivered_change(self) -> float | None:
         """The change in successful deliveries per minute, in percent."""
-        if not self.before.delivered:
+        if not (self.before.delivered and self._is_comparable):
             return None
         window = self.comparison.window
         since = max(window.since, self.census.since or window.since)
@@ -292,7 +317,21 @@ class Overview:
     def first_try_change(self) -> float | None:
         """The change in the first-attempt success rate, in percentage points."""
         now, before = self.figures.first_try_rate, self.before.first_try_rate
-        return None if now is None or before is None else 100 * (now - before)
+        if now is None or before is None or not self._is_comparable:
+            return None
+        return 100 * (now - before)
+
+    @property
+    def _is_comparable(self) -> bool:
+        """Whether there were subscriptions for at least half of the earlier period."""
+        window, since = self.comparison.window, self.census.since
+        return since is None or since - window.since <= window.until - since
+
+    @property
+    def other_alerts(self) -> Sequence[AlertNote]:
+        """The alerts, except one that only says that a subscription which is listed is failing."""
+        listed = {id_ for id_, each in self.census.attention if each.health is Health.FAILING}
+        return [each for each in self.alerts if each.failing not in listed]
 
     @property
     def verdict(self) -> str:
@@ -480,6 +519,7 @@ class AlertNote:
     others: int
     since: datetime
     link: AlertLink
+    failing: UUID | None = None  # the one subscription that it reports as failing
 
 
 def to_notes(alerts: Iterable[Alert]) -> Sequence[AlertNote]:
@@ -493,7 +533,15 @@ def to_notes(alerts: Iterable[Alert]) -> Sequence[AlertNote]:
         if not alike or alike[0].is_quiet == alert.is_quiet:
             alike.append(alert)
     return [
-        AlertNote(each[0].summary, len(each) - 1, each[0].since, _link(each))
+        AlertNote(
+            each[0].summary,
+            len(each) - 1,
+            each[0].since,
+            _link(each),
+            each[0].subscription_id
+            if kind is AlertKind.SUBSCRIPTION_FAILING and not each[1:]
+            else None,
+        )
         for kind, each in by_kind.items()
         if kind in _LISTS
     ]

@@ -35,7 +35,7 @@ from fencepost.deliveries.retry import PRESETS, RetryPolicy
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import NotFoundError
 from fencepost.events import EVERY_TENANT, tested_type
-from fencepost.models import COUNT_CAP, Delivery, Slowdown, Subscription
+from fencepost.models import COUNT_CAP, Delivery, Subscription
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Percentiles
 from fencepost.stats.health import Diagnosis, Health
 from fencepost.store import backlog, deliveries, subscriptions
@@ -245,7 +245,6 @@ class Row:
     standing: backlog.StandingOfOne
     failure: backlog.Failure | None  # the most recent one
     streak: backlog.Streak
-    slowdown: Slowdown | None
     away: str | None  # the node of its tenant, if that did not answer
     diagnosis: Diagnosis | None = None
 
@@ -366,10 +365,8 @@ def _read_rows(ids: Sequence[UUID], period: Period) -> Sequence[Row]:
         reads.add(backlog.read_backlogs, ids, tenant=g.actor.tenant),
         reads.add(backlog.read_last_failures, ids),
         reads.add(backlog.read_streaks, ids),
-        reads.add(read_slowdowns, ids),
     )
-    figures, standing, failures = asked[0](), asked[1](), asked[2]()
-    streaks, slowdowns = asked[3](), asked[4]()
+    figures, standing, failures, streaks = asked[0](), asked[1](), asked[2](), asked[3]()
     query = select(
         SubscriptionRow.id,
         SubscriptionRow.name,
@@ -392,7 +389,6 @@ def _read_rows(ids: Sequence[UUID], period: Period) -> Sequence[Row]:
             standing=standing[each],
             failure=failures.get(each),
             streak=streaks[each],
-            slowdown=slowdowns.get(each),
             away=away.get(about[each].tenant),
             diagnosis=healths.get(each),
         )

@@ -22,6 +22,7 @@ from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import Subscription, db
 from fencepost.dashboard.runtime import base_url, runtime
 from fencepost.dashboard.ui import actions
+from fencepost.dashboard.ui.dead_groups import read_shown, to_sections
 from fencepost.dashboard.ui.filters import dead_letters
 from fencepost.dashboard.ui.htmx import go, render, render_list, render_region
 from fencepost.dashboard.ui.layout import rows_per_page
@@ -29,7 +30,6 @@ from fencepost.dashboard.ui.names import one_of, subscriptions_of
 from fencepost.dashboard.ui.periods import read_period
 from fencepost.dashboard.ui.stale_forms import refuse_stale, stamp
 from fencepost.dashboard.ui.subscription_form import form_value
-from fencepost.dashboard.views.dlq import read_shown, shown_groups
 from fencepost.dashboard.views.subscriptions import read_table
 from fencepost.deliveries import filters
 from fencepost.deliveries.dead_letters import DeadGroups
@@ -139,16 +139,18 @@ def _read_page(id_: str) -> dict[str, Any]:
         grouped = ops.dead_letters.read_groups(ctx, dead, most=_ROWS)
     except NodeAwayError:
         grouped = DeadGroups(())
+    table = read_table(period, limit=_ROWS)
     return {
         "tenant": tenant,
         "period": period,
         "activity": reads.add(tenants.read_activity, tenant, standing)(),  # only its times count
         "diagnosis": ops.health.of_tenants(ctx, [tenant]).get(id_),
         "standing": standing,
-        "table": read_table(period, limit=_ROWS),
+        "table": table,
+        "healths": {row.id: row.diagnosis.health for row in table.rows if row.diagnosis},
         "dead": dead.to_params(),
         "grouped": grouped,
-        "groups": shown_groups(grouped, dead, before=read_shown()),
+        "sections": to_sections(grouped, (), dead, before=read_shown()),
         "actions": actions.of_tenant(tenant, g.actor),
         "is_away": tenant.node in fleet.away(),
         "moves": list_moves(connection(), id_) if tenant.node else (),  # a bound actor has no node

@@ -23,6 +23,7 @@ from fencepost.cli.terminal import (
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import ConflictError, NotFoundError
 from fencepost.models import ApiToken
+from fencepost.settings import values
 from fencepost.shapes.convert import new_token_json, token_json, user_json, user_with_sessions_json
 from fencepost.store import people
 from fencepost.store.logins import end_sessions, list_sessions
@@ -131,20 +132,34 @@ def set_password(name: str, *, password_stdin: bool) -> None:
     click.echo(f"{user.name} has a new password.")
 
 
-@user_command.command("link", examples=("fencepost user link dana",))
+@user_command.command(
+    "link",
+    examples=(
+        "fencepost user link dana",
+        "fencepost user link dana --base-url https://webhooks.example.com",
+    ),
+)
 @_NAME
-def link(name: str) -> None:
+@click.option(
+    "--base-url",
+    type=values.base_url,
+    default="",
+    metavar="URL",
+    help="The dashboard's URL. With it, the whole link is printed instead of its path.",
+)
+def link(name: str, base_url: str) -> None:
     """Print a one-time login link for a user.
 
-    Append the printed path to the dashboard's URL. It is valid for a day, works even after too many
-    failed logins, and allows the user to choose a new password.
+    It is valid for a day, works even after too many failed logins, and allows the user to choose a
+    new password.
     """
     with connected() as db:
         user = people.find_user(db.conn, name)
         with db.acting("user.make_link", user.id) as (conn, actor):
             secret = people.make_link(conn, user.id, actor=actor)
-    click.echo(f"/login/{secret}")
-    say(f"Append this path to the dashboard's URL, {db.settings.base_url}")
+    click.echo(f"{base_url}/login/{secret}")
+    if not base_url:
+        say(f"Append this path to the dashboard's URL, {db.settings.base_url}")
 
 
 @user_command.command("disable", examples=("fencepost user disable dana",))

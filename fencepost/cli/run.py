@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import quote
 
 import click
 from psycopg import Connection
@@ -93,15 +94,22 @@ def pasteable(command: str, environ: Mapping[str, str]) -> str:
 
 
 @contextmanager
-def running(environ: Mapping[str, str], *, logs: Path | None = None) -> Iterator[Running | None]:
+def running(
+    environ: Mapping[str, str],
+    *,
+    logs: Path | None = None,
+    fill: Callable[[Settings], None] = lambda _: None,
+) -> Iterator[Running | None]:
     """Run the database, the dashboard and a worker for the duration of the block.
 
-    Output goes to files in ``logs`` if given. Yields None if a signal interrupts the startup.
+    Output goes to files in ``logs`` if given. ``fill`` runs once the database is migrated, before
+    the others start. Yields None if a signal interrupts the startup.
     """
     configured = Settings.load(environ, require=("keys", "endpoint_keys", "secret_key"))
     _check_free(configured)
     with StopSignal() as stop, database(configured) as settings:
         prepare(settings)
+        fill(settings)
         if logs is not None:
             logs.mkdir(mode=0o700, parents=True, exist_ok=True)
         programs = [
@@ -259,7 +267,7 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
     if processes > 1:
         plan = {
             "argv": argv,
-            "overrides": [_own_port(settings, index) for index in range(processes)],
+            "overrides": [own_port(settings, index) for index in range(processes)],
             "patience": _patience(settings),
             "log_format": settings.log_format,
         }
@@ -267,7 +275,7 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
     os.execve(argv[0], argv, environ)  # noqa: S606 - deliberately without a shell
 
 
-def _own_port(settings: Settings, index: int) -> dict[str, str]:
+def own_port(settings: Settings, index: int) -> dict[str, str]:
     """Return the variable that gives one worker process its own metrics port, if it needs one."""
     bind = settings.worker_bind
     if bind is None or bind.port == 0:
@@ -290,8 +298,11 @@ def dashboard_command() -> None:
     os.execv(argv[0], argv)  # noqa: S606 - deliberately without a shell
 
 
-def print_access(services: Running, *, token_name: str) -> None:
-    """Print the dashboard's URL, a login link and an API token, revoking the last run's token."""
+def print_access(services: Running, *, token_name: str, opens: str = "") -> None:
+    """Print the dashboard's URL, a login link and an API token, revoking the last run's token.
+
+    The link leads to the page ``opens``, if given.
+    """
     with open_connection(services.settings, "dashboard") as conn:
         db, fleet = Session(conn, services.settings, "dashboard"), read_fleet(conn)
         if fleet and not fleet.here.is_owner:  # a new token would revoke the one of the owner's run
@@ -301,10 +312,10 @@ def print_access(services: Running, *, token_name: str) -> None:
                 f" fencepost user link {ADMIN}"
             )
         else:
-            _print_new_access(db, services.url, token_name)
+            _print_new_access(db, services.url, token_name, opens)
 
 
-def _print_new_access(db: Session, url: str, token_name: str) -> None:
+def _print_new_access(db: Session, url: str, token_name: str, opens: str) -> None:
     conn, who = db.conn, actor()
     with db.transaction():
         try:
@@ -317,10 +328,11 @@ def _print_new_access(db: Session, url: str, token_name: str) -> None:
                 revoke_token(conn, old.id, actor=who)
         _, token = create_token(conn, token_name, role="admin", life=_TOKEN_LIFETIME, actor=who)
     life = format_duration(LINK_LIFE.total_seconds() * 1000)
+    query = opens and f"?next={quote(opens)}"
     click.echo(  # in one write, so that no log line splits the block
         f"\nDashboard  {url}\n"
-        f"Log in     {url}/login/{link}  (once, within {life})\n"
-        f"New link   {pasteable(f'user link {ADMIN}', os.environ)}\n"
+        f"Log in     {url}/login/{link}{query}  (once, within {life})\n"
+        f"New link   {pasteable(f'user link {ADMIN} --base-url {shlex.quote(url)}', os.environ)}\n"
         f"API token  {token}  (for a day)"
     )
 

@@ -192,7 +192,7 @@ def _dead(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
         return state, "Nothing more: its subscription is removed, so it cannot be replayed."
     if context.is_erased:
         return state, "Nothing more: its payload is erased, so it cannot be replayed."
-    return state, "It stays in the DLQ until it is replayed or discarded."
+    return state, "It stays a dead letter until it is replayed or discarded."
 
 
 def _held(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
@@ -219,9 +219,9 @@ def _waiting(
         held = f"It is held: its tenant is paused ({context.tenant_paused_reason})."
         return f"{state} {held}", "Nothing happens until its tenant is resumed.", None
     if context.is_removed:
-        return state, "A worker moves it to the DLQ: its subscription is removed.", None
+        return state, "A worker makes it a dead letter: its subscription is removed.", None
     if context.is_erased:
-        return state, "A worker moves it to the DLQ: its payload is erased.", None
+        return state, "A worker makes it a dead letter: its payload is erased.", None
     attempt = delivery.attempt_count + 1
     if context.is_paused:
         why = context.subscription.paused_reason

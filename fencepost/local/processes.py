@@ -130,6 +130,18 @@ class Supervisor:
             if running.process is None:
                 self._launch(running)
 
+    def add(self, program: Program) -> None:
+        """Start one more program."""
+        self._running.append(running := _Running(program))
+        self._launch(running)
+
+    def pid(self, name: str) -> int:
+        """Return the process id of a program. Raises ProcessLookupError if it is not running."""
+        for running in self._running:
+            if running.program.name == name and running.process is not None:
+                return running.process.pid
+        raise ProcessLookupError(f"{name} is not running")
+
     @property
     def dead(self) -> list[tuple[str, int]]:
         """The name and exit status of each program that has exited since its last start."""

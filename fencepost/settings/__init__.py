@@ -109,6 +109,11 @@ class Settings:
     )
     node_name: str = setting(read.node_name, "name in trails and worker ids", shown="the host name")
     environment: str = setting(read.label, "a badge on every page, such as `staging`", default="")
+    notice: read.Notice = setting(
+        read.notice,
+        "a line above every page, but not in the portal; it may end in `[label](URL)`",
+        default="",
+    )
     log_format: str = setting(read.choice("logfmt", "json"), "`logfmt` or `json`", default="logfmt")
     transport: str = setting(
         read.choice("requests", "curl"),

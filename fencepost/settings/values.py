@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from psycopg import ProgrammingError
@@ -206,6 +206,23 @@ def label(text: str) -> str:
     if len(text) > limit or not text.isprintable():
         raise ValueError(f"must be at most {limit} printable characters")
     return text
+
+
+class Notice(NamedTuple):
+    """A line of text, and the link at its end if it has one."""
+
+    text: str
+    label: str = ""
+    url: str = ""
+
+
+def notice(text: str) -> Notice:
+    """Parse a line of text that may end in a link, written ``[label](https://...)``."""
+    limit = 300
+    if len(text) > limit or not text.isprintable():
+        raise ValueError(f"must be at most {limit} printable characters")
+    found = re.fullmatch(r"(.*?) *\[([^][]+)\]\((https?://\S+)\)", text)
+    return Notice(*found.groups()) if found else Notice(text)
 
 
 def base_url(text: str) -> str:

@@ -77,7 +77,7 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
             100,
             _5_MIN,
             _5_MIN,
-            "{count} deliveries entered the DLQ within an hour and are still there",
+            "{count} deliveries became dead letters within an hour and still are",
         ),
         AlertKind.RETRIES_HIGH: Rule(
             0.5, _10_MIN, _5_MIN, "{share} of all attempts are retries", among=100

@@ -81,8 +81,8 @@ class Trend:
     def in_sentences(self) -> str:
         """Sentences to append about the size and the trend, if there is a backlog."""
         size = f"{self.size - 1:,}+" if self.is_capped else f"{self.size:,}"
-        never = " At this rate it will not clear." * (self.direction == "growing")
-        return f" Backlog: {size}, {self.in_words}.{never}" if self.size else ""
+        when = f" over the last {TREND_WINDOW // MINUTE} minutes" * (self.direction == "growing")
+        return f" Backlog: {size}, {self.in_words}{when}." if self.size else ""
 
 
 def _rounded(rate: float) -> float:

@@ -5,6 +5,7 @@ Replays and discards need a transaction, so that they commit together with their
 
 from __future__ import annotations
 
+import base64
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -22,7 +23,7 @@ from fencepost.deliveries.filters import PARAMETERS, DeliveryFilter, Page, Posit
 from fencepost.deliveries.states import Phase, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
-from fencepost.models import COUNT_CAP, Delivery, FencedWrite, TrailRow
+from fencepost.models import COUNT_CAP, MAX_BODY_KEPT, Delivery, FencedWrite, Reply, TrailRow
 from fencepost.store import lists
 from fencepost.store.audit import check_reason, log_change, need_transaction
 from fencepost.store.each import add_capped
@@ -145,6 +146,20 @@ def read_trail(conn: Connection[Any], delivery_id: UUID) -> list[TrailRow]:
 def read_fenced(conn: Connection[Any], delivery_id: UUID) -> list[FencedWrite]:
     """Return the stale writes to a delivery that fencing refused, oldest first."""
     return fetch_all(conn, FencedWrite, _SQL.read_fenced, {"id": delivery_id})
+
+
+def seal_response(
+    endpoint_keyring: Keyring, delivery_id: UUID, attempt: int, reply: Reply
+) -> bytes:
+    """Encrypt the response to an attempt, as ``read_response`` expects it."""
+    kept = {
+        "status": reply.status,
+        "headers": reply.headers,
+        "body": base64.b64encode(reply.body[:MAX_BODY_KEPT]).decode(),
+        "is_truncated": reply.body_truncated or len(reply.body) > MAX_BODY_KEPT,
+    }
+    context = ("response", str(delivery_id), str(attempt))
+    return endpoint_keyring.seal(json.dumps(kept).encode(), context=context)
 
 
 def read_response(

@@ -226,7 +226,7 @@ class Sending:
     )] = None
     max_attempts: Annotated[int, Option(
         Number(1, MOST_ATTEMPTS, is_whole=True),
-        "Attempts before a delivery goes to the DLQ.", Input("limits", "Attempts", "default"),
+        "Attempts before a delivery is a dead letter.", Input("limits", "Attempts", "default"),
     )] = 5
     backoff_base_seconds: Annotated[float, Option(
         _SECONDS, "The delay after the first failure, without a preset.",

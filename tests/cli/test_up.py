@@ -21,6 +21,7 @@ import psycopg
 import pytest
 import requests
 
+from fencepost.demo.customers import ENDPOINTS
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -175,7 +176,7 @@ def test_up_that_is_killed_takes_everything_with_it(
 ) -> None:
     up = Command(environ_of_home, "up", "--no-show-logs")
     up.says(
-        r"\n\nDashboard .+\nLog in .+\nNew link .+ user link admin\nAPI token .+\nLogs .+\nCtrl"
+        r"\n\nDashboard .+\nLog in .+\nNew link .+ user link admin --base-url http\S+\nAPI token .+\nLogs .+\nCtrl"
     )
     first_line = eventually((home / "logs" / "worker.log").read_text).splitlines()[0]
     assert first_line not in up.output
@@ -223,54 +224,62 @@ def test_a_program_that_cannot_start_ends_it_all(
     wait_until_nothing_runs(home)
 
 
-def test_the_demo_shows_failures_recoveries_and_dead_letters(
-    environ_of_home: dict[str, str], home: Path
-) -> None:
+def test_the_demo_tells_its_story(environ_of_home: dict[str, str], home: Path) -> None:
     demo = Command(environ_of_home, "demo")
-    mend_host, mend = demo.says(r"curl -X POST http://(\S+?)(/mend)").groups()
-    for tenant in ("acme", "globex"):
-        link = demo.says(rf"Portal +(\S+)  \(as {tenant};")[1]
+    receivers = demo.says(r"repair it at (\S+)")[1]
+
+    def paste(command):  # into another shell, which has none of the demo's settings
+        shell = {"PATH": os.environ["PATH"]}
+        return subprocess.check_output(["sh", "-c", command], env=shell, text=True)
+
+    portals = [demo.says(rf"Portal +(\S+)  \(as {each};")[1] for each in ("acme", "globex")]
+    for link in (*portals, paste(demo.says(r"New link +(.+)\n")[1]).strip()):
         assert requests.get(link, timeout=20).status_code == 200
-    shown = demo.says(r"  (.*fencepost delivery show \S+)\n")[1]
-    # As somebody pastes it into another shell, which has none of the demo's settings.
-    story = subprocess.check_output(
-        ["sh", "-c", shown], env={"PATH": os.environ["PATH"]}, text=True
-    )
-    for state in ("FAILED", "RETRIED", "DELIVERED"):
-        assert f"] {state}" in story
-    eventually(lambda: json.loads(demo.run("dlq", "list", "--json").stdout)["data"])
+    retried = paste(demo.says(r"then arrived:\n.+\n  (.+)\n")[1])
+    assert all(f"] {state}" in retried for state in ("FAILED", "RETRIED", "DELIVERED"))
+    fenced = paste(demo.says(r"was fenced:\n.+\n  (.+)\n")[1])
+    assert all(word in fenced for word in ("LEASE_EXPIRED", "DELIVERED", "FENCED"))
+    assert "generated" not in fenced
+    demo.run("verify").check_returncode()
+    figures = json.loads(demo.run("stats", "--json").stdout)
+    assert figures["states"]["DELIVERED"] > 5_000
 
-    connection = http.client.HTTPConnection(mend_host, timeout=20)
-    connection.request("POST", mend)
-    assert connection.getresponse().status == 200
-    connection.close()
-    replayed = demo.run("dlq", "replay", "--yes", "--json")
-    replay = json.loads(replayed.stdout)
-    assert replay["state"] == "DONE"
-    assert replay["requeued"] >= 1
+    repaired = requests.post(f"{receivers}/mend", allow_redirects=False, timeout=20)
+    assert "/dlq?sub=" in repaired.headers["Location"]
+    replay = json.loads(demo.run("dlq", "replay", "--yes", "--json").stdout)
+    assert (replay["state"], replay["failed"]) == ("DONE", 0)
+    assert replay["requeued"] > 100, "of both outages"
 
-    own = ("own", f"http://{mend_host}/", "--tenant", "globex")
+    own = ("own", f"{receivers}/", "--tenant", "globex")
     demo.environ = demo.environ | {"FENCEPOST_TENANT_ALLOW_NETWORKS": "127.0.0.0/8"}
     demo.run("subscription", "add", *own).check_returncode()
     assert demo.end(signal.SIGINT) == 0
     told = re.search(r"Published \d+ events; deliveries: .*DELIVERED.*", demo.output)
     assert told is not None
     assert not re.search("LEASED|ATTEMPTED", told[0]), "it was counted before the worker was done"
-    acme, globex = re.findall(r"endpoints: (\d+) of acme and (\d+) of globex", demo.output)[-2:]
-    assert acme[0] != "0" == acme[1]
-    assert globex[1] != "0" == globex[0]
+    assert len(re.findall(r"endpoints: [1-9]\d* of its own, 0 of others", demo.output)) == 2
     wait_until_nothing_runs(home)
     again = Command(environ_of_home, "demo", "--seconds", "1")
     again.says(r"Published \d+ events")
-    assert again.wait() in {0, 1}, "1: all dead letters are mended, and a second is short"
+    assert again.wait() == 1, "a second is too short, and the history does not count"
     names = json.loads(again.run("subscription", "list", "--json").stdout)["data"]
-    assert len(names) == 5, "the second run takes the first one's subscriptions over"
+    assert len(names) == len(ENDPOINTS) + 1, "the second run takes the subscriptions over"
+    again.run("verify").check_returncode()
+
+
+def test_a_frozen_worker_ends_with_a_demo_that_is_killed(
+    environ_of_home: dict[str, str], home: Path
+) -> None:
+    demo = Command(environ_of_home, "demo")
+    demo.says("is frozen")
+    demo.end(signal.SIGKILL)
+    wait_until_nothing_runs(home)
 
 
 def test_the_demo_keeps_away_from_real_subscriptions(environ: Any, db_url: str) -> None:
     settings = environ(db_url, bind=f"127.0.0.1:{free_port()}")
     demo = Command(settings, "demo")
-    added = demo.run("subscription", "add", "real", "http://127.0.0.1:8999/")
+    added = demo.run("subscription", "add", "orders", "http://127.0.0.1:8999/")
     assert added.returncode == 0, added.stderr
     assert demo.wait() == 1
     demo.says("a subscription of its own")

@@ -23,6 +23,7 @@ BUDGETS = {
     "charts.js": (3_000, 1_400),
     "delivery.css": (8_000, 2_500),
     "delivery.js": (2_000, 1_000),
+    "dlq.css": (2_000, 800),
     "docs.css": (4_000, 1_400),
     "follow.js": (2_200, 1_000),
     "form.css": (2_000, 800),

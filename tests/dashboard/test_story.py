@@ -44,7 +44,7 @@ def test_a_success_at_the_first_try() -> None:
 def test_a_retry_sleeps_between_its_attempts() -> None:
     assert told(dead().build(99_999)) == [
         ("Received", "", 1), ("Attempt 1", "failed: 503", 3), ("Waiting to retry", "", 1),
-        ("Attempt 2", "failed: 503", 3), ("In DLQ", "", 1),
+        ("Attempt 2", "failed: 503", 3), ("Dead letter", "", 1),
     ]  # fmt: skip
     asleep = stages(failed_once().build(500))[2]
     assert asleep.note == "backoff with jitter until 16:53:35Z"

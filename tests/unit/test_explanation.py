@@ -96,7 +96,7 @@ def test_a_held_one_says_why_and_until_when() -> None:
 )
 def test_what_cannot_be_sent_any_more_says_so(more: dict[str, Any], says: str) -> None:
     waiting = explained(failed_once(), 60_000, **more)
-    assert waiting.next.startswith("A worker moves it to the DLQ")
+    assert waiting.next.startswith("A worker makes it a dead letter")
     assert says in waiting.next
     ended = failed_once().add(60_000, "FAILED", "a", 2).add(60_000, "DLQ", "a", 2)
     assert says in explained(ended, 90_000, of=dead("x"), **more).next
@@ -129,7 +129,7 @@ def test_a_dead_letter_says_why(reason: str, says: str) -> None:
     trail = failed_once().add(20_000, "FAILED", "a", 2).add(20_000, "DLQ", "a", 2, reason=reason)
     told = explained(trail, 90_000, of=dead(reason, last_status=503))
     assert says in told.state
-    assert told.next == "It stays in the DLQ until it is replayed or discarded."
+    assert told.next == "It stays a dead letter until it is replayed or discarded."
 
 
 def test_a_discarded_one_is_not_offered_again() -> None:

@@ -30,7 +30,7 @@ from urllib.parse import urlsplit
 
 from fencepost.deliveries.retry import clean_bytes, clean_text
 from fencepost.errors import InvalidInputError
-from fencepost.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.models import MAX_BODY_KEPT, ErrorClass, Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules, read_address
 from fencepost.subscriptions.spec import is_name, is_value
 from fencepost.subscriptions.urls import Endpoint, check_url, known_addresses
@@ -42,7 +42,6 @@ from fencepost.worker.transport.resolver import Lookup, Resolver
 log = logging.getLogger(__name__)
 
 MAX_BODY_READ: Final = 64 * 1024
-MAX_BODY_KEPT: Final = 4 * 1024
 MAX_HEAD_BYTES: Final = 256 * 1024  # includes interim responses
 MAX_LINE_BYTES: Final = 64 * 1024
 MAX_HEADERS: Final = 100

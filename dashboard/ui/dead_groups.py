@@ -1,0 +1,105 @@
+"""Dead letters as the pages show them: under their cause, with a row for each subscription."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Self
+from uuid import UUID
+
+from flask import request
+
+from fencepost.deliveries.causes import SharedCause
+from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.stats.health import Diagnosis, Health
+
+_MARK_LENGTH: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class ShownGroup:
+    """A subscription's dead letters of one cause."""
+
+    group: DeadGroup
+    mark: str  # a short hash of the group's key, used in element ids
+    params: Mapping[str, Sequence[str]] | None  # the filter that selects the group, if any
+
+
+@dataclass(frozen=True, slots=True)
+class Section:
+    """An error class and status. Without ``cause``, nothing is known across subscriptions."""
+
+    error: str
+    status: int
+    cause: SharedCause | None = None
+    groups: list[ShownGroup] = field(default_factory=list)
+
+    @property
+    def mark(self) -> str:
+        """A short hash of its key."""
+        return _mark(self.error, self.status)
+
+    @property
+    def marks(self) -> str:
+        """Its mark and those of its groups, for ``read_shown``."""
+        return self.mark + "".join(row.mark for row in self.groups)
+
+
+def read_shown() -> list[str]:
+    """Return the marks of what the browser shows, in its order."""
+    marks = request.args.get("shown", "")
+    return [marks[at : at + _MARK_LENGTH] for at in range(0, len(marks), _MARK_LENGTH)]
+
+
+def to_sections(
+    grouped: DeadGroups,
+    causes: Sequence[SharedCause],
+    chosen: DeliveryFilter,
+    *,
+    before: Sequence[str] = (),
+) -> list[Section]:
+    """Put groups under their causes. What is visible (``before``) keeps its place."""
+    places = {mark: place for place, mark in enumerate(before)}
+
+    def place(each: Section | ShownGroup) -> int:
+        return places.get(each.mark, len(before))
+
+    sections = {(one.error, one.status): Section(one.error, one.status, one) for one in causes}
+    for row in sorted((_shown(group, chosen) for group in grouped.rows), key=place):
+        key = row.group.error, row.group.status
+        sections.setdefault(key, Section(*key)).groups.append(row)
+    return sorted(sections.values(), key=place)
+
+
+def _shown(group: DeadGroup, chosen: DeliveryFilter) -> ShownGroup:
+    scope = group.scope(chosen)
+    mark = _mark(group.subscription_id, group.error, group.status)
+    return ShownGroup(group, mark, None if scope is None else scope.to_params())
+
+
+def _mark(*key: object) -> str:
+    return hashlib.sha256(" ".join(map(str, key)).encode()).hexdigest()[:_MARK_LENGTH]
+
+
+@dataclass(frozen=True, slots=True)
+class Outlook:
+    """The dead letters that could be replayed, by how their subscriptions are doing now."""
+
+    ready: int  # healthy or recovering
+    failing: int
+    failing_names: Mapping[UUID, str]
+
+    @classmethod
+    def of(cls, grouped: DeadGroups, healths: Mapping[UUID, Diagnosis]) -> Self:
+        """Add up the groups."""
+        counts, names = Counter[Health](), {}
+        for group in grouped.rows:
+            if (found := healths.get(group.subscription_id)) and not group.obstacle:
+                counts[found.health] += group.count
+                if found.health is Health.FAILING:
+                    names[group.subscription_id] = found.full_name
+        ready = counts[Health.HEALTHY] + counts[Health.RECOVERING]
+        return cls(ready, counts[Health.FAILING], names)

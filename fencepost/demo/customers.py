@@ -1,0 +1,176 @@
+"""The demo's invented customers: their endpoints, how these answer, and their events.
+
+The generated history and the live receivers both follow this, so that one continues the other.
+"""
+
+from __future__ import annotations
+
+import itertools
+from bisect import bisect
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from fnmatch import fnmatch
+from random import Random
+from typing import Any, Final
+
+PAUSE: Final = timedelta(seconds=4)
+"""The time between two events while the demo runs, and just before."""
+
+EVENT_TYPES: Final[Mapping[str, tuple[str, Mapping[str, str | int]]]] = {
+    "order.created": ("An order was placed.", {"items": 3, "total": 12900}),
+    "order.shipped": ("An order has left the warehouse.", {"carrier": "dhl"}),
+    "invoice.paid": ("An invoice was paid in full.", {"amount": 12900, "currency": "EUR"}),
+    "invoice.sent": ("An invoice was sent.", {"amount": 12900, "due_in_days": 30}),
+}
+SCHEDULE: Final = {"max_attempts": 5, "backoff_base_seconds": 2, "backoff_cap_seconds": 8}
+"""Short enough to watch."""
+
+_GETS_THROUGH: Final = 3  # the attempt on which even a flaky endpoint succeeds
+_GOLDEN: Final = 0.618034
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """A response, sent after ``delay`` seconds."""
+
+    status: int
+    body: bytes
+    delay: float = 0.02
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    """A time before the demo starts in which an endpoint gives only ``answer``."""
+
+    answer: Answer
+    began: timedelta
+    ended: timedelta | None = None  # None: it goes on
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Endpoint:
+    """A subscription and its receiver.
+
+    Attributes:
+        delay: its usual time to answer, in seconds.
+        flaky: the share of events whose first attempt fails.
+        expressions: a filter or a transformation. Such an endpoint has no history.
+    """
+
+    tenant: str
+    name: str
+    event_types: str = "*"
+    delay: float = 0.05
+    flaky: float = 0.0
+    outage: Outage | None = None
+    expressions: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def path(self) -> str:
+        """The path of its URL, by which the demo also recognises its subscription."""
+        return f"/demo/{self.tenant}/{self.name}"
+
+    def wants(self, event_type: str) -> bool:
+        """Return whether it subscribes to an event type."""
+        return fnmatch(event_type, self.event_types)
+
+    def answer(self, roll: float, attempt: int) -> Answer:
+        """Answer outside an outage. ``roll`` is the event's number from ``rolls``."""
+        if roll < self.flaky / attempt**3 and attempt < _GETS_THROUGH:
+            return Answer(503, b"the upstream is restarting\n")
+        return Answer(200, b'{"received": true}\n', self.delay * (0.5 + roll + 2 * roll**16))
+
+
+def rolls() -> Iterator[float]:
+    """Yield numbers from 0 to 1, spread so evenly that a flaky endpoint never has a bad run."""
+    return (n * _GOLDEN % 1 for n in itertools.count())
+
+
+FLAKY: Final = Endpoint("acme", "orders", flaky=0.15)
+DOWN: Final = Endpoint(
+    "globex",
+    "erp",
+    outage=Outage(Answer(503, b"the ERP connector is not running\n"), timedelta(minutes=38)),
+)
+SLOW: Final = Endpoint("initech", "warehouse", delay=1.2)
+_WAS_DOWN: Final = Endpoint(
+    "oakline-dental",
+    "billing",
+    outage=Outage(
+        Answer(502, b"no healthy upstream\n", 0.3), timedelta(hours=18), timedelta(hours=16.5)
+    ),
+)
+_SMALL_TENANTS: Final = """
+    alder-books birch-bikes brightwater cedar-clinic cobalt-tools copperleaf dunmore-hotels
+    elmstead fernhill foxglove granite-gym harbor-tea heron-travel ironbark juniper-hotels
+    kestrel-air larkspur linden-labs maple-motors marlow-freight nettle-foods northgate
+    orchard-pay pinebrook quarry-coffee redwing sable-outdoor tidewater upland-farms vesper-wines
+    willow-kids yarrow-health
+""".split()  # noqa: SIM905 - a list would take a line for each
+_NAMES: Final = ("orders", "accounting", "crm", "shop", "fulfilment")
+
+ENDPOINTS: Final = (
+    FLAKY,
+    DOWN,
+    SLOW,
+    _WAS_DOWN,
+    Endpoint(
+        "acme",
+        "billing",
+        "invoice.*",
+        expressions={"filter": "!has(payload.due_in_days) || payload.due_in_days < 14"},
+    ),
+    Endpoint(
+        "globex",
+        "billing",
+        "invoice.*",
+        expressions={
+            "transform": '{"customer": event.tenant, "kind": event.type, "invoice": payload}'
+        },
+    ),
+    *(
+        Endpoint(tenant, _NAMES[n % len(_NAMES)], delay=0.03 + 0.02 * (n % 7))
+        for n, tenant in enumerate(_SMALL_TENANTS)
+    ),
+)
+SHOWN: Final = (FLAKY.tenant, DOWN.tenant)
+"""The tenants whose portals the demo links to."""
+
+_SHARES: Final = {FLAKY.tenant: 24, DOWN.tenant: 12, SLOW.tenant: 3, _WAS_DOWN.tenant: 16} | {
+    tenant: 1 + 4 / (n + 1) for n, tenant in enumerate(_SMALL_TENANTS)
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """An event of the demo's shop."""
+
+    tenant: str
+    type: str
+    order: str
+
+    @classmethod
+    def at(cls, time: datetime, tenant: str, random: Random) -> Event:
+        """Invent an event. Order numbers follow the clock, so that no run repeats one."""
+        order = int(time.timestamp() * 2) % 900_000 + 100_000
+        return cls(tenant, random.choice(list(EVENT_TYPES)), str(order))
+
+    @property
+    def refs(self) -> dict[str, str]:
+        """Its references."""
+        return {"order": self.order}
+
+    @property
+    def payload(self) -> dict[str, Any]:
+        """Its payload."""
+        return {"type": self.type, "customer": self.tenant, **self.refs} | dict(
+            EVENT_TYPES[self.type][1]
+        )
+
+
+def tenants() -> Iterator[str]:
+    """Yield the tenant of each event, each in proportion to its size and at an even pace."""
+    names, bounds = list(_SHARES), list(itertools.accumulate(_SHARES.values()))
+    for roll in rolls():
+        yield names[bisect(bounds, roll * bounds[-1])]

@@ -1,0 +1,225 @@
+"""Generates the day before the demo starts: events, deliveries and their whole trails.
+
+Their producer and their worker are named ``generated``. Payloads are real, so they can be replayed.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from random import Random
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.deliveries.retry import RetryPolicy, classify
+from fencepost.deliveries.states import Fact, State
+from fencepost.demo.customers import PAUSE, SCHEDULE, Answer, Endpoint, Event, rolls, tenants
+from fencepost.encryption.keyring import Keyring
+from fencepost.encryption.references import seal_refs
+from fencepost.models import Reply
+from fencepost.publish import uuid7
+from fencepost.store.deliveries import seal_response
+from fencepost.store.events import index_refs
+from fencepost.store.queries import load
+
+GENERATED: Final = "generated"
+LENGTH: Final = timedelta(days=1)
+
+_SQL: Final = load("demo.sql")
+_JSON: Final = "application/json"
+_HOUR: Final = timedelta(hours=1)
+_MS: Final = timedelta(milliseconds=1)
+_POLICY: Final = RetryPolicy(
+    max_attempts=SCHEDULE["max_attempts"],
+    base=timedelta(seconds=SCHEDULE["backoff_base_seconds"]),
+    cap=timedelta(seconds=SCHEDULE["backoff_cap_seconds"]),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Installation:
+    """What the history's rows refer to."""
+
+    subscriptions: Mapping[Endpoint, UUID]
+    receivers_url: str
+    keyring: Keyring
+    endpoint_keyring: Keyring
+    lease_seconds: float
+
+
+def write_history(conn: Connection[Any], installation: Installation) -> None:
+    """Fill the time since the last event, at most a day. Needs the owner and a transaction."""
+    now, since, *_ = next(conn.execute(_SQL.begin_history, {"length": LENGTH}))
+    history, random = _History(installation, now), Random(now.timestamp())  # noqa: S311 - no secret
+    for at, tenant in zip(_times(since, now, random), tenants(), strict=False):
+        history.add_event(Event.at(at, tenant, random), at, random)
+    for table, rows in history.rows.items():
+        with conn.cursor() as cur, cur.copy(getattr(_SQL, table)) as copy:
+            for row in rows:
+                copy.write_row(row)
+    index_refs(conn, installation.keyring, [row[0] for row in history.rows["events"]])
+    params = {
+        "since": since,
+        "subs": [id_ for one, id_ in installation.subscriptions.items() if not one.expressions],
+        "failing": list(history.failing),
+        "failing_since": list(history.failing.values()),
+    }
+    conn.execute(_SQL.end_history, params)
+
+
+def _times(since: datetime, now: datetime, random: Random) -> Iterator[datetime]:
+    """Yield the events' times. Traffic is highest now, and the live events go on at that pace."""
+    at = since
+    while True:
+        at += PAUSE * (random.uniform(0.4, 1.6) / _busyness((now - at) / _HOUR))
+        if at > now - PAUSE:
+            return
+        yield at
+
+
+def _busyness(hours_ago: float) -> float:
+    """Return the traffic as a share of now: a daily wave, and a rush in the last few hours."""
+    wave = math.cos(math.pi * (hours_ago - 20) / 24) ** 2
+    return 0.12 + 0.3 * wave + 0.65 * math.exp(-((hours_ago / 2.2) ** 2))
+
+
+class _History:
+    """Collects the rows of each table, in the order of the columns in ``demo.sql``."""
+
+    def __init__(self, installation: Installation, now: datetime) -> None:
+        self._of = installation
+        self._now = now
+        self._endpoints = defaultdict(list)
+        for endpoint in installation.subscriptions:
+            if not endpoint.expressions:
+                self._endpoints[endpoint.tenant].append((endpoint, rolls()))
+        self.rows: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
+        self.failing: dict[UUID, datetime] = {}  # the first failure of each outage that goes on
+
+    def add_event(self, event: Event, at: datetime, random: Random) -> None:
+        id_, payload = _id(at, random), json.dumps(event.payload, separators=(",", ":")).encode()
+        key_id, sealed = self._of.keyring.seal_payload(
+            payload, event_id=id_, content_type=_JSON, event_type=event.type
+        )
+        self.rows["events"].append(
+            (id_, event.type, _JSON, len(payload), GENERATED, "producer", at, event.tenant)
+        )
+        self.rows["payloads"].append((id_, key_id, sealed))
+        self.rows["references"].append((id_, seal_refs(self._of.keyring, id_, event.refs)))
+        created_at = at + _MS * random.lognormvariate(2, 0.5)
+        for endpoint, its_rolls in self._endpoints[event.tenant]:
+            if endpoint.wants(event.type):
+                life = _Life(_id(created_at, random), self.rows["trail"])
+                life.add(State.RECEIVED, at, {"node": GENERATED})
+                life.add(State.ENCRYPTED, created_at, {"key_id": key_id, "sealed_by": "producer"})
+                self._send(life, endpoint, next(its_rolls), random)
+                sub = self._of.subscriptions[endpoint]
+                self.rows["deliveries"].append(
+                    (life.id, id_, sub, event.type, event.tenant, *life.columns(created_at))
+                )
+
+    def _send(self, life: _Life, endpoint: Endpoint, roll: float, random: Random) -> None:
+        """Make attempts until the delivery is finished, or the next would not end in time."""
+        life.due = life.at
+        while life.due:
+            leased_at = life.due + _MS * random.lognormvariate(1.2, 0.7)
+            sent_at = leased_at + _MS * random.lognormvariate(1, 0.4)
+            answer = self._in_outage(endpoint, sent_at) or endpoint.answer(roll, life.attempts + 1)
+            latency = round(1000 * answer.delay * random.uniform(1, 1.15)) + 1
+            ended_at = sent_at + _MS * (latency + 2)
+            if ended_at > self._now:
+                return
+            life.attempts += 1
+            life.first_attempt_at = life.first_attempt_at or sent_at
+            leased = {"waited_for": "worker", "lease_seconds": self._of.lease_seconds}
+            life.add(State.LEASED, leased_at, leased)
+            url = self._of.receivers_url + endpoint.path
+            life.add(State.ATTEMPTED, sent_at, {"url": url, "attempt": life.attempts})
+            reply = Reply(answer.status, body=answer.body, latency_ms=latency)
+            life.settle(reply, ended_at, random)
+            if life.error:
+                sealed = seal_response(self._of.endpoint_keyring, life.id, life.attempts, reply)
+                self.rows["responses"].append((life.id, life.attempts, sealed, ended_at))
+
+    def _in_outage(self, endpoint: Endpoint, at: datetime) -> Answer | None:
+        outage, age = endpoint.outage, self._now - at
+        if outage is None or age > outage.began or (outage.ended and age < outage.ended):
+            return None
+        if outage.ended is None:
+            self.failing.setdefault(self._of.subscriptions[endpoint], at)
+        return outage.answer
+
+
+class _Life:
+    """One delivery, which writes its trail as a worker would."""
+
+    at: datetime  # of its last step
+    state: State | Fact
+
+    def __init__(self, id_: UUID, trail: list[tuple[Any, ...]]) -> None:
+        self.id = id_
+        self._trail = trail
+        self._seq = self.attempts = 0
+        self.due: datetime | None = None
+        self.first_attempt_at: datetime | None = None
+        self.error: str | None = None
+        self._status: int | None = None
+
+    def add(
+        self,
+        state: State | Fact,
+        at: datetime,
+        detail: Mapping[str, object],
+        answer: tuple[int | None, int | None, str | None] = (None, None, None),
+    ) -> None:
+        self._seq, self.state, self.at = self._seq + 1, state, at
+        self._trail.append(
+            (
+                self.id,
+                self._seq,
+                state.value,
+                at,
+                GENERATED,
+                self.attempts,
+                json.dumps(detail),
+                *answer,
+            )
+        )
+
+    def settle(self, reply: Reply, at: datetime, random: Random) -> None:
+        outcome = classify(reply)
+        self._status, self.error, self.due = (
+            reply.status,
+            outcome.error and outcome.error.value,
+            None,
+        )
+        answer = (reply.status, reply.latency_ms, outcome.message)
+        timing = {"ip": "127.0.0.1", "reused": True, "first_byte_ms": reply.latency_ms}
+        if self.error is None:
+            self.add(State.DELIVERED, at, timing, answer)
+            return
+        self.add(Fact.FAILED, at, timing | {"code": "status", "class": self.error}, answer)
+        delay = _POLICY.next_attempt(self.attempts, self.first_attempt_at or at, at, random)
+        if delay is None:
+            self.add(State.DLQ, at, {"reason": "budget_spent"})
+            return
+        self.due = at + delay
+        self.add(State.RETRIED, at, {"due_at": self.due.isoformat(), "delay_ms": delay // _MS})
+
+    def columns(self, created_at: datetime) -> tuple[Any, ...]:
+        """Return its row from ``current_state`` on. Each lease made one attempt."""
+        dead = ("budget_spent", self.at) if self.state is State.DLQ else (None, None)
+        return (
+            self.state.value, self._seq, self.attempts, self.attempts, _POLICY.max_attempts,
+            self.first_attempt_at, self.due, self._status, self.error, *dead, created_at, self.at,
+        )  # fmt: skip
+
+
+def _id(at: datetime, random: Random) -> UUID:
+    return uuid7(int(at.timestamp() * 1000), random.randbytes(10))

@@ -1,0 +1,114 @@
+"""The customers' servers: one HTTP server on loopback, with a page that repairs the broken one."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any, Final
+
+from fencepost.demo.customers import DOWN, ENDPOINTS, Answer, Endpoint, rolls
+
+_BY_PATH: Final = {endpoint.path: endpoint for endpoint in ENDPOINTS}
+_PAGE: Final = """<!doctype html><html lang="en"><meta charset="utf-8"><title>{title}</title>
+<meta name="viewport" content="width=device-width"><link rel="icon" href="data:,">
+<style>:root {{ color-scheme: light dark; font: 16px/1.5 system-ui }}
+main {{ max-width: 32em; margin: 18vh auto; padding: 0 1em }} h1 {{ font-size: 1.4em }}
+button {{ padding: .5em 1em; font: inherit; cursor: pointer }}</style>
+<main><h1>{title}</h1>
+<p>This page stands for the customer's own server, and is not part of Fencepost.
+The button takes you back to its dead letters, which you can replay once it is up.</p>
+<form method="post" action="{action}"><button>{label}</button></form></main>"""
+
+
+class Receivers(ThreadingHTTPServer):
+    """Answers for every endpoint of the demo, on a free port."""
+
+    daemon_threads = True
+    request_queue_size = 128
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.back_url = "/"  # where the page's button leads
+        self.is_down = True
+        self.stopping = threading.Event()
+        self._lock = threading.Lock()
+        self._rolls = {endpoint: rolls() for endpoint in ENDPOINTS}
+        self._rolled: dict[tuple[Endpoint, str], float] = {}
+        self._customers: dict[tuple[str, str], str] = {}  # by the endpoint's tenant and event id
+
+    def answer(self, endpoint: Endpoint, event_id: str, attempt: int, body: bytes) -> Answer:
+        """Note a request, and return its answer."""
+        with self._lock:
+            with suppress(ValueError, LookupError, TypeError):  # an event that the user published
+                self._customers[endpoint.tenant, event_id] = str(json.loads(body)["customer"])
+            if (endpoint, event_id) not in self._rolled:
+                self._rolled[endpoint, event_id] = next(self._rolls[endpoint])
+            roll = self._rolled[endpoint, event_id]
+        if endpoint is DOWN and endpoint.outage and self.is_down:
+            return endpoint.outage.answer
+        return endpoint.answer(roll, attempt)
+
+    def count_received(self, tenant: str) -> Counter[str]:
+        """Count the events that reached a tenant's endpoints, by the customer that they name."""
+        with self._lock:
+            return Counter(whose for (to, _), whose in self._customers.items() if to == tenant)
+
+
+@contextmanager
+def receivers() -> Iterator[Receivers]:
+    """Run the receivers for the duration of the block."""
+    with Receivers() as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.1,), name="receivers")
+        thread.start()
+        try:
+            yield server
+        finally:
+            server.stopping.set()
+            server.shutdown()
+            thread.join()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: Receivers
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True  # head and body are two writes
+    timeout = 60  # seconds an idle connection stays open
+
+    def do_GET(self) -> None:
+        state, action, label = ("up", "/break", "Break it again")
+        if self.server.is_down:
+            state, action, label = ("down", "/mend", "Repair it")
+        title = f"The server of {DOWN.tenant}/{DOWN.name} is {state}"
+        page = _PAGE.format(title=title, action=action, label=label).encode()
+        headers = {"Content-Type": "text/html", "Cache-Control": "no-store"}
+        self._send(HTTPStatus.OK, page, headers)
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
+        if self.path in {"/mend", "/break"}:
+            self.server.is_down = self.path == "/break"
+            self._send(HTTPStatus.SEE_OTHER, b"done\n", {"Location": self.server.back_url})
+            return
+        answer = Answer(HTTPStatus.OK, b"")  # for endpoints that the user adds
+        if endpoint := _BY_PATH.get(self.path):
+            attempt = int(self.headers.get("Fencepost-Attempt") or 1)
+            answer = self.server.answer(endpoint, self.headers.get("webhook-id", ""), attempt, body)
+        self.server.stopping.wait(answer.delay)
+        self._send(answer.status, answer.body, {})
+
+    def _send(self, status: int, body: bytes, headers: dict[str, str]) -> None:
+        with suppress(ConnectionError):  # the worker gave up
+            self.send_response(status)
+            for name, value in (headers | {"Content-Length": str(len(body))}).items():
+                self.send_header(name, value)
+            self.end_headers()
+            self.wfile.write(body)
+
+    def log_message(self, *_: Any) -> None:  # noqa: ANN401
+        """Suppress the access log."""

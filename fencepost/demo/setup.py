@@ -1,0 +1,90 @@
+"""Gives a database the demo's subscriptions and event types."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+from urllib.parse import urlsplit
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.catalogue import Contents
+from fencepost.demo.customers import ENDPOINTS, EVENT_TYPES, SCHEDULE, Endpoint, Event
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import ConflictError
+from fencepost.models import Subscription
+from fencepost.store import subscriptions as store
+from fencepost.store.event_types import import_event_types, list_event_types
+from fencepost.subscriptions.spec import EndpointRules, read_change, read_spec
+
+_RETIRED: Final = frozenset({  # the demos of versions 0.2 and 0.3
+    "demo-well", "demo-flaky", "demo-down",
+    "demo-acme-billing", "demo-acme-flaky", "demo-globex-billing", "demo-globex-down",
+})  # fmt: skip
+
+
+def subscribe(
+    conn: Connection[Any], keyring: Keyring, rules: EndpointRules, url: str, *, actor: str
+) -> dict[Endpoint, UUID]:
+    """Subscribe the receivers at ``url``, or point an earlier run's subscriptions at them.
+
+    Raises ConflictError if the database has subscriptions that are not the demo's.
+    """
+    existing = store.list_subscriptions(conn, limit=200).rows
+    ours = {endpoint: one for one in existing if (endpoint := _endpoint_of(one))}
+    retired = [one for one in existing if one.name in _RETIRED]
+    others = [one for one in existing if one not in retired and one not in ours.values()]
+    if ours or retired:  # keep what was added for the demo's tenants in an earlier run
+        tenants = {endpoint.tenant for endpoint in ENDPOINTS}
+        others = [one for one in others if one.tenant not in tenants]
+    if others:
+        raise ConflictError(
+            f"this database has a subscription of its own ({others[0].name}), which would get"
+            " the demo's events; give the demo another folder: FENCEPOST_HOME=/tmp/demo"
+        )
+    for one in retired:
+        store.remove_subscription(conn, one.id, actor=actor)
+    ids = {}
+    for endpoint in ENDPOINTS:
+        if endpoint in ours:
+            current = store.lock_subscription(conn, ours[endpoint].id)
+            change = read_change({"url": url + endpoint.path}, current, rules)
+            store.update_subscription(conn, keyring, current.id, change, actor=actor)
+            ids[endpoint] = current.id
+            continue
+        fields = {
+            "name": endpoint.name,
+            "url": url + endpoint.path,
+            "tenant": endpoint.tenant,
+            "event_types": [endpoint.event_types],
+        }
+        spec = read_spec({**fields, **SCHEDULE, **endpoint.expressions}, rules)
+        ids[endpoint] = store.add_subscription(conn, keyring, spec, actor=actor)[0].id
+    return ids
+
+
+def _endpoint_of(subscription: Subscription) -> Endpoint | None:
+    url = urlsplit(subscription.endpoint_masked)
+    place = (url.hostname, url.path, subscription.tenant)
+    return next((one for one in ENDPOINTS if place == ("127.0.0.1", one.path, one.tenant)), None)
+
+
+def describe_event_types(conn: Connection[Any], *, actor: str) -> None:
+    """Fill an empty catalogue."""
+    if list_event_types(conn):
+        return
+    types = {}
+    for name, (description, _) in EVENT_TYPES.items():
+        example = Event("example", name, "1000").payload
+        fields = {
+            key: {"type": "integer" if isinstance(value, int) else "string"}
+            for key, value in example.items()
+        }
+        types[name] = {
+            "description": description,
+            "group": f"{name.partition('.')[0].title()}s",
+            "example": example,
+            "schema": {"type": "object", "properties": fields, "required": list(fields)},
+            "validation": "note",
+        }
+    import_event_types(conn, Contents(types, warnings=[]), actor=actor)

@@ -1,0 +1,59 @@
+"""Freezes a worker during a request, so that another takes over and the late write is fenced."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
+from typing import Any
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.deliveries.states import State
+from fencepost.models import Delivery
+from fencepost.store.deliveries import list_of_event, read_fenced
+
+
+def play(
+    conn: Callable[[], Connection[Any]],
+    *,
+    publish: Callable[[], UUID],
+    pid_of: Callable[[str], int],
+    tell: Callable[[str], None],
+) -> Generator[None, None, Delivery | None]:
+    """Play the scene once, yielding whenever it waits. Closing it wakes the worker.
+
+    ``publish`` publishes an event for one slow endpoint, and ``pid_of`` finds a worker's process.
+    Returns the delivery, or None if the request ended before the worker stood still.
+    """
+    event_id = publish()
+
+    def wait_for(is_done: Callable[[Delivery], object]) -> Generator[None, None, Delivery]:
+        while not ((rows := list_of_event(conn(), event_id)) and is_done(rows[0])):
+            yield
+        return rows[0]
+
+    held = yield from wait_for(lambda delivery: delivery.attempt_count)
+    if held.worker_id is None:
+        return None
+    with frozen(pid_of(held.worker_id)):
+        tell(f"Worker {held.worker_id} is frozen in the middle of a request.")
+        ended = yield from wait_for(lambda one: one.current_state in {State.DELIVERED, State.DLQ})
+    if ended.fencing_token == held.fencing_token:
+        return None
+    return (yield from wait_for(lambda delivery: read_fenced(conn(), delivery.id)))
+
+
+@contextmanager
+def frozen(pid: int) -> Iterator[None]:
+    """Stop a process for the duration of the block.
+
+    A shell wakes it when its input closes, so that it can exit even if this process is killed.
+    """
+    waker = ["/bin/sh", "-c", f"read _; kill -CONT {pid:d}"]
+    with subprocess.Popen(waker, stdin=subprocess.PIPE, start_new_session=True):  # noqa: S603
+        os.kill(pid, signal.SIGSTOP)
+        yield

@@ -1,0 +1,46 @@
+-- The demo's generated history, which the owner writes.
+
+-- name: begin_history
+-- It continues an earlier run. The setting lets finished deliveries be inserted, as when a tenant moves here.
+SELECT fencepost_now(),
+       greatest(fencepost_now() - %(length)s, (SELECT e.created_at FROM webhook_events e ORDER BY e.id DESC LIMIT 1)),
+       webhook_ensure_partitions(), set_config('fencepost.moving', 'on', true)
+
+-- name: events
+COPY webhook_events (id, event_type, content_type, payload_bytes, node, sealed_by, created_at, tenant) FROM STDIN
+
+-- name: payloads
+COPY webhook_payloads (event_id, key_id, sealed) FROM STDIN
+
+-- name: references
+COPY webhook_references (event_id, sealed) FROM STDIN
+
+-- name: deliveries
+COPY webhook_deliveries (id, event_id, subscription_id, event_type, tenant, current_state, seq, attempt_count, fencing_token,
+                         max_attempts, first_attempt_at, next_attempt_at, last_status, last_error, dead_reason, dead_at,
+                         created_at, updated_at) FROM STDIN
+
+-- name: trail
+COPY webhook_delivery_attempts (delivery_id, seq, state, created_at, worker_id, fencing_token, detail, http_status_code,
+                                latency_ms, error_message) FROM STDIN
+
+-- name: responses
+COPY webhook_responses (delivery_id, attempt, sealed, created_at) FROM STDIN
+
+-- name: end_history
+-- Backdates what must be older than the history. Workers then count it into the statistics like any other trail.
+WITH
+subscriptions AS (
+    UPDATE webhook_subscriptions s SET created_at = %(since)s WHERE s.id = ANY (%(subs)s) AND s.created_at > %(since)s
+    RETURNING s.tenant
+),
+tenants AS (
+    UPDATE webhook_tenants t SET created_at = least(t.created_at, %(since)s) WHERE t.id IN (SELECT s.tenant FROM subscriptions s)
+),
+failing AS (
+    INSERT INTO webhook_failing_subscriptions (subscription_id, since)
+    SELECT * FROM unnest(%(failing)s::uuid[], %(failing_since)s::timestamptz[])
+        ON CONFLICT (subscription_id) DO UPDATE SET since = excluded.since
+     WHERE excluded.since > %(since)s + interval '1 minute'   -- it was up in between
+)
+UPDATE webhook_rollup_progress SET begun_at = least(begun_at, %(since)s)
