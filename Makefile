@@ -39,7 +39,7 @@ OF_THE_SERVER := tests/fleet/test_holds.py tests/fleet/test_membership.py tests/
 REPEATED := -m 'versions or not slow'
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo check test test-all test-slow test-shuffled test-pg15 test-lowest test-newest test-servers test-deploy test-systemd conformance model mutants chaos browser soak soak-fleet screenshots lint format docs constraints bench
+.PHONY: help setup demo check test test-all test-slow test-shuffled test-pg15 test-lowest test-newest test-servers test-deploy test-systemd conformance model mutants chaos browser soak soak-fleet screenshots pictures lint format docs constraints bench
 
 help:
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/make \1\t\2/p' Makefile | expand -t 20
@@ -146,9 +146,13 @@ soak: setup ## a million deliveries under random faults, in under an hour; DELIV
 soak-fleet: setup ## the same for 1,000 tenants on three nodes, which crash while tenants move
 	$(BIN)/python tests/soak_fleet.py $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED))
 
-screenshots: setup ## every page in both themes, 1280 and 320 pixels wide, into screenshots/; and the one of the README
+screenshots: setup ## every page in both themes, 1280 and 320 pixels wide, into screenshots/
 	$(CHROMIUM)
 	$(PYTEST) tests/browser/gallery.py
+
+pictures: setup ## the README's pictures, from a fresh demo
+	$(CHROMIUM)
+	$(BIN)/python scripts/pictures.py
 
 lint: setup ## ruff, mypy, import contracts, spelling, templates
 	$(BIN)/ruff check $(CODE)

@@ -260,7 +260,7 @@
     const here = rows.indexOf(shown ?? document.activeElement);
     const at = here < 0 ? (by > 0 ? 0 : rows.length - 1) : here + by;
     rows[Math.max(0, Math.min(rows.length - 1, at))].focus();
-    if (shown) document.activeElement.click();
+    if (byId("panel")?.hidden === false) document.activeElement.click();
   }
 
   const KEYS = {

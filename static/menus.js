@@ -25,7 +25,7 @@
   function find(field) {
     const data = new FormData(field.form);
     const query = new URLSearchParams(["tenant", "sub", field.name].map((name) => [name, data.get(name) ?? ""]));
-    const target = field.parentElement.lastElementChild;
+    const target = field.parentElement.querySelector("[hx-sync]");
     return htmx.ajax("GET", `${field.dataset.finds}?${query}`, { source: target, target, swap: "innerHTML" });
   }
 
@@ -47,16 +47,34 @@
     if (field.dataset.finds) find(field);
   }, true);
 
+  let edited; // the menu of the last change
   for (const type of ["input", "submit"]) {
     document.addEventListener(type, ({ target }) => {
       const form = target.closest?.(".filters");
-      form?.querySelectorAll("[data-shows]").forEach(showValue);
-      if (form && type === "submit" && opened()) close(opened(), true);
+      if (!form) return;
+      edited = opened();
+      if (!form.hasAttribute("hx-get")) form.querySelectorAll("[data-shows]").forEach(showValue);
+      if (type === "submit" && edited) close(edited, true);
     });
   }
 
+  /* Buttons show only what was applied. A refused value opens its menu again. */
+  document.addEventListener("htmx:after:request", ({ detail: { ctx } }) => {
+    const form = ctx.sourceElement;
+    if (!form?.matches?.(".filters")) return;
+    form.querySelector(".menu > .fault")?.remove();
+    if (ctx.response.status < 400) return form.querySelectorAll("[data-shows]").forEach(showValue);
+    if (ctx.response.status !== 422 || !edited) return;
+    const fault = Object.assign(document.createElement("p"), { className: "fault", textContent: ctx.text.slice(0, 300) });
+    edited.querySelector(".menu").append(fault);
+    edited.open = true;
+  });
+
   document.addEventListener("click", ({ target, detail }) => {
     const drop = opened();
+    // The click that opens the time range also starts its From field, unless that would bring up a keyboard.
+    const from = detail && target.closest(".range:not([open]) > summary")?.parentElement.querySelector("[name=from_at]");
+    if (from && matchMedia("(pointer: fine)").matches) setTimeout(() => from.focus());
     if (!drop) return;
     if (!drop.contains(target)) close(drop);
     // Arrow keys also click a radio button, with a detail of 0.
@@ -88,6 +106,11 @@
       close(drop, true);
     }
   }, true);
+
+  document.addEventListener("click", ({ target }) => {
+    const field = document.getElementById(target.dataset?.fills);
+    if (field) Object.assign(field, { value: target.textContent }).focus();
+  });
 
   // On a phone the navigation is one row that scrolls.
   const current = document.querySelector(".side .nav [aria-current]");

@@ -40,7 +40,8 @@
   document.addEventListener("click", (event) => {
     const { target } = event;
     const step = target.closest("#panel [data-step]")?.dataset.step;
-    if (step) return rowOf(panel.dataset.open)?.[`${step}ElementSibling`]?.querySelector("[data-main]").click();
+    const here = rowOf(panel.dataset.open); // a shared address may name one that the list does not show
+    if (step) return (here ? here[`${step}ElementSibling`] : document.querySelector(".rows tbody tr"))?.querySelector("[data-main]")?.click();
     if (target.closest("#panel [data-shut]")) return close();
     if (event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
     const row = target.closest(".rows tbody tr");

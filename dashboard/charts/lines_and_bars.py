@@ -287,7 +287,7 @@ def two_sided(highest: float, deepest: float) -> Scale:
     """Return a scale for counts above a zero line, and as negative values below it."""
     unit = _round_up(max(1, (highest + deepest) / 4))
     least = _LEAST_SIDE * max(1, highest + deepest)
-    top, depth = max(highest, least), max(deepest, least) if deepest else 0
+    top, depth = max(highest, least, 1), max(deepest, least) if deepest else 0
 
     def y(value: float) -> float:
         return round(100 * (top - value) / (top + depth), 2)

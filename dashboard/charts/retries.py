@@ -44,4 +44,5 @@ def read_retries(period: Period, unhealthy: Sequence[UUID]) -> Retries:
     top = sorted(retrying, key=lambda id_: -each[id_].retries)[:_SHOWN]
     shown = Figures.added_up(each[id_] for id_ in top)
     rest = Figures(retries=whole().retries - shown.retries, ended=whole().ended - shown.ended)
-    return Retries([(subs[id_], each[id_].retry_rate or 0) for id_ in top], rest.retry_rate)
+    rows = [(subs[id_], each[id_].retry_rate or 0) for id_ in top]
+    return Retries(sorted(rows, key=lambda row: -row[1]), rest.retry_rate)

@@ -93,6 +93,7 @@ class Delivery(Base):
     id: Mapped[UUID] = mapped_column(primary_key=True)
     event_id: Mapped[UUID]
     subscription_id: Mapped[UUID]
+    tenant: Mapped[str | None]
     event_type: Mapped[str]
     current_state: Mapped[str]
     seq: Mapped[int]

@@ -42,7 +42,9 @@ def scope_in_words(action: BulkAction) -> str:
     missed = bulk.time_in(action.filter, bulk.MISSED_SINCE)
     since = missed or bulk.time_in(action.filter, bulk.FAILED_SINCE)
     if since or is_portal():
-        whom = ", ".join(names_of(ids("sub", action.filter.get("sub", ()))).values())
+        whom = ", ".join(
+            names_of(ids("sub", action.filter.get("sub", ())), with_tenants=True).values()
+        )
         if since is None:
             return f"Selected deliveries to {whom}" if whom else "Selected deliveries"
         if not whom and not is_portal():

@@ -91,4 +91,4 @@ def _subscriptions(part: str) -> dict[str, str]:
 
 def _name_of(text: str) -> str:
     id_ = filters.parse_id(text)
-    return (names_of([id_]).get(id_) if id_ else None) or text
+    return (names_of([id_], with_tenants=not _text("tenant")).get(id_) if id_ else None) or text

@@ -19,7 +19,7 @@ from fencepost.dashboard.runtime import is_portal, word
 from fencepost.dashboard.ui import names, presentation
 from fencepost.dashboard.ui.names import names_of
 from fencepost.dashboard.ui.window import QUICK
-from fencepost.deliveries.filters import PARAMETERS, DeliveryFilter, ids, moment
+from fencepost.deliveries.filters import PARAMETERS, DeliveryFilter, ids, moment, moment_texts
 from fencepost.deliveries.states import FINISHED, State
 from fencepost.errors import InvalidInputError
 from fencepost.store.lists import pin
@@ -180,8 +180,12 @@ def read_scope(form: MultiDict[str, str]) -> DeliveryFilter:
 
 def in_words(scope: DeliveryFilter) -> str:
     """Describe a scope, with subscription names instead of ids."""
-    names = names_of(set(scope.sub))
+    names = names_of(set(scope.sub), with_tenants=True)
     chosen = ", ".join(names.get(each, str(each)) for each in scope.sub)
+    causes = " or ".join(f"“{presentation.cause(each)}”" for each in scope.err)
+    bounds = {"from": scope.since, "to": scope.until}
+    times = [f"{name} {_bound(moment_texts(at)[0])}" for name, at in bounds.items() if at]
+    scope = replace(scope, err=(), since=None, until=None)
     if scope.is_by_entry:
         subject, one = "dead letters", "dead letter"
         rest = replace(scope, sub=(), state=(), discarded=None)
@@ -193,8 +197,9 @@ def in_words(scope: DeliveryFilter) -> str:
         subject, rest = f"{len(rest.id)} selected {subject}", replace(rest, id=())
     elif rest.id:
         subject, rest = f"{one} {rest.id[0]}", replace(rest, id=())
-    conditions = [rest.in_words()] if rest != DeliveryFilter() else []
-    conditions += [f"subscription {chosen}"] if chosen else []
+    conditions = [f"subscription {chosen}"] if chosen else []
+    conditions += [*times, rest.in_words()] if rest != DeliveryFilter() else times
+    conditions += [f"cause {causes}"] if causes else []
     if conditions:
         return f"{subject}: {', '.join(conditions)}"
     return subject if scope.id else f"all {subject}"

@@ -45,6 +45,7 @@ from fencepost.errors import InvalidInputError, NodeAwayError
 from fencepost.models import Replay
 from fencepost.resources import resource
 from fencepost.settings.values import IMAGE_TYPES
+from fencepost.stats.health import full_name
 from fencepost.text import keep_lines
 
 YEAR_SECONDS: Final = 365 * 86400
@@ -93,7 +94,7 @@ def init_app(app: Flask) -> None:
     app.jinja_env.globals["version"] = __version__
     app.jinja_env.globals.update(portal=is_portal, site_root=site_root, word=word, logo=_logo)
     app.jinja_env.globals.update(all_nodes=fleet.fleet, nodes_unreachable=fleet.unreachable)
-    app.jinja_env.globals.update(picker=choices.picker, opened=names.opened)
+    app.jinja_env.globals.update(picker=choices.picker, opened=names.opened, full_name_of=full_name)
     app.jinja_env.globals["asset"] = _asset_url
     for name, template in _MACROS.items():  # last, because each sees only the globals before it
         app.jinja_env.globals[name] = app.jinja_env.get_template(template).module

@@ -17,18 +17,21 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Subscription, Tenant, db
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import InvalidInputError, NotFoundError
+from fencepost.stats.health import full_name
 
 MOST_CHOICES: Final = 500  # in a form; other subscriptions link to it from their own page
 _MAX_PACKED_IDS: Final = 100
 _WIDTH: Final = 22  # 16 bytes in base64 without padding
 
 
-def names_of(ids: Collection[UUID]) -> Mapping[UUID, str]:
-    """Return subscription names by id, omitting unknown ids."""
+def names_of(ids: Collection[UUID], *, with_tenants: bool = False) -> Mapping[UUID, str]:
+    """Return subscription names by id, omitting unknown ids. A bound user gets no tenants."""
     if not ids:
         return {}
-    query = select(Subscription.id, Subscription.name).where(Subscription.id.in_(ids))
-    return {row.id: row.name for row in db.session.execute(query)}
+    query = select(Subscription.id, Subscription.name, Subscription.tenant)
+    rows = db.session.execute(query.where(Subscription.id.in_(ids)))
+    is_full = with_tenants and not g.actor.tenant
+    return {row.id: full_name(row.tenant, row.name) if is_full else row.name for row in rows}
 
 
 def has_tenants() -> bool:

@@ -52,7 +52,7 @@ class Period:
     seg: str  # the segment whose percentiles are charted
     tenant: str | None = None  # as given in the URL
     vs: str = ""  # one of COMPARISONS
-    is_default: bool = False  # the start was not given, and DEFAULT fits the data
+    is_default: bool = False  # it starts at DEFAULT, which is what fits the data
 
     @property
     def whose(self) -> str | None:
@@ -124,15 +124,16 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
     until = read.moment("to", request.args.get("to") or None)
     seg = one_of("seg", (TOTAL, *(kind for kind in MEASURES if kind != TOTAL)))
     now = cast("datetime", g.now)
-    # A live region keeps the range of its page, which names every range but the default.
-    is_page = not request.path.startswith("/_f/")
-    since = asked or (_fit(sub, tenant, now) if is_page and until is None else DEFAULT)
+    default = None if asked else DEFAULT  # a live region's page names every other range
+    if not request.path.startswith("/_f/") and asked in {None, DEFAULT}:
+        default = _fit(sub, tenant, now) if until is None else DEFAULT
+    since = asked or default or DEFAULT
     window = Window(_pin(since, now), now if until is None else _pin(until, now))
     check_order(window.since, window.until)
     step = step_of(window)
     if window.since < floor(now - MINUTES_KEPT, _HOUR):  # older rollups are hourly
         step = max(step, _HOUR)
-    vs, is_default = one_of("vs", tuple(COMPARISONS)), asked is None and since == DEFAULT
+    vs, is_default = one_of("vs", tuple(COMPARISONS)), since == default == DEFAULT
     return Period(since, until, window, step, sub, seg, tenant, vs, is_default)
 
 

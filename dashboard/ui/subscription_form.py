@@ -20,7 +20,7 @@ from fencepost.models import Subscription
 from fencepost.store.subscriptions import read_secret_marks
 from fencepost.subscriptions.chat import TEMPLATES
 from fencepost.subscriptions.options import OPTIONS, Option
-from fencepost.subscriptions.spec import MASK
+from fencepost.subscriptions.spec import BACKOFF, MASK
 
 _IN_FORM: Final = {name: option for name, option in OPTIONS.items() if option.form}
 _OF_OPERATORS: Final = tuple(name for name, option in _IN_FORM.items() if not option.by_customers)
@@ -110,9 +110,18 @@ def read_fields(current: Subscription | None = None) -> dict[str, Any]:
     for name in (*_OF_EVERYONE, *(() if is_portal() else _OF_OPERATORS)):
         if given.get(name, "") != shown.get(name, ""):
             fields[name] = form_value(name, given[name])
+    _check_preset(fields)
     if tenant := own_tenant(request.form.get("tenant") or None):  # ids are never trimmed
         fields["tenant"] = tenant
     return fields | _read_credentials(given, shown)
+
+
+def _check_preset(fields: Mapping[str, Any]) -> None:
+    """Refuse a change that would drop the preset, as it does in the API, while that is selected."""
+    preset = request.form.get("retry_preset")
+    for name in BACKOFF if preset and "retry_preset" not in fields else ():
+        if fields.get(name) is not None:
+            raise InvalidInputError(name, f'{preset} sets this. Choose "no preset" to change it.')
 
 
 def choose_transform(given: Mapping[str, str]) -> str:

@@ -53,7 +53,8 @@ def index() -> Response:
         before=cursors.read(before or None, scope=mark, field="before"),
     )
     chosen: dict[str, Any] = dict(scope.to_params())
-    names = names_of({id_ for each in page.rows if (id_ := parse_id(each.row.target))})
+    targets = {id_ for each in page.rows if (id_ := parse_id(each.row.target))}
+    names = names_of(targets, with_tenants=True)
     return render_list(
         "audit/index.html",
         url=url_for(".index", **chosen, after=after or None, before=before or None),

@@ -53,7 +53,7 @@ TABS: Final = {
     "timeline": "Timeline",
     "attempts": "Attempts",
     "payload": "Payload",
-    "audit": "Audit",
+    "audit": "Trail",
 }
 PANEL_TABS: Final = {"timeline": "Timeline", "exchange": "Request and response", "trail": "Trail"}
 _SUFFIXES: Final = {"application/json": "json", "text/plain": "txt", "application/xml": "xml"}

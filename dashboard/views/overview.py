@@ -18,7 +18,7 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import in_portal, public, requires
 from fencepost.dashboard.charts.comparison import Comparison
 from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
-from fencepost.dashboard.charts.retries import read_retries
+from fencepost.dashboard.charts.retries import Retries, read_retries
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
@@ -29,7 +29,7 @@ from fencepost.dashboard.ui.htmx import render, render_list, render_region, shar
 from fencepost.dashboard.ui.layout import Navigation
 from fencepost.dashboard.ui.names import names_of
 from fencepost.dashboard.ui.periods import Period, read_period
-from fencepost.dashboard.views.subscriptions import is_paused, read_table
+from fencepost.dashboard.views.subscriptions import Table, is_paused, read_table
 from fencepost.deliveries.explanation import FENCED_OUT
 from fencepost.deliveries.reasons import Whose
 from fencepost.models import Keyless, Worker
@@ -204,10 +204,18 @@ def _tables_context(period: Period, told: Overview | None = None) -> dict[str, A
             return told.census.ids_unhealthy
         return ops.figures.read(ctx, read_survey, tenant=period.whose).ranked()
 
+    @cache
+    def retries() -> Retries:
+        return read_retries(period, unhealthy())
+
+    def table() -> Table:
+        first = dict.fromkeys([*unhealthy(), *(row.id for row, _ in retries().rows)])
+        return read_table(period, limit=_ROWS, failing=list(first))
+
     return {
         "workers": read_workers(g.now) if told is None else told.workers,
-        "read_table": lambda: read_table(period, limit=_ROWS, failing=unhealthy()),
-        "read_retries": lambda: read_retries(period, unhealthy()),
+        "read_table": table,
+        "read_retries": retries,
     }
 
 
@@ -328,12 +336,6 @@ class Overview:
         return since is None or since - window.since <= window.until - since
 
     @property
-    def other_alerts(self) -> Sequence[AlertNote]:
-        """The alerts, except one that only says that a subscription which is listed is failing."""
-        listed = {id_ for id_, each in self.census.attention if each.health is Health.FAILING}
-        return [each for each in self.alerts if each.failing not in listed]
-
-    @property
     def verdict(self) -> str:
         """A short statement of whether deliveries are being sent."""
         if not (self.workers.working or self.is_bound or self.is_partial):
@@ -410,6 +412,7 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
     survey = reads.add(read_survey, tenant=tenant)
     if figures is None:
         figures = reads.add(read_figures, period.window, sub, of=MEASURES[TOTAL], tenant=tenant)()
+    census = count_subscriptions(tenant, ops.health.current(ctx, survey()))
     return Overview(
         period=period,
         now=now,
@@ -419,10 +422,10 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
         recent=recent().delivered,
         fenced=fenced(),
         workers=read_workers(now),
-        census=count_subscriptions(tenant, ops.health.current(ctx, survey())),
+        census=census,
         keyless=keyless(),
         refused=refused(),
-        alerts=to_notes(alerts()),
+        alerts=to_notes(each for each in alerts() if _adds_to(each, period, census)),
         is_bound=is_bound,
         is_partial=bool(fleet.away()),
     )
@@ -519,7 +522,14 @@ class AlertNote:
     others: int
     since: datetime
     link: AlertLink
-    failing: UUID | None = None  # the one subscription that it reports as failing
+
+
+def _adds_to(alert: Alert, period: Period, census: SubscriptionCounts) -> bool:
+    """Return False for the failures of a subscription that is listed anyway, or filtered out."""
+    if alert.kind is not AlertKind.SUBSCRIPTION_FAILING:
+        return True
+    is_chosen = period.sub in {None, alert.subscription_id} and period.whose in {None, alert.tenant}
+    return is_chosen and alert.subscription_id not in dict(census.attention)
 
 
 def to_notes(alerts: Iterable[Alert]) -> Sequence[AlertNote]:
@@ -533,15 +543,7 @@ def to_notes(alerts: Iterable[Alert]) -> Sequence[AlertNote]:
         if not alike or alike[0].is_quiet == alert.is_quiet:
             alike.append(alert)
     return [
-        AlertNote(
-            each[0].summary,
-            len(each) - 1,
-            each[0].since,
-            _link(each),
-            each[0].subscription_id
-            if kind is AlertKind.SUBSCRIPTION_FAILING and not each[1:]
-            else None,
-        )
+        AlertNote(each[0].summary, len(each) - 1, each[0].since, _link(each))
         for kind, each in by_kind.items()
         if kind in _LISTS
     ]

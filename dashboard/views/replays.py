@@ -18,17 +18,19 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.db.models import Delivery, Subscription, db
+from fencepost.dashboard.db.models import Delivery, db
 from fencepost.dashboard.runtime import is_portal, runtime
 from fencepost.dashboard.ui import bulk_pages, names, window
 from fencepost.dashboard.ui.filters import read_filter
 from fencepost.dashboard.ui.htmx import render, render_region
 from fencepost.dashboard.ui.layout import Navigation
+from fencepost.dashboard.ui.names import names_of
 from fencepost.dashboard.ui.presentation import about
 from fencepost.deliveries import explanation
 from fencepost.deliveries.filters import DeliveryFilter, moment
 from fencepost.errors import InvalidInputError
 from fencepost.models import Replay
+from fencepost.stats.health import Health
 from fencepost.store import bulk
 from fencepost.store.lists import read_clock
 from fencepost.store.subscriptions import get_subscription
@@ -244,10 +246,12 @@ def _show(
         return render("replays/show.html", status=status, **_context(replay, _failures(replay)))
     parts = ops.bulk.measure_parts(ctx, replay)
     shown = ops.bulk.list_parts(ctx, replay, limit=_PARTS_SHOWN)
-    paused = select(Subscription.name).where(
-        Subscription.id.in_([part.subscription_id for part in shown]),
-        Subscription.state == "paused",
-    )
+    names = names_of({part.subscription_id for part in shown}, with_tenants=True)
+    healths = ops.health.of_subscriptions(ctx, list(names))
+
+    def that_are(health: Health) -> list[str]:
+        return sorted(names[id_] for id_, each in healths.items() if each.health is health)
+
     return bulk_pages.ask(
         replay,
         faults=faults,
@@ -255,7 +259,9 @@ def _show(
         effect=_effect(replay),
         reasons=_reasons(replay.not_eligible),
         parts=shown,
-        paused=sorted(db.session.scalars(paused)),
+        part_names=names,
+        paused=that_are(Health.PAUSED),
+        failing=that_are(Health.FAILING),
         part_count=round(parts.count),
         estimate=""
         if request.form.get("rate")

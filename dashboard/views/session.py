@@ -144,7 +144,10 @@ def use_link(token: str) -> BaseResponse:
     with transaction() as conn:
         result = logins.use_login_link(conn, token, client=auth.client())
     if result.user is None or result.session is None:
-        fault = "This link was used already, or has expired. Portal links do not work here."
+        fault = (
+            "This link was used already, has expired, or was replaced by a newer one."
+            " Portal links do not work here."
+        )
         return make_response(render_template("session/link.html", fault=fault), 422)
     return _enter(result.user, result.session)
 

@@ -77,18 +77,19 @@ def demo_command(seconds: float | None) -> None:
     Ctrl-C stops everything. The data stays in FENCEPOST_HOME.
     """
     say("Starting; the first run takes a few seconds longer.")
-    with receivers() as targets:
-        environ = _environ(targets)
-        logs = Settings.load(environ).home / "logs"
+    home = Settings.load(os.environ).home
+    with receivers(home / "demo.json") as targets:
+        environ, logs = _environ(targets), home / "logs"
         with running(environ, logs=logs, fill=partial(_fill, targets)) as services:
             if services is None:
                 return
             print_access(services, token_name="demo", opens="/overview?from=-1d")  # noqa: S106 - a name
             _print_portal_links(services)
-            click.echo(f"Broken     {DOWN.tenant}/{DOWN.name}; repair it at {targets.url}")
+            state = "is down; repair" if targets.is_down else "is up; break"
+            click.echo(f"Receiver   {DOWN.tenant}/{DOWN.name} {state} it at {targets.url}")
             click.echo(f"Logs       {logs}")
             click.echo("Ctrl-C stops everything.")
-            with closing(Show(services, environ, seconds=seconds)) as show:
+            with closing(Show(services, targets, environ, seconds=seconds)) as show:
                 supervise(services, every=show.step, pause=_TICK)
             services.drain()  # wait for requests in flight
             has_everything = show.sum_up()
@@ -129,10 +130,13 @@ def _fill(targets: Receivers, settings: Settings) -> None:
         setup.describe_event_types(conn, actor=who)
         is_fleet = bool(read_fleet(conn))
     targets.back_url = f"{base_url(settings)}/dlq?sub={ids[DOWN]}"
+    targets.remember()
     if is_fleet:
         say("A fleet gets no generated history.")
         return
-    ours = Installation(ids, targets.url, settings.keyring(keys), keyring, settings.lease_seconds)
+    ours = Installation(
+        ids, targets.url, settings.keyring(keys), keyring, settings.lease_seconds, targets.is_down
+    )
     with open_connection(settings, "owner") as conn, conn.transaction():
         write_history(conn, ours)
 
@@ -160,7 +164,12 @@ class Show:
     """The live part: it publishes events, freezes a worker once, and points out what to look at."""
 
     def __init__(
-        self, services: Running, environ: dict[str, str], *, seconds: float | None
+        self,
+        services: Running,
+        targets: Receivers,
+        environ: dict[str, str],
+        *,
+        seconds: float | None,
     ) -> None:
         self._services = services
         self._until = None if seconds is None else time.monotonic() + seconds
@@ -169,7 +178,12 @@ class Show:
         self._published = 0
         self._connections: dict[Role, Connection[Any]] = {}
         self._began = read_clock(self._conn())
-        self._scenes = [self._traffic(), self._first_retry(), self._takeover(environ)]
+        self._scenes = [
+            self._traffic(),
+            self._first_retry(),
+            self._takeover(environ),
+            self._repairs(targets),
+        ]
 
     def step(self) -> None:
         """Advance every scene, and stop the demo when its time is up."""
@@ -208,6 +222,14 @@ class Show:
                 0.4, 1.5
             )
             self._publish(tenant)
+
+    def _repairs(self, targets: Receivers) -> Generator[None, None, None]:
+        """Send an event as soon as the broken server is repaired or broken, so that it shows."""
+        while True:
+            was_down = targets.is_down
+            while targets.is_down == was_down:
+                yield
+            self._publish(DOWN.tenant)
 
     def _first_retry(self) -> Generator[None, None, None]:
         while not (delivery := self._newest(State.DELIVERED, 2)) or delivery.tenant == SLOW.tenant:

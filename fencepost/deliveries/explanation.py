@@ -87,6 +87,8 @@ _RELEASED: Final[Mapping[str, str]] = {
     "token_unavailable": "there is no OAuth2 token for its endpoint",
     "edited": "its subscription was edited while it waited for an OAuth2 token",
     "draining": "the worker is stopping",
+    "locked": "another worker or database session had its row locked",
+    "refused": "the database refused to record the attempt",
 }
 
 

@@ -91,7 +91,7 @@ FLAKY: Final = Endpoint("acme", "orders", flaky=0.15)
 DOWN: Final = Endpoint(
     "globex",
     "erp",
-    outage=Outage(Answer(503, b"the ERP connector is not running\n"), timedelta(minutes=38)),
+    outage=Outage(Answer(503, b"the ERP connector is not running\n"), timedelta(minutes=26)),
 )
 SLOW: Final = Endpoint("initech", "warehouse", delay=1.2)
 _WAS_DOWN: Final = Endpoint(

@@ -51,6 +51,7 @@ class Installation:
     keyring: Keyring
     endpoint_keyring: Keyring
     lease_seconds: float
+    is_down: bool  # the outage that goes on was not repaired in an earlier run
 
 
 def write_history(conn: Connection[Any], installation: Installation) -> None:
@@ -152,6 +153,8 @@ class _History:
         if outage is None or age > outage.began or (outage.ended and age < outage.ended):
             return None
         if outage.ended is None:
+            if not self._of.is_down:
+                return None
             self.failing.setdefault(self._of.subscriptions[endpoint], at)
         return outage.answer
 

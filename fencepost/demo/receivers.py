@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import html
 import json
 import threading
 from collections import Counter
@@ -9,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any, Final
 
 from fencepost.demo.customers import DOWN, ENDPOINTS, Answer, Endpoint, rolls
@@ -21,26 +23,42 @@ main {{ max-width: 32em; margin: 18vh auto; padding: 0 1em }} h1 {{ font-size: 1
 button {{ padding: .5em 1em; font: inherit; cursor: pointer }}</style>
 <main><h1>{title}</h1>
 <p>This page stands for the customer's own server, and is not part of Fencepost.
-The button takes you back to its dead letters, which you can replay once it is up.</p>
+Fencepost notices a change by the answers that it gets, within about half a minute.</p>
+<p><a href="{back_url}">{back}</a></p>
 <form method="post" action="{action}"><button>{label}</button></form></main>"""
 
 
 class Receivers(ThreadingHTTPServer):
-    """Answers for every endpoint of the demo, on a free port."""
+    """Answers for every endpoint of the demo.
+
+    The file ``memory`` keeps its port and a repair for the next run.
+    """
 
     daemon_threads = True
     request_queue_size = 128
 
-    def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
+    def __init__(self, memory: Path | None) -> None:
+        self._memory = memory
+        port, self.is_down = 0, True
+        with suppress(OSError, ValueError, TypeError):
+            port, self.is_down = json.loads(memory.read_bytes()) if memory else (0, True)
+        try:
+            super().__init__(("127.0.0.1", port), _Handler)
+        except OSError:
+            super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
-        self.back_url = "/"  # where the page's button leads
-        self.is_down = True
+        self.back_url = "/"  # the dead letters of the broken endpoint
         self.stopping = threading.Event()
         self._lock = threading.Lock()
         self._rolls = {endpoint: rolls() for endpoint in ENDPOINTS}
         self._rolled: dict[tuple[Endpoint, str], float] = {}
         self._customers: dict[tuple[str, str], str] = {}  # by the endpoint's tenant and event id
+
+    def remember(self) -> None:
+        """Save what the next run needs."""
+        if self._memory is not None:
+            self._memory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._memory.write_text(json.dumps([self.server_port, self.is_down]))
 
     def answer(self, endpoint: Endpoint, event_id: str, attempt: int, body: bytes) -> Answer:
         """Note a request, and return its answer."""
@@ -61,9 +79,9 @@ class Receivers(ThreadingHTTPServer):
 
 
 @contextmanager
-def receivers() -> Iterator[Receivers]:
+def receivers(memory: Path | None = None) -> Iterator[Receivers]:
     """Run the receivers for the duration of the block."""
-    with Receivers() as server:
+    with Receivers(memory) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.1,), name="receivers")
         thread.start()
         try:
@@ -81,11 +99,13 @@ class _Handler(BaseHTTPRequestHandler):
     timeout = 60  # seconds an idle connection stays open
 
     def do_GET(self) -> None:
-        state, action, label = ("up", "/break", "Break it again")
+        state, back, action, label = ("up", "Replay its dead letters", "/break", "Break it again")
         if self.server.is_down:
-            state, action, label = ("down", "/mend", "Repair it")
-        title = f"The server of {DOWN.tenant}/{DOWN.name} is {state}"
-        page = _PAGE.format(title=title, action=action, label=label).encode()
+            state, back, action, label = ("down", "See its dead letters", "/mend", "Repair it")
+        page = _PAGE.format(
+            title=f"The server of {DOWN.tenant}/{DOWN.name} is {state}",
+            back=back, back_url=html.escape(self.server.back_url), action=action, label=label,
+        ).encode()  # fmt: skip
         headers = {"Content-Type": "text/html", "Cache-Control": "no-store"}
         self._send(HTTPStatus.OK, page, headers)
 
@@ -93,7 +113,8 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         if self.path in {"/mend", "/break"}:
             self.server.is_down = self.path == "/break"
-            self._send(HTTPStatus.SEE_OTHER, b"done\n", {"Location": self.server.back_url})
+            self.server.remember()
+            self._send(HTTPStatus.SEE_OTHER, b"done\n", {"Location": "/"})
             return
         answer = Answer(HTTPStatus.OK, b"")  # for endpoints that the user adds
         if endpoint := _BY_PATH.get(self.path):

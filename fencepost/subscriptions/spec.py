@@ -36,7 +36,7 @@ MAX_HEADERS: Final = 20
 MAX_HEADER_BYTES: Final = 4096
 MAX_NAME_CHARACTERS: Final = 64
 
-_BACKOFF: Final = ("max_attempts", "backoff_base_seconds", "backoff_cap_seconds")
+BACKOFF: Final = ("max_attempts", "backoff_base_seconds", "backoff_cap_seconds")
 
 NAME: Final = r"^[!#$%&'*+.^_`|~0-9A-Za-z-]+$"  # RFC 9110, section 5.6.2
 VALUE: Final = r"^([!-~]([ -~]*[!-~])?)?$"
@@ -104,7 +104,7 @@ def read_spec(fields: object, rules: EndpointRules) -> SubscriptionSpec:
     name = _name(given.get("name"))
     own_rules = rules.of(read_tenant(given.get("tenant")))
     endpoint = check_new_url(given.get("url"), own_rules)
-    if "retry_preset" not in given and not any(map(given.get, (*_BACKOFF, "ordered"))):
+    if "retry_preset" not in given and not any(map(given.get, (*BACKOFF, "ordered"))):
         given = {**given, "retry_preset": retry.DEFAULT_PRESET}
     terms = _terms(given, Terms(name=name), rules)
     headers = _headers(given.get("headers"), terms)
@@ -215,7 +215,7 @@ def _terms(given: Mapping[str, Any], old: Terms, rules: EndpointRules) -> Terms:
     new = replace(old, **{name: _read(name, given[name]) for name in OPTIONS if name in given})
     preset = new.retry_preset
     if "retry_preset" not in given and any(
-        given.get(field) not in (None, getattr(old, field)) for field in _BACKOFF
+        given.get(field) not in (None, getattr(old, field)) for field in BACKOFF
     ):
         preset = None
     if new.backoff_cap_seconds < new.backoff_base_seconds:

@@ -90,7 +90,7 @@ def test_typing_is_only_typing(page: Page, dead: UUID) -> None:
 @pytest.mark.usefixtures("dead")
 def test_keys_work_after_a_click_into_a_box(page: Page) -> None:
     page.goto("/deliveries")
-    open_menu(page, "Filter").get_by_label("in DLQ").click()
+    open_menu(page, "Filter").get_by_label("DLQ").click()
     page.wait_for_url("**state=dlq**")
     page.keyboard.press("j")
     expect(page.locator("#rows [data-main]").first).to_be_focused()

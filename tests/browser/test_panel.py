@@ -33,9 +33,12 @@ def test_keys_walk_on_in_the_same_tab_and_escape_goes_back_to_the_row(page, ids)
     for key, place in (("j", 1), ("j", 2), ("j", 2), ("k", 1)):
         page.keyboard.press(key)
         shows(page, ids[place])
-    expect(page.locator("#panel .trail")).to_contain_text("in DLQ")
+    expect(page.locator("#panel .trail")).to_contain_text("DLQ")
     page.keyboard.press("r")
-    expect(page.get_by_role("dialog").get_by_label("Reason")).to_be_focused()
+    reason = page.get_by_role("dialog").get_by_label("Reason")
+    expect(reason).to_be_focused()
+    page.get_by_role("button", name="The endpoint is back").click()
+    expect(reason).to_have_value("The endpoint is back")
     page.keyboard.press("Escape")
     shows(page, ids[1])
     page.keyboard.press("Escape")
@@ -92,6 +95,28 @@ def test_a_picker_takes_the_best_match_and_gives_the_focus_back(site, page):
     expect(button).to_have_text("Tenant picked")
     expect(button).to_be_focused()
     expect(page.locator(".drop[open]")).to_have_count(0)
+
+
+def test_j_goes_on_from_a_shared_delivery_that_the_list_does_not_show(site, page, ids):
+    (other,) = site.records.deliveries(site.records.subscription("not in the list").id)
+    page.goto(f"{page.url}&open={other}")
+    expect(page.locator("#panel #delivery-id")).to_have_text(str(other))
+    page.keyboard.press("j")
+    shows(page, ids[0])
+
+
+def test_a_range_is_typed_after_one_click_and_a_refused_one_is_not_shown_as_applied(page):
+    page.allow("422")
+    page.goto("/dlq")
+    menu = open_menu(page, "Any time")
+    expect(menu.get_by_label("From")).to_be_focused()
+    menu.get_by_label("From").fill("2026-01-02T10:00")
+    label = page.locator(".range [data-value]")
+    expect(label).to_have_text("2026-01-02 10:00 to now")
+    page.locator("[name=to_at]").fill("2026-01-01T10:00")
+    page.keyboard.press("Enter")
+    expect(page.locator(".range .fault")).to_be_visible()
+    expect(label).to_have_text("2026-01-02 10:00 to now")
 
 
 @pytest.mark.check(14)

@@ -176,7 +176,8 @@ def test_up_that_is_killed_takes_everything_with_it(
 ) -> None:
     up = Command(environ_of_home, "up", "--no-show-logs")
     up.says(
-        r"\n\nDashboard .+\nLog in .+\nNew link .+ user link admin --base-url http\S+\nAPI token .+\nLogs .+\nCtrl"
+        r"\n\nDashboard .+\nLog in .+\nNew link .+ user link admin --base-url http\S+\n"
+        r"API token .+\nLogs .+\nCtrl"
     )
     first_line = eventually((home / "logs" / "worker.log").read_text).splitlines()[0]
     assert first_line not in up.output
@@ -244,8 +245,8 @@ def test_the_demo_tells_its_story(environ_of_home: dict[str, str], home: Path) -
     figures = json.loads(demo.run("stats", "--json").stdout)
     assert figures["states"]["DELIVERED"] > 5_000
 
-    repaired = requests.post(f"{receivers}/mend", allow_redirects=False, timeout=20)
-    assert "/dlq?sub=" in repaired.headers["Location"]
+    repaired = requests.post(f"{receivers}/mend", timeout=20)
+    assert re.search(r'/dlq\?sub=[\w-]+">Replay its dead letters', repaired.text)
     replay = json.loads(demo.run("dlq", "replay", "--yes", "--json").stdout)
     assert (replay["state"], replay["failed"]) == ("DONE", 0)
     assert replay["requeued"] > 100, "of both outages"
@@ -260,7 +261,7 @@ def test_the_demo_tells_its_story(environ_of_home: dict[str, str], home: Path) -
     assert len(re.findall(r"endpoints: [1-9]\d* of its own, 0 of others", demo.output)) == 2
     wait_until_nothing_runs(home)
     again = Command(environ_of_home, "demo", "--seconds", "1")
-    again.says(r"Published \d+ events")
+    again.says(f"is up; break it at {receivers}\n")
     assert again.wait() == 1, "a second is too short, and the history does not count"
     names = json.loads(again.run("subscription", "list", "--json").stdout)["data"]
     assert len(names) == len(ENDPOINTS) + 1, "the second run takes the subscriptions over"

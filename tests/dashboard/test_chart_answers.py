@@ -67,7 +67,7 @@ def test_charts_and_tiles_compare_with_the_chosen_period(viewer, records, sub, n
     ]
     name = {"previous": "previous period", "day": "yesterday"}[vs]
     assert f"+50 % vs {name}" in page
-    assert "at the first attempt, +50.0 pp" in page
+    assert f'at first try, <span title="vs {name}">+50.0 pp' in page
     assert '<path class="k-earlier"' in page
     assert "k-earlier" not in viewer.get("/overview?from=-15m").text
 
@@ -80,7 +80,7 @@ def test_last_week_is_kept_by_the_hour_and_compared_by_its_rate(viewer, records,
     add_minute(records, sub, now - MINUTE, received=150, delivered=150, cells=cells)
     rollups.fold(records.conn, before=now - 2 * DAY - 30 * MINUTE, keep=timedelta(days=30))
     page = viewer.get("/overview?from=-15m&vs=week").text
-    assert "total, last week (hourly)" in page
+    assert "delivered, last week (hourly)" in page
     assert {row[-1] for row in rows_of(page, "outcomes-table")[:-1]} == {"10"}
     assert "+0 % vs last week" in page
     assert 'data-label="p95, last week">10 ms<' in page
@@ -143,7 +143,7 @@ def test_a_late_queue_opens_at_the_longest_overdue_without_what_is_paused(viewer
     page = viewer.get("/overview").text
     alert = re.search(r'data-testid="alert">.*?<a [^>]*href="([^"]*)"', page)[1]
     assert listed(viewer.get(alert).text) == [first, second, third]
-    tile = re.search(r'href="([^"]*)">Oldest waiting', page)[1]
+    tile = re.search(r'href="([^"]*)">Oldest<', page)[1]
     assert listed(viewer.get(tile).text) == [replayed, first, second, third]
     assert listed(viewer.get(f"{tile}?sub={sub}").text) == [replayed, second]
     assert listed(viewer.get(f"{tile}?tenant=acme").text) == [first, third]

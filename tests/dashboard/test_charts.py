@@ -37,19 +37,19 @@ def trace(*values: float | None) -> Lines:
 
 @pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 10**7), st.integers(0, 10**7)), min_size=1, max_size=60))
-def test_bars_stand_on_each_other_as_high_as_their_numbers(pairs: list[tuple[int, int]]) -> None:
+def test_bars_rise_and_hang_on_one_scale(pairs: list[tuple[int, int]]) -> None:
     chart = stack(*pairs)
-    top = float(chart.y_ticks[0].label.replace(",", ""))
-    assert top >= max(map(sum, pairs))
+    (zero,) = (tick.at for tick in chart.y_ticks if tick.label == "0")
+    far = max(chart.y_ticks, key=lambda tick: abs(tick.at - zero))
+    per_one = abs(far.at - zero) / float(far.label.replace(",", ""))
     for bar, pair in zip(chart.bars, pairs, strict=True):
-        assert tuple(part.value for part in bar.parts) == pair
-        bottom = 100.0
+        good, bad = bar.parts
+        assert (good.value, bad.value) == pair
+        assert [good.y + good.height, bad.y] == pytest.approx([zero, zero], abs=0.02)
         for part in bar.parts:
-            assert part.y + part.height == pytest.approx(bottom, abs=0.02)
-            assert part.height == pytest.approx(100 * part.value / top, abs=2.5)
+            assert part.height == pytest.approx(part.value * per_one, abs=1.3)
             assert bool(part.value) == bool(part.height)
-            bottom = part.y
-        assert bottom >= 0
+            assert 0 <= part.y <= part.y + part.height <= 100.01
         assert bar.title.endswith(f"{pair[0]:,} delivered, {pair[1]:,} failed")
     assert chart.totals == {"good": sum(a for a, _ in pairs), "bad": sum(b for _, b in pairs)}
     assert chart.bars[-1].x + chart.bars[-1].width == pytest.approx(100, abs=0.1)

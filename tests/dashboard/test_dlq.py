@@ -37,9 +37,10 @@ def test_it_shows_causes_with_counts_and_what_to_do(
     )
     page = operator.get("/dlq").text
     first, second = rows_of(page)
-    assert first.startswith("The endpoint rejected the request 404 shop 3 ")
+    assert re.match(r"shop .* Healthy .* 3 Replay", first)
+    assert page.count('<span title="http_4xx">The endpoint rejected the request') == 1
     assert "Replay 3…" in first
-    assert second.startswith("The endpoint rejected the request 404 gone 1 ")
+    assert second.startswith("gone ")
     assert "not replayable" in second
     assert "The subscription was removed: there is nowhere to send them." in second
     assert "Replay all 4 that match…" in page
@@ -54,11 +55,37 @@ def test_a_cause_leads_to_its_rows_and_a_viewer_has_no_buttons(
     records.dead(records.subscription("other").id, 1)
     page = viewer.get("/dlq").text
     assert "<button" not in page[page.index('id="groups"') : page.index("</tbody>")]
-    link = re.search(r'data-main href="([^"]+)"><span title="http_4xx">', page)
+    link = re.search(r'data-main href="([^"]+)" title="List them">', page)
     assert link is not None
     rows = viewer.get(link[1].replace("&amp;", "&")).text
     assert set(re.findall(r'<tr id="row-([0-9a-f-]+)"', rows)) == {str(one) for one in dead}
     assert 'type="checkbox" id="pick' not in rows
+
+
+def test_it_says_what_is_ready_to_replay_and_what_still_fails(viewer, records):
+    well, down = records.subscription("well").id, records.subscription("down").id
+    records.dead(well, 3)
+    records.dead(down, 1)
+    records.conn.execute(
+        "INSERT INTO webhook_failing_subscriptions VALUES (%s, fencepost_now())", (down,)
+    )
+    page = viewer.get("/dlq").text
+    said = re.search(r'data-testid="outlook">(.*?)</p>', page, re.DOTALL)[1]
+    assert " ".join(re.sub("<[^>]+>", "", said).split()) == (
+        "3 are ready to replay, because their endpoints are not failing now."
+        " 1 belongs to down, which is still failing."
+    )
+    assert ["Failing" in row for row in rows_of(page)] == [False, True]
+
+
+def test_a_refresh_never_moves_a_cause(viewer, records):
+    records.send(records.deliveries(records.subscription("a").id)[0], 503)
+    address = re.search(r'hx-get="(/_f/dlq/groups[^"]+)"', viewer.get("/dlq").text)[1]
+    for name in "bc":
+        records.dead(records.subscription(name).id, 1)
+    pages = (viewer.get(address, headers=REGION).text, viewer.get("/dlq").text)
+    causes = [re.findall(r'"cause-http_.xx-(\d+)', page) for page in pages]
+    assert causes == [["503", "404"], ["404", "503"]]
 
 
 def test_an_unknown_grouping_is_named(viewer: FlaskClient) -> None:
@@ -76,11 +103,11 @@ def test_a_refresh_never_moves_a_group(viewer: FlaskClient, records: Records) ->
     records.dead(small.id, 5)
     records.dead(records.subscription("new").id, 9)
     region = viewer.get(address, headers=REGION)
-    order = [row.split()[6:8] for row in rows_of(region.text)]
+    order = [[row.split()[0], row.split()[-1]] for row in rows_of(region.text)]
     assert order == [["large", "2"], ["small", "6"], ["new", "9"]]
     same = viewer.get(address, headers={**REGION, "If-None-Match": region.headers["ETag"]})
     assert same.status_code == 304
-    fresh = [row.split()[6:8] for row in rows_of(viewer.get("/dlq").text)]
+    fresh = [[row.split()[0], row.split()[-1]] for row in rows_of(viewer.get("/dlq").text)]
     assert fresh == [["new", "9"], ["small", "6"], ["large", "2"]]
 
 

@@ -227,3 +227,20 @@ def test_a_bad_rate_is_named(
         answer = post(operator, f"{url}/start", reason="mended", confirm="1", rate=rate)
         assert answer.status_code == 422, rate
         assert 'id="fault-rate_per_second"' in answer.text
+
+
+def test_a_draft_names_the_tenant_and_warns_of_an_endpoint_that_still_fails(
+    operator, post, records
+):
+    sub = records.subscription("billing", tenant="acme").id
+    records.dead(sub, 2)
+    records.conn.execute(
+        "INSERT INTO webhook_failing_subscriptions VALUES (%s, fencepost_now())", (sub,)
+    )
+    scope = f"sub={sub}&state=dlq&err=http_4xx&from=2020-01-01T12:00:00Z"
+    page = operator.get(post(operator, "/replays", all="1", filter=scope).location).text
+    assert (
+        "dead letters: subscription acme/billing, from 2020-01-01 12:00Z,"
+        " cause “The endpoint rejected the request”"
+    ) in page
+    assert "acme/billing was failing at the last attempt" in page

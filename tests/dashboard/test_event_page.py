@@ -45,3 +45,11 @@ def test_the_delivery_list_exports_what_it_shows(viewer, records):
     rows = list(csv.DictReader(text.splitlines()))
     assert {row["delivery_id"] for row in rows} == set(map(str, wanted))
     assert {row["subscription"] for row in rows} == {"'=1+1"}
+
+
+def test_it_says_who_did_not_get_the_event(viewer, records):
+    (delivery,) = records.deliveries(records.subscription("shop").id)
+    path = f"/events/{records.value('SELECT event_id FROM webhook_deliveries')}"
+    assert "Not delivered to shop." in viewer.get(path).text
+    records.send(delivery, 200)
+    assert "Delivered to shop." in viewer.get(path).text

@@ -152,7 +152,7 @@ def test_a_broken_filter_shows_until_its_dead_letters_are_dealt_with(app, as_rol
         "UPDATE webhook_subscriptions SET name = 'b', updated_at = fencepost_now()"
     )
     assert seen(records, sub) == ("degraded", "filter_failed")
-    assert "1 is degraded" in as_role("admin").get("/overview").text
+    assert "1 subscription is degraded" in as_role("admin").get("/overview").text
     for id_ in dead:
         records.discard(id_)
     assert seen(records, sub) == ("healthy",)

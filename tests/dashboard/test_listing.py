@@ -204,7 +204,7 @@ def test_what_is_selected_is_replayed_and_nothing_else(
     assert "2 selected deliveries<" in draft
     every = operator.get(post(operator, "/replays", **chosen, all="1").location).text
     assert 'replay-eligible">3<' in every
-    assert re.search(r">deliveries: from 20\S+Z<", every)
+    assert re.search(r">deliveries: from 20\S+ \S+Z<", every)
     assert post(operator, "/replays", **chosen).status_code == 422
 
 

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
+from urllib.parse import parse_qs, urlsplit
 from uuid import UUID
 
 import pytest
@@ -20,6 +21,7 @@ from support.dashboard import matches, rows_of, tiles
 from support.factories import stop_time
 from support.moves import roll
 from support.records import Records, add_minute
+from support.trails import Trail, write
 
 HX = {"HX-Request": "true"}
 MINUTE = timedelta(minutes=1)
@@ -129,7 +131,7 @@ def test_delivered_is_by_the_minute_and_compared_with_the_period_before(
         records, sub, now - 10 * MINUTE, ended=130, delivered=122, first_delivered=117, retries=0
     )
     add_minute(records, sub, now - 70 * MINUTE, ended=10, delivered=10, first_delivered=10)
-    page = viewer.get("/overview").text
+    page = viewer.get("/overview?from=-1h").text
     minutes = (now - (now - 60 * MINUTE).replace(second=0, microsecond=0)) / MINUTE
     value = 122 / minutes
     assert tiles(page)["delivered"][0] == "122"
@@ -137,8 +139,8 @@ def test_delivered_is_by_the_minute_and_compared_with_the_period_before(
     assert tiles(page)["first-try"][0] == "90.0"
     assert "\N{MINUS SIGN}10.0 pp" in page
     records.conn.execute("UPDATE webhook_subscriptions SET created_at = %s", (now - 20 * MINUTE,))
-    page = viewer.get("/overview").text
-    assert ">6.1 a minute" in page, "there was nothing to deliver before"
+    page = viewer.get("/overview?from=-1h").text
+    assert ">6.1 a minute</span>" in page, "there was nothing to deliver before, or to compare with"
     assert '"num">6.1<' in page
 
 
@@ -210,8 +212,29 @@ def test_any_stretch_of_time_can_be_asked_for(
     assert 1 <= len(rows_of(page, "outcomes-table")) <= 62
 
 
+@pytest.mark.parametrize(
+    ("ages", "start"),
+    [([2], "-15m"), ([2, 20], None), ([90], "-6h"), ([90, 2], None), ([600], "-1d")],
+)
+def test_the_default_range_fits_the_deliveries(viewer, records, ages, start):
+    now = records.value("SELECT fencepost_now()")
+    sub, other = records.subscription().id, records.subscription("other").id
+    for minutes in ages:
+        at = now - minutes * MINUTE
+        id_ = records.value("SELECT fencepost_uuid7(%s)", at)
+        write(records.conn, sub, Trail().add(0, "RECEIVED").add(1, "ENCRYPTED"), begins=at, id=id_)
+    records.deliveries(other)
+
+    def start_of(url):
+        region = re.search(r'hx-get="(/_f/overview/tiles[^"]*)', viewer.get(url).text)[1]
+        return parse_qs(urlsplit(html.unescape(region)).query).get("from", [None])[0]
+
+    assert start_of(f"/overview?sub={sub}") == start
+    assert start_of(f"/overview?sub={sub}&from=-1h") == (start and "-1h")
+
+
 def test_the_address_drops_what_is_usual(viewer: FlaskClient, records: Records) -> None:
-    records.deliveries(records.subscription().id)
+    records.subscription()
     asked = {**HX, "HX-Target": "div#results", "HX-Current-URL": "http://localhost/overview"}
     answer = viewer.get("/overview?sub=&from=-60m&seg=total", headers=asked)
     assert answer.text.lstrip().startswith('<div id="results"')
@@ -279,7 +302,7 @@ def test_a_subscription_fails_by_the_rule_that_stands_beside_it(
     records.deliveries(sub)
     add_minute(records, sub, now - minutes_ago * MINUTE, cells=None, **counts)
     page = viewer.get("/overview").text
-    assert ("1 of 2 subscriptions is failing" in page) is fails
+    assert bool(re.search("1 of 2 subscriptions is failing|That subscription", page)) is fails
     first = page.split('class="table subs"')[1].split('<tr id="row-')[1]
     assert ("Failing</span>" in first) is fails
     assert "50% or more of the attempts" in page
@@ -330,7 +353,7 @@ def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, records: R
     sub = records.subscription("shop").id
     records.dead(sub, 2)
     kinds = {
-        "dlq.growing": (EVERYTHING, 120, "120 deliveries entered the DLQ"),
+        "dlq.growing": (EVERYTHING, 120, "120 deliveries became dead letters"),
         "subscription.failing": (sub, 0.9, "90% of the latest attempts for shop fail"),
         "transaction.old": (EVERYTHING, 2400, "has been open for 40 m"),
     }
@@ -389,6 +412,29 @@ def test_it_says_first_who_is_affected_and_whose_side_it_is(
     assert whose in page
     assert page.count('data-testid="unhealthy"') == min(failing, 3)
     assert ("Nothing right now" in page) == (not failing)
-    assert page.split('data-testid="retrying"')[1].split("</div>")[0].count("<progress") == min(
-        failing, 3
+    assert page.split('data-testid="retrying"')[1].split("</div>")[0].count("<progress") == (
+        failing and min(failing, 3) + 1  # and all others
     )
+
+
+def test_the_chart_marks_when_an_outage_began_and_an_alert_does_not_repeat_it(viewer, records):
+    now = records.value("SELECT fencepost_now()")
+    records.beat()
+    sub = records.subscription("shop").id
+    records.dead(sub, 1)
+    add_minute(records, sub, now - 2 * MINUTE, fenced=1)
+    records.conn.execute(
+        "INSERT INTO webhook_failing_subscriptions VALUES (%s, %s)", (sub, now - 30 * MINUTE)
+    )
+    records.conn.execute(
+        "INSERT INTO webhook_alerts VALUES (gen_random_uuid(), 'subscription.failing', %s, 1, NULL,"
+        " now(), now(), now())",
+        (sub,),
+    )
+    for path in ("/overview", "/_f/overview/charts"):
+        page = viewer.get(f"{path}?from=-1h").text
+        x = re.search(r'"began"><line x1="([\d.]+)%.*>shop starts failing', page)[1]
+        assert float(x) == pytest.approx(50, abs=2)
+        assert "1 write fenced" in page
+        assert 'data-testid="alert"' not in page
+        assert "starts failing" not in viewer.get(f"{path}?from=-15m").text

@@ -364,3 +364,14 @@ def test_health_and_metrics(app: Flask, viewer: FlaskClient, records: Records) -
     unready = anybody.get("/readyz")
     assert unready.status_code == 503
     assert "fencepost migrate" in unready.text
+
+
+def test_the_notice_is_text_with_one_link_and_not_for_tenants(make_app, records):
+    app = make_app(notice="<b>Down</b> at noon. [Status](https://status.example/?a&b)")
+    pages = [
+        app.test_client().get("/deliveries", headers={"Authorization": f"Bearer {token}"}).text
+        for token in (records.token("viewer"), records.token("viewer", tenant="acme"))
+    ]
+    link = '<a href="https://status.example/?a&amp;b">Status</a>'
+    assert f"&lt;b&gt;Down&lt;/b&gt; at noon. {link}" in pages[0]
+    assert "at noon" not in pages[1]

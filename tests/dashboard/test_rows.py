@@ -168,7 +168,7 @@ def test_a_picker_finds_among_many_and_keeps_what_is_chosen(viewer, records):
         assert offered(viewer.get(f"/_f/choices/sub?find_sub={typed}").text, "sub")[1:] == names
     assert offered(viewer.get("/_f/choices/sub?tenant=a-shop-1").text, "sub") == ["All"]
 
-    assert offered(viewer.get(f"/dlq?sub={sub}").text, "sub") == ["All", "100% orders"]
+    assert offered(viewer.get(f"/dlq?sub={sub}").text, "sub") == ["All", "shop/100% orders"]
     without_scripts = viewer.get("/dlq?find_tenant=p-40").text
     assert offered(without_scripts, "tenant") == ["All", "a-shop-40"]
     assert 'data-shows="tenant" open' in without_scripts

@@ -92,9 +92,9 @@ def test_a_replay_is_paused_resumed_and_cancelled(
         )
         assert found is not None
         assert found[1] == shown
-    assert "Stop the remaining 3?" in operator.get(f"{url}/confirm/cancel").text
+    assert "opened this, 3 of" in operator.get(f"{url}/confirm/cancel").text
     assert post(operator, f"{url}/resume").status_code == 409
-    assert "3</b> not sent again" in operator.get(url).text
+    assert "3</b> left out" in operator.get(url).text
     region = operator.get(f"/_f{url}/progress")
     assert operator.get(f"/_f{url}/progress", headers={"If-None-Match": region.headers["ETag"]}
                         ).status_code == 304  # fmt: skip
@@ -106,7 +106,7 @@ def test_a_discard_is_cancelled(
     records.dead(records.subscription().id, 3)
     url = draft(operator, "discards")
     post(operator, f"{url}/start", reason="obsolete", confirm="3")
-    assert "Stop the remaining 3?" in operator.get(f"{url}/confirm/cancel").text
+    assert "opened this, 3 of" in operator.get(f"{url}/confirm/cancel").text
     assert post(operator, f"{url}/cancel").location == url
     assert "3</b> not discarded" in operator.get(url).text
 

@@ -253,7 +253,7 @@ def test_one_banner_gives_the_cause_and_the_next_step(operator, viewer, records)
     records.send(records.deliveries(sub)[0], 503)
     records.dead(sub, 1)
     roll(records.conn)
-    assert "so that the 1 still retrying keeps its attempts" in banner()
+    assert "so that its deliveries keep their attempts" in banner()
     assert "1 dead letter</a>" in banner()
     assert "Last failure" in banner(viewer)
     assert "Next step" not in banner(viewer)
@@ -261,3 +261,13 @@ def test_one_banner_gives_the_cause_and_the_next_step(operator, viewer, records)
         "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x', paused_at = now()"
     )
     assert "confirm/resume" in banner()
+
+
+def test_a_preset_that_is_still_selected_is_not_dropped(admin, post, records):
+    sub = records.subscription(retry_preset="three-days")
+    fields = {"name": "n", "url": sub.endpoint_masked, "max_attempts": "12"}
+    path = f"/subscriptions/{sub.id}/update"
+    refused = post(admin, path, **fields, retry_preset="three-days")
+    assert (refused.status_code, 'id="fault-max_attempts"' in refused.text) == (422, True)
+    assert post(admin, path, **fields, retry_preset="").status_code == 303
+    assert records.value("SELECT max_attempts FROM webhook_subscriptions") == 12

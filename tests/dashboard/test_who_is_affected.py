@@ -126,12 +126,14 @@ def test_one_fault_is_one_row_that_opens_and_replays_its_deliveries(operator, po
     page = operator.get("/dlq").text
     row = part(page, "cause-dns-0")
     assert re.match(
-        r"The host name was not found Likely us\. 4 hosts .* DNS resolver\. 4 4 4 3 ", words(row)
+        r"The host name was not found Likely us\. 4 hosts .* DNS resolver\."
+        r" 4 subscriptions on 4 hosts have 3 dead letters \. 4 are retrying",
+        words(row),
     )
     assert words(part(page, "cause-tls-0")).startswith(
         "The secure connection failed Likely them. Only one host"
     )
-    *_, retrying, dead = (html.unescape(url) for url in re.findall(r'href="([^"]+)', row))
+    *_, dead, retrying = (html.unescape(url) for url in re.findall(r'href="([^"]+)', row))
     assert (matches(operator, retrying), matches(operator, dead)) == ("4", "3")
     for scope in re.findall(r'name="filter" value="([^"]+)', row):
         assert post(operator, "/replays", all="1", filter=html.unescape(scope)).status_code == 303

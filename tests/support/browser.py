@@ -112,14 +112,18 @@ def log_out(frame) -> None:
 
 # axe-core, which finds what people who see, hear or move otherwise would stumble over.
 
-_TAGS: Final = ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa"]
+_ALL_RULES: Final = """axe.getRules()
+    .filter((rule) => !rule.tags.includes("deprecated"))
+    .map((rule) => rule.ruleId)
+    .filter((id) => id !== "color-contrast-enhanced")"""
+"""Also those that are off by default, except the contrast of level AAA."""
 
 
 def violations(page: Page, *, only_colours: bool = False) -> list[str]:
     """Judge a page as it is now; the policy does not concern what a debugger runs."""
     if page.evaluate("typeof axe") == "undefined":
         page.evaluate((files("axe_playwright_python") / "axe.min.js").read_text("utf-8"))
-    rules = ["color-contrast", "link-in-text-block"] if only_colours else _TAGS
+    rules = ["color-contrast", "link-in-text-block"] if only_colours else page.evaluate(_ALL_RULES)
     found = page.evaluate("(runOnly) => axe.run({runOnly, resultTypes: ['violations']})", rules)
     return [
         f"{rule['id']}: {node['target'][0]}: {node['failureSummary']}"
