@@ -75,7 +75,7 @@
     // The click that opens the time range also starts its From field, unless that would bring up a keyboard.
     const from = detail && target.closest(".range:not([open]) > summary")?.parentElement.querySelector("[name=from_at]");
     if (from && matchMedia("(pointer: fine)").matches) setTimeout(() => from.focus());
-    if (!drop) return;
+    if (!drop || target.hidden) return; // Enter clicks the form's hidden button
     if (!drop.contains(target)) close(drop);
     // Arrow keys also click a radio button, with a detail of 0.
     else if (detail && target.matches("[type=radio]:not([value=custom])")) close(drop, true);
@@ -111,8 +111,4 @@
     const field = document.getElementById(target.dataset?.fills);
     if (field) Object.assign(field, { value: target.textContent }).focus();
   });
-
-  // On a phone the navigation is one row that scrolls.
-  const current = document.querySelector(".side .nav [aria-current]");
-  if (current) current.parentNode.scrollLeft = current.offsetLeft - 96;
 })();

@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 from uuid import UUID
 
 from flask import g, request
-from sqlalchemy import Row, select
+from sqlalchemy import select
 
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.models import Delivery, db
@@ -140,23 +140,25 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
 def _fit(sub: UUID | None, tenant: str | None, now: datetime) -> timedelta:
     """Return ``DEFAULT``, or less if all deliveries are newer, or more if all are older."""
     whose = tenant or g.actor.tenant
-    found = [each for each in fleet.each(partial(_first_and_last, sub, whose)) if each[0]]
-    if not found:
+    times = [
+        time_of(id_) for ids in fleet.each(partial(_first_and_last, sub, whose)) for id_ in ids
+    ]
+    if not times:
         return DEFAULT
-    if now - time_of(min(first for first, _ in found)) < _SHORTEST:
+    if now - min(times) < _SHORTEST:
         return _SHORTEST
-    age = now - time_of(max(last for _, last in found))
+    age = now - max(times)
     return next((length for length in (DEFAULT, *_LONGER) if age < length), DEFAULT)
 
 
-def _first_and_last(sub: UUID | None, tenant: str | None) -> Row[Any]:
+def _first_and_last(sub: UUID | None, tenant: str | None) -> list[UUID]:
     ids = select(Delivery.id).limit(1)
     if sub is not None:
         ids = ids.where(Delivery.subscription_id == sub)
     elif tenant is not None:
         ids = ids.where(Delivery.tenant == tenant)
     ends = (ids.order_by(order).scalar_subquery() for order in (Delivery.id, Delivery.id.desc()))
-    return db.session.execute(select(*ends)).one()
+    return [id_ for id_ in db.session.execute(select(*ends)).one() if id_]
 
 
 def _pin(bound: datetime | timedelta, now: datetime) -> datetime:

@@ -15,7 +15,8 @@ from fencepost.errors import ConflictError
 from fencepost.models import Subscription
 from fencepost.store import subscriptions as store
 from fencepost.store.event_types import import_event_types, list_event_types
-from fencepost.subscriptions.spec import EndpointRules, read_change, read_spec
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.spec import read_change, read_spec
 
 _RETIRED: Final = frozenset({  # the demos of versions 0.2 and 0.3
     "demo-well", "demo-flaky", "demo-down",

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
@@ -177,8 +178,7 @@ class Figures:
     @property
     def set_back(self) -> int:
         """The number of failures that led to a retry."""
-        reasons = self.dead_by_reason
-        expired = sum(reasons.get(each, 0) for each in _DEATHS_WITHOUT_FAILURE)
+        expired = sum(self.cells.get(REASONS[each], 0) for each in _DEATHS_WITHOUT_FAILURE)
         return max(0, self.failed - self.dead + expired)
 
     @property
@@ -217,15 +217,20 @@ class Figures:
 
     def histogram(self, *measures: Measure) -> Histogram:
         """Return the combined histogram of these measures."""
-        return _merge(self._durations(), measures)
+        cells = sorted(self.cells)
+        counts: dict[int, int] = {}
+        for measure in measures:
+            start = measure * WIDTH
+            for cell in cells[bisect_left(cells, start) : bisect_left(cells, start + WIDTH)]:
+                counts[cell - start] = counts.get(cell - start, 0) + self.cells[cell]
+        return Histogram(counts)
 
     def percentiles(self) -> tuple[Percentiles, ...]:
         """Return percentiles for each entry of ``MEASURES`` that has data.
 
         Every occurrence counts: a delivery with three attempts was in flight three times.
         """
-        durations = self._durations()
-        merged = ((kind, _merge(durations, measures)) for kind, measures in MEASURES.items())
+        merged = ((kind, self.histogram(*measures)) for kind, measures in MEASURES.items())
         return tuple(_percentiles(kind, histogram) for kind, histogram in merged if histogram.total)
 
     def percentiles_of(self, kind: str) -> Percentiles | None:
@@ -235,31 +240,12 @@ class Figures:
 
     def waits(self) -> tuple[Percentiles, ...]:
         """Return percentiles of waiting time, including held time, by cause."""
-        durations = self._durations()
-        merged = ((reason, _merge(durations, (BY_WAIT[reason],))) for reason in WaitedFor)
+        merged = ((reason, self.histogram(BY_WAIT[reason])) for reason in WaitedFor)
         return tuple(_percentiles(kind, histogram) for kind, histogram in merged if histogram.total)
-
-    def _durations(self) -> Mapping[int, Mapping[int, int]]:
-        """Group the cells by measure, then by bucket."""
-        buckets: defaultdict[int, dict[int, int]] = defaultdict(dict)
-        for cell, count in self.cells.items():
-            measure, bucket = divmod(cell, WIDTH)
-            buckets[measure][bucket] = count
-        return buckets
-
-
-def _merge(durations: Mapping[int, Mapping[int, int]], measures: Iterable[Measure]) -> Histogram:
-    counts = Counter[int]()
-    for measure in measures:
-        counts.update(durations.get(measure, {}))
-    return Histogram(counts)
 
 
 def _percentiles(kind: str, histogram: Histogram) -> Percentiles:
-    p50, p95, p99, longest = (histogram.percentile(share) for share in (0.5, 0.95, 0.99, 1))
-    if p50 is None or p95 is None or p99 is None or longest is None:
-        raise ValueError(f"no {kind} ended")
-    return Percentiles(str(kind), histogram.total, p50, p95, p99, longest)
+    return Percentiles(str(kind), histogram.total, *histogram.percentiles(0.5, 0.95, 0.99, 1))
 
 
 def _share(part: int, whole: int) -> float | None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Final, Self
 
 RELATIVE_ERROR: Final = 0.02
@@ -63,11 +65,17 @@ class Histogram:
 
     def percentile(self, share: float) -> float | None:
         """Return the nearest-rank percentile in milliseconds, or None without data."""
-        if not 0 < share <= 1:
-            raise ValueError(f"share must be above 0 and at most 1, not {share}")
-        rank = math.ceil(share * self.total)
-        for bucket in sorted(self.counts):
-            rank -= self.counts[bucket]
-            if rank <= 0:
-                return value_of(bucket)
-        return None
+        return next(iter(self.percentiles(share)), None)
+
+    def percentiles(self, *shares: float) -> list[float]:
+        """Return several percentiles from one pass, or none without data."""
+        for share in shares:
+            if not 0 < share <= 1:
+                raise ValueError(f"share must be above 0 and at most 1, not {share}")
+        buckets = sorted(self.counts)
+        ranks = list(accumulate(map(self.counts.__getitem__, buckets)))
+        if not (ranks and ranks[-1]):
+            return []
+        return [
+            value_of(buckets[bisect_left(ranks, math.ceil(each * ranks[-1]))]) for each in shares
+        ]

@@ -204,7 +204,7 @@ def _read(
     key_sql = sql.SQL(key).format(origin=figures.ORIGIN)
     query = _composed(_SQL.read_figures, "r.*", key=key_sql, cells=cells_sql)
     arguments = {**params, "measures": [int(measure) for measure in of]}
-    with conn.cursor(row_factory=dict_row) as cur:
+    with conn.cursor(row_factory=dict_row, binary=True) as cur:
         rows = cur.execute(query, arguments).fetchall()
     return {
         row.pop("key"): Figures(

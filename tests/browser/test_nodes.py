@@ -15,7 +15,7 @@ def at(fleet, environ, tmp_path):
     site = Site(url, fleet.a.records, settings, start(settings, log, url), log)
     yield site
     stop(site.process)
-    assert "Traceback" not in log.read_text()
+    assert "Traceback" not in log.read_text(), log.read_text()
 
 
 def test_the_banner_comes_and_goes_without_a_reload(fleet, at, new_page):

@@ -35,10 +35,7 @@ def test_keys_walk_on_in_the_same_tab_and_escape_goes_back_to_the_row(page, ids)
         shows(page, ids[place])
     expect(page.locator("#panel .trail")).to_contain_text("DLQ")
     page.keyboard.press("r")
-    reason = page.get_by_role("dialog").get_by_label("Reason")
-    expect(reason).to_be_focused()
-    page.get_by_role("button", name="The endpoint is back").click()
-    expect(reason).to_have_value("The endpoint is back")
+    expect(page.get_by_role("dialog").get_by_label("Reason")).to_be_focused()
     page.keyboard.press("Escape")
     shows(page, ids[1])
     page.keyboard.press("Escape")
@@ -105,15 +102,24 @@ def test_j_goes_on_from_a_shared_delivery_that_the_list_does_not_show(site, page
     shows(page, ids[0])
 
 
+@pytest.mark.usefixtures("ids")
+def test_dead_letters_are_replayed_with_clicks_alone(page):
+    page.goto(page.url.replace("/deliveries", "/dlq"))
+    for name in ("Replay 3…", "The endpoint is back", "Replay 3"):
+        page.get_by_role("button", name=name, exact=True).click()
+    expect(page.get_by_test_id("replay-progress")).to_contain_text("The endpoint is back")
+
+
 def test_a_range_is_typed_after_one_click_and_a_refused_one_is_not_shown_as_applied(page):
     page.allow("422")
     page.goto("/dlq")
     menu = open_menu(page, "Any time")
     expect(menu.get_by_label("From")).to_be_focused()
     menu.get_by_label("From").fill("2026-01-02T10:00")
+    page.keyboard.press("Enter")
     label = page.locator(".range [data-value]")
     expect(label).to_have_text("2026-01-02 10:00 to now")
-    page.locator("[name=to_at]").fill("2026-01-01T10:00")
+    open_menu(page, "2026-01-02").get_by_label("To", exact=True).fill("2026-01-01T10:00")
     page.keyboard.press("Enter")
     expect(page.locator(".range .fault")).to_be_visible()
     expect(label).to_have_text("2026-01-02 10:00 to now")
