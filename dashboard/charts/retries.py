@@ -15,7 +15,7 @@ from fencepost.dashboard.db.models import Subscription, db
 from fencepost.dashboard.ui.names import subscriptions_of
 from fencepost.dashboard.ui.periods import Period
 from fencepost.stats.figures import Figures
-from fencepost.store.figures import read_figures, read_figures_of_each
+from fencepost.store.figures import COUNTERS, read_figures, read_figures_of_each
 
 _SHOWN: Final = 3
 _EXAMINED: Final = 50  # of the unhealthy subscriptions, and as many of the oldest
@@ -38,8 +38,8 @@ def read_retries(period: Period, unhealthy: Sequence[UUID]) -> Retries:
     worst = named.where(Subscription.id.in_(unhealthy[:_EXAMINED]))
     subs = {row.id: row for row in db.session.execute(oldest.union_all(worst))}
     reads, window, tenant = ops.figures.Reads(ctx, period.whose), period.window, period.whose
-    whole = reads.add(read_figures, window, period.sub, of=(), tenant=tenant)
-    each = reads.add(read_figures_of_each, window, list(subs), of=(), tenant=tenant)()
+    whole = reads.add(read_figures, window, period.sub, of=COUNTERS, tenant=tenant)
+    each = reads.add(read_figures_of_each, window, list(subs), of=COUNTERS, tenant=tenant)()
     retrying = (id_ for id_ in subs if each[id_].retries)
     top = sorted(retrying, key=lambda id_: -each[id_].retries)[:_SHOWN]
     shown = Figures.added_up(each[id_] for id_ in top)

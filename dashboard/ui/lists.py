@@ -39,7 +39,7 @@ from fencepost.publish import time_of
 from fencepost.stats.figures import Window
 from fencepost.store import deliveries
 from fencepost.store.deliveries import count_in_reach, merge_matches
-from fencepost.store.figures import read_figures
+from fencepost.store.figures import COUNTERS, read_figures
 from fencepost.store.lists import pin
 from fencepost.text import format_moment, keep_lines
 
@@ -250,7 +250,9 @@ def _received(scope: DeliveryFilter) -> int | None:
 
     def read() -> int:
         conn = connection()
-        return sum(read_figures(conn, window, sub, of=(), tenant=tenant).received for sub in subs)
+        return sum(
+            read_figures(conn, window, sub, of=COUNTERS, tenant=tenant).received for sub in subs
+        )
 
     count = sum(fleet.each(read, ops.deliveries.nodes_for(ctx, scope)))
     return round(count, _DIGITS - len(str(count))) if count > COUNT_CAP else None

@@ -31,7 +31,7 @@ from fencepost.models import COUNT_CAP, Delivery, Discard
 from fencepost.stats.figures import Window
 from fencepost.store.backlog import read_last_entry
 from fencepost.store.each import latest
-from fencepost.store.figures import read_figures
+from fencepost.store.figures import COUNTERS, read_figures
 from fencepost.store.lists import read_clock
 
 blueprint = Blueprint("dlq", __name__)
@@ -200,7 +200,7 @@ def read_past() -> Past:
 def _read_past() -> Past:
     conn = connection()
     now = read_clock(conn)
-    week = read_figures(conn, Window(now - WEEK, now), of=(), tenant=g.actor.tenant)
+    week = read_figures(conn, Window(now - WEEK, now), of=COUNTERS, tenant=g.actor.tenant)
     return Past(read_last_entry(conn, tenant=g.actor.tenant), week.replayed)
 
 

@@ -45,7 +45,7 @@ from fencepost.store.backlog import (
     read_backlog,
 )
 from fencepost.store.diagnoses import read_survey
-from fencepost.store.figures import read_figures, read_pulse
+from fencepost.store.figures import COUNTERS, read_figures, read_pulse
 from fencepost.store.refused import Refused, read_refused
 from fencepost.store.settlements import read_keyless
 from fencepost.store.trends import list_overdue, read_outbox_head
@@ -404,9 +404,9 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
         if is_bound
         else (everywhere.add(read_keyless), everywhere.add(read_refused), everywhere.add(read_open))
     )
-    compared = MEASURES[TOTAL] if period.vs else ()
+    compared = MEASURES[TOTAL] if period.vs else COUNTERS
     before = reads.add(read_figures, Comparison(period).window, sub, of=compared, tenant=tenant)
-    recent = reads.add(read_figures, Window(now - _RECENT, now), sub, of=(), tenant=tenant)
+    recent = reads.add(read_figures, Window(now - _RECENT, now), sub, of=COUNTERS, tenant=tenant)
     standing = reads.add(read_backlog, sub, tenant=tenant)
     fenced = reads.add(count_fenced, sub, tenant=tenant)
     survey = reads.add(read_survey, tenant=tenant)

@@ -41,7 +41,7 @@ from fencepost.stats.health import Diagnosis, Health
 from fencepost.store import backlog, deliveries, subscriptions
 from fencepost.store.diagnoses import read_survey
 from fencepost.store.events import get_event
-from fencepost.store.figures import read_figures_of_each, read_pulse
+from fencepost.store.figures import COUNTERS, read_figures_of_each, read_pulse
 from fencepost.store.subscriptions import has_old_secrets
 from fencepost.store.tenants import get_tenant
 from fencepost.store.timelines import read_story
@@ -334,7 +334,7 @@ def _sorted(
             scores = {id_: len(worst) - rank for rank, id_ in enumerate(worst)}
         case "retry_rate":
             figures = ops.figures.read(
-                ctx, read_figures_of_each, period.window, ids, of=(), tenant=period.whose
+                ctx, read_figures_of_each, period.window, ids, of=COUNTERS, tenant=period.whose
             )
             scores = {id_: each.retry_rate for id_, each in figures.items()}
         case "p95":

@@ -27,7 +27,7 @@ from fencepost.store import lists
 from fencepost.store.deliveries import count_capped, find_reach, rows_looked_at
 from fencepost.store.diagnoses import read_survey
 from fencepost.store.each import add_capped, earliest, latest, merge_by_key
-from fencepost.store.figures import read_figures, read_sources
+from fencepost.store.figures import COUNTERS, read_figures, read_sources
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value, read_clock
 from fencepost.store.queries import load
 
@@ -373,7 +373,9 @@ def count_fenced(
     found = cast("Fenced", fetch_one(conn, Fenced, _SQL.count_fenced, params))
     if (sub or tenant) and count_fenced(conn).count > CAP_OF_EACH:  # those of others fill the cap
         now = read_clock(conn)
-        rolled = read_figures(conn, Window(now - LATELY, now), sub, of=(), tenant=tenant).fenced
+        rolled = read_figures(
+            conn, Window(now - LATELY, now), sub, of=COUNTERS, tenant=tenant
+        ).fenced
         return replace(found, count=min(max(found.count, rolled), CAP_OF_EACH + 1))
     return found
 

@@ -2,7 +2,7 @@
 
 A window's start is rounded down to the minute, or to the hour if it is more than a day ago.
 ``sub=None`` means all subscriptions. ``of`` selects the durations to read, and fewer are faster;
-counters and DLQ reasons are always included.
+the counters are always included, and so are the DLQ reasons unless ``of`` is ``COUNTERS``.
 
 A tenant's figures are the sum of its subscriptions'. One that was given its tenant later counts
 from the next whole minute (or hour).
@@ -33,6 +33,9 @@ from fencepost.store.rollups import EVERYTHING, MINUTES_KEPT
 _SQL = load("figures.sql")
 
 ALL: Final = frozenset(Measure)
+
+COUNTERS: Final = None
+"""As ``of``, reads neither durations nor reasons, which is several times as fast."""
 
 _REASONS: Final = len(figures.REASONS) + 1
 """Includes ``OTHER_REASON``."""
@@ -93,7 +96,7 @@ def read_figures(
     window: Window,
     sub: UUID | None = None,
     *,
-    of: Collection[Measure] = ALL,
+    of: Collection[Measure] | None = ALL,
     tenant: str | None = None,
 ) -> Figures:
     """Return the figures of a window."""
@@ -106,7 +109,7 @@ def read_figures_of_each(
     window: Window,
     subs: Iterable[UUID],
     *,
-    of: Collection[Measure] = ALL,
+    of: Collection[Measure] | None = ALL,
     tenant: str | None = None,
 ) -> Mapping[UUID, Figures]:
     """Return a window's figures for each of these subscriptions, including idle ones."""
@@ -196,12 +199,16 @@ def _read(
     conn: Connection[Any],
     key: LiteralString,
     params: Mapping[str, Any],
-    of: Collection[Measure],
+    of: Collection[Measure] | None,
 ) -> dict[Any, Figures]:
+    key_sql = sql.SQL(key).format(origin=figures.ORIGIN)
+    if of is None:
+        query = _composed(_SQL.read_counters, _SQL.counters, key=key_sql)
+        with conn.cursor(row_factory=dict_row, binary=True) as cur:
+            return {row.pop("key"): Figures(**row) for row in cur.execute(query, params)}
     cells = _SQL.all_cells if ALL.issubset(of) else _SQL.some_cells if of else _SQL.reasons_alone
     low, high = int(min(of, default=0)), int(max(of, default=0))
     cells_sql = sql.SQL(cells).format(width=figures.WIDTH, reasons=_REASONS, low=low, high=high)
-    key_sql = sql.SQL(key).format(origin=figures.ORIGIN)
     query = _composed(_SQL.read_figures, "r.*", key=key_sql, cells=cells_sql)
     arguments = {**params, "measures": [int(measure) for measure in of]}
     with conn.cursor(row_factory=dict_row, binary=True) as cur:
@@ -296,7 +303,7 @@ def _count_states(
     counts = by_state(read(_SQL.count_undelivered, middle))
     ((made,),) = read(_SQL.count_all, Window(middle.since, min(hours.since, hours.until)))
     if hours.since < hours.until:
-        made += read_figures(conn, hours, sub, of=(), tenant=tenant).received
+        made += read_figures(conn, hours, sub, of=COUNTERS, tenant=tenant).received
     counts[State.DELIVERED] = made - counts.total()
     for part in (Window(window.since, middle.since), Window(middle.until, window.until)):
         counts.update(by_state(read(_SQL.count_made, part, conditions)))

@@ -91,6 +91,21 @@ SELECT t.*, coalesce(p.cells, '{{}}') AS cells, coalesce(p.counts, '{{}}') AS co
          GROUP BY r.key) t
   LEFT JOIN packed p ON p.key = t.key
 
+-- name: read_counters
+-- Leaves the arrays unread, which are compressed and make up most of a row.
+SELECT {key} AS key, sum(r.received)::bigint AS received, sum(r.attempts)::bigint AS attempts,
+       sum(r.ended)::bigint AS ended, sum(r.retries)::bigint AS retries, sum(r.delivered)::bigint AS delivered,
+       sum(r.first_delivered)::bigint AS first_delivered, sum(r.failed)::bigint AS failed,
+       sum(r.lease_expiries)::bigint AS lease_expiries, sum(r.dead)::bigint AS dead,
+       sum(r.replayed)::bigint AS replayed, sum(r.discarded)::bigint AS discarded, sum(r.fenced)::bigint AS fenced
+  FROM {runs}
+ CROSS JOIN LATERAL ({rows}) r
+ GROUP BY 1
+
+-- name: counters
+r.subscription_id, r.received, r.attempts, r.ended, r.retries, r.delivered, r.first_delivered, r.failed, r.lease_expiries,
+r.dead, r.replayed, r.discarded, r.fenced
+
 -- name: read_totals
 -- Everything is counted in exactly one of: a minute, an hour, or the total of expired hours.
 SELECT f.received + coalesce(r.received, 0) AS received, f.attempts + coalesce(r.attempts, 0) AS attempts,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from itertools import product
 from typing import Any
@@ -34,6 +35,7 @@ from fencepost.stats.figures import (
 from fencepost.stats.histograms import LAST, LOG_GAMMA, SMALLEST_MS, Histogram, bucket_of, value_of
 from fencepost.store import rollups
 from fencepost.store.figures import (
+    COUNTERS,
     read_as_of,
     read_figures,
     read_figures_of_each,
@@ -271,6 +273,8 @@ def test_the_first_step_of_a_course_is_whole_and_the_window_is_not(db: Connectio
         assert found.whole == read_figures(db, window, sub, of=of)
         assert found.whole.delivered == 11111000
         assert found.whole.dead_by_reason == {"http_5xx": 5}
+    counters = read_figures(db, window, sub, of=COUNTERS)
+    assert counters == replace(found.whole, cells={})
     early = Window(NOON + 3 * MINUTE, NOON + 4 * MINUTE)
     alone = read_series(db, early, 5 * MINUTE, uuid4(), begins_at=NOON)
     assert (alone.whole, alone.steps) == (Figures(), [(NOON, Figures())])
