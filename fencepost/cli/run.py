@@ -102,14 +102,13 @@ def running(
 ) -> Iterator[Running | None]:
     """Run the database, the dashboard and a worker for the duration of the block.
 
-    Output goes to files in ``logs`` if given. ``fill`` runs once the database is migrated, before
-    the others start. Yields None if a signal interrupts the startup.
+    Output goes to files in ``logs`` if given. ``fill`` runs while the dashboard and the worker
+    are starting. Yields None if a signal interrupts the startup.
     """
     configured = Settings.load(environ, require=("keys", "endpoint_keys", "secret_key"))
     _check_free(configured)
     with StopSignal() as stop, database(configured) as settings:
         prepare(settings)
-        fill(settings)
         if logs is not None:
             logs.mkdir(mode=0o700, parents=True, exist_ok=True)
         programs = [
@@ -120,7 +119,7 @@ def running(
         with ExitStack() as started:
             started.callback(_drain, supervisor, stop, settings)
             services = Running(settings, supervisor, stop, logs, started.close)
-            yield services if _start(services) else None
+            yield services if _start(services, fill) else None
 
 
 def _patience(settings: Settings) -> float:
@@ -156,12 +155,13 @@ def _check_free(settings: Settings) -> None:
             ) from error
 
 
-def _start(services: Running) -> bool:
+def _start(services: Running, fill: Callable[[Settings], None]) -> bool:
     """Start the dashboard and worker and wait until they are ready. Return False on a signal."""
     waited = 0.0
     with open_connection(services.settings, "dashboard") as conn:
         before = {worker.worker_id for worker in read_workers(conn)}
         services.supervisor.start()
+        fill(services.settings)
         while not (_is_ready(services.settings) and _is_working(conn, before)):
             for name, status in services.supervisor.dead:
                 why = "see its output above"

@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import lru_cache
 from random import Random
 from typing import Any, Final
 from uuid import UUID
@@ -190,7 +191,7 @@ class _Life:
                 at,
                 GENERATED,
                 self.attempts,
-                json.dumps(detail),
+                _as_json(*detail.items()),
                 *answer,
             )
         )
@@ -222,6 +223,12 @@ class _Life:
             self.state.value, self._seq, self.attempts, self.attempts, _POLICY.max_attempts,
             self.first_attempt_at, self.due, self._status, self.error, *dead, created_at, self.at,
         )  # fmt: skip
+
+
+@lru_cache(maxsize=4096)
+def _as_json(*items: tuple[str, object]) -> str:
+    """Encode a trail row's detail. Most of them repeat."""
+    return json.dumps(dict(items))
 
 
 def _id(at: datetime, random: Random) -> UUID:
