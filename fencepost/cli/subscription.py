@@ -160,8 +160,10 @@ def edit(
     the other headers and OAuth2 values.
     """
     fields = read_fields({**options, "tenant": set_tenant})
-    for name in sorted(clear, key=len, reverse=True):  # parts before their whole
-        _clear(fields, name.replace("-", "_").replace("oauth2_", "oauth2."))
+    cleared = {name.replace("-", "_").replace("oauth2_", "oauth2.") for name in clear}
+    for name in sorted(cleared):
+        if name not in _CLEARABLE or name.rpartition(".")[0] not in cleared:  # or its whole goes
+            _clear(fields, name)
     if not fields and not remove_header:
         raise click.UsageError("nothing to change; give an option such as --url")
 

@@ -108,7 +108,7 @@ _SMALL_TENANTS: Final = """
     orchard-pay pinebrook quarry-coffee redwing sable-outdoor tidewater upland-farms vesper-wines
     willow-kids yarrow-health
 """.split()  # noqa: SIM905 - a list would take a line for each
-_NAMES: Final = ("orders", "accounting", "crm", "shop", "fulfilment")
+_NAMES: Final = ("orders", "accounting", "crm", "shop", "shipping")
 
 ENDPOINTS: Final = (
     FLAKY,

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
@@ -15,6 +16,8 @@ from psycopg import Connection
 from fencepost.deliveries.states import State
 from fencepost.models import Delivery
 from fencepost.store.deliveries import list_of_event, read_fenced
+
+_LONGEST_FREEZE: Final = 60.0  # seconds, in case the user pauses or breaks that endpoint meanwhile
 
 
 def play(
@@ -41,7 +44,10 @@ def play(
         return None
     with frozen(pid_of(held.worker_id)):
         tell(f"Worker {held.worker_id} is frozen in the middle of a request.")
-        ended = yield from wait_for(lambda one: one.current_state in {State.DELIVERED, State.DLQ})
+        until = time.monotonic() + _LONGEST_FREEZE
+        ended = yield from wait_for(
+            lambda one: one.current_state is State.DELIVERED or time.monotonic() > until
+        )
     if ended.fencing_token == held.fencing_token:
         return None
     return (yield from wait_for(lambda delivery: read_fenced(conn(), delivery.id)))

@@ -60,6 +60,7 @@ def test_every_field_can_be_added_edited_and_cleared(fencepost, flags):
     assert differing(fencepost.json("subscription", "edit", "plain", *rest, *flags), full) == set()
     kept = {"name", "url", "tenant"}
     clear = [f"--clear={name}" for name in FIELDS if name not in {*kept, "retry_preset"}]
+    clear.append("--clear=oauth2.scope")  # a part beside its whole
     cleared = fencepost.json(
         "subscription", "edit", full["id"], *clear, "--retry-preset", "three-days"
     )
