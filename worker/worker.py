@@ -242,7 +242,10 @@ class Worker:
             if not self._check_schema(stop):
                 return 0
             self._start()
-            stop.wait()
+            # Python runs a signal's handler only when this thread wakes, and after SIGCONT the
+            # kernel may hand a pending SIGTERM to another.
+            while not stop.wait(1):
+                pass
             return self._drain()
         finally:
             self._transport.close(wait=0)

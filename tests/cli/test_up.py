@@ -279,9 +279,8 @@ def test_a_frozen_worker_ends_with_a_demo_that_is_killed(
 
 def test_the_demo_keeps_away_from_real_subscriptions(environ: Any, db_url: str) -> None:
     settings = environ(db_url, bind=f"127.0.0.1:{free_port()}")
+    assert Command(settings, "subscription", "add", "orders", "http://127.0.0.1:8999/").wait() == 0
     demo = Command(settings, "demo")
-    added = demo.run("subscription", "add", "orders", "http://127.0.0.1:8999/")
-    assert added.returncode == 0, added.stderr
     assert demo.wait() == 1
     demo.says("a subscription of its own")
 

@@ -139,11 +139,10 @@ def test_the_dlq_page_is_that_of_one_database(fleet, api, operator):
     def rows(spread):
         subs = [subscription(fleet, **counts) for counts in spread]
         page = operator.get("/dlq", query_string={"sub": subs}).text
-        return re.findall(r'data-label="(\w[\w ]*)" class="num[^>]*>(?:<[^>]*>)*(\d+)', page)
+        return re.findall(r"\d+ hosts?|\d+ dead letters|(?<=List them\">)\d+", page)
 
     on_one = rows([{"a": 8}, {"a": 7}, {"a": 1}])
-    assert ("Hosts", "1") in on_one
-    assert ("Count", "8") in on_one
+    assert on_one == ["1 host", "16 dead letters", "8", "7", "1"]
     assert rows([{"a": 2, "b": 6}, {"b": 7}, {"a": 1}]) == on_one
     dead = "SELECT count(*) FROM webhook_deliveries WHERE dead_at IS NOT NULL"
     counts = [node.value(f"{dead} AND discarded_at IS NULL") for node in fleet]

@@ -29,7 +29,7 @@ ROOT = Path(__file__).parents[2]
 SPAN = r"(\d[\d,.]*\s(ms|s|min|h|d|y)\b\s?)+"
 VARYING = re.compile(
     r"[0-9a-f]{8}-[0-9a-f-]{27}|\b[0-9a-f]{6,8}\b|\d{4}-\d\d-\d\d[T ][\d:.]+|just now"
-    rf"|{SPAN}ago|(in|Oldest waiting:) {SPAN}|growing by [\d.]+ a minute|steady"
+    rf"|{SPAN}ago|(in|Oldest waiting :) {SPAN}|growing by [\d.]+ a minute|steady"
 )
 """Ids, times, and the backlog's trend, for which each node ignores the smallest changes."""
 

@@ -30,7 +30,6 @@ OTHERS = {
     "fencepost/cli/demo.py": "looks for a free port",
     "fencepost/cli/run.py": "waits for the dashboard that it started",
     "fencepost/client/connection.py": "programs of others use it to ask a dashboard",
-    "fencepost/demo/receivers.py": "is a receiver",
     "fencepost/expressions/evaluator.py": "talks to its parent process",
     "fencepost/expressions/sandbox.py": "talks to its child process",
     "fencepost/subscriptions/egress.py": "looks up where Fencepost itself listens",
