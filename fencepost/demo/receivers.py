@@ -101,7 +101,7 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         state, back, action, label = ("up", "Replay its dead letters", "/break", "Break it again")
         if self.server.is_down:
-            state, back, action, label = ("down", "See its dead letters", "/mend", "Repair it")
+            state, back, action, label = ("down", "See its dead letters", "/repair", "Repair it")
         page = _PAGE.format(
             title=f"The server of {DOWN.tenant}/{DOWN.name} is {state}",
             back=back, back_url=html.escape(self.server.back_url), action=action, label=label,
@@ -111,7 +111,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
-        if self.path in {"/mend", "/break"}:
+        if self.path in {"/repair", "/break"}:
             self.server.is_down = self.path == "/break"
             self.server.remember()
             self._send(HTTPStatus.SEE_OTHER, b"done\n", {"Location": "/"})

@@ -245,7 +245,7 @@ def test_the_demo_tells_its_story(environ_of_home: dict[str, str], home: Path) -
     figures = json.loads(demo.run("stats", "--json").stdout)
     assert figures["states"]["DELIVERED"] > 5_000
 
-    repaired = requests.post(f"{receivers}/mend", timeout=20)
+    repaired = requests.post(f"{receivers}/repair", timeout=20)
     assert re.search(r'/dlq\?sub=[\w-]+">Replay its dead letters', repaired.text)
     replay = json.loads(demo.run("dlq", "replay", "--yes", "--json").stdout)
     assert (replay["state"], replay["failed"]) == ("DONE", 0)
