@@ -417,6 +417,8 @@ def _finish(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
     while (day := rollups.read_progress(conn).whole_day) is not None:
         with conn.transaction():
             rollups.sum_up(conn, day)
+    with conn.transaction():
+        rollups.sum_halves(conn)
 
 
 def _make_partitions(conn: Connection[Any], plan: Plan) -> None:

@@ -139,7 +139,7 @@ class RollupStep:
         return 0.0 if self._is_behind else INTERVAL.total_seconds()
 
     def _run(self, conn: Connection[Any]) -> bool:
-        """Roll up, then fold or sum up a day if caught up. Return whether work remains."""
+        """Roll up, then fold or sum up if caught up. Return whether work remains."""
         at = rollups.read_progress(conn)
         try:
             rolled = rollups.roll_up(conn, transactions=self._transactions)
@@ -159,6 +159,8 @@ class RollupStep:
             return not rollups.fold(conn, before=at.fold_before, keep=self._keep)
         if at.whole_day is not None:
             rollups.sum_up(conn, at.whole_day)
+        elif at.has_whole_half:
+            rollups.sum_halves(conn)
         return at.whole_day is not None
 
 

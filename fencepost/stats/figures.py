@@ -300,6 +300,7 @@ class Stats:
 # Rollup periods
 
 MINUTE: Final = timedelta(minutes=1)
+HALF_HOUR: Final = timedelta(minutes=30)
 HOUR: Final = timedelta(hours=1)
 DAY: Final = timedelta(days=1)
 WEEK: Final = timedelta(weeks=1)

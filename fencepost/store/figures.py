@@ -24,10 +24,20 @@ from psycopg.rows import dict_row
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.stats import figures
-from fencepost.stats.figures import HOUR, MINUTE, Figures, Measure, Run, Stats, TimeSeries, Window
+from fencepost.stats.figures import (
+    HALF_HOUR,
+    HOUR,
+    MINUTE,
+    Figures,
+    Measure,
+    Run,
+    Stats,
+    TimeSeries,
+    Window,
+)
 from fencepost.store.each import Each, each_of
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value, read_clock, where
-from fencepost.store.queries import load, moments
+from fencepost.store.queries import load, moments, uuids
 from fencepost.store.rollups import EVERYTHING, MINUTES_KEPT
 
 _SQL = load("figures.sql")
@@ -44,6 +54,8 @@ WINDOW: Final = timedelta(hours=24)
 
 _LONGEST_TRANSACTION: Final = timedelta(hours=1)
 """An upper bound on the duration of a transaction that creates deliveries."""
+
+_LENGTHS: Final = (HALF_HOUR, *figures.LENGTHS)
 
 _Sources: TypeAlias = Mapping[UUID, datetime | None]
 """The ids whose rollups to read, each with the time from which they count, if any."""
@@ -68,7 +80,7 @@ class Reach:
 
 def read_reach(conn: Connection[Any], subs: Iterable[UUID] = ()) -> Reach:
     """Return the time range that the rollups cover. A tenant sees only those of its ``subs``."""
-    params = {"everything": EVERYTHING, "subs": list(subs)}
+    params = {"everything": EVERYTHING, "subs": uuids(subs)}
     return cast("Reach", fetch_one(conn, Reach, _SQL.read_reach, params))
 
 
@@ -136,7 +148,7 @@ def read_series(
     """
     lengths = [
         length
-        for length in figures.LENGTHS
+        for length in _LENGTHS
         if length == HOUR or (not step % length and figures.floor(begins_at, length) == begins_at)
     ]
     sources = read_sources(conn, sub, tenant)
@@ -166,7 +178,7 @@ def _runs(
     conn: Connection[Any],
     sources: _Sources,
     bounds: Sequence[datetime],
-    lengths: Sequence[timedelta] = figures.LENGTHS,
+    lengths: Sequence[timedelta] = _LENGTHS,
 ) -> dict[str, Any]:
     """Return parameters that select rollups between the bounds, none of them crossing a bound."""
     first, last = bounds[0], bounds[-1]
@@ -178,11 +190,14 @@ def _runs(
         summed_upto = reach.summed_upto
         hours = [max(at, reach.kept_from or at) for at in hours]
     runs = [Run(MINUTE, figures.floor(first, MINUTE), last)]
+    if HALF_HOUR in lengths and list(sources) == [EVERYTHING] and last - bounds[-2] > 2 * HOUR:
+        runs = _with_halves(conn, runs[0], since=bounds[-2])
+    whole_hours = [length for length in lengths if length >= HOUR]
     for since, until in pairwise(hours):
         summed = min(max(since, summed_upto), until)
-        runs += [*figures.cover(since, summed, lengths), Run(HOUR, summed, until)]
+        runs += [*figures.cover(since, summed, whole_hours), Run(HOUR, summed, until)]
     return {
-        "subs": list(sources),
+        "subs": uuids(sources),
         "counted_from": moments(sources.values()),
         "minutes": [run.length // MINUTE for run in runs],
         "since": [run.since for run in runs],
@@ -190,9 +205,22 @@ def _runs(
     }
 
 
+def _with_halves(conn: Connection[Any], minutes: Run, *, since: datetime) -> list[Run]:
+    """Replace the minutes after ``since`` with half hours, as far as these have sums."""
+    summed = cast("Window", fetch_one(conn, Window, _SQL.read_halves, {"kept": MINUTES_KEPT}))
+    first = max(summed.since, figures.ceil(since, HALF_HOUR))
+    last = min(summed.until, figures.floor(minutes.until, HALF_HOUR))
+    if first >= last:
+        return [minutes]
+    halves = Run(HALF_HOUR, first, last)
+    return [minutes._replace(until=first), halves, minutes._replace(since=last)]
+
+
 def _composed(text: LiteralString, columns: LiteralString, **parts: sql.Composable) -> sql.Composed:
     rows = sql.SQL(load("rollups.sql").rows).format(columns=sql.SQL(columns))
-    return sql.SQL(text).format(runs=sql.SQL(_SQL.runs), rows=rows, **parts)
+    return sql.SQL(text).format(
+        runs=sql.SQL(_SQL.runs), sums=sql.SQL(_SQL.sums), rows=rows, **parts
+    )
 
 
 def _read(

@@ -14,6 +14,12 @@ SELECT p.begun_at, p.summed_upto, p.as_of,
                 LIMIT 1) r) AS kept_from
   FROM webhook_rollup_progress p
 
+-- name: read_halves
+-- The half hours that have sums, except those whose minutes may be folded before the sums are read.
+SELECT greatest(p.folded_upto, date_bin('1 hour', fencepost_now() - %(kept)s, 'epoch')) + interval '1 hour' AS since,
+       p.halves_upto AS until
+  FROM webhook_rollup_progress p
+
 -- name: read_pulse
 -- Every change rewrites a row with a higher transaction id, so the figures themselves need not be read.
 SELECT coalesce(sum(r.written_in), 0)::bigint FROM {runs} CROSS JOIN LATERAL ({rows}) r
@@ -82,25 +88,18 @@ packed AS (
      GROUP BY c.key
 )
 SELECT t.*, coalesce(p.cells, '{{}}') AS cells, coalesce(p.counts, '{{}}') AS counts
-  FROM (SELECT r.key, sum(r.received)::bigint AS received, sum(r.attempts)::bigint AS attempts,
-               sum(r.ended)::bigint AS ended, sum(r.retries)::bigint AS retries, sum(r.delivered)::bigint AS delivered,
-               sum(r.first_delivered)::bigint AS first_delivered, sum(r.failed)::bigint AS failed,
-               sum(r.lease_expiries)::bigint AS lease_expiries, sum(r.dead)::bigint AS dead,
-               sum(r.replayed)::bigint AS replayed, sum(r.discarded)::bigint AS discarded, sum(r.fenced)::bigint AS fenced
-          FROM r
-         GROUP BY r.key) t
+  FROM (SELECT r.key, {sums} FROM r GROUP BY r.key) t
   LEFT JOIN packed p ON p.key = t.key
 
 -- name: read_counters
 -- Leaves the arrays unread, which are compressed and make up most of a row.
-SELECT {key} AS key, sum(r.received)::bigint AS received, sum(r.attempts)::bigint AS attempts,
-       sum(r.ended)::bigint AS ended, sum(r.retries)::bigint AS retries, sum(r.delivered)::bigint AS delivered,
-       sum(r.first_delivered)::bigint AS first_delivered, sum(r.failed)::bigint AS failed,
-       sum(r.lease_expiries)::bigint AS lease_expiries, sum(r.dead)::bigint AS dead,
-       sum(r.replayed)::bigint AS replayed, sum(r.discarded)::bigint AS discarded, sum(r.fenced)::bigint AS fenced
-  FROM {runs}
- CROSS JOIN LATERAL ({rows}) r
- GROUP BY 1
+SELECT {key} AS key, {sums} FROM {runs} CROSS JOIN LATERAL ({rows}) r GROUP BY 1
+
+-- name: sums
+sum(r.received)::bigint AS received, sum(r.attempts)::bigint AS attempts, sum(r.ended)::bigint AS ended,
+sum(r.retries)::bigint AS retries, sum(r.delivered)::bigint AS delivered, sum(r.first_delivered)::bigint AS first_delivered,
+sum(r.failed)::bigint AS failed, sum(r.lease_expiries)::bigint AS lease_expiries, sum(r.dead)::bigint AS dead,
+sum(r.replayed)::bigint AS replayed, sum(r.discarded)::bigint AS discarded, sum(r.fenced)::bigint AS fenced
 
 -- name: counters
 r.subscription_id, r.received, r.attempts, r.ended, r.retries, r.delivered, r.first_delivered, r.failed, r.lease_expiries,

@@ -15,7 +15,7 @@ Clocks play no part: a row that commits an hour late is still added to its own m
 transaction delays nothing else. A row's contribution depends only on itself and its predecessor,
 which is immutable and committed first, so it does not matter which run counts it.
 
-Call ``roll_up``, ``fold`` and ``sum_up`` in the READ COMMITTED transaction of ``take_rollup``.
+Call ``roll_up``, ``fold`` and the sums in the READ COMMITTED transaction of ``take_rollup``.
 """
 
 from __future__ import annotations
@@ -66,6 +66,7 @@ class Progress:
         noted_in: the transaction that wrote this record.
         fold_before: the cutoff for folding minutes into hours, if any are due.
         whole_day: the next complete day to sum, if any.
+        has_whole_half: a half hour is complete and has not been summed.
     """
 
     upto: int
@@ -76,6 +77,7 @@ class Progress:
     noted_in: int
     fold_before: datetime | None
     whole_day: datetime | None
+    has_whole_half: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,9 +148,16 @@ def sum_up(conn: Connection[Any], day: datetime) -> None:
     until = day + DAY
     for part, length in pairwise(LENGTHS):
         if floor(until, length) == until:
-            params = {"part": part // MINUTE, "length": length // MINUTE}
+            params = {"part": part // MINUTE, "length": length // MINUTE, "of_each": True}
             conn.execute(_composed("sum_up"), {**params, "since": until - length, "until": until})
     conn.execute(_SQL.note_summed, {"upto": until})
+
+
+def sum_halves(conn: Connection[Any]) -> None:
+    """Sum the minutes of ``EVERYTHING`` by the half hour, so that a day is 48 rows, not 1,440."""
+    ((since, until),) = conn.execute(_composed("take_halves"))
+    params = {"part": 1, "length": figures.HALF_HOUR // MINUTE, "of_each": False}
+    conn.execute(_composed("sum_up"), {**params, "since": since, "until": until})
 
 
 @cache

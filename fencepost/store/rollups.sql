@@ -11,7 +11,8 @@ SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_rollup', 0)) AS is_ou
 -- xmin holds only the low 32 bits of the transaction id.
 SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest, n.newest - ((n.newest - p.xmin::text::bigint) & 4294967295) AS noted_in,
        CASE WHEN e.edge > p.folded_upto THEN e.edge END AS fold_before,
-       CASE WHEN d.day <= p.folded_upto - interval '24 hours' THEN d.day END AS whole_day
+       CASE WHEN d.day <= p.folded_upto - interval '24 hours' THEN d.day END AS whole_day,
+       p.halves_upto < p.as_of - interval '31 minutes' AS has_whole_half
   FROM webhook_rollup_progress p
  CROSS JOIN (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS newest) n
  CROSS JOIN LATERAL (SELECT date_bin('1 hour', fencepost_now() - %(kept)s, 'epoch') AS edge) e
@@ -340,48 +341,48 @@ DELETE FROM webhook_rollup_sums r
 -- name: rows
 -- One subscription's rollups of one length that start in a time range. Only one of the branches runs.
 SELECT {columns} FROM webhook_rollups r
- WHERE s.minutes <= 60 AND r.subscription_id = o.id AND r.minutes = s.minutes
+ WHERE s.minutes IN (1, 60) AND r.subscription_id = o.id AND r.minutes = s.minutes
    AND r.starts_at >= s.since AND r.starts_at < s.until
 UNION ALL
 SELECT {columns} FROM webhook_rollup_sums r
- WHERE s.minutes > 60 AND r.subscription_id = o.id AND r.minutes = s.minutes
+ WHERE s.minutes NOT IN (1, 60) AND r.subscription_id = o.id AND r.minutes = s.minutes
    AND r.starts_at >= s.since AND r.starts_at < s.until
 OFFSET 0
 
 -- name: sum_up
--- Sums a period from its parts for every subscription that has any, replacing an earlier sum.
+-- Sums periods from their parts, replacing earlier sums: for all together, and optionally for every subscription that has any.
 WITH
-whose AS (SELECT s.id FROM webhook_subscriptions s UNION ALL SELECT {everything}),
+whose AS (SELECT s.id FROM webhook_subscriptions s WHERE %(of_each)s UNION ALL SELECT {everything}),
 part AS MATERIALIZED (
-    SELECT r.*
+    SELECT r.*, date_bin(%(length)s * interval '1 minute', r.starts_at, %(since)s) AS period
       FROM whose o
      CROSS JOIN (SELECT %(part)s AS minutes, %(since)s AS since, %(until)s AS until) s
      CROSS JOIN LATERAL ({rows}) r
 ),
 counted AS MATERIALIZED (
-    SELECT p.subscription_id, sum(p.received) AS received, sum(p.attempts) AS attempts, sum(p.ended) AS ended,
+    SELECT p.subscription_id, p.period, sum(p.received) AS received, sum(p.attempts) AS attempts, sum(p.ended) AS ended,
            sum(p.retries) AS retries, sum(p.delivered) AS delivered, sum(p.first_delivered) AS first_delivered,
            sum(p.failed) AS failed, sum(p.lease_expiries) AS lease_expiries, sum(p.dead) AS dead,
            sum(p.replayed) AS replayed, sum(p.discarded) AS discarded, sum(p.fenced) AS fenced
       FROM part p
-     GROUP BY p.subscription_id
+     GROUP BY p.subscription_id, p.period
 ),
 packed AS (
-    SELECT m.subscription_id, array_agg(m.cell ORDER BY m.cell) AS cells, array_agg(m.count ORDER BY m.cell) AS counts
-      FROM (SELECT p.subscription_id, u.cell, sum(u.count)::bigint AS count
+    SELECT m.subscription_id, m.period, array_agg(m.cell ORDER BY m.cell) AS cells, array_agg(m.count ORDER BY m.cell) AS counts
+      FROM (SELECT p.subscription_id, p.period, u.cell, sum(u.count)::bigint AS count
               FROM part p
              CROSS JOIN LATERAL (SELECT unnest(p.cells) AS cell, unnest(p.counts) AS count) u
-             GROUP BY p.subscription_id, u.cell) m
-     GROUP BY m.subscription_id
+             GROUP BY p.subscription_id, p.period, u.cell) m
+     GROUP BY m.subscription_id, m.period
 )
 INSERT INTO webhook_rollup_sums
        (subscription_id, minutes, starts_at, received, attempts, ended, retries, delivered, first_delivered,
         failed, lease_expiries, dead, replayed, discarded, fenced, cells, counts)
-SELECT c.subscription_id, %(length)s, %(since)s, c.received, c.attempts, c.ended, c.retries, c.delivered, c.first_delivered,
+SELECT c.subscription_id, %(length)s, c.period, c.received, c.attempts, c.ended, c.retries, c.delivered, c.first_delivered,
        c.failed, c.lease_expiries, c.dead, c.replayed, c.discarded, c.fenced,
        coalesce(p.cells, '{{}}'), coalesce(p.counts, '{{}}')
   FROM counted c
-  LEFT JOIN packed p ON p.subscription_id = c.subscription_id
+  LEFT JOIN packed p ON p.subscription_id = c.subscription_id AND p.period = c.period
 ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
    SET received = EXCLUDED.received, attempts = EXCLUDED.attempts, ended = EXCLUDED.ended, retries = EXCLUDED.retries,
        delivered = EXCLUDED.delivered, first_delivered = EXCLUDED.first_delivered, failed = EXCLUDED.failed,
@@ -390,6 +391,20 @@ ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
 
 -- name: note_summed
 UPDATE webhook_rollup_progress SET summed_upto = %(upto)s
+
+-- name: take_halves
+-- Returns the half hours to sum, and deletes those whose minutes were folded. Most rows are counted within a minute.
+WITH
+due AS MATERIALIZED (
+    SELECT greatest(p.halves_upto, p.folded_upto) AS since, p.folded_upto,
+           date_bin('30 minutes', p.as_of - interval '1 minute', 'epoch') AS until
+      FROM webhook_rollup_progress p
+),
+gone AS (
+    DELETE FROM webhook_rollup_sums r
+     WHERE r.subscription_id = {everything} AND r.minutes = 30 AND r.starts_at < (SELECT folded_upto FROM due)
+)
+UPDATE webhook_rollup_progress SET halves_upto = due.until FROM due RETURNING due.since, due.until
 
 -- name: note_folded
 UPDATE webhook_rollup_progress SET folded_upto = %(upto)s

@@ -28,6 +28,7 @@ ALTER TABLE ONLY webhook_rollups
     ADD CONSTRAINT webhook_rollups_pkey PRIMARY KEY (subscription_id, minutes, starts_at);
 CREATE INDEX webhook_rollups_minutes ON webhook_rollups USING btree (starts_at) WHERE (minutes = 1);
 CREATE TRIGGER webhook_rollups_keep_totals AFTER DELETE ON webhook_rollups FOR EACH ROW WHEN (((old.minutes = 60) AND (old.subscription_id = '00000000-0000-0000-0000-000000000000'::uuid))) EXECUTE FUNCTION webhook_keep_totals();
+CREATE TRIGGER webhook_rollups_reopen AFTER INSERT OR UPDATE ON webhook_rollups FOR EACH ROW WHEN (((new.subscription_id = '00000000-0000-0000-0000-000000000000'::uuid) AND (new.minutes = 1))) EXECUTE FUNCTION webhook_reopen_half_hour();
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_rollups TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_rollups TO fencepost_dashboard;
 GRANT UPDATE (received, attempts, ended, retries, delivered, first_delivered, failed, lease_expiries, dead, replayed, discarded, fenced, cells, counts)
@@ -57,7 +58,7 @@ CREATE VIEW public_fencepost_tenant.webhook_rollups AS
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_rollups TO fencepost_tenant;
 
 
--- The same by day, week and four weeks, so that any period takes a few dozen rows.
+-- The same by day, week and four weeks, so that any period takes a few dozen rows. For all together, also the last day's half hours.
 CREATE TABLE webhook_rollup_sums (
     subscription_id uuid NOT NULL,
     minutes integer NOT NULL,
@@ -75,10 +76,11 @@ CREATE TABLE webhook_rollup_sums (
     discarded bigint NOT NULL,
     fenced bigint NOT NULL,
     cells integer[] NOT NULL,
-    counts bigint[] NOT NULL,
-    CONSTRAINT lengths_are_known CHECK ((minutes = ANY (ARRAY[1440, 10080, 40320])))
+    counts bigint[] NOT NULL
 )
 WITH (fillfactor='70', autovacuum_vacuum_scale_factor='0.05');
+ALTER TABLE webhook_rollup_sums
+    ADD CONSTRAINT lengths_are_known CHECK ((minutes = ANY (ARRAY[30, 1440, 10080, 40320]))) NOT VALID;
 ALTER TABLE ONLY webhook_rollup_sums
     ADD CONSTRAINT webhook_rollup_sums_pkey PRIMARY KEY (subscription_id, minutes, starts_at);
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_rollup_sums TO fencepost_worker;
@@ -110,6 +112,18 @@ CREATE VIEW public_fencepost_tenant.webhook_rollup_sums AS
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_rollup_sums TO fencepost_tenant;
 
 
+-- Has a half hour summed again, and those after it, when one of its minutes changes.
+CREATE FUNCTION webhook_reopen_half_hour() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    UPDATE webhook_rollup_progress SET halves_upto = date_bin('30 minutes', NEW.starts_at, 'epoch') WHERE halves_upto > NEW.starts_at;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_reopen_half_hour() FROM PUBLIC;
+
+
 -- How far the trail has been counted.
 CREATE TABLE webhook_rollup_progress (
     is_only_row boolean DEFAULT true NOT NULL,
@@ -120,6 +134,7 @@ CREATE TABLE webhook_rollup_progress (
     as_of timestamp with time zone DEFAULT fencepost_now() NOT NULL,
     folded_upto timestamp with time zone DEFAULT '1970-01-01 00:00:00+00'::timestamp with time zone NOT NULL,
     summed_upto timestamp with time zone DEFAULT '1970-01-01 00:00:00+00'::timestamp with time zone NOT NULL,
+    halves_upto timestamp with time zone DEFAULT '1970-01-01 00:00:00+00'::timestamp with time zone NOT NULL,
     CONSTRAINT webhook_rollup_progress_is_only_row_check CHECK (is_only_row)
 )
 WITH (fillfactor='10');
@@ -127,7 +142,7 @@ ALTER TABLE ONLY webhook_rollup_progress
     ADD CONSTRAINT webhook_rollup_progress_pkey PRIMARY KEY (is_only_row);
 GRANT SELECT ON TABLE webhook_rollup_progress TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_rollup_progress TO fencepost_dashboard;
-GRANT UPDATE (upto, pending, begun_at, ran_at, as_of, folded_upto, summed_upto)
+GRANT UPDATE (upto, pending, begun_at, ran_at, as_of, folded_upto, summed_upto, halves_upto)
     ON TABLE webhook_rollup_progress TO fencepost_worker;
 
 -- What a tenant sees of it.

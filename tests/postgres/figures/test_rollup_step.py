@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from itertools import count, product
 from typing import Any
 
 import psycopg
@@ -12,9 +14,9 @@ from psycopg import Connection
 
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
-from fencepost.stats.figures import Window
+from fencepost.stats.figures import Window, floor
 from fencepost.store import rollups
-from fencepost.store.figures import read_as_of, read_figures
+from fencepost.store.figures import read_as_of, read_figures, read_series
 from fencepost.store.lists import read_clock
 from fencepost.worker import upkeep
 from fencepost.worker.loop import StepConnection
@@ -115,6 +117,44 @@ def test_days_that_are_over_are_added_up(db: Connection[Any], make_step: MakeSte
     query = "SELECT starts_at, delivered FROM webhook_rollup_sums WHERE minutes = 1440 ORDER BY 1"
     assert db.execute(query).fetchall() == [(day, 72), (day + timedelta(days=1), 72)]
     assert read_figures(db, window) == found
+
+
+def test_half_hours_are_summed_and_again_when_a_minute_changes(db, make_step):
+    now, step, chance, runs = read_clock(db), make_step(), random.Random(3), count()
+    db.execute(
+        "INSERT INTO webhook_rollups SELECT %s, 1, date_trunc('minute', %s) - n * interval '7 min',"
+        " 1, 1, 1, 0, n, 1, 0, 0, 0, 0, 0, 0, ARRAY[10000 + n %% 3], ARRAY[n]"
+        " FROM generate_series(1, 230) AS n",
+        (rollups.EVERYTHING, now),
+    )
+    starts = [now - timedelta(minutes=chance.randrange(200, 1400)) for _ in range(10)]
+    windows = [Window(at, at + (now - at) * chance.uniform(0.7, 1)) for at in starts]
+    windows.append(Window(now - timedelta(days=2), now))
+
+    def read():
+        steps = (timedelta(minutes=n) for n in (10, 30, 120))
+        return [read_figures(db, window) for window in windows] + [
+            read_series(db, window, length, begins_at=floor(window.since, length))
+            for length, window in product(steps, windows[:-1])
+        ]
+
+    def catch_up():
+        for _ in range(3):
+            pass_time(db, next(runs) * INTERVAL.total_seconds())
+            while step() == 0:
+                pass
+
+    found = read()
+    catch_up()
+    assert read() == found
+    late = "UPDATE webhook_rollups SET dead = 1 WHERE minutes = 1 AND delivered = 100"
+    assert db.execute(late).rowcount == 1
+    found = read()
+    assert found[len(windows) - 1].dead == 1
+    catch_up()
+    assert read() == found
+    db.execute("DELETE FROM webhook_rollups WHERE minutes = 1 AND delivered = 100")
+    assert read_figures(db, windows[-1]).dead == 1  # so it came from a sum
 
 
 @pytest.mark.slow
