@@ -7,7 +7,17 @@ from typing import Any
 from uuid import UUID
 
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import BindParameter, ColumnElement, DateTime, Select, Text, bindparam, func, select
+from sqlalchemy import (
+    BindParameter,
+    ColumnElement,
+    CompoundSelect,
+    DateTime,
+    Select,
+    Text,
+    bindparam,
+    func,
+    select,
+)
 from sqlalchemy.dialects.postgresql import ARRAY
 from sqlalchemy.orm import DeclarativeBase, Mapped, column_property, mapped_column, registry
 
@@ -33,7 +43,7 @@ db = SQLAlchemy(
 )
 
 
-def count_rows(query: Select[Any]) -> int:
+def count_rows(query: Select[Any] | CompoundSelect[Any]) -> int:
     """Count a query's rows, stopping just above ``COUNT_CAP``."""
     capped = query.limit(COUNT_CAP + 1).subquery()
     return db.session.scalar(select(func.count()).select_from(capped)) or 0

@@ -8,7 +8,16 @@ from functools import wraps
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
-from flask import Response, current_app, g, make_response, redirect, render_template, request
+from flask import (
+    Response,
+    current_app,
+    g,
+    get_template_attribute,
+    make_response,
+    redirect,
+    render_template,
+    request,
+)
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard.db import fleet
@@ -20,6 +29,8 @@ from fencepost.store.lists import read_clock
 
 VARY: Final = "HX-Request, HX-Target, HX-History-Restore-Request, Cookie"
 """Keeps caches from serving a fragment in place of a page."""
+
+_BLANK_TOKEN: Final = b'<input type="hidden" name="csrf_token" value="">'
 
 
 def is_htmx() -> bool:
@@ -78,19 +89,24 @@ def render_region(template: str, block: str, *, version: object, **context: Any)
 def shared(view: Callable[..., Response]) -> Callable[..., Response]:
     """Render a region once for all concurrent requests with the same tenant, role and preferences.
 
-    The region must not contain anything specific to a user, such as a name or a form.
+    The region must not contain anything specific to a user, except the CSRF field of its forms.
     """
 
     @wraps(view)
     def wrapper(**values: str) -> Response:
         def work() -> Response:
             g.now, g.is_shared = read_clock(connection()), True
-            return fleet.disclose(view(**values))
+            response = fleet.disclose(view(**values))
+            g.is_shared = False
+            return response
 
         db.session.close()  # do not hold a connection while waiting
         key = (request.url, g.actor.tenant, g.actor.role, zones.zone(), *layout.chosen().values())
         rendered = runtime().coalescer.ask(key, work)
         response = Response(rendered.data, rendered.status, rendered.headers)
+        if _BLANK_TOKEN in rendered.data:
+            field = get_template_attribute("_ui.html", "token")()
+            response.data = rendered.data.replace(_BLANK_TOKEN, field.encode())
         response.make_conditional(request.environ)
         return response
 

@@ -134,6 +134,7 @@ def totals() -> Response:
 
 @blueprint.get("/_f/dlq/groups")
 @requires("viewer")
+@shared
 def groups() -> Response:
     """Refresh the groups without reordering the visible ones."""
     before = read_shown()

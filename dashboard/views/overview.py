@@ -29,7 +29,7 @@ from fencepost.dashboard.ui.htmx import render, render_list, render_region, shar
 from fencepost.dashboard.ui.layout import Navigation
 from fencepost.dashboard.ui.names import names_of
 from fencepost.dashboard.ui.periods import Period, read_period
-from fencepost.dashboard.views.subscriptions import Table, is_paused, read_table
+from fencepost.dashboard.views.subscriptions import Table, read_table
 from fencepost.deliveries.explanation import FENCED_OUT
 from fencepost.deliveries.reasons import Whose
 from fencepost.models import Keyless, Worker
@@ -199,18 +199,18 @@ def _tables_context(period: Period, told: Overview | None = None) -> dict[str, A
     """Return the context for the tables, reusing the tiles' data if available."""
 
     @cache
-    def unhealthy() -> Sequence[UUID]:
+    def survey() -> Survey:
         if told is not None:
-            return told.census.ids_unhealthy
-        return ops.figures.read(ctx, read_survey, tenant=period.whose).ranked()
+            return told.survey
+        return ops.health.current(ctx, ops.figures.read(ctx, read_survey, tenant=period.whose))
 
     @cache
     def retries() -> Retries:
-        return read_retries(period, unhealthy())
+        return read_retries(period, survey().ranked())
 
     def table() -> Table:
-        first = dict.fromkeys([*unhealthy(), *(row.id for row, _ in retries().rows)])
-        return read_table(period, limit=_ROWS, failing=list(first))
+        retrying = [row.id for row, _ in retries().rows]
+        return read_table(period, limit=_ROWS, survey=survey(), then=retrying)
 
     return {
         "workers": read_workers(g.now) if told is None else told.workers,
@@ -273,8 +273,7 @@ class SubscriptionCounts:
     paused_tenants: Sequence[str]  # one more than the page names, at most
     estimated: int = 0  # further failing ones, among those that were not examined
     degraded: int = 0
-    ids_unhealthy: Sequence[UUID] = ()  # worst first
-    attention: Sequence[tuple[UUID, Diagnosis]] = ()  # the first few of those
+    attention: Sequence[tuple[UUID, Diagnosis]] = ()  # the worst few unhealthy ones
 
     @property
     def failing(self) -> int:
@@ -300,6 +299,7 @@ class Overview:
     alerts: Sequence[AlertNote]
     is_bound: bool = False  # seen by a tenant, who is told nothing about workers, keys and alerts
     is_partial: bool = False  # a node is away
+    survey: Survey = field(default_factory=Survey)
 
     @property
     def per_minute(self) -> float:
@@ -412,7 +412,8 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
     survey = reads.add(read_survey, tenant=tenant)
     if figures is None:
         figures = reads.add(read_figures, period.window, sub, of=MEASURES[TOTAL], tenant=tenant)()
-    census = count_subscriptions(tenant, ops.health.current(ctx, survey()))
+    unhealthy = ops.health.current(ctx, survey())
+    census = count_subscriptions(tenant, unhealthy)
     return Overview(
         period=period,
         now=now,
@@ -428,6 +429,7 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
         alerts=to_notes(each for each in alerts() if _adds_to(each, period, census)),
         is_bound=is_bound,
         is_partial=bool(fleet.away()),
+        survey=unhealthy,
     )
 
 
@@ -461,9 +463,13 @@ def count_subscriptions(tenant: str | None, unhealthy: Survey) -> SubscriptionCo
         paused = paused.where(Tenant.id == tenant)
     failing, ranked = unhealthy.having(Health.FAILING), unhealthy.ranked()
     worst = {id_: unhealthy.found[id_] for id_ in failing[:_NAMED]}
+    # Two conditions, since each has an index and their OR has none.
+    held = present.where(Subscription.state == "paused").union(
+        present.where(Subscription.tenant.in_(paused))
+    )
     return SubscriptionCounts(
         total=count_rows(present),
-        paused=count_rows(present.where(is_paused())),
+        paused=count_rows(held),
         since=names.first_added() if tenant is None else db.session.scalar(first),
         ids_failing=failing,
         worst={id_: each.name if tenant else each.full_name for id_, each in worst.items()},
@@ -473,7 +479,6 @@ def count_subscriptions(tenant: str | None, unhealthy: Survey) -> SubscriptionCo
         ).all(),
         estimated=unhealthy.estimates[Health.FAILING],
         degraded=unhealthy.count()[Health.DEGRADED],
-        ids_unhealthy=ranked,
         attention=[(id_, unhealthy.found[id_]) for id_ in ranked[:_NAMED]],
     )
 

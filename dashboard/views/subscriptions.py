@@ -37,7 +37,7 @@ from fencepost.errors import NotFoundError
 from fencepost.events import EVERY_TENANT, tested_type
 from fencepost.models import COUNT_CAP, Delivery, Subscription
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Percentiles
-from fencepost.stats.health import Diagnosis, Health
+from fencepost.stats.health import Diagnosis, Health, Survey
 from fencepost.store import backlog, deliveries, subscriptions
 from fencepost.store.diagnoses import read_survey
 from fencepost.store.events import get_event
@@ -182,7 +182,7 @@ def _list() -> dict[str, Any]:
         table = read_table(period, sort=sort, state=state, name=name, limit=_ROWS)
         return context | {"table": table}
     page, links = _read_page(period.tenant, link)
-    rows = _read_rows([row.id for row in page.rows], period)
+    rows = _read_rows([row.id for row in page.rows], period, {})
     return context | links | {"table": Table(rows, len(page.rows), NEWEST)}
 
 
@@ -270,28 +270,26 @@ def read_table(
     state: str | None = None,
     name: str | None = None,
     limit: int,
-    failing: Sequence[UUID] | None = None,
+    survey: Survey | None = None,
+    then: Sequence[UUID] = (),
 ) -> Table:
-    """Load the table. Pass ``failing`` if the unhealthy subscriptions are known, worst first."""
-    having: Sequence[UUID] = ()
-    unexamined = 0
+    """Load the table. Pass the ``survey`` if it is known. ``then`` follow the unhealthy ones."""
+    if survey is None:
+        survey = ops.health.current(ctx, ops.figures.read(ctx, read_survey, tenant=period.whose))
+    worst, unexamined = list(dict.fromkeys([*survey.ranked(), *then])), 0
     if state and state != Health.PAUSED:
-        survey = ops.figures.read(ctx, read_survey, tenant=period.whose)
-        having, unexamined = survey.having(Health(state)), 0 if name else survey.estimates[state]
-        failing = having
-    worst = (
-        ops.figures.read(ctx, read_survey, tenant=period.whose).ranked()
-        if failing is None
-        else failing
-    )
+        worst, unexamined = survey.having(Health(state)), 0 if name else survey.estimates[state]
+    query = _select(period, state, name, worst)
     if sort == "waiting":
         worst = [
             each.id for each in ops.figures.read(ctx, backlog.count_waiting, tenant=g.actor.tenant)
         ]
-    query = _select(period, state, name, having)
-    wanted, total = _find(query, worst)
+    if sort in {"failing", "waiting", "name"}:
+        wanted, total = _find(query, limit, worst[:_MOST_SORTED])
+    else:
+        wanted, total = _find(query, _MOST_SORTED, worst[:_ROWS])
     ids = _sorted(wanted, sort, worst, period)[:limit]
-    return Table(_read_rows(ids, period), total + unexamined, sort)
+    return Table(_read_rows(ids, period, survey.found), total + unexamined, sort)
 
 
 def _select(
@@ -303,24 +301,25 @@ def _select(
     if period.sub is not None:
         query = query.where(SubscriptionRow.id == period.sub)
     if state == "paused":
-        query = query.where(is_paused())
+        query = query.where(_is_paused())
     elif state:
         query = query.where(SubscriptionRow.id.in_(having[: COUNT_CAP + 1]))
     return query
 
 
-def is_paused() -> ColumnElement[bool]:
+def _is_paused() -> ColumnElement[bool]:
     """Return the condition that a subscription or its tenant is paused."""
     paused = select(Tenant.id).where(Tenant.paused_reason.is_not(None), Tenant.removed_at.is_(None))
     return (SubscriptionRow.state == "paused") | SubscriptionRow.tenant.in_(paused)
 
 
-def _find(query: Select[Any], worst: Sequence[UUID]) -> tuple[Sequence[UUID], int]:
+def _find(query: Select[Any], most: int, worst: Sequence[UUID]) -> tuple[Sequence[UUID], int]:
+    """Return the first matches by name, then those among ``worst``, and the number of all."""
     named = query.order_by(SubscriptionRow.name, SubscriptionRow.id)
-    ids = list(db.session.scalars(named.limit(_MOST_SORTED)))
-    if len(ids) < _MOST_SORTED:
+    ids = list(db.session.scalars(named.limit(most)))
+    if len(ids) < most:
         return ids, len(ids)
-    ids += db.session.scalars(named.where(SubscriptionRow.id.in_(worst[:_ROWS])))
+    ids += db.session.scalars(named.where(SubscriptionRow.id.in_(worst)))
     return list(dict.fromkeys(ids)), count_rows(query)
 
 
@@ -356,7 +355,9 @@ def _sorted(
     return sorted(ids, key=lambda id_: 1.0 if (score := scores.get(id_)) is None else -score)
 
 
-def _read_rows(ids: Sequence[UUID], period: Period) -> Sequence[Row]:
+def _read_rows(
+    ids: Sequence[UUID], period: Period, known: Mapping[UUID, Diagnosis]
+) -> Sequence[Row]:
     reads = ops.figures.Reads(ctx)
     asked = (
         reads.add(
@@ -378,7 +379,8 @@ def _read_rows(ids: Sequence[UUID], period: Period) -> Sequence[Row]:
     ).where(SubscriptionRow.id.in_(ids))
     about = {row.id: row for row in db.session.execute(query)}
     away = ops.tenants.find_away(ctx, {row.tenant for row in about.values()})
-    healths = ops.health.of_subscriptions(ctx, ids)
+    healths = {id_: known[id_] for id_ in about if id_ in known and about[id_].tenant not in away}
+    healths |= ops.health.of_subscriptions(ctx, [id_ for id_ in ids if id_ not in healths])
     return [
         Row(
             *about[each][:6],

@@ -123,22 +123,25 @@ def merge(
     removed: Container[UUID] = (),
 ) -> list[SharedCause]:
     """Add up tallies by cause, leaving out the subscriptions that are not in ``origins``."""
-    return _add_up(
+    by_cause: dict[tuple[str, int], list[tuple[Tally, bool]]] = defaultdict(list)
+    for is_dead, tallies in ((True, dead), (False, retrying)):
+        for each in tallies:
+            if each.error and each.subscription_id in origins:
+                by_cause[each.error, each.status].append((each, is_dead))
+    hosts = {origin: urlsplit(origin).hostname for origin in set(origins.values())}
+    return _ranked(
         SharedCause(
-            each.error,
-            each.status,
-            dead=each.count if is_dead else 0,
-            retrying=0 if is_dead else each.count,
-            subscription_ids=frozenset({each.subscription_id}),
-            began={urlsplit(origins[each.subscription_id]).hostname: each.first_at},
-            last_at=each.last_at,
-            is_replayable=is_dead
-            and each.error != ErrorClass.PAYLOAD_ERASED
-            and each.subscription_id not in removed,
+            error,
+            status,
+            dead=sum(each.count for each, is_dead in rows if is_dead),
+            retrying=sum(each.count for each, is_dead in rows if not is_dead),
+            subscription_ids=frozenset(each.subscription_id for each, _ in rows),
+            began=_earliest((hosts[origins[one.subscription_id]], one.first_at) for one, _ in rows),
+            last_at=max(each.last_at for each, _ in rows),
+            is_replayable=error != ErrorClass.PAYLOAD_ERASED
+            and any(is_dead and each.subscription_id not in removed for each, is_dead in rows),
         )
-        for is_dead, tallies in ((True, dead), (False, retrying))
-        for each in tallies
-        if each.error and each.subscription_id in origins
+        for (error, status), rows in by_cause.items()
     )
 
 
@@ -156,18 +159,24 @@ def _add_up(causes: Iterable[SharedCause]) -> list[SharedCause]:
     by_cause: dict[tuple[str, int], list[SharedCause]] = defaultdict(list)
     for each in causes:
         by_cause[each.error, each.status].append(each)
-    sums = map(_sum, by_cause.values())
-    return sorted(sums, key=lambda each: (-each.subscriptions, each.error, each.status))
+    return _ranked(map(_sum, by_cause.values()))
+
+
+def _ranked(causes: Iterable[SharedCause]) -> list[SharedCause]:
+    return sorted(causes, key=lambda each: (-each.subscriptions, each.error, each.status))
+
+
+def _earliest(starts: Iterable[tuple[str | None, datetime]]) -> dict[str | None, datetime]:
+    return dict(sorted(starts, key=lambda start: start[1], reverse=True))  # the last one wins
 
 
 def _sum(same: Sequence[SharedCause]) -> SharedCause:
-    starts = (start for each in same for start in each.began.items())
     return replace(
         same[0],
         dead=sum(each.dead for each in same),
         retrying=sum(each.retrying for each in same),
         subscription_ids=frozenset(id_ for each in same for id_ in each.subscription_ids),
-        began=dict(sorted(starts, key=lambda start: start[1], reverse=True)),  # the earliest wins
+        began=_earliest(start for each in same for start in each.began.items()),
         last_at=max(each.last_at for each in same),
         is_replayable=any(each.is_replayable for each in same),
     )

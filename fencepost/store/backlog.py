@@ -29,7 +29,7 @@ from fencepost.store.diagnoses import read_survey
 from fencepost.store.each import add_capped, earliest, latest, merge_by_key
 from fencepost.store.figures import COUNTERS, read_figures, read_sources
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value, read_clock
-from fencepost.store.queries import load
+from fencepost.store.queries import load, uuids
 
 _SQL = load("backlog.sql")
 
@@ -317,7 +317,7 @@ def read_backlogs(
 ) -> Mapping[UUID, StandingOfOne]:
     """Return the backlog of each of these subscriptions. ``tenant`` is that of a bound request."""
     query = _in_lanes(_SQL.read_backlogs, tenant)
-    params = {"subs": list(subs), "tenant": tenant, "most": CAP_OF_EACH + 1}
+    params = {"subs": uuids(subs), "tenant": tenant, "most": CAP_OF_EACH + 1}
     rows = fetch_all(conn, StandingOfOne, query, params)
     return {row.id: row for row in rows}
 
@@ -344,19 +344,21 @@ def count_waiting(conn: Connection[Any], *, tenant: str | None = None) -> Sequen
 
 def read_streaks(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, Streak]:
     """Return since when each subscription fails. Its last success is never later than the truth."""
-    params = {"subs": list(subs), "newest": NEWEST, "rollups": _ROLLUPS_SEARCHED}
+    params = {"subs": uuids(subs), "newest": NEWEST, "rollups": _ROLLUPS_SEARCHED}
     return {row.id: row for row in fetch_all(conn, Streak, _SQL.read_streaks, params)}
 
 
 def read_last_failures(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, Failure]:
     """Return each subscription's last failure among its recent failures and dead letters."""
-    rows = fetch_all(conn, Failure, _SQL.read_last_failures, {"subs": list(subs), "newest": NEWEST})
+    rows = fetch_all(
+        conn, Failure, _SQL.read_last_failures, {"subs": uuids(subs), "newest": NEWEST}
+    )
     return {row.id: row for row in rows}
 
 
 def read_health(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, Health]:
     """Return the pauses and last answer of each subscription. See also ``read_diagnoses``."""
-    rows = fetch_all(conn, Health, _SQL.read_health, {"subs": list(subs), "newest": NEWEST})
+    rows = fetch_all(conn, Health, _SQL.read_health, {"subs": uuids(subs), "newest": NEWEST})
     return {row.id: row for row in rows}
 
 
@@ -395,7 +397,7 @@ def list_failing(conn: Connection[Any], *, tenant: str | None = None) -> Sequenc
 
 def list_affected(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str]:
     """Return the tenants of these subscriptions, once each and in the same order."""
-    return fetch_column(conn, _SQL.list_affected, {"subs": list(subs)}) if subs else []
+    return fetch_column(conn, _SQL.list_affected, {"subs": uuids(subs)}) if subs else []
 
 
 # Dead letter groups
@@ -476,9 +478,14 @@ def read_causes(conn: Connection[Any], scope: DeliveryFilter, dead: DeadGroups) 
         indexed=lists.where(one_of_each)[0], conditions=conditions
     )
     rows = conn.execute(query, params | {"newest": FAILED}).fetchall()
-    retrying = [Tally(*row[:-1]) for row in rows]
-    subs = list({each.subscription_id for each in (*dead.tallies, *retrying)})
-    about = conn.execute(_SQL.list_origins, {"subs": subs}).fetchall() if subs else []
+    oldest = uuids(id_ for *_, id_, _ in rows if id_)
+    began = dict(conn.execute(_SQL.read_first_attempts, {"ids": oldest}).fetchall())
+    retrying = [
+        Tally(*key, min(first_at, began.get(id_, first_at)), last_at)
+        for *key, first_at, last_at, id_, _ in rows
+    ]
+    subs = {each.subscription_id for each in (*dead.tallies, *retrying)}
+    about = conn.execute(_SQL.list_origins, {"subs": uuids(subs)}).fetchall()
     origins = {id_: origin for id_, origin, _ in about}
     removed = {id_ for id_, _, is_removed in about if is_removed}
     is_all_dead = not (dead.as_of or dead.newest) and len(dead.tallies) < MOST_TALLIES

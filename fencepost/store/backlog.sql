@@ -394,15 +394,18 @@ WITH failed AS MATERIALIZED (
     SELECT d.* FROM webhook_deliveries d WHERE d.last_error IS NOT NULL AND {indexed} ORDER BY d.id DESC LIMIT %(newest)s
 )
 SELECT d.subscription_id, webhook_error(d.last_error, d.last_status) AS error, coalesce(d.last_status, 0) AS status, count(*) AS count,
-       -- first_attempt_at moves forward while a delivery is overdue, so the oldest delivery's trail is read too.
-       least(min(CASE WHEN d.budget_start = 0 THEN coalesce(d.first_attempt_at, d.updated_at) ELSE d.updated_at END),
-             (SELECT a.created_at FROM webhook_delivery_attempts a
-               WHERE a.delivery_id = (array_agg(d.id ORDER BY d.id) FILTER (WHERE d.budget_start = 0))[1] AND a.state = 'ATTEMPTED'
-               ORDER BY a.seq LIMIT 1)) AS first_at,
-       max(d.updated_at) AS last_at, (SELECT count(*) FROM failed) < %(newest)s AS is_all
+       min(CASE WHEN d.budget_start = 0 THEN coalesce(d.first_attempt_at, d.updated_at) ELSE d.updated_at END) AS first_at,
+       max(d.updated_at) AS last_at, (array_agg(d.id ORDER BY d.id) FILTER (WHERE d.budget_start = 0))[1] AS oldest_id,
+       (SELECT count(*) FROM failed) < %(newest)s AS is_all
   FROM failed d
  WHERE {conditions} AND (d.attempt_count > d.budget_start OR d.last_error IN ('local_error', 'lease_expired'))
  GROUP BY 1, 2, 3
+
+-- name: read_first_attempts
+-- first_attempt_at moves forward while a delivery is overdue. The ids are given so that the planner can prune the trail's partitions.
+SELECT a.delivery_id, min(a.created_at) FROM webhook_delivery_attempts a
+ WHERE a.delivery_id = ANY (%(ids)s) AND a.state = 'ATTEMPTED'
+ GROUP BY a.delivery_id
 
 -- name: list_origins
 SELECT s.id, s.endpoint_origin, s.removed_at IS NOT NULL FROM webhook_subscriptions s WHERE s.id = ANY (%(subs)s)

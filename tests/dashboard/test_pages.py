@@ -167,11 +167,14 @@ def test_a_region_is_not_sent_twice(
     assert after.status_code == 200
 
 
+TOKEN = re.compile(r'name="csrf_token" value="([^"]*)"')
+
+
 @pytest.mark.slow
-def test_a_region_that_is_shared_is_the_same_for_everybody(
+def test_a_shared_region_differs_only_in_its_form_tokens(
     app: Flask, admin: FlaskClient, paths: list[str], records: Records
 ) -> None:
-    other, shared = app.test_client(), set()
+    other, shared, with_forms = app.test_client(), set(), set()
     other.set_cookie("fencepost_session", records.user("somebody else", "admin"))
     stop_time(records.conn, records.value("SELECT fencepost_now()"))
     for path in (each.replace("&amp;", "&") for each in regions_of(admin, paths)):
@@ -179,8 +182,13 @@ def test_a_region_that_is_shared_is_the_same_for_everybody(
             view = app.view_functions[request.endpoint or ""]
         if hasattr(view, "__wrapped__"):
             shared.add(view.__name__)
-            assert admin.get(path).text == other.get(path).text, path
+            own, others = (TOKEN.split(each.get(path).text) for each in (admin, other))
+            assert own[::2] == others[::2], path
+            assert all(own[1::2])
+            assert set(own[1::2]).isdisjoint(others[1::2])
+            with_forms |= {view.__name__} if own[1:] else set()
     assert shared >= {"tiles", "nav_count", "state_region"}
+    assert "groups" in with_forms
 
 
 def test_a_region_without_a_login_leads_to_it_and_back(app: Flask) -> None:
