@@ -32,8 +32,8 @@
     if (s < 1) return `${Math.round(ms)} ms`;
     if (s < 60) return `${+s.toFixed(2)} s`;
     const n = Math.round(s);
-    if (n < 3600) return `${Math.floor(n / 60)} m${n % 60 ? ` ${pad(n % 60)} s` : ""}`;
-    if (n < 86400) return `${Math.floor(n / 3600)} h ${pad(Math.floor((n % 3600) / 60))} m`;
+    if (n < 3600) return `${Math.floor(n / 60)} min${n % 60 ? ` ${pad(n % 60)} s` : ""}`;
+    if (n < 86400) return `${Math.floor(n / 3600)} h ${pad(Math.floor((n % 3600) / 60))} min`;
     return `${Math.floor(n / 86400)} d ${pad(Math.floor((n % 86400) / 3600))} h`;
   }
 
@@ -54,7 +54,7 @@
     const gap = isDue ? Math.min(0, now() - moment) : now() - moment;
     const s = Math.abs(gap) / 1000;
     if (s >= 86400) return absolute(moment, "minute");
-    if (s < 1) return "now";
+    if (s < 1) return gap >= 0 && !isDue ? "just now" : "now";
     const [h, m] = [Math.floor(s / 3600), Math.floor(s / 60) % 60];
     const words = s < 60 ? `${Math.floor(s)} s` : [h && `${h} h`, m && `${m} min`].filter(Boolean).join(" ");
     return gap > 0 ? `${words} ago` : `in ${words}`;

@@ -107,8 +107,8 @@ def relative(moment: datetime, now: datetime) -> str:
         return minute(moment)
     seconds = gap.total_seconds()
     if abs(seconds) < 1:
-        return "now"
-    words = _coarse(abs(seconds), minutes="min")
+        return "just now" if seconds >= 0 else "now"
+    words = _coarse(abs(seconds))
     if abs(seconds) >= _HOUR and (minutes := abs(seconds) % _HOUR // _MINUTE):
         words += f" {minutes:.0f} min"
     return f"{words} ago" if seconds > 0 else f"in {words}"
@@ -129,11 +129,11 @@ def about(seconds: float) -> str:
     return f"about {_coarse(max(1.0, seconds))}"
 
 
-def _coarse(seconds: float, *, minutes: str = "m") -> str:
+def _coarse(seconds: float) -> str:
     if seconds < _MINUTE:
         return f"{seconds // 1:.0f} s"
     if seconds < _HOUR:
-        return f"{seconds // _MINUTE:.0f} {minutes}"
+        return f"{seconds // _MINUTE:.0f} min"
     return f"{seconds // _HOUR:.0f} h"
 
 
@@ -143,7 +143,7 @@ def capped(number: int, cap: int = COUNT_CAP) -> str:
 
 
 def offset(ms: int) -> str:
-    """Format an axis label: ``0``, ``250 ms``, ``31.4 s``, ``2 m 30 s``."""
+    """Format an axis label: ``0``, ``250 ms``, ``31.4 s``, ``2 min 30 s``."""
     seconds = ms / 1000
     if not ms:
         return "0"
@@ -152,7 +152,7 @@ def offset(ms: int) -> str:
     if seconds < _MINUTE:
         return f"{seconds:.3g} s"
     for unit, part, name, small in (
-        (_DAY, _HOUR, "d", "h"), (_HOUR, _MINUTE, "h", "m"), (_MINUTE, 1, "m", "s")
+        (_DAY, _HOUR, "d", "h"), (_HOUR, _MINUTE, "h", "min"), (_MINUTE, 1, "min", "s")
     ):  # fmt: skip
         if seconds >= unit:
             whole, rest = divmod(int(seconds), unit)
@@ -161,7 +161,7 @@ def offset(ms: int) -> str:
 
 
 def coarse(length: timedelta) -> str:
-    """Format a configured interval: ``15 s``, ``7 m 30 s``, ``2 h``."""
+    """Format a configured interval: ``15 s``, ``7 min 30 s``, ``2 h``."""
     return offset(length // timedelta(milliseconds=1))
 
 

@@ -526,7 +526,7 @@ def format_offset(offset: timedelta) -> str:
 
 
 def format_duration(ms: float) -> str:
-    """Format a duration: ``380 ms``, ``6.48 s``, ``1 m 38 s``, ``4 h 02 m``. Mirrored in app.js."""
+    """Format a duration: ``380 ms``, ``1 min 38 s``, ``4 h 02 min``. Mirrored in app.js."""
     seconds = ms / 1000
     if seconds < 1:
         return f"{ms:.0f} ms"
@@ -538,8 +538,8 @@ def format_duration(ms: float) -> str:
     if days:
         return f"{days} d {hour:02d} h"
     if hours:
-        return f"{hours} h {minute:02d} m"
-    return f"{minute} m {second:02d} s" if second else f"{minute} m"
+        return f"{hours} h {minute:02d} min"
+    return f"{minute} min {second:02d} s" if second else f"{minute} min"
 
 
 def describe(row: TrailRow, *, before: TrailRow | None = None) -> str:

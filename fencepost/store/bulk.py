@@ -402,9 +402,8 @@ def _change(
 
 def not_available(action: BulkAction) -> ConflictError:
     """Return the error for a move that the action's state does not allow."""
-    return ConflictError(
-        f"{_name(action)} is {action.state}; this action is not available in that state."
-    )
+    state = "still a draft" if action.state == "DRAFT" else action.state.lower()
+    return ConflictError(f"Nothing was changed, because this {action.thing} is {state}.")
 
 
 def _query(

@@ -129,7 +129,7 @@ def test_what_is_cut_short_is_marked_and_the_rest_keeps_one_scale(site: Site, pa
     scales = [bar["bar"]["width"] / bar["took"] for bar in rest if bar["bar"]["width"] > 30]
     assert len(scales) >= 2
     assert max(scales) == pytest.approx(min(scales), rel=0.1)
-    expect(page.locator("#timeline tr.sleeping td.took")).to_have_text("1 h 00 m")
+    expect(page.locator("#timeline tr.sleeping td.took")).to_have_text("1 h 00 min")
 
 
 def slow_to_be_claimed(records: Records) -> UUID:

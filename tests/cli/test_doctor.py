@@ -101,8 +101,8 @@ def test_what_waits_too_long(fencepost: Commands, owner: Connection[Any]) -> Non
         (delivery_id,),
     )
     found = findings(fencepost, allow_networks=None)
-    assert any(line.startswith("problem  outbox: an event has waited 5 m") for line in found)
-    assert any(line.startswith("problem  leases: a lease expired 2 h 00 m ago") for line in found)
+    assert any(line.startswith("problem  outbox: an event has waited 5 min") for line in found)
+    assert any(line.startswith("problem  leases: a lease expired 2 h 00 min ago") for line in found)
 
 
 @pytest.mark.usefixtures("healthy")
@@ -174,7 +174,7 @@ def test_a_transaction_that_stays_open(
 def test_a_worker_whose_clock_is_wrong(fencepost: Commands, owner: Connection[Any]) -> None:
     owner.execute("UPDATE webhook_workers SET clock_ahead = -61")
     (found,) = findings(fencepost, allow_networks=None)
-    assert "w-1 and of the database differ by 1 m 01 s" in found
+    assert "w-1 and of the database differ by 1 min 01 s" in found
 
 
 def test_client_certificates_are_named_a_month_before_they_expire(fencepost, owner):

@@ -189,7 +189,7 @@ def test_a_draft_says_who_gets_how_many_in_which_order_and_how_long_it_takes(
     assert '<span data-testid="replay-reasons">1 discarded</span>' in page
     for rate, told in (
         ("", "requeued immediately, sent as fast as receivers respond"), ("20", "about 2 s"),
-        ("0.5", "about 1 m"), ("fast", ""), ("-1", ""),
+        ("0.5", "about 1 min"), ("fast", ""), ("-1", ""),
     ):  # fmt: skip
         assert f">{told}</span>" in operator.get(f"/_f{url}/estimate?rate={rate}").text
     started = {"reason": "mended", "confirm": "42", "rate": "0.5", "order": "newest_first"}
@@ -200,7 +200,7 @@ def test_a_draft_says_who_gets_how_many_in_which_order_and_how_long_it_takes(
     page = operator.get(url).text
     assert "newest first" in page
     assert "0.5 per second to each subscription" in page
-    assert '<dd data-testid="replay-left">about 1 m</dd>' in page
+    assert '<dd data-testid="replay-left">about 1 min</dd>' in page
 
 
 def test_what_was_delivered_is_sent_again_behind_a_tick(

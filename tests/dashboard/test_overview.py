@@ -355,7 +355,7 @@ def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, records: R
     kinds = {
         "dlq.growing": (EVERYTHING, 120, "120 deliveries became dead letters"),
         "subscription.failing": (sub, 0.9, "90% of the latest attempts for shop fail"),
-        "transaction.old": (EVERYTHING, 2400, "has been open for 40 m"),
+        "transaction.old": (EVERYTHING, 2400, "has been open for 40 min"),
     }
     for kind, (whose, value, _) in kinds.items():
         records.conn.execute(

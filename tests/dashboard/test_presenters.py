@@ -14,8 +14,8 @@ START = datetime(2026, 11, 30, 16, 53, 20, tzinfo=UTC)
 @pytest.mark.parametrize(
     ("seconds", "text"),
     [
-        (0, "0 ms"), (0.38, "380 ms"), (0.9999, "1000 ms"), (6.48, "6.48 s"), (98.04, "1 m 38 s"),
-        (119.99, "2 m"), (4 * 3600 + 120, "4 h 02 m"), (3 * 86400 + 4 * 3600, "3 d 04 h"),
+        (0, "0 ms"), (0.38, "380 ms"), (0.9999, "1000 ms"), (6.48, "6.48 s"), (98.04, "1 min 38 s"),
+        (119.99, "2 min"), (4 * 3600 + 120, "4 h 02 min"), (3 * 86400 + 4 * 3600, "3 d 04 h"),
         (-5, "-5 s"),
     ],
 )  # fmt: skip
@@ -26,7 +26,8 @@ def test_a_length_of_time(seconds: float, text: str) -> None:
 @pytest.mark.parametrize(
     ("ago", "text"),
     [
-        (0.2, "now"), (12, "12 s ago"), (59.9, "59 s ago"), (240, "4 min ago"), (7200, "2 h ago"),
+        (0.2, "just now"), (12, "12 s ago"), (59.9, "59 s ago"), (240, "4 min ago"),
+        (7200, "2 h ago"),
         (4830, "1 h 20 min ago"),
         (-38, "in 38 s"), (86400 * 6, "2026-11-24 16:53Z"), (-86400 * 6, "2026-12-06 16:53Z"),
     ],
@@ -44,8 +45,8 @@ def test_a_moment_is_exact_to_the_millisecond_and_names_its_zone() -> None:
 @pytest.mark.parametrize(
     ("ms", "text"),
     [
-        (0, "0"), (250, "250 ms"), (31_400, "31.4 s"), (60_000, "1 m"), (150_000, "2 m 30 s"),
-        (3_600_000, "1 h"), (5_400_000, "1 h 30 m"), (2 * 86_400_000, "2 d"),
+        (0, "0"), (250, "250 ms"), (31_400, "31.4 s"), (60_000, "1 min"), (150_000, "2 min 30 s"),
+        (3_600_000, "1 h"), (5_400_000, "1 h 30 min"), (2 * 86_400_000, "2 d"),
     ],
 )  # fmt: skip
 def test_a_moment_on_an_axis_is_short(ms: int, text: str) -> None:

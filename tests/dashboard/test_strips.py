@@ -60,7 +60,7 @@ def test_every_segment_stands_where_its_time_is(*, is_compressed: bool) -> None:
 def test_the_axis_is_cut_while_everybody_is_parked() -> None:
     strips = draw({ONE: dead_then_replayed().build(2_000_000), OTHER: well().build(2_000_000)})
     (cut,) = strips.cuts
-    assert cut.took == "16 m 40 s"
+    assert cut.took == "16 min 40 s"
     assert not strips.is_open
     flights = [mark for mark in strips.of[ONE].marks if mark.kind == "in_flight"]
     assert [mark.duration_ms for mark in flights] == [100, 100]
@@ -72,7 +72,7 @@ def test_what_is_spent_waiting_is_cut_when_it_hides_the_rest() -> None:
     assert draw(told).can_compress
     assert not draw(told).cuts
     (cut,) = draw(told, is_compressed=True).cuts
-    assert cut.took == "50 m"
+    assert cut.took == "50 min"
     assert not draw({OTHER: well().build(1_000)}).can_compress
 
 

@@ -128,7 +128,7 @@ def test_no_rows_are_no_story() -> None:
         (row(0, "RETRIED", delay_ms=0), "Rescheduled, due immediately"),
         (
             row(0, "RETRIED", delay_ms=120_000, reason="retry_after"),
-            "Rescheduled for +2 m (the endpoint asked to wait)",
+            "Rescheduled for +2 min (the endpoint asked to wait)",
         ),
         (
             row(0, "RETRIED", delay_ms=1_500, reason="local_error"),
@@ -183,8 +183,8 @@ def test_offsets(offset: timedelta, words: str) -> None:
         (380, "380 ms"),
         (6_480, "6.48 s"),
         (15_000, "15 s"),
-        (98_040, "1 m 38 s"),
-        (14_520_000, "4 h 02 m"),
+        (98_040, "1 min 38 s"),
+        (14_520_000, "4 h 02 min"),
         (273_600_000, "3 d 04 h"),
     ],
 )
