@@ -128,6 +128,8 @@ def _is_for_operators(actor: Actor | None) -> bool:
 def _context() -> dict[str, Any]:
     actor: Actor | None = g.get("actor")
     name = request.blueprint or ""
+    if name == "docs" and not is_portal():
+        name = "event_types"
     return {
         "actor": actor,
         "may": lambda role: actor is not None and actor.role.may(Role(role)),
