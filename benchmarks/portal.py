@@ -9,7 +9,7 @@ import requests
 URLS = (
     "deliveries", "deliveries?state=dlq", "deliveries?code=5xx", "deliveries?type=none",
     "deliveries?q=order:4711", "search?q=4711", "search?q=hooks", "subscriptions",
-    "tenants/{tenant}",
+    "tenants/{tenant}", "events", "events?q=4711", "events?from=-7d&to=-6d",
 )  # fmt: skip
 PAGES = (
     "subscriptions", "subscriptions/new", "subscriptions/{sub}", "subscriptions/{sub}/edit",
@@ -18,6 +18,8 @@ PAGES = (
     "deliveries?from=-30d&type=none", "deliveries?sub={sub}", "deliveries?q=4711",
     "deliveries/{delivery}", "deliveries/{delivery}/payload", "deliveries/{delivery}/attempts/1",
     "deliveries/{delivery}/confirm/replay", "replays", "replays/new", "replays/{replay}", "docs",
+    "events", "events?show=failed", "events?show=retrying", "events?q=4711", "events/{event}",
+    "_f/deliveries/{delivery}/answer", "tokens",
 )  # fmt: skip
 CSRF, ID = r'name="csrf_token" value="(.+?)"', "([-0-9a-f]{36})"
 

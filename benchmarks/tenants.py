@@ -121,6 +121,7 @@ def use_portal(link: str, endpoint: str) -> tuple[str, dict[str, str]]:
             "sub": max(set(listed) - {new}),
             "test": test.removeprefix(f"{portal.base}/"),
             "delivery": deliveries[0],
+            "event": test.rpartition("/")[2],
             "replay": portal.draft_replay("-1d"),
         }
         return portal.cookie, ids

@@ -19,7 +19,7 @@ from werkzeug.exceptions import Forbidden, NotFound, Unauthorized
 from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
-from fencepost.accounts import CUSTOMER, SESSION_SECONDS
+from fencepost.accounts import CUSTOMER, PORTAL_LINKS, SESSION_SECONDS
 from fencepost.dashboard.access import customers, tabs
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
@@ -37,6 +37,7 @@ from fencepost.deliveries.retry import clean_text
 from fencepost.events import check_tenant
 from fencepost.models import ApiToken
 from fencepost.operations.context import NOT_YOUR_TENANT, Caller
+from fencepost.settings.values import is_on
 from fencepost.store import logins, people
 from fencepost.store.audit import ORIGIN, Origin, log_action
 from fencepost.store.lists import read_clock
@@ -63,6 +64,8 @@ _CREATE_VERBS: Final = {
     "tokens": "create",
     "tenants": "create",
 }
+_ONLY: Final = "only"
+_RETURN_SECONDS: Final = 2 * SESSION_SECONDS
 _METHOD_VERBS: Final = {"POST": "add", "PATCH": "update", "DELETE": "remove"}
 _PLACEHOLDER: Final = re.compile(r"<(any\(.*\):)?(?:\w+:)?(\w+)>")
 _IN_HEX: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
@@ -105,6 +108,7 @@ class Actor:
     tenant: str | None = None
     by_sso: bool = False
     token: ApiToken | None = None
+    guest: logins.Guest | None = None
 
     @property
     def is_customer(self) -> bool:
@@ -166,6 +170,17 @@ def in_portal(view: View) -> View:
     return view
 
 
+def portal_only(view: View) -> View:
+    """Declare that only the portal has this route."""
+    setattr(view, _PORTAL_ATTRIBUTE, _ONLY)
+    return view
+
+
+def is_only_in_portal(view: object) -> bool:
+    """Return whether a route answers 404 outside the portal."""
+    return getattr(view, _PORTAL_ATTRIBUTE, None) == _ONLY
+
+
 def is_in_portal(view: object) -> bool:
     """Return whether the portal has a route."""
     return hasattr(view, _PORTAL_ATTRIBUTE)
@@ -187,7 +202,8 @@ def init_app(app: Flask) -> None:
 
 
 def _keep_to_portal() -> None:
-    if is_portal() and not is_in_portal(current_app.view_functions.get(request.endpoint or "")):
+    view = current_app.view_functions.get(request.endpoint or "")
+    if not is_in_portal(view) if is_portal() else is_only_in_portal(view):
         raise NotFound("There is no such page.")
 
 
@@ -266,7 +282,9 @@ def _deny(actor: Actor, needed: str | None, named: str | None) -> str | None:
         if is_portal():
             return "Your access is read-only."
         return f"This needs the role {needed or '(none declared)'}; yours is {actor.role}."
-    if actor.scopes is not None and _required_scope() not in actor.scopes:
+    makes_link = request.endpoint == "api.create_portal_link"
+    needs_one_of = {_required_scope(), PORTAL_LINKS} if makes_link else {_required_scope()}
+    if actor.scopes is not None and needs_one_of.isdisjoint(actor.scopes):
         return f"This token is limited to {', '.join(actor.scopes)}."
     if actor.tenant is not None and (named not in {None, actor.tenant} or _is_for_operators()):
         return NOT_YOUR_TENANT
@@ -283,8 +301,11 @@ def _deny_stronger(token: ApiToken) -> str | None:
     # Products whose token is from version 0.3 must not lose their portal in an upgrade.
     if action == "tenant.portal_link" and token.scopes and token.created_by:
         missing = ", ".join(each for each in customers.SCOPES if each not in token.scopes)
-        if missing:
-            return f"A portal link passes on scopes that this token lacks: {missing}."
+        if missing and PORTAL_LINKS not in token.scopes:
+            return (
+                f"A portal link passes on scopes that this token lacks: {missing}."
+                f" Use a token with the scope {PORTAL_LINKS}."
+            )
     return None
 
 
@@ -313,7 +334,8 @@ def by_session() -> Actor | None:
     with transaction() as conn:  # also updates the session's last use
         user = None if is_portal() else logins.read_session(conn, cookie)
         if is_portal() and (guest := logins.read_guest(conn, cookie)):
-            return Actor(guest.id, guest.tenant, Role(guest.role), "guest", tenant=guest.tenant)
+            role = Role(guest.role)
+            return Actor(guest.id, guest.name, role, "guest", tenant=guest.tenant, guest=guest)
     if user is None:
         return None
     return Actor(user.id, user.name, Role(user.role), "user", by_sso=user.issuer is not None)
@@ -367,6 +389,18 @@ def forget_session(response: Response) -> None:
             return  # the latest login is another
     session.clear()
     response.delete_cookie(name, httponly=True, **options)
+
+
+def remember_way_back(response: Response, token: str, return_url: str) -> None:
+    """Keep a link's ``return_url`` for the page that says that its session has ended."""
+    _set_cookie(response, "return", return_url, _RETURN_SECONDS, path=tabs.root_of(token))
+
+
+def way_back() -> str | None:
+    """Return the application's page to which the portal leads back, if any."""
+    guest = g.actor.guest if "actor" in g else None
+    url = guest.return_url if guest else request.cookies.get(cookie_name("return"))
+    return url if url and is_on(url, ctx.settings.portal_origins) else None
 
 
 def _set_own_cookie(response: Response, token: str) -> None:

@@ -98,6 +98,11 @@ def site_root() -> str:
     return portal_root() if is_portal() else request.script_root
 
 
+def is_framed() -> bool:
+    """Return whether this page of the portal is for a frame, which only listed origins can show."""
+    return is_portal() and request.headers.get("Sec-Fetch-Dest") in {"iframe", "frame"}
+
+
 def is_public_docs() -> bool:
     """Return whether this request is for documentation that anyone may read."""
     return request.blueprint == "docs" and runtime().settings.public_docs

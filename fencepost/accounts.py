@@ -21,16 +21,26 @@ ROLES: Final = ("viewer", "operator", "admin")
 
 CUSTOMER: Final = "customer"
 """The role of a token that has the portal's powers for its tenant, and no others."""
-CUSTOMER_SCOPES: Final = ("deliveries", "replays", "subscriptions", "event-types")
+CUSTOMER_SCOPES: Final = (
+    "deliveries",
+    "replays",
+    "subscriptions",
+    "event-types",
+    "events",
+    "listen",
+)
 TOKEN_ROLES: Final = (*ROLES, CUSTOMER)
 
+PORTAL_LINKS: Final = "portal-links"
+"""The scope of a token that makes portal links, and nothing else."""
 SCOPES: Final = (
     "events", "deliveries", "replays", "discards", "subscriptions", "stats", "workers", "audit",
-    "users", "tokens", "metrics", "tenants", "event-types", "listen", "nodes",
+    "users", "tokens", "metrics", "tenants", "event-types", "listen", "nodes", PORTAL_LINKS,
 )  # fmt: skip
-"""The parts of the API that a token can be limited to, by first path segment."""
+"""The parts of the API that a token can be limited to. The others are first path segments."""
 
 LONGEST_NAME: Final = 64  # characters in a user or token name
+LONGEST_HOST_NAME: Final = 128  # characters in what a portal link says of its user and tenant
 LONGEST_TOKEN_DAYS: Final = 3650
 PORTAL_LINK_SECONDS: Final = 3600
 LONGEST_LINK_SECONDS: Final = 7 * 86400

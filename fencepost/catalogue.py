@@ -6,12 +6,13 @@ import json
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
 from typing import Any, Final, Literal, get_args
 
 from fencepost.errors import InvalidInputError
 from fencepost.events import JSON, MAX_DEPTH, check_event_type, encode
+from fencepost.schema_examples import make_example
 from fencepost.schema_repairs import repair
 from fencepost.schemas import compile_schema, find_mismatch
 from fencepost.text import check_line, keep_lines, one_line
@@ -21,6 +22,7 @@ VALIDATIONS: Final = get_args(Validation)
 LONGEST_DESCRIPTION: Final = 20_000
 LONGEST_GROUP: Final = 100
 MOST_COUNTED: Final = 1000
+FEATURE: Final = r"^[A-Za-z0-9_.:-]{1,64}$"
 
 _MAX_JSON_BYTES: Final = 500_000  # of an example, and of a schema
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
@@ -37,7 +39,11 @@ _NOTES: Final = ("title", "description", "example", "default", "deprecated", "$"
 
 @dataclass(frozen=True, slots=True)
 class EventType:
-    """A described event type. ``example`` and ``schema`` are parsed JSON, or None."""
+    """A described event type. ``example`` and ``schema`` are parsed JSON, or None.
+
+    No tenant sees or receives an ``internal`` type, and only those with its ``feature`` one that
+    names a feature.
+    """
 
     name: str
     description: str = ""
@@ -47,6 +53,19 @@ class EventType:
     validation: Validation = "off"
     deprecated: bool = False
     updated_at: datetime | None = None
+    _: KW_ONLY
+    internal: bool = False
+    feature: str | None = None
+
+    @property
+    def shown_example(self) -> object:
+        """Its example, or else one that is made from its schema, or None."""
+        return make_example(self.schema) if self.example is None else self.example
+
+    @property
+    def is_private(self) -> bool:
+        """Whether it is closed to any tenant."""
+        return self.internal or self.feature is not None
 
     @property
     def summary(self) -> str:
@@ -67,7 +86,7 @@ class Entry(EventType):
 
 @dataclass(frozen=True, slots=True)
 class Contents:
-    """The checked fields of a file's types by name. Only ``validation`` may be missing."""
+    """The checked fields of a file's types by name. A missing field keeps its value."""
 
     types: dict[str, dict[str, Any]]
     warnings: list[str]
@@ -99,6 +118,15 @@ def check_fields(given: Mapping[str, object]) -> dict[str, Any]:
                 name, f"there is no field {name[:60]!r}; use {', '.join(_CHECKS)}"
             )
     return {name: _CHECKS[name](value) for name, value in given.items()}
+
+
+def check_feature(value: object, *, field: str = "feature") -> str:
+    """Validate the name of a feature."""
+    if not isinstance(value, str) or not re.fullmatch(FEATURE, value):
+        raise InvalidInputError(
+            field, f"{field}: a name has up to 64 letters, digits and _ . : -, as in beta-exports"
+        )
+    return value
 
 
 def example_problem(example: object, schema: object) -> str | None:
@@ -179,9 +207,9 @@ def _validation(value: object) -> object:
     return value
 
 
-def _deprecated(value: object) -> bool:
+def _flag(field: str, value: object) -> bool:
     if not isinstance(value, bool):
-        raise InvalidInputError("deprecated", "deprecated must be true or false")
+        raise InvalidInputError(field, f"{field} must be true or false")
     return value
 
 
@@ -192,5 +220,7 @@ _CHECKS: Final[Mapping[str, Callable[[object], object]]] = {
     "example": lambda value: _json("example", value),
     "schema": _schema,
     "validation": _validation,
-    "deprecated": _deprecated,
+    "deprecated": lambda value: _flag("deprecated", value),
+    "internal": lambda value: _flag("internal", value),
+    "feature": lambda value: None if value is None else check_feature(value),
 }

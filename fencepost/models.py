@@ -23,6 +23,9 @@ SILENT_AFTER: Final = timedelta(seconds=30)
 CERTIFICATE_WARNING: Final = timedelta(days=30)
 """How long before a client certificate expires the warnings begin."""
 
+MOST_CONTACTS: Final = 10
+MOST_FEATURES: Final = 100
+
 FASTEST_REPLAY: Final = 1_000_000.0
 """Deliveries per second per subscription. Higher than any database can requeue."""
 
@@ -75,6 +78,28 @@ class FailureCode(StrEnum):
     ABORTED = "aborted"  # by the worker; tenants see only that it was the sender's fault
 
 
+class Routing(StrEnum):
+    """Whether an event has deliveries, and if not, why."""
+
+    PENDING = "pending"
+    ROUTED = "routed"
+    FILTERED = "filtered"
+    NOT_SUBSCRIBED = "not_subscribed"
+    NO_ENDPOINT = "no_endpoint"
+    PRIVATE_TYPE = "private_type"
+
+    @property
+    def why(self) -> str | None:
+        """Why there is no delivery, in words that suit a customer."""
+        return {
+            Routing.PENDING: "It is about to be sent",
+            Routing.FILTERED: "The filter of each endpoint for this type left it out",
+            Routing.NOT_SUBSCRIBED: "No endpoint had chosen this type",
+            Routing.NO_ENDPOINT: "There was no endpoint at the time",
+            Routing.PRIVATE_TYPE: "This type is not open to the tenant",
+        }.get(self)
+
+
 class Lease(NamedTuple):
     """The right to change a delivery's state. Every guarded write checks all three fields."""
 
@@ -107,6 +132,7 @@ class Outgoing:
     deadline: float | None = None  # seconds; None uses the transport's
     certificate: tuple[str, str] | None = field(default=None, repr=False)  # and its key, as PEM
     tenant: str | None = None  # whose share of name lookups it uses
+    authority: str | None = None  # as PEM; trusted in place of the transport's
 
 
 @dataclass(slots=True)
@@ -161,6 +187,8 @@ class Tenant:
     removed_at: datetime | None
     erased_at: datetime | None
     node: str | None = None  # None on a single database, and for the tenant itself
+    contacts: Sequence[str] = field(default=(), hash=False)  # e-mail addresses
+    features: Sequence[str] = field(default=(), hash=False)  # which open private event types
 
     @property
     def state(self) -> Literal["active", "paused", "removing", "removed"]:

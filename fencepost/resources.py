@@ -6,7 +6,7 @@ _ROOT = Path(__file__).resolve().parent.parent
 
 
 def resource(name: str) -> Path:
-    """Return the path of ``migrations``, ``templates``, ``static`` or a folder of ``deploy``."""
+    """Return the path of ``migrations``, ``templates``, ``static`` or another shipped folder."""
     for path in (_ROOT / "fencepost" / name, _ROOT / name):
         if path.is_dir():
             return path

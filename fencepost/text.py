@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
 from urllib.parse import quote
@@ -11,6 +12,10 @@ from urllib.parse import quote
 from fencepost.errors import InvalidInputError
 
 LONGEST_REASON: Final = 300
+_LONGEST_ADDRESS: Final = 254
+_ADDRESS: Final = re.compile(
+    r"[\w!#$%&'*+/=?^`{|}~-]+(\.[\w!#$%&'*+/=?^`{|}~-]+)*@[a-z0-9-]+(\.[a-z0-9-]+)+", re.ASCII
+)
 
 # Control characters, line and paragraph separators, direction controls and lone surrogates.
 _UNSAFE: Final = re.compile(
@@ -95,3 +100,14 @@ def path_segment(tenant: str) -> str:
     """
     raw = tenant.encode(errors="surrogatepass")
     return f"*/{raw.hex()}" if "/" in tenant or not tenant.strip(".") else quote(raw, safe="")
+
+
+def check_address(value: object, *, field: str) -> str:
+    """Validate a bare e-mail address, and return it with its domain in lower-case ASCII."""
+    local, _, domain = value.strip(" ").rpartition("@") if isinstance(value, str) else ("", "", "")
+    with suppress(UnicodeError):
+        address = f"{local}@{domain.encode('idna').decode().lower()}"
+        if len(address) <= _LONGEST_ADDRESS and _ADDRESS.fullmatch(address) and "=?" not in local:
+            return address
+    shown = one_line(repr(value))[:80]
+    raise InvalidInputError(field, f"{field}: {shown} is not one address like ops@example.com")

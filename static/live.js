@@ -181,6 +181,7 @@
     if (event.target.closest?.("#live-pill")) toggle();
   });
   document.addEventListener("fencepost:pause", toggle);
+  document.addEventListener("fencepost:renewed", reopen);
   // A refresh would meet the ended session, and its redirect would replace the logout's.
   document.addEventListener("submit", ({ target }) => {
     if (!target.matches('[action$="/logout"]')) return;

@@ -21,7 +21,8 @@ SETTINGS = {f"FENCEPOST_{name.upper()}" for name in Settings.__dataclass_fields_
 
 def commands(text: str) -> list[str]:
     """Return every ``fencepost`` command in a shell block or in inline code."""
-    shell = re.findall(r"^(?:\w+=\S+ )*(fencepost [a-z].*)$", text, re.MULTILINE)
+    shell = re.findall(r"^(?:\w+=\S+ )*(fencepost [a-z](?:'[^']*'|\\\n|.)*)$", text, re.MULTILINE)
+    shell = [each.replace("\\\n", "") for each in shell]
     return shell + re.findall(r"`(fencepost [a-z][^`]*)`", text)
 
 

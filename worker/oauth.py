@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, cast
-from urllib.parse import quote, urlencode
+from urllib.parse import quote, urlencode, urlsplit
 
 from fencepost.deliveries.retry import SUCCESSES, clean_text, header, parse_retry_after
 from fencepost.events import tested_type
@@ -178,7 +178,8 @@ class Tokens:
 
     def _grant(self, one: Prepared) -> _Grant:
         to = one.endpoint
-        key = to.oauth2, to.certificate, to.sealed.deadline_seconds, one.claimed.tenant
+        trust = to.sealed.certificate_authority and _authority(one)
+        key = to.oauth2, to.certificate, trust, to.sealed.deadline_seconds, one.claimed.tenant
         grant = self._grants[key] = self._grants.pop(key, _Grant())
         if len(self._grants) > MOST_OPENED:
             del self._grants[next(iter(self._grants))]
@@ -286,7 +287,15 @@ def token_request(one: Prepared) -> Outgoing:
         sealed.deadline_seconds,
         certificate_of(one.endpoint),
         one.claimed.tenant if sealed.has_tenant else None,
+        _authority(one),
     )
+
+
+def _authority(one: Prepared) -> str | None:
+    """An endpoint's own authority also serves a token server on the same host."""
+    to = one.endpoint
+    hosts = (urlsplit(url).hostname for url in (to.url, cast("OAuth2Client", to.oauth2).token_url))
+    return to.sealed.certificate_authority if len(set(hosts)) == 1 else None
 
 
 def _basic(client: OAuth2Client) -> str:

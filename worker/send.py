@@ -103,6 +103,7 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
         is_to_tenant=endpoint.sealed.has_tenant,
         deadline=sealed.deadline_seconds,
         certificate=certificate_of(endpoint),
+        authority=sealed.certificate_authority,
         tenant=claimed.tenant if sealed.has_tenant else None,
     )
 

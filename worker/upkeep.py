@@ -15,7 +15,8 @@ from fencepost.errors import DatabaseUnavailableError, WrongNodeError
 from fencepost.publish import Producer, publish_own
 from fencepost.settings import Settings
 from fencepost.stats.alerts import Notice, Reading
-from fencepost.store import alerts, backlog, fanout, rollups, tenants, workers
+from fencepost.stats.news import describe_alert
+from fencepost.store import alerts, backlog, fanout, mail, rollups, tenants, workers
 from fencepost.store.answers import forget_answers
 from fencepost.store.connections import begin_batch, connect, errors_as_ours, limit_statements
 from fencepost.store.diagnoses import forget_signs
@@ -78,8 +79,8 @@ def small_steps(
     url = settings.database_url or ""
     return RoundRobin(
         Upkeep(db),
-        Alerts(db, producer=producer, keep=keep, url=url),
-        Notices(db, producer, url=url),
+        Alerts(db, producer=producer, keep=keep, url=url, emails=settings.alert_emails),
+        Notices(db, producer, url=url, is_mailed=bool(settings.smtp_url)),
         clock=clock,
     )
 
@@ -105,6 +106,7 @@ class Upkeep:
         """Run every task. An error is raised only after the remaining tasks have run."""
         with self._db.use() as conn, ExitStack() as afterwards:
             afterwards.callback(forget_answers, conn)
+            afterwards.callback(mail.forget_mail, conn)
             for forget in (forget_refused, forget_keyless, forget_signs, workers.forget_workers):
                 afterwards.callback(forget, conn)
             if made := fanout.ensure_partitions(conn):
@@ -214,8 +216,15 @@ class Alerts:
     """Opens and closes alerts, each in the same transaction as the event that announces it."""
 
     def __init__(
-        self, db: StepConnection, *, producer: Producer, keep: timedelta, url: str = ""
+        self,
+        db: StepConnection,
+        *,
+        producer: Producer,
+        keep: timedelta,
+        url: str = "",
+        emails: Sequence[str] = (),
     ) -> None:
+        self._emails = emails
         self._db = db
         self._url = url
         self._producer = producer
@@ -236,6 +245,7 @@ class Alerts:
 
                         events = [(one.kind.event_type, alert_json(one)) for one in changed]
                         publish_own(conn, events, producer=self._producer)
+                        mail.tell_operators(conn, self._emails, [*map(describe_alert, changed)])
                 for one in changed:
                     state = "closed" if one.closed_at else "opened"
                     log.warning("alert.%s kind=%s summary=%r", state, one.kind, one.summary)
@@ -253,7 +263,10 @@ class Alerts:
 class Notices:
     """Tells customers of paused and failing endpoints, and everybody of expiring certificates."""
 
-    def __init__(self, db: StepConnection, producer: Producer, *, url: str = "") -> None:
+    def __init__(
+        self, db: StepConnection, producer: Producer, *, url: str = "", is_mailed: bool = False
+    ) -> None:
+        self._is_mailed = is_mailed
         self._db = db
         self._url = url
         self._producer = producer
@@ -264,12 +277,15 @@ class Notices:
         with suppress(WrongNodeError), errors_as_ours(), self._db.use() as conn, conn.transaction():
             if self._producer.keyring.can_seal and (due := self._claim(conn)):
                 alerts.publish_notices(conn, due, self._producer)
+                mail.note_news(conn, due)
                 for one in due:
                     if one.expires_at:
                         log.warning(
                             "certificate.%s subscription=%s expires_at=%s",
                             one.reason, one.subscription_id, one.expires_at.isoformat(),
                         )  # fmt: skip
+        with self._db.use() as conn:
+            mail.follow_news(conn, is_mailed=self._is_mailed)
         return alerts.INTERVAL.total_seconds()
 
     def _claim(self, conn: Connection[Any]) -> Sequence[Notice]:

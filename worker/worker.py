@@ -191,6 +191,10 @@ class Worker:
             self._loop("background", background),
             self._loop("upkeep", upkeep),
         ]
+        if settings.smtp_url:
+            from fencepost.worker.mail import SendMail  # noqa: PLC0415 - it loads Jinja
+
+            self._intake.append(self._loop("mail", SendMail(self._connect("mail"), settings)))
 
     def _make_expressions(self, keyring: Keyring) -> Expressions:
         expressions = Expressions(

@@ -65,7 +65,12 @@ def move(url: str, session_cookie: str) -> str:
 def form_token() -> str | None:
     """Return the CSRF token of this request's login, which other logins leave valid."""
     found = cookie()
-    return _hash("form", found) if found and request.script_root != portal_root() else None
+    return form_token_of(found) if found and request.script_root != portal_root() else None
+
+
+def form_token_of(session_cookie: str) -> str:
+    """Return the CSRF token of a login."""
+    return _hash("form", session_cookie)
 
 
 def _split(path: str) -> tuple[str, str]:

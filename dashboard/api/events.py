@@ -11,8 +11,9 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import partial
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn, cast
 from urllib.parse import unquote_to_bytes
 from uuid import UUID
 
@@ -31,7 +32,7 @@ from fencepost.dashboard.api.errors import (
     describe,
 )
 from fencepost.dashboard.api.requests import accepts, carries, read_body, takes
-from fencepost.dashboard.api.responses import Accepted
+from fencepost.dashboard.api.responses import Accepted, Listed, as_page, read_positions
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Actor, own_tenant, requires
 from fencepost.dashboard.context import ctx
@@ -39,7 +40,7 @@ from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection, transaction
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui.names import locate_event
-from fencepost.deliveries.filters import parse_id
+from fencepost.deliveries.filters import DeliveryFilter, parse_id
 from fencepost.errors import (
     IdempotencyConflictError,
     InvalidInputError,
@@ -50,7 +51,9 @@ from fencepost.errors import (
 from fencepost.publish import NewEvent, Published, publish_sealed_many
 from fencepost.shapes import convert
 from fencepost.store import bodies, deliveries, events
+from fencepost.store.event_log import EventFilter
 from fencepost.store.fleet import Node
+from fencepost.store.lists import pin
 
 NDJSON: Final = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})
 _FORMS: Final = frozenset({"application/x-www-form-urlencoded", "multipart/form-data"})
@@ -68,6 +71,31 @@ FIELDS: Final = frozenset(
 _SPACE = re.compile(r"[ \t\r\n]*")
 _BLANK = re.compile(rb"[ \t\r\n]*")
 _DELIVERY_HEADER: Final = "Fencepost-Delivery"
+
+
+@blueprint.get("/events")
+@requires("viewer")
+@takes(shapes.EventQuery)
+def list_events() -> Listed[shapes.LoggedEvent]:
+    """List events, newest first, also those that went to no subscription.
+
+    A token with scopes needs `events` and `deliveries`.
+    """
+    given = {name: request.args.getlist(name) for name in ("tenant", "q", "from", "to")}
+    for name in (name for name, values in given.items() if values[1:]):
+        raise InvalidInputError(name, f"{name} is given more than once")
+    asked = DeliveryFilter.from_params(given)
+    cursor_scope = f"events {asked.fingerprint()}"
+    window, times = read_positions(cursor_scope), pin(connection(), asked)
+    bounds = cast("tuple[datetime | None, datetime | None]", (times.since, times.until))
+    page = ops.event_log.list_page(
+        ctx,
+        EventFilter(next(iter(asked.tenant), None), asked.q, *bounds),
+        limit=window.limit,
+        after=window.after,
+        before=window.before,
+    )
+    return as_page(page, convert.logged_event_json, scope=cursor_scope)
 
 
 @blueprint.get("/events/<event_id>")

@@ -54,7 +54,7 @@ def list_tenants() -> Listed[shapes.Tenant]:
 @requires("admin")
 @accepts(shapes.NewTenant)
 def create_tenant(body: dict[str, Any]) -> Created[shapes.Tenant]:
-    """Create a tenant, or set the given limits if it exists.
+    """Create a tenant, or set the given fields if it exists.
 
     Only a removed tenant needs this before it can have events and subscriptions. In a fleet, so
     does one that is to live on another node than the owner.
@@ -76,9 +76,9 @@ def read_tenant(tenant: str) -> shapes.DetailedTenant:
 
 @blueprint.patch("/tenants/<tenant:tenant>")
 @requires("admin")
-@accepts(shapes.Limits)
+@accepts(shapes.TenantChange)
 def update_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
-    """Change the limits that a tenant's subscriptions share. Null lifts one."""
+    """Change a tenant's contacts, features, or the limits that its subscriptions share."""
     with ctx.acting("tenant.update", tenant, asked=body) as (conn, actor):
         updated = tenants.update_tenant(conn, tenant, body, actor=actor)
     return _as_json(updated)
@@ -123,24 +123,30 @@ def resume_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
 def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
     """Create a link that logs in to the tenant's portal once.
 
-    Redirect your customer to it, or show it in a frame. Opening it does not use it up; the button
-    on its page does. A token with scopes also needs `subscriptions`, `deliveries` and `replays`.
+    Redirect your customer to it, or show it in a frame. Outside a frame, only the button on its
+    page uses it up. The narrowest token for this is an admin's with the scope `portal-links`.
     """
     with ctx.acting("tenant.portal_link", tenant, asked=body) as (conn, actor):
         link = people.make_portal_link(
-            conn, tenant, base_url=base_url(), actor=actor, parent=g.actor.token, **body
+            conn,
+            tenant,
+            base_url=base_url(),
+            origins=ctx.settings.portal_origins,
+            actor=actor,
+            parent=g.actor.token,
+            **body,
         )
     return to_shape(shapes.PortalLink, link)
 
 
 @blueprint.post("/tenants/<tenant:tenant>/end-sessions")
 @requires("admin")
-@accepts()
+@accepts(shapes.PortalUser)
 def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
-    """End a tenant's portal sessions and unused links."""
+    """End the portal sessions and unused links of a tenant, or of one of its users."""
     with ctx.acting("tenant.end_sessions", tenant, asked=body) as (conn, actor):
         found = tenants.get_tenant(conn, tenant)
-        people.end_portal_sessions(conn, tenant, actor=actor)
+        people.end_portal_sessions(conn, tenant, user=body.get("user"), actor=actor)
     return _as_json(found)
 
 

@@ -28,18 +28,19 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import __version__
 from fencepost import operations as ops
-from fencepost.dashboard.auth import Actor, Role, in_portal, public
+from fencepost.dashboard.auth import Actor, Role, in_portal, portal_only, public, way_back
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.runtime import (
     cookie_options,
     cookie_prefix,
+    is_framed,
     is_portal,
     runtime,
     site_root,
     word,
 )
-from fencepost.dashboard.ui import branding, choices, filters, names, presentation, zones
+from fencepost.dashboard.ui import branding, choices, filters, markdown, names, presentation, zones
 from fencepost.deliveries.filters import DeliveryFilter, moment
 from fencepost.errors import InvalidInputError, NodeAwayError
 from fencepost.models import Replay
@@ -60,8 +61,9 @@ _MACROS: Final = {
 }
 """They are globals, so that a block that is rendered on its own can use them too."""
 _MOST_RUNNING: Final = 3
-_BELONGS_TO: Final = {"events": "deliveries", "discards": "dlq"}
+_BELONGS_TO: Final = {"events": "deliveries", "discards": "dlq", "docs": "event_types"}
 """The navigation section for pages that have no link of their own."""
+_IN_PORTAL_BELONGS_TO: Final = {"deliveries": "events"}
 
 
 class Navigation:
@@ -90,11 +92,13 @@ class Navigation:
 def init_app(app: Flask) -> None:
     """Register the template globals and context."""
     app.jinja_env.finalize = _safe_to_show
+    app.jinja_env.filters.update(markdown=markdown.as_html, plain=markdown.as_plain)
     app.jinja_env.globals["present"] = presentation
     app.jinja_env.globals["version"] = __version__
     app.jinja_env.globals.update(portal=is_portal, site_root=site_root, word=word, logo=_logo)
     app.jinja_env.globals.update(all_nodes=fleet.fleet, nodes_unreachable=fleet.unreachable)
     app.jinja_env.globals.update(picker=choices.picker, opened=names.opened, full_name_of=full_name)
+    app.jinja_env.globals.update(framed=is_framed, way_back=way_back)
     app.jinja_env.globals["asset"] = _asset_url
     for name, template in _MACROS.items():  # last, because each sees only the globals before it
         app.jinja_env.globals[name] = app.jinja_env.get_template(template).module
@@ -128,8 +132,7 @@ def _is_for_operators(actor: Actor | None) -> bool:
 def _context() -> dict[str, Any]:
     actor: Actor | None = g.get("actor")
     name = request.blueprint or ""
-    if name == "docs" and not is_portal():
-        name = "event_types"
+    belongs_to = _IN_PORTAL_BELONGS_TO if is_portal() else _BELONGS_TO
     return {
         "actor": actor,
         "may": lambda role: actor is not None and actor.role.may(Role(role)),
@@ -141,7 +144,7 @@ def _context() -> dict[str, Any]:
         "nav": Navigation(),
         "nodes_missed": fleet.away(),  # by the view, before the navigation asks them
         "now": g.get("now"),
-        "section": f"{_BELONGS_TO.get(name, name)}.index",  # the navigation link to highlight
+        "section": f"{belongs_to.get(name, name)}.index",  # the navigation link to highlight
         "prefs": chosen(),
         "own_zone": zones.preferred(),
     }
@@ -283,6 +286,17 @@ def file(name: str) -> Response:
         BytesIO(content), media, download_name=Path(name).name, etag=name, max_age=YEAR_SECONDS
     )
     response.headers["Cache-Control"] = f"public, max-age={YEAR_SECONDS}, immutable"
+    return response
+
+
+@blueprint.get("/embed.js")
+@public
+@portal_only
+def embed_script() -> Response:
+    """Serve the script that applications include, under a name that stays the same."""
+    response = file(_assets().names["embed.js"])
+    response.headers["Cache-Control"] = "public, max-age=600"
+    del response.headers["Expires"], response.headers["Content-Disposition"]
     return response
 
 

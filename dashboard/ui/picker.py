@@ -49,8 +49,8 @@ def event_groups() -> list[Group]:
 
 
 def described_types() -> list[EventType]:
-    """Load the described types."""
-    return list_event_types(connection())
+    """Load the described types. A tenant gets its own, and a stranger no private one."""
+    return [each for each in list_event_types(connection()) if "actor" in g or not each.is_private]
 
 
 def _family(event_type: EventType) -> str | None:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime
+from typing import Any, Final
 from uuid import UUID
 
 from flask import g
@@ -15,12 +16,12 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import is_portal, runtime
-from fencepost.dashboard.ui.exchange import encoding_of, quote
+from fencepost.dashboard.ui.exchange import Encoding, encoding_of, quote, read_content
 from fencepost.deliveries import plain
 from fencepost.deliveries.states import Fact
 from fencepost.encryption.keyring import Keyring
-from fencepost.errors import KeyUnavailableError, NotFoundError, UndecryptableError
-from fencepost.models import Delivery, ErrorClass
+from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
+from fencepost.models import Delivery, ErrorClass, Event
 from fencepost.shapes import Key
 from fencepost.store.backlog import read_last_failures
 from fencepost.store.subscriptions import open_urls
@@ -31,6 +32,9 @@ from fencepost.store.timelines import (
     read_attempt,
 )
 from fencepost.subscriptions.egress import refusal
+from fencepost.text import mask_url
+
+MOST_SHOWN: Final = 65_536  # bytes; the portal offers a larger payload as a download
 
 
 def whole_urls(ids: Collection[UUID]) -> dict[UUID, str]:
@@ -88,6 +92,7 @@ def _read_last_failure(sub: UUID) -> LastFailure | None:
     if found is None:
         return None
     attempt, said = _read_message(found.delivery_id, found.attempt)
+    hint = _hint(found.delivery_id, found.attempt, found.status, found.error, said)
     if is_portal():
         said = _plainly(found.status, found.error, said)
     return LastFailure(
@@ -96,7 +101,7 @@ def _read_last_failure(sub: UUID) -> LastFailure | None:
         found.at,
         outcome=said or str(found.status or found.error.replace("_", " ")),
         words=read_excerpt(found.delivery_id, attempt) if attempt else None,
-        hint=plain.hint(found.status, found.error),
+        hint=hint,
     )
 
 
@@ -104,6 +109,20 @@ def read_outcome(delivery: Delivery) -> str:
     """Return how a delivery's last attempt ended, in plain words."""
     _, said = _read_message(delivery.id, delivery.attempt_count)
     return _plainly(delivery.last_status, delivery.last_error, said)
+
+
+def read_hint(delivery: Delivery) -> str:
+    """Return what the receiver can do about a delivery's last failure."""
+    id_, attempt = delivery.id, delivery.attempt_count
+    _, said = _read_message(id_, attempt)
+    return _hint(id_, attempt, delivery.last_status, delivery.last_error, said)
+
+
+def _hint(id_: UUID, attempt: int, status: int | None, error: str | None, said: str | None) -> str:
+    """A redirect's target comes from the answer, so it reaches only those who may read that."""
+    answer = read_answer(id_, attempt)[0] if error == ErrorClass.REDIRECT else None
+    targets = (v for name, v in (answer.headers if answer else ()) if name.lower() == "location")
+    return plain.hint(status, error, said, next(map(mask_url, targets), None))
 
 
 def _read_message(delivery_id: UUID, attempt: int) -> tuple[int | None, str | None]:
@@ -139,3 +158,13 @@ def read_excerpt(delivery_id: UUID, attempt: int) -> str | None:
     """Return the start of an attempt's response, if it is available and the user may see it."""
     found, _ = read_answer(delivery_id, attempt)
     return quote(found.body, encoding_of(found)) if found else None
+
+
+def read_own_payload(event: Event, reveal: Callable[[], bytes]) -> dict[str, Any]:
+    """Return the template context that shows a customer a payload, or why it cannot."""
+    if event.erased_at or event.payload_bytes > MOST_SHOWN:
+        return {"event": event}
+    try:
+        return {"event": event, "content": read_content(reveal(), Encoding(event.content_type))}
+    except (ConflictError, NotFoundError):
+        return {"event": event, "is_unreadable": True}

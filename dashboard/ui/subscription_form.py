@@ -12,7 +12,7 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import own_tenant
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import is_portal
+from fencepost.dashboard.runtime import is_portal, reword
 from fencepost.dashboard.ui import picker, stale_forms
 from fencepost.dashboard.ui.revealing import whole_url
 from fencepost.errors import InvalidInputError
@@ -30,6 +30,25 @@ _OAUTH2: Final = (
     "token_url", "client_id", "client_secret", "scope", "audience", "resource", "parameters",
 )  # fmt: skip
 _FIRST_INPUTS: Final = {"oauth2": "token_url", "client_certificate": "certificate"}
+_LABELS: Final = {
+    **{name: f"the {name.replace('_', ' ')}" for name in (*OPTIONS, *_OAUTH2, "client_auth")},
+    "client_certificate": "a client certificate",
+    "deadline_seconds": "the deadline",
+    "failure_text": "this text",
+    "max_attempts": "the number of attempts",
+    "max_in_flight": "this limit",
+    "rate_limit_per_second": "this limit",
+    "success_statuses": "this",
+    "success_text": "this text",
+    "token_url": "the token URL",
+    "user_agent": "the User-Agent",
+    "oauth2": "OAuth2",
+    "set retry_preset to null": 'choose "no preset"',
+}
+"""What the form calls the API's fields."""
+_API_WORDS: Final = re.compile(
+    "|".join(rf"(?<!\S){name}\b" for name in _LABELS if "_" in name or name == "oauth2")
+)
 
 
 def list_inputs() -> tuple[str, ...]:
@@ -202,7 +221,16 @@ def _read_headers(text: str) -> dict[str, str]:
 
 def locate(fault: InvalidInputError) -> dict[str, str]:
     """Return an error by the input that it is about. Credentials have several inputs."""
-    field, message = fault.field, str(fault)
-    if field in {"oauth2", "client_certificate", "filter", "transform"}:
-        message = message.removeprefix(f"{field}: ")
+    field, message = fault.field, str(fault).removeprefix(f"{fault.field}: ")
+    if field not in {"filter", "transform"}:  # these quote the expression
+        message = _API_WORDS.sub(_reword, message)
+    if is_portal():
+        message = reword(
+            message.replace("is set by Fencepost", "is a header that we set ourselves")
+        )
     return {fault.part or _FIRST_INPUTS.get(field, field): message}
+
+
+def _reword(found: re.Match[str]) -> str:
+    words = _LABELS.get(found[0], found[0])
+    return words if found.start() else words[0].upper() + words[1:]

@@ -13,7 +13,7 @@ from flask import Response, abort, g, jsonify, make_response, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.auth import in_portal, portal_only, requires
 from fencepost.dashboard.charts import waterfall
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
@@ -29,9 +29,15 @@ from fencepost.dashboard.ui.exchange import (
 from fencepost.dashboard.ui.htmx import go, render, render_region
 from fencepost.dashboard.ui.lists import csv_file, csv_lines
 from fencepost.dashboard.ui.names import locate_delivery, one_of, read_attempt_number, shown_node
-from fencepost.dashboard.ui.revealing import read_answer, read_excerpt
+from fencepost.dashboard.ui.revealing import (
+    MOST_SHOWN,
+    read_answer,
+    read_excerpt,
+    read_hint,
+    read_own_payload,
+)
 from fencepost.dashboard.views.deliveries import blueprint
-from fencepost.deliveries import explanation
+from fencepost.deliveries import explanation, plain
 from fencepost.deliveries.filters import ActionFilter
 from fencepost.errors import (
     ConflictError,
@@ -39,7 +45,7 @@ from fencepost.errors import (
     NotFoundError,
 )
 from fencepost.expressions.sandbox import Body
-from fencepost.models import Delivery
+from fencepost.models import Delivery, ErrorClass
 from fencepost.shapes import convert
 from fencepost.store import timelines
 from fencepost.store.bodies import read_contexts
@@ -58,7 +64,6 @@ TABS: Final = {
 PANEL_TABS: Final = {"timeline": "Timeline", "exchange": "Request and response", "trail": "Trail"}
 _SUFFIXES: Final = {"application/json": "json", "text/plain": "txt", "application/xml": "xml"}
 
-MOST_SHOWN: Final = 65_536  # bytes; the portal offers a larger payload as a download
 MOST_INLINE: Final = 8_192  # bytes; a command reads a larger body from a file
 _STANDARD_KEY: Final = (
     'KEY=hexkey:$(printf %s "${WEBHOOK_SECRET#whsec_}" | openssl base64 -d -A'
@@ -136,13 +141,7 @@ def _show(delivery_id: UUID, view: ViewOptions) -> Response:
 
 def _read_payload(delivery: Delivery) -> dict[str, Any]:
     event = get_event(connection(), delivery.event_id)
-    context: dict[str, Any] = {"event": event}
-    if event.erased_at is None and event.payload_bytes <= MOST_SHOWN:
-        try:
-            payload = ops.payloads.reveal(ctx, delivery.id).payload
-            context["content"] = read_content(payload, Encoding(event.content_type))
-        except (ConflictError, NotFoundError):
-            context["is_unreadable"] = True
+    context = read_own_payload(event, lambda: ops.payloads.reveal(ctx, delivery.id).payload)
     if _is_transformed(delivery.id):
         context["is_transformed"] = True
         with suppress(ConflictError, NotFoundError):
@@ -178,6 +177,32 @@ def download(delivery_id: str) -> Response:
 def timeline_region(delivery_id: str) -> Response:
     """Refresh the timeline."""
     return _region(delivery_id, "deliveries/timeline.html", "timeline")
+
+
+@blueprint.get("/_f/deliveries/<delivery_id>/answer")
+@requires("viewer")
+@portal_only
+def answer_part(delivery_id: str) -> Response:
+    """Show a delivery's last answer and its payload inside the event log."""
+    story = read_story(connection(), locate_delivery(delivery_id), limit=ROWS_AT_ONCE)
+    delivery = story.delivery
+    context = _read_attempt(story, delivery.attempt_count) if delivery.attempt_count else {}
+    return render(
+        "events/_answer.html",
+        story=story,
+        delivery=delivery,
+        actions=_available_actions(story),
+        **context | _read_payload(delivery) | {"causes": _read_causes(story)},
+    )
+
+
+def _read_causes(story: Story) -> Sequence[str]:
+    """Return the hints for a customer. Only the answer knows a redirect's target."""
+    delivery, causes = story.delivery, story.explanation.causes
+    if delivery.last_error != ErrorClass.REDIRECT:
+        return causes
+    general = plain.hint(delivery.last_status, delivery.last_error)
+    return [read_hint(delivery) if cause == general else cause for cause in causes]
 
 
 @blueprint.get("/_f/deliveries/<delivery_id>/head")
@@ -279,8 +304,11 @@ def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
         "obstacle": obstacle,
         "refusals": read_refusals(conn, delivery.id),
         "is_held": explanation.is_held(delivery, about),
-        "words": read_excerpt(delivery.id, delivery.attempt_count) if delivery.last_error else None,
+        "words": read_excerpt(delivery.id, delivery.attempt_count)
+        if delivery.last_error and not is_portal()
+        else None,
         "actions": _available_actions(story),
+        "causes": _read_causes(story) if is_portal() else (),
         "tabs": TABS,
         "label": None if is_portal() else _read_label(delivery.event_id),
         "link": url_for(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -11,28 +12,33 @@ from functools import cache
 from itertools import islice
 from operator import itemgetter
 from typing import Any, Final, TypeVar
-from urllib.parse import unquote
 from uuid import UUID
 
-from flask import Blueprint, g, redirect, request
+from flask import Blueprint, current_app, g, redirect, request
 from flask.blueprints import BlueprintSetupState
 from werkzeug.wrappers import Response
 
 from fencepost.catalogue import EventType
+from fencepost.dashboard.access import customers
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import PORTAL, is_portal, portal_root, runtime
 from fencepost.dashboard.ui.htmx import render
 from fencepost.dashboard.ui.picker import described_types, event_groups, picker_form
 from fencepost.deliveries import retry
+from fencepost.errors import NotFoundError
 from fencepost.resources import resource
+from fencepost.schema_examples import resolve
 from fencepost.stats.alerts import MOST_TOLD, Notice
 from fencepost.store.event_types import get_event_type, get_event_types
+from fencepost.store.subscriptions import list_subscriptions
+from fencepost.subscriptions import signing
 
 blueprint = Blueprint("docs", __name__)
 
 T = TypeVar("T")
 _LANGUAGES: Final = ("Python", "Node", "Go", "PHP", "Ruby", "Java")
+_PLACEHOLDER: Final = re.compile(r"<(?:\w+:)?(?:\w+_)?(\w+)>")
 _MOST_INLINE: Final = 25  # a larger catalogue links to its types
 _MOST_SCHEMAS: Final = 400  # visited for one table of fields
 _NOTICES: Final = {
@@ -52,8 +58,10 @@ def index() -> Response:
     context: dict[str, Any] = {"fields": list_fields, "pretty": _pretty}
     if name := request.args.get("type"):
         found = notices.get(name) or get_event_type(connection(), name)
+        if found.is_private and "actor" not in g:
+            raise NotFoundError(f"There is no event type {name}.")
         return render("docs/type.html", event_type=found, **context)
-    groups = event_groups()
+    groups, (schemes, presets) = event_groups(), _in_use()
     names = [each.name for group in groups for each in group.types]
     inline = get_event_types(connection(), names) if len(names) <= _MOST_INLINE else ()
     return render(
@@ -63,9 +71,38 @@ def index() -> Response:
         notices=notices.values(),
         most_told=MOST_TOLD,
         retry=retry,
+        schemes=schemes,
+        presets=presets,
+        api_url=_api_url(),
+        routes=_list_routes(),
         settings=runtime().settings,
         **context,
     )
+
+
+def _in_use() -> tuple[set[str | None], set[str | None]]:
+    """Return the schemes and presets that a customer can choose, or that its endpoints have."""
+    schemes: set[str | None] = {*signing.STANDARD_SCHEMES}
+    presets: set[str | None] = {retry.DEFAULT_PRESET}
+    if "actor" in g and g.actor.tenant:
+        for each in list_subscriptions(connection(), tenant=g.actor.tenant, limit=200).rows:
+            schemes.add(each.signature_scheme)
+            presets.add(each.retry_preset)
+    return schemes, presets
+
+
+def _list_routes() -> list[str]:
+    """Return the method and path of each route that a customer's token may call."""
+    return [
+        f"{min(rule.methods - {'HEAD', 'OPTIONS'}):<6} {_PLACEHOLDER.sub(_in_braces, rule.rule)}"
+        for endpoint in customers.ROUTES
+        for rule in current_app.url_map.iter_rules(endpoint)
+        if rule.methods
+    ]
+
+
+def _in_braces(placeholder: re.Match[str]) -> str:
+    return f"{{{placeholder[1]}}}"
 
 
 def _describe_notice(kind: str) -> EventType:
@@ -106,10 +143,13 @@ def _snippets(scheme: str) -> Mapping[str, str]:
     return {name: path.read_text("utf-8") for name, path in paths.items() if path.is_file()}
 
 
-def _public_keys_url(subscription_id: object) -> str:
+def _api_url() -> str:
     root = request.host_url.rstrip("/") + portal_root().removesuffix(PORTAL)
-    base = runtime().settings.public_url or root
-    return f"{base.rstrip('/')}/api/v1/subscriptions/{subscription_id}/public-keys"
+    return (runtime().settings.public_url or root).rstrip("/")
+
+
+def _public_keys_url(subscription_id: object) -> str:
+    return f"{_api_url()}/api/v1/subscriptions/{subscription_id}/public-keys"
 
 
 # A JSON Schema as a table of fields
@@ -156,7 +196,7 @@ def list_fields(root: object) -> tuple[list[Field], bool]:
             break
         field, place, followed = queue.popleft()
         ref = _part(field.schema, "$ref", str)
-        field = replace(field, schema=_resolve(root, ref) | field.schema)
+        field = replace(field, schema=resolve(root, ref) | field.schema)
         if field.path and not field.path.endswith("[]"):
             found.setdefault(field.path, (place, field))
         if not ref or ref not in followed:
@@ -182,14 +222,6 @@ def _children(parent: Field) -> Iterator[Field]:
 
 def _field(path: str, schema: object, *, is_required: bool = False) -> Field:
     return Field(path, is_required, schema if isinstance(schema, dict) else {})
-
-
-def _resolve(root: object, ref: str) -> dict[str, Any]:
-    start, *steps = unquote(ref).split("/")
-    node = root if start == "#" and isinstance(root, dict) else {}
-    for step in steps:
-        node = _part(node, step.replace("~1", "/").replace("~0", "~"), dict)
-    return node
 
 
 def _part(schema: object, keyword: str, kind: type[T]) -> T:

@@ -125,8 +125,8 @@ def change(event_type: str) -> BaseResponse:
 @requires("admin")
 def confirm(event_type: str) -> Response:
     """Ask before removing a type."""
-    name = event_types.get_event_type(connection(), event_type).name
-    return render("event_types/confirm.html", name=name)
+    found = event_types.get_event_type(connection(), event_type)
+    return render("event_types/confirm.html", name=found.name, is_private=found.is_private)
 
 
 @blueprint.post("/event-types/<path:event_type>/remove")
@@ -169,9 +169,9 @@ def import_file() -> Response:
 
 def _texts(event_type: EventType) -> Mapping[str, str]:
     """Return the form's values."""
-    plain = ("name", "description", "group", "validation")
+    plain = ("name", "description", "group", "validation", "feature")
     texts = {field: getattr(event_type, field) or "" for field in plain}
-    texts["deprecated"] = "1" if event_type.deprecated else ""
+    texts |= {flag: "1" * getattr(event_type, flag) for flag in ("deprecated", "internal")}
     for field, value in (("example", event_type.example), ("schema", event_type.schema)):
         texts[field] = "" if value is None else json.dumps(value, indent=2, ensure_ascii=False)
     return texts
@@ -184,6 +184,8 @@ def _read_form() -> dict[str, object]:
         "group": form.get("group", "").strip(),
         "validation": form.get("validation", "off"),
         "deprecated": "deprecated" in form,
+        "internal": "internal" in form,
+        "feature": form.get("feature", "").strip() or None,
     }
     for field in ("example", "schema"):
         try:

@@ -1,25 +1,29 @@
-"""``/events/<id>``: an event and its deliveries."""
+"""``/events``: the portal's event log, and each event with its deliveries."""
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
 from flask import Blueprint, Response, g, request
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import in_portal, portal_only, requires
 from fencepost.dashboard.charts import strips
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.dashboard.ui.event_log import ROWS, SHORT, lines_of, read_log
 from fencepost.dashboard.ui.exchange import Encoding, read_content
 from fencepost.dashboard.ui.htmx import render, render_region
 from fencepost.dashboard.ui.names import locate_event, names_of, one_of, shown_node
+from fencepost.dashboard.ui.revealing import read_own_payload
 from fencepost.errors import ConflictError, KeyUnavailableError, UndecryptableError
 from fencepost.events import trace_id
 from fencepost.store import deliveries, events
 from fencepost.store.bodies import list_filtered
+from fencepost.store.event_log import complete
 from fencepost.store.refused import read_refusals
 from fencepost.store.timelines import read_timelines
 
@@ -29,11 +33,50 @@ MOST_SHOWN: Final = 50  # deliveries on the page; the delivery list shows the re
 _REDRAWN_EVERY: Final = 2  # seconds, while a delivery is in progress
 
 
+@blueprint.get("/events")
+@requires("viewer")
+@portal_only
+def index() -> Response:
+    """Show a customer's event log."""
+    return render("events/log.html", **read_log())
+
+
+@blueprint.get("/_f/events")
+@requires("viewer")
+@portal_only
+def log_region() -> Response:
+    """Refresh the lines of the log."""
+    context = read_log(SHORT if "short" in request.args else ROWS)
+    version = (context["lines"], context["names"], context["has_news"], request.query_string)
+    return render_region("events/_lines.html", "lines", version=version, **context)
+
+
 @blueprint.get("/events/<event_id>")
 @requires("viewer")
+@in_portal
 def show(event_id: str) -> Response:
-    """Show an event, without its payload."""
-    return _page(locate_event(event_id))
+    """Show an event. Only the portal shows its payload right away."""
+    id_ = locate_event(event_id)
+    if not is_portal():
+        return _page(id_)
+    event = events.get_event(connection(), id_)
+    (logged,) = complete(connection(), ctx.keyring, [event])
+    lines = lines_of([logged])
+    names = names_of({line.subscription_id for line in lines if line.subscription_id})
+    return render("events/own.html", refs=logged.refs, lines=lines, names=names, **_payload(id_))
+
+
+@blueprint.get("/_f/events/<event_id>/payload")
+@requires("viewer")
+@portal_only
+def payload_part(event_id: str) -> Response:
+    """Show an event's payload inside another page."""
+    return render("events/_payload.html", **_payload(locate_event(event_id)))
+
+
+def _payload(event_id: UUID) -> dict[str, Any]:
+    event = events.get_event(connection(), event_id)
+    return read_own_payload(event, partial(ops.payloads.reveal_event, ctx, event_id))
 
 
 @blueprint.post("/events/<event_id>/payload/reveal")

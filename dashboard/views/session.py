@@ -5,7 +5,16 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
-from flask import Blueprint, Response, make_response, redirect, render_template, request, url_for
+from flask import (
+    Blueprint,
+    Response,
+    jsonify,
+    make_response,
+    redirect,
+    render_template,
+    request,
+    url_for,
+)
 from flask_wtf.csrf import CSRFError
 from werkzeug.exceptions import NotFound
 from werkzeug.wrappers import Response as BaseResponse
@@ -126,10 +135,10 @@ def finish_sso() -> BaseResponse:
 @blueprint.get("/login/<token>")
 @public
 @in_portal
-def link(token: str) -> Response:
-    """Ask before using a one-time link, so that link previews do not consume it."""
+def link(token: str) -> BaseResponse:
+    """Ask before using a one-time link, so that previews do not. In a frame, a script answers."""
     if is_portal():
-        return entrance("ready") if logins.is_portal_link(connection(), token) else _gone()
+        return entrance("ready") if logins.is_portal_link(connection(), token) else _gone(token)
     return make_response(render_template("session/link.html"))
 
 
@@ -270,17 +279,27 @@ def _sso_failed(reason: str, wanted: str, status: int = 503) -> Response:
     return _form(status=status, sso_fault=fault, wanted=wanted)
 
 
-def _enter_portal(token: str) -> Response:
+def _enter_portal(token: str) -> BaseResponse:
     with transaction() as conn:
         result = logins.use_portal_link(conn, token)
     if result.session is None:
-        return _gone()
-    response = make_response(redirect(_next_page(result.session), 303))
+        return _gone(token)
+    url = _next_page(result.session)
+    response = make_response(redirect(url, 303))
+    if request.accept_mimetypes.best == "application/json":  # a script, which keeps the history
+        root, form_token = tabs.root_of(result.session), tabs.form_token_of(result.session)
+        response = jsonify(url=url, root=root, token=form_token, tenant=result.tenant)
     auth.begin_session(response, result.session, result.tenant, result.role)
+    if result.return_url:
+        auth.remember_way_back(response, result.session, result.return_url)
     if "theme" in request.args:
         response.set_cookie(layout.cookie("theme"), layout.chosen()["theme"], **cookie_options())
     return response
 
 
-def _gone() -> Response:
-    return entrance("gone", 410, current=auth.by_session())
+def _gone(token: str) -> BaseResponse:
+    """Answer a link that cannot be used. If this browser has used it, lead to its session."""
+    actor = auth.by_session()
+    if actor and actor.guest and actor.guest.link_hash == logins.session_key(token):
+        return redirect(_next_page(auth.session_cookie()), 303)
+    return entrance("gone", 410, current=actor)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import timedelta
+from fnmatch import fnmatchcase
 from typing import Final
 from uuid import UUID
 
@@ -24,13 +25,15 @@ from fencepost.dashboard.ui.names import read_id
 from fencepost.dashboard.views.subscriptions import blueprint
 from fencepost.deliveries.retry import PRESETS
 from fencepost.errors import InvalidInputError
-from fencepost.models import Subscription
+from fencepost.models import Event, Subscription
 from fencepost.store import backlog, subscriptions
 from fencepost.store.bodies import Trial
+from fencepost.store.event_log import EventFilter
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.options import Terms
 
 _OVERLAPS: Final = {"0": "now", "3600": "in an hour", "86400": "in a day"}
+_SAMPLED: Final = 25
 _USUAL_OVERLAP: Final = f"{signing.OVERLAP.total_seconds():.0f}"
 
 
@@ -104,6 +107,7 @@ def rotate(subscription_id: str) -> Response:
         subscription=subscription,
         secret=secret,
         stops=_OVERLAPS[seconds],
+        stops_at=subscriptions.read_overlap_end(connection(), id_),
     )
 
 
@@ -252,5 +256,19 @@ def _form(
         presets=list(PRESETS),
         usual_deadline=runtime().settings.deadline_seconds,
         trials=trials,
+        sample=_find_sample(given.get("event_types", "").split()),
         read_content=read_content,
     )
+
+
+def _find_sample(patterns: Sequence[str]) -> Event | None:
+    """Return a customer's newest event of these types, to write a filter against."""
+    if not is_portal():
+        return None
+    chosen = request.form.getlist("picked") + list(patterns) or ["*"]
+    for logged in ops.event_log.list_page(ctx, EventFilter(), limit=_SAMPLED).rows:
+        event = logged.event
+        is_real = event.only_subscription_id is None and not event.erased_at
+        if is_real and any(fnmatchcase(event.event_type, each) for each in chosen):
+            return event
+    return None

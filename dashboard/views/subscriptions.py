@@ -15,6 +15,7 @@ from sqlalchemy import ColumnElement, Select, select
 from fencepost import operations as ops
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
+from fencepost.dashboard.charts.success import read_success
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
@@ -22,12 +23,19 @@ from fencepost.dashboard.db.models import Subscription as SubscriptionRow
 from fencepost.dashboard.db.models import Tenant, count_rows, db
 from fencepost.dashboard.runtime import is_portal, runtime
 from fencepost.dashboard.ui import actions
+from fencepost.dashboard.ui.event_log import SHORT, read_log
 from fencepost.dashboard.ui.exchange import encoding_of, read_content
 from fencepost.dashboard.ui.htmx import is_htmx, render, render_list, render_region, shared
 from fencepost.dashboard.ui.names import locate_event, one_of, read_id, subscriptions_of
 from fencepost.dashboard.ui.periods import Period, read_period
 from fencepost.dashboard.ui.presentation import minute
-from fencepost.dashboard.ui.revealing import read_answer, read_last_failure, read_outcome, whole_url
+from fencepost.dashboard.ui.revealing import (
+    read_answer,
+    read_hint,
+    read_last_failure,
+    read_outcome,
+    whole_url,
+)
 from fencepost.dashboard.ui.rows import Rows
 from fencepost.deliveries import filters, plain
 from fencepost.deliveries.filters import ActionFilter, DeliveryFilter, Page
@@ -71,7 +79,7 @@ _TEST_IS_LATE: Final = timedelta(minutes=1)
 @in_portal
 def index() -> Response:
     """List the top subscriptions by a metric, or page through all of them by age."""
-    context = _list_endpoints() if is_portal() else _list()
+    context = _list_endpoints() | read_log(SHORT, is_paged=False) if is_portal() else _list()
     return render_list("subscriptions/list.html", url=context["here"], **context)
 
 
@@ -187,13 +195,21 @@ def _list() -> dict[str, Any]:
 
 
 def _list_endpoints() -> dict[str, Any]:
-    """Load the portal's list, which has no statistics."""
+    """Load the portal's list."""
     page, links = _read_page(g.actor.tenant, partial(url_for, ".index"))
     ids = [row.id for row in page.rows]
     answers = _completed(ops.figures.read(ctx, backlog.read_health, ids), ids)
     healths = ops.health.of_subscriptions(ctx, ids)
+    success = read_success(ids)
+    standing = ops.figures.read(ctx, backlog.read_backlogs, ids, tenant=g.actor.tenant)
+    is_paused = any(each.tenant_paused_at for each in answers.values())
     return links | {
-        "table": [(row, answers[row.id], healths.get(row.id)) for row in page.rows],
+        "table": [
+            (row, answers[row.id], healths.get(row.id), success[row.id], standing[row.id])
+            for row in page.rows
+        ],
+        "most": backlog.CAP_OF_EACH,
+        "paused_reason": is_paused and get_tenant(connection(), g.actor.tenant).paused_reason,
         "why_full": ops.subscriptions.why_full(ctx),
     }
 
@@ -454,6 +470,8 @@ def read_state(id_: UUID) -> dict[str, Any]:
         if subscription.signature_scheme == "ed25519"
         else [],
         "strip": draw_strip(subscription),
+        "success": read_success([id_])[id_] if is_portal() else None,
+        "overlap_end": subscriptions.read_overlap_end(conn, id_),
         "actions": actions.of_subscription(
             subscription, g.actor.role, has_old_secrets=has_old_secrets(conn, id_)
         ),
@@ -582,6 +600,7 @@ def test_result(subscription_id: str, event_id: str) -> Response:
         context |= {
             "outcome": "delivered" if delivery.current_state is State.DELIVERED else "failed",
             "said": read_outcome(delivery),
+            "hint": read_hint(delivery),
             "content": answer and read_content(answer.body, encoding_of(answer)),
             "is_cut": answer and answer.is_truncated,
         }

@@ -31,7 +31,7 @@ from fencepost.cli.session import actor, open_connection
 from fencepost.cli.terminal import say
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
-from fencepost.demo import customers, setup, takeover
+from fencepost.demo import customers, setup, shop, takeover
 from fencepost.demo.customers import DOWN, SHOWN, SLOW, Event
 from fencepost.demo.history import Installation, write_history
 from fencepost.demo.receivers import Receivers, receivers
@@ -72,19 +72,22 @@ def demo_command(seconds: float | None) -> None:
 
     Starts everything that `fencepost up` does, with three dozen customers and a generated day of
     history. From then on the traffic is real: one endpoint is flaky and one is down, and a worker
-    is frozen so that another takes over. Prints links to two customers' portals.
+    is frozen so that another takes over. Prints links to two customers' portals, and to an
+    application that embeds them.
 
     Ctrl-C stops everything. The data stays in FENCEPOST_HOME.
     """
     say("Starting; the first run takes a few seconds longer.")
     home = Settings.load(os.environ).home
     with receivers(home / "demo.json") as targets:
-        environ, logs = _environ(targets), home / "logs"
+        port = _free_port()
+        environ, logs = _environ(targets, f"http://localhost:{port}"), home / "logs"
         with running(environ, logs=logs, fill=partial(_fill, targets)) as services:
             if services is None:
                 return
             print_access(services, token_name="demo", opens="/overview?from=-1d")  # noqa: S106 - a name
             _print_portal_links(services)
+            _start_shop(services, environ, port)
             state = "is down; repair" if targets.is_down else "is up; break"
             click.echo(f"Receiver   {DOWN.tenant}/{DOWN.name} {state} it at {targets.url}")
             click.echo(f"Logs       {logs}")
@@ -98,13 +101,15 @@ def demo_command(seconds: float | None) -> None:
         raise click.ClickException("not everything has happened yet; give it more --seconds")
 
 
-def _environ(targets: Receivers) -> dict[str, str]:
+def _environ(targets: Receivers, shop_url: str) -> dict[str, str]:
     """Return the environment for the child processes."""
     notice = (
         "Demo: the history before its start is generated, and everything since is real."
         f" [Repair or break {DOWN.tenant}'s server]({targets.url})"
     )
     environ = _SETTINGS | {"FENCEPOST_NOTICE": notice} | dict(os.environ)
+    origins = environ.get("FENCEPOST_PORTAL_ORIGINS")
+    environ["FENCEPOST_PORTAL_ORIGINS"] = f"{origins},{shop_url}" if origins else shop_url
     if "FENCEPOST_BIND" not in environ and "FENCEPOST_CONFIG" not in environ:
         environ["FENCEPOST_BIND"] = _free_address(Settings.load(environ))
     return environ
@@ -119,6 +124,21 @@ def _free_address(settings: Settings) -> str:
         except OSError:
             probe.bind((settings.bind.host, 0))
         return f"{settings.bind.host}:{probe.getsockname()[1]}"
+
+
+def _free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return int(probe.getsockname()[1])
+
+
+def _start_shop(services: Running, environ: dict[str, str], port: int) -> None:
+    with open_connection(services.settings, "dashboard") as conn, conn.transaction():
+        token = shop.make_token(conn, actor=actor())
+    own = {"FENCEPOST_URL": services.url, "FENCEPOST_TOKEN": token}
+    own["SHOP_DATABASE_URL"] = services.settings.database_url or ""
+    log = services.logs and services.logs / "shop.log"
+    services.supervisor.add(shop.program(environ | own, port, log))
+    click.echo(f"Embedded   http://localhost:{port}  (the portal inside examples/portal/shop.py)")
 
 
 def _fill(targets: Receivers, settings: Settings) -> None:

@@ -36,7 +36,7 @@ from fencepost.local.postgres import database
 from fencepost.models import COUNT_CAP, SILENT_AFTER, ErrorClass
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_database
-from fencepost.store import diagnoses, health, people, publishing
+from fencepost.store import diagnoses, health, mail, people, publishing
 from fencepost.store.connections import is_lent
 from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, mark_copies, nodes, read_fleet
 from fencepost.store.fleet.membership import slot_of
@@ -187,6 +187,7 @@ def _examine_database(
     yield from check_work(conn)
     yield from check_refused(conn)
     yield from check_egress(conn)
+    yield from check_mail(conn)
     yield from check_health(conn, with_pauses=with_configuration, owner=owner)
     if with_configuration:  # it is the same on every node
         yield from check_tenant_endpoints(conn, settings)
@@ -721,6 +722,19 @@ def check_certificates(conn: Connection[Any]) -> Iterator[Finding]:
             f"the client certificate of {owner} {'expired' if is_past else 'expires'} at"
             f" {format_moment(expires_at)}",
             "give the subscription a renewed certificate and its key",
+        )
+
+
+def check_mail(conn: Connection[Any]) -> Iterator[Finding]:
+    """Warn of e-mail that the mail server has not taken."""
+    count, error = mail.read_trouble(conn)
+    if count:
+        yield Finding(
+            "warning",
+            "mail",
+            f"{count} e-mail{' was' if count == 1 else 's were'} not sent: {error}",
+            "check FENCEPOST_SMTP_URL and the address; unless that was refused, workers try again"
+            f" for {mail.PATIENCE.days} days",
         )
 
 

@@ -69,6 +69,8 @@ def import_(
           schema: {type: object, required: [invoice]}
           validation: note
           deprecated: false
+          internal: false
+          feature: beta-exports
     """  # noqa: D301 - click's mark for a block that it must not wrap
     name = str(getattr(file, "name", ""))
     contents = importer.read_file(
@@ -110,7 +112,9 @@ def list_(*, as_json: bool) -> None:
 
 
 def _about(entry: Entry) -> str:
-    mark = "(deprecated) " if entry.deprecated else ""
+    marks = {"deprecated": entry.deprecated, "internal": entry.internal}
+    marks[f"feature {entry.feature}"] = entry.feature is not None
+    mark = "".join(f"({name}) " for name, is_set in marks.items() if is_set)
     return textwrap.shorten(mark + entry.summary, 80) if entry.described else "(not described)"
 
 

@@ -20,6 +20,7 @@ from fencepost.store.patterns import warn_unknown
 from fencepost.subscriptions.credentials import CLIENT_AUTHS, LARGEST_FILE
 from fencepost.subscriptions.options import (
     OPTIONS,
+    Authorities,
     Choice,
     Expression,
     Flag,
@@ -114,6 +115,8 @@ def _option(option: Option) -> Callable[[F], F]:
             settings = {"metavar": "GLOB", "multiple": True}
         case Expression():
             settings = {"metavar": "CEL|@FILE", "callback": text_or_file}
+        case Authorities():
+            settings = {"metavar": "@FILE", "callback": text_or_file}
         case _:
             settings = {}
     text = f"{option.help} Repeatable." if "multiple" in settings else option.help

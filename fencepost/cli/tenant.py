@@ -73,6 +73,25 @@ _RATE = click.option(
     metavar="N|none",
     help="Requests per second to all its endpoints.",
 )
+_SETTINGS = combine(
+    _IN_FLIGHT,
+    _RATE,
+    click.option(
+        "--contact",
+        "contacts",
+        multiple=True,
+        metavar="ADDRESS|none",
+        help="Who is told by e-mail when an endpoint fails. Repeatable; replaces the list.",
+    ),
+    click.option(
+        "--feature",
+        "features",
+        multiple=True,
+        metavar="NAME|none",
+        help="Opens the event types that name it. Repeatable; replaces the list.",
+    ),
+)
+_USER = click.option("--user", metavar="ID", help="Your application's id for one of its users.")
 
 
 @click.group("tenant", cls=Group)
@@ -130,7 +149,7 @@ def show(tenant: str, *, as_json: bool) -> None:
         print_json(facts)
         return
     capped: dict[object, str] = {COUNT_CAP + 1: f"more than {COUNT_CAP}"}
-    shown = health.in_words(facts, diagnosis)
+    shown = _in_words(facts, diagnosis)
     print_facts({name.replace("_", " "): capped.get(value, value) for name, value in shown.items()})
     if subs.rows:
         click.echo()
@@ -145,9 +164,9 @@ def show(tenant: str, *, as_json: bool) -> None:
 
 @tenant_command.command("create", examples=("fencepost tenant create acme --max-in-flight 20",))
 @click.option("--node", metavar="NAME", help="Where it lives in a fleet.  [default: the owner]")
-@combine(_TENANT, _IN_FLIGHT, _RATE, json_option)
+@combine(_TENANT, _SETTINGS, json_option)
 def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) -> None:
-    """Create a tenant, or set the given limits if it exists.
+    """Create a tenant, or set the given options if it exists.
 
     Only a removed tenant needs this before it can have events and subscriptions.
     """
@@ -158,9 +177,9 @@ def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) ->
 
 
 @tenant_command.command("update", examples=("fencepost tenant update acme --max-in-flight none",))
-@combine(_TENANT, _IN_FLIGHT, _RATE, json_option)
+@combine(_TENANT, _SETTINGS, json_option)
 def update(tenant: str, *, as_json: bool, **limits: object) -> None:
-    """Change the limits that a tenant's subscriptions share."""
+    """Change a tenant's contacts, features, or the limits that its subscriptions share."""
     with connected() as db:
         with db.acting("tenant.update", tenant, asked=_given(limits)) as (conn, actor):
             updated = store.update_tenant(conn, tenant, _given(limits), actor=actor)
@@ -170,10 +189,15 @@ def update(tenant: str, *, as_json: bool, **limits: object) -> None:
 
 def _given(limits: Mapping[str, object]) -> dict[str, object]:
     return {
-        name: None if value == _NO_LIMIT else value
+        name: None if value in (_NO_LIMIT, (_NO_LIMIT,)) else value
         for name, value in limits.items()
-        if value is not None
+        if value not in (None, ())
     }
+
+
+def _in_words(facts: Mapping[str, Any], diagnosis: Diagnosis | None) -> dict[str, Any]:
+    lists = {name: ", ".join(facts[name]) or None for name in ("contacts", "features")}
+    return health.in_words({**facts, **lists}, diagnosis)
 
 
 def _print(tenant: Tenant, diagnosis: Diagnosis | None, *, as_json: bool) -> None:
@@ -181,7 +205,7 @@ def _print(tenant: Tenant, diagnosis: Diagnosis | None, *, as_json: bool) -> Non
     if as_json:
         print_json(facts)
     else:
-        shown = health.in_words(facts, diagnosis)
+        shown = _in_words(facts, diagnosis)
         print_facts({name.replace("_", " "): value for name, value in shown.items()})
 
 
@@ -212,6 +236,10 @@ def resume(tenant: str) -> None:
 
 @tenant_command.command("link", examples=("fencepost tenant link acme --read-only",))
 @_TENANT
+@_USER
+@click.option("--user-name", metavar="TEXT", help="That user's name, for the audit log.")
+@click.option("--tenant-name", metavar="TEXT", help="Shown in place of the tenant's id.")
+@click.option("--return-url", metavar="URL", help="Where the portal leads back to.")
 @click.option("--read-only", is_flag=True, help="Allow no changes, and show no secrets.")
 @click.option(
     "--expires-in",
@@ -235,18 +263,23 @@ def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options abov
     """
     with connected() as db, db.acting("tenant.portal_link", tenant, asked=terms) as (conn, actor):
         made = people.make_portal_link(
-            conn, tenant, base_url=db.settings.base_url, actor=actor, **terms
+            conn,
+            tenant,
+            base_url=db.settings.base_url,
+            origins=db.settings.portal_origins,
+            actor=actor,
+            **terms,
         )
     print_json(to_shape(PortalLink, made))
 
 
 @tenant_command.command("end-sessions", examples=("fencepost tenant end-sessions acme",))
-@_TENANT
-def end_sessions(tenant: str) -> None:
-    """End a tenant's portal sessions and unused links."""
+@combine(_TENANT, _USER)
+def end_sessions(tenant: str, user: str | None) -> None:
+    """End the portal sessions and unused links of a tenant, or of one of its users."""
     with connected() as db, db.acting("tenant.end_sessions", tenant) as (conn, actor):
         store.get_tenant(conn, tenant)
-        ended = people.end_portal_sessions(conn, tenant, actor=actor)
+        ended = people.end_portal_sessions(conn, tenant, user=user, actor=actor)
     click.echo(f"Sessions and unused links ended: {ended}.")
 
 

@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Self, Unpack
 from urllib.parse import quote
+from uuid import UUID
 
 from fencepost import events as payloads
 from fencepost import shapes
@@ -107,6 +108,20 @@ class Fencepost:
     def event(self, event_id: Id) -> shapes.Event:
         """Return an event. Its ``deliveries`` are None until it has been fanned out."""
         return self._api.get(shapes.Event, "events", event_id)
+
+    def events(
+        self,
+        *,
+        tenant: str | int | UUID | None = None,
+        q: str | None = None,
+        since: resources.Bound = None,
+        until: resources.Bound = None,
+    ) -> Iterator[shapes.LoggedEvent]:
+        """List events, newest first. ``q`` is a reference, an idempotency key or an id."""
+        given = {
+            name: str(each) for name, each in (("tenant", tenant), ("q", q)) if each is not None
+        }
+        return self._api.list(shapes.LoggedEvent, "events", **resources.scope(since, until, given))
 
     def erase_event(self, event_id: Id, *, reason: str | None = None) -> shapes.Event:
         """Permanently delete an event's payload, references and responses. Timelines are kept."""

@@ -21,7 +21,6 @@ from fencepost.shapes import (
     DeadTraits,
     DeliveryTraits,
     EventTypeChange,
-    Limits,
     Order,
     SubscriptionChange,
     Terms,
@@ -414,7 +413,7 @@ class Tenants(_Resource):
         *,
         node: str | None = None,
         idempotency_key: str | None = None,
-        **limits: Unpack[Limits],
+        **limits: Unpack[shapes.TenantChange],
     ) -> shapes.Tenant:
         """Create a tenant, also after a removal, or set the given limits if it exists.
 
@@ -437,8 +436,8 @@ class Tenants(_Resource):
         """Return a tenant with its backlog and failures, or the progress of its removal."""
         return self._api.get(shapes.DetailedTenant, *self._path(tenant))
 
-    def update(self, tenant: str, **limits: Unpack[Limits]) -> shapes.Tenant:
-        """Change the given limits. None lifts one."""
+    def update(self, tenant: str, **limits: Unpack[shapes.TenantChange]) -> shapes.Tenant:
+        """Change the given limits, contacts or features. None clears one."""
         return self._api.patch(shapes.Tenant, *self._path(tenant), **limits)
 
     def delete(self, tenant: str) -> None:
@@ -469,9 +468,9 @@ class Tenants(_Resource):
             **terms,
         )
 
-    def end_sessions(self, tenant: str) -> shapes.Tenant:
-        """End the tenant's portal sessions and unused links."""
-        return self._api.post(shapes.Tenant, *self._path(tenant), "end-sessions")
+    def end_sessions(self, tenant: str, **who: Unpack[shapes.PortalUser]) -> shapes.Tenant:
+        """End the portal sessions and unused links of the tenant, or of one ``user``."""
+        return self._api.post(shapes.Tenant, *self._path(tenant), "end-sessions", **who)
 
     @staticmethod
     def _path(tenant: str) -> tuple[str, ...]:

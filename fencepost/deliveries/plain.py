@@ -86,8 +86,12 @@ _ERRORS: Final[Mapping[str | None, tuple[str, str]]] = {
 """What happened and what to do about it. Every other error is ours."""
 _STATUS_HINTS: Final[Mapping[int | None, str]] = {
     **dict.fromkeys(
-        (400, 401, 403),
+        (400, 401),
         "Check that it verifies the raw body with the current secret, and asks for no login.",
+    ),
+    403: (
+        "A firewall, CDN or bot protection in front of your server may have blocked it. If the"
+        " request is in your application's log, that says why it was refused."
     ),
     404: "Check the path in the endpoint's URL.",
     405: "The URL must accept POST requests.",
@@ -97,6 +101,21 @@ _STATUS_HINTS: Final[Mapping[int | None, str]] = {
     429: "Raise its rate limit for this URL.",
     **dict.fromkeys((502, 503, 504), "Check that your application is running and not overloaded."),
 }
+NO_TLS: Final = "the server does not speak TLS on this port"
+_TLS_HINTS: Final = {
+    NO_TLS: "That port answers in plain HTTP. Put your server's HTTPS port into the URL.",
+    "self signed": (
+        "Its certificate is self-signed. Get one from a public authority, or edit the endpoint and"
+        " add it as the certificate authority."
+    ),
+    "unable to get local issuer": (
+        "Its certificate's issuer is unknown. Send the intermediate certificates too or, for a"
+        " private authority, edit the endpoint and add that."
+    ),
+    "certificate has expired": "Its certificate has expired. Renew it.",
+    "Hostname mismatch": "Its certificate is for another name than the one in the URL.",
+}
+"""By a part of the failure's message."""
 _STEPS: Final[Mapping[str, str]] = {
     State.RECEIVED: "The event was created",
     State.ENCRYPTED: "It was queued for your endpoint",
@@ -134,8 +153,15 @@ def outcome(status: int | None, error: str | None) -> str:
     return _ERRORS.get(error, _OURS)[0] if error else ""
 
 
-def hint(status: int | None, error: str | None) -> str:
-    """Suggest a fix for a failure. Empty if there is nothing to suggest."""
+def hint(
+    status: int | None, error: str | None, said: str | None = None, location: str | None = None
+) -> str:
+    """Suggest a fix for a failure, given its message and a redirect's target. May be empty."""
+    if error == ErrorClass.REDIRECT and location:
+        return f"It redirects to {location}, and we follow no redirects. Use the final URL."
+    message = (said or "").replace("self-", "self ") if error == ErrorClass.TLS else ""
+    if known := next((text for part, text in _TLS_HINTS.items() if part in message), None):
+        return known
     if status and error == ErrorClass.BAD_RESPONSE:
         return "Compare its status and body with what the endpoint counts as success."
     return _STATUS_HINTS.get(status) or _ERRORS.get(error, _OURS)[1] if error else ""
@@ -199,7 +225,8 @@ def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) ->
         state, advice = outcome(*result) or "It has not been sent yet", hint(*result)
     else:
         has_failed = last.state in {Fact.FAILED, Fact.LEASE_EXPIRED}
-        state, advice = describe(last), hint(*result_of(last)) if has_failed else ""
+        state = describe(last)
+        advice = hint(*result_of(last), last.error_message) if has_failed else ""
         if last.state == Fact.RELEASED:
             _, advice = WAITS.get((last.detail or {}).get("reason"), ("", ""))
         # A tenant's view of the trail passes only the messages that are about its own endpoint.

@@ -18,6 +18,10 @@ NOT_A_BODY: Final = 'the result must be a map, list or string: {"id": event.id}'
 _SYNTAX: Final = re.compile(
     r"ERROR: <input>:(\d+):(\d+): (?:Syntax error: )?(.*?)(?: expecting|\n|$)"
 )
+_COMPLAINT: Final = re.compile(
+    r"(?:missing (?P<missing>'.+?') at|(?P<unknown>token recognition error at:)|[a-z ]+ input)"
+    r" '(?P<text>.*)'"
+)
 _HABITS: Final = {  # of other languages
     token: advice
     for words, advice in {
@@ -51,10 +55,27 @@ _WANTS: Final = {
 def syntax_error(text: str, error: ValueError) -> ExpressionError:
     """Return the library's complaint about the syntax, with advice for a habit from elsewhere."""
     found = _SYNTAX.search(str(error))
-    message = f"line {found[1]}, column {found[2]}: {found[3]}" if found else "it cannot be read"
+    message = "it cannot be read"
+    if found:
+        message = f"line {found[1]}, column {found[2]}: {_in_words(found[3])}"
     words = ["", *(token[0].lower() for token in tokens(text))]
     habits = [word for n, word in enumerate(words) if word in _HABITS and words[n - 1] != "."]
     return ExpressionError(f"{message}; {_HABITS[habits[0]]}" if habits else message)
+
+
+def _in_words(complaint: str) -> str:
+    """Replace the parser's terms."""
+    found = _COMPLAINT.fullmatch(complaint)
+    if found is None:
+        return "this cannot be read"
+    if found["missing"]:
+        return f"{found['missing']} is missing"
+    quoted = found["text"]
+    if quoted.endswith("<EOF>"):
+        return "the expression ends too early"
+    if found["unknown"] and quoted[:1] in {"'", '"'}:
+        return "this text has no closing quote"
+    return f"'{quoted.strip()}' does not belong here"
 
 
 def unknown(node: Node, what: str, known: Collection[str]) -> ExpressionError:

@@ -9,6 +9,7 @@ from fencepost.operations import (
     bulk,
     dead_letters,
     deliveries,
+    event_log,
     figures,
     health,
     nodes,
@@ -20,6 +21,6 @@ from fencepost.operations import (
 )
 
 __all__ = [
-    "audit", "bulk", "dead_letters", "deliveries", "figures", "health", "nodes", "payloads",
-    "publishing", "subscriptions", "tenants", "workers",
+    "audit", "bulk", "dead_letters", "deliveries", "event_log", "figures", "health", "nodes",
+    "payloads", "publishing", "subscriptions", "tenants", "workers",
 ]  # fmt: skip

@@ -140,6 +140,7 @@ _MERGES: Final[Mapping[Callable[..., Any], Callable[[Any], Any]]] = {
     figures.read_figures_of_each: partial(merge_by_key, Figures.added_up),
     figures.read_pulse: sum,
     figures.read_series: TimeSeries.added_up,
+    figures.read_steps_of_each: partial(merge_by_key, Figures.added_up),
     read_keyless: partial(_merge_reasons, attrgetter("why")),
     read_refused: partial(_merge_reasons, attrgetter("step", "error")),
     read_slowdowns: partial(merge_by_key, _merge_slowdown),

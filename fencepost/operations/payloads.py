@@ -15,7 +15,7 @@ from fencepost.expressions.sandbox import Body
 from fencepost.operations.context import Context
 from fencepost.store import bodies
 from fencepost.store.audit import log_action
-from fencepost.store.deliveries import get_delivery, list_of_event
+from fencepost.store.deliveries import get_delivery
 from fencepost.store.events import read_payload
 from fencepost.store.timelines import Revealed, reveal_payload
 
@@ -39,8 +39,6 @@ def reveal_event(ctx: Context, event_id: UUID) -> bytes:
     if ctx.caller.scopes is not None and "deliveries" not in ctx.caller.scopes:
         raise ForbiddenError("To reveal a payload, the token needs the scope deliveries too.")
     with ctx.acting("payload.reveal", event_id) as (conn, actor):
-        if ctx.caller.tenant is not None and not list_of_event(conn, event_id, limit=1):
-            raise NotFoundError(f"Event {event_id} has no delivery.")
         try:
             payload = read_payload(conn, ctx.keyring, event_id)
         except (KeyUnavailableError, UndecryptableError) as error:

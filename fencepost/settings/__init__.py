@@ -41,7 +41,9 @@ _SECRETS_OF: Final[Mapping[Program, Collection[str]]] = {
     "dashboard": (
         "database_url", "replica_url", "keys", "endpoint_keys", "secret_key", "oidc_client_secret",
     ),
-    "worker": ("database_url", "replica_url", "keys", "endpoint_keys", "outgoing_proxy"),
+    "worker": (
+        "database_url", "replica_url", "keys", "endpoint_keys", "outgoing_proxy", "smtp_url",
+    ),
     "command": ("database_url", "replica_url", "keys", "endpoint_keys"),
     "migrate": ("database_url",),
 }  # fmt: skip
@@ -208,7 +210,24 @@ class Settings:
     )
     portal_accent: str = setting(read.colour, "its colour, such as `#635bff`", default="")
     portal_origins: tuple[str, ...] = setting(
-        read.origins, "origins that may frame the portal, comma-separated", default=""
+        read.origins,
+        "origins that may frame the portal or be returned to, comma-separated",
+        default="",
+    )
+    portal_page: str = setting(
+        read.page_url,
+        "your page that shows the portal, for links in e-mail; `{tenant}` stands for the id",
+        default="",
+    )
+    smtp_url: str | None = setting(
+        read.smtp_url,
+        "mail server, as `smtp://user:password@host:587` (STARTTLS) or `smtps://…:465`",
+        shown="none: no e-mail is sent",
+        secret=True,
+    )
+    mail_from: str = setting(read.mail_address, "the sender's address in e-mail", default="")
+    alert_emails: tuple[str, ...] = setting(
+        read.mail_addresses, "operators who get alerts by e-mail, comma-separated", default=""
     )
     public_docs: bool = setting(
         read.flag, "`1` shows the event types' documentation without a login", default="0"
@@ -423,6 +442,8 @@ def _conflicts(values: Mapping[str, Any]) -> list[str]:
             f"{PREFIX}ENDPOINT_KEYS: holds a key of {PREFIX}KEYS, which producers have; "
             "they must not be able to decrypt endpoint secrets: use a different key"
         )
+    if values["smtp_url"] and values["mail_from"] == "":
+        errors.append(f"{PREFIX}MAIL_FROM: is not set; {PREFIX}SMTP_URL needs a sender's address")
     return errors
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,7 +16,9 @@ from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.encryption.keyring import Entries
+from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.subscriptions.egress import Network
+from fencepost.text import check_address
 
 _HOST: Final = re.compile(r"\.?[A-Za-z0-9]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9])?")
 _NODE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
@@ -286,6 +288,59 @@ def origins(text: str) -> tuple[str, ...]:
         if not _matches(rf"https?://(\*\.)?{_AUTHORITY}", name):
             raise ValueError(f"{name!r} is not an origin such as https://app.example.com")
     return names
+
+
+def is_on(url: str, listed: Collection[str]) -> bool:
+    """Return whether a URL is on one of these ``origins``."""
+    found = re.fullmatch(
+        rf"(https?://{_AUTHORITY})([/?#][!-~]{{0,2000}})?", url, re.IGNORECASE | re.ASCII
+    )
+
+    def plain(origin: str) -> str:
+        origin = origin.lower()
+        return origin.removesuffix(":443" if origin.startswith("https") else ":80")
+
+    patterns = (re.escape(plain(each)).replace(r"\*", "[^/]+") for each in listed)
+    return found is not None and any(re.fullmatch(each, plain(found[1])) for each in patterns)
+
+
+def page_url(text: str) -> str:
+    """Validate the URL of a page, in which ``{tenant}`` stands for a tenant's id."""
+    if text and not _matches(rf"https?://{_AUTHORITY}([/?#][!-~]*)?", text):
+        raise ValueError("must be a URL such as https://app.example.com/{tenant}/webhooks")
+    return text
+
+
+def smtp_url(text: str) -> str:
+    """Validate the URL of a mail server, which may contain a password."""
+    with suppress(ValueError):  # its message can quote the password
+        parts = urlsplit(text)
+        is_local = _matches(_LOOPBACK, parts.netloc) and parts.scheme == "smtp"
+        if parts.query == "tls=off" and not is_local:
+            raise SettingsError(
+                "FENCEPOST_SMTP_URL: tls=off is only for smtp:// on this machine, without a login"
+            )
+        is_bare = parts.path in {"", "/"} and parts.query in {"", "tls=off"} and not parts.fragment
+        is_plain = text.isascii() and text.isprintable() and " " not in text and parts.port != 0
+        if parts.scheme in {"smtp", "smtps"} and parts.hostname and is_bare and is_plain:
+            return text
+    raise ValueError(
+        "must be smtp://user:password@host:587 for STARTTLS, or smtps://…:465; in a user or"
+        " password write @ as %40, % as %25, / as %2F and # as %23"
+    )
+
+
+def mail_addresses(text: str) -> tuple[str, ...]:
+    """Parse e-mail addresses, separated by commas."""
+    return tuple(mail_address(each) for each in text.replace(",", " ").split())
+
+
+def mail_address(text: str) -> str:
+    """Validate an e-mail address without a name."""
+    try:
+        return text and check_address(text, field="address")
+    except InvalidInputError:
+        raise ValueError(f"{text!r} is not a bare address such as ops@example.com") from None
 
 
 def colour(text: str) -> str:

@@ -22,6 +22,7 @@ from msgspec import Meta
 
 from fencepost import catalogue, events
 from fencepost.accounts import (
+    LONGEST_HOST_NAME,
     LONGEST_LINK_SECONDS,
     LONGEST_NAME,
     LONGEST_TOKEN_DAYS,
@@ -34,7 +35,7 @@ from fencepost.deliveries import filters, retry
 from fencepost.deliveries.filters import OUTCOMES
 from fencepost.deliveries.states import Fact, Phase, State
 from fencepost.deliveries.timeline import SegmentKind, WaitedFor
-from fencepost.models import FASTEST_REPLAY, ErrorClass
+from fencepost.models import FASTEST_REPLAY, MOST_CONTACTS, MOST_FEATURES, ErrorClass
 from fencepost.stats.alerts import AlertKind
 from fencepost.stats.health import Health
 from fencepost.subscriptions import credentials, options, signing, spec
@@ -103,6 +104,7 @@ __all__ = [
     "PollResult",
     "PortalLink",
     "PortalTerms",
+    "PortalUser",
     "PublicKeys",
     "PublishQuery",
     "Published",
@@ -129,6 +131,7 @@ __all__ = [
     "SubscriptionQuery",
     "SubscriptionWithSecret",
     "Tenant",
+    "TenantChange",
     "TenantId",
     "TestEvent",
     "TimeSeries",
@@ -383,6 +386,16 @@ class StatsQuery(Range, total=False):
     tenant: TenantId
 
 
+class EventQuery(Window, Range, total=False):
+    """Parameters for listing events. `from` and `to` apply to when they were published."""
+
+    tenant: TenantId
+    q: Annotated[
+        str,
+        Meta(max_length=filters.LONGEST_TEXT, description="a reference, idempotency key or id"),
+    ]
+
+
 class SubscriptionQuery(Window, total=False):
     """Parameters for listing subscriptions."""
 
@@ -485,6 +498,29 @@ class Event(TypedDict):
     deliveries: Annotated[list[Delivery] | None, Meta(description="null until fanned out")]
     filtered: Annotated[
         list[FilteredSubscription], Meta(description="who did not get it; 200 at most")
+    ]
+
+
+class LoggedEvent(TypedDict):
+    """An event in the log, with what became of it."""
+
+    id: Id
+    event_type: str
+    content_type: str
+    payload_bytes: Count
+    idempotency_key: str | None
+    tenant: str | None
+    refs: Annotated[dict[str, str], Meta(description="the references that it can be found by")]
+    published_at: Moment
+    erased_at: Moment | None
+    routing: Annotated[
+        Literal["pending", "routed", "filtered", "not_subscribed", "no_endpoint", "private_type"],
+        Meta(description="`routed` if it has deliveries, or else why not"),
+    ]
+    why: Annotated[str | None, Meta(description="the same in words; null if it is routed")]
+    deliveries: Annotated[list[Delivery], Meta(description="the first 100")]
+    filtered: Annotated[
+        list[FilteredSubscription], Meta(description="whose filters left it out; 100 at most")
     ]
 
 
@@ -916,6 +952,9 @@ class Terms(Limits, Expressions, total=False):
     failure_text: Annotated[Phrase | None, Meta(description="a body that contains it is a failure")]
     oauth2: NewOAuth2 | None
     client_certificate: NewCertificate | None
+    certificate_authority: Annotated[
+        Pem | None, Meta(description="PEM; trusted for this endpoint in place of the public ones")
+    ]
 
 
 class SubscriptionChange(Terms, total=False):
@@ -1011,6 +1050,7 @@ class Subscription(TypedDict):
     failure_text: str | None
     oauth2: OAuth2 | None
     client_certificate: Certificate | None
+    certificate_authority: str | None
     state: Annotated[str, Meta(extra_json_schema={"enum": ["active", "paused"]})]
     health: HealthWord
     problems: HealthProblems
@@ -1116,6 +1156,7 @@ class PollResult(TypedDict):
 Validation: TypeAlias = Annotated[
     catalogue.Validation, Meta(description="what happens to a payload that breaks the schema")
 ]
+Feature: TypeAlias = Annotated[str, Meta(pattern=catalogue.FEATURE, examples=["beta-exports"])]
 CatalogueFile: TypeAlias = Annotated[
     Any, Meta(description="OpenAPI with `webhooks`, AsyncAPI 2 or 3, or a list of `event_types`")
 ]
@@ -1130,6 +1171,8 @@ class EventTypeChange(TypedDict, total=False):
     schema: Annotated[Detail | bool | None, Meta(description="a self-contained JSON Schema")]
     validation: Validation
     deprecated: bool
+    internal: Annotated[bool, Meta(description="no tenant sees or receives it")]
+    feature: Annotated[Feature | None, Meta(description="only tenants with this one do")]
 
 
 class NewEventType(EventTypeChange):
@@ -1148,6 +1191,8 @@ class CatalogueEntry(TypedDict):
     has_schema: bool
     validation: Validation
     deprecated: bool
+    internal: bool
+    feature: Annotated[str | None, Meta(description="what a tenant needs; null for bound tokens")]
     updated_at: Moment | None
     last_published_at: Annotated[Moment | None, Meta(description="null for bound tokens")]
     mismatches: Annotated[
@@ -1193,6 +1238,11 @@ class Imported(TypedDict):
 
 # Tenants
 
+Address: TypeAlias = Annotated[
+    str, Meta(examples=["ops@example.com"], extra_json_schema={"format": "email"})
+]
+HostName: TypeAlias = Annotated[str, Meta(max_length=LONGEST_HOST_NAME, extra_json_schema=LINE)]
+
 
 class OnNode(TypedDict, total=False):
     """Where a tenant lives in a fleet."""
@@ -1200,7 +1250,20 @@ class OnNode(TypedDict, total=False):
     node: Annotated[str, Meta(description="only in a fleet; by default the owner")]
 
 
-class NewTenant(Limits, OnNode):
+class TenantChange(Limits, total=False):
+    """The settings to change. Null clears one."""
+
+    contacts: Annotated[
+        Annotated[list[Address], Meta(max_length=MOST_CONTACTS)] | None,
+        Meta(description="who is told by e-mail when an endpoint fails; replaces the list"),
+    ]
+    features: Annotated[
+        Annotated[list[Feature], Meta(max_length=MOST_FEATURES)] | None,
+        Meta(description="open the event types that name one of them; replaces the list"),
+    ]
+
+
+class NewTenant(TenantChange, OnNode):
     """A request to create a tenant."""
 
     tenant: TenantId
@@ -1215,6 +1278,8 @@ class Tenant(OnNode):
     problems: HealthProblems
     max_in_flight: int | None
     rate_limit_per_second: float | None
+    contacts: list[str]
+    features: list[str]
     paused_reason: str | None
     created_at: Annotated[Moment | None, Meta(description="null if it has only events")]
     removed_at: Moment | None
@@ -1232,9 +1297,20 @@ class DetailedTenant(Tenant):
     events_to_erase: Annotated[int | None, Meta(description="null unless it was removed")]
 
 
-class PortalTerms(TypedDict, total=False):
-    """The rights and lifetimes of a portal link."""
+class PortalUser(TypedDict, total=False):
+    """A person who uses the portal."""
 
+    user: Annotated[HostName, Meta(description="your id for them", examples=["u17"])]
+
+
+class PortalTerms(PortalUser, total=False):
+    """Whom a portal link is for, and its rights and lifetimes."""
+
+    user_name: Annotated[HostName, Meta(description="for the audit log; needs `user`")]
+    tenant_name: Annotated[HostName, Meta(description="shown in place of the tenant's id")]
+    return_url: Annotated[
+        str, Meta(description="where the portal leads back to; on one of its listed origins")
+    ]
     read_only: bool
     expires_in: Annotated[
         int, Meta(ge=1, le=LONGEST_LINK_SECONDS, description="seconds to use it; default an hour")
@@ -1265,7 +1341,10 @@ TokenRole: TypeAlias = Annotated[
 ]
 Scopes: TypeAlias = Annotated[
     list[Annotated[str, Meta(extra_json_schema={"enum": [*SCOPES]})]],
-    Meta(description="allowed resources, by first path segment; null means all", min_length=1),
+    Meta(
+        description="allowed resources, by first path segment, or `portal-links`; null means all",
+        min_length=1,
+    ),
 ]
 Name: TypeAlias = Annotated[
     str, Meta(max_length=LONGEST_NAME, examples=["Dana"], extra_json_schema=LINE)

@@ -93,6 +93,35 @@ def event_json(
     )
 
 
+class _Logged(Protocol):
+    """The store's ``LoggedEvent``."""
+
+    @property
+    def event(self) -> models.Event: ...
+    @property
+    def refs(self) -> Mapping[str, str]: ...
+    @property
+    def deliveries(self) -> Iterable[models.Delivery]: ...
+    @property
+    def filtered(self) -> Iterable[object]: ...
+    @property
+    def routing(self) -> models.Routing: ...
+
+
+def logged_event_json(logged: _Logged) -> shapes.LoggedEvent:
+    """Convert an entry of the event log."""
+    return to_shape(
+        shapes.LoggedEvent,
+        logged.event,
+        published_at=logged.event.created_at,
+        refs=logged.refs,
+        routing=str(logged.routing),
+        why=logged.routing.why,
+        deliveries=[delivery_json(each) for each in logged.deliveries],
+        filtered=[to_shape(shapes.FilteredSubscription, each) for each in logged.filtered],
+    )
+
+
 class _Trial(Protocol):
     """What ``trial_json`` reads of the store's ``Trial``, besides the fields that it copies."""
 

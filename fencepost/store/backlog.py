@@ -481,8 +481,8 @@ def read_causes(conn: Connection[Any], scope: DeliveryFilter, dead: DeadGroups) 
     oldest = uuids(id_ for *_, id_, _ in rows if id_)
     began = dict(conn.execute(_SQL.read_first_attempts, {"ids": oldest}).fetchall())
     retrying = [
-        Tally(*key, min(first_at, began.get(id_, first_at)), last_at)
-        for *key, first_at, last_at, id_, _ in rows
+        Tally(sub, error, status, count, min(first_at, began.get(id_, first_at)), last_at)
+        for sub, error, status, count, first_at, last_at, id_, _ in rows
     ]
     subs = {each.subscription_id for each in (*dead.tallies, *retrying)}
     about = conn.execute(_SQL.list_origins, {"subs": uuids(subs)}).fetchall()

@@ -44,6 +44,7 @@ SELECT f.subscription_id, s.name, f.condition
 SELECT e.id, e.event_type, e.tenant, e.created_at, e.content_type, p.sealed
   FROM (SELECT * FROM (SELECT * FROM webhook_events e WHERE {whose} ORDER BY e.id DESC LIMIT %(searched)s) e
          WHERE e.only_subscription_id IS NULL AND e.erased_at IS NULL AND {kind}
+           AND e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[])
            AND EXISTS (SELECT FROM unnest(%(patterns)s::text[]) AS p(pattern)
                         WHERE e.event_type LIKE p.pattern
                           AND (e.event_type NOT LIKE 'fencepost.%%' OR p.pattern LIKE 'fencepost.%%'))

@@ -425,6 +425,7 @@ SELECT e.id
  WHERE {range} AND (%(tenant)s::text IS NOT NULL OR e.tenant IS NULL)
    AND e.created_at BETWEEN %(since)s AND %(until)s
    AND e.event_type LIKE ANY (%(drafted_patterns)s::text[]) AND e.event_type LIKE ANY (%(patterns)s::text[])
+   AND e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[])
 
 -- name: draft_backfill
 WITH

@@ -45,7 +45,7 @@ def all_event_types(conn: Connection[Any]) -> list[EventType]:
 
 
 def all_limits(conn: Connection[Any]) -> dict[str, dict[str, Any]]:
-    """Return the limits of the tenants that have any."""
+    """Return the limits, contacts and features of the tenants that have any."""
     rows = conn.cursor(row_factory=dict_row).execute(_SQL.list_limits)
     return {row.pop("id"): row for row in rows}
 

@@ -9,9 +9,9 @@ SELECT set_config(name, '2min', true)
 SELECT pg_advisory_xact_lock(hashtextextended('fencepost apply ' || current_schema(), 0))
 
 -- name: list_limits
-SELECT id, max_in_flight, rate_limit_per_second
+SELECT id, max_in_flight, rate_limit_per_second, contacts, features
   FROM webhook_tenants
- WHERE max_in_flight IS NOT NULL OR rate_limit_per_second IS NOT NULL
+ WHERE max_in_flight IS NOT NULL OR rate_limit_per_second IS NOT NULL OR contacts || features <> '{}'
  ORDER BY id
 
 -- name: list_removed

@@ -138,6 +138,13 @@ def list_of_event(
         return cur.execute(query, params).fetchall()
 
 
+def list_of_events(conn: Connection[Any], ids: Sequence[UUID], *, most: int) -> list[Delivery]:
+    """List the first deliveries of each of these events."""
+    query = sql.SQL(_SQL.list_of_events).format(columns=_COLUMNS)
+    with conn.cursor(row_factory=kwargs_row(_delivery)) as cur:
+        return cur.execute(query, {"ids": list(ids), "most": most}).fetchall()
+
+
 def read_trail(conn: Connection[Any], delivery_id: UUID) -> list[TrailRow]:
     """Return a delivery's trail in ``seq`` order, or an empty list for an unknown id."""
     return fetch_all(conn, TrailRow, _SQL.read_trail, {"id": delivery_id})

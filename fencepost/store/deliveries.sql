@@ -59,6 +59,12 @@ SELECT {columns} FROM webhook_deliveries d WHERE d.event_id = %(event_id)s
                ELSE 2 END, d.id
  LIMIT %(limit)s
 
+-- name: list_of_events
+SELECT d.*
+  FROM unnest(%(ids)s::uuid[]) AS e(id)
+ CROSS JOIN LATERAL (SELECT * FROM (SELECT {columns} FROM webhook_deliveries d WHERE d.event_id = e.id OFFSET 0) d
+                      ORDER BY d.id LIMIT %(most)s) d
+
 -- name: read_trail
 SELECT a.seq, a.state, a.created_at, a.worker_id, a.fencing_token, a.http_status_code, a.latency_ms,
        a.error_message, a.detail

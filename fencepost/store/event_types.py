@@ -21,6 +21,7 @@ from fencepost.store.audit import log_action, need_transaction
 from fencepost.store.each import Each, add_capped, each_of, latest, merge_by_key
 from fencepost.store.events import list_findings
 from fencepost.store.queries import load, texts
+from fencepost.store.workers import has_workers_without_gate
 
 _SQL = load("event_types.sql")
 _FINDINGS: Final = 10
@@ -117,7 +118,7 @@ def update_event_type(
 
 
 def remove_event_type(conn: Connection[Any], name: str, *, actor: str) -> None:
-    """Forget a type's description. Its events are still accepted and delivered."""
+    """Forget a type's description. Its events are still accepted, and open to every tenant."""
     _lock(conn)
     conn.execute(_SQL.remove, {"name": get_event_type(conn, name).name})
     log_action(conn, actor=actor, action="event_type.remove", target=name, affected=1)
@@ -163,6 +164,7 @@ def _save(
             "validation",
             f"{new.name}: validation {new.validation} needs a schema; give one, or set it to off",
         )
+    _check_privacy(conn, old, new)
     before, row = _row(old or EventType("")), _row(new)
     changed = [field for field in row if row[field] != before[field]]
     if not changed:
@@ -175,13 +177,28 @@ def _save(
             f"{new.name}: the database's encoding lacks a character of the description or group",
         ) from None
     params = {"changed": ", ".join(changed) if old else None, "validation": new.validation}
+    params |= {name: str(row[name]) for name in ("internal", "feature") if name in changed}
     log_action(conn, actor=actor, action=action, target=new.name, params=params, affected=1)
     return True
 
 
+def _check_privacy(conn: Connection[Any], old: EventType | None, new: EventType) -> None:
+    if new.internal and new.feature:
+        raise InvalidInputError(
+            "feature", f"{new.name}: an internal type is open to no tenant, so it takes no feature"
+        )
+    becomes_private = new.is_private and not (old and old.is_private)
+    if becomes_private and has_workers_without_gate(conn, within_a_day=False):
+        raise InvalidInputError(
+            "internal" if new.internal else "feature",
+            f"{new.name} cannot be private while a worker of 0.3.0 runs, which would still send"
+            " it; upgrade or stop the workers that `fencepost doctor` names",
+        )
+
+
 def _row(event_type: EventType) -> dict[str, object]:
     """Return the columns. JSON is in ASCII, which suits a database of any encoding."""
-    plain = ("name", "description", "group", "validation", "deprecated")
+    plain = ("name", "description", "group", "validation", "deprecated", "internal", "feature")
     row = {field: getattr(event_type, field) for field in plain}
     for field, value in (("example", event_type.example), ("schema", event_type.schema)):
         row[field] = None if value is None else json.dumps(value, separators=(",", ":"))

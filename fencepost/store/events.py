@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import hmac
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final
 from uuid import UUID, uuid4
 
-from psycopg import Connection
+from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
 from fencepost.encryption.keyring import Keyring
@@ -24,6 +24,7 @@ from fencepost.store.lists import fetch_all, fetch_one
 from fencepost.store.queries import byteas, load, uuids
 
 _SQL = load("events.sql")
+COLUMNS: Final = sql.SQL(_SQL.columns)
 
 WAITING_SEARCHED: Final = 500
 """How many of the newest events in the outbox a search decrypts, since they have no hashes yet."""
@@ -31,7 +32,9 @@ WAITING_SEARCHED: Final = 500
 
 def get_event(conn: Connection[Any], event_id: UUID) -> Event:
     """Return an event without its payload, or raise NotFoundError."""
-    event = fetch_one(conn, Event, _SQL.get_event, {"id": event_id})
+    event = fetch_one(
+        conn, Event, sql.SQL(_SQL.get_event).format(columns=COLUMNS), {"id": event_id}
+    )
     if event is None:
         raise NotFoundError(f"There is no event {event_id}.")
     return event
@@ -149,13 +152,27 @@ def read_labels(
     conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
 ) -> dict[UUID, Label]:
     """Return the events' labels, without the references that cannot be decrypted."""
-    labels = {}
+    return {
+        id_: Label(tuple(refs[name] for name in sorted(refs)), key)
+        for id_, refs, key in _open_each(conn, keyring, event_ids)
+    }
+
+
+def read_all_refs(
+    conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
+) -> dict[UUID, Mapping[str, str]]:
+    """Return the events' references, without those that cannot be decrypted."""
+    return {id_: refs for id_, refs, _ in _open_each(conn, keyring, event_ids)}
+
+
+def _open_each(
+    conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
+) -> Iterator[tuple[UUID, Mapping[str, str], str | None]]:
     for id_, clear, sealed, key in conn.execute(_SQL.read_labels, {"ids": list(event_ids)}):
         refs: Mapping[str, str] = {}
         with suppress(KeyUnavailableError, UndecryptableError):
             refs = _Refs(id_, clear, sealed).open(keyring)
-        labels[id_] = Label(tuple(refs[name] for name in sorted(refs)), key)
-    return labels
+        yield id_, refs, key
 
 
 def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]) -> None:

@@ -1,12 +1,13 @@
 -- Events, their payloads and their references.
 
--- name: get_event
+-- name: columns
 -- Fan-out deletes the outbox row in the statement that creates the deliveries.
-SELECT e.id, e.event_type, e.content_type, e.payload_bytes, e.idempotency_key, e.node, e.sealed_by,
-       e.only_subscription_id, e.traceparent, e.erased_at, e.created_at, e.tenant,
-       NOT EXISTS (SELECT FROM webhook_outboxes o WHERE o.event_id = e.id) AS is_fanned_out
-  FROM webhook_events e
- WHERE e.id = %(id)s
+e.id, e.event_type, e.content_type, e.payload_bytes, e.idempotency_key, e.node, e.sealed_by,
+e.only_subscription_id, e.traceparent, e.erased_at, e.created_at, e.tenant,
+(SELECT true FROM webhook_outboxes o WHERE o.event_id = e.id LIMIT 1) IS NULL AS is_fanned_out
+
+-- name: get_event
+SELECT {columns} FROM webhook_events e WHERE e.id = %(id)s
 
 -- name: read_payload
 -- A payload is either sealed, or in the outbox until fan-out seals it.

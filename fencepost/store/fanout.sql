@@ -78,7 +78,7 @@ with_tenant AS MATERIALIZED (
 
 -- name: recipients
 -- The subscriptions that get event e, by the event types that they had when it was published. A subscription that the event is
--- addressed to gets it whatever its types.
+-- addressed to gets it whatever its types. No subscription of a tenant gets a type that is closed to it.
 SELECT s.id, s.max_attempts, s.ordered, nullif(s.tenant, '*') AS tenant, s.has_filter
   FROM (SELECT m.id, m.created_at, m.max_attempts, m.ordered, m.tenant, m.tenant_since, m.has_filter
           FROM (SELECT * FROM without_tenant WHERE e.tenant IS NULL UNION ALL SELECT * FROM with_tenant WHERE e.tenant IS NOT NULL) m
@@ -105,6 +105,7 @@ SELECT s.id, s.max_attempts, s.ordered, nullif(s.tenant, '*') AS tenant, s.has_f
  WHERE s.created_at <= e.created_at
    AND (s.tenant IS NOT DISTINCT FROM e.tenant OR s.tenant = '*')
    AND (e.tenant IS NULL OR s.tenant_since IS NULL OR s.tenant_since <= e.created_at)
+   AND CASE WHEN s.tenant <> '*' THEN cardinality(webhook_closed_types(s.tenant, e.event_type)) = 0 ELSE true END
 
 -- name: count_matches
 WITH {matches}

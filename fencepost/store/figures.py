@@ -163,6 +163,16 @@ def read_series(
     return TimeSeries(whole, [(at, sums.get(at, Figures())) for at in begins])
 
 
+def read_steps_of_each(
+    conn: Connection[Any], window: Window, step: timedelta, subs: Iterable[UUID], *, tenant: str
+) -> Mapping[tuple[UUID, int], Figures]:
+    """Return the counters of a tenant's subscriptions by the number of the step, if it had any."""
+    runs = _runs(conn, _sources(conn, list(subs), tenant), (window.since, window.until), (HOUR,))
+    steps = {"begins_at": window.since, "seconds": step.total_seconds()}
+    sums = _read(conn, _SQL.by_subscription_and_time, runs | steps, COUNTERS)
+    return {(UUID(key.split()[0]), int(key.split()[1])): each for key, each in sums.items()}
+
+
 def read_sources(conn: Connection[Any], sub: UUID | None, tenant: str | None) -> _Sources:
     """Return whose rollups make up the figures of a subscription, a tenant or everything."""
     return _sources(conn, None if sub is None else [sub], tenant)

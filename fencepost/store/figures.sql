@@ -48,6 +48,9 @@ true
 -- name: by_subscription
 r.subscription_id
 
+-- name: by_subscription_and_time
+r.subscription_id || ' ' || greatest(0, floor(extract(epoch FROM r.starts_at - %(begins_at)s) / %(seconds)s))
+
 -- name: by_time
 -- Rows in the first step but before the window are keyed one step earlier, to keep them out of the total.
 CASE WHEN r.starts_at >= date_bin(r.minutes * interval '1 minute', %(within)s, {origin})
@@ -102,8 +105,8 @@ sum(r.failed)::bigint AS failed, sum(r.lease_expiries)::bigint AS lease_expiries
 sum(r.replayed)::bigint AS replayed, sum(r.discarded)::bigint AS discarded, sum(r.fenced)::bigint AS fenced
 
 -- name: counters
-r.subscription_id, r.received, r.attempts, r.ended, r.retries, r.delivered, r.first_delivered, r.failed, r.lease_expiries,
-r.dead, r.replayed, r.discarded, r.fenced
+r.subscription_id, r.starts_at, r.received, r.attempts, r.ended, r.retries, r.delivered, r.first_delivered, r.failed,
+r.lease_expiries, r.dead, r.replayed, r.discarded, r.fenced
 
 -- name: read_totals
 -- Everything is counted in exactly one of: a minute, an hour, or the total of expired hours.

@@ -68,6 +68,17 @@ class Guest:
     id: UUID
     tenant: str
     role: str
+    user: str | None = None  # the application's id for them
+    user_name: str | None = None
+    tenant_name: str | None = None
+    return_url: str | None = None
+    link_hash: bytes | None = field(default=None, repr=False)
+
+    @property
+    def name(self) -> str:
+        """What the audit log calls them, such as ``acme/u17 (Dana Kim)``."""
+        name = self.tenant if self.user is None else f"{self.tenant}/{self.user}"
+        return f"{name} ({self.user_name})" if self.user_name else name
 
 
 def open_session(
@@ -103,7 +114,7 @@ def read_session(conn: Connection[Any], token: str) -> User | None:
 
 def read_guest(conn: Connection[Any], token: str) -> Guest | None:
     """Return a portal session's guest. It lasts as long as its link said, used or not."""
-    return fetch_one(conn, Guest, _SQL.read_guest, {"token_hash": session_key(token)})
+    return fetch_one(conn, Guest, _of_guest(_SQL.read_guest), {"token_hash": session_key(token)})
 
 
 def session_key(token: str) -> bytes:
@@ -134,7 +145,7 @@ def log_out(conn: Connection[Any], token: str) -> None:
     row = conn.execute(_SQL.end_own_session, params).fetchone()
     if row is not None:
         log_action(conn, actor=f"user {row[1]}", action="user.logout", target=str(row[0]))
-    elif guest := fetch_one(conn, Guest, _SQL.end_guest_session, params):
+    elif guest := fetch_one(conn, Guest, _of_guest(_SQL.end_guest_session), params):
         _audit_guest(conn, guest, "guest.logout")
 
 
@@ -194,6 +205,7 @@ class Login:
     wait_seconds: int = 0
     tenant: str | None = None
     role: str | None = None  # a guest's
+    return_url: str | None = None
 
 
 def log_in(
@@ -280,15 +292,19 @@ def use_portal_link(conn: Connection[Any], token: str) -> Login:
     need_transaction(conn)
     session = secrets.token_urlsafe(32)
     params = {"link_hash": session_key(token), "token_hash": session_key(session)}
-    guest = fetch_one(conn, Guest, _SQL.use_portal_link, params)
+    guest = fetch_one(conn, Guest, _of_guest(_SQL.use_portal_link), params)
     if guest is None:
         return Login()
     _audit_guest(conn, guest, "guest.login")
-    return Login(session=session, tenant=guest.tenant, role=guest.role)
+    return Login(session=session, tenant=guest.tenant, role=guest.role, return_url=guest.return_url)
+
+
+def _of_guest(query: str) -> sql.Composed:
+    return sql.SQL(query).format(guest=sql.SQL(_SQL.guest))
 
 
 def _audit_guest(conn: Connection[Any], guest: Guest, action: str) -> None:
-    log_action(conn, actor=f"guest {guest.tenant}", action=action, target=str(guest.id))
+    log_action(conn, actor=f"guest {guest.name}", action=action, target=str(guest.id))
 
 
 def enter(

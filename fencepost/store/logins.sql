@@ -132,18 +132,22 @@ sessions AS (
 )
 DELETE FROM webhook_login_links l USING t WHERE l.expires_at <= t.now
 
+-- name: guest
+id, tenant, role, host_user AS user, host_user_name AS user_name, tenant_name, return_url, link_hash
+
 -- name: find_portal_link
 SELECT id FROM webhook_tenant_sessions WHERE token_hash = %(link_hash)s AND opened_at IS NULL AND expires_at > fencepost_now()
 
 -- name: use_portal_link
 UPDATE webhook_tenant_sessions
-   SET token_hash = %(token_hash)s, opened_at = fencepost_now(), expires_at = least(fencepost_now() + session_life, ends_by)
+   SET token_hash = %(token_hash)s, link_hash = token_hash,
+       opened_at = fencepost_now(), expires_at = least(fencepost_now() + session_life, ends_by)
  WHERE token_hash = %(link_hash)s AND opened_at IS NULL AND expires_at > fencepost_now()
-RETURNING id, tenant, role
+RETURNING {guest}
 
 -- name: read_guest
-SELECT id, tenant, role FROM webhook_tenant_sessions
+SELECT {guest} FROM webhook_tenant_sessions
  WHERE token_hash = %(token_hash)s AND opened_at IS NOT NULL AND expires_at > fencepost_now()
 
 -- name: end_guest_session
-DELETE FROM webhook_tenant_sessions WHERE token_hash = %(token_hash)s RETURNING id, tenant, role
+DELETE FROM webhook_tenant_sessions WHERE token_hash = %(token_hash)s RETURNING {guest}

@@ -22,6 +22,7 @@ from psycopg import Connection, sql
 from fencepost.accounts import (
     CUSTOMER,
     CUSTOMER_SCOPES,
+    LONGEST_HOST_NAME,
     LONGEST_NAME,
     LONGEST_TOKEN_DAYS,
     PORTAL_LINK_SECONDS,
@@ -36,6 +37,7 @@ from fencepost.deliveries.retry import clean_text
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant
 from fencepost.models import ApiToken, User
+from fencepost.settings.values import is_on
 from fencepost.store.audit import log_action, log_change, need_transaction
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, read_clock
 from fencepost.store.logins import make_login_link, session_key, shut_out
@@ -382,16 +384,31 @@ def make_portal_link(
     read_only: bool = False,
     expires_in: int = PORTAL_LINK_SECONDS,
     session_expires_in: int = SESSION_SECONDS,
+    user: str | None = None,
+    user_name: str | None = None,
+    tenant_name: str | None = None,
+    return_url: str | None = None,
+    origins: Collection[str] = (),
     actor: str,
     parent: ApiToken | None = None,
 ) -> PortalLink:
     """Create a link, with lifetimes in seconds. Raise ConflictError if the tenant was removed.
 
     Neither the link nor its session outlasts the expiry of ``parent``, the token that makes it.
+    ``user`` is the application's id for the person. ``return_url`` must be on one of ``origins``.
     """
     need_transaction(conn)
     token = secrets.token_urlsafe(32)
+    names = _check_names(user=user, user_name=user_name, tenant_name=tenant_name)
+    if user_name is not None and user is None:
+        raise InvalidInputError("user", "user_name needs user, your id for that person")
+    if return_url is not None and not is_on(return_url, origins):
+        raise InvalidInputError(
+            "return_url", "return_url must be a URL on an origin in FENCEPOST_PORTAL_ORIGINS"
+        )
     params = {
+        **names,
+        "return_url": return_url,
         "token_hash": session_key(token),
         "tenant": check_tenant(tenant),
         "role": "viewer" if read_only else "admin",
@@ -403,19 +420,34 @@ def make_portal_link(
     if row is None:
         raise _removed(tenant)
     guest_id, expires_at = row
-    details = {"read_only": read_only, "guest": str(guest_id)}
+    details: dict[str, object] = {"read_only": read_only, "guest": str(guest_id)}
+    details |= {} if user is None else {"user": names["user"]}
     log_action(
         conn, actor=actor, action="tenant.portal_link", target=tenant, params=details, affected=1
     )
     return PortalLink(f"{base_url}/portal/login/{token}", expires_at)
 
 
-def end_portal_sessions(conn: Connection[Any], tenant: str, *, actor: str) -> int:
-    """End a tenant's sessions and unused links, and return how many there were."""
+def end_portal_sessions(
+    conn: Connection[Any], tenant: str, *, user: str | None = None, actor: str
+) -> int:
+    """End the sessions and unused links of a tenant, or of one of its users. Count them."""
     need_transaction(conn)
-    ended = conn.execute(_SQL.end_portal_sessions, {"tenant": check_tenant(tenant)}).rowcount
-    log_action(conn, actor=actor, action="tenant.end_sessions", target=tenant, affected=ended)
+    who = _check_names(user=user)
+    ended = conn.execute(_SQL.end_portal_sessions, {"tenant": check_tenant(tenant), **who}).rowcount
+    params = None if user is None else who
+    log_action(
+        conn, actor=actor, action="tenant.end_sessions", target=tenant, params=params,
+        affected=ended,
+    )  # fmt: skip
     return ended
+
+
+def _check_names(**names: str | None) -> dict[str, str | None]:
+    return {
+        field: None if text is None else check_line(text, field=field, longest=LONGEST_HOST_NAME)
+        for field, text in names.items()
+    }
 
 
 def end_access(conn: Connection[Any], tenant: str) -> None:

@@ -101,12 +101,15 @@ WITH expired AS (
     DELETE FROM webhook_tenant_sessions
      WHERE token_hash IN (SELECT token_hash FROM webhook_tenant_sessions WHERE expires_at <= fencepost_now() FOR UPDATE SKIP LOCKED)
 )
-INSERT INTO webhook_tenant_sessions (token_hash, tenant, role, expires_at, session_life, ends_by)
-VALUES (%(token_hash)s, %(tenant)s, %(role)s, least(fencepost_now() + %(life)s, %(ends_by)s), %(session_life)s, %(ends_by)s)
+INSERT INTO webhook_tenant_sessions (token_hash, tenant, role, expires_at, session_life, ends_by,
+                                     host_user, host_user_name, tenant_name, return_url)
+VALUES (%(token_hash)s, %(tenant)s, %(role)s, least(fencepost_now() + %(life)s, %(ends_by)s), %(session_life)s, %(ends_by)s,
+        %(user)s, %(user_name)s, %(tenant_name)s, %(return_url)s)
 RETURNING id, expires_at
 
 -- name: end_portal_sessions
-DELETE FROM webhook_tenant_sessions WHERE tenant = %(tenant)s AND expires_at > fencepost_now()
+DELETE FROM webhook_tenant_sessions
+ WHERE tenant = %(tenant)s AND expires_at > fencepost_now() AND (%(user)s::text IS NULL OR host_user = %(user)s)
 
 -- name: end_access
 WITH sessions AS (DELETE FROM webhook_tenant_sessions WHERE tenant = %(tenant)s)

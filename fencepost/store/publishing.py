@@ -110,12 +110,12 @@ def publish_test(
     It ignores the subscription's event types, but is held by a pause like any other event. Needs a
     transaction, and raises NotFoundError for an unknown or removed subscription.
 
-    ``event_type`` must be in the catalogue. Its example, if it has one, is the payload.
+    ``event_type`` must be in the catalogue. Its example, given or made, is the payload.
     """
     subscription = lock_subscription(conn, subscription_id)
     if event_type == TEST_EVENT_TYPE:
         event_type = None
-    example = None if event_type is None else _read_example(conn, event_type)
+    example = None if event_type is None else _read_example(conn, event_type, subscription.tenant)
     notice = {
         "type": event_type or TEST_EVENT_TYPE,
         "message": "This is a test. Nothing happened that you need to act on.",
@@ -129,10 +129,12 @@ def publish_test(
     return event_id
 
 
-def _read_example(conn: Connection[Any], event_type: str) -> object:
+def _read_example(conn: Connection[Any], event_type: str, tenant: str | None) -> object:
     require_text("event_type", event_type)
     check_event_type(event_type)
     found = get_event_types(conn, [event_type])
     if not found:
         raise InvalidInputError("event_type", f"the catalogue has no event type {event_type}")
-    return found[0].example
+    if conn.execute(_SQL.is_closed, {"tenant": tenant, "type": event_type}).fetchone():
+        raise InvalidInputError("event_type", f"{event_type} is not open to tenant {tenant!r}")
+    return found[0].shown_example

@@ -102,3 +102,6 @@ SELECT e.event_type, e.content_type, e.id, o.payload, p.sealed, r.clear::text, r
   LEFT JOIN {schema}.webhook_references r ON r.event_id = e.id
  WHERE %(tenant)s::text IS NULL OR e.tenant = %(tenant)s
  ORDER BY o.id NULLS FIRST, e.id;
+
+-- name: is_closed
+SELECT true WHERE %(type)s = ANY (webhook_closed_types(%(tenant)s, %(type)s))

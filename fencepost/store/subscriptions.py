@@ -572,6 +572,11 @@ def has_old_secrets(conn: Connection[Any], subscription_id: UUID) -> bool:
     return len(conn.execute(_SQL.list_secrets, {"id": subscription_id}).fetchall()) > 1
 
 
+def read_overlap_end(conn: Connection[Any], subscription_id: UUID) -> datetime | None:
+    """Return when the last of the old secrets stops signing, if any still does."""
+    return fetch_value(conn, _SQL.read_overlap_end, {"id": subscription_id})
+
+
 def open_urls(
     conn: Connection[Any], endpoint_keyring: Keyring, ids: Collection[UUID]
 ) -> dict[UUID, str]:

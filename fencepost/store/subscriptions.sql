@@ -186,6 +186,9 @@ SELECT k.id, k.sealed
  WHERE k.subscription_id = %(id)s AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())
  ORDER BY k.created_at DESC, k.id DESC
 
+-- name: read_overlap_end
+SELECT max(expires_at) FROM webhook_signing_secrets WHERE subscription_id = %(id)s AND expires_at > fencepost_now()
+
 -- name: get_current_secret
 SELECT id, sealed FROM webhook_signing_secrets WHERE subscription_id = %(id)s ORDER BY expires_at DESC NULLS FIRST LIMIT 1
 

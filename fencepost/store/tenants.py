@@ -1,4 +1,4 @@
-"""Tenants: their limits, pauses and removal.
+"""Tenants: their settings, pauses and removal.
 
 A tenant exists once it has an event, a subscription, a token or a setting; any other id raises
 NotFoundError. Every change needs a transaction and writes to the audit log in it.
@@ -14,10 +14,11 @@ import psycopg
 from psycopg import Connection, sql
 from psycopg.rows import class_row
 
+from fencepost.catalogue import check_feature
 from fencepost.deliveries.filters import Page, Position
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant
-from fencepost.models import COUNT_CAP, Tenant, TenantActivity
+from fencepost.models import COUNT_CAP, MOST_CONTACTS, MOST_FEATURES, Tenant, TenantActivity
 from fencepost.store import people
 from fencepost.store.audit import check_reason, log_action, need_transaction
 from fencepost.store.backlog import Backlog, read_backlog
@@ -26,11 +27,24 @@ from fencepost.store.lists import fetch_all, fetch_one, fetch_page, fetch_value
 from fencepost.store.queries import load
 from fencepost.store.refused import is_transient
 from fencepost.subscriptions.spec import read_limits
+from fencepost.text import check_address
 
 _SQL = load("tenants.sql")
 _COLUMNS = sql.SQL(_SQL.columns)
 
 BATCH: Final = 500
+
+
+def read_settings(given: Mapping[str, object]) -> dict[str, Any]:
+    """Validate any of a tenant's limits, contacts and features."""
+    lists = {"contacts": (check_address, MOST_CONTACTS), "features": (check_feature, MOST_FEATURES)}
+    checked: dict[str, Any] = read_limits({k: v for k, v in given.items() if k not in lists})
+    for name in lists.keys() & given.keys():
+        (check, most), values = lists[name], given[name] or []
+        if not isinstance(values, list | tuple) or len(values) > most:
+            raise InvalidInputError(name, f"{name} must be a list of at most {most}")
+        checked[name] = sorted({check(each, field=name) for each in values})
+    return checked
 
 
 def get_tenant(conn: Connection[Any], tenant: str) -> Tenant:
@@ -105,7 +119,7 @@ def create_tenant(
         ConflictError: it lives on another node, or its removal has not yet found all the events
             to erase.
     """
-    limits = read_limits(limits)
+    limits = read_settings(limits)
     current = _lock(conn, check_tenant(tenant)) if node is None else _place(conn, tenant, node)
     if current.removed_at is not None:
         check_scanned(conn, tenant)
@@ -137,8 +151,8 @@ def check_scanned(conn: Connection[Any], tenant: str) -> None:
 def update_tenant(
     conn: Connection[Any], tenant: str, limits: Mapping[str, object], *, actor: str
 ) -> Tenant:
-    """Change the given limits. None lifts one."""
-    limits = read_limits(limits)
+    """Change the given limits, contacts or features. None clears one."""
+    limits = read_settings(limits)
     _set_limits(conn, _lock_unremoved(conn, tenant), limits)
     return _logged(conn, "update", tenant, actor, limits)
 
@@ -253,5 +267,7 @@ def _set_limits(conn: Connection[Any], current: Tenant, limits: Mapping[str, obj
 def _logged(
     conn: Connection[Any], verb: str, tenant: str, actor: str, params: Mapping[str, object]
 ) -> Tenant:
+    if isinstance(contacts := params.get("contacts"), list):  # the log outlives an erasure
+        params = {**params, "contacts": len(contacts)}
     log_action(conn, actor=actor, action=f"tenant.{verb}", target=tenant, params=params, affected=1)
     return get_tenant(conn, tenant)

@@ -2,7 +2,8 @@
 
 -- name: columns
 id, t.max_in_flight, t.rate_limit_per_second, t.paused_reason, t.created_at, t.removed_at, t.erased_at,
-coalesce(t.node, (SELECT n.name FROM webhook_nodes n WHERE n.is_owner)) AS node
+coalesce(t.node, (SELECT n.name FROM webhook_nodes n WHERE n.is_owner)) AS node,
+coalesce(t.contacts, ARRAY[]::text[]) AS contacts, coalesce(t.features, ARRAY[]::text[]) AS features
 
 -- name: get_tenant
 SELECT {columns}
@@ -90,11 +91,12 @@ SELECT EXISTS (SELECT FROM webhook_moves WHERE tenant = %(id)s)
 UPDATE webhook_tenants SET removed_at = NULL, erased_at = NULL, created_at = fencepost_now() WHERE id = %(id)s
 
 -- name: set_limits
-UPDATE webhook_tenants SET max_in_flight = %(max_in_flight)s, rate_limit_per_second = %(rate_limit_per_second)s
+UPDATE webhook_tenants SET max_in_flight = %(max_in_flight)s, rate_limit_per_second = %(rate_limit_per_second)s,
+       contacts = %(contacts)s, features = %(features)s
  WHERE id = %(id)s
 
 -- name: pause
-UPDATE webhook_tenants SET paused_reason = %(reason)s, paused_at = fencepost_now() WHERE id = %(id)s
+UPDATE webhook_tenants SET paused_reason = %(reason)s, told_reason = %(reason)s, paused_at = fencepost_now() WHERE id = %(id)s
 
 -- name: resume
 -- Clears the failure records, so that the pause does not count as time spent failing.
@@ -110,6 +112,7 @@ UPDATE webhook_subscriptions
    SET endpoint_sealed = substring(endpoint_sealed FOR 66 + get_byte(endpoint_sealed, 5)),
        endpoint_origin = '(erased)', endpoint_masked = '(erased)', headers_sealed = NULL, header_names = '{}',
        oauth2 = NULL, oauth2_sealed = NULL, certificate_subject = NULL, certificate_expires_at = NULL, certificate_sealed = NULL,
+       certificate_authority = NULL,
        filter = NULL, transform = NULL,
        removed_at = coalesce(removed_at, fencepost_now()), config_version = config_version + 1, updated_at = fencepost_now()
  WHERE tenant = %(id)s
@@ -125,7 +128,8 @@ UPDATE {table} SET state = 'CANCELLED', finished_at = fencepost_now()
 -- name: remove
 -- A trigger starts the erasure. A pause or a limit would only delay the end of its deliveries.
 UPDATE webhook_tenants
-   SET removed_at = fencepost_now(), paused_reason = NULL, max_in_flight = NULL, rate_limit_per_second = NULL
+   SET removed_at = fencepost_now(), paused_reason = NULL, max_in_flight = NULL, rate_limit_per_second = NULL,
+       told_reason = NULL, contacts = '{}', features = '{}'
  WHERE id = %(id)s
 
 -- name: pick_to_erase

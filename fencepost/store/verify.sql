@@ -155,7 +155,7 @@ met AS MATERIALIZED (SELECT d.event_id, d.subscription_id, d.tenant FROM webhook
 
 -- name: event_met
 -- a fanned-out event has a delivery for every matching subscription, unless a filter left it out
--- Skips subscriptions that changed since, because their earlier event types are unknown.
+-- Skips subscriptions that changed since, because their earlier event types are unknown. So is who could receive a private type.
 SELECT e.id AS event_id, e.subscription_id
   FROM (SELECT e.*, m.id AS subscription_id
           FROM e
@@ -164,7 +164,8 @@ SELECT e.id AS event_id, e.subscription_id
         SELECT e.*, s.id
           FROM e
          CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.tenant = e.tenant OFFSET 0) s
-         WHERE e.tenant IS NOT NULL AND s.removed_at IS NULL AND e.event_type LIKE ANY (s.tenant_patterns)) e
+         WHERE e.tenant IS NOT NULL AND s.removed_at IS NULL AND e.event_type LIKE ANY (s.tenant_patterns)
+           AND e.event_type NOT IN (SELECT p.name FROM webhook_once_private_types p)) e
  WHERE e.only_subscription_id IS NULL
    AND ((SELECT greatest(s.updated_at, s.tenant_since) FROM webhook_subscriptions s WHERE s.id = e.subscription_id)
         <= e.created_at - %(grace)s::interval

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.options import LONGEST_PEM
 from fencepost.subscriptions.urls import check_new_url
 from fencepost.text import check_line, mask_url
 
@@ -25,7 +26,6 @@ MASK: Final = "••••"
 
 CLIENT_AUTHS: Final = ("basic", "body")
 LONGEST_VALUE: Final = 1000
-LONGEST_PEM: Final = 32_768
 LARGEST_FILE: Final = 4 * LONGEST_PEM  # a certificate and its key, in UTF-16
 MOST_PARAMETERS: Final = 20
 _FEWEST_RSA_BITS: Final = 2048

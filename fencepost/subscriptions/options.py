@@ -9,8 +9,12 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, fields, replace
 from typing import Annotated, Any, ClassVar, Final, NamedTuple, TypeGuard, get_type_hints
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_globs
@@ -18,6 +22,7 @@ from fencepost.text import check_line
 
 LONGEST_NAME: Final = 120
 LONGEST_TEXT: Final = 200
+LONGEST_PEM: Final = 32_768
 MOST_ATTEMPTS: Final = 1000
 MOST_EVENT_TYPES: Final = 200
 MOST_STATUSES: Final = 100
@@ -36,8 +41,8 @@ class Kind(ABC):
     """The type of an option's values, and their check.
 
     Attributes:
-        written_as: how a file, a form or a flag writes one: as text, texts, number, numbers, flag
-            or expression.
+        written_as: how a file, a form or a flag writes one: as text, texts, number, numbers, flag,
+            expression or document.
     """
 
     written_as: ClassVar[str] = "text"
@@ -170,6 +175,24 @@ class Expression(Kind):
     expected = "an expression, as text"
 
 
+class Authorities(Kind):
+    """Certificates in PEM. Text around them is dropped."""
+
+    written_as = "document"
+    expected = f"certificates in PEM, up to {LONGEST_PEM} characters"
+
+    def check(self, name: str, value: object) -> object:
+        if value == "":
+            return None
+        if isinstance(value, str) and "PRIVATE KEY" in value:
+            raise InvalidInputError(name, f"{name} has a private key; give only the certificate")
+        if isinstance(value, str) and len(value) <= LONGEST_PEM:
+            with suppress(ValueError, x509.InvalidVersion):
+                found = x509.load_pem_x509_certificates(value.encode("ascii", "ignore"))
+                return b"".join(each.public_bytes(Encoding.PEM) for each in found).decode().strip()
+        raise InvalidInputError(name, f"{name} must be {self.expected}")
+
+
 class Input(NamedTuple):
     """An option's place in the form. Without a ``group`` the template places it by hand."""
 
@@ -267,6 +290,10 @@ class Sending:
     failure_text: Annotated[str | None, Option(
         Text(), "Text that makes an answer a failure.",
         Input("success", "The body must not contain"), by_customers=True,
+    )] = None
+    certificate_authority: Annotated[str | None, Option(
+        Authorities(), "Trust these for this endpoint, in place of the public authorities.",
+        Input(), by_customers=True, since="0081",
     )] = None
 
 

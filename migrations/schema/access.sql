@@ -174,6 +174,11 @@ CREATE TABLE webhook_tenant_sessions (
     expires_at timestamp with time zone NOT NULL,
     session_life interval DEFAULT '12:00:00'::interval NOT NULL,
     ends_by timestamp with time zone,
+    host_user text,
+    host_user_name text,
+    tenant_name text,
+    return_url text,
+    link_hash bytea,
     CONSTRAINT role_known CHECK ((role = ANY (ARRAY['viewer'::text, 'operator'::text, 'admin'::text])))
 );
 ALTER TABLE ONLY webhook_tenant_sessions

@@ -10,12 +10,18 @@ CREATE TABLE webhook_event_types (
     validation text DEFAULT 'off'::text NOT NULL,
     deprecated boolean DEFAULT false NOT NULL,
     updated_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    internal boolean DEFAULT false NOT NULL,
+    feature text,
+    CONSTRAINT internal_or_feature CHECK (((NOT internal) OR (feature IS NULL))),
     CONSTRAINT validation_known CHECK ((validation = ANY (ARRAY['off'::text, 'note'::text, 'refuse'::text]))),
     CONSTRAINT validation_needs_schema CHECK (((validation = 'off'::text) OR (schema IS NOT NULL)))
 );
 ALTER TABLE ONLY webhook_event_types
     ADD CONSTRAINT webhook_event_types_pkey PRIMARY KEY (name);
 CREATE INDEX webhook_event_types_checked ON webhook_event_types USING btree (validation, name) WHERE (validation <> 'off'::text);
+CREATE INDEX webhook_event_types_private ON webhook_event_types USING btree (name) WHERE (internal OR (feature IS NOT NULL));
+CREATE TRIGGER webhook_event_types_private AFTER INSERT OR UPDATE ON webhook_event_types FOR EACH ROW WHEN ((new.internal OR (new.feature IS NOT NULL))) EXECUTE FUNCTION webhook_note_private_type();
+ALTER TABLE webhook_event_types ENABLE ALWAYS TRIGGER webhook_event_types_private;
 CREATE TRIGGER webhook_event_types_version BEFORE INSERT OR DELETE OR UPDATE ON webhook_event_types FOR EACH STATEMENT EXECUTE FUNCTION webhook_change_catalogue_version();
 GRANT SELECT ON TABLE webhook_event_types TO fencepost_worker;
 GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_event_types TO fencepost_dashboard;
@@ -29,9 +35,52 @@ CREATE VIEW public_fencepost_tenant.webhook_event_types AS
     schema,
     validation,
     deprecated,
-    updated_at
-   FROM webhook_event_types;
+    updated_at,
+    false AS internal,
+    NULL::text AS feature
+   FROM webhook_event_types
+  WHERE (name <> ALL (( SELECT webhook_closed_types(fencepost_tenant()) AS webhook_closed_types)::text[]));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_event_types TO fencepost_tenant;
+
+
+-- Returns the private event types that a tenant neither sees nor receives: all of them, or only one.
+CREATE FUNCTION webhook_closed_types(whose text, only_type text DEFAULT NULL::text) RETURNS text[]
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    -- Names are ASCII and sort before a tilde, so one range serves both questions.
+    RETURN ARRAY(SELECT t.name FROM webhook_event_types t
+                  WHERE (t.internal OR t.feature IS NOT NULL) AND whose <> '*'
+                    AND t.name BETWEEN coalesce(only_type, '') AND coalesce(only_type, '~')
+                    AND (t.feature = ANY ((SELECT n.features FROM webhook_tenants n WHERE n.id = whose)::text[])) IS NOT TRUE);
+END $$;
+REVOKE ALL ON FUNCTION webhook_closed_types(whose text, only_type text) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_closed_types(whose text, only_type text) TO fencepost_worker;
+GRANT ALL ON FUNCTION webhook_closed_types(whose text, only_type text) TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_closed_types(whose text, only_type text) TO fencepost_tenant;
+
+
+-- The types that have ever been private, whose events `verify` does not expect at tenants' subscriptions.
+CREATE TABLE webhook_once_private_types (
+    name text NOT NULL COLLATE pg_catalog."C"
+);
+ALTER TABLE ONLY webhook_once_private_types
+    ADD CONSTRAINT webhook_once_private_types_pkey PRIMARY KEY (name);
+GRANT SELECT ON TABLE webhook_once_private_types TO fencepost_dashboard;
+
+
+-- Fills that table, and keeps programs from starting that would send a private type to anybody.
+CREATE FUNCTION webhook_note_private_type() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    INSERT INTO webhook_once_private_types VALUES (NEW.name) ON CONFLICT DO NOTHING;
+    UPDATE fencepost_schema_version SET serves_from = '0080' WHERE serves_from < '0080';
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_note_private_type() FROM PUBLIC;
 
 
 -- A random version, under which producers cache schemas.

@@ -62,7 +62,9 @@ CREATE VIEW public_fencepost_tenant.webhook_events AS
    FROM webhook_events e
   WHERE ((tenant = fencepost_tenant()) AND ((only_subscription_id IS NULL) OR ( SELECT true
            FROM public_fencepost_tenant.webhook_subscriptions s
-          WHERE (s.id = e.only_subscription_id))));
+          WHERE (s.id = e.only_subscription_id))) AND ((event_type <> ALL (( SELECT webhook_closed_types(fencepost_tenant()) AS webhook_closed_types)::text[])) OR ( SELECT bool_or((d.tenant = e.tenant)) AS bool_or
+           FROM webhook_deliveries d
+          WHERE (d.event_id = e.id))));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_events TO fencepost_tenant;
 GRANT UPDATE (erased_at)
     ON TABLE public_fencepost_tenant.webhook_events TO fencepost_tenant;

@@ -261,7 +261,8 @@ BEGIN
                         WHERE e.only_subscription_id IS NOT NULL AND s.removed_at IS NULL) s
                 WHERE s.created_at <= e.created_at
                   AND (s.tenant IS NOT DISTINCT FROM e.tenant OR s.tenant = '*')
-                  AND (e.tenant IS NULL OR s.tenant_since IS NULL OR s.tenant_since <= e.created_at)) s
+                  AND (e.tenant IS NULL OR s.tenant_since IS NULL OR s.tenant_since <= e.created_at)
+                  AND CASE WHEN s.tenant <> '*' THEN cardinality(webhook_closed_types(s.tenant, e.event_type)) = 0 ELSE true END) s
          LIMIT most_deliveries + 1
     ),
     verdict AS MATERIALIZED (

@@ -39,6 +39,9 @@ BEGIN
                       WHEN 'removed_at' <> ALL (changed) THEN '{tenant}'
                       WHEN edited ->> 'removed_at' IS NULL THEN '{other}'
                       ELSE '{tenant, removal}' END;
+        IF TG_OP = 'UPDATE' AND 'features' = ANY (changed) THEN
+            kinds := kinds || '{events}';
+        END IF;
     WHEN 'webhook_api_tokens', 'webhook_tenant_tokens' THEN
         kinds := ARRAY[CASE TG_OP WHEN 'INSERT' THEN 'grant' ELSE 'token' END];
     WHEN 'webhook_users', 'webhook_sessions', 'webhook_tenant_sessions' THEN
@@ -46,7 +49,9 @@ BEGIN
         kinds := ARRAY[CASE TG_OP WHEN 'INSERT' THEN 'grant' ELSE 'login' END];
     ELSE
         subject := coalesce(edited ->> 'name', TG_TABLE_NAME);
-        kinds := '{other}';
+        kinds := ARRAY['other', CASE WHEN changed && '{internal, feature}'
+                                      AND (was ->> 'internal' = 'true' OR was ->> 'feature' IS NOT NULL
+                                           OR becomes ->> 'internal' = 'true' OR becomes ->> 'feature' IS NOT NULL) THEN 'events' END];
     END CASE;
     INSERT INTO webhook_new_edits (kind, subject, tenant)
     SELECT k, subject, tenant FROM unnest(kinds) k WHERE k IS NOT NULL ON CONFLICT DO NOTHING;

@@ -309,6 +309,45 @@ GRANT UPDATE (at)
     ON TABLE webhook_alerts_evaluated TO fencepost_worker;
 
 
+-- The latest that a tenant's contacts should know of an endpoint's deliveries or certificate, and what they were told.
+CREATE TABLE webhook_news (
+    subscription_id uuid NOT NULL,
+    topic text NOT NULL,
+    tenant text NOT NULL COLLATE pg_catalog."C",
+    reason text NOT NULL,
+    told text,
+    since timestamp with time zone NOT NULL,
+    noted_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
+);
+ALTER TABLE ONLY webhook_news
+    ADD CONSTRAINT webhook_news_pkey PRIMARY KEY (subscription_id, topic);
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_news TO fencepost_worker;
+GRANT UPDATE (reason, told, since, noted_at)
+    ON TABLE webhook_news TO fencepost_worker;
+
+
+-- E-mail to a tenant's contact or, without a tenant, to an operator. It waits while next_attempt_at is set.
+CREATE TABLE webhook_mail (
+    id uuid DEFAULT fencepost_uuid7(fencepost_now()) NOT NULL,
+    tenant text COLLATE pg_catalog."C",
+    recipient text NOT NULL,
+    items json NOT NULL,
+    attempts integer DEFAULT 0 NOT NULL,
+    next_attempt_at timestamp with time zone,
+    last_error text,
+    sent_at timestamp with time zone,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
+);
+ALTER TABLE ONLY webhook_mail
+    ADD CONSTRAINT webhook_mail_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_mail_due ON webhook_mail USING btree (next_attempt_at) WHERE (next_attempt_at IS NOT NULL);
+CREATE INDEX webhook_mail_of_tenant ON webhook_mail USING btree (tenant, created_at);
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_mail TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_mail TO fencepost_dashboard;
+GRANT UPDATE (items, attempts, next_attempt_at, last_error, sent_at)
+    ON TABLE webhook_mail TO fencepost_worker;
+
+
 -- The pauses and failures that customers have been told of, so that each is told once.
 CREATE TABLE webhook_notices (
     subscription_id uuid NOT NULL,

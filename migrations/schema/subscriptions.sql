@@ -56,6 +56,7 @@ CREATE TABLE webhook_subscriptions (
     types_since timestamp with time zone,
     former_types jsonb,
     needs_revision text,
+    certificate_authority text,
     CONSTRAINT limit_is_positive CHECK ((max_in_flight > 0)),
     CONSTRAINT paused_says_why CHECK (((state = 'paused'::text) = (paused_reason IS NOT NULL))),
     CONSTRAINT webhook_subscriptions_backoff_base_seconds_check CHECK ((backoff_base_seconds > (0)::double precision)),
@@ -140,7 +141,8 @@ CREATE VIEW public_fencepost_tenant.webhook_subscriptions AS
     certificate_sealed,
     types_since,
     former_types,
-    needs_revision
+    needs_revision,
+    certificate_authority
    FROM webhook_subscriptions
   WHERE (tenant = fencepost_tenant())
   WITH CASCADED CHECK OPTION;

@@ -13,6 +13,9 @@ CREATE TABLE webhook_tenants (
     created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
     node text COLLATE pg_catalog."C",
     former_nodes text[] DEFAULT '{}'::text[] NOT NULL,
+    contacts text[] DEFAULT '{}'::text[] NOT NULL,
+    features text[] DEFAULT '{}'::text[] NOT NULL,
+    told_reason text,
     CONSTRAINT in_flight_is_positive CHECK ((max_in_flight > 0)),
     CONSTRAINT rate_is_positive CHECK ((rate_limit_per_second > (0)::double precision)),
     CONSTRAINT tenant_form CHECK (fencepost_is_tenant(id))
@@ -40,10 +43,13 @@ CREATE VIEW public_fencepost_tenant.webhook_tenants AS
     erased_at,
     created_at,
         CASE
+            WHEN (paused_reason = told_reason) THEN told_reason
             WHEN (paused_reason IS NOT NULL) THEN 'paused by an operator'::text
             ELSE NULL::text
         END AS paused_reason,
-    (NULL::text COLLATE "C") AS node
+    (NULL::text COLLATE "C") AS node,
+    contacts,
+    features
    FROM webhook_tenants
   WHERE (id = fencepost_tenant());
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_tenants TO fencepost_tenant;

@@ -1,15 +1,18 @@
-"""A customer's first visit, with a real worker and the keyboard alone."""
+"""The portal inside the example application, and alone, with a real worker."""
 
 from __future__ import annotations
 
 import json
 import re
+import subprocess
 
 import pytest
 from playwright.sync_api import expect
 
+from fencepost.demo import shop
+from fencepost.resources import resource
 from support.browser import ELSEWHERE, TELL_VIOLATIONS, Watched, launch_options
-from support.dashboard import assert_nothing_internal, portal_link
+from support.dashboard import assert_nothing_internal, free_port, portal_link
 from support.programs import Program, wait_for_workers
 from support.receiver import Answer, Receiver, in_turn
 from support.waiting import eventually
@@ -18,27 +21,38 @@ pytestmark = pytest.mark.check(13)
 
 
 @pytest.fixture(scope="session")
-def product():
-    """The server of the settings page. As ``localhost`` it is another site than the portal."""
-    with Receiver() as server:
-        yield server, server.url.replace("127.0.0.1", "localhost")
+def origin():
+    """The example application's. As ``localhost`` it is another site than the portal."""
+    return f"http://localhost:{free_port()}"
 
 
 @pytest.fixture(scope="session")
-def sender(make_site, product):
+def sender(make_site, origin):
     site = make_site(
         "portal",
         FENCEPOST_ALLOW_HTTP="1",
         FENCEPOST_TENANT_ALLOW_NETWORKS="127.0.0.0/8",
-        FENCEPOST_PORTAL_ORIGINS=product[1],
+        FENCEPOST_PORTAL_ORIGINS=origin,
     )
-    with Program(site.environ, site.log.with_name("worker"), name="w"):
-        wait_for_workers(site.records.conn, 1)
-        yield site
+    with site.records.conn.transaction():
+        own = {"FENCEPOST_TOKEN": shop.make_token(site.records.conn, actor="test")}
+    own |= {"FENCEPOST_URL": site.url, "SHOP_DATABASE_URL": site.environ["FENCEPOST_DATABASE_URL"]}
+    example = shop.program(site.environ | own, int(origin.rpartition(":")[2]), None)
+    with (
+        Program(site.environ, site.log.with_name("worker"), name="w"),
+        site.log.with_name("shop").open("w") as log,
+        subprocess.Popen(example.argv, env=example.environ, stdout=log, stderr=log) as process,
+    ):
+        try:
+            wait_for_workers(site.records.conn, 1)
+            eventually(lambda: "Running on" in site.log.with_name("shop").read_text())
+            yield site
+        finally:
+            process.terminate()
 
 
 @pytest.fixture
-def strict_page(playwright, tmp_path, sender, product):
+def strict_page(playwright, tmp_path, sender, origin):
     """A page of a Chromium whose user chose "Block third-party cookies"."""
     (tmp_path / "Default").mkdir()
     preferences = {"profile": {"cookie_controls_mode": 1}}
@@ -48,8 +62,10 @@ def strict_page(playwright, tmp_path, sender, product):
     with playwright.chromium.launch_persistent_context(tmp_path, **launch_options()) as context:
         context.set_default_timeout(60_000)
         context.add_init_script(TELL_VIOLATIONS)
+        context.on("page", lambda page: watched.watch(page, sender.url, origin))
         page = context.new_page()
-        watched.watch(page, sender.url, product[1])
+        page.allow = watched.allowed.extend
+        page.allow(["status 429", "a status of 429"])  # streams of pages just left
         yield page
     assert watched.faults == []
 
@@ -70,7 +86,7 @@ def follow(frame, target):
         frame.page.keyboard.press("Enter")
 
 
-def six_steps(frame, records, tenant):
+def six_steps(frame, records, publish, details):
     def button(name):
         return frame.get_by_role("button", name=name, exact=True)
 
@@ -83,7 +99,6 @@ def six_steps(frame, records, tenant):
         query = "SELECT current_state FROM webhook_deliveries WHERE event_id = %s"
         eventually(lambda: records.value(query, event) == state)
 
-    follow(frame, button("Continue"))
     with Receiver() as receiver:
         tab_to(frame, frame.get_by_label("Endpoint URL"))
         frame.page.keyboard.type(receiver.url)
@@ -94,11 +109,14 @@ def six_steps(frame, records, tenant):
         expect(frame.get_by_test_id("test-result")).to_have_attribute("data-outcome", "delivered")
 
         receiver.script = in_turn(Answer(404, body=b"No such route"))
-        event = records.value("SELECT webhook_publish('invoice.paid', '{}', tenant => %s)", tenant)
+        event = publish()
         wait_for("DLQ")
 
-        follow(frame, frame.get_by_role("navigation", name="Main").get_by_text("Deliveries"))
-        follow(frame, frame.locator("tr", has_text="invoice.paid").locator("[data-main]"))
+        follow(frame, frame.get_by_role("navigation", name="Main").get_by_text("Event log"))
+        line = frame.get_by_test_id("line").filter(has_text="invoice.paid").first
+        tab_to(frame, line.locator("summary"))
+        frame.page.keyboard.press("Enter")
+        follow(frame, line.get_by_role("link", name=details))
         shows("explanation", re.compile("your server answered 404", re.IGNORECASE))
         shows("answer", "No such route")
 
@@ -109,33 +127,113 @@ def six_steps(frame, records, tenant):
         assert len(receiver.requests) == 3
 
 
-@pytest.mark.parametrize("width", [1280, 360])
-def test_six_steps_in_a_frame_on_another_site(strict_page, sender, product, width):
-    (server, origin), tenant = product, f"shop-{width}"
-    link = sender.url + portal_link(sender.records, tenant)
-    settings = f'<!doctype html><iframe src="{link}" width="100%" height="700"></iframe>'
-    server.script = in_turn(Answer(headers={"Content-Type": "text/html"}, body=settings.encode()))
-    strict_page.set_viewport_size({"width": width, "height": 740})
-    strict_page.goto(origin)
-    (frame,) = strict_page.main_frame.child_frames
+def embedded(page, url):
+    """Open a page of the example, and return its frame once that has logged in."""
+    page.goto(url)
+    expect(page.frame_locator("iframe").get_by_role("navigation", name="Main")).to_be_visible()
+    (frame,) = page.main_frame.child_frames
+    frame.wait_for_load_state()
+    return frame
+
+
+def end_sessions(records, tenant):
+    records.conn.execute("DELETE FROM webhook_tenant_sessions WHERE tenant = %s", (tenant,))
+
+
+@pytest.mark.parametrize(("width", "tenant"), [(1280, "acme"), (390, "globex")])
+def test_six_steps_in_a_frame_on_another_site(strict_page, sender, origin, width, tenant):
+    page, records = strict_page, sender.records
+    records.conn.execute(
+        "UPDATE webhook_subscriptions SET removed_at = now() WHERE removed_at IS NULL"
+    )
+    page.set_viewport_size({"width": width, "height": 740})
+    frame = embedded(page, f"{origin}/{tenant}/webhooks")
     kept = frame.evaluate("document.cookie = 'a=1; secure; samesite=none'; document.cookie")
     assert "a=1" not in kept  # only partitioned cookies are allowed, such as the time zone
+    expect(frame.get_by_text("Log out")).to_have_count(0)
 
-    six_steps(frame, sender.records, tenant)
+    def pay():
+        assert page.request.post(f"{origin}/{tenant}/invoices").ok
+        query = "SELECT id FROM webhook_events WHERE tenant = %s ORDER BY id DESC LIMIT 1"
+        return records.value(query, tenant)
+
+    six_steps(frame, records, pay, "Headers and attempts")
     expect(frame.get_by_test_id("delivery-state")).to_contain_text("Delivered")
+    eventually(lambda: frame.evaluate("Math.abs(document.body.offsetHeight - innerHeight) <= 1"))
+    query = "SELECT actor FROM webhook_operator_actions WHERE action ~ 'y.replay' AND tenant = %s"
+    assert re.fullmatch(rf"guest {tenant}/u\d+ \(.+ admin\)", records.value(query, tenant))
 
-    # This page has no live region, whose refresh would race with the logout.
-    frame.goto(f"{sender.url}/portal/subscriptions/new")
-    frame.get_by_role("button", name="Light or dark theme").press("Enter")
-    follow(frame, frame.get_by_role("button", name="Log out"))
-    expect(frame.get_by_test_id("entrance")).to_have_attribute("data-state", "out")
+
+def test_two_tabs_keep_their_tenants_and_forms_when_sessions_end(strict_page, sender, origin):
+    records, pages = sender.records, {"acme": strict_page, "globex": strict_page.context.new_page()}
+    strict_page.allow(["401", "Unauthorized"])
+    frames = {name: embedded(page, f"{origin}/{name}/webhooks") for name, page in pages.items()}
+    for name, frame in frames.items():
+        frame.goto(frame.url + "/new")
+        frame.get_by_label("Endpoint URL").fill(f"https://{name}.example.test/in")
+    end_sessions(records, "acme")
+    for name, frame in frames.items():
+        pages[name].bring_to_front()
+        frame.get_by_role("button", name="Add endpoint").click()
+        expect(frame.get_by_test_id("secret")).to_be_visible()
+        query = "SELECT array_agg(tenant) FROM webhook_subscriptions WHERE name = %s"
+        assert records.value(query, f"{name}.example.test") == [name]
+
+    frame = frames["globex"]
+    end_sessions(records, "globex")
+    frame.get_by_role("link", name="Done").click()  # a link leads on to its page
+    expect(frame.get_by_role("heading", name="globex.example.test")).to_be_visible()
+    frame.wait_for_load_state()
+    frame.get_by_role("link", name="Pause").click()
+    frame.get_by_label("Reason").fill("moving house")
+    end_sessions(records, "globex")
+    frame.get_by_role("button", name="Pause", exact=True).click()  # so does a form in a dialog
+    expect(frame.get_by_test_id("paused")).to_contain_text("moving house")
+
+
+def test_the_look_comes_from_the_host_alone(strict_page, origin):
+    page = strict_page
+    frame = embedded(page, f"{origin}/acme/webhooks")
+    font = (resource("static") / "vendor/inter-5.3.2.woff2").read_bytes()
+    page.route(f"{origin}/font", lambda route: route.fulfill(body=font))
+    look = {"accent": "#ff0000", "background": "#112233", "font": "serif", "fontUrl": "/font"}
+    page.evaluate("(look) => portal.update({theme: 'dark', look})", look)
     expect(frame.locator("html")).to_have_attribute("data-theme", "dark")
+    frame.evaluate("postMessage({portal: 'look', look: {theme: 'light'}}, '*')")
+    page.evaluate("postMessage({portal: 'height', height: 1}, '*')")
+    follow(frame, frame.get_by_role("link", name="API", exact=True))
+    expect(frame.locator("html")).to_have_attribute("data-theme", "dark")
+    expect(frame.locator("body")).to_have_css("background-color", "rgb(17, 34, 51)")
+    expect(frame.locator("body")).to_have_css("font-family", "Host, serif")
+    expect(frame.locator(".primary")).to_have_css("background-color", "rgb(255, 0, 0)")
+    eventually(lambda: frame.evaluate("[...document.fonts].some((each) => each.family === 'Host')"))
+
+    page.evaluate("history.back()")
+    expect(frame.get_by_role("link", name="Endpoints")).to_have_attribute("aria-current", "page")
+    page.reload()
+    expect(page.frame_locator("iframe").get_by_role("navigation", name="Main")).to_be_visible()
+
+
+def test_a_frame_on_an_unlisted_origin_uses_no_link_up(browser, sender):
+    link = sender.url + portal_link(sender.records, "initech")
+    html = f'<iframe src="{link}"></iframe>'.encode()
+    script = in_turn(Answer(headers={"Content-Type": "text/html"}, body=html))
+    with Receiver(script) as other, browser.new_context() as context:
+        page = context.new_page()
+        page.goto(other.url)
+        page.goto(link)
+        page.get_by_role("button", name="Continue").click()
+        page.wait_for_url("**/subscriptions")
+        page.go_back()
+        assert page.url.startswith(other.url)  # the link has left the history
 
 
 def test_six_steps_without_javascript_or_tls(new_page, sender):
-    base_url = sender.url.replace("127.0.0.1", ELSEWHERE)
+    base_url, records = sender.url.replace("127.0.0.1", ELSEWHERE), sender.records
     page = new_page(None, at=sender, base_url=base_url, java_script_enabled=False)
-    page.goto(portal_link(sender.records))
-    six_steps(page.main_frame, sender.records, "acme")
+    page.goto(portal_link(records, "umbrella"))
+    follow(page.main_frame, page.get_by_role("button", name="Continue"))
+    query = "SELECT webhook_publish('invoice.paid', '{}', tenant => 'umbrella')"
+    six_steps(page.main_frame, records, lambda: records.value(query), "Show the details")
     page.reload()
     expect(page.get_by_test_id("delivery-state")).to_contain_text("Delivered")

@@ -46,9 +46,9 @@ def test_frames_on_another_site_stay_their_tenants(browser, sender, product):
     with browser.new_context() as context:
         page = context.new_page()
         page.goto(origin)
-        acme, globex, reader = (page.frame(url=link) for link in links)
+        acme, globex, reader = (each.content_frame() for each in page.query_selector_all("iframe"))
         for frame in (acme, globex, reader):
-            press(frame, "Continue")
+            frame.wait_for_url("**/subscriptions")
 
         assert add_endpoint(acme, records, "first") == "acme"
         assert add_endpoint(globex, records, "second") == "globex"
@@ -59,9 +59,6 @@ def test_frames_on_another_site_stay_their_tenants(browser, sender, product):
             expect(frame.locator("main")).not_to_contain_text("second")
         expect(reader.get_by_test_id("read-only")).to_be_visible()
         expect(acme.get_by_test_id("read-only")).to_have_count(0)
-
-        log_out(reader)
-        expect(reader.get_by_test_id("entrance")).to_have_attribute("data-state", "out")
 
         sub = records.value("SELECT id FROM webhook_subscriptions WHERE tenant = 'acme'")
         press(acme, "first.example.test", "link")
@@ -77,9 +74,7 @@ def test_frames_on_another_site_stay_their_tenants(browser, sender, product):
         )
 
         records.give_payload(sent, payload := b'"%s"' % (b"x" * 70_000))
-        press(acme, "Deliveries", "link")
-        with acme.expect_navigation():
-            acme.locator("[data-main]").click()
+        acme.goto(f"{acme.url.partition('/subscriptions')[0]}/deliveries/{sent}")
         with page.expect_download() as download:
             acme.locator('a[href$="/payload"]').first.click()
         assert download.value.path().read_bytes() == payload

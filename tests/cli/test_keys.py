@@ -267,7 +267,15 @@ def test_the_kept_answers_of_the_api_are_rotated(fencepost, owner):
 
 
 def test_every_encrypted_column_is_rotated(owner):
-    not_rewrapped = {"token_hash", "secret_hash", "key_hash", "mac", "payload", "wrapped"}
+    not_rewrapped = {
+        "token_hash",
+        "link_hash",
+        "secret_hash",
+        "key_hash",
+        "mac",
+        "payload",
+        "wrapped",
+    }
     columns = owner.execute(
         "SELECT attrelid::regclass::text, attname FROM pg_attribute JOIN pg_class c"
         " ON c.oid = attrelid AND c.relkind = 'r' AND c.relnamespace = 'public'::regnamespace"

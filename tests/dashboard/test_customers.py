@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+from uuid import uuid4
+
 import pytest
 import requests
 
@@ -11,6 +14,7 @@ from fencepost.dashboard.auth import PUBLIC, declared_role, is_in_portal
 from fencepost.dashboard.runtime import IN_PORTAL
 from fencepost.dashboard.ui.subscription_form import list_inputs
 from fencepost.operations.subscriptions import CUSTOMER_FIELDS
+from fencepost.resources import resource
 from support import factories
 from support.caller import Caller, address, furnish
 from support.dashboard import Api, free_port, portal_client, start, stop
@@ -31,7 +35,44 @@ def test_the_api_has_the_portals_actions(app):
     for rule in app.url_map.iter_rules():
         is_public = declared_role(app.view_functions[rule.endpoint]) == PUBLIC
         if rule.endpoint in portal and "POST" in rule.methods and not is_public:
-            assert rule.endpoint in customers.ROUTES.values()
+            is_about_tokens = rule.endpoint.startswith("own_tokens.")  # no token makes another
+            assert is_about_tokens or rule.endpoint in customers.ROUTES.values()
+
+
+def test_the_nginx_example_exposes_exactly_these_routes(app):
+    example = (resource("deploy") / "nginx/fencepost.conf").read_text()
+    patterns = re.findall(r'^    "~(.+)" 1;$', example, re.MULTILINE)
+    exposed = set()
+    for rule in app.url_map.iter_rules():
+        path = re.sub(r"<[^>]*_id>", str(uuid4()), rule.rule).replace("<number>", "1")
+        path = re.sub(r"<[^>]*>", "a.b", path)
+        if any(re.search(each, f"{verb} {path}") for each in patterns for verb in rule.methods):
+            exposed.add(rule.endpoint)
+    assert exposed == {*customers.ROUTES, "api.list_public_keys"}
+
+
+def test_a_customer_makes_and_revokes_its_own_tokens(app, records):
+    portal = portal_client(app, records, user="u7", user_name="Kim")
+    records.token("operator", tenant="acme")
+    ours = records.value("SELECT id FROM webhook_tenant_tokens")
+    made = portal.post("/portal/tokens", data={"name": "ci", "days": "30"})
+    api = Api(app.test_client(), {"admin": re.search(r"fp_\w+_[\w-]+", made.text)[0]})
+    api.get("/events", status=200)
+    api.post("/listen/poll", json={}, status=200)
+    api.post("/events/a.b", json={}, status=403)
+    (id_,) = set(re.findall(r"tokens/([\w-]+)/revoke", portal.get("/portal/tokens").text))
+    by = records.value("SELECT created_by FROM webhook_tenant_tokens WHERE id = %s", id_)
+    assert by == "guest acme/u7 (Kim)"
+
+    assert portal.post(f"/portal/tokens/{ours}/revoke").status_code == 404
+    for stranger, status in (("globex", 404), ("acme", 403)):
+        other = portal_client(app, records, stranger, read_only=stranger == "acme")
+        assert other.post(f"/portal/tokens/{id_}/revoke").status_code == status
+    assert portal.post(f"/portal/tokens/{id_}/revoke").status_code == 303
+    api.get("/events", status=401)
+
+    statuses = [portal.post("/portal/tokens", data={"name": n}).status_code for n in range(21)]
+    assert statuses == [201] * 20 + [422]
 
 
 @pytest.mark.slow

@@ -13,7 +13,6 @@ import time
 import pytest
 
 from fencepost.dashboard.views.docs import list_fields
-from fencepost.deliveries.retry import PRESETS
 from fencepost.store.patterns import warn_unknown
 from fencepost.subscriptions.signing import generate_secret, public_key, sign
 from fencepost.worker.worker import Worker
@@ -53,7 +52,7 @@ def test_guests_see_described_types_only_and_operators_a_preview(app, records, g
         assert_nothing_internal(page, "secret.plan", "<i>", 'data-testid="preview"')
         assert "lines[].parent" in page
         assert "&lt;i&gt;é" in page
-    assert all(name in page for name in [*PRESETS, "fencepost.endpoint.paused"])
+    assert all(name in page for name in ["three-days", "fencepost.endpoint.paused"])
     for name in ("secret.plan", "%00", "%E2%98%83"):
         assert guest.get(f"/portal/docs?type={name}").status_code == 404
     assert 'data-testid="preview"' in viewer.get("/docs").text

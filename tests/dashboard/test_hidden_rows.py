@@ -21,6 +21,7 @@ BLANKED = {
         "error_message",
         "detail",
     },
+    "webhook_event_types": {"internal", "feature"},
     "webhook_events": {"node"},
     "webhook_failing_subscriptions": {"since"},
     "webhook_obstacles": {"message"},

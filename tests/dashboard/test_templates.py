@@ -11,6 +11,9 @@ from flask import Flask
 from fencepost.resources import resource
 
 TEMPLATES = sorted(path for path in resource("templates").rglob("*") if path.is_file())
+MAIL = resource("templates") / "mail"
+"""Its templates are no pages: they have plain text, and styles that only work inline."""
+TEMPLATES = [path for path in TEMPLATES if path.parent != MAIL]
 FORBIDDEN = {
     "an inline style": r"<[^>{]*\sstyle=",
     "an inline script": r"<script(?![^>]*\ssrc=)",
@@ -46,4 +49,5 @@ def test_every_form_that_posts_has_a_token() -> None:
 
 def test_python_code_of_ours_marks_no_text_as_safe() -> None:
     for path in (Path(__file__).parents[2] / "dashboard").rglob("*.py"):
-        assert "Markup" not in path.read_text(), path
+        is_renderer = path.name == "markdown.py"  # see test_customers_words.py
+        assert ("Markup" in path.read_text()) == is_renderer, path

@@ -9,7 +9,7 @@ from typing import Final, Literal
 
 from flask import Flask
 
-from fencepost.dashboard.auth import PUBLIC, Role, declared_role, is_in_portal
+from fencepost.dashboard.auth import PUBLIC, Role, declared_role, is_in_portal, is_only_in_portal
 
 _IMPLICIT_METHODS: Final = frozenset({"HEAD", "OPTIONS"})
 _CONVERTER: Final = re.compile(r"<(?:any\((?P<words>.*?)\):|\w+:)?(?P<name>\w+)>")
@@ -23,6 +23,7 @@ class Route:
     method: str
     needs: Role | Literal["public"] | None
     in_portal: bool
+    only_in_portal: bool
 
     def is_open_to(self, role: Role | None) -> bool:
         """Return whether ``role`` may use this route. None means an anonymous user."""
@@ -34,7 +35,7 @@ class Route:
 def routes(app: Flask) -> list[Route]:
     """List all routes, expanding each ``any(...)`` converter into its alternatives."""
     return sorted(
-        Route(path, method, declared_role(view), is_in_portal(view))
+        Route(path, method, declared_role(view), is_in_portal(view), is_only_in_portal(view))
         for rule in app.url_map.iter_rules()
         for view in [app.view_functions[rule.endpoint]]
         for path in _expand(rule.rule)

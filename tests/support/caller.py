@@ -65,7 +65,8 @@ class Caller:
         self.routes = [
             route
             for route in routes(app)
-            if route.needs != PUBLIC and (by == "token" or route.in_portal)
+            if route.needs != PUBLIC
+            and (not route.only_in_portal if by == "token" else route.in_portal)
         ]
 
     def view(self, route, ids):

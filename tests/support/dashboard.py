@@ -145,14 +145,12 @@ def portal_link(records: Records, tenant: str = "acme", **terms: Any) -> str:
         return make_portal_link(records.conn, tenant, base_url="", actor="test", **terms).url
 
 
-def portal_client(
-    app: Flask, records: Records, tenant: str = "acme", *, read_only: bool = False
-) -> FlaskClient:
+def portal_client(app: Flask, records: Records, tenant: str = "acme", **terms: Any) -> FlaskClient:
     """A customer who is logged in below ``/portal``. Its requests carry the CSRF token."""
-    client, link = app.test_client(), portal_link(records, tenant, read_only=read_only)
+    client, link = app.test_client(), portal_link(records, tenant, **terms)
     form = {"csrf_token": form_token(client.get(link).text)}
     assert client.post(link, data=form).status_code == 303
-    (token,) = re.findall(r'"X-CSRF-Token":"([^"]+)"', client.get(link).text)
+    (token,) = re.findall(r'"X-CSRF-Token":"([^"]+)"', client.get("/portal/login/gone").text)
     client.environ_base["HTTP_X_CSRF_TOKEN"] = token
     return client
 

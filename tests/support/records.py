@@ -35,7 +35,7 @@ _PASSWORD_HASH = hash_password(PASSWORD)
 _LOOPBACK = (ip_network("127.0.0.0/8"),)
 RULES = EndpointRules(allow_http=True, allow_networks=_LOOPBACK, tenant_networks=_LOOPBACK)
 _LEASE = timedelta(seconds=30)
-_OUTCOMES = {200: Cause.SUCCEED, 503: Cause.RETRY, 404: Cause.REJECT}
+_OUTCOMES = {200: Cause.SUCCEED, 503: Cause.RETRY, 404: Cause.REJECT, 301: Cause.REJECT}
 
 
 class Records:
@@ -268,7 +268,9 @@ class Records:
 
 
 def _error(status: int) -> ErrorClass | None:
-    return {503: ErrorClass.HTTP_5XX, 404: ErrorClass.HTTP_4XX}.get(status)
+    return {503: ErrorClass.HTTP_5XX, 404: ErrorClass.HTTP_4XX, 301: ErrorClass.REDIRECT}.get(
+        status
+    )
 
 
 # Per-minute statistics, as the worker's rollup writes them

@@ -8,10 +8,11 @@ from uuid import UUID, uuid4
 from flask import Flask
 from werkzeug.routing import Rule
 
+from fencepost.dashboard.auth import is_only_in_portal
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.models import Discard, Replay
-from fencepost.store import bulk, deliveries, subscriptions
+from fencepost.store import bulk, deliveries, people, subscriptions
 from fencepost.store.connections import confine
 from support import factories, options
 from support.dashboard import portal_link
@@ -25,7 +26,7 @@ NO_PAGES: Final = frozenset(
         "assets.file", "assets.favicon", "assets.robots", "health.healthz", "health.readyz",
         "health.metrics", "live.stream", "overview.home", "deliveries.as_json",
         "deliveries.as_csv", "dlq.export", "openapi.read_document", "deliveries.download",
-        "session.start_sso", "session.finish_sso", "deliveries.export",
+        "session.start_sso", "session.finish_sso", "deliveries.export", "assets.embed_script",
     }
 )  # fmt: skip
 """Endpoints that answer with something else: files, figures, streams, redirects."""
@@ -168,6 +169,12 @@ def portal_tour(records: Records) -> Tour:
         by = {"actor": f"user {INSIDE}", "reason": INSIDE}
         deliveries.discard_delivery(records.conn, given_up, **by)
         subscriptions.pause_subscription(records.conn, paused, **by)
+        people.create_token(records.conn, INSIDE, role="viewer", tenant="acme", actor=INSIDE)
+        people.create_token(records.conn, "ci", role="customer", tenant="acme", actor=INSIDE)
+        records.conn.execute(
+            "INSERT INTO webhook_event_types (name, internal) VALUES (%s, true)", (INSIDE,)
+        )
+        records.conn.execute("SELECT webhook_publish(%s, '{}', tenant => 'acme')", (INSIDE,))
         confine(records.conn, "acme")
         draft, running = _draft(records, sub), _start(records, _draft(records, sub))
     event = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", failed)
@@ -179,6 +186,9 @@ def portal_tour(records: Records) -> Tour:
         "subscriptions.edit": [f"/subscriptions/{picky}/edit"],
         "subscriptions.confirm": [f"{shown}/confirm/{name}" for name in ("test", "rotate-secret")],
         "subscriptions.test_result": [f"{shown}/tests/{event}"],
+        "events.index": ["/events", "/events?show=failed", "/events?q=nothing-like-it"],
+        "events.show": [f"/events/{event}"],
+        "own_tokens.index": ["/tokens"],
         "deliveries.index": ["/deliveries"],
         "deliveries.show": [f"/deliveries/{each}" for each in (failed, held, *played.values())],
         "deliveries.attempt": [f"/deliveries/{sent}/attempts/2"],
@@ -201,7 +211,7 @@ def _describe(records: Records) -> None:
     factories.describe(records.conn, "invoice.paid", "An invoice was paid in full.", **about)
 
 
-def pages(app: Flask) -> list[Rule]:
+def pages(app: Flask, *, in_portal: bool = False) -> list[Rule]:
     """Give the routes of all pages there are, as the application knows them."""
     return [
         rule
@@ -209,6 +219,7 @@ def pages(app: Flask) -> list[Rule]:
         if "GET" in (rule.methods or ())
         and not rule.rule.startswith(("/_f/", "/api/"))
         and rule.endpoint not in NO_PAGES
+        and (in_portal or not is_only_in_portal(app.view_functions[rule.endpoint]))
     ]
 
 

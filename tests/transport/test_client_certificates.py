@@ -1,22 +1,25 @@
-"""A request shows its own client certificate, and never another's."""
+"""A request shows its own client certificate and trusts its own authority, and never another's."""
 
 from __future__ import annotations
 
 import ssl
+import subprocess
 import uuid
 
 import pytest
 import trustme
 
+from fencepost.deliveries import plain
 from fencepost.models import ErrorClass, Lease, Outgoing
 from support.sending import demanding, pem
-from support.transports import Sent
+from support.transports import Sent, server_context
 
 VERSIONS = pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 
 
-def post(client, url, certificate=None, body=b"{}"):
-    sent = Sent(Outgoing(Lease(uuid.uuid4(), "w", 1), url, (), body, certificate=certificate))
+def post(client, url, certificate=None, body=b"{}", authority=None):
+    lease = Lease(uuid.uuid4(), "w", 1)
+    sent = Sent(Outgoing(lease, url, (), body, certificate=certificate, authority=authority))
     client.transport.send(sent.outgoing, sent.done)
     return sent.reply()
 
@@ -65,3 +68,39 @@ def test_a_missing_or_rejected_certificate_is_named(
     assert foreign.message.endswith(
         ("rejected the client certificate: unknown ca", "may require another client certificate")
     )
+
+
+@VERSIONS
+def test_an_authority_serves_only_the_request_that_names_it(
+    make_client, serve, valid, trusted, version
+):
+    private = trustme.CA()
+    context = server_context(private.issue_cert("127.0.0.1"))
+    context.maximum_version = version
+    theirs = serve(naming("Keep-Alive: timeout=20\r\n"), tls=context)
+    public, client = serve(naming(), tls=valid), make_client(trust=trusted)
+    own, other = (each.cert_pem.bytes().decode() for each in (private, trustme.CA()))
+    tried = [(public, None), (theirs, own), (theirs, None), (theirs, other), (theirs, own)]
+    tried += [(public, own), (public, None)]
+    statuses = [post(client, server.url, authority=pem).status for server, pem in tried]
+    assert statuses == [200, 200, None, None, 200, None, 200]
+
+
+def test_a_self_signed_certificate_and_a_port_without_tls_are_told_apart(client, serve, tmp_path):
+    key, certificate = tmp_path / "key.pem", tmp_path / "certificate.pem"
+    make = (
+        "openssl req -x509 -newkey ed25519 -nodes -subj /CN=a -addext subjectAltName=IP:127.0.0.1"
+    )
+    subprocess.run([*make.split(), "-keyout", key, "-out", certificate], check=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate, key)
+    own = serve(naming(), tls=context)
+    assert "is self-signed" in plain.hint(None, ErrorClass.TLS, post(client, own.url).message)
+    assert post(client, own.url, authority=certificate.read_text()).status == 200
+
+    def plain_http(peer):
+        peer.send(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n")
+        peer.read_request()
+
+    reply = post(client, serve(plain_http).url.replace("http:", "https:"))
+    assert "plain HTTP" in plain.hint(None, reply.error, reply.detail["summary"])

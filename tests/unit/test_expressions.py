@@ -154,7 +154,7 @@ def test_a_failure_names_the_fix_and_nothing_of_the_payload(run, purpose, text, 
 @pytest.mark.parametrize(
     ("purpose", "text", "message"),
     [
-        ("filter", "true &&\npayload.total >", "line 2, column 16: mismatched input '<EOF>'"),
+        ("filter", "true &&\npayload.total >", "line 2, column 16: the expression ends too early"),
         ("filter", "payload.total = 1", "line 1, column 15"),
         ("filter", "paylod.total > 1", "column 1: there is no variable 'paylod'; did you mean pay"),
         ("filter", "event.typ3 == 'a'", "column 7: there is no field of event named 'typ3'; did"),

@@ -96,7 +96,7 @@ def test_words_may_have_any_case():
     [
         ("migrate", "DATABASE_URL"),
         ("command", "DATABASE_URL KEYS ENDPOINT_KEYS"),
-        ("worker", "DATABASE_URL KEYS ENDPOINT_KEYS OUTGOING_PROXY"),
+        ("worker", "DATABASE_URL KEYS ENDPOINT_KEYS OUTGOING_PROXY SMTP_URL"),
         ("dashboard", "DATABASE_URL REPLICA_URL KEYS ENDPOINT_KEYS SECRET_KEY OIDC_CLIENT_SECRET"),
     ],
 )

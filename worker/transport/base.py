@@ -97,8 +97,8 @@ class Zone:
         )
 
 
-_Key = tuple[Zone, str, str, tuple[str, str] | None]
-"""What requests on one connection have in common: zone, origin, host and client certificate."""
+_Key = tuple[Zone, str, str, tuple[str, str] | None, str | None]
+"""What one connection's requests share: zone, origin, host, client certificate and authority."""
 
 
 class Head:
@@ -323,6 +323,7 @@ class Connection:
         self.poller.register(self.socket, select.POLLIN)
         self.ip = ip
         self.key, self.certificate = call.key, call.outgoing.certificate
+        self.authority = call.outgoing.authority
         self.route = {name: value for name, value in call.detail.items() if name in _ROUTE}
         self.expires_at = monotonic() + MAX_AGE_SECONDS
         self.call: Call | None = call
@@ -509,7 +510,8 @@ class Transport(ABC):
         _check_headers(call.outgoing.headers)
         call.zone = self._tenant_zone if call.outgoing.is_to_tenant else self._own_zone
         call.endpoint, call.target = call.zone.parse_url(call.outgoing.url)
-        call.key = call.zone, call.endpoint.origin, call.endpoint.host, call.outgoing.certificate
+        to, request = call.endpoint, call.outgoing
+        call.key = call.zone, to.origin, to.host, request.certificate, request.authority
         while idle := self._idle_by_host.get(call.key):
             connection = next(reversed(idle))
             if now < self._take(connection) and connection.client and not connection.poller.poll(0):

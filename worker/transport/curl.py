@@ -96,7 +96,12 @@ class _Client:
         handle.setopt(pycurl.PROXY, "")  # ignore the environment
         handle.setopt(pycurl.HTTP_VERSION, pycurl.CURL_HTTP_VERSION_1_1)
         handle.setopt(pycurl.SSLVERSION, pycurl.SSLVERSION_TLSv1_2)  # or later
-        handle.setopt(pycurl.CAINFO, transport.ca_file.name)
+        if connection.authority:
+            handle.unsetopt(pycurl.CAINFO)
+            handle.setopt(pycurl.CAINFO_BLOB, connection.authority.encode())
+            handle.setopt(pycurl.SSL_SESSIONID_CACHE, 0)  # a resumed session is not verified
+        else:
+            handle.setopt(pycurl.CAINFO, transport.ca_file.name)
         handle.unsetopt(pycurl.CAPATH)
         if connection.certificate:
             handle.setopt(pycurl.SSLCERT_BLOB, connection.certificate[0].encode())

@@ -9,6 +9,7 @@ import traceback
 from functools import partial
 from typing import Final
 
+from fencepost.deliveries.plain import NO_TLS
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.models import ErrorClass, FailureCode
 from fencepost.subscriptions.egress import NOT_PUBLIC, EndpointRules
@@ -16,6 +17,7 @@ from fencepost.subscriptions.egress import NOT_PUBLIC, EndpointRules
 log = logging.getLogger(__name__)
 
 _LOCAL_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
+_NOT_TLS: Final = re.compile("wrong version number|record layer failure|packet length too long")
 _CERTIFICATE_ALERT: Final = re.compile(
     r"alert ((?:bad |unsupported )?certificate[a-z ]*|unknown ca|access denied)"
 )
@@ -97,6 +99,8 @@ def with_advice(message: str, *, has_certificate: bool) -> TransportError:
         if has_certificate:
             message = f"the server rejected the client certificate: {alert[1].strip()}"
         return TransportError(message, ErrorClass.TLS, code=FailureCode.CLIENT_CERTIFICATE)
+    if _NOT_TLS.search(message):
+        return TransportError(f"{message}; {NO_TLS}", ErrorClass.TLS, summary=NO_TLS)
     if "handshake failure" in message:  # all that TLS 1.2 says when a certificate is missing
         which = "another" if has_certificate else "a"
         message = f"{message}; the server may require {which} client certificate"

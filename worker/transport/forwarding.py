@@ -11,7 +11,7 @@ from queue import SimpleQueue
 from urllib.parse import unquote, urlsplit
 from uuid import uuid4
 
-from fencepost.models import Lease, Reply
+from fencepost.models import Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import read_own_url
 from fencepost.worker.transport.base import Inspected, split_target
@@ -34,7 +34,7 @@ class _Forwarding(RequestsTransport):
         super().__post_init__(concurrency)
         self._own_zone.parse_url = lambda url: split_target(read_own_url(url))
 
-    def context_for(self, _certificate: tuple[str, str] | None, /) -> ssl.SSLContext:
+    def context_for(self, _request: Outgoing, /) -> ssl.SSLContext:
         context = tls_context(self.trust)
         if not self.verifies:
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE

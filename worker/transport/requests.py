@@ -20,6 +20,7 @@ import requests
 import urllib3
 from requests.adapters import HTTPAdapter
 
+from fencepost.models import Outgoing
 from fencepost.subscriptions.urls import Endpoint
 from fencepost.worker.transport import base, errors
 from fencepost.worker.transport.base import Call, Connection, Phase
@@ -46,9 +47,10 @@ class RequestsTransport(base.Transport):
         while self._tasks:
             self._tasks.popleft()()
 
-    def context_for(self, certificate: tuple[str, str] | None, /) -> ssl.SSLContext:
-        """Return the TLS context for requests with this client certificate."""
-        return self._tls_with(certificate) if certificate else self._tls
+    def context_for(self, request: Outgoing, /) -> ssl.SSLContext:
+        """Return the TLS context for a request's client certificate and authority."""
+        own = request.certificate, request.authority
+        return self._tls_with(*own) if any(own) else self._tls
 
     def submit(self, adapter: _Adapter) -> None:
         """Run an adapter's exchange in a free thread."""
@@ -101,7 +103,7 @@ class _Adapter(HTTPAdapter):
         call, endpoint = self.call, self.call.endpoint
         if call.phase is Phase.TLS:
             name = endpoint.host.removesuffix(".")
-            context = self._transport.context_for(call.outgoing.certificate)
+            context = self._transport.context_for(call.outgoing)
             self.socket = context.wrap_socket(self.socket, server_hostname=name)
             call.enter(Phase.SEND, "tls_ms")
         request = requests.PreparedRequest()
@@ -175,13 +177,15 @@ class _Response(http.client.HTTPResponse):
         self.fp = stream
 
 
-def tls_context(trust: Path | None, certificate: tuple[str, str] | None = None) -> ssl.SSLContext:
+def tls_context(
+    trust: Path | None, certificate: tuple[str, str] | None = None, authority: str | None = None
+) -> ssl.SSLContext:
     """Create a context that trusts and negotiates as libcurl does."""
-    context = ssl.create_default_context(cafile=trust)
+    context = ssl.create_default_context(cafile=None if authority else trust, cadata=authority)
     if certificate:
         with _piped(certificate[0]) as chain, _piped(certificate[1]) as key:
             context.load_cert_chain(chain, key, password="")  # never prompt
-    if trust is None:
+    if trust is None and authority is None:
         context.load_verify_locations(certifi.where())
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.post_handshake_auth = True  # how TLS 1.3 servers ask for a certificate for one path

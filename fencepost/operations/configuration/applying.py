@@ -23,7 +23,6 @@ from fencepost.subscriptions.options import OPTIONS, Terms
 from fencepost.subscriptions.spec import (
     SubscriptionChange,
     SubscriptionSpec,
-    read_limits,
     read_spec,
 )
 from fencepost.text import mask_url
@@ -32,6 +31,10 @@ _T = TypeVar("_T")
 
 ALERTS: Final = "fencepost.*"
 _NO_LIMITS: Final = dict.fromkeys(("max_in_flight", "rate_limit_per_second"))
+NO_SETTINGS: Final[Mapping[str, object]] = {**_NO_LIMITS, "contacts": [], "features": []}
+"""Contacts and features stay unless an entry names them: applications set them through the API."""
+_PRIVACY: Final = ("internal", "feature")
+"""An entry that names neither opens no type."""
 # They replace a missing or invalid value, so that an entry's other fields are checked too.
 _PLACEHOLDERS: Final = {"name": "unnamed", "id": "unnamed", "url": "https://example.com/"}
 _LONGEST_SHOWN: Final = 300
@@ -160,6 +163,8 @@ class Plan:
                 continue
             self._claim(entry, "event type", new.name)
             old = stored.pop(new.name, None)
+            if old and entry.fields.keys().isdisjoint(_PRIVACY):
+                new = replace(new, internal=old.internal, feature=old.feature)
             details = _differences(state(old or EventType(new.name)), state(new), is_new=not old)
             contents = Contents({new.name: state(new)}, [])
             run = partial(event_types.import_event_types, conn, contents, actor=who)
@@ -175,7 +180,8 @@ class Plan:
                 tenant = check_tenant(fields["id"])
             except InvalidInputError as error:
                 raise InvalidInputError("id", str(error)) from None
-            return tenant, read_limits({name: fields.get(name) for name in _NO_LIMITS})
+            given = {name: fields[name] for name in NO_SETTINGS if name in fields}
+            return tenant, tenants.read_settings(_NO_LIMITS | given)
 
         stored, wanted = configuration.all_limits(self._conn), []
         for entry in self._file.sections["tenants"]:
@@ -184,9 +190,10 @@ class Plan:
                 wanted.append((*found, entry.line))
         if prune:
             unnamed = (each for each in stored if ("tenant", each, None, None) not in self._named)
-            wanted += [(each, _NO_LIMITS, 1) for each in unnamed]
+            wanted += [(each, _NO_LIMITS, 1) for each in unnamed if _is_limited(stored[each])]
         for tenant, limits, line in wanted:
-            details = _differences(stored.get(tenant, _NO_LIMITS), limits)
+            old = stored.get(tenant, NO_SETTINGS)
+            details = _differences(old, {**old, **limits})
             run = partial(tenants.set_limits, self._conn, tenant, limits, actor=self._actor)
             self._add(Change("update", "tenant", tenant, None, details, line, run))
 
@@ -330,6 +337,10 @@ class Plan:
             )
 
 
+def _is_limited(settings: Mapping[str, object]) -> bool:
+    return any(settings[name] for name in _NO_LIMITS)
+
+
 def _unmask(name: str, text: str | None, stored: str | None) -> str | None:
     """Return the stored value if there is one, else the text, which then must not be masked."""
     if stored is None and text and (text == MASK or "/***" in text or text.endswith("?***")):
@@ -380,9 +391,9 @@ def _differences(
 def _show(value: object) -> str:
     if isinstance(value, _Hidden):
         return value.shown
-    if value in (None, "", ()):
+    if value in (None, "", (), []):
         return "(none)"
-    if isinstance(value, tuple):
+    if isinstance(value, tuple | list):
         return ", ".join(map(str, value))
     text = value if isinstance(value, str) else json.dumps(value).removesuffix(".0")
     return text if len(text) <= _LONGEST_SHOWN else f"{text[:_LONGEST_SHOWN]}…"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from typing import Any
 
@@ -14,7 +14,7 @@ from fencepost.deliveries import retry
 from fencepost.encryption.transfer import Recipient
 from fencepost.importer.parsing import Scalar, typed
 from fencepost.models import Subscription
-from fencepost.operations.configuration.applying import ALERTS, section_of
+from fencepost.operations.configuration.applying import ALERTS, NO_SETTINGS, section_of
 from fencepost.operations.configuration.reading import SECTIONS
 from fencepost.operations.context import Context
 from fencepost.store import configuration
@@ -44,7 +44,7 @@ def read_sections(
         sections[section_of(sub.event_types)].append(fields)
     for id_, limits in configuration.all_limits(ctx.conn).items():
         if tenant in (None, id_):
-            sections["tenants"].append(_without({"id": id_, **limits}, {}))
+            sections["tenants"].append(_without({"id": id_, **limits}, NO_SETTINGS))
     if tenant is not None:
         return {name: items for name, items in sections.items() if items or name == "subscriptions"}
     blank = asdict(EventType(""))
@@ -99,7 +99,7 @@ def _seal(fields: dict[str, Any], secrets: Secrets, seal: Callable[[str], str]) 
         fields["client_certificate"] = {"certificate": pair.certificate, "key": sealed(pair.key)}
 
 
-def _without(fields: dict[str, Any], defaults: dict[str, Any]) -> dict[str, Any]:
+def _without(fields: dict[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
     """Drop default values, and escape text that would be read as a variable."""
     return {
         name: value.replace("${", "$${")

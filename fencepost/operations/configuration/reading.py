@@ -37,8 +37,10 @@ SECTIONS: Final[Mapping[str, Mapping[str, Any]]] = {
     "subscriptions": _SUBSCRIPTION,
     "alerts": _SUBSCRIPTION,
     "event_types": dict.fromkeys(("name", "description", "group", "validation"), "text")
-    | {"example": "json", "schema": "json", "deprecated": "flag"},
-    "tenants": {"id": "text", "max_in_flight": "number", "rate_limit_per_second": "number"},
+    | {"example": "json", "schema": "json", "deprecated": "flag"}
+    | {"internal": "flag", "feature": "text"},
+    "tenants": {"id": "text", "max_in_flight": "number", "rate_limit_per_second": "number"}
+    | {"contacts": "texts", "features": "texts"},
 }
 
 _MAY_BE_BLANK: Final = frozenset({"description", "group", "example"})
@@ -211,7 +213,7 @@ class File:
         if kind in {"texts", "numbers"}:
             items = value if isinstance(value, list) else [value]
             return [self._value(key, item, kind.removesuffix("s")) for item in items]
-        if kind in {"secret", "expression"} and isinstance(value, dict):
+        if kind in {"secret", "expression", "document"} and isinstance(value, dict):
             for source in ("file", "env", "sealed") if kind == "secret" else ("file",):
                 if value.keys() == {source} and isinstance(value[source], Scalar):
                     return self._fetch(source, value[source])

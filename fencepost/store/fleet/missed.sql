@@ -37,6 +37,7 @@ missed AS MATERIALIZED (
        AND e.created_at >= %(since)s AND (%(tenant)s::text IS NOT NULL OR e.tenant IS NULL) AND e.erased_at IS NULL
        AND (SELECT CASE WHEN s.types_since > e.created_at THEN fencepost_took_type(s.former_types, e.created_at, e.event_type)
                         ELSE e.event_type LIKE ANY (s.event_type_patterns || s.tenant_patterns) END FROM s)
+       AND e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[])
        AND (SELECT true FROM webhook_backfill_events b WHERE b.id = e.id)
        AND (SELECT true FROM webhook_deliveries d WHERE d.event_id = e.id AND d.subscription_id = %(subscription_id)s) IS NULL
        AND (SELECT true FROM webhook_filtered f WHERE f.event_id = e.id AND f.subscription_id = %(subscription_id)s) IS NULL

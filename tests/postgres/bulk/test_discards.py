@@ -195,7 +195,7 @@ def test_a_cancel_ends_it_between_two_batches(
     with pytest.raises(ConflictError, match="not running"), db.transaction():
         bulk.discard_batch(db, found)
     assert [get_delivery(db, one).discarded_at is None for one in sorted(dead)].count(True) == 4
-    with pytest.raises(ConflictError, match="CANCELLED"):
+    with pytest.raises(ConflictError, match=r"(?i)cancelled"):
         bulk.start(db, Discard, found.id, actor=EVE)
 
 

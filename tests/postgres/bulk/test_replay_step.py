@@ -128,9 +128,9 @@ def test_it_pauses_resumes_and_is_cancelled(
         bulk.requeue_batch(db, found)
     assert states(db, sorted(dead)) == [State.RETRIED] * 4 + [State.DLQ] * 2
     for verb in ("pause", "resume"):
-        with pytest.raises(ConflictError, match="CANCELLED"):
+        with pytest.raises(ConflictError, match=r"(?i)cancelled"):
             bulk.move(db, Replay, found.id, verb, actor=DANA)
-    with pytest.raises(ConflictError, match="CANCELLED"):
+    with pytest.raises(ConflictError, match=r"(?i)cancelled"):
         bulk.start_replay(db, found.id, actor=DANA)
     assert [action.action for action in list_actions(db).rows] == [
         "replay.cancel", "replay.resume", "replay.pause", "replay.start", "replay.draft",

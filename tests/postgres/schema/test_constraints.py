@@ -48,6 +48,10 @@ REFUSED: Final = [
             ("state", "'x'"),
         )
     ),
+    Refused(
+        "internal_or_feature",
+        "INSERT INTO webhook_event_types (name, internal, feature) VALUES ('a', true, 'b')",
+    ),
     Refused("limit_is_positive", SUBSCRIPTION.format("max_in_flight = 0")),
     Refused("paused_says_why", SUBSCRIPTION.format("state = 'paused'")),
     Refused("event_type_form", EVENT.format("repeat('a', 129), 0, NULL")),

@@ -22,6 +22,8 @@ WORKER = {
         "webhook_dead_groups",
         "webhook_failing_subscriptions",
         "webhook_keyless_deliveries",
+        "webhook_mail",
+        "webhook_news",
         "webhook_notices",
         "webhook_outbox",
         "webhook_recoveries",
@@ -46,6 +48,8 @@ WORKER = {
         "webhook_fenced_writes",
         "webhook_filtered",
         "webhook_keyless_deliveries",
+        "webhook_mail",
+        "webhook_news",
         "webhook_notices",
         "webhook_operator_actions",
         "webhook_payloads",
@@ -145,10 +149,10 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
         "tenant": {
             "webhook_payload_keys", "webhook_worker_keys", "webhook_publish_test",
             "webhook_publish_sealed_many_for", "webhook_refusing_schema", "webhook_is_key_used",
-            "webhook_listen", "webhook_worker_revisions",
+            "webhook_listen", "webhook_worker_revisions", "webhook_closed_types",
         },
     }  # fmt: skip
-    allowed["worker"] |= {"webhook_worker_revisions"}
+    allowed["worker"] |= {"webhook_worker_revisions", "webhook_closed_types"}
     allowed["dashboard"] = allowed["producer"] | {
         "webhook_publish_test",
         "webhook_erase_removed",
@@ -156,6 +160,7 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
         "webhook_listen",
         "webhook_mark_copies",
         "webhook_take_edits",
+        "webhook_closed_types",
         "webhook_worker_revisions",
     }
     for role, expected in allowed.items():

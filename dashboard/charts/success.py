@@ -1,0 +1,56 @@
+"""An endpoint's attempts over the last day: successes above a line, and failures below it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final, NamedTuple
+from uuid import UUID
+
+from flask import g
+
+from fencepost import operations as ops
+from fencepost.dashboard.context import ctx
+from fencepost.stats.figures import HALF_HOUR, Figures, Window, floor
+from fencepost.store.figures import read_steps_of_each
+
+STEPS: Final = 48
+
+
+class Bar(NamedTuple):
+    """A half hour in which attempts ended."""
+
+    place: int
+    begins_at: datetime
+    delivered: int
+    ended: int
+
+
+@dataclass(frozen=True, slots=True)
+class Success:
+    """The bars of one endpoint."""
+
+    bars: Sequence[Bar]
+
+    @property
+    def share(self) -> float | None:
+        """The share of its attempts that succeeded, or None if there were none."""
+        ended = sum(bar.ended for bar in self.bars)
+        return sum(bar.delivered for bar in self.bars) / ended if ended else None
+
+
+def read_success(ids: Sequence[UUID]) -> Mapping[UUID, Success]:
+    """Read the bars of these endpoints of the caller."""
+    until = floor(g.now, HALF_HOUR) + HALF_HOUR
+    day = Window(until - STEPS * HALF_HOUR, until)
+    sums = ops.figures.read(ctx, read_steps_of_each, day, HALF_HOUR, ids, tenant=g.actor.tenant)
+
+    def bar(place: int, of: Figures) -> Bar:
+        return Bar(place, day.since + place * HALF_HOUR, min(of.delivered, of.ended), of.ended)
+
+    bars: dict[UUID, list[Bar]] = {id_: [] for id_ in ids}
+    for id_, place in sorted(sums):
+        if sums[id_, place].ended:
+            bars[id_].append(bar(place, sums[id_, place]))
+    return {id_: Success(each) for id_, each in bars.items()}

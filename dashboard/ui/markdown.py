@@ -1,0 +1,47 @@
+"""Descriptions in Markdown. HTML in them stays text, and they load nothing."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING, Final
+
+from markupsafe import Markup
+
+from fencepost.text import keep_lines
+
+if TYPE_CHECKING:
+    from markdown_it import MarkdownIt
+
+_SCHEMES: Final = ("https://", "http://", "mailto:")
+
+
+@cache
+def _parser() -> MarkdownIt:
+    from markdown_it import MarkdownIt  # noqa: PLC0415 - few pages need it
+
+    parser = MarkdownIt("js-default").disable("image")
+    parser.validateLink = lambda url: url.lower().startswith(_SCHEMES)  # type: ignore[method-assign]
+    return parser
+
+
+def as_html(text: object) -> Markup:
+    """Render a description. Links open in a new tab, because the portal may be in a frame."""
+    parser = _parser()
+    tokens = parser.parse(keep_lines(str(text)))
+    for token in tokens:
+        token.attrs.pop("style", None)  # a column's alignment, which the page's policy forbids
+        if token.type in {"heading_open", "heading_close"}:
+            token.tag = "p"
+            token.attrs = {"class": "heading"} if token.nesting > 0 else {}
+        for link in (each for each in token.children or () if each.type == "link_open"):
+            link.attrs |= {"target": "_blank", "rel": "noopener noreferrer"}
+    return Markup(parser.renderer.render(tokens, parser.options, {}))  # noqa: S704 - escaped by it
+
+
+def as_plain(text: str) -> str:
+    """Return a description's words, for a list or a menu."""
+    if not any(mark in text for mark in "*_`[#&\\>"):
+        return text
+    spans = (span for block in _parser().parse(text) for span in (*(block.children or ()), None))
+    words = (each.content if each and each.type != "softbreak" else " " for each in spans)
+    return " ".join("".join(words).split())

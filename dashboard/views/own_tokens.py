@@ -1,0 +1,95 @@
+"""``/portal/tokens``: the API tokens that a customer makes for itself."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any, Final
+
+from flask import Blueprint, Response, g, request, url_for
+from psycopg import Connection
+from werkzeug.wrappers import Response as BaseResponse
+
+from fencepost.accounts import CUSTOMER
+from fencepost.dashboard.auth import portal_only, requires
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.ui.htmx import go, render
+from fencepost.dashboard.ui.names import read_id
+from fencepost.errors import InvalidInputError, NotFoundError
+from fencepost.models import ApiToken
+from fencepost.store import people
+from fencepost.store.twins import refuse_twin_token
+
+blueprint = Blueprint("own_tokens", __name__, url_prefix="/tokens")
+
+MOST: Final = 20
+_LIVES: Final = {"30": "in 30 days", "90": "in 90 days", "365": "in a year", "never": "never"}
+
+
+@blueprint.get("")
+@requires("admin")
+@portal_only
+def index() -> Response:
+    """List the customer's valid tokens."""
+    return _list()
+
+
+@blueprint.post("")
+@requires("admin")
+@portal_only
+def create() -> Response:
+    """Create a token and show it once."""
+    name, days = request.form.get("name", ""), request.form.get("days", "90")
+    if days not in _LIVES:
+        return _list({"days": "Choose when it expires."})
+    life = timedelta(days=int(days)) if days.isdecimal() else None
+    try:
+        with ctx.acting("token.create") as (conn, actor):
+            _check_room(conn)
+            made, text = people.create_token(
+                conn, name, role=CUSTOMER, life=life, tenant=g.actor.tenant, actor=actor
+            )
+            refuse_twin_token(conn, made)
+    except InvalidInputError as error:
+        return _list({"name": str(error)})
+    return render("settings/token.html", made=made, text=text, status=201)
+
+
+@blueprint.post("/<token_id>/revoke")
+@requires("admin")
+@portal_only
+def revoke(token_id: str) -> BaseResponse:
+    """Revoke one of them immediately."""
+    wanted = read_id(token_id, "token")
+    with ctx.acting("token.revoke", wanted) as (conn, actor):
+        if all(token.id != wanted for token in _valid(conn)):
+            raise NotFoundError(f"There is no token {wanted} to revoke.")
+        people.revoke_token(conn, wanted, actor=actor)
+    return go(url_for(".index"))
+
+
+def _check_room(conn: Connection[Any]) -> None:
+    if len(_valid(conn)) >= MOST:
+        raise InvalidInputError("name", f"You can have {MOST} tokens. Revoke one first.")
+
+
+def _valid(conn: Connection[Any]) -> list[ApiToken]:
+    """The operator's other tokens for this tenant are not the customer's to see."""
+    return [
+        token
+        for token in people.list_tokens(conn, tenant=g.actor.tenant)
+        if token.role == CUSTOMER and not token.revoked_at
+        if token.expires_at is None or token.expires_at > g.now
+    ]
+
+
+def _list(faults: Mapping[str, str] | None = None) -> Response:
+    return render(
+        "settings/own_tokens.html",
+        status=422 if faults else 200,
+        tokens=_valid(connection()),
+        lives=_LIVES,
+        given=request.form,
+        faults=faults or {},
+    )

@@ -1,0 +1,36 @@
+"""Runs the example application, which embeds the portal, beside the demo."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.accounts import PORTAL_LINKS
+from fencepost.local.processes import Program
+from fencepost.resources import resource
+from fencepost.store.people import create_token, list_tokens, revoke_token
+
+_TOKEN: Final = "demo-shop"  # noqa: S105 - a name
+
+
+def make_token(conn: Connection[Any], *, actor: str) -> str:
+    """Create the application's token, and revoke that of the last run."""
+    for old in list_tokens(conn, most_bound=0):
+        if old.name == _TOKEN and old.revoked_at is None:
+            revoke_token(conn, old.id, actor=actor)
+    life = timedelta(days=7)
+    return create_token(conn, _TOKEN, role="admin", scopes=[PORTAL_LINKS], life=life, actor=actor)[
+        1
+    ]
+
+
+def program(environ: Mapping[str, str], port: int, log: Path | None) -> Program:
+    """Return the application, to be served on loopback."""
+    app = resource("examples/portal") / "shop.py"
+    argv = [sys.executable, "-m", "flask", "--app", str(app), "run", "--port", str(port)]
+    return Program("shop", argv, environ, log)

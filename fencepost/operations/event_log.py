@@ -1,0 +1,30 @@
+"""Listing the events of all nodes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from fencepost.deliveries.filters import Page, Position
+from fencepost.deliveries.merging import merge_pages
+from fencepost.errors import ForbiddenError
+from fencepost.operations.context import Context
+from fencepost.store.event_log import EventFilter, LoggedEvent, list_events
+
+
+def list_page(
+    ctx: Context,
+    scope: EventFilter,
+    *,
+    limit: int,
+    after: Position | None = None,
+    before: Position | None = None,
+) -> Page[LoggedEvent]:
+    """Return a page of the event log, newest first. A bound caller gets its tenant's."""
+    if ctx.caller.scopes is not None and "deliveries" not in ctx.caller.scopes:
+        raise ForbiddenError("To list events, the token needs the scope deliveries too.")
+    scope, keyring = replace(scope, tenant=ctx.caller.own_tenant(scope.tenant)), ctx.keyring
+    pages = ctx.each(
+        lambda conn: list_events(conn, keyring, scope, limit=limit, after=after, before=before),
+        ctx.nodes(scope.tenant),
+    )
+    return merge_pages(pages, lambda row: row.position, limit=limit, is_backwards=bool(before))

@@ -1,0 +1,173 @@
+"""Makes an example payload from a JSON Schema. What it returns is valid."""
+
+from __future__ import annotations
+
+import math
+import re
+import string
+from collections.abc import Iterable
+from contextlib import suppress
+from importlib import import_module
+from typing import Any, Final
+from urllib.parse import unquote
+
+from fencepost.errors import InvalidInputError
+from fencepost.schemas import compile_schema
+
+_DEEPEST: Final = 8  # optional fields end here; required ones go on
+_MOST_STEPS: Final = 20_000  # schemas visited and characters made
+_VARIANTS: Final = 3  # of each anyOf and oneOf
+_FORMATS: Final = {
+    "date-time": "2026-01-02T09:30:00Z", "date": "2026-01-02", "time": "09:30:00Z",
+    "duration": "PT1H", "email": "name@example.com", "hostname": "example.com",
+    "ipv4": "192.0.2.1", "ipv6": "2001:db8::1", "uri": "https://example.com/",
+    "url": "https://example.com/", "uri-reference": "https://example.com/",
+    "uuid": "019a41f0-83d2-7c6e-b915-2f7a8c03d1e4",
+}  # fmt: skip
+
+
+def make_example(schema: object) -> object:
+    """Return a payload that matches a schema, or None if none was found."""
+    if not isinstance(schema, dict):
+        return None
+    for variant in range(_VARIANTS):
+        for depth in (_DEEPEST, 2, 0):
+            # Schemas can contradict themselves, be endless, or use what is not supported here.
+            with suppress(
+                InvalidInputError, ArithmeticError, LookupError, RecursionError, TypeError,
+                ValueError, re.error,
+            ):  # fmt: skip
+                example = _Maker(schema, variant).make(schema, depth)
+                if compile_schema(schema).is_valid(example):
+                    return example
+    return None
+
+
+def resolve(root: object, ref: str) -> dict[str, Any]:
+    """Return the part of a schema that a ``$ref`` points to, or an empty one."""
+    start, *steps = unquote(ref).split("/")
+    node = root if start == "#" else None
+    for step in steps:
+        name = step.replace("~1", "/").replace("~0", "~")
+        node = node.get(name) if isinstance(node, dict) else None
+    return node if isinstance(node, dict) else {}
+
+
+class _Maker:
+    def __init__(self, root: dict[str, Any], variant: int) -> None:
+        self._root, self._variant, self._steps = root, variant, 0
+
+    def _spend(self, steps: int = 1) -> int:
+        self._steps += steps
+        if self._steps > _MOST_STEPS:
+            raise ValueError("too large")
+        return steps
+
+    def _flatten(self, schema: object) -> dict[str, Any]:
+        """Merge a schema with those that it includes, and with one of its alternatives."""
+        self._spend()
+        merged = dict(schema) if isinstance(schema, dict) else {}
+        parts = list(merged.pop("allOf", ()))
+        if "$ref" in merged:
+            parts.append(resolve(self._root, merged.pop("$ref")))
+        for keyword in ("anyOf", "oneOf"):
+            options = sorted(merged.pop(keyword, ()), key=lambda one: one == {"type": "null"})
+            parts += options[: self._variant + 1][-1:]
+        for part in map(self._flatten, parts):
+            own, more = merged.get("properties", {}), part.get("properties", {})
+            both = {name: {"allOf": [own[name], more[name]]} for name in own if name in more}
+            required = [*merged.get("required", ()), *part.get("required", ())]
+            merged = part | merged | {"properties": own | more | both, "required": required}
+        return merged
+
+    def make(self, given: object, depth: int, name: str = "text") -> object:
+        schema = self._flatten(given)
+        own = [schema[keyword] for keyword in ("example", "default") if keyword in schema]
+        listed = schema["examples"] if isinstance(schema.get("examples"), list) else []
+        offered = [*listed, *own] if depth > 0 else []  # the last try does not trust them
+        if values := [schema["const"]] if "const" in schema else offered or schema.get("enum"):
+            return values[0]
+        return self._of_kind(_kind(schema), schema, depth, name)
+
+    def _of_kind(self, kind: str, schema: dict[str, Any], depth: int, name: str) -> object:
+        if kind == "object":
+            fields, required = schema.get("properties", {}), schema.get("required", ())
+            optional = [key for key in fields if depth > 0 and fields[key] is not False]
+            other = schema.get("additionalProperties")
+            return {
+                key: self.make(fields.get(key, other), depth - 1, key)
+                for key in dict.fromkeys([*optional, *required])
+            }
+        if kind == "array":
+            items = schema.get("items")
+            first = items if isinstance(items, list) else schema.get("prefixItems", [])
+            count = min(max(schema.get("minItems", 0), depth > 0), schema.get("maxItems", math.inf))
+            rest = [items] * self._spend(max(0, int(count) - len(first)))
+            return [self.make(each, depth - 1, name) for each in (*first, *rest)]
+        if kind in {"integer", "number"}:
+            return _number(schema, is_whole=kind == "integer")
+        return self._text(schema, name) if kind == "string" else {"boolean": True}.get(kind)
+
+    def _text(self, schema: dict[str, Any], name: str) -> str:
+        shortest = self._spend(schema.get("minLength", 0))
+        if "pattern" in schema:
+            parsed = import_module("re._parser").parse(schema["pattern"])
+            texts = (self._matching(parsed, repeats) for repeats in (4, shortest, 0))
+            longest = schema.get("maxLength", math.inf)
+            return next((text for text in texts if shortest <= len(text) <= longest), "")
+        text = _FORMATS.get(schema.get("format", ""), name)
+        return text.ljust(shortest, "x")[: schema.get("maxLength")]
+
+    def _matching(self, parsed: Iterable[tuple[object, Any]], repeats: int) -> str:
+        """Return a text for a parsed pattern. Open repetitions come this often."""
+        text = ""
+        for operator, value in parsed:
+            self._spend()
+            match str(operator):
+                case "LITERAL":
+                    text += chr(value)
+                case "ANY" | "NOT_LITERAL":
+                    text += "x"
+                case "IN":
+                    text += _member(value)
+                case "BRANCH":
+                    text += self._matching(value[1][0], repeats)
+                case "SUBPATTERN":
+                    text += self._matching(value[3], repeats)
+                case "MAX_REPEAT" | "MIN_REPEAT":
+                    once = self._matching(value[2], repeats)
+                    count = max(value[0], min(repeats if len(once) == 1 else 0, value[1]))
+                    self._spend(count * len(once))
+                    text += once * count
+                case _:  # anchors and look-arounds
+                    pass
+        return text
+
+
+def _kind(schema: dict[str, Any]) -> str:
+    kinds = schema.get("type") or ("array" if "items" in schema else None)
+    if kinds is None:
+        return "object" if schema.get("properties") or schema.get("required") else "string"
+    return str(min(kinds, key=lambda one: one == "null") if isinstance(kinds, list) else kinds)
+
+
+def _number(schema: dict[str, Any], *, is_whole: bool) -> float:
+    above = schema.get("exclusiveMinimum", -math.inf)
+    below = schema.get("exclusiveMaximum", math.inf)
+    low, high = max(above, schema.get("minimum", above)), min(below, schema.get("maximum", below))
+    step = schema.get("multipleOf", 1)
+    near = round(min(max(1, low), high) / step)
+    for value in (near * step, (near + 1) * step, (near - 1) * step):
+        if low <= value <= high and above < value < below:
+            return int(value) if is_whole else float(value) if value % 1 else int(value)
+    return float(low + high) / 2
+
+
+def _member(parts: list[tuple[object, Any]]) -> str:
+    operator, value = parts[0]
+    if str(operator) == "NEGATE":
+        listed = {chr(each) for _, each in parts if type(each) is int}
+        return next(each for each in reversed(string.ascii_lowercase) if each not in listed)
+    if str(operator) == "CATEGORY":
+        return {"CATEGORY_DIGIT": "1", "CATEGORY_SPACE": " "}.get(str(value), "a")
+    return chr(value[0] if str(operator) == "RANGE" else value)

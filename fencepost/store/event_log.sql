@@ -1,0 +1,49 @@
+-- Lists events, with or without deliveries.
+
+-- name: list_events
+SELECT * FROM (SELECT {columns} FROM webhook_events e WHERE {conditions}) e WHERE {keyset} ORDER BY {order} LIMIT %(limit)s
+
+-- name: everything
+true
+
+-- name: of_tenant
+e.tenant = %(tenant)s
+
+-- name: since
+-- An id has its publisher's time, which may differ from the database's.
+e.id >= fencepost_uuid7_floor(greatest(%(since)s - interval '1 hour', 'epoch')) AND e.created_at >= %(since)s
+
+-- name: until
+e.id < fencepost_uuid7_floor(%(until)s + interval '1 hour') AND e.created_at < %(until)s
+
+-- name: search
+e.id = ANY (%(waiting)s::uuid[] || ARRAY(
+    SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = %(key)s
+    UNION ALL
+    SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = %(key)s AND {of_tenant}
+    UNION ALL
+    SELECT k.event_id FROM webhook_reference_hashes k WHERE k.hash = ANY (%(hashes)s::uuid[]) AND {of_tenant}
+    UNION ALL
+   (SELECT i.id FROM webhook_events i WHERE i.id BETWEEN %(low)s::uuid AND %(high)s::uuid ORDER BY i.id DESC LIMIT 1000)))
+
+-- name: key_of_tenant
+k.tenant = %(tenant)s
+
+-- name: list_filtered
+SELECT i.id, f.*
+  FROM unnest(%(ids)s::uuid[]) AS i(id)
+ CROSS JOIN LATERAL (
+       SELECT f.subscription_id, s.name, f.condition
+         FROM webhook_filtered f JOIN webhook_subscriptions s ON s.id = f.subscription_id
+        WHERE f.event_id = i.id ORDER BY f.subscription_id LIMIT %(most)s) f
+
+-- name: explain_unsent
+SELECT e.id,
+       CASE WHEN e.event_type = ANY (webhook_closed_types(e.tenant, e.event_type)) THEN 'private_type'
+            WHEN (SELECT true FROM webhook_subscriptions s
+                   WHERE (s.tenant = e.tenant OR s.tenant = '*' OR (s.tenant IS NULL AND e.tenant IS NULL))
+                     AND greatest(s.created_at, s.tenant_since) <= e.created_at
+                     AND coalesce(s.removed_at, 'infinity') > e.created_at
+                   LIMIT 1) THEN 'not_subscribed'
+            ELSE 'no_endpoint' END
+  FROM unnest(%(ids)s::uuid[], %(tenants)s::text[], %(types)s::text[], %(times)s::timestamptz[]) AS e(id, tenant, event_type, created_at)

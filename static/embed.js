@@ -1,0 +1,104 @@
+/* Shows the webhook portal inside your page.
+
+     const portal = WebhookPortal.mount(element, { link, theme, look, title, onError });
+
+   "link" is a function that returns a new portal link, or a promise of one. It is called at the
+   start and whenever the session has ended. "theme" is "light" or "dark", and "look" may have
+   accent, background, text, font and fontUrl. portal.update({ theme, look }) changes them, and
+   portal.destroy() removes the frame. */
+"use strict";
+
+window.WebhookPortal = {
+  mount(element, options) {
+    const MOST_LINKS = 4; // in ten seconds; more means that logins do not work
+    const frame = document.createElement("iframe");
+    const listening = new AbortController();
+    const asked = [];
+    let origin = null;
+    let font = null;
+    let hasLoaded = false;
+
+    const send = (type, data) => frame.contentWindow?.postMessage({ portal: type, ...data }, origin);
+
+    function look() {
+      const around = getComputedStyle(element);
+      const only = /^(?:only )?(light|dark)(?: only)?$/.exec(around.colorScheme)?.[1];
+      const theme = options.theme ?? only ?? (around.colorScheme.includes("dark") ? "system" : "light");
+      return { theme, font: around.fontFamily, ...options.look };
+    }
+
+    async function sendLook() {
+      send("look", { look: look() });
+      const url = options.look?.fontUrl;
+      if (!url) return;
+      if (font?.url !== url) font = { url, bytes: fetch(url).then((response) => response.arrayBuffer()) };
+      send("font", { bytes: await font.bytes });
+    }
+
+    /* The frame has no scroll bar, so it cannot tell where its dialogs would be seen. */
+    function sendView() {
+      const { top } = frame.getBoundingClientRect();
+      if (hasLoaded) send("view", { top: Math.max(0, -top), height: innerHeight - Math.max(0, top) });
+    }
+
+    async function newLink() {
+      asked.push(Date.now());
+      if (asked.filter((at) => at > Date.now() - 10_000).length > MOST_LINKS) throw new Error("The portal's links do not log in.");
+      const url = new URL(await options.link());
+      if (!/^https?:$/.test(url.protocol)) throw new Error("This is no portal link.");
+      return url;
+    }
+
+    const report = (error) => (options.onError ?? console.error)(error);
+
+    function hear({ source, origin: from, data }) {
+      if (source !== frame.contentWindow || from !== origin) return;
+      if (data?.portal === "ready") {
+        if (hasLoaded && frame.getBoundingClientRect().top < 0) frame.scrollIntoView();
+        hasLoaded = true;
+        sendLook().catch(report);
+        sendView();
+      } else if (data?.portal === "height") {
+        frame.style.height = `${Number(data.height)}px`;
+      } else if (data?.portal === "ended") {
+        newLink().then(
+          (url) => send("link", { url: url.href }),
+          (error) => (send("link", {}), report(error)),
+        );
+      }
+    }
+
+    const listen = (type, action) => addEventListener(type, action, { capture: true, passive: true, signal: listening.signal });
+    listen("message", hear);
+    listen("scroll", sendView);
+    listen("resize", sendView);
+
+    frame.title = options.title ?? "Webhooks";
+    frame.allow = "clipboard-write";
+    Object.assign(frame.style, { display: "block", width: "100%", height: "480px", border: "0" });
+    newLink().then(
+      (url) => {
+        if (listening.signal.aborted) return;
+        origin = url.origin;
+        frame.name = `portal ${JSON.stringify(look())}`;
+        frame.src = url;
+        element.append(frame);
+      },
+      (error) => {
+        if (!options.onError && !listening.signal.aborted) element.textContent = "Webhooks cannot be shown right now. Reload to try again.";
+        report(error);
+      },
+    );
+
+    return {
+      update(changes) {
+        options = { ...options, ...changes };
+        if (hasLoaded) sendLook().catch(report);
+      },
+      destroy() {
+        listening.abort();
+        frame.remove();
+      },
+    };
+  },
+};

@@ -1,0 +1,87 @@
+"""What a portal link says of its user, and where it may lead."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.dashboard import Api, portal_client, portal_link
+
+ORIGINS = "https://app.example.test,https://*.shops.example.test"
+FRAMED = {"Sec-Fetch-Dest": "iframe"}
+
+
+@pytest.fixture
+def app(make_app):
+    return make_app(portal_origins=ORIGINS, portal_name="Ledgerly")
+
+
+@pytest.fixture
+def api(app, records):
+    return Api(app.test_client(), {"admin": records.token("admin", scopes=["portal-links"])})
+
+
+def test_the_scope_makes_links_and_nothing_else(api):
+    api.post("/tenants/acme/portal-link", json={"user": "u7"})
+    for method, path in (
+        ("GET", "/tenants"), ("DELETE", "/tenants/acme"), ("POST", "/tenants/acme/end-sessions"),
+        ("POST", "/tokens"), ("GET", "/subscriptions"), ("GET", "/events"),
+    ):  # fmt: skip
+        api.call(method, path, status=403)
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("return_url", "https://evil.test/"),
+        ("return_url", "https://app.example.test.evil.test/"),
+        ("return_url", "https://app.example.test@evil.test/"),
+        ("return_url", "https://evil.test\\.shops.example.test/"),
+        ("return_url", "http://app.example.test/"),
+        ("return_url", "javascript:alert(1)"),
+        ("return_url", "https://app.example.test/\nSet-Cookie: a"),
+        ("user", "a\x00b"),
+        ("tenant_name", "x" * 129),
+    ],
+)
+def test_bad_terms_are_refused(api, field, value):
+    assert api.post("/tenants/acme/portal-link", json={field: value}, status=422)["field"] == field
+
+
+def test_the_audit_log_names_the_user_whose_sessions_can_end_alone(app, records):
+    kim = portal_client(app, records, user="u7", user_name="Kim <i>", tenant_name="Acme <b>")
+    lee, unused = portal_client(app, records, user="u8"), portal_link(records, user="u7")
+    page = kim.post("/portal/subscriptions", data={"url": "https://a.example.test/"}).text
+    assert "Acme &lt;b&gt;" in page
+    query = "SELECT actor FROM webhook_operator_actions WHERE action = 'subscription.add'"
+    assert records.value(query) == "guest acme/u7 (Kim <i>)"
+
+    admin = Api(app.test_client(), {"admin": records.token("admin")})
+    admin.post("/tenants/acme/end-sessions", json={"user": "u7"}, status=200)
+    assert [each.get("/portal/events").status_code for each in (kim, lee)] == [401, 200]
+    assert lee.get(unused).status_code == 410
+
+
+def test_the_way_back_outlives_the_session_and_a_used_link_leads_in(app, records):
+    back = "https://eu.shops.example.test/settings?tab=1"
+    client, link = (
+        app.test_client(),
+        portal_link(records, return_url=back, origins=ORIGINS.split(",")),
+    )
+    client.get(link)
+    home = client.post(link).location
+    assert f'href="{back}">Back to Ledgerly' in client.get(home).text
+    assert client.get(link).location == home
+    assert app.test_client().get(link).status_code == 410
+    records.conn.execute("DELETE FROM webhook_tenant_sessions")
+    out = client.get(home)
+    assert (out.status_code, f'href="{back}"' in out.text) == (401, True)
+
+
+def test_no_get_uses_a_link_up_and_a_frame_has_no_header(app, records):
+    link = portal_link(records)
+    for headers in ({}, FRAMED, {}):
+        assert app.test_client().get(link, headers=headers).status_code == 200
+    portal = portal_client(app, records)
+    alone, framed = (portal.get("/portal/events", headers=each).text for each in ({}, FRAMED))
+    for text in ("Log out", 'class="company"'):
+        assert (text in alone, text in framed) == (True, False)

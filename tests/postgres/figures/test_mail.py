@@ -1,0 +1,288 @@
+"""E-mail to customers and operators, through a real SMTP server."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import ssl
+from contextlib import ExitStack, closing
+from datetime import timedelta
+from email import message_from_bytes, policy
+from pathlib import Path
+
+import pytest
+import trustme
+from aiosmtpd.controller import Controller
+from aiosmtpd.smtp import AuthResult
+
+from fencepost.cli.doctor import check_mail
+from fencepost.errors import InvalidInputError, SettingsError
+from fencepost.publish import Producer, publish_own
+from fencepost.shapes.convert import alert_json
+from fencepost.stats.alerts import AlertKind, Reading
+from fencepost.store import alerts, mail, tenants
+from fencepost.store.settlements import note_health, pause_gone
+from fencepost.store.subscriptions import resume_subscription
+from fencepost.worker.loop import StepConnection
+from fencepost.worker.mail import SendMail
+from fencepost.worker.upkeep import Alerts, Notices
+from fencepost.worker.worker import Worker
+from support.dashboard import free_port
+from support.factories import make_deliveries, make_subscription, pass_time
+from support.moves import deliver, fail, roll
+from support.receiver import Answer, Receiver, in_turn
+from support.waiting import eventually
+from support.workers import WorkerThread
+
+# aiosmtpd warns of its own deprecated attribute.
+pytestmark = pytest.mark.filterwarnings("ignore:Session.login_data:DeprecationWarning")
+
+MINUTE, DAY = 60, 86_400
+
+
+class Inbox:
+    """A mail server that wants TLS and a password."""
+
+    def __init__(self, authority, *, scheme="smtp", name="127.0.0.1"):
+        self.messages, self.refusal = [], None
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        authority.issue_cert(name).configure_cert(context)
+        tls = {"tls_context": context, "require_starttls": True, "auth_required": True}
+        if scheme == "smtps":
+            tls = {"ssl_context": context, "auth_require_tls": False}
+        self.server = Controller(
+            self, "127.0.0.1", free_port(), server_hostname="mail.test", ready_timeout=60,
+            authenticator=self.log_in, **tls,
+        )  # fmt: skip
+        self.url = f"{scheme}://sender:p%40ss@127.0.0.1:{self.server.port}"
+
+    def log_in(self, *given):
+        return AuthResult(success=given[-1].password == b"p@ss", handled=False)
+
+    async def handle_RCPT(self, _server, _session, envelope, address, _options):  # noqa: N802
+        envelope.rcpt_tos.append(address)
+        return self.refusal or "250 OK"
+
+    async def handle_DATA(self, _server, _session, envelope):  # noqa: N802
+        self.messages.append(message_from_bytes(envelope.content, policy=policy.default))
+        return "250 OK"
+
+
+@pytest.fixture
+def serve(tmp_path, monkeypatch):
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+    with ExitStack() as stack:
+
+        def start(**how):
+            inbox = Inbox(authority, **how)
+            inbox.server.start()
+            stack.callback(inbox.server.stop)
+            return inbox
+
+        yield start
+
+
+@pytest.fixture
+def inbox(serve):
+    return serve()
+
+
+@pytest.fixture
+def db(records):
+    set_contacts(records.conn, "ops@acme.test")
+    return records.conn
+
+
+@pytest.fixture
+def configured(db_url, settings, inbox):
+    def make(**more):
+        usual = {"smtp_url": inbox.url, "mail_from": "hooks@shop.test", "portal_name": "Shöp"}
+        return settings(db_url, **usual | {"portal_page": "https://shop.test/{tenant}"} | more)
+
+    return make
+
+
+@pytest.fixture
+def at(db, db_url, keyring, configured, inbox):
+    """Run a worker's steps this many seconds from the start, and return the new subjects."""
+    with closing(StepConnection(db_url, name="test mail")) as link:
+
+        def run(seconds, **more):
+            pass_time(db, seconds)
+            known, send = len(inbox.messages), SendMail(link, configured(**more))
+            Notices(link, Producer(keyring), is_mailed=True)()
+            while send() == 0:
+                pass
+            return [each["Subject"] for each in inbox.messages[known:]]
+
+        yield run
+
+
+def set_contacts(db, *contacts):
+    with db.transaction():
+        tenants.create_tenant(db, "acme", {"contacts": contacts}, actor="test")
+
+
+def pause(db, name="erp"):
+    sub = make_subscription(db, tenant="acme", name=name)
+    pause_gone(db, [sub], worker_id="a")
+    return sub
+
+
+def test_a_failure_and_its_end_are_each_told_once(db, at, inbox):
+    sub = make_subscription(db, tenant="acme", name="<b>erp", endpoint_masked="https://a/path")
+    for seconds in (0, 7200):
+        pass_time(db, seconds)
+        fail(db, make_deliveries(db, sub), delay=9e6)
+        note_health(db, failing=[sub], succeeding=[])
+        roll(db)
+    assert [at(7200), at(9000)] == [["Your webhook endpoint <b>erp keeps failing"], []]
+    (message,) = inbox.messages
+    assert (message["From"], message["To"]) == ("Shöp <hooks@shop.test>", "ops@acme.test")
+    text, page = (message.get_body([kind]).get_content() for kind in ("plain", "html"))
+    for part in (text, page):
+        assert "Your server answered 503" in part
+        assert "https://shop.test/acme" in part
+        assert not re.search("/path|Fencepost", part)
+    assert "&lt;b&gt;erp" in page
+
+    deliver(db, make_deliveries(db, sub))
+    note_health(db, failing=[], succeeding=[sub])
+    roll(db)
+    assert [at(9001), at(DAY)] == [["Your webhook endpoint <b>erp works again"], []]
+    assert db.execute("SELECT count(*) FROM webhook_news").fetchone() == (0,)
+
+
+def test_there_is_no_flood(db, at):
+    for n in range(30):
+        pause(db, f"e{n:02}")
+    assert at(0) == ["Your webhook endpoint e00 was paused (and 29 more)"]
+    counts = []
+    for n in range(1, 20):
+        pause(db)
+        counts.append(len(at(n * 6 * MINUTE)))
+    assert counts == [0, 1] * 5 + [0] * 9
+    assert at(DAY + MINUTE) == ["Your webhook endpoint erp was paused (and 8 more)"]
+
+
+def test_what_is_over_before_it_is_told_is_not_told(db, at):
+    pause(db)
+    assert at(0)
+    brief = pause(db, "brief")
+    assert at(MINUTE) == []
+    with db.transaction():
+        resume_subscription(db, brief, actor="test")
+    assert at(20 * MINUTE) == []
+
+
+def test_a_certificate_is_told_at_each_stage(db, at):
+    ends = db.execute("SELECT fencepost_now()").fetchone()[0] + timedelta(days=20)
+    make_subscription(
+        db, tenant="acme", certificate_expires_at=ends, certificate_subject="CN=a",
+        certificate_sealed=b"x",
+    )  # fmt: skip
+    told = [[each.split(" that ")[1] for each in at(days * DAY)] for days in (0, 5, 14, 21)]
+    assert told == [["expires soon"], [], ["expires soon"], ["has expired"]]
+
+
+@pytest.mark.parametrize("fault", ["down", "password", "busy", "certificate"])
+def test_a_message_waits_for_the_server(db, at, inbox, serve, fault):
+    impostor = serve(name="other.test")
+    inbox.refusal = "451 try later" if fault == "busy" else None
+    url = {
+        "down": f"smtp://127.0.0.1:{free_port()}",
+        "password": inbox.url.replace("p%40ss", "wrong"),
+        "certificate": impostor.url,
+    }.get(fault, inbox.url)
+    pause(db)
+    assert at(0, smtp_url=url) == impostor.messages == []
+    (finding,) = check_mail(db)
+    assert "1 e-mail was not sent" in str(finding)
+    inbox.refusal = None
+    assert [len(at(seconds)) for seconds in (30, 90, 900)] == [0, 1, 0]
+    assert not list(check_mail(db))
+
+
+def test_a_refused_address_is_given_up_and_a_former_contact_gets_nothing(db, at, inbox):
+    inbox.refusal = "550 no such user"
+    pause(db)
+    assert at(0) == []
+    inbox.refusal = "451 try later"
+    pause(db, "second")
+    assert at(20 * MINUTE) == []
+    set_contacts(db, "new@acme.test")
+    inbox.refusal = None
+    assert at(40 * MINUTE) == []
+    with db.transaction():
+        tenants.remove_tenant(db, "acme", actor="test")
+    assert at(50 * MINUTE) == []
+    mail.forget_mail(db)
+    left = "SELECT (SELECT count(*) FROM webhook_mail) + (SELECT count(*) FROM webhook_news)"
+    assert db.execute(left).fetchone() == (0,)
+
+
+def test_line_breaks_reach_no_header(db, at, inbox, settings):
+    for address in ("a@b.test\nBcc: c@d.test", "a@b.test, c@d.test", "A <a@b.test>", "a"):
+        with pytest.raises(InvalidInputError, match="not one address"):
+            set_contacts(db, address)
+    pause(db, "=?utf-8?q?a=0D=0ABcc:_c@d.test?=")
+    assert at(0)
+    assert inbox.messages[0]["Bcc"] is None
+    for wrong in ({"smtp_url": "smtp://mail.test"}, {"smtp_url": "smtp://mail.test?tls=off"}):
+        with pytest.raises(SettingsError, match="FENCEPOST_SMTP_URL"):
+            settings("postgresql://", **wrong)
+
+
+def test_an_operators_alerts_are_gathered(db, db_url, keyring, at):
+    emails = {"alert_emails": "oncall@shop.test"}
+    subjects = []
+    with closing(StepConnection(db_url, name="test alerts")) as link:
+        step = Alerts(
+            link, producer=Producer(keyring), keep=timedelta(1), emails=[*emails.values()]
+        )
+        for seconds in (0, 30, 60, 90):
+            pass_time(db, seconds)
+            pause_gone(db, [make_subscription(db, name=f"s{seconds}")], worker_id="a")
+            step()
+            subjects += at(seconds, **emails)
+    assert [each[:12] for each in subjects] == ["s0 is paused"]
+    (later,) = at(6 * MINUTE, **emails)
+    assert later.endswith("(and 2 more)")
+
+
+@pytest.mark.slow
+def test_a_worker_sends_it_over_implicit_tls(db, serve, configured):
+    inbox = serve(scheme="smtps")
+    pause(db)
+    with WorkerThread(Worker(configured(smtp_url=inbox.url))):
+        eventually(lambda: inbox.messages)
+
+
+@pytest.mark.slow
+def test_the_manuals_recipe_for_pagerduty(records, db_url, settings, keyring):
+    manual = (Path(__file__).parents[3] / "docs/operating.md").read_text()
+    recipe = re.search(r"fencepost subscription add pagerduty.*?(?=```)", manual, re.DOTALL)[0]
+    words, db = shlex.split(recipe.replace("\\\n", "")), records.conn
+    given = {name: words[words.index(f"--{name}") + 1] for name in ("filter", "transform")}
+    with Receiver(in_turn(Answer(202))) as pagerduty:
+        sub = records.subscription(
+            url=pagerduty.url, event_types=["fencepost.*"], ordered=True, **given
+        )
+        for wrong in ([Reading(AlertKind.SUBSCRIPTION_PAUSED, sub.id, 0, "é" * 2000)], []):
+            with db.transaction():
+                (alert,) = alerts.follow(db, wrong)
+                events = [
+                    ("fencepost.endpoint.paused", {}),
+                    (alert.kind.event_type, alert_json(alert)),
+                ]
+                publish_own(db, events, producer=Producer(keyring))
+        with WorkerThread(Worker(settings(db_url))):
+            opened, closed = (json.loads(each.body) for each in pagerduty.wait_for(2)[:2])
+    assert (opened["event_action"], closed["event_action"]) == ("trigger", "resolve")
+    assert opened["dedup_key"] == closed["dedup_key"] == str(alert.id)
+    assert opened["routing_key"] == "YOUR_INTEGRATION_KEY"
+    assert opened["payload"].keys() >= {"summary", "source", "severity"}
+    assert len(opened["payload"]["summary"]) <= 1024
