@@ -55,6 +55,7 @@ from werkzeug.routing import Rule
 from fencepost.bench.database import own_database
 from fencepost.bench.figures import Plan
 from fencepost.dashboard import create_app
+from fencepost.dashboard.auth import is_only_in_portal
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.ui.periods import COMPARISONS
 from fencepost.dashboard.ui.window import LAST_SUCCESS
@@ -240,6 +241,8 @@ def addresses(app: Flask, samples: Samples, secret: bytes) -> Iterator[Address]:
     """Yield the cases for every GET route of the app, so new routes are timed automatically."""
     for rule in sorted(app.url_map.iter_rules(), key=str):
         if "GET" not in (rule.methods or ()) or rule.endpoint in _NOT_MEASURED:
+            continue
+        if is_only_in_portal(app.view_functions[rule.endpoint]):  # see portal.py
             continue
         for name, paths in _paths(rule, samples).items():
             for question, query in _queries(rule.endpoint, samples, secret):

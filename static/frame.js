@@ -5,6 +5,8 @@
 (() => {
   const root = document.documentElement;
   const NAME = "portal ";
+  /* Back onto the answer to a form would leave the frame blank, so it leads to the form's page. */
+  if (root.dataset.framed === "POST" && document.referrer.startsWith(`${location.origin}/`)) history.replaceState(null, "", document.referrer);
   if (!window.name.startsWith(NAME)) return; // a plain frame, without that script
   root.dataset.hosted = "";
 

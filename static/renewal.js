@@ -100,7 +100,9 @@
     if (checking.has(form)) return;
     checking.add(form);
     const answer = await fetch(`${root.dataset.prefix}/login`, { redirect: "manual" }).catch(() => null);
-    const maySend = !answer?.ok || (await renew());
+    const isAway = !answer || answer.status >= 500; // the browser's error page would replace the form
+    if (isAway) document.getElementById("alerts").textContent = "The server cannot be reached, so nothing was saved. Try again.";
+    const maySend = !isAway && (!answer.ok || (await renew()));
     checking.delete(form);
     if (!maySend) return;
     checked.add(form);

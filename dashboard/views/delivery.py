@@ -184,7 +184,8 @@ def timeline_region(delivery_id: str) -> Response:
 @portal_only
 def answer_part(delivery_id: str) -> Response:
     """Show a delivery's last answer and its payload inside the event log."""
-    story = read_story(connection(), locate_delivery(delivery_id), limit=ROWS_AT_ONCE)
+    id_ = locate_delivery(delivery_id)  # which may change the connection
+    story = read_story(connection(), id_, limit=ROWS_AT_ONCE)
     delivery = story.delivery
     context = _read_attempt(story, delivery.attempt_count) if delivery.attempt_count else {}
     return render(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from functools import partial
 from typing import Any, Final
 from uuid import UUID
@@ -23,7 +24,7 @@ from fencepost.errors import ConflictError, KeyUnavailableError, UndecryptableEr
 from fencepost.events import trace_id
 from fencepost.store import deliveries, events
 from fencepost.store.bodies import list_filtered
-from fencepost.store.event_log import complete
+from fencepost.store.event_log import complete, is_withheld
 from fencepost.store.refused import read_refusals
 from fencepost.store.timelines import read_timelines
 
@@ -70,8 +71,9 @@ def show(event_id: str) -> Response:
 @requires("viewer")
 @portal_only
 def payload_part(event_id: str) -> Response:
-    """Show an event's payload inside another page."""
-    return render("events/_payload.html", **_payload(locate_event(event_id)))
+    """Show an event's payload inside another page. ``line`` tells its copies there apart."""
+    line = zlib.crc32(request.args.get("line", "").encode())
+    return render("events/_payload.html", line=line, **_payload(locate_event(event_id)))
 
 
 def _payload(event_id: UUID) -> dict[str, Any]:
@@ -127,6 +129,7 @@ def _read(event_id: UUID) -> dict[str, Any]:
         "trace": event.traceparent and trace_id(event.traceparent),
         "refusals": read_refusals(conn, event.id),
         "left_out": list_filtered(conn, event.id, limit=MOST_SHOWN + 1),
+        "is_withheld": not rows and is_withheld(conn, event),
         "most_shown": MOST_SHOWN,
         "rows": shown,
         "is_cut": len(rows) > len(shown),

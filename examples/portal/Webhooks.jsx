@@ -8,6 +8,7 @@ export function Webhooks({ customer, theme }) {
   useEffect(() => {
     const link = async () => {
       const response = await fetch(`/${customer}/portal-link`, { method: "POST" });
+      if (!response.ok) throw new Error(`No portal link: ${response.status}`);
       return (await response.json()).url;
     };
     portal.current = window.WebhookPortal.mount(element.current, { link });

@@ -144,10 +144,14 @@ def show(name: str, *, as_json: bool) -> None:
 @click.option("--description", help="When it is sent, for your customers.")
 @click.option("--group", help="The heading that it is listed under.")
 @click.option("--deprecated/--no-deprecated", default=None, help="Advise against subscribing.")
+@click.option("--internal/--no-internal", default=None, help="No tenant sees or receives it.")
+@click.option("--feature", metavar="NAME|none", help="Only tenants with this feature do.")
 @json_option
 def update(name: str, *, as_json: bool, **options: object) -> None:
     """Change a described type. Import a file to change its example or schema."""
-    fields = {field: value for field, value in options.items() if value is not None}
+    fields: dict[str, object] = {key: value for key, value in options.items() if value is not None}
+    if options["feature"] == "none":
+        fields["feature"] = None
     with connected() as db, db.acting("event_type.update", name) as (conn, actor):
         entry = store.update_event_type(conn, name, fields, actor=actor)
     _print(entry, as_json=as_json)
@@ -170,6 +174,11 @@ def _print(entry: Entry, *, as_json: bool) -> None:
 @yes_option
 def remove(name: str, *, yes: bool) -> None:
     """Forget a type's description. Its events are still accepted and delivered."""
+    with reading() as db:
+        if store.get_event_type(db.conn, name).is_private:
+            say(
+                f"{name} is private. Once it is removed, every tenant sees and receives its events."
+            )
     confirm("remove it from the catalogue", name, yes=yes)
     with connected() as db, db.acting("event_type.remove", name) as (conn, actor):
         store.remove_event_type(conn, name, actor=actor)

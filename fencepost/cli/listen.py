@@ -37,6 +37,7 @@ from fencepost.worker.transport.forwarding import forward
 POLL_SECONDS: Final = 0.5
 RETRY_SECONDS: Final = 2.0
 DEADLINE_SECONDS: Final = 15.0
+_NO_ACCESS: Final = "the token is unknown, expired or revoked; pass another with --token"
 _REFUSED: Final = "connection refused; is the server running?"
 _SHOWN_LINES, _SHOWN_CHARACTERS = 10, 1000
 
@@ -238,7 +239,7 @@ def _is_temporary(error: ApiError) -> bool:
 
 def _why(error: ApiError | NoAnswerError) -> str:
     if isinstance(error, ApiError):
-        return one_line(str(error))
+        return _NO_ACCESS if error.status == HTTPStatus.UNAUTHORIZED else one_line(str(error))
     inner: BaseException = error
     while cause := inner.__cause__ or inner.__context__:
         inner = cause

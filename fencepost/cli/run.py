@@ -333,7 +333,7 @@ def _print_new_access(db: Session, url: str, token_name: str, opens: str) -> Non
         f"\nDashboard  {url}\n"
         f"Log in     {url}/login/{link}{query}  (once, within {life})\n"
         f"New link   {pasteable(f'user link {ADMIN} --base-url {shlex.quote(url)}', os.environ)}\n"
-        f"API token  {token}  (for a day)"
+        f"API token  {token}  (for a day, or until the next start)"
     )
 
 

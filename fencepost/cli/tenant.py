@@ -42,6 +42,7 @@ from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape
 from fencepost.stats.health import Diagnosis
 from fencepost.store import people
 from fencepost.store import tenants as store
+from fencepost.store.configuration import all_event_types
 from fencepost.store.connections import errors_as_ours
 from fencepost.store.fleet import moves
 from fencepost.store.subscriptions import list_subscriptions
@@ -172,6 +173,7 @@ def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) ->
     """
     with connected() as db:
         created = ops.tenants.create(db, tenant, _given(limits), node=node)
+        _warn_of_typos(db.conn, limits)
         diagnosis = ops.health.of_tenants(db, [created]).get(tenant)
     _print(created, diagnosis, as_json=as_json)
 
@@ -183,8 +185,15 @@ def update(tenant: str, *, as_json: bool, **limits: object) -> None:
     with connected() as db:
         with db.acting("tenant.update", tenant, asked=_given(limits)) as (conn, actor):
             updated = store.update_tenant(conn, tenant, _given(limits), actor=actor)
+        _warn_of_typos(db.conn, limits)
         diagnosis = ops.health.of_tenants(db, [updated]).get(tenant)
     _print(updated, diagnosis, as_json=as_json)
+
+
+def _warn_of_typos(conn: Connection[Any], limits: Mapping[str, Any]) -> None:
+    if given := set(limits["features"]) - {_NO_LIMIT}:
+        for name in sorted(given - {each.feature for each in all_event_types(conn)}):
+            say(f"warning: no event type names the feature {name}")
 
 
 def _given(limits: Mapping[str, object]) -> dict[str, object]:

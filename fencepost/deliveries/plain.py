@@ -41,7 +41,10 @@ _ERRORS: Final[Mapping[str | None, tuple[str, str]]] = {
     ),
     ErrorClass.RESET: (
         "The connection closed before your server answered",
-        "Look for a crash or restart in its log, or a proxy that closes connections.",
+        (
+            "Look for a crash or restart in its log, or a proxy that closes connections."
+            " If that port expects TLS, the URL must begin with https://."
+        ),
     ),
     ErrorClass.BAD_RESPONSE: (
         "Your server's response was not valid HTTP",

@@ -50,10 +50,10 @@ class News:
     since: datetime  # or when the certificate expires
 
 
-def describe(news: News, status: int | None, error: str | None) -> Item:
-    """Put news into words, given the endpoint's last failure."""
+def describe(news: News, status: int | None, error: str | None, said: str | None) -> Item:
+    """Put news into words, given the endpoint's last failure. ``said`` only selects a hint."""
     happened, text = _WORDS[news.reason]
-    cause = f"{plain.outcome(status, error)}. {plain.hint(status, error)}" if error else ""
+    cause = f"{plain.outcome(status, error)}. {plain.hint(status, error, said)}" if error else ""
     return {
         "title": f"Your webhook endpoint {news.name} {happened}",
         "about": news.origin,

@@ -116,6 +116,11 @@ def complete(conn: Connection[Any], keyring: Keyring, rows: Sequence[Event]) -> 
     ]
 
 
+def is_withheld(conn: Connection[Any], event: Event) -> bool:
+    """Return whether an event was fanned out, and its type is not open to its tenant."""
+    return event.is_fanned_out and _explain_unsent(conn, [event])[event.id] == Routing.PRIVATE_TYPE
+
+
 def _of(ids: Sequence[UUID]) -> dict[UUID, list[Any]]:
     return {id_: [] for id_ in ids}
 

@@ -17,6 +17,7 @@ from fencepost.stats.news import Item, News, describe
 from fencepost.store.backlog import read_last_failures
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
 from fencepost.store.queries import load
+from fencepost.store.timelines import read_failure_message
 
 _SQL = load("mail.sql")
 
@@ -81,7 +82,8 @@ def _queue_news(conn: Connection[Any]) -> None:
     by_tenant = defaultdict(list)
     for one in sorted(due, key=lambda one: (one.reason == "recovered", one.name)):
         last = failures.get(one.subscription_id)
-        item = describe(one, last.status, last.error) if last else describe(one, None, None)
+        said = read_failure_message(conn, last.delivery_id, last.attempt) if last else None
+        item = describe(one, *((last.status, last.error) if last else (None, None)), said)
         by_tenant[one.tenant, tuple(one.contacts)].append(item)
     for (tenant, contacts), items in by_tenant.items():
         params = {"tenant": tenant, "recipients": list(contacts), "items": json.dumps(items)}

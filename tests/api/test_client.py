@@ -179,6 +179,7 @@ def use_tenants(fencepost, tenant):
     assert tenants.update(tenant, max_in_flight=None)["max_in_flight"] is None
     added = fencepost.subscriptions.create("own", "http://127.0.0.1:9009/", tenant=tenant)
     assert [each["id"] for each in fencepost.subscriptions.list(tenant=tenant)] == [added["id"]]
+    assert list(fencepost.events(tenant=tenant)) == []
     assert tenants.pause(tenant, reason="they asked")["paused_reason"] == "they asked"
     assert tenants.resume(tenant)["state"] == "active"
     assert "/portal/login/" in tenants.portal_link(tenant, read_only=True)["url"]

@@ -78,6 +78,7 @@ def every_request() -> list[tuple[str, str, dict[str, Any]]]:
     return [
         ("POST", "/events/a.b", {"data": b"{}", "content_type": "application/json"}),
         ("POST", "/events", {"data": line, "content_type": "application/x-ndjson"}),
+        ("GET", "/events", {}),
         ("GET", f"/events/{id_}", {}),
         ("GET", "/deliveries", {}),
         ("GET", f"/deliveries/{id_}", {}),

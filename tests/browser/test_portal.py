@@ -191,6 +191,23 @@ def test_two_tabs_keep_their_tenants_and_forms_when_sessions_end(strict_page, se
     expect(frame.get_by_test_id("paused")).to_contain_text("moving house")
 
 
+def test_neither_an_outage_nor_back_blanks_the_frame(strict_page, sender, origin):
+    page = strict_page
+    page.allow(["ERR_FAILED"])
+    frame = embedded(page, f"{origin}/acme/webhooks")
+    frame.goto(frame.url + "/new")
+    frame.get_by_label("Endpoint URL").fill("https://back.example.test/in")
+    page.route(f"{sender.url}/**", lambda route: route.abort())
+    frame.get_by_role("button", name="Add endpoint").click()
+    expect(frame.locator("#alerts")).to_contain_text("nothing was saved")
+    page.unroute(f"{sender.url}/**")
+    frame.get_by_role("button", name="Add endpoint").click()
+    expect(frame.get_by_test_id("secret")).to_be_visible()
+    follow(frame, frame.get_by_role("link", name="Done"))
+    page.evaluate("history.back()")
+    expect(frame.get_by_label("Endpoint URL")).to_be_visible()
+
+
 def test_the_look_comes_from_the_host_alone(strict_page, origin):
     page = strict_page
     frame = embedded(page, f"{origin}/acme/webhooks")

@@ -249,6 +249,16 @@ def test_prune_keeps_other_sections_and_other_customers(apply, fencepost):
     fencepost.run("event-type", "show", "a.b", status=1)
 
 
+def test_prune_opens_no_private_type(apply, fencepost):
+    apply("event_types: [{name: a.b}]")
+    fencepost.run("event-type", "update", "a.b", "--feature", "beta")
+    assert "would open its events" in apply("event_types: []", "--prune", status=2).stderr
+    typo = fencepost.run("tenant", "create", "acme", "--feature", "beta", "--feature", "bta")
+    assert typo.stderr == "warning: no event type names the feature bta\n"
+    fencepost.run("event-type", "update", "a.b", "--feature", "none", "--internal")
+    assert "is private" in fencepost.run("event-type", "remove", "a.b", "--yes").stderr
+
+
 def test_all_problems_are_named_by_line_and_nothing_is_applied(apply, fencepost, tmp_path):
     expired = trustme.CA().issue_cert("a.test", not_after=datetime(2020, 1, 1, tzinfo=UTC))
     expired.private_key_and_cert_chain_pem.write_to_path(tmp_path / "old.pem")

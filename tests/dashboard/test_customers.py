@@ -55,7 +55,7 @@ def test_a_customer_makes_and_revokes_its_own_tokens(app, records):
     portal = portal_client(app, records, user="u7", user_name="Kim")
     records.token("operator", tenant="acme")
     ours = records.value("SELECT id FROM webhook_tenant_tokens")
-    made = portal.post("/portal/tokens", data={"name": "ci", "days": "30"})
+    made = portal.post("/portal/tokens", data={"name": "ci", "days": "30", "tenant": "globex"})
     api = Api(app.test_client(), {"admin": re.search(r"fp_\w+_[\w-]+", made.text)[0]})
     api.get("/events", status=200)
     api.post("/listen/poll", json={}, status=200)

@@ -145,9 +145,9 @@ def test_a_test_that_waits_says_what_for(customer, records, sub, now):
     customer.post(f"{HOME}/{sub}/pause")
     assert "delay-paused" in read(customer.get(url))
     with records.conn.transaction():
-        tenants.pause_tenant(records.conn, "acme", reason="unpaid bills", actor="user dana")
+        tenants.pause_tenant(records.conn, "acme", reason="maintenance", actor="user dana")
     assert "delay-tenant" in read(customer.get(url))
-    assert said(read(customer.get(f"{HOME}/{sub}")), "tenant-paused")
+    assert "maintenance" in said(read(customer.get(f"{HOME}/{sub}")), "tenant-paused")
 
 
 def test_a_pause_is_explained_without_the_operators_name_or_reason(customer, records, sub, now):
@@ -179,16 +179,20 @@ def test_failures_slowdowns_and_limits_are_shown(customer, records):
         " VALUES (%s, 'worker-a', fencepost_now(), 1, 'http_5xx', 503)",
         (sub,),
     )
-    assert "Failing all events 503" in said(read(customer.get(HOME)), f"row-{sub}")
+    assert re.search("Failing .* answered 503", said(read(customer.get(HOME)), f"row-{sub}"))
     page = read(customer.get(f"/portal/_f/subscriptions/{sub}/state"))
     assert "Your server answered 503" in said(page, "complaint")
     assert "Your server answered 503" in said(page, "slowed")
     assert "1 waiting" in said(page, "limited")
+    assert "changed since" not in page
+    records.conn.execute("UPDATE webhook_subscriptions SET updated_at = now() + '1 hour'")
+    assert "changed since" in read(customer.get(f"/portal/_f/subscriptions/{sub}/state"))
     assert str(first) in read(customer.get(f"/portal/_f/subscriptions/{sub}/lists"))
     records.send(first, 200)
     settlements.note_health(records.conn, failing=[], succeeding=[sub])
     page = read(customer.get("/portal/_f/subscriptions"))
-    assert "Healthy all events 200" in said(page, f"row-{sub}")
+    assert "Healthy" in said(page, f"row-{sub}")
+    assert "503" not in said(page, f"row-{sub}")
 
 
 def call(app, records, path, *, by, **body):

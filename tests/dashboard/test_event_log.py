@@ -166,6 +166,12 @@ def test_private_types_reach_only_those_they_are_open_to(api, app, records, cust
     for path in ("docs", "events", "subscriptions/new"):
         assert_nothing_internal(portal.get(f"/portal/{path}").text, "a.inner", "a.beta")
 
+    operator = app.test_client()
+    operator.set_cookie("fencepost_session", records.user("dana", "admin"))
+    records.conn.execute("UPDATE webhook_subscriptions SET removed_at = now() WHERE tenant = '*'")
+    unsent = send("a.beta", tenant="initech")
+    assert "because its type is private" in operator.get(f"/events/{unsent}").text
+
     late = customer.subscribe(name="late", url="https://late.example.test/")["id"]
     draft = customer.post(f"/subscriptions/{late}/backfill", json={"since": "-1d"}, status=201)
     assert draft["eligible"] == 1

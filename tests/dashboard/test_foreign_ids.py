@@ -28,7 +28,7 @@ PLAIN = {
     "code": ["404"], "err": ["http_4xx"], "min_attempts": ["1"], "max_attempts": ["9"],
     "min_ms": ["0"], "fenced": ["1"], "discarded": ["0"], "limit": ["25"], "outcome": ["done"],
     "action": ["replay"], "group": ["none"], "tab": list(TABS), "scale": ["compressed"],
-    "all": ["1"], "attempt": ["1"],
+    "all": ["1"], "attempt": ["1"], "line": ["1"], "show": ["failed"], "short": ["1"],
 }  # fmt: skip
 """Filters that take no id, with values that also match the rows of others."""
 UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")

@@ -30,7 +30,10 @@ def api_of(app, text):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "terms",
-    [{"life": LIFE}, {"scopes": [each for each in SCOPES if each != "deliveries"]}],
+    [
+        {"life": LIFE},
+        {"scopes": [each for each in SCOPES if each not in {"deliveries", "portal-links"}]},
+    ],
     ids=["life", "scopes"],
 )
 def test_no_route_makes_a_stronger_credential(app, records, token, terms):

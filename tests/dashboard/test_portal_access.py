@@ -52,7 +52,9 @@ def test_a_link_is_used_up_by_its_button_alone(app, api):
     assert re.fullmatch(OWN_HOME, use(client, link["url"]).location)
     session = client.get_cookie("fencepost_portal_session", path="/portal").value
     for used in (link["url"], f"/portal/login/{session}"):
-        assert outside(app.test_client().get(used)) == outside(use(client, used)) == (410, "gone")
+        stranger = app.test_client()
+        assert outside(stranger.get(used)) == outside(use(stranger, used)) == (410, "gone")
+    assert re.fullmatch(OWN_HOME, client.get(link["url"]).location)  # Back, in the same browser
     assert client.get("/portal", follow_redirects=True).status_code == 200
 
 
@@ -129,7 +131,7 @@ def test_other_routes_are_missing_and_read_only_changes_nothing(app, records):
 def test_no_page_shows_or_links_to_anything_internal(make_app, records):
     app, places = make_app(environment=INSIDE, node_name=INSIDE), portal_tour(records)
     endpoints = {name for name, view in app.view_functions.items() if is_in_portal(view)}
-    assert set(places) == endpoints & {rule.endpoint for rule in pages(app)}
+    assert set(places) == endpoints & {rule.endpoint for rule in pages(app, in_portal=True)}
     for read_only in (False, True):
         client, seen = portal_client(app, records, read_only=read_only), set()
         wanted = [HOME] if read_only else [path for paths in places.values() for path in paths]

@@ -162,15 +162,21 @@ def test_a_long_wait_for_the_next_try_leaves_the_axis_to_the_attempts():
     assert (fall.room_ms, fall.rows[-1].bars[0].growth) == (None, 0)
 
 
-def test_operators_reasons_for_a_pause_are_hidden(guest, api, records, sub):
+def test_operators_reasons_are_hidden_unless_they_were_written_for_the_tenant(
+    guest, api, records, sub
+):
     (id_,) = records.deliveries(sub)
     api.post(f"/subscriptions/{sub}/pause", json={"reason": "moving"})
     assert api.get(f"/subscriptions/{sub}")["paused_reason"] == "moving"
     api.post(f"/subscriptions/{sub}/resume")
-    for pause, what in ((subscriptions.pause_subscription, sub), (tenants.pause_tenant, "acme")):
-        with records.conn.transaction():
-            pause(records.conn, what, **BY_OPERATOR)
-        assert "paused" in read(guest, f"/deliveries/{id_}")
+    with records.conn.transaction():
+        subscriptions.pause_subscription(records.conn, sub, **BY_OPERATOR)
+        tenants.pause_tenant(records.conn, "acme", reason="maintenance", actor="test")
+    assert api.get("/tenants/acme")["paused_reason"] == "maintenance"
+    records.conn.execute(  # as 0.3.0 does, which showed no reason
+        "UPDATE webhook_tenants SET paused_reason = %s", (BY_OPERATOR["reason"],)
+    )
+    assert "paused" in read(guest, f"/deliveries/{id_}")
     for path in (f"/subscriptions/{sub}", "/tenants/acme"):
         assert api.get(path)["paused_reason"] == "paused by an operator"
 

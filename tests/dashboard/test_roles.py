@@ -85,16 +85,17 @@ def test_every_route_is_open_to_those_it_says_and_closed_to_all_others(
             lines.append(f"| `{route.method} {route.path}` | ✓ | ✓ | ✓ | ✓ |")
             continue
         found = {role: status(route) for role, status in askers.items()}
+        if route.only_in_portal:
+            assert set(found.values()) == {404}, route
+            continue
         marks = ("" if each in {401, 403} else "✓" for each in found.values())
         lines.append(f"| `{route.method} {route.path}` | {' | '.join(marks)} |")
         assert found[None] != 403, route
         assert 401 not in [found[role] for role in Role], route
     print("\n".join(lines))
     assert "\n".join(lines) == as_markdown(app)
-    refused = {
-        role: sum(not each.is_open_to(role) for each in routes(app) if each.method != "GET")
-        for role in Role
-    }
+    changes = [each for each in routes(app) if each.method != "GET" and not each.only_in_portal]
+    refused = {role: sum(not each.is_open_to(role) for each in changes) for role in Role}
     denied = records.conn.execute(
         "SELECT split_part(actor, ' ', 2), count(*) FROM webhook_operator_actions"
         " WHERE outcome = 'denied' GROUP BY 1"

@@ -21,7 +21,9 @@ from support.caller import Caller, furnish
 from support.dashboard import Api, free_port, start, stop
 from support.waiting import eventually
 
-PUBLISHING = {"/api/v1/events", "/api/v1/events/<event_type>"}
+
+def publishes(route):
+    return route.method == "POST" and route.path.removesuffix("/<event_type>") == "/api/v1/events"
 
 
 @pytest.fixture
@@ -43,13 +45,11 @@ def test_every_route_counts_against_the_tenants_share(app, records, token, state
     caller, other = Caller(app, records, by, token), api_of(app, records, "globex")
     with state.pages.turn("acme"):
         for route in caller.routes:
-            assert caller.ask(route, ids)[:3] == ("202" if route.path in PUBLISHING else "429"), (
-                route
-            )
+            assert caller.ask(route, ids)[:3] == ("202" if publishes(route) else "429"), route
         other.get("/subscriptions")
     with state.publishing.turn("acme"):
         for route in caller.routes:
-            if route.path in PUBLISHING:
+            if publishes(route):
                 assert caller.ask(route, ids)[:3] == "429", route
         other.publish("a.b", b"{}")
     assert state.pages.count("acme") == state.publishing.count("acme") == 0

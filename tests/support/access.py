@@ -44,9 +44,11 @@ def routes(app: Flask) -> list[Route]:
 
 
 def as_markdown(app: Flask) -> str:
-    """Render the table as Markdown."""
+    """Render the table of the operators' routes as Markdown."""
     lines = ["| | anonymous | viewer | operator | admin |", "|---|---|---|---|---|"]
     for route in routes(app):
+        if route.only_in_portal:
+            continue
         marks = ("✓" if route.is_open_to(role) else "" for role in (None, *Role))
         lines.append(f"| `{route.method} {route.path}` | {' | '.join(marks)} |")
     return "\n".join(lines)

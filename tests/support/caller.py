@@ -84,7 +84,8 @@ class Caller:
         if route.method != "GET":
             if route.path in {"/replays", "/discards"}:
                 return {*NAMES, "pick"}
-            return set() if "<" in route.path or route.path == "/settings" else {"tenant"}
+            takes_none = "<" in route.path or route.path in {"/settings", "/tokens"}
+            return set() if takes_none else {"tenant"}
         self.read.clear()
         self.ask(route, ids)
         whole = AUDIT_NAMES if route.path == "/audit" else NAMES

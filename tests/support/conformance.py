@@ -23,7 +23,7 @@ RELATED: Final = frozenset(
         "code", "from", "since", "until", "min_attempts",  # the range may be reversed
         "backoff_cap_seconds", "max_attempts", "no_retry_statuses", "retry_statuses",
         "headers", "secret", "signature_header",  # the scheme and the preset decide
-        "url",  # the operator decides which hosts are allowed
+        "url", "return_url",  # the operator decides which hosts are allowed
         "confirm", "reason",  # must match the draft
         "event_type",  # Schemathesis also tries ids from other responses here
         "tenant",  # may be removed, fixed already, or a "*" taken from another response
@@ -40,7 +40,13 @@ DOCUMENTS: Final = frozenset({"file", "schema", "example", "validation", "descri
 ISSUED: Final = frozenset({"after", "before", "subscription"})
 
 OWN_LANGUAGE: Final = {
-    "/api/v1/subscriptions": {"filter", "transform", "client_certificate", "oauth2"},
+    "/api/v1/subscriptions": {
+        "filter",
+        "transform",
+        "client_certificate",
+        "certificate_authority",
+        "oauth2",
+    },
     "/api/v1/listen": {"cursor"},
 }
 """By path: random text is no CEL, PEM, allowed token URL or cursor."""

@@ -59,10 +59,10 @@ def deliver(conn: Connection[Any], ids: Sequence[UUID]) -> None:
     _settle(conn, attempt(conn, ids), Cause.SUCCEED, status=200, latency_ms=80)
 
 
-def fail(conn: Connection[Any], ids: Sequence[UUID], *, delay: float = 3600) -> None:
+def fail(conn: Connection[Any], ids: Sequence[UUID], *, delay: float = 3600, **how: Any) -> None:
     """Fail one attempt each: RETRIED, due in ``delay`` seconds."""
     wait = timedelta(seconds=delay)
-    _settle(conn, attempt(conn, ids), Cause.RETRY, **_FAILED, delay=wait)
+    _settle(conn, attempt(conn, ids), Cause.RETRY, **_FAILED | how, delay=wait)
 
 
 def bury(conn: Connection[Any], ids: Sequence[UUID], *, status: int = 404) -> None:

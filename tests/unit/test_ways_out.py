@@ -36,6 +36,7 @@ OTHERS = {
     "fencepost/publish.py": "seals in a thread of a producer's own loop",
     "fencepost/service.py": "talks to systemd",
     "fencepost/settings/__init__.py": "reads this machine's name",
+    "worker/mail.py": "sends to the operator's mail server",
     "worker/metrics.py": "listens for probes",
 }
 

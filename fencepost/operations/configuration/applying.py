@@ -38,6 +38,10 @@ _PRIVACY: Final = ("internal", "feature")
 # They replace a missing or invalid value, so that an entry's other fields are checked too.
 _PLACEHOLDERS: Final = {"name": "unnamed", "id": "unnamed", "url": "https://example.com/"}
 _LONGEST_SHOWN: Final = 300
+_OPENS: Final = (
+    "pruning the private type {name!r} would open its events to every tenant; add it to the file,"
+    " or run `fencepost event-type remove`"
+)
 _NO_MATCH: Final = "id: matches none of this name; to change one instead, use its id from `export`"
 
 
@@ -171,6 +175,8 @@ class Plan:
             action = "update" if old else "add"
             self._add(Change(action, "event type", new.name, None, details, entry.line, run))
         for name in stored if prune else ():
+            if stored[name].is_private:
+                self._file.report(1, _OPENS.format(name=name))
             remove = partial(event_types.remove_event_type, conn, name, actor=who)
             self._add(Change("remove", "event type", name, None, [], 1, remove))
 

@@ -17,7 +17,9 @@ from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 
 from fencepost.cli.doctor import check_mail
+from fencepost.deliveries.plain import NO_TLS
 from fencepost.errors import InvalidInputError, SettingsError
+from fencepost.models import ErrorClass
 from fencepost.publish import Producer, publish_own
 from fencepost.shapes.convert import alert_json
 from fencepost.stats.alerts import AlertKind, Reading
@@ -154,6 +156,18 @@ def test_a_failure_and_its_end_are_each_told_once(db, at, inbox):
     roll(db)
     assert [at(9001), at(DAY)] == [["Your webhook endpoint <b>erp works again"], []]
     assert db.execute("SELECT count(*) FROM webhook_news").fetchone() == (0,)
+
+
+def test_a_message_has_the_hint_for_its_very_failure(db, at, inbox):
+    sub = make_subscription(db, tenant="acme")
+    how = {"status": None, "error": ErrorClass.TLS, "message": NO_TLS}
+    for seconds in (0, 7200):
+        pass_time(db, seconds)
+        fail(db, make_deliveries(db, sub), delay=9e6, **how)
+        note_health(db, failing=[sub], succeeding=[])
+        roll(db)
+    assert at(7200)
+    assert "answers in plain HTTP" in inbox.messages[0].get_body(["plain"]).get_content()
 
 
 def test_there_is_no_flood(db, at):
