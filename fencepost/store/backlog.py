@@ -184,6 +184,7 @@ class Health:
     status: int | None
     error: str | None
     at: datetime | None
+    changed_at: datetime | None = None  # its last edit
 
     @classmethod
     def merged(cls, parts: Sequence[Health]) -> Health:

@@ -326,7 +326,7 @@ SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
 -- waiting.
 SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.paused_at AS tenant_paused_at,
        f.since AS failing_since, a.id AS delivery_id, a.last_status AS status, a.updated_at AS at,
-       webhook_error(a.last_error, a.last_status) AS error
+       webhook_error(a.last_error, a.last_status) AS error, s.updated_at AS changed_at
   FROM webhook_subscriptions s
   LEFT JOIN webhook_tenants n ON n.id = s.tenant AND n.paused_reason IS NOT NULL
   LEFT JOIN webhook_failing_subscriptions f ON f.subscription_id = s.id

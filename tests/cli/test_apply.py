@@ -63,6 +63,7 @@ subscriptions:
       parameters: {{account_id: 007, note: '$${{a}}'}}
       client_secret: hush-${{API_KEY}}
     client_certificate: {{certificate: {{file: secrets/client.pem}}}}
+    certificate_authority: {{file: secrets/authority.pem}}
   - {{name: billing, tenant: '*', url: '{URL}', signature_scheme: ed25519, ordered: true}}
   - {{name: ünï, url: '{URL}', retry_preset: three-days, backoff_base_seconds: 2}}
   - {{name: no, url: '{URL}', retry_preset: null}}
@@ -86,6 +87,7 @@ def apply(fencepost, tmp_path, monkeypatch):
     (tmp_path / "secrets/signing").write_text(f"{SECRET}\r\n", encoding="utf-16")
     pair = trustme.CA().issue_cert("shop.test").private_key_and_cert_chain_pem
     pair.write_to_path(tmp_path / "secrets/client.pem")
+    trustme.CA().cert_pem.write_to_path(tmp_path / "secrets/authority.pem")
 
     def run(text, *options, status=0, on=fencepost, **settings):
         path = tmp_path / "webhooks.yaml"
