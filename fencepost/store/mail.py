@@ -83,7 +83,7 @@ def _queue_news(conn: Connection[Any]) -> None:
     for one in sorted(due, key=lambda one: (one.reason == "recovered", one.name)):
         last = failures.get(one.subscription_id)
         said = read_failure_message(conn, last.delivery_id, last.attempt) if last else None
-        item = describe(one, *((last.status, last.error) if last else (None, None)), said)
+        item = describe(one, last.status if last else None, last.error if last else None, said)
         by_tenant[one.tenant, tuple(one.contacts)].append(item)
     for (tenant, contacts), items in by_tenant.items():
         params = {"tenant": tenant, "recipients": list(contacts), "items": json.dumps(items)}
