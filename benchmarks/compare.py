@@ -2,7 +2,7 @@
 
 python benchmarks/compare.py --baseline OTHER_VENV/bin/python
 
-The other environment needs ``fencepost[server,curl]`` on the same Python build. Each release
+The other environment needs ``fencepost[server]`` on the same Python build. Each release
 migrates and verifies databases of its own. A ratio is the median of those of runs that followed
 each other, since a shared machine's speed can double within minutes. Linux only.
 """
@@ -23,8 +23,9 @@ from typing import Any
 
 from fencepost.bench.api import measure_api
 from fencepost.bench.database import make_log_files, own_database, run_command
-from fencepost.bench.figures import API_PARTS, Part, Plan, machine, versions
+from fencepost.bench.figures import API_PARTS, TRAFFIC_PARTS, Part, Plan, machine, versions
 from fencepost.bench.receivers import receivers
+from fencepost.bench.traffic import measure_traffic
 from fencepost.errors import FencepostError
 from fencepost.local.postgres import Embedded
 
@@ -33,8 +34,21 @@ DRAINS = {
     "one-endpoint": ("--transport=curl", "--subscriptions=1"),
     "default": (),
 }
-PARTS = (*DRAINS, "published", "steady", *API_PARTS)
+PARTS = (*TRAFFIC_PARTS, *DRAINS, "published", "steady", *API_PARTS)
 ROWS = (
+    ("https", "rate", "HTTPS, answers after 100 ms, published and delivered, per s"),
+    ("https", "p50", "… from the call to the receiver, p50 ms"),
+    ("https", "cpu", "… CPU seconds per 1,000"),
+    ("https", "connections", "… new connections per 1,000"),
+    ("https", "worker_mb", "… memory of a worker, MB"),
+    ("tenants", "rate", "The same tenants, plain HTTP, instant answers, per s"),
+    ("tenants-latency", "p50", "The same at 100 events/s, call to receiver, p50 ms"),
+    ("tenants-latency", "p99", "… p99 ms"),
+    ("tenants-latency", "cpu", "… CPU seconds per 1,000"),
+    ("long-tail", "cpu", "Long tail at 200 events/s, CPU seconds per 1,000"),
+    ("long-tail", "p99", "… from the call to the receiver, p99 ms"),
+    ("long-tail", "connections", "… new connections per 1,000"),
+    ("long-tail", "worker_mb", "… memory of a worker, MB"),
     ("drain", "rate", "Backlog to 100 endpoints, deliveries/s"),
     ("one-endpoint", "rate", "Backlog to one endpoint, deliveries/s"),
     ("published", "rate", "Published in batches and delivered, per s"),
@@ -84,16 +98,18 @@ def call(python: str, part: Part, args: argparse.Namespace) -> Figures:
         parts=(part,),
         workers=args.workers,
         seconds=args.seconds,
-        rate=args.rate,
+        rate=None if part in TRAFFIC_PARTS else args.rate,
         connections=args.connections,
     )
     with own_database(plan, say=log, python=python) as db, receivers(plan, db.folder) as to:
-        called = measure_api(db, plan, to)[part]
+        called = (measure_api(db, plan, to) | measure_traffic(db, plan))[part]
         db.run("verify", "--all")
     cpu = called.cpu_seconds_per_1000
     found = {"rate": called.per_second, "cpu": sum(cpu.values()), **cpu}
     if called.rss_mb and called.pss_mb:
         found |= {"rss": called.rss_mb, "pss": called.pss_mb}
+    if called.worker_mb and called.connections_per_1000 is not None:
+        found |= {"worker_mb": called.worker_mb, "connections": called.connections_per_1000}
     if called.latency_ms:
         found |= {"p50": called.latency_ms.p50, "p99": called.latency_ms.p99}
     return found
@@ -103,7 +119,7 @@ def measure(python: str, part: str, args: argparse.Namespace) -> Figures:
     """Run one part on a database of its own."""
     if part in DRAINS:
         return drain(python, part, args)
-    if part in API_PARTS:
+    if part in API_PARTS or part in TRAFFIC_PARTS:
         return call(python, part, args)
     options = (f"--part={part}", f"--seconds={args.seconds}")
     if part == "published":
@@ -119,7 +135,7 @@ def number(value: float) -> str:
 
 def cells(old: Sequence[float], new: Sequence[float]) -> list[str]:
     """Return the median and range of each side, and of the ratios."""
-    ratios = [this / baseline for baseline, this in zip(old, new, strict=False)]
+    ratios = [this / baseline for baseline, this in zip(old, new, strict=False) if baseline]
     return [summary(old), summary(new), summary(ratios)]
 
 

@@ -7,6 +7,6 @@ from pathlib import Path
 
 project = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]
 extras = project["optional-dependencies"]
-for extra in ("server", "embedded", "curl", "kms"):
+for extra in ("server", "embedded", "kms"):
     for line in project["dependencies"] + extras[extra]:
         sys.stdout.write(re.sub(r"(\[.*\])?>=([\w.]+).*", r"==\2", line) + "\n")

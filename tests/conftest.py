@@ -192,7 +192,7 @@ def environ(tmp_path: Path) -> Environ:
             "home": tmp_path / "home",
             "keys": KEYS,
             "secret_key": SECRET_KEY,
-            "transport": os.environ.get("TEST_TRANSPORT", "curl"),
+            "transport": os.environ.get("TEST_TRANSPORT", "native"),
             **settings,
         }
         chosen.setdefault("tenant_allow_networks", chosen["allow_networks"])

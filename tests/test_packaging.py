@@ -7,7 +7,6 @@ import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -20,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from support.commands import Terminal, steps
+from support.ports import free_port
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -186,11 +186,6 @@ def fetch(url: str) -> str:
     """Return a page's text; a status of 400 or more is an error."""
     with urllib.request.urlopen(url, timeout=30) as answer:  # noqa: S310  # http, and ours
         return str(answer.read().decode(errors="replace"))
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 def test_a_producer_needs_psycopg_and_cryptography_alone(

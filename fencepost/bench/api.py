@@ -103,9 +103,14 @@ class _Run:
         self.programs.wait_for(what, is_done, timeout=60 + 10 * self.plan.seconds)
 
     def _cpu_seconds(self) -> dict[str, float]:
-        if not figures.is_measurable():
-            return {}
-        server = figures.postmaster(self.conn.info.backend_pid)
-        pids = {**self.programs.pids, "PostgreSQL": server, "receiver": self.to.pid}
-        used = {name: figures.cpu_seconds_of_all(pid) for name, pid in pids.items() if pid}
-        return used | {"caller": time.process_time()}
+        return cpu_by_program(self.conn, self.programs, self.to.pid)
+
+
+def cpu_by_program(conn: Connection[Any], programs: Processes, receiver: int) -> dict[str, float]:
+    """Return the CPU seconds that each program has used so far, this one included."""
+    if not figures.is_measurable():
+        return {}
+    server = figures.postmaster(conn.info.backend_pid)
+    pids = {**programs.pids, "PostgreSQL": server, "receiver": receiver}
+    used = {name: figures.cpu_seconds_of_all(pid) for name, pid in pids.items() if pid}
+    return used | {"caller": time.process_time()}

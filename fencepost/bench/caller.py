@@ -9,7 +9,8 @@ import re
 import selectors
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import repeat
 from typing import Final, cast
 
 from fencepost.bench.responder import NO_CONTENT, split_messages
@@ -51,37 +52,55 @@ class Caller:
 
     def post(self, path: str, body: bytes) -> None:
         """Make one call and wait for its success."""
-        self._send(self._request(path, body))
+        self._send(self.request(path, body))
         self._wait_until(lambda: not self._busy)
 
     def saturate(self, path: str, body: bytes, *, connections: int, seconds: float) -> int:
         """Keep a call open on each connection, and return how many were made."""
-        request, count, until = self._request(path, body), 0, time.perf_counter() + seconds
+        return self.call_for(repeat(self.request(path, body)), seconds, connections=connections)
+
+    def call_for(self, calls: Iterator[bytes], seconds: float, *, connections: int) -> int:
+        """Like ``saturate``, with calls that differ."""
+        count, until = 0, time.perf_counter() + seconds
         while not count or time.perf_counter() < until:
             for _ in range(connections - len(self._busy)):
-                self._send(request)
+                self._send(next(calls))
                 count += 1
             self._poll(seconds)
         self._wait_until(lambda: not self._busy)
         return count
 
-    def pace(self, path: str, bodies: dict[int, bytes], *, rate: float) -> list[float]:
-        """Publish numbered events, and return the milliseconds from each call to its webhook.
+    def call_at_rate(self, calls: Iterator[bytes], count: int, *, rate: float) -> int:
+        """Make ``count`` calls, evenly spaced, and return that number.
 
         A call never waits for an earlier one, which would hide a stall from the percentiles.
         """
-        began, starts = time.perf_counter(), {}
-        for index, (number, body) in enumerate(bodies.items()):
+        began = time.perf_counter()
+        for index in range(count):
             self._poll(0)  # even when behind schedule
             while (left := began + index / rate - time.perf_counter()) > 0:
                 self._poll(left)
-            starts[number] = time.perf_counter()
-            self._send(self._request(path, body))
-        self._wait_until(lambda: not self._busy and starts.keys() <= self._arrivals.keys())
+            self._send(next(calls))
+        self._wait_until(lambda: not self._busy)
+        return count
+
+    def pace(self, path: str, bodies: dict[int, bytes], *, rate: float) -> list[float]:
+        """Publish numbered events, and return the milliseconds from each call to its webhook."""
+        starts: dict[int, float] = {}
+
+        def calls() -> Iterator[bytes]:
+            for number, body in bodies.items():
+                starts[number] = time.perf_counter()
+                yield self.request(path, body)
+
+        self.call_at_rate(calls(), len(bodies), rate=rate)
+        self._wait_until(lambda: starts.keys() <= self._arrivals.keys())
         return [(self._arrivals[number] - start) * 1000 for number, start in starts.items()]
 
-    def _request(self, path: str, body: bytes) -> bytes:
-        head = f"POST /api/v1/{path} HTTP/1.1\r\n{self._headers}Content-Length: {len(body)}\r\n\r\n"
+    def request(self, path: str, body: bytes, *, key: str | None = None) -> bytes:
+        """Return a call as it goes over the wire, with ``key`` as its idempotency key."""
+        headers = self._headers + (f"Idempotency-Key: {key}\r\n" if key else "")
+        head = f"POST /api/v1/{path} HTTP/1.1\r\n{headers}Content-Length: {len(body)}\r\n\r\n"
         return head.encode() + body
 
     def _send(self, request: bytes) -> None:

@@ -82,7 +82,8 @@ def own_database(
             if python == sys.executable:
                 migrate(database_url, settings.schema)
             else:
-                del environ["FENCEPOST_TENANT_ALLOW_NETWORKS"]  # 0.2.0 refuses it as unknown
+                if "0.2.0" in run_command(python, os.environ, "--version"):
+                    del environ["FENCEPOST_TENANT_ALLOW_NETWORKS"]  # it refuses what is unknown
                 run_command(python, environ, "migrate")
             yield Database(settings, environ, folder, python)
     finally:

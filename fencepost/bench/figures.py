@@ -24,7 +24,7 @@ from fencepost.store.deliveries import get_delivery, read_fenced, read_trail
 from fencepost.store.lists import read_clock
 from fencepost.store.queries import load
 
-_PACKAGES: Final = ("psycopg", "requests", "urllib3", "pycurl", "cryptography")
+_PACKAGES: Final = ("psycopg", "requests", "urllib3", "cryptography")
 _SQL: Final = load("bench.sql")
 _RECEIVER_HEADROOM: Final = 2.0  # how much faster the receiver must be not to affect the result
 _BEGINS: Final = 0.1  # fraction done when warm-up ends
@@ -37,10 +37,14 @@ _USED_BY_ENDED: Final = slice(13, 15)
 _GOLDEN: Final = 0.6180339887498949
 """Multiples of the golden ratio spread evenly mod 1, so fractions hold in any range of events."""
 
-Part = Literal["drain", "published", "steady", "one-endpoint", "latency", "http", "unsubscribed"]
+Part = Literal[
+    "drain", "published", "steady", "one-endpoint", "latency", "http", "unsubscribed",
+    "https", "long-tail", "tenants", "tenants-latency",
+]  # fmt: skip
 DEFAULT_PARTS: Final[tuple[Part, ...]] = ("drain", "published", "steady")
 API_PARTS: Final[tuple[Part, ...]] = ("latency", "http", "unsubscribed")
-PARTS: Final[tuple[Part, ...]] = (*DEFAULT_PARTS, "one-endpoint", *API_PARTS)
+TRAFFIC_PARTS: Final[tuple[Part, ...]] = ("https", "long-tail", "tenants", "tenants-latency")
+PARTS: Final[tuple[Part, ...]] = (*DEFAULT_PARTS, "one-endpoint", *API_PARTS, *TRAFFIC_PARTS)
 
 WELL: Final = "well"
 FAILING: Final = "failing"
@@ -51,7 +55,7 @@ HANGING: Final = "hanging"
 class Plan:
     """The parameters of a run. See ``fencepost bench --help``."""
 
-    transport: str = "curl"
+    transport: str = "curl"  # the name of the default that earlier releases know too
     workers: int = 1
     parts: tuple[Part, ...] = DEFAULT_PARTS
     deliveries: int = 20_000
@@ -66,6 +70,8 @@ class Plan:
     is_sleeping: bool = False
     connections: int = 64
     has_tenant: bool = False
+    tenants: int | None = None
+    tenant_payload: int = 2000
 
     @property
     def names(self) -> list[str]:
@@ -132,6 +138,8 @@ class Called:
     cpu_seconds_per_1000: Mapping[str, float]  # by program
     rss_mb: float | None  # of all worker and API processes, at the end
     pss_mb: float | None  # the same, with shared pages divided among their users
+    worker_mb: float | None = None  # peak RSS of the largest worker
+    connections_per_1000: float | None = None  # that the receivers accepted
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -172,7 +180,8 @@ class Figures:
     @property
     def is_limited_by_receiver(self) -> bool:
         """Whether the receiver was too slow for the result to be trusted."""
-        rates = (found.per_second for part, found in self.parts.items() if part != "unsubscribed")
+        elsewhere = {"unsubscribed", *TRAFFIC_PARTS}
+        rates = (found.per_second for part, found in self.parts.items() if part not in elsewhere)
         reached = max(rate or 0.0 for rate in (*rates, self.published_to_delivered_per_second))
         return self.receiver_per_second < _RECEIVER_HEADROOM * reached
 

@@ -30,6 +30,7 @@ from fencepost.bench.figures import (
 )
 from fencepost.bench.load import Running, producing
 from fencepost.bench.receivers import Arrivals, Receivers
+from fencepost.bench.traffic import measure_traffic
 from fencepost.errors import FencepostError
 from fencepost.store.queries import load as load_sql
 from fencepost.store.verify import verify
@@ -57,7 +58,7 @@ def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
         began = run.now()  # excludes the sleeping backlog, which has no payloads to verify
         drained, published, steady, peak = run.default_parts()
         one_endpoint = run.drain_one_endpoint() if "one-endpoint" in plan.parts else None
-        called = measure_api(db, plan, to)
+        called = measure_api(db, plan, to) | measure_traffic(db, plan)
         return Figures(
             plan=plan,
             drained=drained,

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from importlib.util import find_spec
 from typing import Any, Final
 
 import click
+from click.core import ParameterSource
 
 from fencepost.bench.database import own_database
 from fencepost.bench.figures import (
     API_PARTS,
     DEFAULT_PARTS,
     PARTS,
+    TRAFFIC_PARTS,
     Called,
     Drained,
     Figures,
@@ -24,19 +25,23 @@ from fencepost.bench.measure import measure
 from fencepost.bench.receivers import receivers
 from fencepost.cli.root import Command
 from fencepost.cli.terminal import json_option, print_facts, print_json, progress, say
-from fencepost.settings import default_transport
 
 _MAX_UNHEALTHY: Final = 0.9
 _SHARE: Final = click.FloatRange(0, _MAX_UNHEALTHY)
-_DELIVERIES: Final = {"requests": 20_000, "curl": 80_000}  # about ten seconds of work
+_DELIVERIES: Final = {
+    "native": 80_000,
+    "requests": 20_000,
+    "curl": 80_000,
+}  # about ten seconds of work
 
 
 @click.command(
     "bench",
     cls=Command,
     examples=(
+        "fencepost bench --part https --seconds 12",
         "fencepost bench",
-        "fencepost bench --transport curl --workers 2",
+        "fencepost bench --workers 2",
         "fencepost bench --part one-endpoint --part http --part latency",
         "fencepost bench --hanging 0.5 --rate 500 --json",
         "fencepost bench --backlog 1000000 --sleeping",
@@ -44,8 +49,8 @@ _DELIVERIES: Final = {"requests": 20_000, "curl": 80_000}  # about ten seconds o
 )
 @click.option(
     "--transport",
-    type=click.Choice(["requests", "curl"]),
-    default=default_transport(),
+    type=click.Choice(["native", "requests", "curl"]),
+    default="native",
     help="HTTP client.",
 )
 @click.option("--workers", type=click.IntRange(1, 64), default=1, help="Worker processes to run.")
@@ -72,18 +77,28 @@ _DELIVERIES: Final = {"requests": 20_000, "curl": 80_000}  # about ten seconds o
     "--rate",
     type=click.FloatRange(0, min_open=True),
     help="Events per second in `steady` (default: half the rate of the previous part)"
-    " and `latency` (default: 100).",
+    ", `latency` and `tenants-latency` (100), and `long-tail` (200).",
 )
 @click.option(
     "--connections",
     type=click.IntRange(1, 500),
     default=Plan().connections,
-    help="Concurrent calls in `http` and `unsubscribed`.",
+    help="Concurrent calls in the HTTP parts that run at full speed.",
 )
 @click.option(
     "--for-tenant", "has_tenant", is_flag=True, help="Publish a tenant's events in the HTTP parts."
 )
-@click.option("--payload", type=click.IntRange(1, 262_144), default=500, help="Bytes per payload.")
+@click.option(
+    "--tenants",
+    type=click.IntRange(1, 50_000),
+    help="Tenants in the parts with customers. Default: 100, and 10,000 in `long-tail`.",
+)
+@click.option(
+    "--payload",
+    type=click.IntRange(1, 262_144),
+    default=500,
+    help="Bytes per payload. Unless this is given, the parts with customers use 2,000.",
+)
 @click.option(
     "--response",
     type=click.IntRange(0, 1_000_000),
@@ -104,16 +119,23 @@ def bench_command(*, as_json: bool, sleeping: bool, deliveries: int | None, **op
     Runs real workers and a receiver against a temporary database, either embedded or on the
     configured server. Compare results only between runs on the same machine.
 
+    The parts with customers give each tenant a host of its own, and publish one event per HTTP
+    call. `https` is the closest to production: TLS, and answers after 100 ms. `long-tail` has a few
+    large tenants and thousands of small ones, answers after 20 ms to 2 s, and 2% failures.
+    `tenants` and `tenants-latency` use plain HTTP and instant answers.
+
     Three parts run by default: `drain` empties a backlog, `published` publishes and delivers at
     full speed, and `steady` measures the queue wait at a fixed rate. `one-endpoint` empties the
     backlog of a single subscription.
 
-    The HTTP parts publish one event per call: `http` at full speed to one endpoint, `unsubscribed`
+    More parts publish one event per call: `http` at full speed to one endpoint, `unsubscribed`
     to none, and `latency` at a fixed rate, timing each event from the call to the receiver.
 
     Exits with 1 if the run violates an invariant.
     """
     count = deliveries or _DELIVERIES[options["transport"]]
+    if click.get_current_context().get_parameter_source("payload") is not ParameterSource.DEFAULT:
+        options["tenant_payload"] = options["payload"]
     plan = Plan(is_sleeping=sleeping, deliveries=count, **options)
     _check(plan)
     with own_database(plan, say=say) as db, receivers(plan, db.folder) as to:
@@ -146,8 +168,8 @@ def _check(plan: Plan) -> None:
         )
     if plan.has_tenant and parts.isdisjoint(API_PARTS):
         raise click.UsageError("--for-tenant: needs --part http, unsubscribed or latency")
-    if plan.transport == "curl" and find_spec("pycurl") is None:
-        raise click.UsageError("--transport curl: needs pycurl: pip install 'fencepost[curl]'")
+    if plan.tenants and parts.isdisjoint(TRAFFIC_PARTS):
+        raise click.UsageError(f"--tenants: needs one of the parts {', '.join(TRAFFIC_PARTS)}")
 
 
 def _print(figures: Figures) -> None:
@@ -186,6 +208,8 @@ def _facts_of(part: str, found: Drained | Called, mark: str) -> dict[str, str | 
         facts[f"{part}, CPU"] = f"{sum(cpu.values()):.3f} s per 1,000 ({shares})"
     if isinstance(found, Called):
         facts[f"{part}, call to receiver"] = _waits(found.latency_ms)
+        facts[f"{part}, new connections"] = _number(found.connections_per_1000, "per 1,000")
+        facts[f"{part}, a worker"] = _number(found.worker_mb, "MB at most")
         if found.rss_mb and found.pss_mb:
             facts[f"{part}, workers and API"] = (
                 f"{found.rss_mb:,.0f} MB RSS, {found.pss_mb:,.0f} MB PSS"

@@ -247,7 +247,7 @@ def up_command(*, show_logs: bool | None) -> None:
 )
 @click.option(
     "--transport",
-    type=click.Choice(["requests", "curl"]),
+    type=click.Choice(["native", "requests", "curl"]),
     help="HTTP client. Default: FENCEPOST_TRANSPORT.",
 )
 @click.option("--name", help="Prefix for worker ids. Default: the node name.")

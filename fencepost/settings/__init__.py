@@ -10,7 +10,6 @@ import re
 import socket
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
-from importlib import import_module
 from pathlib import Path
 from secrets import token_urlsafe
 from typing import Any, Final, Literal
@@ -33,7 +32,7 @@ _ORDERED: Final = (
 )
 """Pairs in which the first must not exceed the second."""
 
-_CONCURRENCY: Final = {"requests": 64, "curl": 1000}
+_CONCURRENCY: Final = {"native": 1000, "requests": 64}
 """requests needs a thread per request, while curl runs them all in one."""
 
 Program = Literal["dashboard", "worker", "migrate", "command"]
@@ -118,9 +117,9 @@ class Settings:
     )
     log_format: str = setting(read.choice("logfmt", "json"), "`logfmt` or `json`", default="logfmt")
     transport: str = setting(
-        read.choice("requests", "curl"),
-        "HTTP client: `curl` or `requests`",
-        shown="`curl` if pycurl 7.46 or later is installed, else `requests`",
+        read.choice("native", "requests", "curl"),
+        "HTTP client: `native` (or its former name, `curl`), or `requests`",
+        shown="`native`",
     )
     deadline_seconds: float = setting(
         read.seconds(0.1, 300), "total timeout per attempt, with DNS", default="15", unit="seconds"
@@ -137,7 +136,7 @@ class Settings:
     concurrency: int = setting(
         read.whole(1, 10_000),
         "requests in flight per worker process",
-        shown="`64` with `requests`, `1000` with `curl`",
+        shown="`64` with `requests`, `1000` with `native`",
     )
     max_in_flight_per_subscription: int | None = setting(
         read.whole(1, 1000),
@@ -447,15 +446,6 @@ def _conflicts(values: Mapping[str, Any]) -> list[str]:
     return errors
 
 
-def default_transport() -> str:
-    """Return ``curl`` if a recent enough pycurl can be loaded, else ``requests``."""
-    try:
-        version = re.findall(r"\d+", import_module("pycurl").version)
-    except ImportError:
-        return "requests"
-    return "curl" if (int(version[0]), int(version[1])) >= (7, 46) else "requests"
-
-
 def _fill_defaults(values: dict[str, Any]) -> None:
     """Fill in the defaults that depend on other settings or on the machine."""
     if not values["trusted_hosts"]:
@@ -465,8 +455,8 @@ def _fill_defaults(values: dict[str, Any]) -> None:
     values["outgoing_proxy_bypass"] = values["outgoing_proxy_bypass"] or ()
     if values["node_name"] is None:
         values["node_name"] = _host_name()
-    if values["transport"] is None:
-        values["transport"] = default_transport()
+    if values["transport"] in {None, "curl"}:
+        values["transport"] = "native"
     if values["concurrency"] is None:
         values["concurrency"] = _CONCURRENCY[values["transport"]]
     if values["allow_http"] is None:

@@ -24,7 +24,6 @@ _URL: Final = PREFIX + "DATABASE_URL"  # it only matters whether there is one
 _NAME: Final = re.compile(rf"{PREFIX}\w+")
 _HARMLESS: Final = {
     PREFIX + "MAX_BATCH_BYTES": str(2**30),  # allows any payload limit
-    PREFIX + "TRANSPORT": "requests",  # looking for the default would load libcurl
 }
 
 

@@ -30,10 +30,10 @@ from fencepost.local.postgres import Embedded
 from fencepost.publish import _producer_of_this_process
 from fencepost.settings import Settings
 from fencepost.store.logins import make_login_link
-from support.dashboard import free_port
 from support.doors import DOORS
 from support.installation import Fencepost, HttpApi
 from support.leaks import STEM, find, look, mark, read_docs, read_dump
+from support.ports import free_port
 from support.waiting import eventually
 
 PASSWORD = mark("password")

@@ -26,7 +26,8 @@ from fencepost.local.postgres import Embedded
 from fencepost.settings import Settings
 from fencepost.store import fanout, people
 from fencepost.store.connections import connect
-from support.dashboard import Api, Role, free_port, start, stop
+from support.dashboard import Api, Role, start, stop
+from support.ports import free_port
 from support.records import Records
 
 

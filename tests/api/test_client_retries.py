@@ -13,7 +13,8 @@ from requests.adapters import HTTPAdapter
 
 from fencepost.client import Fencepost, NoAnswerError, resources
 from fencepost.deliveries.retry import RetryPolicy
-from support.dashboard import free_port, start, stop
+from support.dashboard import start, stop
+from support.ports import free_port
 from support.programs import of_release
 
 pytestmark = pytest.mark.slow

@@ -22,7 +22,8 @@ from fencepost.cli.root import cli
 from fencepost.dashboard.api import listen as polls
 from fencepost.store import listen
 from fencepost.store.connections import confine
-from support.dashboard import Api, free_port, start, stop
+from support.dashboard import Api, start, stop
+from support.ports import free_port
 from support.programs import Running
 from support.receiver import Answer, Receiver
 from support.waiting import eventually
@@ -321,7 +322,7 @@ def test_each_failure_of_the_local_server_has_its_line(subscribe, site, records,
         (["--print-secret", "--secret", "hunter2"], 2, "whsec_"),
         (["--print-secret", "--header", "webhook-id: 1"], 2, "set by Fencepost"),
         (["--print-secret", "--subscription", "absent"], 1, "no subscription named"),
-        (["--print-secret", "--token", "fp_wrong"], 1, "401"),
+        (["--print-secret", "--token", "fp_wrong"], 1, "unknown, expired or revoked"),
     ],
 )
 def test_a_mistake_gets_one_line(site, role_tokens, arguments, status, words):

@@ -19,8 +19,9 @@ from fencepost.local.postgres import Embedded
 from fencepost.resources import resource
 from fencepost.settings import Settings
 from support.browser import CHECKS, ELSEWHERE, TELL_VIOLATIONS, Watched
-from support.dashboard import Site, free_port, portal_link, start, stop
+from support.dashboard import Site, portal_link, start, stop
 from support.live_site import LiveSite
+from support.ports import free_port
 from support.programs import Program, wait_for_workers
 from support.receiver import Receiver, in_turn
 from support.records import Records

@@ -4,7 +4,8 @@ import pytest
 from playwright.sync_api import expect
 
 from fencepost.client import Fencepost, IncompleteWarning
-from support.dashboard import Site, free_port, start, stop
+from support.dashboard import Site, start, stop
+from support.ports import free_port
 
 
 @pytest.fixture

@@ -12,7 +12,8 @@ from playwright.sync_api import expect
 from fencepost.demo import shop
 from fencepost.resources import resource
 from support.browser import ELSEWHERE, TELL_VIOLATIONS, Watched, launch_options
-from support.dashboard import assert_nothing_internal, free_port, portal_link
+from support.dashboard import assert_nothing_internal, portal_link
+from support.ports import free_port
 from support.programs import Program, wait_for_workers
 from support.receiver import Answer, Receiver, in_turn
 from support.waiting import eventually

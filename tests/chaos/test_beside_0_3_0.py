@@ -17,7 +17,8 @@ from fencepost.stats.alerts import AlertKind, Reading
 from fencepost.store import alerts
 from fencepost.store.schema import migrate
 from support.commands import Commands
-from support.dashboard import form_token, free_port, portal_link, start, stop
+from support.dashboard import form_token, portal_link, start, stop
+from support.ports import free_port
 from support.programs import Program, migrate_as, of_release, wait_for_workers
 from support.receiver import Answer, Receiver
 from support.records import Records

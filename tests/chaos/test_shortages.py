@@ -12,9 +12,10 @@ from typing import Any
 
 from psycopg import Connection, sql
 
-from support.dashboard import answers, free_port
+from support.dashboard import answers
 from support.factories import pass_time
 from support.invariants import Books
+from support.ports import free_port
 from support.programs import Program
 from support.waiting import eventually
 

@@ -82,6 +82,20 @@ def test_one_endpoint_and_the_http_parts_have_their_figures(bench: Commands) -> 
     assert parts["http"]["cpu_seconds_per_1000"].keys() >= {"workers", "API", "receiver", "caller"}
 
 
+def test_the_parts_with_customers_have_their_figures(bench: Commands) -> None:
+    names = ("https", "long-tail", "tenants", "tenants-latency")
+    options = ("--tenants=3", "--seconds=0.6", "--rate=100", "--connections=2")
+    result = bench.run("bench", *(f"--part={name}" for name in names), *options, "--json")
+    found = json.loads(result.stdout)
+    parts = found["parts"]
+    assert (found["invariants"], tuple(parts)) == ({}, names)
+    for part in parts.values():
+        assert min(part["per_second"], part["worker_mb"], part["latency_ms"]["p50"]) > 0
+        assert part["cpu_seconds_per_1000"].keys() >= {"workers", "API", "receiver", "caller"}
+    assert parts["long-tail"]["events"] == 60
+    assert parts["long-tail"]["connections_per_1000"] > 0
+
+
 @pytest.mark.parametrize(
     ("options", "says"),
     [
@@ -91,6 +105,7 @@ def test_one_endpoint_and_the_http_parts_have_their_figures(bench: Commands) -> 
         (("--part", "steady", "--part", "http"), "needs --rate"),
         (("--part", "http", "--hanging", "0.5"), "cannot run with"),
         (("--for-tenant",), "needs --part"),
+        (("--tenants", "5"), "needs one of the parts"),
         (("--transport", "pigeon"), "pigeon"),
     ],
 )

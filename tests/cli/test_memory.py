@@ -12,13 +12,14 @@ from alembic.script import ScriptDirectory
 from fencepost.dashboard.__main__ import Plan, Server
 from fencepost.resources import resource
 from fencepost.store.schema import head
-from support.dashboard import free_port, start, stop
+from support.dashboard import start, stop
+from support.ports import free_port
 from support.programs import Running
 from support.waiting import eventually
 
 NEVER = {"alembic", "boto3", "mako", "requests", "rich"}
 OF_PAGES = {"click", "flask", "jinja2", "sqlalchemy", "werkzeug", "yaml"}
-OF_WORK = {"cryptography", "psycopg", "pycurl"}
+OF_WORK = {"cryptography", "psycopg"}
 
 # Runs a module. Its process, and each one forked from it, lists its imports as it exits.
 LISTING = """
@@ -42,7 +43,7 @@ def python(code):
 @pytest.mark.slow
 def test_a_worker_imports_nothing_of_pages_commands_or_migrations(environ, db_url, tmp_path):
     code = LISTING.format(folder=tmp_path, module="fencepost.worker")
-    given = environ(db_url, transport="curl")
+    given = environ(db_url, transport="native")
     with Running([sys.executable, "-P", "-c", code], given, tmp_path / "log") as worker:
         eventually(lambda: "worker.started" in worker.log.read_text())
         worker.send(signal.SIGTERM)
@@ -60,7 +61,7 @@ def test_the_dashboard_is_one_process_under_a_bare_master(environ, db_url, tmp_p
     found = imports(tmp_path)
     assert found.pop(master.pid) & (NEVER | OF_PAGES | OF_WORK) == set()
     (serving,) = found.values()
-    assert serving & {*NEVER, "pycurl", "flask"} == {"flask"}
+    assert serving & {*NEVER, "flask"} == {"flask"}
 
 
 def test_a_setting_gives_the_dashboard_more_processes(settings):

@@ -15,7 +15,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from support.dashboard import free_port
+from support.ports import free_port
 from support.programs import Running
 from support.waiting import eventually
 

@@ -22,15 +22,10 @@ import pytest
 import requests
 
 from fencepost.demo.customers import ENDPOINTS
+from support.ports import free_port
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 class Command:

@@ -17,7 +17,8 @@ from fencepost.operations.subscriptions import CUSTOMER_FIELDS
 from fencepost.resources import resource
 from support import factories
 from support.caller import Caller, address, furnish
-from support.dashboard import Api, free_port, portal_client, start, stop
+from support.dashboard import Api, portal_client, start, stop
+from support.ports import free_port
 from support.programs import of_release
 
 URL = "https://hooks.example.test/in"

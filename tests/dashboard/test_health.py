@@ -230,7 +230,7 @@ def test_a_real_worker_reports_what_it_could_not_send(records, db_url, settings,
         chosen = settings(db_url, outgoing_proxy=url)
         with WorkerThread(Worker(chosen)):
             for code, sub in subs.items():
-                eventually(lambda: diagnoses.read_diagnoses(records.conn, [sub])[sub].problems)  # noqa: B023
+                eventually(lambda: sub in diagnoses.read_survey(records.conn).found)  # noqa: B023
                 assert seen(records, sub) == ("failing", code)
     failing = records.conn.execute("SELECT subscription_id FROM webhook_failing_subscriptions")
     assert failing.fetchall() == [(subs["filter_failed"],)]  # ours never lead to a pause

@@ -18,7 +18,8 @@ from fencepost.dashboard.server import admission
 from fencepost.dashboard.server.shares import Limits, Shares, ShareUsedError
 from fencepost.expressions.sandbox import Sandbox
 from support.caller import Caller, furnish
-from support.dashboard import Api, free_port, start, stop
+from support.dashboard import Api, start, stop
+from support.ports import free_port
 from support.waiting import eventually
 
 

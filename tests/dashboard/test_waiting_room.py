@@ -16,7 +16,8 @@ import requests
 from fencepost.bench.figures import family
 from fencepost.dashboard.server.admission import Admission, Party, credential
 from fencepost.dashboard.server.waiting_room import WaitingRoom
-from support.dashboard import free_port, start, stop
+from support.dashboard import start, stop
+from support.ports import free_port
 
 ACME, GLOBEX = Party("acme", is_publishing=False), Party("globex", is_publishing=False)
 WITH_FEW_FILES = (

@@ -17,9 +17,9 @@ import pytest
 import requests
 import yaml
 
-from support.dashboard import free_port
 from support.grafana import DASHBOARD, QUERIES
 from support.installation import Fencepost
+from support.ports import free_port
 from support.programs import Running
 from support.waiting import eventually
 

@@ -145,8 +145,10 @@ def routes(app):
             action = auth.action_name(method, path, {})
             if is_edit(action):
                 path = re.sub(r"<(?:\w+:)?(\w+)>", r"{\1}", path)
-                yield "api" if path.startswith("/api/") else "page", action, method, path
-                if auth.is_in_portal(app.view_functions[rule.endpoint]):
+                view = app.view_functions[rule.endpoint]
+                if not auth.is_only_in_portal(view):
+                    yield "api" if path.startswith("/api/") else "page", action, method, path
+                if auth.is_in_portal(view):
                     yield "portal", action, method, f"/portal{path}"
 
 
@@ -192,9 +194,8 @@ def prepare(records, keyring, edit, receiver):
             records.user(tenant)
             values["user_id"] = people.find_user(conn, tenant).id
         elif edit.action.startswith("token."):
-            values["token_id"] = people.create_token(conn, tenant, role="viewer", actor="test")[
-                0
-            ].id
+            token, _ = people.create_token(conn, tenant, role="customer", tenant=tenant, actor="a")
+            values["token_id"] = token.id
         elif edit.ends_access_of == "tenant":
             portal_link(records, tenant)
     return {name: str(value) for name, value in values.items()} | {"subscription_id": str(id_)}

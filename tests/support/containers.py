@@ -148,11 +148,12 @@ def copy_context(clone: Path, target: Path) -> None:
         r"^[^#\n].*", (clone / ".dockerignore").read_text(), re.MULTILINE
     )
     assert first == "*"
-    included = [name.removeprefix("!") for name in names]
+    included = [clone / name.removeprefix("!") for name in names]
     ignored = shutil.ignore_patterns(last.removeprefix("**/"))
 
     def ignore(folder: str, found: list[str]) -> set[str]:
-        return set(found) - set(included) if Path(folder) == clone else ignored(folder, found)
+        below = [path.relative_to(folder) for path in included if Path(folder) in path.parents]
+        return set(found) - {path.parts[0] for path in below} if below else ignored(folder, found)
 
     shutil.copytree(clone, target, symlinks=True, ignore=ignore, dirs_exist_ok=True)
 

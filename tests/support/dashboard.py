@@ -5,7 +5,6 @@ from __future__ import annotations
 import html
 import re
 import signal
-import socket
 import subprocess
 import sys
 import urllib.request
@@ -65,12 +64,6 @@ def answers(url: str) -> bool:
             return bool(response.status == 200)
     except OSError:
         return False
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 # A program that uses the API, and insists that no answer is a 500.

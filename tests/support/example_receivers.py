@@ -16,7 +16,7 @@ from typing import Final, Self
 import psycopg
 import pytest
 
-from support.dashboard import free_port
+from support.ports import free_port
 from support.waiting import eventually
 
 FOLDER: Final = Path(__file__).resolve().parents[2] / "examples" / "receivers"

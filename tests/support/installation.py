@@ -20,7 +20,8 @@ from psycopg import Connection
 from fencepost import publish
 from fencepost.publish import Producer
 from fencepost.settings import Settings
-from support.dashboard import free_port, start, stop
+from support.dashboard import start, stop
+from support.ports import free_port
 from support.programs import Program, ReceiverProgram
 from support.samples import JSON, Sample
 

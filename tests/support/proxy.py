@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from support.ports import free_port
 from support.waiting import eventually
 
 
@@ -25,11 +25,6 @@ class Tinyproxy:
     @property
     def targets(self) -> list[str]:
         return re.findall(r"CONNECT (\S+) HTTP", self.log.read_text())
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
 
 
 @contextmanager

@@ -38,7 +38,7 @@ def environ_of(url: str, keys: str, endpoint_keys: str) -> dict[str, str]:
         "FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8",
         "FENCEPOST_TENANT_ALLOW_NETWORKS": "127.0.0.0/8",
         "FENCEPOST_LEASE_SECONDS": str(LEASE_SECONDS),
-        "FENCEPOST_TRANSPORT": "curl",
+        "FENCEPOST_TRANSPORT": "native",
     }
 
 

@@ -18,7 +18,7 @@ import trustme
 from fencepost.models import Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport.base import Transport
-from fencepost.worker.transport.curl import CurlTransport
+from fencepost.worker.transport.native import NativeTransport
 from fencepost.worker.transport.requests import RequestsTransport
 from fencepost.worker.transport.resolver import Resolver
 
@@ -31,7 +31,7 @@ Names = Mapping[str, Sequence[str] | Callable[[], Sequence[str]]]
 
 TRANSPORTS: Mapping[str, Callable[..., Transport]] = {
     "requests": RequestsTransport,
-    "curl": CurlTransport,
+    "native": NativeTransport,
 }
 
 

@@ -23,12 +23,6 @@ def head(status: str, *lines: str) -> bytes:
     return "\r\n".join([f"HTTP/1.1 {status}", *lines, "", ""]).encode("latin-1")
 
 
-def xfail_with_curl(request: pytest.FixtureRequest, reason: str, *, when: bool = True) -> None:
-    """Expect a failure where libcurl rejects a line unseen. test_curl.py pins what it does."""
-    if when and request.node.callspec.params["make_client"] == "curl":
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
-
-
 # statuses
 
 
@@ -128,10 +122,7 @@ def test_what_is_no_status_line_is_a_bad_response(
         b"HTTP/1.1 201 Created\r\nTransfer-Encoding: gzip, chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n",
     ],
 )
-def test_sloppy_answers_count_by_their_status(
-    client: Client, serve: Serve, answer: bytes, request: pytest.FixtureRequest
-) -> None:
-    xfail_with_curl(request, "status line rejected", when=b"/1.9" in answer or b"\0" in answer)
+def test_sloppy_answers_count_by_their_status(client: Client, serve: Serve, answer: bytes) -> None:
     assert answer_of(client, serve, answer).status == 201
 
 
@@ -197,10 +188,7 @@ def test_switching_protocols_is_an_answer_that_ends_the_connection(
 
 
 @pytest.mark.bad_input(118)
-def test_bytes_of_any_kind_in_headers_can_be_stored(
-    client: Client, serve: Serve, request: pytest.FixtureRequest
-) -> None:
-    xfail_with_curl(request, "libcurl stops at a NUL")
+def test_bytes_of_any_kind_in_headers_can_be_stored(client: Client, serve: Serve) -> None:
     raw = b"HTTP/1.1 200 OK\r\nX-Nul: a\x00b\r\nX-Latin: \xe9\x80\r\nX-\xe9: v\r\n"
     reply = answer_of(client, serve, raw + b"Content-Length: 0\r\n\r\n")
     assert ("X-Nul", r"a\x00b") in reply.headers
@@ -225,9 +213,8 @@ def test_bytes_of_any_kind_in_headers_can_be_stored(
     ],
 )
 def test_a_line_that_is_no_header_hides_none_of_the_others(
-    make_client: MakeClient, serve: Serve, line: bytes, request: pytest.FixtureRequest
+    make_client: MakeClient, serve: Serve, line: bytes
 ) -> None:
-    xfail_with_curl(request, "libcurl needs a colon, and no space before that of Content-Length")
     client = make_client(deadline=2.0)
     head_line = b"HTTP/1.1 200 OK\r\n"
     server = serve(answering(head_line + line + b"\r\nContent-Length : 2\r\nX-A: b\r\n\r\nok"))
@@ -256,9 +243,8 @@ def test_headers_are_kept_in_order_and_bounded(client: Client, serve: Serve) -> 
     ],
 )
 def test_a_head_beyond_all_measure_or_sense_is_a_bad_response(
-    client: Client, serve: Serve, lines: list[str], request: pytest.FixtureRequest
+    client: Client, serve: Serve, lines: list[str]
 ) -> None:
-    xfail_with_curl(request, "reported like any invalid length", when="2, 3" in lines[0])
     reply = answer_of(client, serve, head("200 OK", *lines) + b"ok")
     assert (reply.status, reply.error) == (None, ErrorClass.BAD_RESPONSE)
 
@@ -302,10 +288,7 @@ def test_the_status_stands_when_the_body_is_cut(
 
 @pytest.mark.bad_input(96)
 @pytest.mark.parametrize("coding", ["gzip", "br", "gzip, gzip, gzip, gzip, gzip, gzip", "\x00"])
-def test_a_body_is_never_decoded(
-    client: Client, serve: Serve, coding: str, request: pytest.FixtureRequest
-) -> None:
-    xfail_with_curl(request, "libcurl stops at a NUL", when=coding == "\x00")
+def test_a_body_is_never_decoded(client: Client, serve: Serve, coding: str) -> None:
     answer = head("200 OK", f"Content-Encoding: {coding}", "Content-Length: 5") + b"plain"
     reply = answer_of(client, serve, answer)
     assert (reply.status, reply.body, reply.message) == (200, b"plain", None)

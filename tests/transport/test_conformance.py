@@ -13,10 +13,10 @@ import trustme
 
 from fencepost.client import Fencepost
 from fencepost.models import ErrorClass, Lease
-from fencepost.worker.transport import requests
+from fencepost.worker.transport import tls
 from fencepost.worker.transport.base import Inspected
 from fencepost.worker.transport.forwarding import forward
-from support.proxy import free_port
+from support.ports import free_port
 from support.sending import demanding, pem
 from support.transports import (
     OK,
@@ -58,7 +58,7 @@ def post(request):
 @pytest.fixture
 def system_trusts(trusted, monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", str(trusted))
-    monkeypatch.setattr(requests, "_shared_context", requests.tls_context)
+    monkeypatch.setattr(tls, "_shared_context", tls.tls_context)
 
 
 def test_the_request_has_these_lines_and_no_others(post, serve, monkeypatch):

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from fencepost.models import ErrorClass
+from fencepost.worker.transport import pool
 from support.transports import (
     OK,
     RULES,
@@ -275,9 +276,12 @@ def test_no_more_requests_are_in_flight_than_allowed(make_client: MakeClient, se
     assert server.connections == 3
 
 
-def test_idle_connections_to_many_hosts_are_few(make_client: MakeClient, serve: Serve) -> None:
+def test_idle_connections_to_many_hosts_are_few(
+    make_client: MakeClient, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pool, "MOST_IDLE", 2)
     names = {f"host{number}.test": ["127.0.0.1"] for number in range(12)}
-    client = make_client(names=names, concurrency=2)
+    client = make_client(names=names)
     server = serve(answering(OK))
     before = open_descriptors()
     for name in names:

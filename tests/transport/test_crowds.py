@@ -113,12 +113,12 @@ THOUSAND = """
     from fencepost.subscriptions.urls import EndpointRules
     from fencepost.models import Lease, Outgoing
     from fencepost.worker.transport.resolver import Resolver
-    from fencepost.worker.transport.curl import CurlTransport
+    from fencepost.worker.transport.native import NativeTransport
 
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     rules = EndpointRules(allow_http=True, allow_networks=(ip_network("127.0.0.0/8"),))
-    transport = CurlTransport(
+    transport = NativeTransport(
         Resolver(rules), rules, deadline=60, connect=30, concurrency=1000
     )
     replies, accepted, all_there = [], [], threading.Event()

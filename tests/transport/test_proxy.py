@@ -10,7 +10,8 @@ import pytest
 from fencepost.models import ErrorClass
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport.proxy import Proxy
-from support.proxy import free_port, tinyproxy
+from support.ports import free_port
+from support.proxy import tinyproxy
 from support.transports import OK, answering, refusing
 
 NAMES = {"receiver.test": ["127.0.0.1"], "proxy.test": ["127.0.0.3", "127.0.0.1"]}

@@ -45,9 +45,6 @@ def test_a_connection_that_only_the_library_gave_up_costs_no_attempt(
 
     def play(peer: Peer) -> None:
         answering_once(b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n")(peer)
-        if client.transport.name == "curl":  # it goes by the header, urllib3 by the socket
-            closed.append(peer.number)
-            peer.pause()
         peer.close()
         closed.append(peer.number)
 

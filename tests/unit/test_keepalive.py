@@ -5,14 +5,15 @@ from __future__ import annotations
 import pytest
 
 from fencepost.worker.transport.base import idle_seconds
+from fencepost.worker.transport.pool import Pool
 
 
 @pytest.mark.parametrize(
     ("keep_alive", "seconds"),
     [
-        (None, 1.5),
-        ("max=100", 1.5),
-        ("timeout=rubbish", 1.5),
+        (None, None),
+        ("max=100", None),
+        ("timeout=rubbish", None),
         ("timeout=0", 0),
         ("timeout=1", 0.5),
         ("timeout=5", 4),
@@ -20,6 +21,43 @@ from fencepost.worker.transport.base import idle_seconds
     ],
 )
 def test_a_connection_waits_less_than_its_receiver_does(
-    keep_alive: str | None, seconds: float
+    keep_alive: str | None, seconds: float | None
 ) -> None:
     assert idle_seconds(keep_alive) == seconds
+
+
+def pool_of(**since):
+    pool = Pool()
+    for name, at in since.items():
+        pool.add(name, "host", at, announced=None, until=1000)
+    return pool
+
+
+@pytest.mark.parametrize(("pause", "taken"), [(1.4, "a"), (1.6, None), (30, None)])
+def test_an_unknown_host_is_trusted_for_less_than_any_server_waits(pause, taken):
+    assert pool_of(a=0).take("host", pause) == taken
+
+
+def test_a_pause_is_safe_once_another_connection_has_outlasted_it():
+    pool = pool_of(old=0, young=10)
+    assert [pool.take("other", 30), pool.take("host", 30)] == [None, "young"]
+    assert pool.take("host", 30) is None
+    assert pool.expired(56) == ["old"]
+    pool.remove("old", 56)
+    pool.add("next", "host", 100, announced=None, until=1000)
+    assert pool.take("host", 150) == "next"
+
+
+@pytest.mark.parametrize(("closed_after", "safe"), [(5, 4), (1, 0.5)])
+def test_a_close_by_the_host_sets_the_limit(closed_after, safe):
+    pool = pool_of(first=0)
+    pool.remove("first", closed_after, by_host=True)
+    pool.add("next", "host", 100, announced=None, until=1000)
+    assert [pool.take("host", 100 + safe + gap) for gap in (0.1, -0.1)] == [None, "next"]
+
+
+def test_a_connection_ends_as_announced_or_at_its_age():
+    pool = Pool()
+    pool.add("told", "a", 0, announced=4, until=1000)
+    pool.add("aged", "b", 0, announced=None, until=1)
+    assert [pool.take("b", 1), pool.take("a", 4), pool.take("a", 3.9)] == [None, None, "told"]

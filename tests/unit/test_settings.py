@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ipaddress
 import os
-import sys
 import threading
 import traceback
 from collections.abc import Mapping
@@ -35,18 +34,18 @@ def test_nothing_set_means_the_embedded_database_and_the_documented_defaults() -
     assert settings.home == Path.cwd() / ".fencepost"
     assert settings.allow_http
     assert (settings.concurrency, settings.deadline_seconds) == (1000, 15.0)
-    assert settings.transport == "curl"
+    assert settings.transport == "native"
     assert settings.bind == Address("127.0.0.1", 8080)
     assert settings.worker_bind is None
     assert settings.heartbeat_seconds == pytest.approx(10)
 
 
-def test_without_a_usable_pycurl_the_default_is_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pycurl.version", "PycURL/7.45.3 libcurl/8.5.0")
-    assert Settings.load({}).transport == "requests"
-    monkeypatch.setitem(sys.modules, "pycurl", None)
-    settings = Settings.load({})
-    assert (settings.transport, settings.concurrency) == ("requests", 64)
+@pytest.mark.parametrize(
+    ("name", "chosen"), [("curl", ("native", 1000)), ("requests", ("requests", 64))]
+)
+def test_the_transport_decides_the_concurrency(name, chosen) -> None:
+    settings = Settings.load({"FENCEPOST_TRANSPORT": name})
+    assert (settings.transport, settings.concurrency) == chosen
 
 
 def test_a_database_url_forbids_plain_http_unless_asked_for() -> None:

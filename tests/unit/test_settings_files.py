@@ -174,7 +174,7 @@ def test_the_files_of_a_database_url_are_checked(folder, monkeypatch, query, out
     monkeypatch.chdir(folder)
     write(folder / "open")
     write(folder / "closed", mode=0)
-    environ = {"FENCEPOST_DATABASE_URL": f"{URL}?{query}", "FENCEPOST_TRANSPORT": "curl"}
+    environ = {"FENCEPOST_DATABASE_URL": f"{URL}?{query}"}
     try:
         with unprivileged():
             told = "".join(Settings.load(environ).warnings)

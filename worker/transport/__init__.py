@@ -1,26 +1,20 @@
-"""HTTP transports: libcurl, and ``requests`` as the fallback."""
+"""HTTP transports: our own, and ``requests`` as the fallback."""
 
 import resource
 import sys
 from contextlib import suppress
 
-from fencepost.errors import SettingsError
 from fencepost.settings import Settings
 from fencepost.worker.transport.base import Transport
+from fencepost.worker.transport.native import NativeTransport
 from fencepost.worker.transport.proxy import Proxy
 from fencepost.worker.transport.resolver import Resolver
 
 
 def make_transport(settings: Settings) -> Transport:
-    """Create the configured transport. Raise SettingsError if its library is missing."""
-    kind: type[Transport]
-    if settings.transport == "curl":
-        try:
-            from fencepost.worker.transport.curl import CurlTransport  # noqa: PLC0415
-        except ImportError as error:
-            message = "FENCEPOST_TRANSPORT: curl needs pycurl; pip install 'fencepost[server,curl]'"
-            raise SettingsError(message) from error
-        kind = CurlTransport
+    """Create the configured transport."""
+    kind: type[Transport] = NativeTransport
+    if settings.transport != "requests":
         sys.setswitchinterval(0.0005)  # the only sending thread must not wait 5 ms for the GIL
     else:
         from fencepost.worker.transport.requests import RequestsTransport  # noqa: PLC0415

@@ -21,11 +21,11 @@ from dataclasses import InitVar, dataclass, replace
 from enum import StrEnum
 from functools import lru_cache, partial
 from itertools import chain, zip_longest
-from math import inf
+from math import ceil, inf
 from pathlib import Path
 from selectors import EVENT_READ, EVENT_WRITE, DefaultSelector
 from time import monotonic
-from typing import ClassVar, Final, Protocol
+from typing import ClassVar, Final, Protocol, cast
 from urllib.parse import urlsplit
 
 from fencepost.deliveries.retry import clean_bytes, clean_text
@@ -34,8 +34,9 @@ from fencepost.models import MAX_BODY_KEPT, ErrorClass, Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules, read_address
 from fencepost.subscriptions.spec import is_name, is_value
 from fencepost.subscriptions.urls import Endpoint, check_url, known_addresses
-from fencepost.worker.transport import errors, proxy
+from fencepost.worker.transport import errors, lines, proxy
 from fencepost.worker.transport.errors import TransportError
+from fencepost.worker.transport.pool import LONGEST_IDLE_SECONDS, Pool, with_margin
 from fencepost.worker.transport.proxy import Proxy, Refusal
 from fencepost.worker.transport.resolver import Lookup, Resolver
 
@@ -48,8 +49,7 @@ MAX_HEADERS: Final = 100
 MAX_NAME: Final = 100
 MAX_VALUE: Final = 1000
 MAX_ADDRESSES: Final = 4  # tried per host
-MAX_IDLE_SECONDS: Final = 1.5  # gunicorn closes idle connections after 2 s, others later
-MAX_AGE_SECONDS: Final = 30.0  # of a connection, and so of the DNS answer behind it
+MAX_AGE_SECONDS: Final = 120.0  # of a connection, and so of the DNS answer behind it
 
 _BURST: Final = 32
 """Requests started before responses are read again. A fast receiver then needs few connections for
@@ -77,6 +77,7 @@ class Phase(StrEnum):
     """How far a request has come, as worded in error messages."""
 
     QUEUED = "waiting for its turn"
+    IN_LINE = "waiting for a connection"
     LOOK_UP = "looking the name up"
     CONNECT = "connecting"
     PROXY = "connecting to the proxy"
@@ -109,7 +110,8 @@ class Head:
         self.is_complete = self._is_http_10 = False
         self.headers: dict[str, list[tuple[str, str]]] = {}  # by lower-case name
         self.pairs: tuple[tuple[str, str], ...] = ()
-        self.allows_reuse, self.idle_seconds = False, 0.0
+        self.allows_reuse = False
+        self.idle_seconds: float | None = None
         self._size = self._line_count = 0
         self._last_header: list[tuple[str, str]] | None = None
 
@@ -172,7 +174,7 @@ class Call:
     target: str  # path and query
     addresses: list[str]  # not tried yet; the name itself for a proxy that resolves
     key: _Key
-    ends_at: float
+    ends_at = inf  # until it looks for a connection
     proxy: Proxy | None = None
     proxy_addresses: list[str]  # the first is the current one
     proxy_answer = b""
@@ -269,10 +271,10 @@ def _split(line: bytes) -> tuple[str, str, str]:
 _split_cached = lru_cache(maxsize=4096)(_split)  # receivers repeat most of their headers
 
 
-def idle_seconds(keep_alive: str | None) -> float:
-    """Return how long a connection may idle: the Keep-Alive timeout less a round-trip margin."""
+def idle_seconds(keep_alive: str | None) -> float | None:
+    """Return how long a connection may idle, if a Keep-Alive header says so."""
     match = keep_alive and _KEEP_ALIVE.search(keep_alive)
-    return max(int(match[1]) - 1, int(match[1]) / 2) if match else MAX_IDLE_SECONDS
+    return with_margin(int(match[1])) if match else None
 
 
 def _to_try(ips: tuple[str, ...]) -> list[str]:
@@ -354,8 +356,9 @@ class Transport(ABC):
         self._running: set[Call] = set()
         self._lost: deque[Lease] = deque()
         self._tasks: deque[Callable[[], None]] = deque()
-        self._idle: dict[Connection, float] = {}  # with expiry times, oldest first
-        self._idle_by_host: dict[_Key, dict[Connection, None]] = {}
+        self._pool: Pool[Connection] = Pool()
+        self._lines: lines.Lines[Call] = lines.Lines()
+        self._freed: deque[_Key] = deque()  # one for each ended request that others waited for
         self._scans_at = self._stops_at = inf
         self._is_closed = self._is_woken = False
         self._lock = threading.Lock()
@@ -431,18 +434,21 @@ class Transport(ABC):
             self._is_closed = True
         for call in [*self._queued, *self._running]:
             self.finish(call, errors.aborted(f"the worker stopped while {call.phase}"))
-        for connection in list(self._idle):
+        for connection in self._pool.expired(inf):
             self._discard(connection)
 
     def _turn(self) -> None:
         if self._lost:
             self._abort_lost()
+        while self._freed:
+            if first := self._lines.first(self._freed.popleft()):
+                self._step(self._leave_line, first)
         for _ in range(min(_BURST, len(self._queued), self.capacity - len(self._running))):
             self._step(self._begin, self._queued.popleft())
         longest = 60 if self._stops_at == inf else _TICK_SECONDS
         wait = min(self._drive([]), self._scans_at - monotonic(), longest)
-        has_work = self._tasks or (self._queued and len(self._running) < self.capacity)
-        self._drive(self._select(0 if has_work else wait))
+        may_begin = self._queued and len(self._running) < self.capacity
+        self._drive(self._select(0 if may_begin or self._tasks or self._freed else wait))
         while self._tasks:
             self._tasks.popleft()()
         if monotonic() >= self._scans_at:
@@ -455,6 +461,7 @@ class Transport(ABC):
                 self._wake_reader.recv(4096)
                 self._is_woken = False  # only after reading, or a wake-up could be lost
             elif connection.call is None:  # idle: the receiver closed it or sent stray bytes
+                self._pool.remove(connection, monotonic(), by_host=True)
                 self._discard(connection)
             elif connection.call.phase is Phase.TUNNEL:
                 self._step(self._tunnel_answered, connection.call, connection)
@@ -474,7 +481,10 @@ class Transport(ABC):
         """Handle every timeout that is due, and schedule the next scan."""
         now = monotonic()
         for call in list(self._running):
-            if call.lookup and now >= min(call.ends_at, call.phase_ends_at):
+            if call.phase is Phase.IN_LINE:
+                if now >= call.phase_ends_at:
+                    self._step(self._leave_line, call)
+            elif call.lookup and now >= min(call.ends_at, call.phase_ends_at):
                 self._step(self._resolved, call)
             elif now >= call.ends_at and call.phase is Phase.PROXY:
                 self.finish(call, proxy.fault("could not be reached: no answer"))
@@ -486,10 +496,10 @@ class Transport(ABC):
                 self._step(self._connect_failed, call, errno.ETIMEDOUT)
             else:
                 self.finish(call, errors.timeout(f"the time to connect passed while {call.phase}"))
-        for connection in [idle for idle, until in self._idle.items() if until <= now]:
+        for connection in self._pool.expired(now):
             self._discard(connection)
         due = (min(call.ends_at, call.phase_ends_at) for call in self._running)
-        self._scans_at = max(now + _TICK_SECONDS, min(chain(due, self._idle.values()), default=inf))
+        self._scans_at = max(now + _TICK_SECONDS, min(chain(due, [self._pool.next_expiry()])))
 
     def _limit_phase(self, call: Call, ends_at: float) -> None:
         call.phase_ends_at = ends_at
@@ -504,17 +514,31 @@ class Transport(ABC):
     def _begin(self, call: Call) -> None:
         self._running.add(call)
         call.phase = Phase.SEND
-        now = call.started_at = call.phase_at = monotonic()
-        call.ends_at = now + (call.outgoing.deadline or self.deadline)
-        self._scans_at = min(self._scans_at, call.ends_at)
         _check_headers(call.outgoing.headers)
         call.zone = self._tenant_zone if call.outgoing.is_to_tenant else self._own_zone
         call.endpoint, call.target = call.zone.parse_url(call.outgoing.url)
         to, request = call.endpoint, call.outgoing
         call.key = call.zone, to.origin, to.host, request.certificate, request.authority
-        while idle := self._idle_by_host.get(call.key):
-            connection = next(reversed(idle))
-            if now < self._take(connection) and connection.client and not connection.poller.poll(0):
+        is_thrifty = self._pool.is_crowded and not self._pool.find(call.key, monotonic())
+        if is_thrifty and self._lines.join(call.key, call):
+            call.phase = Phase.IN_LINE
+            self._limit_phase(call, monotonic() + lines.LONGEST_SECONDS)
+        else:
+            self._find_connection(call)
+
+    def _leave_line(self, call: Call) -> None:
+        self._lines.leave(call.key, call)
+        self._find_connection(call)
+
+    def _find_connection(self, call: Call) -> None:
+        """Start the request's time, on an idle connection or else a new one."""
+        self._lines.start(call.key)
+        call.enter(Phase.SEND)
+        now = call.started_at = call.phase_at
+        call.ends_at = now + (call.outgoing.deadline or self.deadline)
+        self._scans_at = min(self._scans_at, call.ends_at)
+        while connection := self._pool.take(call.key, now):
+            if connection.client and not connection.poller.poll(0):
                 call.connection, connection.call = connection, call
                 call.detail = {"reused": True, **connection.route}
                 connection.client.start(call)
@@ -669,16 +693,22 @@ class Transport(ABC):
             return
         reply = call.reply(error)
         calls.remove(call)
+        took = None
         try:
             if call.lookup:
                 call.zone.resolver.leave(call.lookup)
                 call.lookup = None
             elif connection and reusable and not error and call.keeps_connection():
                 self._keep(connection, call.head.idle_seconds)
+                took = cast("float", call.detail["first_byte_ms"]) / 1000
             elif connection:
                 self._discard(connection)
         finally:
             _report(call, reply)
+        if call.phase is Phase.IN_LINE:
+            self._lines.leave(call.key, call)
+        elif call.ends_at < inf and self._lines.end(call.key, took):
+            self._freed.append(call.key)
 
     def watch(self, connection: Connection, events: int) -> None:
         """Set the selector events to wait for on a connection."""
@@ -688,24 +718,18 @@ class Transport(ABC):
             self._selector.register(connection.socket, events, connection)
         connection.events = events
 
-    def _keep(self, connection: Connection, seconds: float) -> None:
-        connection.call = None
-        until = self._idle[connection] = min(monotonic() + seconds, connection.expires_at)
-        self._idle_by_host.setdefault(connection.key, {})[connection] = None
-        self._scans_at = min(self._scans_at, until)
-        if len(self._idle) > self.capacity:
-            self._discard(next(iter(self._idle)))
-
-    def _take(self, connection: Connection) -> float:
-        """Remove a connection from the idle pool, and return when it expires."""
-        del self._idle_by_host[connection.key][connection]
-        if not self._idle_by_host[connection.key]:
-            del self._idle_by_host[connection.key]
-        return self._idle.pop(connection)
+    def _keep(self, connection: Connection, announced: float | None) -> None:
+        connection.call, now = None, monotonic()
+        surplus = self._pool.add(
+            connection, connection.key, now, announced=announced, until=connection.expires_at
+        )
+        seconds = LONGEST_IDLE_SECONDS if announced is None else announced
+        self._scans_at = min(self._scans_at, ceil(min(now + seconds, connection.expires_at)))
+        if surplus:
+            self._discard(surplus)
 
     def _discard(self, connection: Connection) -> None:
-        if connection in self._idle:
-            self._take(connection)
+        self._pool.remove(connection, monotonic())
         self.watch(connection, 0)
         with connection.socket, suppress(OSError):  # not connected
             connection.socket.shutdown(socket.SHUT_RDWR)

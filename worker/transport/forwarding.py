@@ -11,12 +11,13 @@ from queue import SimpleQueue
 from urllib.parse import unquote, urlsplit
 from uuid import uuid4
 
-from fencepost.models import Lease, Outgoing, Reply
+from fencepost.models import Lease, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import read_own_url
 from fencepost.worker.transport.base import Inspected, split_target
-from fencepost.worker.transport.requests import RequestsTransport, tls_context
+from fencepost.worker.transport.native import NativeTransport
 from fencepost.worker.transport.resolver import Resolver
+from fencepost.worker.transport.tls import tls_context
 
 
 class _NoGuard(EndpointRules):
@@ -27,18 +28,15 @@ class _NoGuard(EndpointRules):
 
 
 @dataclass(eq=False)
-class _Forwarding(RequestsTransport):
+class _Forwarding(NativeTransport):
     verifies: bool = True
 
     def __post_init__(self, concurrency: int) -> None:
         super().__post_init__(concurrency)
         self._own_zone.parse_url = lambda url: split_target(read_own_url(url))
-
-    def context_for(self, _request: Outgoing, /) -> ssl.SSLContext:
-        context = tls_context(self.trust)
+        self.contexts.usual = context = tls_context(self.trust)
         if not self.verifies:
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        return context
 
 
 def forward(

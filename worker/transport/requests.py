@@ -5,25 +5,20 @@ from __future__ import annotations
 import http.client
 import io
 import logging
-import os
 import ssl
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import cache, lru_cache, partial
-from pathlib import Path
+from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
-import certifi
 import requests
 import urllib3
 from requests.adapters import HTTPAdapter
 
-from fencepost.models import Outgoing
 from fencepost.subscriptions.urls import Endpoint
 from fencepost.worker.transport import base, errors
 from fencepost.worker.transport.base import Call, Connection, Phase
+from fencepost.worker.transport.tls import Contexts
 
 
 class RequestsTransport(base.Transport):
@@ -33,8 +28,7 @@ class RequestsTransport(base.Transport):
 
     def _set_up(self) -> partial[_Adapter]:
         logging.getLogger("urllib3").setLevel(logging.CRITICAL)  # logged paths can contain tokens
-        self._tls = _shared_context(self.trust)
-        self._tls_with = lru_cache(maxsize=256)(partial(tls_context, self.trust))
+        self.contexts = Contexts(self.trust)
         self._jobs: SimpleQueue[_Adapter | None] = SimpleQueue()
         self._threads: list[threading.Thread] = []
         self.busy: set[_Adapter] = set()
@@ -46,11 +40,6 @@ class RequestsTransport(base.Transport):
             thread.join()
         while self._tasks:
             self._tasks.popleft()()
-
-    def context_for(self, request: Outgoing, /) -> ssl.SSLContext:
-        """Return the TLS context for a request's client certificate and authority."""
-        own = request.certificate, request.authority
-        return self._tls_with(*own) if any(own) else self._tls
 
     def submit(self, adapter: _Adapter) -> None:
         """Run an adapter's exchange in a free thread."""
@@ -103,7 +92,7 @@ class _Adapter(HTTPAdapter):
         call, endpoint = self.call, self.call.endpoint
         if call.phase is Phase.TLS:
             name = endpoint.host.removesuffix(".")
-            context = self._transport.context_for(call.outgoing)
+            context = self._transport.contexts.of(call.outgoing)
             self.socket = context.wrap_socket(self.socket, server_hostname=name)
             call.enter(Phase.SEND, "tls_ms")
         request = requests.PreparedRequest()
@@ -175,40 +164,6 @@ class _Response(http.client.HTTPResponse):
         self.fp = io.BufferedReader(io.BytesIO(f"HTTP/1.1 {call.status}\n{framing}\n\n".encode()))
         super().begin()
         self.fp = stream
-
-
-def tls_context(
-    trust: Path | None, certificate: tuple[str, str] | None = None, authority: str | None = None
-) -> ssl.SSLContext:
-    """Create a context that trusts and negotiates as libcurl does."""
-    context = ssl.create_default_context(cafile=None if authority else trust, cadata=authority)
-    if certificate:
-        with _piped(certificate[0]) as chain, _piped(certificate[1]) as key:
-            context.load_cert_chain(chain, key, password="")  # never prompt
-    if trust is None and authority is None:
-        context.load_verify_locations(certifi.where())
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.post_handshake_auth = True  # how TLS 1.3 servers ask for a certificate for one path
-    context.set_alpn_protocols(["http/1.1"])
-    # Verify as libcurl does. Python's defaults for both flags changed in 3.13.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    return context
-
-
-_shared_context = cache(tls_context)
-
-
-@contextmanager
-def _piped(text: str) -> Iterator[str]:
-    """Yield a path from which the text can be read once: ``ssl`` takes keys only from files."""
-    reader, writer = os.pipe()
-    with os.fdopen(reader, "rb"):
-        with os.fdopen(writer, "wb", buffering=0) as pipe:
-            os.set_blocking(writer, False)
-            if pipe.write(text.encode()) != len(text):
-                raise errors.LocalFaultError("the client certificate does not fit into a pipe")
-        yield f"/dev/fd/{reader}"
 
 
 def _unwrap(error: BaseException) -> BaseException:

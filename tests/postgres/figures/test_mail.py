@@ -30,9 +30,9 @@ from fencepost.worker.loop import StepConnection
 from fencepost.worker.mail import SendMail
 from fencepost.worker.upkeep import Alerts, Notices
 from fencepost.worker.worker import Worker
-from support.dashboard import free_port
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import deliver, fail, roll
+from support.ports import free_port
 from support.receiver import Answer, Receiver, in_turn
 from support.waiting import eventually
 from support.workers import WorkerThread

@@ -138,7 +138,7 @@ def test_256_kib_to_slow_endpoints_add_at_most_50_mb(
     superuser_url, environ, keyring, endpoint_keyring, tmp_path, events, endpoints, door, least_sent
 ):
     payload, producer = b'"%s"' % (b"x" * (256 * 1024 - 2)), Producer(keyring=keyring)
-    given = environ(superuser_url, transport="curl", deadline_seconds=120)
+    given = environ(superuser_url, transport="native", deadline_seconds=120)
     with (
         psycopg.connect(superuser_url, autocommit=True) as db,
         silent_receiver() as (url, read),

@@ -98,7 +98,7 @@ def test_the_database_takes_what_is_valid_and_ignores_the_rest(db: Connection[An
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("transport", ["requests", "curl"])
+@pytest.mark.parametrize("transport", ["requests", "native"])
 def test_each_attempt_carries_it_on(
     db: Connection[Any],
     db_url: str,

@@ -13,9 +13,10 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.stats.alerts import AlertKind
 from fencepost.store import alerts, backlog
 from fencepost.store.diagnoses import read_diagnoses
-from support.dashboard import form_token, free_port, portal_link, start, stop
+from support.dashboard import form_token, portal_link, start, stop
 from support.factories import pass_time
 from support.moves import roll
+from support.ports import free_port
 from support.programs import Program, of_release
 from support.receiver import Receiver
 from support.sending import Sending

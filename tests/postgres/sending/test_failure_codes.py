@@ -7,7 +7,7 @@ from psycopg.types.json import Jsonb
 from fencepost.models import FailureCode
 from fencepost.store.connections import confine
 from fencepost.worker.worker import Worker
-from support.dashboard import free_port
+from support.ports import free_port
 from support.receiver import Answer, Receiver
 from support.waiting import eventually
 from support.workers import WorkerThread

@@ -19,8 +19,9 @@ from fencepost.store.connections import confine
 from fencepost.store.timelines import read_story
 from fencepost.worker import oauth
 from support.factories import publish
+from support.ports import free_port
 from support.programs import Program, of_release
-from support.proxy import free_port, tinyproxy
+from support.proxy import tinyproxy
 from support.receiver import Answer, Receiver
 from support.sending import Sending, demanding, pem
 from support.waiting import eventually
@@ -91,7 +92,7 @@ def bearers(receiver):
 
 
 @pytest.mark.programs
-@pytest.mark.parametrize(("transport", "client_auth"), [("curl", "basic"), ("requests", "body")])
+@pytest.mark.parametrize(("transport", "client_auth"), [("native", "basic"), ("requests", "body")])
 def test_one_token_serves_many_deliveries_and_takes_their_route(
     sending, tmp_path, transport, client_auth
 ):

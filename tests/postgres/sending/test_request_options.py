@@ -11,7 +11,8 @@ import trustme
 
 from fencepost.store import alerts
 from support.factories import make_subscription, pass_time, publish
-from support.proxy import free_port, tinyproxy
+from support.ports import free_port
+from support.proxy import tinyproxy
 from support.receiver import Answer, Receiver, in_turn
 from support.sending import Sending, demanding, pem
 
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.slow
 DAY = 86_400
 
 
-@pytest.fixture(params=["curl", "requests"])
+@pytest.fixture(params=["native", "requests"])
 def sending(request, records, settings, db_url, endpoint_keyring):
     return Sending(records, partial(settings, db_url, transport=request.param), endpoint_keyring)
 

@@ -18,9 +18,9 @@ from fencepost.store import subscriptions
 from fencepost.store.deliveries import replay_delivery
 from fencepost.subscriptions.spec import read_change
 from fencepost.worker.worker import Worker
-from support.dashboard import free_port
 from support.factories import pass_time, publish, subscribe, trail
 from support.invariants import check
+from support.ports import free_port
 from support.receiver import Answer, Receiver
 from support.records import RULES
 from support.waiting import eventually

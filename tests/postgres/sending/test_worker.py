@@ -63,7 +63,7 @@ def run(db_url: str, settings: Any) -> Any:
     return start
 
 
-both_transports = pytest.mark.parametrize("transport", ["requests", "curl"])
+both_transports = pytest.mark.parametrize("transport", ["requests", "native"])
 
 
 def publish(

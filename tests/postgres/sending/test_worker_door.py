@@ -13,14 +13,10 @@ import pytest
 from fencepost.errors import SettingsError
 from fencepost.worker import metrics
 from fencepost.worker.worker import Worker
+from support.ports import free_port
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        return int(taken.getsockname()[1])
 
 
 def get(url: str) -> tuple[int, str]:

@@ -1,9 +1,9 @@
-"""What holds for the curl transport beyond the trials that it shares."""
+"""What holds for the native transport beyond the trials that it shares."""
 
 from __future__ import annotations
 
-import os
 import socket
+import ssl
 import threading
 import time
 import uuid
@@ -16,7 +16,7 @@ import pytest
 from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport import base
-from fencepost.worker.transport.curl import CurlTransport
+from fencepost.worker.transport.native import NativeTransport
 from fencepost.worker.transport.resolver import Resolver
 from support.transports import (
     OK,
@@ -28,6 +28,7 @@ from support.transports import (
     answering,
     answering_once,
     resolving,
+    server_context,
 )
 from support.waiting import eventually
 
@@ -39,7 +40,7 @@ def made(resolver: Resolver, rules: EndpointRules = RULES, **options: object) ->
         "concurrency": 8,
         **options,
     }
-    return Client(CurlTransport(resolver, rules, **chosen))  # type: ignore[arg-type]
+    return Client(NativeTransport(resolver, rules, **chosen))  # type: ignore[arg-type]
 
 
 def test_the_socket_itself_refuses_what_a_resolver_let_through(serve: Serve) -> None:
@@ -62,30 +63,6 @@ def test_a_connection_is_closed_as_soon_as_the_other_side_does(serve: Serve) -> 
     client.close()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "line", [b"no colon", b"X-Nul: \0", b"Content-Length: 2, 3", b"Content-Length : 2"]
-)
-def test_a_header_that_libcurl_cannot_read_leaves_the_status(serve: Serve, line: bytes) -> None:
-    head = b"HTTP/1.1 201 Created\r\nX-\xe9: v\r\nX-Latin: \xe9\x80\r\n"
-    server = serve(answering(head + line + b"\r\n\r\nok"))
-    client = made(resolving({}), deadline=1.0)
-    replies = [client.post(server.url) for _ in range(2)]
-    client.close()
-    for reply in replies:
-        assert (reply.status, reply.error, reply.body_truncated) == (201, None, True)
-        assert reply.headers[0] == ("X-Latin", r"\xe9\x80")
-    assert (len(server.requests), server.connections) == (2, 2)
-
-
-@pytest.mark.parametrize("line", [b"HTTP/1.9 201 Created", b"HTTP/1.1 201 \0"])
-def test_a_status_line_that_libcurl_rejects_is_a_bad_response(serve: Serve, line: bytes) -> None:
-    client = made(resolving({}))
-    reply = client.post(serve(answering(line + b"\r\n\r\n")).url)
-    client.close()
-    assert (reply.status, reply.error) == (None, ErrorClass.BAD_RESPONSE)
-
-
 def test_one_thread_does_it_all(serve: Serve) -> None:
     threads: set[str] = set()
 
@@ -102,7 +79,7 @@ def test_one_thread_does_it_all(serve: Serve) -> None:
     eventually(lambda: len(statuses) == 40)
     client.close()
     assert set(statuses) == {200}
-    assert threads == {"curl"}
+    assert threads == {"native"}
 
 
 def test_a_request_sent_from_done_leaves_too(serve: Serve) -> None:
@@ -193,15 +170,15 @@ def test_a_defect_in_the_loop_is_no_end_to_it(
     client = made(resolving({}))
     monkeypatch.setattr(base, "_PAUSE_SECONDS", 0.01)
     broken = [True]
-    turn = CurlTransport._turn  # noqa: SLF001
+    turn = NativeTransport._turn  # noqa: SLF001
 
-    def breaking(transport: CurlTransport) -> None:
+    def breaking(transport: NativeTransport) -> None:
         if broken:
             broken.pop()
             raise RuntimeError("of the test")
         turn(transport)
 
-    monkeypatch.setattr(CurlTransport, "_turn", breaking)
+    monkeypatch.setattr(NativeTransport, "_turn", breaking)
     assert client.post(server.url).status == 200
     client.close()
     assert "transport.turn_failed" in caplog.text
@@ -215,24 +192,17 @@ def test_a_transport_that_never_sent_closes() -> None:
         assert client.post(server.url).error is ErrorClass.LOCAL_ERROR
 
 
-def test_the_authorities_of_the_system_and_certifi_stand_in_one_file(tmp_path: Path) -> None:
-    transport = CurlTransport(resolving({}), RULES, deadline=1, connect=1, concurrency=1)
-    path = Path(transport.ca_file.name)
-    found = path.read_bytes()
-    assert found.count(b"BEGIN CERTIFICATE") == found.count(b"END CERTIFICATE") > 50
-    transport.close(wait=0)
-    assert not path.exists()
-    chosen = tmp_path / "own.pem"
-    chosen.write_text("own")
-    made(resolving({}), trust=chosen).close()
-    assert chosen.exists()
-
-
-def test_the_systems_authorities_are_trusted(serve, valid, trusted, tmp_path, monkeypatch):
-    monkeypatch.setenv("SSL_CERT_FILE", str(trusted))
-    if hasattr(os, "memfd_create"):  # then no temporary folder is needed
-        monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
-    client = made(resolving({}))
-    reply = client.post(f"https://127.0.0.1:{serve(answering(OK), tls=valid).port}/")
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+def test_a_session_is_resumed_only_by_the_zone_that_made_it(serve, authority, trusted, version):
+    context = server_context(authority.issue_cert("127.0.0.1"))
+    context.maximum_version = version
+    server = serve(answering_once(b"HTTP/1.1 204 No\r\nConnection: close\r\n\r\n"), tls=context)
+    client = made(
+        resolving({}), replace(RULES, tenant_networks=RULES.allow_networks), trust=trusted
+    )
+    resumed = []
+    for is_to_tenant in (False, False, False, True):
+        assert client.start(server.url, is_to_tenant=is_to_tenant).reply().status == 204
+        resumed.append(context.session_stats()["hits"])
     client.close()
-    assert reply.status == 200
+    assert resumed == [0, 1, 2, 2]

@@ -1,0 +1,182 @@
+"""Many receivers in one process, each on a loopback address of its own.
+
+It is run by path, and shares the CPU with what is measured, so it uses bare sockets on one thread.
+The first line on stdin has its terms. Each further line asks for a report, as a line on stdout.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import json
+import re
+import resource
+import selectors
+import socket
+import ssl
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+_EVENT: Final = re.compile(rb'\{"number": (\d+), "sent": ([\d.]+)')
+_LENGTH: Final = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
+_DONE: Final = b"HTTP/1.1 204 No Content\r\n\r\n"
+_FAILED: Final = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n"
+_SWEEP_SECONDS: Final = 0.25
+# Multiples of these spread evenly mod 1, and independently of each other.
+_FOR_LATENCY, _FOR_FAILURE = 0.7548776662466927, 0.5698402909980532
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    """How one address behaves. It tells nobody when it closes idle connections."""
+
+    context: ssl.SSLContext | None
+    idle_seconds: float
+
+
+@dataclass(eq=False, slots=True)
+class Peer:
+    """An open connection."""
+
+    sock: socket.socket
+    host: Host
+    in_handshake: bool
+    idle_since: float | None  # None while it waits for an answer
+    unread: bytes = b""
+
+
+@dataclass(slots=True)
+class Hosts:
+    """Answers each request after a latency, and fails a share of the first attempts."""
+
+    latency: Sequence[float]  # the least and the most, in seconds
+    failing: float
+    selector: selectors.BaseSelector = field(default_factory=selectors.DefaultSelector)
+    peers: set[Peer] = field(default_factory=set)
+    answers: list[tuple[float, int, Peer, bytes]] = field(default_factory=list)
+    order: itertools.count[int] = field(default_factory=itertools.count)
+    delays_ms: dict[int, float] = field(default_factory=dict)  # of first arrivals, by event
+    last_at: float = 0.0
+    connections: int = 0
+
+    def serve(self) -> None:
+        """Serve until stdin ends."""
+        self.selector.register(sys.stdin, selectors.EVENT_READ)
+        sweeps_at = 0.0
+        while True:
+            wakes_at = min(sweeps_at, self.answers[0][0]) if self.answers else sweeps_at
+            for key, _ in self.selector.select(wakes_at - time.monotonic()):
+                if isinstance(key.data, Peer):
+                    self._read(key.data)
+                elif isinstance(key.fileobj, socket.socket):
+                    self._accept(key.fileobj, key.data)
+                elif line := sys.stdin.readline():
+                    print(json.dumps(self._report(json.loads(line))), flush=True)  # noqa: T201
+                else:
+                    return
+            now = time.monotonic()
+            while self.answers and self.answers[0][0] <= now:
+                self._answer(*heapq.heappop(self.answers)[2:])
+            if now >= sweeps_at:
+                sweeps_at = now + _SWEEP_SECONDS
+                for peer in [each for each in self.peers if _has_expired(each, now)]:
+                    self._close(peer)
+
+    def _report(self, since: int | None) -> dict[str, Any]:
+        delays = () if since is None else self.delays_ms.items()
+        return {
+            "events": len(self.delays_ms),
+            "last_at": self.last_at,
+            "connections": self.connections,
+            "delays_ms": [ms for number, ms in delays if number >= (since or 0)],
+        }
+
+    def _accept(self, listener: socket.socket, host: Host) -> None:
+        sock = listener.accept()[0]
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if host.context:
+            sock = host.context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
+        peer = Peer(sock, host, host.context is not None, time.monotonic())
+        self.selector.register(sock, selectors.EVENT_READ, peer)
+        self.peers.add(peer)
+        self.connections += 1
+
+    def _read(self, peer: Peer) -> None:
+        try:
+            if peer.in_handshake and isinstance(peer.sock, ssl.SSLSocket):
+                peer.sock.do_handshake()
+                peer.in_handshake = False
+            data = peer.sock.recv(65_536)
+        except (ssl.SSLWantReadError, BlockingIOError):
+            return
+        except OSError:
+            data = b""
+        if not data:
+            self._close(peer)
+            return
+        peer.unread += data
+        head, _, body = peer.unread.partition(b"\r\n\r\n")
+        length = _LENGTH.search(head)
+        if length and len(body) >= int(length[1]) and (event := _EVENT.match(body)):
+            peer.unread, peer.idle_since = b"", None
+            self._take(peer, int(event[1]), float(event[2]))
+
+    def _take(self, peer: Peer, number: int, sent_at: float) -> None:
+        now, answer = time.monotonic(), _DONE
+        if number not in self.delays_ms:
+            self.delays_ms[number], self.last_at = (now - sent_at) * 1000, now
+            if number * _FOR_FAILURE % 1 < self.failing:
+                answer = _FAILED
+        least, most = self.latency
+        if most:
+            wait = least * (most / least) ** (number * _FOR_LATENCY % 1)
+            heapq.heappush(self.answers, (now + wait, next(self.order), peer, answer))
+        else:
+            self._answer(peer, answer)
+
+    def _answer(self, peer: Peer, answer: bytes) -> None:
+        peer.idle_since = time.monotonic()
+        try:
+            peer.sock.sendall(answer)
+        except OSError:
+            self._close(peer)
+
+    def _close(self, peer: Peer) -> None:
+        if peer in self.peers:
+            self.peers.remove(peer)
+            self.selector.unregister(peer.sock)
+            peer.sock.close()
+
+
+def _has_expired(peer: Peer, now: float) -> bool:
+    return peer.idle_since is not None and now - peer.idle_since > peer.host.idle_seconds
+
+
+def _context(certificate: str) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.load_cert_chain(certificate)
+    return context
+
+
+def main() -> None:
+    """Read the terms, listen, and serve."""
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    terms = json.loads(sys.stdin.readline())
+    hosts = Hosts(terms["latency"], terms["failing"])
+    contexts = {path: _context(path) for path in {each[1] for each in terms["hosts"]} if path}
+    for address, certificate, idle_seconds in terms["hosts"]:
+        listener = socket.create_server((address, terms["port"]), backlog=1024)
+        host = Host(contexts.get(certificate), idle_seconds)
+        hosts.selector.register(listener, selectors.EVENT_READ, host)
+    print("listening", flush=True)  # noqa: T201
+    hosts.serve()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,105 @@
+"""While many connections are idle, a burst waits for its host's instead of opening more."""
+
+import threading
+
+import pytest
+
+from fencepost.worker.transport import lines, pool
+from support.transports import OK, answering
+from support.waiting import eventually
+
+
+@pytest.fixture(autouse=True)
+def _crowded(monkeypatch):
+    monkeypatch.setattr(pool, "CROWDED", 0)
+    monkeypatch.setattr(lines, "EXPECTED_SECONDS", 600)
+    monkeypatch.setattr(lines, "LONGEST_SECONDS", 600)
+
+
+@pytest.fixture
+def go():
+    event = threading.Event()
+    yield event
+    event.set()
+
+
+@pytest.fixture
+def server(serve, go):
+    """Answers at once, except that /held waits for ``go`` and /reset then resets."""
+
+    def play(peer):
+        while request := peer.read_request():
+            if not request.startswith(b"POST / "):
+                go.wait(20)
+            if request.startswith(b"POST /reset"):
+                return peer.reset()
+            peer.send(OK)
+        return None
+
+    return serve(play)
+
+
+def line_up(client, server, path, count):
+    assert client.post(server.url).status == 200
+    first = client.start(server.url + path)
+    others = [client.start(server.url) for _ in range(count)]
+    eventually(lambda: len(server.requests) > 1 and not client.transport._queued)  # noqa: SLF001
+    return first, others
+
+
+def test_a_burst_shares_a_connection(client, server, go):
+    first, others = line_up(client, server, "/held", 5)
+    go.set()
+    assert [one.reply().status for one in (first, *others)] == [200] * 6
+    assert (len(server.requests), server.connections) == (7, 1)
+
+
+def test_nothing_waits_while_few_connections_are_idle(client, server, monkeypatch):
+    monkeypatch.setattr(pool, "CROWDED", 2)
+    first, (other,) = line_up(client, server, "/held", 1)
+    assert (other.reply().status, first.is_done) == (200, False)
+
+
+def test_nothing_waits_long_for_a_request_that_hangs(client, server, monkeypatch):
+    monkeypatch.setattr(lines, "LONGEST_SECONDS", 0.05)
+    first, others = line_up(client, server, "/held", 3)
+    assert ([one.reply().status for one in others], first.is_done) == ([200] * 3, False)
+
+
+def test_a_failure_in_front_is_not_shared(client, server, go):
+    first, others = line_up(client, server, "/reset", 3)
+    go.set()
+    assert [one.reply().status for one in (first, *others)] == [None, 200, 200, 200]
+    assert len(server.requests) == 5
+
+
+def test_a_lost_lease_and_a_stop_send_nothing_that_waits(client, server):
+    _, (lost, stopped) = line_up(client, server, "/held", 2)
+    client.transport.abort(lost.outgoing.lease)
+    assert lost.reply().message == "lease lost"
+    client.close()
+    assert stopped.reply().message == "the worker stopped while waiting for a connection"
+    assert len(server.requests) == 2
+
+
+def test_a_host_that_closes_every_connection_is_not_waited_for(client, serve):
+    together = threading.Barrier(3, timeout=10)
+
+    def play(peer):
+        if peer.number > 1:
+            together.wait()
+        answering(b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n")(peer)
+
+    server = serve(play)
+    assert client.post(server.url).status == 204
+    sent = [client.start(server.url) for _ in range(3)]
+    assert [one.reply().status for one in sent] == [204] * 3
+
+
+def test_a_line_is_as_long_as_the_host_is_quick(monkeypatch):
+    monkeypatch.setattr(lines, "EXPECTED_SECONDS", 0.25)
+    waiting = lines.Lines()
+    for _ in range(4):
+        waiting.start("host")
+    waiting.end("host", 0.1)
+    assert [waiting.join("host", n) for n in range(7)] == [True] * 6 + [False]

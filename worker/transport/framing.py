@@ -1,0 +1,105 @@
+"""Reads one HTTP/1.1 response from the bytes of a connection, however they are cut."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from fencepost.worker.transport import errors
+from fencepost.worker.transport.base import MAX_HEAD_BYTES, MAX_LINE_BYTES, Call
+
+_LINE: Final = re.compile(rb"[^\n]*\n")
+_BLANK_LINE: Final = re.compile(rb"(?:^|\n)\r?\n")
+_CHUNK_SIZE: Final = re.compile(rb"([0-9A-Fa-f]{1,16})[ \t]*(?:;.*)?\r?\n")
+_LENGTH: Final = re.compile(r"[0-9]{1,18}")
+_WITHOUT_BODY: Final = frozenset({101, 204, 304})
+
+
+def cut_off() -> errors.TransportError:
+    """Create the error for a body that ends early, or whose chunks make no sense."""
+    return errors.TransportError("the answer was cut off")
+
+
+class Answer:
+    """Passes a response's head and body to its call, and finds where it ends."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self.unread = b""
+        self._left: int | None = None  # of the body or chunk; None if the connection's end is its
+        self._is_chunked = self._in_trailers = False
+        self._framing_bytes = 0
+
+    @property
+    def ends_with_connection(self) -> bool:
+        """Whether the end of the connection completes it."""
+        return self._call.status is not None and self._left is None
+
+    def add(self, data: bytes) -> bool:
+        """Take more bytes, and return whether all that is wanted has been read."""
+        self.unread += data
+        if self._call.status is None and not self._read_head():
+            return False
+        while self._read_body():
+            if not self._is_chunked:
+                return self._left == 0
+            if self._left or (line := self._take_line()) is None:
+                return False
+            if self._read_chunk_line(line):
+                return True
+        return True
+
+    def _read_head(self) -> bool:
+        call = self._call
+        while call.status is None:
+            blank = _BLANK_LINE.search(self.unread)
+            end = blank.end() if blank else self.unread.rfind(b"\n") + 1
+            if not end:
+                if len(self.unread) > MAX_LINE_BYTES:
+                    raise errors.bad_response("its head is too long")
+                return False
+            lines, self.unread = _LINE.findall(self.unread, 0, end), self.unread[end:]
+            call.add_head(lines)
+        self._choose_framing()
+        return True
+
+    def _choose_framing(self) -> None:
+        call = self._call
+        if call.status in _WITHOUT_BODY:
+            self._left = 0
+        elif coding := call.header("transfer-encoding"):
+            if coding.rpartition(",")[2].strip() == "chunked":
+                self._is_chunked, self._left = True, 0
+        else:
+            length, *others = {each.strip() for each in call.header("content-length").split(",")}
+            if others:
+                call.status = None
+                raise errors.bad_response("it has conflicting lengths")
+            self._left = int(length) if _LENGTH.fullmatch(length) else None
+
+    def _read_body(self) -> bool:
+        """Pass on what belongs to the body or chunk. Return whether more of it is wanted."""
+        data = self.unread[: self._left]
+        self.unread = self.unread[len(data) :]
+        if self._left:
+            self._left -= len(data)
+        return not data or self._call.add_body(data)
+
+    def _take_line(self) -> bytes | None:
+        end = self.unread.find(b"\n") + 1
+        self._framing_bytes += end
+        if self._framing_bytes + (0 if end else len(self.unread)) > MAX_HEAD_BYTES:
+            raise cut_off()
+        line, self.unread = self.unread[:end], self.unread[end:]
+        return line or None
+
+    def _read_chunk_line(self, line: bytes) -> bool:
+        """Read a chunk's size or end, or a trailer. Return whether the response is complete."""
+        if line in {b"\r\n", b"\n"}:
+            return self._in_trailers
+        if not self._in_trailers:
+            if not (size := _CHUNK_SIZE.fullmatch(line)):
+                raise cut_off()
+            self._left = int(size[1], 16)
+            self._in_trailers = not self._left
+        return False

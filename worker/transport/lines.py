@@ -1,0 +1,66 @@
+"""Requests that wait for a connection which is about to be free, instead of opening another.
+
+A claim gives one host a burst. A connection for each of its requests would cost more than the
+requests do, and push other hosts' connections out of the pool.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final, Generic, TypeVar
+
+EXPECTED_SECONDS: Final = 0.25  # a request does not join a line that is longer
+LONGEST_SECONDS: Final = 0.4  # and leaves it after this long
+_MOST_HOSTS: Final = 20_000
+
+_R = TypeVar("_R")
+
+
+@dataclass(slots=True)
+class Lines(Generic[_R]):
+    """Counts each host's running requests, and queues others behind them."""
+
+    _running: dict[Hashable, int] = field(default_factory=dict)
+    _waiting: dict[Hashable, deque[_R]] = field(default_factory=dict)
+    _took: dict[Hashable, float] = field(default_factory=dict)  # the last exchange, in seconds
+
+    def start(self, host: Hashable) -> None:
+        """Count a request that has a connection, or opens one."""
+        self._running[host] = self._running.get(host, 0) + 1
+
+    def join(self, host: Hashable, request: _R) -> bool:
+        """Queue a request if its turn would come soon, and return whether it was queued."""
+        if not (running := self._running.get(host)):
+            return False
+        rounds = len(self._waiting.get(host, ())) // running + 1
+        if rounds * self._took.get(host, inf) > EXPECTED_SECONDS:
+            return False
+        self._waiting.setdefault(host, deque()).append(request)
+        return True
+
+    def leave(self, host: Hashable, request: _R) -> None:
+        """Take a request out of its line."""
+        self._waiting[host].remove(request)
+        if not self._waiting[host]:
+            del self._waiting[host]
+
+    def end(self, host: Hashable, took: float | None) -> bool:
+        """Count a request as ended, and return whether others wait.
+
+        ``took`` is None if it leaves no connection behind: that host is not worth waiting for.
+        """
+        if left := self._running.pop(host) - 1:
+            self._running[host] = left
+        self._took.pop(host, None)
+        if took is not None:
+            self._took[host] = took
+            if len(self._took) > _MOST_HOSTS:
+                del self._took[next(iter(self._took))]
+        return host in self._waiting
+
+    def first(self, host: Hashable) -> _R | None:
+        """Return the request that has waited longest."""
+        return line[0] if (line := self._waiting.get(host)) else None
