@@ -139,7 +139,8 @@ def _certify(addresses: Sequence[str], root_file: Path) -> dict[str, str]:
     """Write the root's certificate, and return the file with each address's key and chain."""
     root = issue("Benchmark root")
     root_file.write_bytes(root.pem)
-    middle, files = issue("Benchmark intermediate", root), {}
+    middle = issue("Benchmark intermediate", root)
+    files: dict[str, str] = {}
     for first in range(0, len(addresses), _PER_CERTIFICATE):
         group = addresses[first : first + _PER_CERTIFICATE]
         leaf, path = issue("Receiver", middle, group), root_file.with_name(f"host-{first}.pem")

@@ -63,7 +63,7 @@ class _Client:
     def start(self, call: Call) -> None:
         body, head = call.outgoing.body, self._head(call)
         parts = [head + body] if len(body) <= _JOINED_BYTES else [head, body]
-        self._unsent, self._answer = list(map(memoryview, parts)), Answer(call)
+        self._unsent, self._answer = [memoryview(part) for part in parts], Answer(call)
         if call.phase is Phase.TLS:
             self._wrap(call)
             self.go_on(call)
