@@ -28,7 +28,10 @@ from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 
 log = logging.getLogger(__name__)
 
-LARGEST_BATCH = 200
+LARGEST_BATCH, LARGEST_DIRECT = 200, 1000
+DIRECT_EVERY = 5
+"""While the outbox stays full, how often it is tried whether ``direct`` can take all of it."""
+
 MAX_DELIVERIES = 20_000
 BREATH_SECONDS = 0.02
 """Polling interval while busy, so that events are fanned out in batches."""
@@ -81,6 +84,7 @@ class FanOut:
         self._lanes = lanes or Lanes()
         self._on_unchecked = on_unchecked
         self._is_plain = True
+        self._full_batches = 0  # in a row
         self._seen: Look | None = None
         self._opened = 0
         self._last_tenant = ""
@@ -91,7 +95,8 @@ class FanOut:
             if self._db.opened != self._opened:
                 self._idle_wait.reset()  # a server crash loses the sleep mark
                 self._opened, self._seen = self._db.opened, None
-            direct = self._direct if self._is_plain else None
+            may_fit = self._is_plain and self._full_batches % DIRECT_EVERY == 0
+            direct = self._direct if may_fit else None
             # After a notification the last poll will do: an older one only delays sleep.
             seen = self._seen if self._idle_wait.take_ring() and direct else None
             if seen is None:
@@ -118,7 +123,7 @@ class FanOut:
     ) -> float | None:
         """Return the wait until the next batch, or None if this one needs the general fan-out."""
         try:
-            made = direct(conn, LARGEST_BATCH)
+            made = direct(conn, LARGEST_DIRECT)
         except psycopg.Error as error:
             self._on_new()  # the claim step finishes whatever was leased
             if refused.is_about_no_row(conn, error) or isinstance(error, NEEDS_RECONNECT):
@@ -160,7 +165,8 @@ class FanOut:
             log.debug("outbox.fanned_out events=%d deliveries=%d", len(rows), made)
             hooks.reach("fanned_out", rows)
         is_all = len(rows) == len(locked) < LARGEST_BATCH
-        self._is_plain &= is_all and made <= fanout.TENANT_SHARE
+        self._is_plain &= made <= fanout.TENANT_SHARE
+        self._full_batches = 0 if is_all else self._full_batches + 1
         newest = rows[-1].id if rows else None
         wait = self._idle_wait.after_batch(conn, seen, events=len(rows), newest=newest)
         return wait if is_all else 0

@@ -105,7 +105,9 @@ SELECT s.id, s.max_attempts, s.ordered, nullif(s.tenant, '*') AS tenant, s.has_f
  WHERE s.created_at <= e.created_at
    AND (s.tenant IS NOT DISTINCT FROM e.tenant OR s.tenant = '*')
    AND (e.tenant IS NULL OR s.tenant_since IS NULL OR s.tenant_since <= e.created_at)
-   AND CASE WHEN s.tenant <> '*' THEN cardinality(webhook_closed_types(s.tenant, e.event_type)) = 0 ELSE true END
+   AND CASE WHEN s.tenant <> '*' AND e.event_type = ANY (ARRAY(
+            SELECT t.name FROM webhook_event_types t WHERE t.internal OR t.feature IS NOT NULL))
+            THEN cardinality(webhook_closed_types(s.tenant, e.event_type)) = 0 ELSE true END
 
 -- name: count_matches
 WITH {matches}

@@ -355,12 +355,14 @@ due AS (
 -- Pass the rows through an array, which the planner estimates at ten rows, so that the update never scans the table. Its estimate
 -- of "due" itself grows with the backlog.
 picked AS MATERIALIZED (
-    SELECT p.*, v.resumed_at AS tenant_resumed_at, v.waited_at AS tenant_waited_at, v.waited_for AS tenant_waited_for,
-           (SELECT now FROM t)
+    SELECT p.*, (SELECT array_agg(resumed_at) FROM tenants)[v.n] AS tenant_resumed_at,
+           (SELECT array_agg(waited_at) FROM tenants)[v.n] AS tenant_waited_at,
+           (SELECT array_agg(waited_for) FROM tenants)[v.n] AS tenant_waited_for, (SELECT now FROM t)
       FROM unnest(ARRAY(SELECT ROW(x.*) FROM (SELECT * FROM due UNION ALL SELECT * FROM suspects) x))
            AS p(place tid, subscription_id uuid, n int, k int, tenant text, due_by timestamptz, resumed_at timestamptz,
                 waited_at timestamptz, waited_for text)
-      LEFT JOIN tenants v ON v.tenant = p.tenant
+      -- A join would read all tenants for each row.
+     CROSS JOIN array_position((SELECT array_agg(tenant) FROM tenants), p.tenant) AS v(n)
      LIMIT (SELECT NULL::int)
 ),
 moved AS (
@@ -656,13 +658,16 @@ able AS MATERIALIZED (
 
 -- name: summary_with_tenants
 -- What is left of each tenant's limits. Deliveries on their way to the DLQ cost no tokens.
+tenants_taken AS MATERIALIZED (
+    SELECT tenant, count(*) AS taken, count(*) FILTER (WHERE isfinite(due_by)) AS sent,
+           (array_agg(subscription_id ORDER BY k DESC))[1] AS served, max(k) AS served_k
+      FROM moved WHERE tenant IS NOT NULL GROUP BY tenant
+),
 tenants_left AS MATERIALIZED (
     SELECT v.tenant, v.rate, v.tokens - coalesce(m.sent, 0) AS tokens, v.allowance - coalesce(m.taken, 0) AS allowance, m.served,
            m.served_k
       FROM tenants v
-      LEFT JOIN (SELECT tenant, count(*) AS taken, count(*) FILTER (WHERE isfinite(due_by)) AS sent,
-                        (array_agg(subscription_id ORDER BY k DESC))[1] AS served, max(k) AS served_k
-                   FROM moved WHERE tenant IS NOT NULL GROUP BY tenant) m ON m.tenant = v.tenant
+      LEFT JOIN tenants_taken m ON m.tenant = v.tenant
 ),
 -- Also advance a turn that took nothing although slots were free, so that the next one starts after the subscriptions that could
 -- not send.

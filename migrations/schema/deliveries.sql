@@ -71,11 +71,13 @@ CREATE TRIGGER webhook_deliveries_legal_end BEFORE DELETE ON webhook_deliveries 
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_end;
 CREATE TRIGGER webhook_deliveries_legal_move AFTER UPDATE ON webhook_deliveries FOR EACH ROW WHEN ((((((((old.current_state || '>'::text) || new.current_state) || '+'::text) || ((new.seq - old.seq))::text) <> ALL ('{ATTEMPTED>DELIVERED+1,ATTEMPTED>DLQ+2,ATTEMPTED>RETRIED+2,DELIVERED>RETRIED+2,DLQ>DLQ+2,DLQ>RETRIED+2,ENCRYPTED>DLQ+2,ENCRYPTED>LEASED+1,LEASED>ATTEMPTED+1,LEASED>DLQ+2,LEASED>RETRIED+2,RECEIVED>ENCRYPTED+1,RETRIED>DLQ+2,RETRIED>LEASED+1,RETRIED>RETRIED+2}'::text[])) AND ((new.current_state <> old.current_state) OR (new.seq <> old.seq))) OR (new.fencing_token <> (old.fencing_token + (((new.current_state = 'LEASED'::text) AND (old.current_state <> 'LEASED'::text)))::integer)) OR (new.attempt_count <> (old.attempt_count + (((new.current_state = 'ATTEMPTED'::text) AND (old.current_state <> 'ATTEMPTED'::text)))::integer)) OR (new.worker_id <> old.worker_id))) EXECUTE FUNCTION webhook_refuse_move();
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_move;
-CREATE TRIGGER webhook_deliveries_legal_start BEFORE INSERT ON webhook_deliveries FOR EACH ROW WHEN (((new.current_state <> ALL (ARRAY['ENCRYPTED'::text, 'RECEIVED'::text])) OR (new.attempt_count <> 0) OR (new.fencing_token <> 0) OR (new.budget_start <> 0) OR (new.expiries <> 0) OR (new.seq <>
+CREATE TRIGGER webhook_deliveries_legal_start BEFORE INSERT ON webhook_deliveries FOR EACH ROW WHEN ((((new.seq =
         CASE new.current_state
             WHEN 'RECEIVED'::text THEN 1
-            ELSE 2
-        END))) EXECUTE FUNCTION webhook_refuse_move();
+            WHEN 'ENCRYPTED'::text THEN 2
+            WHEN 'LEASED'::text THEN 3
+            ELSE NULL::integer
+        END) IS NOT TRUE) OR (new.fencing_token <> ((new.current_state = 'LEASED'::text))::integer) OR (new.attempt_count <> 0) OR (new.budget_start <> 0) OR (new.expiries <> 0))) EXECUTE FUNCTION webhook_refuse_move();
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_start;
 CREATE TRIGGER webhook_deliveries_legal_values AFTER UPDATE OF budget_start, id, event_id, subscription_id, event_type, created_at ON webhook_deliveries FOR EACH ROW WHEN (((new.budget_start < old.budget_start) OR (new.id <> old.id) OR (new.event_id <> old.event_id) OR (new.subscription_id <> old.subscription_id) OR (new.event_type <> old.event_type) OR (new.created_at <> old.created_at))) EXECUTE FUNCTION webhook_refuse_move();
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_values;

@@ -75,7 +75,8 @@ CREATE TABLE webhook_payloads (
     event_id uuid NOT NULL,
     key_id text NOT NULL,
     sealed bytea NOT NULL
-);
+)
+WITH (toast_tuple_target='4064');
 ALTER TABLE ONLY webhook_payloads ALTER COLUMN sealed SET STORAGE EXTERNAL;
 ALTER TABLE ONLY webhook_payloads
     ADD CONSTRAINT webhook_payloads_pkey PRIMARY KEY (event_id);

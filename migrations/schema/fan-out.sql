@@ -146,7 +146,6 @@ DECLARE
     are_plain boolean;
     are_fitting boolean;
     leased uuid[];
-    leased_at timestamptz;
     moved bigint;
 BEGIN
     events := 0;
@@ -262,7 +261,9 @@ BEGIN
                 WHERE s.created_at <= e.created_at
                   AND (s.tenant IS NOT DISTINCT FROM e.tenant OR s.tenant = '*')
                   AND (e.tenant IS NULL OR s.tenant_since IS NULL OR s.tenant_since <= e.created_at)
-                  AND CASE WHEN s.tenant <> '*' THEN cardinality(webhook_closed_types(s.tenant, e.event_type)) = 0 ELSE true END) s
+                  AND CASE WHEN s.tenant <> '*' AND e.event_type = ANY (ARRAY(
+                           SELECT t.name FROM webhook_event_types t WHERE t.internal OR t.feature IS NOT NULL))
+                           THEN cardinality(webhook_closed_types(s.tenant, e.event_type)) = 0 ELSE true END) s
          LIMIT most_deliveries + 1
     ),
     verdict AS MATERIALIZED (
@@ -294,11 +295,13 @@ BEGIN
     t AS MATERIALIZED (SELECT fencepost_now() AS now),
     made AS (
         INSERT INTO webhook_deliveries
-               (id, event_id, subscription_id, event_type, current_state, seq, max_attempts, next_attempt_at, position,
-                is_ordered, tenant, created_at, updated_at)
-        SELECT m.id, m.event_id, m.subscription_id, m.event_type, 'ENCRYPTED', 2, m.max_attempts, made_at, m.position,
-               m.ordered, m.tenant, made_at, made_at
-          FROM fitting m
+               (id, event_id, subscription_id, event_type, current_state, seq, fencing_token, worker_id, lease_expires_at,
+                max_attempts, next_attempt_at, position, is_ordered, tenant, created_at, updated_at)
+        SELECT m.id, m.event_id, m.subscription_id, m.event_type, CASE WHEN m.is_leased THEN 'LEASED' ELSE 'ENCRYPTED' END,
+               2 + m.is_leased::int, m.is_leased::int, CASE WHEN m.is_leased THEN worker END,
+               CASE WHEN m.is_leased THEN m.now + lease END, m.max_attempts, made_at, m.position, m.ordered, m.tenant, made_at,
+               CASE WHEN m.is_leased THEN m.now ELSE made_at END
+          FROM (SELECT m.*, m.id IN (SELECT p.id FROM picked p) AS is_leased, (SELECT now FROM t) FROM fitting m OFFSET 0) m
     ),
     trail AS (
         INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, worker_id, fencing_token, detail, created_at)
@@ -311,8 +314,8 @@ BEGIN
                jsonb_build_object('lease_seconds', extract(epoch FROM lease), 'waited_for', 'worker'), (SELECT now FROM t)
           FROM picked p
     )
-    SELECT v.deliveries, v.fits, ARRAY(SELECT p.id FROM picked p), (SELECT now FROM t)
-      INTO deliveries, are_fitting, leased, leased_at
+    SELECT v.deliveries, v.fits, ARRAY(SELECT p.id FROM picked p)
+      INTO deliveries, are_fitting, leased
       FROM verdict v;
 
     IF NOT are_fitting THEN
@@ -333,13 +336,6 @@ BEGIN
     -- along with their leases. They are made again under new ids, so no fencing token is issued twice.
     PERFORM set_config('synchronous_commit', 'off', true);
     RETURN QUERY
-    WITH held AS (
-        UPDATE webhook_deliveries d
-           SET current_state = 'LEASED', worker_id = worker, fencing_token = 1, lease_expires_at = leased_at + lease, seq = 3,
-               updated_at = leased_at
-         WHERE d.id = ANY (leased)
-        RETURNING d.id, d.fencing_token, d.event_id, d.event_type, d.subscription_id, d.max_attempts, d.tenant, d.position
-    )
     SELECT outcome, events, newest, deliveries, made_at,
            h.id, h.fencing_token, h.event_id, h.event_type, h.subscription_id, h.max_attempts, h.tenant,
            -- Changes with every write to the subscription or its secrets, and when a secret expires.
@@ -350,8 +346,9 @@ BEGIN
            -- Only an event's first row carries the payload.
            CASE WHEN h.position IS DISTINCT FROM lag(h.position) OVER (ORDER BY h.position)
                 THEN (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = h.event_id) END
-      FROM held h
+      FROM webhook_deliveries h
      CROSS JOIN LATERAL (SELECT e.content_type, e.traceparent FROM webhook_events e WHERE e.id = h.event_id OFFSET 0) e
+     WHERE h.id = ANY (leased)
      ORDER BY h.position;
     GET DIAGNOSTICS moved = ROW_COUNT;
     IF moved <> cardinality(leased) THEN

@@ -37,7 +37,7 @@ FAULTS: Final = [
     *(
         Fault(
             f"a direct lease ignores {what}",
-            "migrations/sql/0072_direct_leases.sql",
+            "migrations/sql/0083_direct_leases.sql",
             condition,
             "true",
             ("tests/postgres/fan_out/test_direct_leases.py",),

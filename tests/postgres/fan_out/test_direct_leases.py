@@ -188,8 +188,8 @@ def test_requests_leave_without_a_claim_after_one_durable_commit(
         "CREATE TABLE commits (state text, setting text); GRANT INSERT ON commits TO PUBLIC;"
         " CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO commits"
         " VALUES (NEW.current_state, current_setting('synchronous_commit')); RETURN NULL; END $$;"
-        " CREATE CONSTRAINT TRIGGER note AFTER UPDATE ON webhook_deliveries INITIALLY DEFERRED"
-        " FOR EACH ROW EXECUTE FUNCTION note()"
+        " CREATE CONSTRAINT TRIGGER note AFTER INSERT OR UPDATE ON webhook_deliveries"
+        " INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()"
     )
     for _ in range(2):
         subscribe(db, endpoint_keyring, URL)
@@ -225,7 +225,7 @@ def test_the_next_request_has_the_new_url_and_secrets(db, worker, sent, send, en
     assert next_request() == (f"{URL}new", 1)
 
 
-@pytest.mark.parametrize(("write", "step"), [("INSERT", "fan-out"), ("UPDATE", "claim")])
+@pytest.mark.parametrize(("write", "step"), [("INSERT", "fan-out"), ("UPDATE", "attempt")])
 def test_a_refused_row_stops_no_other(db, worker, sent, send, endpoint_keyring, write, step):
     subscribe(db, endpoint_keyring, URL)
     bad, _ = send(db, 2)

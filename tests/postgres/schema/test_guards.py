@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import nullcontext
 from itertools import product
 from typing import Any
 from uuid import UUID, uuid4
@@ -169,6 +170,19 @@ def test_a_delivery_begins_at_the_beginning(owner: Connection[Any], state: State
     sql = DELIVERY.replace("'ENCRYPTED'", f"'{state}'")
     with pytest.raises(psycopg.errors.CheckViolation, match="cannot begin"):
         owner.execute(sql)
+
+
+@pytest.mark.parametrize("other", [{}, {"seq": 2}, {"fencing_token": 0}, {"fencing_token": 2}])
+def test_a_delivery_can_begin_with_its_first_lease_only(owner, other) -> None:
+    ids = {"id": str(uuid4()), "event_id": str(uuid4())}
+    lease = {"current_state": "LEASED", "worker_id": "w", "lease_expires_at": "infinity"}
+    changed = Jsonb(ids | lease | {"seq": 3, "fencing_token": 1} | other)
+    with pytest.raises(psycopg.errors.CheckViolation) if other else nullcontext():
+        owner.execute(
+            "INSERT INTO webhook_deliveries SELECT (jsonb_populate_record(d, %s)).*"
+            "  FROM webhook_deliveries d WHERE id = %s",
+            (changed, _put(owner, State.ENCRYPTED)),
+        )
 
 
 @pytest.mark.parametrize(
