@@ -30,9 +30,8 @@ from fencepost.errors import FencepostError
 from fencepost.local.postgres import Embedded
 
 DRAINS = {
-    "drain": ("--transport=curl",),
+    "drain": ("--transport=curl",),  # the fast one, by the name that every release knows
     "one-endpoint": ("--transport=curl", "--subscriptions=1"),
-    "default": (),
 }
 PARTS = (*TRAFFIC_PARTS, *DRAINS, "published", "steady", *API_PARTS)
 ROWS = (
@@ -63,7 +62,6 @@ ROWS = (
     ("http", "cpu", "CPU seconds per 1,000 deliveries, one event per HTTP call"),
     ("http", "rss", "Memory of workers and API, sum of RSS, MB"),
     ("http", "pss", "Memory of workers and API, PSS, MB"),
-    ("default", "rate", "Default transport, 100 endpoints, deliveries/s"),
 )
 
 Figures = dict[str, float]

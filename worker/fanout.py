@@ -102,6 +102,7 @@ class FanOut:
             if seen is None:
                 seen = self._seen = fanout.look(conn)
                 if not seen.is_waiting:
+                    self._full_batches = 0
                     return self._idle_wait.rest(conn, seen)
             if not self._keyring.can_seal:
                 return KEYLESS_SECONDS

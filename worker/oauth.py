@@ -29,7 +29,8 @@ from fencepost.subscriptions.request import user_agent
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.prepare import MOST_OPENED, Prepared, release
 from fencepost.worker.send import certificate_of
-from fencepost.worker.transport.base import MAX_BODY_READ, Inspected, Transport
+from fencepost.worker.transport.base import Transport
+from fencepost.worker.transport.call import MAX_BODY_READ, Inspected
 
 log = logging.getLogger(__name__)
 

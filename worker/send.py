@@ -36,7 +36,8 @@ from fencepost.subscriptions.signing import sign
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.prepare import Endpoint, KeyWaits, Prepared, release
-from fencepost.worker.transport.base import Inspected, Transport
+from fencepost.worker.transport.base import Transport
+from fencepost.worker.transport.call import Inspected
 
 log = logging.getLogger(__name__)
 

@@ -33,7 +33,7 @@ _ORDERED: Final = (
 """Pairs in which the first must not exceed the second."""
 
 _CONCURRENCY: Final = {"native": 1000, "requests": 64}
-"""requests needs a thread per request, while curl runs them all in one."""
+"""requests needs a thread per request, while native runs them all in one."""
 
 Program = Literal["dashboard", "worker", "migrate", "command"]
 _SECRETS_OF: Final[Mapping[Program, Collection[str]]] = {

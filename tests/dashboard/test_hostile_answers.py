@@ -18,7 +18,7 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import Lease, Outgoing, Reply
 from fencepost.store.settlements import Settlement, settle_many
-from fencepost.worker.transport.base import Call
+from fencepost.worker.transport.call import Call
 from support.records import Records
 
 HOSTILE = b"<script>alert(1)</script>"

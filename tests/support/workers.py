@@ -13,7 +13,7 @@ from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.settings import Settings
 from fencepost.store.workers import beat
 from fencepost.worker.loop import Loop, Step, StepConnection
-from fencepost.worker.transport.base import Done
+from fencepost.worker.transport.call import Done
 from fencepost.worker.worker import Worker
 
 

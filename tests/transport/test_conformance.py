@@ -14,7 +14,7 @@ import trustme
 from fencepost.client import Fencepost
 from fencepost.models import ErrorClass, Lease
 from fencepost.worker.transport import tls
-from fencepost.worker.transport.base import Inspected
+from fencepost.worker.transport.call import Inspected
 from fencepost.worker.transport.forwarding import forward
 from support.ports import free_port
 from support.sending import demanding, pem

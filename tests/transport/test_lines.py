@@ -25,7 +25,7 @@ def go():
 
 @pytest.fixture
 def server(serve, go):
-    """Answers at once, except that /held waits for ``go`` and /reset then resets."""
+    """Answers immediately, except that /held waits for ``go`` and /reset then resets."""
 
     def play(peer):
         while request := peer.read_request():

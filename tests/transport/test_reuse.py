@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from fencepost.models import ErrorClass
-from fencepost.worker.transport import base
+from fencepost.worker.transport import call
 from support.transports import OK, Client, MakeClient, Peer, Serve, answering, answering_once
 from support.waiting import eventually
 
@@ -36,12 +36,13 @@ def test_a_request_is_not_resent_when_its_reused_connection_dies(
     assert (len(server.requests), server.connections) == (2, 1)
 
 
+@pytest.mark.parametrize("make_client", ["requests"], indirect=True)
 def test_a_connection_that_only_the_library_gave_up_costs_no_attempt(
     client: Client, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blind = SimpleNamespace(register=lambda *_: None, poll=lambda _: [])
-    monkeypatch.setattr(base, "select", SimpleNamespace(poll=lambda: blind, POLLIN=select.POLLIN))
-    monkeypatch.setattr(base.Call, "keeps_connection", lambda _: True)
+    monkeypatch.setattr(call, "select", SimpleNamespace(poll=lambda: blind, POLLIN=select.POLLIN))
+    monkeypatch.setattr(call.Call, "keeps_connection", lambda _: True)
 
     def play(peer: Peer) -> None:
         answering_once(b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n")(peer)
@@ -68,7 +69,7 @@ def test_an_idle_connection_is_closed_in_time(client: Client, serve: Serve) -> N
 def test_a_moved_name_is_seen_though_its_connection_stays_busy(
     make_client: MakeClient, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(base, "MAX_AGE_SECONDS", 0.3)
+    monkeypatch.setattr(call, "MAX_AGE_SECONDS", 0.3)
     old = serve(answering(OK))
     new = serve(answering(OK), address="127.0.0.2", port=old.port)
     answers = [["127.0.0.2"], ["127.0.0.1"]]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fencepost.worker.transport.base import idle_seconds
+from fencepost.worker.transport.head import idle_seconds
 from fencepost.worker.transport.pool import Pool
 
 

@@ -1,4 +1,4 @@
-"""What both transports share: the queue, deadlines, checked connections and response limits.
+"""What both transports share: the queue, deadlines and checked connections.
 
 One thread runs an event loop that opens every socket. The HTTP library gets a connected socket and
 cannot open another, so it can neither reach an unchecked address nor silently resend a request.
@@ -9,272 +9,45 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import re
-import select
 import socket
 import threading
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import InitVar, dataclass, replace
-from enum import StrEnum
 from functools import lru_cache, partial
 from itertools import chain, zip_longest
 from math import ceil, inf
 from pathlib import Path
 from selectors import EVENT_READ, EVENT_WRITE, DefaultSelector
 from time import monotonic
-from typing import ClassVar, Final, Protocol, cast
-from urllib.parse import urlsplit
+from typing import ClassVar, Final, cast
 
-from fencepost.deliveries.retry import clean_bytes, clean_text
+from fencepost.deliveries.retry import clean_text
 from fencepost.errors import InvalidInputError
-from fencepost.models import MAX_BODY_KEPT, ErrorClass, Lease, Outgoing, Reply
+from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules, read_address
 from fencepost.subscriptions.spec import is_name, is_value
-from fencepost.subscriptions.urls import Endpoint, check_url, known_addresses
+from fencepost.subscriptions.urls import Endpoint, known_addresses
 from fencepost.worker.transport import errors, lines, proxy
+from fencepost.worker.transport.call import Call, Client, Connection, Done, Key, Phase, Zone
 from fencepost.worker.transport.errors import TransportError
-from fencepost.worker.transport.pool import LONGEST_IDLE_SECONDS, Pool, with_margin
+from fencepost.worker.transport.head import MAX_LINE_BYTES, Head
+from fencepost.worker.transport.pool import LONGEST_IDLE_SECONDS, Pool
 from fencepost.worker.transport.proxy import Proxy, Refusal
-from fencepost.worker.transport.resolver import Lookup, Resolver
+from fencepost.worker.transport.resolver import Resolver
 
 log = logging.getLogger(__name__)
 
-MAX_BODY_READ: Final = 64 * 1024
-MAX_HEAD_BYTES: Final = 256 * 1024  # includes interim responses
-MAX_LINE_BYTES: Final = 64 * 1024
-MAX_HEADERS: Final = 100
-MAX_NAME: Final = 100
-MAX_VALUE: Final = 1000
 MAX_ADDRESSES: Final = 4  # tried per host
-MAX_AGE_SECONDS: Final = 120.0  # of a connection, and so of the DNS answer behind it
 
 _BURST: Final = 32
 """Requests started before responses are read again. A fast receiver then needs few connections for
 a large batch, and its latency does not include our work on the rest."""
 
-_MAX_RECENT_HEADS: Final = 128
 _TICK_SECONDS: Final = 0.01  # least time between two scans for timeouts
 _PAUSE_SECONDS: Final = 0.1  # after a bug in the loop
-_ROUTE: Final[Container[str]] = {"ip", "proxy"}  # details that hold for a whole connection
-_INTERIM: Final = frozenset(range(100, 200)) - {101}  # no upgrade was requested, so 101 is final
-_STATUS_LINE: Final = re.compile(rb"HTTP/1\.(\S*)[ \t]+([1-9][0-9]{2})(?:[ \t].*)?\r?\n")
-_HEADER_NAME: Final = re.compile(rb"([!-9;-~]+)[ \t]*:")
-_KEEP_ALIVE: Final = re.compile(r"\btimeout\s*=\s*\"?([0-9]{1,9})", re.IGNORECASE)
-
-Done = Callable[[Outgoing, Reply], None]
-
-
-class Inspected(Outgoing):
-    """A request whose reply has all of the body that was read, instead of its first 4 KiB."""
-
-    __slots__ = ()
-
-
-class Phase(StrEnum):
-    """How far a request has come, as worded in error messages."""
-
-    QUEUED = "waiting for its turn"
-    IN_LINE = "waiting for a connection"
-    LOOK_UP = "looking the name up"
-    CONNECT = "connecting"
-    PROXY = "connecting to the proxy"
-    TUNNEL = "waiting for the proxy to connect"
-    TLS = "negotiating TLS"
-    SEND = "sending the request"
-    HEAD = "waiting for the answer"
-    BODY = "reading the answer's body"
-
-
-class Zone:
-    """The operator's endpoints, or tenants'. The two share no verdict, lookup or connection."""
-
-    def __init__(self, rules: EndpointRules, resolver: Resolver) -> None:
-        self.rules, self.resolver = rules, resolver
-        self.parse_url: Callable[[str], tuple[Endpoint, str]] = lru_cache(maxsize=4096)(
-            lambda url: split_target(check_url(url, rules))
-        )
-
-
-_Key = tuple[Zone, str, str, tuple[str, str] | None, str | None]
-"""What one connection's requests share: zone, origin, host, client certificate and authority."""
-
-
-class Head:
-    """A response's status and headers. It never changes once it is complete."""
-
-    def __init__(self) -> None:
-        self.status: int | None = None
-        self.is_complete = self._is_http_10 = False
-        self.headers: dict[str, list[tuple[str, str]]] = {}  # by lower-case name
-        self.pairs: tuple[tuple[str, str], ...] = ()
-        self.allows_reuse = False
-        self.idle_seconds: float | None = None
-        self._size = self._line_count = 0
-        self._last_header: list[tuple[str, str]] | None = None
-
-    def add(self, lines: list[bytes]) -> None:
-        """Record more lines. Interim responses and junk lines are skipped."""
-        for line in lines:
-            self._size += len(line)
-            if len(line) > MAX_LINE_BYTES or self._size > MAX_HEAD_BYTES:
-                raise errors.bad_response("its head is too long")
-            if self.status is None:
-                if not (match := _STATUS_LINE.fullmatch(line)):
-                    raise errors.bad_response("it has no status line")
-                self._is_http_10, self.status = match[1] == b"0", int(match[2])
-            elif line in {b"\r\n", b"\n"}:
-                if self.status not in _INTERIM:
-                    self._complete()
-                    return
-                self.status, self.headers, self._line_count = None, {}, 0
-            else:
-                self._line_count += 1
-                if self._line_count > MAX_HEADERS:
-                    raise errors.bad_response(f"it has more than {MAX_HEADERS} headers")
-                key, name, value = _split_cached(line) if len(line) < MAX_VALUE else _split(line)
-                if key:
-                    self._last_header = self.headers.setdefault(key, [])
-                    self._last_header.append((name, value))
-                elif value and self._last_header:
-                    name, start = self._last_header[-1]
-                    self._last_header[-1] = name, f"{start} {value}"[:MAX_VALUE]
-
-    def header(self, key: str) -> str:
-        """Return a header's values in lower case, joined by commas."""
-        headers = self.headers.get(key)
-        return ", ".join([value for _, value in headers]).lower() if headers else ""
-
-    def _complete(self) -> None:
-        self.pairs = tuple(chain.from_iterable(self.headers.values()))
-        connection = self.header("connection")
-        closes = "keep-alive" not in connection if self._is_http_10 else "close" in connection
-        self.allows_reuse = not closes and self.status not in {101, 205} and self._is_delimited()
-        self.idle_seconds = idle_seconds(self.header("keep-alive"))
-        self.is_complete = True
-
-    def _is_delimited(self) -> bool:
-        length, coding = self.header("content-length"), self.header("transfer-encoding")
-        if self.status in {204, 304}:
-            return not coding and length in {"", "0"}
-        return coding == "chunked" and not length if coding else length.isdigit()
-
-
-_NO_HEAD: Final = Head()
-_recent_heads: Final[dict[bytes, Head]] = {}  # many receivers repeat theirs until the date changes
-
-
-class Call:
-    """One request in flight, and what has arrived of its response."""
-
-    zone: Zone
-    endpoint: Endpoint
-    target: str  # path and query
-    addresses: list[str]  # not tried yet; the name itself for a proxy that resolves
-    key: _Key
-    ends_at = inf  # until it looks for a connection
-    proxy: Proxy | None = None
-    proxy_addresses: list[str]  # the first is the current one
-    proxy_answer = b""
-
-    def __init__(self, outgoing: Outgoing, done: Done) -> None:
-        self.outgoing, self.done = outgoing, done
-        self.phase = Phase.QUEUED
-        self.started_at = self.phase_at = monotonic()
-        self.phase_ends_at = self.connects_by = inf
-        self.lookup: Lookup | None = None
-        self.connection: Connection | None = None
-        self.detail: dict[str, object] = {}
-        self.status: int | None = None  # set once the final head is complete
-        self.head = _NO_HEAD
-        self.body, self.body_size = b"", 0
-        self._most_kept = MAX_BODY_READ if isinstance(outgoing, Inspected) else MAX_BODY_KEPT
-
-    def enter(self, phase: Phase, timing: str | None = None) -> None:
-        """Begin a phase, and record the duration of the previous one as ``timing``."""
-        now = monotonic()
-        if timing:
-            self.detail[timing] = round((now - self.phase_at) * 10_000) / 10
-        self.phase_ends_at, self.phase, self.phase_at = inf, phase, now
-
-    def add_head(self, lines: list[bytes]) -> None:
-        """Record lines of the response head."""
-        if self.head is not _NO_HEAD:
-            self.head.add(lines)
-        else:
-            self.enter(Phase.HEAD, "first_byte_ms")
-            raw = b"".join(lines)
-            self.head = _recent_heads.get(raw) or Head()
-            if not self.head.is_complete:
-                self.head.add(lines)
-                _remember(raw, self.head)
-        if self.head.is_complete:
-            self.status, self.phase = self.head.status, Phase.BODY
-
-    def add_body(self, data: bytes) -> bool:
-        """Record part of the response body. Return whether to read on."""
-        self.body += data[: self._most_kept - len(self.body)]
-        self.body_size += len(data)
-        return self.body_size < MAX_BODY_READ
-
-    def header(self, key: str) -> str:
-        """Return a response header, as ``Head.header`` does."""
-        return self.head.header(key)
-
-    def keeps_connection(self) -> bool:
-        """Return whether the response allows reuse and leaves no doubt about where it ends."""
-        return self.head.allows_reuse and self.body_size < MAX_BODY_READ
-
-    def reply(self, error: BaseException | None) -> Reply:
-        """Build the result. Once the head is complete, its status counts despite any error."""
-        latency = round((monotonic() - self.started_at) * 1000)
-        status, detail, message = self.status, self.detail.copy(), None
-        if error or status is None:
-            error = error or TransportError("the connection was closed without an answer")
-            failure = errors.explain(
-                error,
-                self.phase,
-                in_handshake=self.phase is Phase.TLS,
-                has_certificate=bool(self.outgoing.certificate),
-            )
-            message = clean_text(str(failure))
-            if status is None:
-                message += f" (the status line said {self.head.status})" if self.head.status else ""
-                detail |= failure.detail
-                return Reply(None, failure.error_class, message, latency_ms=latency, detail=detail)
-        headers = self.head.pairs
-        is_truncated = error is not None or self.body_size > self._most_kept
-        return Reply(status, None, message, headers, self.body, is_truncated, latency, detail)
-
-
-def _remember(raw: bytes, head: Head) -> None:
-    if head.is_complete and len(raw) < MAX_VALUE:
-        if len(_recent_heads) >= _MAX_RECENT_HEADS:
-            _recent_heads.clear()
-        _recent_heads[raw] = head
-
-
-def _split(line: bytes) -> tuple[str, str, str]:
-    """Return a header's key, name and value, safe to store. A folded line has only a value."""
-    if match := _HEADER_NAME.match(line):
-        name, line = match[1][:MAX_NAME].decode(), line[match.end() :]
-    else:
-        name, line = "", line if line.startswith((b" ", b"\t")) else b""
-    value = line.strip().decode("latin-1")
-    if len(value) > MAX_VALUE or not (value.isascii() and value.isprintable()):
-        value = clean_bytes(line.strip(), limit=MAX_VALUE)
-    return name.lower(), name, value
-
-
-_split_cached = lru_cache(maxsize=4096)(_split)  # receivers repeat most of their headers
-
-
-def idle_seconds(keep_alive: str | None) -> float | None:
-    """Return how long a connection may idle, if a Keep-Alive header says so."""
-    match = keep_alive and _KEEP_ALIVE.search(keep_alive)
-    return with_margin(int(match[1])) if match else None
 
 
 def _to_try(ips: tuple[str, ...]) -> list[str]:
@@ -282,12 +55,6 @@ def _to_try(ips: tuple[str, ...]) -> list[str]:
     preferred = [ip for ip in ips if (":" in ip) == (":" in ips[0])]
     pairs = zip_longest(preferred, [ip for ip in ips if (":" in ip) != (":" in ips[0])])
     return [ip for ip in chain(*pairs) if ip][:MAX_ADDRESSES]
-
-
-def split_target(endpoint: Endpoint) -> tuple[Endpoint, str]:
-    """Return an endpoint with the path and query of its request line."""
-    parts = urlsplit(endpoint.url)
-    return endpoint, (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
 
 
 @lru_cache(maxsize=1024)
@@ -302,35 +69,6 @@ def _check_headers(headers: tuple[tuple[str, str], ...]) -> None:
     are_values = is_plain or all(map(is_value, by_name.values()))
     if not are_values or _count_names(*by_name) < len(headers):
         raise InvalidInputError("headers", "a header is repeated or cannot be sent as it is")
-
-
-class Client(Protocol):
-    """An HTTP library bound to one connection. It works on a duplicate of the socket."""
-
-    def start(self, call: Call) -> None:
-        """Begin the exchange, and have the transport's ``finish`` called when it ends."""
-
-    def close(self) -> None:
-        """Release the library's resources, even during an exchange."""
-
-
-class Connection:
-    """A socket to a checked address, or to the proxy. The loop can shut it down at any time."""
-
-    def __init__(self, call: Call, ip: str) -> None:
-        self.socket = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET)
-        self.socket.setblocking(False)
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.poller = select.poll()
-        self.poller.register(self.socket, select.POLLIN)
-        self.ip = ip
-        self.key, self.certificate = call.key, call.outgoing.certificate
-        self.authority = call.outgoing.authority
-        self.route = {name: value for name, value in call.detail.items() if name in _ROUTE}
-        self.expires_at = monotonic() + MAX_AGE_SECONDS
-        self.call: Call | None = call
-        self.client: Client | None = None
-        self.events = 0  # what the selector watches for
 
 
 @dataclass(eq=False)
@@ -358,7 +96,7 @@ class Transport(ABC):
         self._tasks: deque[Callable[[], None]] = deque()
         self._pool: Pool[Connection] = Pool()
         self._lines: lines.Lines[Call] = lines.Lines()
-        self._freed: deque[_Key] = deque()  # one for each ended request that others waited for
+        self._freed: deque[Key] = deque()  # one for each ended request that others waited for
         self._scans_at = self._stops_at = inf
         self._is_closed = self._is_woken = False
         self._lock = threading.Lock()

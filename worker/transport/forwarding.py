@@ -14,7 +14,7 @@ from uuid import uuid4
 from fencepost.models import Lease, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import read_own_url
-from fencepost.worker.transport.base import Inspected, split_target
+from fencepost.worker.transport.call import Inspected, split_target
 from fencepost.worker.transport.native import NativeTransport
 from fencepost.worker.transport.resolver import Resolver
 from fencepost.worker.transport.tls import tls_context

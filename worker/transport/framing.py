@@ -6,7 +6,8 @@ import re
 from typing import Final
 
 from fencepost.worker.transport import errors
-from fencepost.worker.transport.base import MAX_HEAD_BYTES, MAX_LINE_BYTES, Call
+from fencepost.worker.transport.call import Call
+from fencepost.worker.transport.head import MAX_HEAD_BYTES, MAX_LINE_BYTES
 
 _LINE: Final = re.compile(rb"[^\n]*\n")
 _BLANK_LINE: Final = re.compile(rb"(?:^|\n)\r?\n")

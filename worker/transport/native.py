@@ -1,4 +1,4 @@
-"""The default transport: Python's ``ssl`` on the event loop, for thousands of requests at once."""
+"""The default transport: Python's ``ssl`` on the event loop, for thousands of requests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from typing import Final, cast
 
 from fencepost.subscriptions.urls import Endpoint
 from fencepost.worker.transport import errors
-from fencepost.worker.transport.base import Call, Connection, Phase, Transport
+from fencepost.worker.transport.base import Transport
+from fencepost.worker.transport.call import Call, Connection, Phase
 from fencepost.worker.transport.framing import Answer, cut_off
 from fencepost.worker.transport.tls import Contexts
 

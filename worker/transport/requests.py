@@ -17,7 +17,8 @@ from requests.adapters import HTTPAdapter
 
 from fencepost.subscriptions.urls import Endpoint
 from fencepost.worker.transport import base, errors
-from fencepost.worker.transport.base import Call, Connection, Phase
+from fencepost.worker.transport.call import Call, Connection, Phase
+from fencepost.worker.transport.head import MAX_LINE_BYTES
 from fencepost.worker.transport.tls import Contexts
 
 
@@ -147,8 +148,8 @@ class _Response(http.client.HTTPResponse):
         call, stream = self._call, self.fp
         call.enter(Phase.HEAD)
         while call.status is None:
-            line = stream.readline(base.MAX_LINE_BYTES + 1)
-            if not line.endswith(b"\n") and len(line) <= base.MAX_LINE_BYTES:
+            line = stream.readline(MAX_LINE_BYTES + 1)
+            if not line.endswith(b"\n") and len(line) <= MAX_LINE_BYTES:
                 raise errors.TransportError("the connection was closed without an answer")
             call.add_head([line])
         lengths = {length.strip() for length in call.header("content-length").split(",")}

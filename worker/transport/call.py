@@ -1,0 +1,193 @@
+"""One request on its way, and the connection that carries it."""
+
+from __future__ import annotations
+
+import select
+import socket
+from collections.abc import Callable, Container
+from enum import StrEnum
+from functools import lru_cache
+from math import inf
+from time import monotonic
+from typing import Final, Protocol
+from urllib.parse import urlsplit
+
+from fencepost.deliveries.retry import clean_text
+from fencepost.models import MAX_BODY_KEPT, Outgoing, Reply
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.urls import Endpoint, check_url
+from fencepost.worker.transport import errors
+from fencepost.worker.transport.errors import TransportError
+from fencepost.worker.transport.head import MAX_VALUE, Head
+from fencepost.worker.transport.proxy import Proxy
+from fencepost.worker.transport.resolver import Lookup, Resolver
+
+MAX_BODY_READ: Final = 64 * 1024
+MAX_AGE_SECONDS: Final = 120.0  # of a connection, and so of the DNS answer behind it
+_MAX_RECENT_HEADS: Final = 128
+_ROUTE: Final[Container[str]] = {"ip", "proxy"}  # details that hold for a whole connection
+Done = Callable[[Outgoing, Reply], None]
+
+
+class Inspected(Outgoing):
+    """A request whose reply has all of the body that was read, instead of its first 4 KiB."""
+
+    __slots__ = ()
+
+
+class Phase(StrEnum):
+    """How far a request has come, as worded in error messages."""
+
+    QUEUED = "waiting for its turn"
+    IN_LINE = "waiting for a connection"
+    LOOK_UP = "looking the name up"
+    CONNECT = "connecting"
+    PROXY = "connecting to the proxy"
+    TUNNEL = "waiting for the proxy to connect"
+    TLS = "negotiating TLS"
+    SEND = "sending the request"
+    HEAD = "waiting for the answer"
+    BODY = "reading the answer's body"
+
+
+class Zone:
+    """The operator's endpoints, or tenants'. The two share no verdict, lookup or connection."""
+
+    def __init__(self, rules: EndpointRules, resolver: Resolver) -> None:
+        self.rules, self.resolver = rules, resolver
+        self.parse_url: Callable[[str], tuple[Endpoint, str]] = lru_cache(maxsize=4096)(
+            lambda url: split_target(check_url(url, rules))
+        )
+
+
+Key = tuple[Zone, str, str, tuple[str, str] | None, str | None]
+"""What one connection's requests share: zone, origin, host, client certificate and authority."""
+
+
+_NO_HEAD: Final = Head()
+_recent_heads: Final[dict[bytes, Head]] = {}  # many receivers repeat theirs until the date changes
+
+
+class Call:
+    """One request in flight, and what has arrived of its response."""
+
+    zone: Zone
+    endpoint: Endpoint
+    target: str  # path and query
+    addresses: list[str]  # not tried yet; the name itself for a proxy that resolves
+    key: Key
+    ends_at = inf  # until it looks for a connection
+    proxy: Proxy | None = None
+    proxy_addresses: list[str]  # the first is the current one
+    proxy_answer = b""
+
+    def __init__(self, outgoing: Outgoing, done: Done) -> None:
+        self.outgoing, self.done = outgoing, done
+        self.phase = Phase.QUEUED
+        self.started_at = self.phase_at = monotonic()
+        self.phase_ends_at = self.connects_by = inf
+        self.lookup: Lookup | None = None
+        self.connection: Connection | None = None
+        self.detail: dict[str, object] = {}
+        self.status: int | None = None  # set once the final head is complete
+        self.head = _NO_HEAD
+        self.body, self.body_size = b"", 0
+        self._most_kept = MAX_BODY_READ if isinstance(outgoing, Inspected) else MAX_BODY_KEPT
+
+    def enter(self, phase: Phase, timing: str | None = None) -> None:
+        """Begin a phase, and record the duration of the previous one as ``timing``."""
+        now = monotonic()
+        if timing:
+            self.detail[timing] = round((now - self.phase_at) * 10_000) / 10
+        self.phase_ends_at, self.phase, self.phase_at = inf, phase, now
+
+    def add_head(self, lines: list[bytes]) -> None:
+        """Record lines of the response head."""
+        if self.head is not _NO_HEAD:
+            self.head.add(lines)
+        else:
+            self.enter(Phase.HEAD, "first_byte_ms")
+            raw = b"".join(lines)
+            self.head = _recent_heads.get(raw) or Head()
+            if not self.head.is_complete:
+                self.head.add(lines)
+                _remember(raw, self.head)
+        if self.head.is_complete:
+            self.status, self.phase = self.head.status, Phase.BODY
+
+    def add_body(self, data: bytes) -> bool:
+        """Record part of the response body. Return whether to read on."""
+        self.body += data[: self._most_kept - len(self.body)]
+        self.body_size += len(data)
+        return self.body_size < MAX_BODY_READ
+
+    def header(self, key: str) -> str:
+        """Return a response header, as ``Head.header`` does."""
+        return self.head.header(key)
+
+    def keeps_connection(self) -> bool:
+        """Return whether the response allows reuse and leaves no doubt about where it ends."""
+        return self.head.allows_reuse and self.body_size < MAX_BODY_READ
+
+    def reply(self, error: BaseException | None) -> Reply:
+        """Build the result. Once the head is complete, its status counts despite any error."""
+        latency = round((monotonic() - self.started_at) * 1000)
+        status, detail, message = self.status, self.detail.copy(), None
+        if error or status is None:
+            error = error or TransportError("the connection was closed without an answer")
+            failure = errors.explain(
+                error,
+                self.phase,
+                in_handshake=self.phase is Phase.TLS,
+                has_certificate=bool(self.outgoing.certificate),
+            )
+            message = clean_text(str(failure))
+            if status is None:
+                message += f" (the status line said {self.head.status})" if self.head.status else ""
+                detail |= failure.detail
+                return Reply(None, failure.error_class, message, latency_ms=latency, detail=detail)
+        headers = self.head.pairs
+        is_truncated = error is not None or self.body_size > self._most_kept
+        return Reply(status, None, message, headers, self.body, is_truncated, latency, detail)
+
+
+def _remember(raw: bytes, head: Head) -> None:
+    if head.is_complete and len(raw) < MAX_VALUE:
+        if len(_recent_heads) >= _MAX_RECENT_HEADS:
+            _recent_heads.clear()
+        _recent_heads[raw] = head
+
+
+def split_target(endpoint: Endpoint) -> tuple[Endpoint, str]:
+    """Return an endpoint with the path and query of its request line."""
+    parts = urlsplit(endpoint.url)
+    return endpoint, (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+
+
+class Client(Protocol):
+    """An HTTP library bound to one connection. It works on a duplicate of the socket."""
+
+    def start(self, call: Call) -> None:
+        """Begin the exchange, and have the transport's ``finish`` called when it ends."""
+
+    def close(self) -> None:
+        """Release the library's resources, even during an exchange."""
+
+
+class Connection:
+    """A socket to a checked address, or to the proxy. The loop can shut it down at any time."""
+
+    def __init__(self, call: Call, ip: str) -> None:
+        self.socket = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET)
+        self.socket.setblocking(False)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.poller = select.poll()
+        self.poller.register(self.socket, select.POLLIN)
+        self.ip = ip
+        self.key, self.certificate = call.key, call.outgoing.certificate
+        self.authority = call.outgoing.authority
+        self.route = {name: value for name, value in call.detail.items() if name in _ROUTE}
+        self.expires_at = monotonic() + MAX_AGE_SECONDS
+        self.call: Call | None = call
+        self.client: Client | None = None
+        self.events = 0  # what the selector watches for
