@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from fencepost.expressions.comparisons import decide
 from fencepost.expressions.sandbox import (
     BROKEN,
     TOO_LARGE,
@@ -189,8 +190,9 @@ class Lanes:
 
     def try_quickly(self, jobs: Sequence[Job]) -> list[Result | None]:
         """Return the results of the jobs that are quick, and None for the rest."""
-        results: list[Result | None] = [None] * len(jobs)
-        order, put_off, left = deque(range(len(jobs))), set(), DETOUR_SECONDS
+        results: list[Result | None] = [decide(job) for job in jobs]
+        order = deque(n for n, result in enumerate(results) if result is None)
+        put_off, left = set(), DETOUR_SECONDS
         while order and left > 0:
             turn, total = [], 0.0
             with self._changed:

@@ -25,7 +25,7 @@ from uuid import UUID
 import msgspec
 
 from fencepost.events import tested_type
-from fencepost.expressions.source import read_source
+from fencepost.expressions.source import Source, read_source
 
 log = logging.getLogger(__name__)
 
@@ -114,7 +114,13 @@ TOO_LARGE: Final = Failed(
     f"it needs more than {MEMORY_BYTES >> 20} MB of memory; build smaller values"
 )
 BROKEN: Final = Postponed("the process that evaluates expressions does not run; see the log")
-_MATCHED: Final = Matched()
+MATCHED: Final = Matched()
+
+
+def read_event(subject: Subject, source: Source) -> dict[str, object]:
+    """Return the variable ``event``, with the fields that an expression reads."""
+    names = _EVENT_FIELDS if source.event_fields is None else source.event_fields
+    return {name: _EVENT_FIELDS[name](subject) for name in names if name in _EVENT_FIELDS}
 
 
 class _Child:
@@ -150,10 +156,10 @@ class _Child:
                     break
                 payloads[id(subject.payload)] = len(payloads), subject.payload
             source = read_source("" if purpose == "schema" else text)
-            names = _EVENT_FIELDS if source.event_fields is None else source.event_fields
-            event = {name: _EVENT_FIELDS[name](subject) for name in names if name in _EVENT_FIELDS}
             place, _ = payloads[id(subject.payload)]
-            encoded.append((purpose, text, source.payload_fields, event, place))
+            encoded.append(
+                (purpose, text, source.payload_fields, read_event(subject, source), place)
+            )
         batch = budget, limits, [data for _, data in payloads.values()], encoded
         data = msgspec.msgpack.encode(batch)
         self._socket.sendall(len(data).to_bytes(4) + data)
@@ -248,5 +254,5 @@ def _result(kind: str, value: Any) -> Result:  # noqa: ANN401 - as the evaluator
     if kind != "ok":
         return {"slow": TOO_SLOW, "memory": TOO_LARGE}.get(kind) or Failed(value)
     if value is None:
-        return _MATCHED
+        return MATCHED
     return Rejected(value) if isinstance(value, str) else Body(*value)

@@ -43,14 +43,15 @@ def read_payload(payload: bytes, fields: Sequence[str] | None) -> tuple[object, 
 
     An object may have only ``fields``.
     """
-    value = _decode(payload, fields)
+    value = decode_payload(payload, fields)
     if b"0" * 19 not in payload.translate(_AS_ZEROS):
         return value, False
     wrapped: list[int] = []
     return _wrap(value, wrapped), bool(wrapped)
 
 
-def _decode(payload: bytes, fields: Sequence[str] | None) -> object:
+def decode_payload(payload: bytes, fields: Sequence[str] | None) -> object:
+    """Like ``read_payload``, but leave large integers as they are."""
     try:
         if fields is None:
             return msgspec.json.decode(payload)
