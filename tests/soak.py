@@ -33,7 +33,7 @@ from support.example_receivers import ExampleReceiver
 from support.factories import subscribe
 from support.invariants import broken
 from support.programs import Running
-from support.random_faults import RandomFaults, environ_of
+from support.random_faults import ROOT, RandomFaults, environ_of
 from support.waiting import eventually
 
 BATCH: Final = 50
@@ -129,7 +129,7 @@ def soak(
     with ExitStack() as stack:
         server = stack.enter_context(Embedded(folder / "home"))
         migrate(server.url())
-        environ = environ_of(server.url(), keys, endpoint_keys)
+        environ = environ_of(server.url(), keys, endpoint_keys, folder)
         flaky = stack.enter_context(flaky_receiver(folder, seed))
         payer = stack.enter_context(_payer(server, folder))
         with psycopg.connect(server.superuser_url(), autocommit=True) as conn:
@@ -161,6 +161,7 @@ def flaky_receiver(folder: Path, seed: int) -> Iterator[tuple[str, Running]]:
     """Run a receiver that logs to ``folder / "requests"``, and yield its URL and process."""
     script = Path(__file__).parent / "support/flaky_receiver.py"
     command = [sys.executable, str(script), "--log", str(folder / "requests"), "--seed", str(seed)]
+    command += ["--root", str(folder / ROOT)]
     log = folder / "flaky.log"
     with Running(command, {"PATH": "/usr/bin:/bin"}, log) as process:
         yield eventually(lambda: log.read_text().strip()), process

@@ -88,12 +88,14 @@ class Endpoint(NamedTuple):
 class Run:
     """What producers and the operator share."""
 
-    def __init__(self, servers, receiver_url, keys, endpoint_keys):
+    def __init__(self, servers, receiver_url, keys, endpoint_keys, folder):
         self.servers = servers
         self.receiver_url = receiver_url
         self.producer = Producer(Keyring.parse(keys))
         self.endpoint_keyring = Keyring.parse(endpoint_keys)
-        self.environs = {node.name: environ_of(node.url, keys, endpoint_keys) for node in servers}
+        self.environs = {
+            node.name: environ_of(node.url, keys, endpoint_keys, folder) for node in servers
+        }
         self.numbers = itertools.count(1)
         self.endpoints = {}  # by id
         self.troubles = {}  # by node
@@ -463,7 +465,7 @@ def soak(count, seed, folder, *, report=lambda _: None):
             servers.start(name, **CONFIGURATION)
         servers.join("b", "c")
         url, receiver = stack.enter_context(flaky_receiver(folder, seed))
-        run = Run(servers, url, keys, endpoint_keys)
+        run = Run(servers, url, keys, endpoint_keys, folder)
         homes = _add_tenants(run, min(TENANTS, max(12, count // 50)))
         rng, troubles, shops = random.Random(seed), run.troubles, []
         for name, first in FIRST_FAULTS.items():

@@ -22,6 +22,7 @@ from fencepost.worker.worker import Worker
 from support import dashboard
 from support.commands import WORKER, Commands
 from support.dashboard import Api
+from support.ports import free_port
 from support.postgres import rows_read
 from support.programs import Running, migrate_as, of_release
 from support.receiver import Receiver
@@ -261,7 +262,7 @@ def test_a_revoked_token_works_neither_on_the_short_path_nor_without_the_owner(
     fleet.tenant("acme", "b")
     revoked, kept = fleet.a.records.token("operator"), fleet.a.records.token("admin")
     fleet.catch_up()
-    address = f"127.0.0.1:{dashboard.free_port()}"
+    address = f"127.0.0.1:{free_port()}"
     settings = environ(fleet.a.url, bind=address, dashboard_processes=1)
     process = dashboard.start(settings, tmp_path / "log", f"http://{address}")
 

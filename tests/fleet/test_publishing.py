@@ -13,6 +13,7 @@ from fencepost.store.fleet import STALE_COPY
 from support import dashboard
 from support.commands import Commands
 from support.dashboard import Api
+from support.ports import free_port
 from support.waiting import eventually
 
 
@@ -160,7 +161,7 @@ def test_a_listener_hears_every_node_once_and_in_order(api, tenant, expected):
 
 def test_the_short_path_serves_each_node_and_survives_the_owner(fleet, environ, tmp_path):
     fleet.tenant("globex", "b")
-    address = f"127.0.0.1:{dashboard.free_port()}"
+    address = f"127.0.0.1:{free_port()}"
     caller = requests.Session()
     caller.headers["Authorization"] = f"Bearer {fleet.a.records.token('operator')}"
     fleet.catch_up()

@@ -1,8 +1,8 @@
-"""A receiver that logs each request and then fails at random.
+"""A receiver with TLS that logs each request and then fails at random.
 
-``python tests/support/flaky_receiver.py --log FILE --seed 7`` prints its URL. SIGUSR1 stops the
-failures. Before responding it logs the delivery, ``webhook-id``, attempt, token, status (0 for no
-response) and path.
+``python tests/support/flaky_receiver.py --log FILE --root FILE --seed 7`` writes its authority to the
+root file and prints its URL. SIGUSR1 stops the failures. Before responding it logs the delivery,
+``webhook-id``, attempt, token, status (0 for no response) and path.
 """
 
 from __future__ import annotations
@@ -12,8 +12,11 @@ import asyncio
 import random
 import re
 import signal
+import ssl
 from pathlib import Path
 from typing import IO, Final, cast
+
+import trustme
 
 MEAN_SECONDS: Final = 0.02
 """Mean response delay, which keeps some requests in flight at all times."""
@@ -69,20 +72,26 @@ class Fickle(asyncio.Protocol):
             self._transport.write(_ANSWERS[status])
 
 
-async def serve(log: Path, seed: int) -> None:
+async def serve(log: Path, root: Path, seed: int) -> None:
     """Listen until killed."""
     Fickle.chance = random.Random(seed)
+    authority, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    authority.issue_cert("127.0.0.1").configure_cert(tls)
+    authority.cert_pem.write_to_path(root)
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGUSR1, lambda: setattr(Fickle, "chance", None))
     with log.open("ab") as file:
-        server = await loop.create_server(lambda: Fickle(file), "127.0.0.1", 0, backlog=1024)
-        print(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", flush=True)
+        server = await loop.create_server(
+            lambda: Fickle(file), "127.0.0.1", 0, backlog=1024, ssl=tls
+        )
+        print(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}", flush=True)
         await server.serve_forever()
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--log", type=Path, required=True)
+    parser.add_argument("--root", type=Path, required=True)
     parser.add_argument("--seed", type=int, required=True)
     chosen = parser.parse_args()
-    asyncio.run(serve(chosen.log, chosen.seed))
+    asyncio.run(serve(chosen.log, chosen.root, chosen.seed))
