@@ -1,8 +1,8 @@
 """A receiver with TLS that logs each request and then fails at random.
 
-``python tests/support/flaky_receiver.py --log FILE --root FILE --seed 7`` writes its authority to the
-root file and prints its URL. SIGUSR1 stops the failures. Before responding it logs the delivery,
-``webhook-id``, attempt, token, status (0 for no response) and path.
+``python tests/support/flaky_receiver.py --log FILE --root FILE --seed 7`` writes its authority to
+the root file and prints its URL. SIGUSR1 stops the failures. Before responding it logs the
+delivery, ``webhook-id``, attempt, token, status (0 for no response) and path.
 """
 
 from __future__ import annotations
