@@ -79,13 +79,8 @@ def visits_after(claims: Claims) -> int:
 
 
 def _is_tight(room: Room) -> bool:
-    """Return whether this worker's open requests keep any party from starting another."""
-    return (
-        not room.may_take_suspect
-        or 0 in room.shares.values()
-        or 0 in room.tenant_rooms.values()
-        or any(held >= room.shares.get(id_, room.share) for id_, held in room.held.items())
-    )
+    """Return whether the end of any request may let some party start another."""
+    return not room.may_take_suspect or 0 in room.shares.values() or 0 in room.tenant_rooms.values()
 
 
 class Endpoints:
@@ -241,7 +236,9 @@ class Claim:
             if made.outcome == "done" and made.events:
                 hooks.reach("fanned_out", made)
             if made.claimed:
-                self._take(Claims(tuple(made.claimed), made.now, 0, FIRST, {}, None, None))
+                # If any must wait, a claim follows and notes why.
+                claims = Claims(tuple(made.claimed), made.now, 0, FIRST, {}, None, None)
+                self._take(self._in_flight.hold, claims)
                 self._advance(conn, made)
             return made
         finally:
@@ -251,11 +248,8 @@ class Claim:
     @property
     def wants_room(self) -> bool:
         """Whether a free slot or a written outcome could give the next claim something to do."""
-        return not self._is_satisfied or self._clock() < self._eager_until
-
-    def expect_retry(self) -> None:
-        """Record that an outcome with a new due time is about to be written."""
-        self._eager_until = self._clock() + LOOK_SECONDS
+        is_eager = self._in_flight.has_eased or self._clock() < self._eager_until
+        return is_eager or not self._is_satisfied
 
     def _claim(self) -> float:
         self._is_satisfied = False
@@ -268,6 +262,7 @@ class Claim:
         if not self._may_claim():
             return FULL_SECONDS
         limit = self._throttle.next_limit()
+        self._in_flight.watch_full(is_new_pass=self._is_new_pass)
         room = self._room(limit or LARGEST_BATCH, takes_replays=limit != 0)
         if room.slots == 0:
             self._backlogs.note_presence()
@@ -298,7 +293,7 @@ class Claim:
                 is_stuck and isinstance(claims.cursor, UUID)
             )
             self._looks += 1
-            if claims.claimed or claims.kept_back:
+            if claims.kept_back or (claims.claimed and self._in_flight.was_pressed):
                 # The next claim overlooks a limit if another worker has locked its flow row.
                 self._eager_until = self._clock() + LOOK_SECONDS
             self._visits[is_among_tenants] = visits_after(claims)
@@ -313,7 +308,7 @@ class Claim:
                 idle = min(LONGEST_IDLE_SECONDS, self._looks * LOOK_SECONDS)
                 return self._next_wait(claims, idle if is_over else 0)
             self._pass_is_idle = False
-            self._take(claims)
+            self._take(self._in_flight.take, claims)
             self._advance(conn)
         return self._next_wait(claims, 0)
 
@@ -325,9 +320,9 @@ class Claim:
             room = replace(room, shares={**room.shares, **none})
         return room
 
-    def _take(self, claims: Claims) -> None:
+    def _take(self, register: Callable[..., Sequence[Claimed]], claims: Claims) -> None:
         self._until = self._clock() + self._patience
-        self._taken = self._in_flight.take(claims, until=self._until)
+        self._taken = register(claims, until=self._until)
         hooks.reach("claimed", self._taken)
 
     def _next_wait(self, claims: Claims, otherwise: float) -> float:

@@ -8,7 +8,6 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from itertools import chain, islice
 from typing import Final, TypeVar
 from uuid import UUID
 
@@ -120,6 +119,9 @@ class InFlight:
         self._deferred = 0
         self._setbacks: dict[UUID, _Setback] = {}
         self._held_back: dict[UUID, float] = {}
+        self._full: set[UUID] = set()
+        self.has_eased = False
+        """Whether a request has ended for a subscription that ``watch_full`` found at its share."""
         self._lock = threading.Lock()
         self._dropped = threading.Condition(self._lock)
 
@@ -150,15 +152,22 @@ class InFlight:
                 common_room=min(self._part(self._common), self._common_turn(boosted)),
             )
 
-    def take(self, claims: Claims, *, until: float) -> Sequence[Claimed]:
-        """Register a committed claim and return the deliveries that may be sent.
-
-        Their leases are renewed up to the local time ``until``. A failover that loses commits can
-        reissue a token; if its first request is still open, the duplicate lease is left to expire.
-        """
+    def watch_full(self, *, is_new_pass: bool) -> None:
+        """Note which subscriptions may open no more requests. A new pass forgets earlier ones."""
         with self._lock:
-            taken = [one for one in claims.claimed if one.lease not in self._held]
-            self._hold(taken, claims.behind, until)
+            if is_new_pass:
+                self._full, self.has_eased = set(), False
+            self._full.update(self._shares.full(self._running))
+
+    @property
+    def was_pressed(self) -> bool:
+        """Whether a limit or ordering has made deliveries wait for an outcome lately."""
+        return bool(self._pressed)
+
+    def take(self, claims: Claims, *, until: float) -> Sequence[Claimed]:
+        """Like ``hold``, and note who has to wait."""
+        taken = self.hold(claims, until=until)
+        with self._lock:
             cutoff = claims.now - WAIT_MEMORY
             self._waited = {id_: wait for id_, wait in self._waited.items() if wait[1] > cutoff}
             boosted = self._boosts.shares(self._running)
@@ -171,6 +180,17 @@ class InFlight:
             for party, reason in claims.kept_back.items():
                 self._note_wait(party, reason, claims.now)
             self._note_pressed(id_ for id_, reason in claims.kept_back.items() if reason != "rate")
+            return taken
+
+    def hold(self, claims: Claims, *, until: float) -> Sequence[Claimed]:
+        """Register a committed claim and return the deliveries that may be sent.
+
+        Their leases are renewed up to the local time ``until``. A failover that loses commits can
+        reissue a token; if its first request is still open, the duplicate lease is left to expire.
+        """
+        with self._lock:
+            taken = [one for one in claims.claimed if one.lease not in self._held]
+            self._hold(taken, claims.behind, until)
             if self._in_flight >= self._concurrency:
                 self._slots_full_at = claims.now
             return taken
@@ -383,7 +403,8 @@ class InFlight:
         return min(turn, self._part(held))
 
     def _tenant_rooms(self) -> dict[str, int]:
-        return {tenant: self._tenant_room(held) for tenant, held in self._tenants.items()}
+        rooms = {held: self._tenant_room(held) for held in set(self._tenants.values())}
+        return {tenant: rooms[held] for tenant, held in self._tenants.items()}
 
     def _note_wait(self, party: Party, reason: str, now: datetime) -> None:
         self._waited.pop(party, None)
@@ -398,6 +419,7 @@ class InFlight:
 
     def _release(self, claimed: Claimed) -> None:
         self._in_flight -= 1
+        self.has_eased |= claimed.subscription_id in self._full
         _count_down(self._running, claimed.subscription_id)
         if claimed.tenant is not None:
             _count_down(self._tenants, claimed.tenant)
@@ -428,6 +450,7 @@ class AdaptiveLimits:
         self._half = max(1, concurrency // 2)
         self._known: OrderedDict[UUID, _Limit] = OrderedDict()
         self._failed: OrderedDict[UUID, _Limit] = OrderedDict()  # those whose last attempt did
+        self._grown: dict[UUID, int] = {}  # the recent shares above ``first``, oldest first
         self.first = min(FIRST_SHARE, most)
 
     def succeeded(self, subscription_id: UUID) -> int:
@@ -437,6 +460,7 @@ class AdaptiveLimits:
             known.share += 1
         known.is_slow = False
         self._failed.pop(subscription_id, None)
+        self._note(subscription_id, known.share)
         return known.share
 
     def failed(self, subscription_id: UUID, *, timed_out: bool, tenant: str | None = None) -> None:
@@ -446,6 +470,7 @@ class AdaptiveLimits:
         known.is_slow, known.tenant = timed_out, tenant
         self._failed[subscription_id] = known
         self._failed.move_to_end(subscription_id)
+        self._note(subscription_id, known.share)
 
     def of(self, subscription_id: UUID) -> int:
         """Return a subscription's share, regardless of what others hold."""
@@ -461,11 +486,8 @@ class AdaptiveLimits:
         shares = {
             id_: known.share for id_, known in self._failed.items() if known.share < self.first
         }
-        recent = islice(reversed(self._known.items()), RECENT_SHARES)
-        running = ((id_, self._known.get(id_)) for id_ in held)
-        for id_, known in chain(running, reversed(list(recent))):
-            if known and known.share > self.first:
-                shares[id_] = known.share
+        shares |= {id_: share for id_ in held if (share := self.of(id_)) > self.first}
+        shares |= self._grown
         slow = self._slow_in_turns()
         left = self._half - sum(held.get(id_, 0) for id_ in slow)
         each = -(-left // len(slow)) if slow and left > 0 else 0
@@ -474,6 +496,17 @@ class AdaptiveLimits:
             shares[id_] = min(self._known[id_].share, here + min(each, max(0, left)))
             left -= max(0, shares[id_] - here)
         return shares
+
+    def full(self, held: Mapping[UUID, int]) -> list[UUID]:
+        """Return the subscriptions that may have reached their share."""
+        return [id_ for id_, count in held.items() if count >= self.of(id_) or id_ in self._failed]
+
+    def _note(self, subscription_id: UUID, share: int) -> None:
+        self._grown.pop(subscription_id, None)
+        if share > self.first:
+            self._grown[subscription_id] = share
+            if len(self._grown) > RECENT_SHARES:
+                del self._grown[next(iter(self._grown))]
 
     def _slow_in_turns(self) -> list[UUID]:
         by_party: dict[Party, list[UUID]] = {}
@@ -488,7 +521,9 @@ class AdaptiveLimits:
         if known is None:
             known = self._known[subscription_id] = _Limit(self.first)
             if len(self._known) > MOST_REMEMBERED:
-                self._failed.pop(self._known.popitem(last=False)[0], None)
+                oldest, _ = self._known.popitem(last=False)
+                self._failed.pop(oldest, None)
+                self._grown.pop(oldest, None)
         self._known.move_to_end(subscription_id)
         return known
 

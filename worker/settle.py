@@ -59,7 +59,8 @@ class Deferred(NamedTuple):
 class Settle:
     """Accepts settlements from any thread and writes them.
 
-    ``on_taken`` is called before each batch is written, and ``on_settled`` after it.
+    ``on_taken`` is called before each batch is written, and ``on_settled`` after it, with whether
+    it has made a delivery due again.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class Settle:
         in_flight: InFlight,
         throughput: Throughput,
         on_taken: Callable[[], None],
-        on_settled: Callable[[], None],
+        on_settled: Callable[[bool], None],
         clock: Callable[[], float],
     ) -> None:
         self._db = db
@@ -84,6 +85,7 @@ class Settle:
         self._batch: Sequence[Settlement] = ()
         self._deferred: dict[Lease, Deferred] = {}
         self._health: dict[UUID, tuple[bool, float]] = {}
+        self._evict_at = 0.0
         self._releases = ReleaseNotes(clock)
         self._still_to_pause: set[UUID] = set()
         self.is_well = True
@@ -128,7 +130,7 @@ class Settle:
             self._batch = ()
             done = self._defer(batch, waits) if waits or self._deferred else batch
             owners = self._in_flight.drop(item.lease for item in done)
-            self._on_settled()
+            self._on_settled(any(item.delay is not None for item in done))
             self._throughput.note(ms for item in done if (ms := item.latency_ms) is not None)
             self._report(settled)
             self._still_to_pause |= {row.still_to_pause for row in settled if row.still_to_pause}
@@ -153,7 +155,9 @@ class Settle:
         now = self._clock()
         until = now + HEALTH_MEMORY.total_seconds()
         # Evict expired entries, or removed subscriptions would pile up.
-        self._health = {id_: known for id_, known in self._health.items() if known[1] > now}
+        if now >= self._evict_at:
+            self._health = {id_: known for id_, known in self._health.items() if known[1] > now}
+            self._evict_at = until
         self._health.update((id_, (is_failing, until)) for id_, is_failing in health.items())
 
     def _settle(

@@ -21,7 +21,6 @@ from fencepost.settings import Settings
 from fencepost.store.connections import STATEMENT_LIMIT
 from fencepost.store.keys import DatabaseKeyStore
 from fencepost.store.schema import check_revision
-from fencepost.store.settlements import Settlement
 from fencepost.store.workers import Beat, beat
 from fencepost.worker import metrics
 from fencepost.worker.claim import Claim, ReplayThrottle
@@ -93,7 +92,7 @@ class Worker:
             in_flight=self.in_flight,
             throughput=self._throughput,
             on_taken=self._attempt_log.write,
-            on_settled=self._on_room,
+            on_settled=self._on_settled,
             clock=elapsed,
         )
         tokens = Tokens(
@@ -104,7 +103,7 @@ class Worker:
         sender = Sender(
             self._transport,
             in_flight=self.in_flight,
-            settle=self._put_outcome,
+            settle=self._settle.put,
             endpoint_keyring=endpoint_keyring,
             keep_responses=settings.keep_responses,
             rng=rng,
@@ -136,7 +135,7 @@ class Worker:
             expressions=self._make_expressions(keyring),
             tokens=tokens,
             sender=sender,
-            settle=self._put_outcome,
+            settle=self._settle.put,
             throttle=throttle,
             # Responses are stored encrypted, so nothing may be sent without keys.
             may_claim=lambda: self.is_well and keyring.can_seal and endpoint_keyring.can_seal,
@@ -372,10 +371,9 @@ class Worker:
             key_checks=self._key_checks,
         )
 
-    def _put_outcome(self, settlement: Settlement) -> None:
-        if settlement.delay is not None:
-            self._claim.expect_retry()
-        self._settle.put(settlement)
+    def _on_settled(self, has_retries: bool) -> None:  # noqa: FBT001 - a callback
+        if has_retries or self._claim.wants_room:
+            self._claim_loop.wake()
 
     def _on_room(self) -> None:
         if self._claim.wants_room:

@@ -268,8 +268,9 @@ def fan_out_and_lease(
     It declines unless all events are plain, fewer than ``batch``, meet no filter and fit one
     tenant's share. The commit of leases is asynchronous: recording their attempts makes it durable.
     """
-    reduced = [id_ for id_, share in room.shares.items() if share < room.share]
-    known = {*reduced, *room.held, *list(room.shares)[-_RECENT_SHARES:]}
+    rooms = {id_: share for id_, share in room.shares.items() if share < room.share}
+    rooms.update(list(room.shares.items())[-_RECENT_SHARES:])
+    rooms |= {id_: room.shares.get(id_, room.share) - held for id_, held in room.held.items()}
     params = {
         "worker_id": worker_id,
         "lease": lease,
@@ -277,8 +278,8 @@ def fan_out_and_lease(
         "most_deliveries": TENANT_SHARE,
         "slots": room.slots,
         "room": room.share,
-        "subscriptions": uuids(known),
-        "rooms": bigints(room.shares.get(id_, room.share) - room.held.get(id_, 0) for id_ in known),
+        "subscriptions": uuids(rooms),
+        "rooms": bigints(rooms.values()),
         "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
         "tenants": texts(room.tenant_rooms),
         "tenant_rooms": bigints(room.tenant_rooms.values()),

@@ -67,7 +67,7 @@ def test_frames_on_another_site_stay_their_tenants(browser, sender, product):
         records.send(sent, 200)
         expect(acme.locator("main")).to_contain_text("by.stream")
 
-        acme.get_by_role("link", name="Pause").click()
+        press(acme, "Pause", "link")
         press(acme, "Pause")
         assert (
             records.value("SELECT state FROM webhook_subscriptions WHERE id = %s", sub) == "paused"

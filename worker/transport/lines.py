@@ -14,6 +14,7 @@ from typing import Final, Generic, TypeVar
 
 EXPECTED_SECONDS: Final = 0.25  # a request does not join a line that is longer
 LONGEST_SECONDS: Final = 0.4  # and leaves it after this long
+_FADING: Final = 0.9
 _MOST_HOSTS: Final = 20_000
 
 _R = TypeVar("_R")
@@ -25,7 +26,7 @@ class Lines(Generic[_R]):
 
     _running: dict[Hashable, int] = field(default_factory=dict)
     _waiting: dict[Hashable, deque[_R]] = field(default_factory=dict)
-    _took: dict[Hashable, float] = field(default_factory=dict)  # the last exchange, in seconds
+    _took: dict[Hashable, float] = field(default_factory=dict)  # an exchange's recent peak, seconds
 
     def start(self, host: Hashable) -> None:
         """Count a request that has a connection, or opens one."""
@@ -54,9 +55,9 @@ class Lines(Generic[_R]):
         """
         if left := self._running.pop(host) - 1:
             self._running[host] = left
-        self._took.pop(host, None)
+        before = self._took.pop(host, 0)
         if took is not None:
-            self._took[host] = took
+            self._took[host] = max(took, _FADING * before)
             if len(self._took) > _MOST_HOSTS:
                 del self._took[next(iter(self._took))]
         return host in self._waiting

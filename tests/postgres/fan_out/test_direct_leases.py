@@ -5,6 +5,7 @@ import re
 from collections import Counter
 from contextlib import closing
 from dataclasses import replace
+from unittest import mock
 
 import psycopg
 import pytest
@@ -18,7 +19,7 @@ from fencepost.store.leases import Room
 from fencepost.store.refused import read_refused
 from fencepost.store.subscriptions import rotate_secret
 from fencepost.worker import hooks
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import Loop, StepConnection
 from support import factories
 from support.factories import make_deliveries, make_subscription, subscribe, trail
 from support.invariants import check
@@ -277,5 +278,27 @@ def test_a_response_wakes_the_claim_only_if_something_may_wait(
     send(db, events)
     for step in ("fanout", "claim", "claim"):
         worker.steps[step]()
-    worker.desk.answer(next(iter(worker.desk.open)), Reply(status))
-    assert worker.steps["claim"].wants_room == is_woken
+    with mock.patch.object(Loop, "wake", autospec=True) as wake:
+        worker.desk.answer(next(iter(worker.desk.open)), Reply(status))
+        worker.steps["settle"]()
+    assert ("claim" in [call.args[0].name for call in wake.mock_calls]) == is_woken
+
+
+def test_a_full_subscription_does_not_make_others_wake_the_claim(
+    db, worker, send, endpoint_keyring
+):
+    subscribe(db, endpoint_keyring, URL)
+    send(db)
+    worker.steps["fanout"]()
+    other, _ = subscribe(db, endpoint_keyring, URL)
+    db.execute(
+        "UPDATE webhook_subscriptions SET event_type_patterns = '{x}' WHERE id <> %s", [other]
+    )
+    send(db, 3)
+    for step in ("fanout", "claim", "claim"):
+        worker.steps[step]()
+    alone, full, _ = worker.desk.open
+    worker.desk.answer(alone, Reply(200))
+    assert not worker.steps["claim"].wants_room
+    worker.desk.answer(full, Reply(200))
+    assert worker.steps["claim"].wants_room
