@@ -39,7 +39,7 @@ class Payloads:
     """Lets deliveries with large payloads start as long as their bytes fit into ``budget``.
 
     The others wait under their leases. As with slots, a tenant holds at most twice what stays free,
-    and subscriptions without a tenant count as one. Only the thread whose turn it is may call this.
+    and subscriptions without a tenant count as one. The caller must hold a lock.
     """
 
     def __init__(self, in_flight: InFlight, *, budget: int) -> None:

@@ -37,6 +37,7 @@ from fencepost.worker.schema_checks import SchemaChecks
 from fencepost.worker.send import AttemptLog, Sender
 from fencepost.worker.settle import Settle
 from fencepost.worker.stalls import Stalls
+from fencepost.worker.start import Starter
 from fencepost.worker.status import Status
 from fencepost.worker.transport import make_transport
 from fencepost.worker.transport.base import Transport
@@ -123,8 +124,7 @@ class Worker:
             clock=elapsed,
         )
         throttle = ReplayThrottle(elapsed)
-        self._claim = Claim(
-            self._connect("claim", prefers_indexes=True),
+        starter = Starter(
             worker_id=self.worker_id,
             lease=lease,
             in_flight=self.in_flight,
@@ -136,11 +136,19 @@ class Worker:
             tokens=tokens,
             sender=sender,
             settle=self._settle.put,
+            is_stopping=self._is_stopping.is_set,
+            patience=self._patience,
+            clock=elapsed,
+        )
+        self._claim = Claim(
+            self._connect("claim", prefers_indexes=True),
+            worker_id=self.worker_id,
+            lease=lease,
+            in_flight=self.in_flight,
+            starter=starter,
             throttle=throttle,
             # Responses are stored encrypted, so nothing may be sent without keys.
             may_claim=lambda: self.is_well and keyring.can_seal and endpoint_keyring.can_seal,
-            is_stopping=self._is_stopping.is_set,
-            patience=self._patience,
             clock=elapsed,
             rng=rng,
         )

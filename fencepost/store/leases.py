@@ -6,12 +6,12 @@ claim. Records created for every delivery are not frozen, as that makes them slo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from functools import partial
 from random import Random
-from typing import Any, LiteralString, NamedTuple
+from typing import Any, LiteralString, NamedTuple, cast
 from uuid import UUID
 
 import psycopg
@@ -196,12 +196,13 @@ def claim_due(
     live = live or {}
     after, after_tenant = _split(cursor)
     is_common_full = has_tenants and room.common_room == 0
-    parties = {*room.held, *room.shares, *room.waited, *room.tenant_rooms, *live}
-    known = [party for party in parties if isinstance(party, UUID)]
-    tenants = [party for party in parties if isinstance(party, str)]
-    tenant_waits = [room.waited.get(tenant, (None, None)) for tenant in tenants]
-    waits = [room.waited.get(id_, (None, None)) for id_ in known]
-    starts = [live.get(id_) for id_ in known]
+    known = list({**room.held, **room.shares, **live})
+    waited = dict(room.waited)
+    tenants = list({*room.tenant_rooms, *(party for party in waited if isinstance(party, str))})
+    tenant_waits = [waited.pop(tenant, (None, None)) for tenant in tenants]
+    # The many that have only waited come last. The statement fills shorter arrays with NULL.
+    waits = [waited.pop(id_, (None, None)) for id_ in known] + list(waited.values())
+    starts = [live.get(id_) for id_ in known] if live else []
     params = {
         "worker_id": worker_id,
         "lease": lease,
@@ -220,7 +221,7 @@ def claim_due(
         "suspects": crashes.LARGEST_GROUP if room.may_take_suspect else 0,
         "suspect_from": crashes.SUSPECT_FROM,
         "slots_full_at": room.slots_full_at,
-        "known_subscriptions": uuids(known),
+        "known_subscriptions": uuids([*known, *cast("Iterable[UUID]", waited)]),
         "known_held": bigints(room.held.get(id_, 0) for id_ in known),
         "known_shares": bigints(room.shares.get(id_) for id_ in known),
         "known_waited_for": texts(reason for reason, _ in waits),

@@ -47,7 +47,7 @@ STATEMENTS: Final = {
     "reaper": "fencepost.worker.heartbeat.reap_expired",
     "fanout": "fencepost.worker.fanout.fanout.fan_out",
     "claim": "fencepost.worker.claim.claim_due",
-    "attempt": "fencepost.worker.claim.attempt_many",
+    "attempt": "fencepost.worker.start.attempt_many",
     "settle": "fencepost.worker.settle.settle_many",
 }
 """The statements of the steps, where these find them; an attempt is part of the claim's step."""

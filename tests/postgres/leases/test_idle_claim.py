@@ -23,6 +23,7 @@ from fencepost.worker.oauth import Tokens
 from fencepost.worker.payloads import Payloads
 from fencepost.worker.prepare import Preparer
 from fencepost.worker.send import Sender
+from fencepost.worker.start import Starter
 from fencepost.worker.transport import make_transport
 from support.factories import DUE, make_deliveries, make_subscription
 
@@ -44,8 +45,7 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[Claim]:
     endpoint_keyring = chosen.endpoint_keyring()
     in_flight = InFlight(concurrency=8, share=8, backlog=8, clock=lambda: 0.0)
     transport = make_transport(chosen)
-    yield Claim(
-        link,
+    starter = Starter(
         worker_id="w",
         lease=timedelta(seconds=30),
         in_flight=in_flight,
@@ -78,10 +78,18 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[Claim]:
             clock=lambda: 0.0,
         ),
         settle=lambda _: None,
-        throttle=ReplayThrottle(lambda: 0.0),
-        may_claim=lambda: True,
         is_stopping=lambda: False,
         patience=30,
+        clock=lambda: 0.0,
+    )
+    yield Claim(
+        link,
+        worker_id="w",
+        lease=timedelta(seconds=30),
+        in_flight=in_flight,
+        starter=starter,
+        throttle=ReplayThrottle(lambda: 0.0),
+        may_claim=lambda: True,
         clock=lambda: 0.0,
         rng=random.Random(1),
     )

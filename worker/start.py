@@ -1,0 +1,245 @@
+"""What follows a lease: prepare the delivery, record its attempt and hand it to the sender."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any
+from uuid import UUID
+
+import psycopg
+from psycopg import Connection
+
+from fencepost.store.fanout import Direct
+from fencepost.store.leases import (
+    Claimed,
+    SealedEndpoint,
+    attempt_many,
+    read_endpoints,
+    read_payloads,
+)
+from fencepost.store.settlements import Settlement
+from fencepost.worker import hooks, metrics
+from fencepost.worker.expressions import Expressions
+from fencepost.worker.in_flight import InFlight
+from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
+from fencepost.worker.oauth import Tokens
+from fencepost.worker.payloads import SMALL_BYTES, Payloads
+from fencepost.worker.prepare import MOST_OPENED, UNSUPPORTED_MESSAGE, Prepared, Preparer, release
+from fencepost.worker.send import Sender, unsent
+
+
+class Endpoints:
+    """Caches sealed endpoints for as long as the database reports the same version."""
+
+    def __init__(self) -> None:
+        self._known: dict[tuple[UUID, str], SealedEndpoint] = {}
+
+    def read(
+        self, conn: Connection[Any], versions: Mapping[UUID, str]
+    ) -> dict[UUID, SealedEndpoint]:
+        """Return the endpoints by subscription id, each at least as new as its version."""
+        found = {key[0]: known for key in versions.items() if (known := self._known.get(key))}
+        if len(found) < len(versions):
+            if len(self._known) > MOST_OPENED:
+                self._known.clear()
+            for id_, sealed in read_endpoints(conn, versions.keys() - found.keys()).items():
+                found[id_] = sealed
+                if not sealed.is_tenant_paused:  # resuming the tenant changes no version
+                    self._known[id_, versions[id_]] = sealed
+        return found
+
+
+@dataclass(slots=True)
+class _Batch:
+    """Leased deliveries on their way to the sender. One thread has it at a time."""
+
+    taken: Sequence[Claimed] = ()
+    ready: list[Prepared] = field(default_factory=list)
+    until: float = 0.0  # when the leases of those that are only taken are no longer renewed
+
+
+class Starter:
+    """Starts leased deliveries, for the claim's thread and the fan-out's at the same time.
+
+    Args:
+        settle: receives the leases that end without a request.
+        patience: the usual deadline plus a margin, in seconds. A subscription's own is added.
+    """
+
+    def __init__(
+        self,
+        *,
+        worker_id: str,
+        lease: timedelta,
+        in_flight: InFlight,
+        preparer: Preparer,
+        payloads: Payloads,
+        expressions: Expressions,
+        tokens: Tokens,
+        sender: Sender,
+        settle: Callable[[Settlement], None],
+        is_stopping: Callable[[], bool],
+        patience: float,
+        clock: Callable[[], float],
+    ) -> None:
+        self._worker_id = worker_id
+        self._lease = lease
+        self._in_flight = in_flight
+        self._preparer = preparer
+        self._payloads = payloads
+        self._expressions = expressions
+        self._tokens = tokens
+        self._sender = sender
+        self._settle = settle
+        self.is_stopping = is_stopping
+        self._patience = patience
+        self._clock = clock
+        self._endpoints = Endpoints()
+        self._interrupted: deque[_Batch] = deque()
+        self._preparing = threading.Lock()  # for the preparer, payloads, expressions and tokens
+
+    @property
+    def until(self) -> float:
+        """The local time up to which a lease that is taken now is renewed."""
+        return self._clock() + self._patience
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether a batch waits for ``resume``."""
+        return bool(self._interrupted)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no delivery waits here."""
+        is_waiting = self._interrupted or self._tokens.waiting or self._payloads.waiting
+        return not is_waiting and self._expressions.is_empty
+
+    def short_of_memory(self) -> list[UUID]:
+        """Return the subscriptions whose payloads wait for memory."""
+        return [need.claimed.subscription_id for need in self._payloads.waiting.copy().values()]
+
+    def start(
+        self, conn: Connection[Any], taken: Sequence[Claimed], made: Direct | None = None
+    ) -> None:
+        """Send the deliveries that need not wait. After an error, ``resume`` goes on with them."""
+        hooks.reach("claimed", taken)
+        self._advance(conn, _Batch(taken, until=self.until), made)
+
+    def resume(self, db: StepConnection) -> None:
+        """Go on with what has waited: for the database, a token, an expression or memory."""
+        self._finish_interrupted(db)
+        batch = _Batch(until=self.until)
+        with self._preparing:
+            if self._tokens.waiting or self._expressions.has_results:
+                batch.ready = self._admit(())
+            batch.taken = self._payloads.take_fitting(until=batch.until)
+        if batch.taken or batch.ready:
+            self._interrupted.append(batch)
+            self._finish_interrupted(db)
+
+    def give_up(self, db: StepConnection) -> None:
+        """Finish interrupted batches and release what else waits: the worker is stopping."""
+        self._end([*self._expressions.give_up(), *self._tokens.give_up()])
+        self._finish_interrupted(db)
+        self._end(release(claimed, "draining") for claimed in self._payloads.give_up())
+
+    def _finish_interrupted(self, db: StepConnection) -> None:
+        while self._interrupted:
+            with db.use() as conn:
+                self._advance(conn, self._interrupted.popleft())
+
+    def _advance(self, conn: Connection[Any], batch: _Batch, made: Direct | None = None) -> None:
+        try:
+            if batch.taken:
+                self._prepare(conn, batch, made)
+            self._release_edited(conn, batch)
+            if batch.ready:
+                self._send(conn, batch)
+        finally:
+            if batch.taken or batch.ready:
+                self._interrupted.append(batch)
+
+    def _prepare(self, conn: Connection[Any], batch: _Batch, made: Direct | None) -> None:
+        claims, batch.taken = batch.taken, ()
+        if self.is_stopping():
+            self._end(release(claimed, "draining") for claimed in claims)
+            return
+        try:
+            if made is None:
+                events = {claimed.event_id for claimed in claims}
+                payloads = read_payloads(conn, events, most_bytes=SMALL_BYTES)
+                endpoints = read_endpoints(conn, {claimed.subscription_id for claimed in claims})
+            else:
+                payloads = made.payloads
+                endpoints = self._endpoints.read(conn, made.endpoint_versions)
+            with self._preparing:
+                claims = self._payloads.admit(conn, claims, payloads, endpoints)
+                ready, set_aside = self._preparer.prepare_from(conn, claims, payloads, endpoints)
+        except (psycopg.OperationalError, *NEEDS_RECONNECT):
+            # Transient: keep the batch and retry for as long as its leases are renewed.
+            if self._clock() > batch.until:
+                self._in_flight.drop(claimed.lease for claimed in claims)
+            else:
+                batch.taken = claims
+            raise
+        except Exception:
+            # Expired leases would turn these deliveries into suspects, so release them.
+            self._end(release(claimed, "unsupported", UNSUPPORTED_MESSAGE) for claimed in claims)
+            raise
+        self._end(set_aside)
+        with self._preparing:
+            batch.ready += self._admit(ready)
+
+    def _admit(self, prepared: Sequence[Prepared]) -> list[Prepared]:
+        evaluated, ended = self._expressions.admit(prepared)
+        self._end(ended)
+        return self._tokens.admit(evaluated)
+
+    def _release_edited(self, conn: Connection[Any], batch: _Batch) -> None:
+        """Release the deliveries whose subscription changed while they waited for a token."""
+        if not (waited := [one for one in batch.ready if one.has_waited]):
+            return
+        current = read_endpoints(conn, {one.claimed.subscription_id for one in waited})
+        for one in waited:
+            if current.get(one.claimed.subscription_id) != one.endpoint.sealed:
+                batch.ready.remove(one)
+                self._end([release(one.claimed, "edited", delay=timedelta())])
+
+    def _send(self, conn: Connection[Any], batch: _Batch) -> None:
+        """Record the attempts, then send their requests.
+
+        If the connection fails, the write may or may not have committed, so the batch is retried.
+        """
+        ready, began = batch.ready, self._clock()
+        attempts = []
+        for one in ready:
+            sealed = one.endpoint.sealed
+            attempts.append((one.claimed.lease, sealed.endpoint_masked, sealed.config_version))
+        attempted = attempt_many(conn, attempts, worker_id=self._worker_id, lease=self._lease)
+        hooks.reach("attempted", attempted)
+        batch.ready = []
+        now = self._clock()
+        # If this process stalled for a whole lease, another worker may be sending these by now.
+        is_late = now - began >= self._lease.total_seconds()
+        for one in ready:
+            row = attempted.get(one.claimed.lease.delivery_id)
+            if row is None:
+                metrics.FENCED_OUT.inc()
+                self._in_flight.drop([one.claimed.lease])  # the lease was lost
+            elif row.is_repeat:
+                self._end([unsent(one, "the database went away")])
+            elif is_late:
+                self._end([unsent(one, "the lease ran out")])
+            else:
+                patience = self._patience + (one.endpoint.sealed.deadline_seconds or 0)
+                self._in_flight.extend(one.claimed.lease, until=now + patience)
+                self._sender.send(one, row)
+
+    def _end(self, settlements: Iterable[Settlement]) -> None:
+        for settlement in settlements:
+            self._in_flight.hand_over(settlement.lease)
+            self._settle(settlement)
