@@ -6,6 +6,7 @@ python benchmarks/backlog.py --endpoints 1000 --backlog 1000000 [--hanging]
 from __future__ import annotations
 
 import argparse
+import os
 import random
 import threading
 from typing import Any
@@ -17,7 +18,7 @@ from fencepost.bench.database import Database, Processes, own_database, workers
 from fencepost.bench.figures import HANGING, WELL, Plan
 from fencepost.bench.receivers import receivers
 from fencepost.publish import Producer, publish
-from fencepost.store import fanout
+from fencepost.store import fanout, rollups
 
 PAYLOAD = {"text": "x" * 500}
 WARM_UP_SECONDS = 3.0
@@ -51,6 +52,15 @@ def trickle(db: Database, pool: Processes, *, rate: float, seconds: float) -> No
         while unfinished(conn, "small"):
             pool.check()
             tick.wait(0.1)
+
+
+def catch_up(conn: Connection[Any]) -> None:
+    """Do what running workers and the server would have done while the backlog grew."""
+    is_caught_up = False
+    while not is_caught_up:
+        with conn.transaction():
+            is_caught_up = rollups.roll_up(conn, transactions=100).is_caught_up
+    os.sync()
 
 
 def main() -> None:
@@ -90,6 +100,7 @@ def main() -> None:
                 rows = fanout.lock_outbox(conn, 1)
                 fanout.fan_out(conn, [(row, None) for row in rows], worker_id="bench")
         conn.execute("VACUUM ANALYZE webhook_deliveries, webhook_subscriptions")
+        catch_up(conn)
         beside = measure("beside the big tenant")
         if not (left := unfinished(conn, "big")):
             raise SystemExit("the backlog ran out too early: raise --backlog")
