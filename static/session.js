@@ -1,9 +1,11 @@
-/* When a session ends, the server redirects each live region to the login. */
+/* The page follows one redirect. An ended session sends one to each live region, and a double click may get two. */
 "use strict";
 
 (() => {
   let typedIn = null;
   let redirected = -Infinity;
+
+  addEventListener("pageshow", () => (redirected = -Infinity));
 
   document.addEventListener("input", ({ target }) => {
     if (target.form?.method === "post" && !target.matches("[type=checkbox]")) typedIn = target;
@@ -11,8 +13,8 @@
 
   document.addEventListener("htmx:before:response", (event) => {
     const { response, sourceElement } = event.detail.ctx;
-    if (response.status !== 401) return;
-    if (typedIn?.offsetParent && "asOf" in sourceElement.dataset) {
+    if (!response.headers.has("HX-Redirect")) return;
+    if (response.status === 401 && typedIn?.offsetParent && "asOf" in sourceElement.dataset) {
       event.preventDefault();
       document.getElementById("alerts").textContent =
         "Your session has ended, so this form cannot be saved. Copy what you typed, then reload.";

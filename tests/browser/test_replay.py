@@ -168,3 +168,27 @@ def test_copying_gives_the_exact_id(site: Site, new_page: Callable[..., Page]) -
     page.keyboard.press("c")
     expect(page.locator("#announce")).to_have_text("Copied")
     assert page.evaluate("navigator.clipboard.readText()") == str(delivery)
+
+
+@pytest.mark.check(10)
+def test_a_second_click_does_not_abort_the_way_to_the_replay(site, page):
+    sub = site.records.subscription("clicked twice")
+    site.records.dead(sub.id, 2)
+    page.goto(f"/dlq?sub={sub.id}")
+    page.get_by_test_id("replay-all").click()
+    page.get_by_role("dialog").get_by_label("Reason").fill("they mended it")
+    ways = page.get_by_test_id("replay-start").evaluate(
+        """async (button) => {
+          let ways = 0;
+          navigation.addEventListener("navigate", (event) => (ways++, event.preventDefault()));
+          for (const _ of [1, 2]) {
+            const answered = new Promise((go) =>
+              button.form.addEventListener("htmx:finally:request", go));
+            button.click();
+            await answered;
+            await new Promise(requestAnimationFrame);
+          }
+          return ways;
+        }"""
+    )
+    assert ways == 1
