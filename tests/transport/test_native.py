@@ -8,14 +8,16 @@ import threading
 import time
 import uuid
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from ipaddress import ip_network
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.worker.transport import base
+from fencepost.worker.transport import base, native
 from fencepost.worker.transport.native import NativeTransport
 from fencepost.worker.transport.resolver import Resolver
 from support.transports import (
@@ -206,3 +208,17 @@ def test_a_session_is_resumed_only_by_the_zone_that_made_it(serve, authority, tr
         resumed.append(context.session_stats()["hits"])
     client.close()
     assert resumed == [0, 1, 2, 2]
+
+
+def test_a_session_ends_with_its_certificate(serve, authority, trusted, monkeypatch):
+    expires = datetime.now(UTC) + timedelta(minutes=10)
+    context = server_context(authority.issue_cert("127.0.0.1", not_after=expires))
+    server = serve(answering_once(b"HTTP/1.1 204 No\r\nConnection: close\r\n\r\n"), tls=context)
+    client, resumed = made(resolving({}), RULES, trust=trusted), []
+    for seconds in (-600, -5, 5):
+        now = expires.timestamp() + seconds
+        monkeypatch.setattr(native, "time", SimpleNamespace(time=lambda now=now: now))
+        assert client.post(server.url).status == 204
+        resumed.append(context.session_stats()["hits"])
+    client.close()
+    assert resumed == [0, 1, 1]

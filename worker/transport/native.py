@@ -18,7 +18,7 @@ from fencepost.worker.transport.framing import Answer, cut_off
 from fencepost.worker.transport.tls import Contexts
 
 _MOST_SESSIONS: Final = 1000
-_SESSION_SECONDS: Final = 3600  # a resumed session is not verified, so a certificate's end is late
+_SESSION_SECONDS: Final = 3600  # or until the certificate expires: a resumption does not check it
 _READ_BYTES: Final = 16 * 1024  # a whole record of TLS
 _JOINED_BYTES: Final = 16 * 1024  # a larger body is not copied to go with its head
 _USUAL_HEADERS: Final = (
@@ -35,7 +35,7 @@ class NativeTransport(Transport):
 
     def _set_up(self) -> partial[_Client]:
         self.contexts = Contexts(self.trust)
-        self.sessions: dict[object, tuple[ssl.SSLContext, ssl.SSLSession]] = {}
+        self.sessions: dict[object, tuple[ssl.SSLContext, ssl.SSLSession, float]] = {}
         return partial(_Client, self)
 
     def _tear_down(self) -> None:
@@ -91,8 +91,8 @@ class _Client:
 
     def _wrap(self, call: Call) -> None:
         context = self._transport.contexts.of(call.outgoing)
-        made_by, session = self._transport.sessions.get(call.key, (None, None))
-        if session and (made_by is not context or time.time() - session.time > _SESSION_SECONDS):
+        made_by, session, until = self._transport.sessions.get(call.key, (None, None, 0))
+        if made_by is not context or time.time() >= until:
             session = None
         self._socket = context.wrap_socket(
             self._socket,
@@ -160,8 +160,9 @@ class _Client:
         tls, sessions = cast("ssl.SSLSocket", self._socket), self._transport.sessions
         self._has_new_session = False
         sessions.pop(call.key, None)
-        if session := tls.session:
-            sessions[call.key] = tls.context, session
+        if (session := tls.session) and (certificate := tls.getpeercert()):
+            expires = ssl.cert_time_to_seconds(cast("str", certificate["notAfter"]))
+            sessions[call.key] = tls.context, session, min(expires, time.time() + _SESSION_SECONDS)
             if len(sessions) > _MOST_SESSIONS:
                 del sessions[next(iter(sessions))]
 
