@@ -205,11 +205,11 @@ def _facts_of(part: str, found: Drained | Called, mark: str) -> dict[str, str | 
     facts = {part: _number(found.per_second, f"{unit}/s{mark}")}
     if cpu := found.cpu_seconds_per_1000:
         shares = ", ".join(f"{name} {seconds:.3f}" for name, seconds in cpu.items())
-        facts[f"{part}, CPU"] = f"{sum(cpu.values()):.3f} s per 1,000 ({shares})"
+        facts[f"{part}, CPU"] = f"{sum(cpu.values()):.3f} s per 1,000 {unit} ({shares})"
     if isinstance(found, Called):
-        facts[f"{part}, call to receiver"] = _waits(found.latency_ms)
-        facts[f"{part}, new connections"] = _number(found.connections_per_1000, "per 1,000")
-        facts[f"{part}, a worker"] = _number(found.worker_mb, "MB at most")
+        facts[f"{part}, publishing to arrival"] = _waits(found.latency_ms)
+        facts[f"{part}, new connections"] = _number(found.connections_per_1000, "per 1,000 events")
+        facts[f"{part}, memory of a worker"] = _number(found.worker_mb, "MB at most")
         if found.rss_mb and found.pss_mb:
             facts[f"{part}, workers and API"] = (
                 f"{found.rss_mb:,.0f} MB RSS, {found.pss_mb:,.0f} MB PSS"

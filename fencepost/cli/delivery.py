@@ -119,7 +119,10 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
             **({"tenant": delivery.tenant} if delivery.tenant else {}),
             "to": f"{subscription.name} ({subscription.endpoint_masked})",
             "state": _state(delivery),
-            "received": delivery.created_at,
+            "received": next(
+                (row.created_at for row in timeline.rows if row.state == "RECEIVED"),
+                delivery.created_at,
+            ),
             "next attempt": delivery.next_attempt_at,
             "why": story.explanation.state,
             "next": story.explanation.next,

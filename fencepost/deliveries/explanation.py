@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -388,6 +389,7 @@ def _failures(timeline: Timeline) -> Iterator[str]:
         row = newest[name]
         is_plain = row.http_status_code and (row.detail or {}).get("class") != "bad_response"
         why = f": {row.error_message}" if row.error_message and not is_plain else ""
+        why = re.sub(f"^: {row.http_status_code}(?= )", "", why)  # the name has the status
         without = ", without a request to the endpoint" * (name == ErrorClass.TOKEN_UNAVAILABLE)
         yield f"{_which(numbers)} ended with {name}{without}{why}."
     for name, row in unsent.items():

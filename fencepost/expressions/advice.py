@@ -138,6 +138,8 @@ def _conversion(node: Node, types: Sequence[Types]) -> str:
         return 'convert one with timestamp(), or duration() as in duration("1h")'
     if {"type"} in types:
         return "write a type without quotes"
+    if node.name in RELATIONS and {"bool"} in types:
+        return "compare a bool only with true or false"
     return "convert one with string(), int() or double()"
 
 

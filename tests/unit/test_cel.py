@@ -147,6 +147,7 @@ def test_the_advice_for_null_works(run):
         ("payload.a == 'x' || 'y'", "write out each comparison"),
         ("payload.a && event.type", "compare it with =="),
         ("'a' in event.type", "contains()"),
+        ("true > 1", "compare a bool only with true or false"),
         ("payload.at > event.time", "convert one with timestamp()"),
         ("payload.a && event.time == '2026-01-01'", "timestamp == string is not defined"),
         ("type(payload.a) == 'string'", "without quotes"),

@@ -174,6 +174,16 @@ def test_many_expiries_are_counted() -> None:
     assert not any("more than once" in cause for cause in told), "nothing was sent"
 
 
+def test_a_refused_success_names_its_status_once():
+    trail = taken_in().add(20, "LEASED", "a", 1).add(30, "ATTEMPTED", "a", 1)
+    kind = {"class": "bad_response"}
+    trail.add(99, "FAILED", "a", 1, status=200, said="200 OK, but it says no", **kind)
+    trail.add(99, "RETRIED", "a", 1, delay_ms=500)
+    assert (
+        next(iter(causes(trail.build(100)))) == "Attempt 1 ended with HTTP 200 OK, but it says no."
+    )
+
+
 def test_failures_of_one_kind_are_one_cause() -> None:
     trail = taken_in()
     outcomes = [503, 503, 503, None, 503, 503]
