@@ -67,8 +67,10 @@ def test_frames_on_another_site_stay_their_tenants(browser, sender, product):
         records.send(sent, 200)
         expect(acme.locator("main")).to_contain_text("by.stream")
 
-        press(acme, "Pause", "link")
-        press(acme, "Pause")
+        acme.get_by_role("link", name="Pause").click()
+        acme.get_by_role("dialog").get_by_role("button", name="Pause", exact=True).click()
+        expect(acme.locator("main").get_by_role("link", name="Pause")).to_have_count(0)
+        expect(acme.locator("main")).to_contain_text("Paused")
         assert (
             records.value("SELECT state FROM webhook_subscriptions WHERE id = %s", sub) == "paused"
         )
