@@ -176,7 +176,7 @@ def test_a_second_click_does_not_abort_the_way_to_the_replay(site, page):
     site.records.dead(sub.id, 2)
     page.goto(f"/dlq?sub={sub.id}")
     page.get_by_test_id("replay-all").click()
-    page.get_by_role("dialog").get_by_label("Reason").fill("they mended it")
+    page.get_by_role("dialog").get_by_label("Reason").fill("receiver fixed")
     ways = page.get_by_test_id("replay-start").evaluate(
         """async (button) => {
           let ways = 0;
