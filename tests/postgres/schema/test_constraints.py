@@ -211,6 +211,8 @@ def test_what_cannot_be_is_refused(
     "statement",
     [
         "INSERT INTO webhook_event_types (name) VALUES ('a')",
+        "INSERT INTO webhook_event_types (name, internal) VALUES ('a', true)",
+        "INSERT INTO webhook_event_types (name, feature) VALUES ('a', 'b')",
         "INSERT INTO webhook_event_types (name, schema, validation) VALUES ('a', '{}', 'note')",
     ],
 )
