@@ -116,6 +116,11 @@ def word(noun: str) -> str:
     return theirs[:1].upper() + theirs[1:] if noun[:1].isupper() else theirs
 
 
+def type_name(event_type: str) -> str:
+    """Return an event's type as the reader knows it."""
+    return runtime().settings.conventions.for_customer(event_type) if is_portal() else event_type
+
+
 def reword(message: str) -> str:
     """Apply ``word`` to a message, except to what it quotes."""
     return _NOUNS.sub(lambda found: word(found[0]), message)

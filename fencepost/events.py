@@ -101,7 +101,7 @@ def tested_type(event_type: str) -> str | None:
     return event_type.removeprefix(TEST_PREFIX) if event_type.startswith(TEST_EVENT_TYPE) else None
 
 
-def check_content_type(content_type: str) -> None:
+def check_content_type(content_type: str, *, is_utf8: bool = False) -> None:
     """Raise InvalidInputError unless this is a media type, with optional parameters."""
     if len(content_type) > _MAX_CONTENT_TYPE or not _MEDIA_TYPE.fullmatch(content_type):
         raise InvalidInputError(
@@ -109,7 +109,7 @@ def check_content_type(content_type: str) -> None:
             "a content type must be a media type such as application/json,"
             f" at most {_MAX_CONTENT_TYPE} characters",
         )
-    charset = _CHARSET.search(content_type) if claims_json(content_type) else None
+    charset = _CHARSET.search(content_type) if is_utf8 or claims_json(content_type) else None
     if charset and charset[1].strip().lower() not in {"utf-8", "utf8"}:
         raise InvalidInputError("content_type", "JSON must be UTF-8; other charsets are refused")
 

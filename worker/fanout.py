@@ -17,10 +17,10 @@ from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.events import fingerprint
 from fencepost.expressions.lanes import Lanes
 from fencepost.expressions.sandbox import Job, Rejected, Subject
-from fencepost.expressions.source import read_source
+from fencepost.expressions.source import read_source, reads_refs
 from fencepost.store import fanout, refused
 from fencepost.store.connections import is_lent
-from fencepost.store.events import index_refs
+from fencepost.store.events import index_refs, read_stored_refs
 from fencepost.store.fanout import Direct, Filtered, Look, OutboxRow, Sealed
 from fencepost.store.schema_checks import queue_checks
 from fencepost.worker import hooks
@@ -199,14 +199,25 @@ class FanOut:
             for row, filters in candidates
         }
         stored = fanout.read_subjects(conn, are_read)
+        all_refs = read_stored_refs(
+            conn,
+            [
+                row.event_id
+                for row, filters in candidates
+                if row.has_refs and reads_refs(*(one.text for one in filters))
+            ],
+        )
         jobs, subscriptions = [], []
         for row, filters in candidates:
             created_at, sealed = stored[row.event_id]
             try:
                 payload = self._open(row, sealed) if are_read[row.event_id] else b""
+                refs = (
+                    all_refs[row.event_id].open(self._keyring) if row.event_id in all_refs else {}
+                )
             except (KeyUnavailableError, UndecryptableError):
                 continue
-            subject = Subject(row.event_id, row.event_type, row.tenant, created_at, payload)
+            subject = Subject(row.event_id, row.event_type, row.tenant, created_at, payload, refs)
             for id_, tenant, text in filters:
                 jobs.append(Job("filter", text, subject, tenant))
                 subscriptions.append(id_)

@@ -273,7 +273,7 @@ def token_request(one: Prepared) -> Outgoing:
     headers = {
         "Content-Type": "application/x-www-form-urlencoded",
         "Accept": "application/json",
-        "User-Agent": user_agent(sealed),
+        "User-Agent": user_agent(sealed, one.endpoint.conventions),
     }
     if client.client_auth == "body":
         form |= {"client_id": client.client_id, "client_secret": client.client_secret}

@@ -16,9 +16,11 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
 from fencepost.expressions.sandbox import Job, Subject
+from fencepost.expressions.source import reads_refs
 from fencepost.models import ErrorClass, Lease, Reply
 from fencepost.settings import Settings
 from fencepost.store import bodies
+from fencepost.store.events import read_stored_refs
 from fencepost.store.leases import (
     Claimed,
     SealedEndpoint,
@@ -30,9 +32,10 @@ from fencepost.store.schema import head
 from fencepost.store.settlements import Settlement
 from fencepost.store.subscriptions import open_certificate, open_headers, open_oauth2
 from fencepost.subscriptions import chat
+from fencepost.subscriptions.conventions import USUAL, Conventions
 from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
-from fencepost.subscriptions.signing import SCHEMES
-from fencepost.subscriptions.spec import check_headers
+from fencepost.subscriptions.headers import check_headers
+from fencepost.subscriptions.signing import SCHEMES, Signature
 from fencepost.subscriptions.urls import check_url
 
 log = logging.getLogger(__name__)
@@ -69,6 +72,11 @@ class Endpoint:
     secrets: tuple[str, ...] = field(repr=False)
     oauth2: OAuth2Client | None = None
     certificate: ClientCertificate | None = None
+    conventions: Conventions = USUAL
+    signature: Signature = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "signature", self.sealed.signature)
 
 
 @dataclass(slots=True)
@@ -118,6 +126,11 @@ def _needs_filter(one: Prepared) -> bool:
     return one.endpoint.sealed.filter is not None and one.claimed.attempt_count == 0
 
 
+def _needs_refs(one: Prepared) -> bool:
+    sealed = one.endpoint.sealed
+    return one.claimed.first_attempt_at is None and reads_refs(sealed.filter, sealed.transform)
+
+
 def _name_tenants(conn: Connection[Any], ready: Sequence[Prepared]) -> None:
     contexts = bodies.read_contexts(conn, [one.claimed.lease.delivery_id for one in ready])
     for one in ready:
@@ -135,6 +148,7 @@ class Preparer:
         endpoint_keyring: Keyring,
         clock: Callable[[], float],
     ) -> None:
+        self._conventions = settings.conventions
         self._rules = settings.endpoint_rules
         self._tenant_rules = self._rules.for_customers()
         self._keyring = keyring
@@ -196,26 +210,36 @@ class Preparer:
         """
         chosen = [one for one in ready if _needs_filter(one) or one.endpoint.sealed.keeps_bodies]
         contexts = bodies.read_contexts(conn, [one.claimed.lease.delivery_id for one in chosen])
+        refs = read_stored_refs(conn, {one.claimed.event_id for one in chosen if _needs_refs(one)})
         ended: dict[Lease, Settlement] = {}
         dropped = []
         for one in chosen:
             claimed, sealed = one.claimed, one.endpoint.sealed
             event = contexts[claimed.lease.delivery_id]
-            subject = Subject(
-                claimed.event_id, claimed.event_type, event.tenant, event.created_at, one.body
-            )
+            stored = refs.get(claimed.event_id) if _needs_refs(one) else None
+            is_retry = claimed.first_attempt_at is not None
+            try:
+                subject = Subject(
+                    claimed.event_id,
+                    self._conventions.sent_type(claimed.event_type, to_tenant=sealed.has_tenant),
+                    event.tenant,
+                    event.created_at,
+                    one.body,
+                    stored.open(self._keyring) if stored else {},
+                )
+                if is_retry and event.sealed is not None:
+                    one.body = bodies.open_body(self._keyring, event.delivery_id, event.sealed)
+                    one.content_type = event.content_type
+            except (KeyUnavailableError, UndecryptableError) as error:
+                ended[claimed.lease] = self._unopened(claimed, error)
+                continue
             if sealed.filter and _needs_filter(one) and not event.is_for_one:
                 one.jobs.append(Job("filter", sealed.filter, subject, claimed.tenant))
-            if claimed.first_attempt_at is not None:
-                try:
-                    if event.sealed is not None:
-                        one.body = bodies.open_body(self._keyring, event.delivery_id, event.sealed)
-                        one.content_type = event.content_type
-                except (KeyUnavailableError, UndecryptableError) as error:
-                    ended[claimed.lease] = self._unopened(claimed, error)
-            elif sealed.transform:
-                text = chat.expression(sealed.transform)
-                one.jobs.append(Job("transform", text, subject, claimed.tenant))
+            if is_retry:
+                continue
+            if sealed.transform:
+                text, named = chat.expression(sealed.transform), sealed.transform_content_type
+                one.jobs.append(Job("transform", text, subject, claimed.tenant, named))
             elif event.sealed is not None:
                 dropped.append(event.delivery_id)
         if dropped:
@@ -279,7 +303,7 @@ class Preparer:
         headers: dict[str, str] = {}
         if sealed.headers_sealed is not None:
             headers = open_headers(ring, sealed.id, sealed.headers_sealed)
-            check_headers(headers, signature_header=sealed.signature_header)
+            check_headers(headers, ours=sealed.signature.names)
         secrets = tuple(
             ring.open(secret, context=("signing-secret", id_, str(secret_id))).decode()
             for secret_id, secret in zip(sealed.secret_ids, sealed.secrets_sealed, strict=True)
@@ -289,7 +313,9 @@ class Preparer:
             oauth2 = open_oauth2(ring, sealed.id, sealed.oauth2_sealed)
         if sealed.certificate_sealed is not None:
             certificate = open_certificate(ring, sealed.id, sealed.certificate_sealed)
-        opened = Endpoint(sealed, url, tuple(headers.items()), secrets, oauth2, certificate)
+        opened = Endpoint(
+            sealed, url, tuple(headers.items()), secrets, oauth2, certificate, self._conventions
+        )
         self._opened[sealed.id] = opened
         if len(self._opened) > MOST_OPENED:
             del self._opened[next(iter(self._opened))]

@@ -32,7 +32,6 @@ from fencepost.store.settlements import Settlement
 from fencepost.store.workers import Failure
 from fencepost.subscriptions import chat
 from fencepost.subscriptions.request import request_headers
-from fencepost.subscriptions.signing import sign
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.prepare import Endpoint, KeyWaits, Prepared, release
@@ -73,13 +72,8 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
     claimed, endpoint = prepared.claimed, prepared.endpoint
     timestamp = int(attempted.now.timestamp())
     message_id = str(claimed.event_id)
-    signature = sign(
-        endpoint.sealed.signature_scheme,
-        secrets=endpoint.secrets,
-        message_id=message_id,
-        timestamp=timestamp,
-        body=prepared.body,
-        header=endpoint.sealed.signature_header,
+    signature = endpoint.signature.sign(
+        endpoint.secrets, message_id=message_id, timestamp=timestamp, body=prepared.body
     )
     sealed = endpoint.sealed
     is_read = sealed.success_text or sealed.failure_text or sealed.transform in chat.TEMPLATES
@@ -89,9 +83,11 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
         url=chat.confirming(endpoint.url) if confirms else endpoint.url,
         headers=request_headers(
             sealed,
+            endpoint.conventions,
             content_type=prepared.content_type,
             event_id=message_id,
             event_type=claimed.event_type,
+            to_tenant=sealed.has_tenant,
             delivery_id=claimed.lease.delivery_id,
             attempt=attempted.attempt_count,
             token=claimed.lease.fencing_token,

@@ -26,6 +26,7 @@ from fencepost.store.refused import forget_refused
 from fencepost.store.retention import expire_events, expire_trail
 from fencepost.store.rollups import Progress
 from fencepost.store.settlements import forget_keyless
+from fencepost.subscriptions.conventions import USUAL, Conventions
 from fencepost.worker.bulk import DiscardStep, ReplayStep
 from fencepost.worker.claim import ReplayThrottle
 from fencepost.worker.loop import RoundRobin, StepConnection
@@ -80,7 +81,13 @@ def small_steps(
     return RoundRobin(
         Upkeep(db),
         Alerts(db, producer=producer, keep=keep, url=url, emails=settings.alert_emails),
-        Notices(db, producer, url=url, is_mailed=bool(settings.smtp_url)),
+        Notices(
+            db,
+            producer,
+            url=url,
+            is_mailed=bool(settings.smtp_url),
+            conventions=settings.conventions,
+        ),
         clock=clock,
     )
 
@@ -264,8 +271,15 @@ class Notices:
     """Tells customers of paused and failing endpoints, and everybody of expiring certificates."""
 
     def __init__(
-        self, db: StepConnection, producer: Producer, *, url: str = "", is_mailed: bool = False
+        self,
+        db: StepConnection,
+        producer: Producer,
+        *,
+        url: str = "",
+        is_mailed: bool = False,
+        conventions: Conventions = USUAL,
     ) -> None:
+        self._conventions = conventions
         self._is_mailed = is_mailed
         self._db = db
         self._url = url
@@ -276,7 +290,7 @@ class Notices:
         # If a tenant begins to move meanwhile, all is rolled back. Its new node will tell it.
         with suppress(WrongNodeError), errors_as_ours(), self._db.use() as conn, conn.transaction():
             if self._producer.keyring.can_seal and (due := self._claim(conn)):
-                alerts.publish_notices(conn, due, self._producer)
+                alerts.publish_notices(conn, due, self._producer, self._conventions)
                 mail.note_news(conn, due)
                 for one in due:
                     if one.expires_at:

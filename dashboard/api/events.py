@@ -54,6 +54,7 @@ from fencepost.store import bodies, deliveries, events
 from fencepost.store.event_log import EventFilter
 from fencepost.store.fleet import Node
 from fencepost.store.lists import pin
+from fencepost.subscriptions.conventions import USUAL
 
 NDJSON: Final = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})
 _FORMS: Final = frozenset({"application/x-www-form-urlencoded", "multipart/form-data"})
@@ -70,7 +71,6 @@ FIELDS: Final = frozenset(
 )
 _SPACE = re.compile(r"[ \t\r\n]*")
 _BLANK = re.compile(rb"[ \t\r\n]*")
-_DELIVERY_HEADER: Final = "Fencepost-Delivery"
 
 
 @blueprint.get("/events")
@@ -335,7 +335,9 @@ def refuse_own_deliveries() -> None:
 
     The status is 403, so the delivery is dead-lettered without retries.
     """
-    delivery_id = parse_id(request.headers.get(_DELIVERY_HEADER, ""))
+    names = (runtime().settings.conventions.headers.delivery, USUAL.headers.delivery)
+    header = next((name for name in names if name in request.headers), names[0])
+    delivery_id = parse_id(request.headers.get(header, ""))
     if delivery_id is None:
         return
 
@@ -347,7 +349,7 @@ def refuse_own_deliveries() -> None:
     if not any(fleet.each(has_it)):
         return  # another installation is allowed to publish here
     message = "This delivery came from this Fencepost itself. Publishing it would loop forever."
-    raise ProblemError(403, message, code="loop", field=_DELIVERY_HEADER)
+    raise ProblemError(403, message, code="loop", field=header)
 
 
 # NDJSON parsing that preserves each payload's exact bytes

@@ -9,8 +9,8 @@ from __future__ import annotations
 import heapq
 import time
 from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
@@ -37,12 +37,13 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.expressions.sandbox import Body, Subject
+from fencepost.expressions.source import reads_refs
 from fencepost.models import Subscription
 from fencepost.shapes import convert
 from fencepost.store import listen
 from fencepost.store.audit import log_action
 from fencepost.store.bodies import Trial, try_event
-from fencepost.store.events import read_payload
+from fencepost.store.events import read_payload, read_refs
 from fencepost.store.subscriptions import find_subscription
 from fencepost.subscriptions.options import Sending
 from fencepost.subscriptions.request import request_headers
@@ -73,6 +74,7 @@ class Found(NamedTuple):
     event: listen.NewEvent
     payload: bytes | str
     source: str
+    refs: Mapping[str, str]
 
 
 @blueprint.post("/listen/poll")
@@ -99,8 +101,8 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
         with transaction() as conn:
             start = positions.get(source)
             poll = listen.read_new(conn, start, sub=sub, tenant=tenant, event_types=types)
-            pairs = zip(poll.events, _read_payloads(conn, poll), strict=False)
-        return source, poll, [Found(event, payload, source) for event, payload in pairs]
+            with_refs = sub is not None and reads_refs(sub.filter, sub.transform)
+            return source, poll, _read_contents(conn, poll, source, with_refs=with_refs)
 
     # On all nodes, since a tenant may move to any of them.
     polls = fleet.each(read, fleet.fleet().nodes)
@@ -122,6 +124,7 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
         "cursor": _write_cursor(cursor),
         "tenant": tenant,
         "subscription": convert.subscription_json(sub) if sub else None,
+        "signature": {} if sub else runtime().settings.conventions.inherit_signature({}),
     }
 
 
@@ -143,26 +146,32 @@ def _read_cursor(text: str) -> Cursor:
         raise InvalidInputError("cursor", message) from None
 
 
-def _read_payloads(conn: Connection[Any], poll: listen.Poll) -> list[bytes | str]:
-    """Return the payloads of the first events, or for each why it is lost."""
-    payloads: list[bytes | str] = []
-    size = 0
+def _read_contents(
+    conn: Connection[Any], poll: listen.Poll, source: str, *, with_refs: bool
+) -> list[Found]:
+    """Return the first events, each with its payload or why that is lost."""
+    found: list[Found] = []
+    size, keyring = 0, runtime().keyring
     for event in poll.events:
+        payload: bytes | str
+        refs = {}
         try:
-            payloads.append(read_payload(conn, runtime().keyring, event.id))
+            payload = read_payload(conn, keyring, event.id)
+            refs = read_refs(conn, keyring, event.id) if with_refs else {}
         except NotFoundError:
-            payloads.append("its payload was erased")
+            payload = "its payload was erased"
         except UndecryptableError:
-            payloads.append("its payload cannot be decrypted")
+            payload = "its payload cannot be decrypted"
         except KeyUnavailableError as error:
-            if payloads:
+            if found:
                 break  # the next poll reports it
             why = "" if g.actor.tenant else f": {error}"
             raise KeyUnavailableError(f"The key of event {event.id} is missing{why}") from error
-        size += len(payloads[-1])
+        found.append(Found(event, payload, source, refs))
+        size += len(payload)
         if size > _MOST_BYTES:
             break
-    return payloads
+    return found
 
 
 def _prepare(
@@ -171,12 +180,12 @@ def _prepare(
     """Filter and transform the first events. The others are left to the next poll."""
     heard: list[shapes.HeardEvent] = []
     deadline = time.monotonic() + _MOST_SECONDS
-    for event, payload, _ in found:
+    for event, payload, _, refs in found:
         about = event.id, event.event_type, event.created_at
         if isinstance(payload, str):
             trial, body = Trial(*about, "not_tried", payload), None
         else:
-            trial = _try(event, payload, sub) if sub else Trial(*about, "sent")
+            trial = _try(event, payload, refs, sub) if sub else Trial(*about, "sent")
             if trial.outcome == "not_tried":
                 if heard:
                     break
@@ -197,13 +206,17 @@ def _prepare(
     return heard
 
 
-def _try(event: listen.NewEvent, payload: bytes, sub: Subscription) -> Trial:
-    return try_event(
-        Subject(event.id, event.event_type, event.tenant, event.created_at, payload),
-        filter=None if event.is_for_one else sub.filter,
-        transform=sub.transform,
+def _try(
+    event: listen.NewEvent, payload: bytes, refs: Mapping[str, str], sub: Subscription
+) -> Trial:
+    to_tenant = sub.tenant not in (None, events.EVERY_TENANT)
+    type_ = runtime().settings.conventions.sent_type(event.event_type, to_tenant=to_tenant)
+    trial = try_event(
+        Subject(event.id, type_, event.tenant, event.created_at, payload, refs),
+        replace(sub, filter=None) if event.is_for_one else sub,
         owner=sub.tenant or str(sub.id),
     )
+    return replace(trial, event_type=event.event_type)
 
 
 def _headers(
@@ -212,9 +225,11 @@ def _headers(
     """Return the headers of a first attempt, for a delivery that does not exist."""
     headers = request_headers(
         sub or Sending(),
+        runtime().settings.conventions,
         content_type=body.content_type,
         event_id=str(event.id),
         event_type=event.event_type,
+        to_tenant=tenant not in (None, events.EVERY_TENANT),
         delivery_id=uuid4(),
         attempt=1,
         token=1,

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
-from flask import Blueprint, Response
+from flask import Blueprint, Response, g
 from werkzeug.routing import PathConverter
 
 from fencepost.dashboard import repeats
 from fencepost.dashboard.api.errors import ProblemError, answer, install
 from fencepost.dashboard.api.requests import refuse_unknown
 from fencepost.dashboard.context import ctx
+from fencepost.dashboard.runtime import runtime
+
+_EVENT_TYPE: Final = re.compile(r'(?<=[{,]"event_type":")[^"]+')
 
 
 class EventTypeConverter(PathConverter):
@@ -30,6 +34,18 @@ blueprint.record_once(lambda state: state.app.url_map.converters.update(type=Eve
 install(blueprint)
 blueprint.before_request(refuse_unknown)
 blueprint.after_request(repeats.keep_answer)
+
+
+@blueprint.after_request
+def _rename_own_types(response: Response) -> Response:
+    """Show customers tests and notices under the types that they are sent as."""
+    conventions = runtime().settings.conventions
+    if conventions.has_own_name and "actor" in g and g.actor.is_customer and response.is_json:
+        text = _EVENT_TYPE.sub(
+            lambda found: conventions.for_customer(found[0]), response.get_data(as_text=True)
+        )
+        response.set_data(text)
+    return response
 
 
 @blueprint.errorhandler(repeats.RepeatError)

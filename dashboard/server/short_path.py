@@ -183,6 +183,8 @@ class ShortPath:
     def __init__(self, worker: ThreadWorker, *, waiting_places: int) -> None:
         self._worker: Final = worker
         self._app: Final[Flask] = worker.wsgi
+        conventions = self._app.extensions["fencepost"].settings.conventions
+        self._delivery_header: Final[str] = conventions.headers.delivery.lower()
         self._precedents: Final[dict[bytes, _Precedent]] = {}
         self._candidates: Final[dict[socket.socket | None, Head]] = {}  # the view has them now
         self._incomplete: Final[dict[TConn, tuple[bytes, float]]] = {}  # with a deadline
@@ -272,6 +274,8 @@ class ShortPath:
     def _take(self, conn: TConn, data: bytes, until: float) -> bool:
         head, now = read_head(data), time.monotonic()
         if head is None or len(data) > head.body_end or now > until:
+            return False
+        if self._delivery_header in head.headers:  # the view refuses a loop
             return False
         precedent = self._precedents.get(head.precedent_key)
         if precedent is None or now > precedent.until:

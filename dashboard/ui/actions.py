@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from fencepost.dashboard.auth import Actor, Role
@@ -96,6 +96,11 @@ _OF_KEY_PAIRS: Final = (
 )  # fmt: skip
 """These replace their namesakes for the scheme ``ed25519``."""
 
+_ONE_SIGNATURE: Final = (
+    "A new signing secret is created. The header holds one signature, so the old secret signs "
+    "until it stops, and the new one from then on. Let the receiver accept both meanwhile."
+)
+
 OF_TENANTS: Final = (
     *(each for each in OF_SUBSCRIPTIONS if each.name in {"pause", "resume"}),
     Action(
@@ -138,7 +143,9 @@ def of_subscription(
 
 
 def worded_for(subscription: Subscription, action: Action) -> Action:
-    """Return an action that speaks of keys if the subscription signs with a key pair."""
+    """Return an action in the words that fit the subscription's signature scheme."""
+    if subscription.signature.is_single and action.name == "rotate-secret":
+        return replace(action, effect=_ONE_SIGNATURE)
     if subscription.signature_scheme != "ed25519":
         return action
     return next((each for each in _OF_KEY_PAIRS if each.name == action.name), action)

@@ -21,7 +21,6 @@ from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.models import Delivery, Event, Subscription, TrailRow
 from fencepost.store.bodies import read_body
 from fencepost.store.timelines import Response
-from fencepost.subscriptions import signing
 from fencepost.subscriptions.request import request_headers
 from fencepost.subscriptions.spec import MASK
 from fencepost.text import keep_lines, one_line
@@ -152,16 +151,20 @@ def _headers(
     sent: TrailRow, number: int, delivery: Delivery, event: Event, subscription: Subscription
 ) -> Iterator[tuple[str, str]]:
     """Rebuild a request's headers from the subscription as it is now, with secrets masked."""
-    signature = signing.header_name(subscription.signature_scheme, subscription.signature_header)
+    at, signature = int(sent.created_at.timestamp()), subscription.signature
+    shown = signature.sign(["-"], message_id=str(event.id), timestamp=at, body=b"")
+    secret = {signature.header, "webhook-signature"}
     _, *others = request_headers(
         subscription,
+        runtime().settings.conventions,
         content_type=event.content_type,
         event_id=str(event.id),
         event_type=delivery.event_type,
+        to_tenant=delivery.tenant is not None,
         delivery_id=delivery.id,
         attempt=number,
         token=MASK if sent.fencing_token is None else sent.fencing_token,
-        signed=(int(sent.created_at.timestamp()), (signature, MASK)),
+        signed=(at, [(name, MASK if name in secret else value) for name, value in shown]),
         tenant=None if delivery.tenant else event.tenant,  # one to "*" has no tenant of its own
         traceparent=event.traceparent,
         custom=_masked(subscription, MASK),
@@ -187,9 +190,11 @@ def headers_to_copy(
     """
     headers = request_headers(
         subscription,
+        runtime().settings.conventions,
         content_type=content_type,
         event_id="",
         event_type=delivery.event_type,
+        to_tenant=delivery.tenant is not None,
         delivery_id=delivery.id,
         attempt=delivery.attempt_count + 1,
         token="",

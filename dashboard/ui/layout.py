@@ -38,6 +38,7 @@ from fencepost.dashboard.runtime import (
     is_portal,
     runtime,
     site_root,
+    type_name,
     word,
 )
 from fencepost.dashboard.ui import branding, choices, filters, markdown, names, presentation, zones
@@ -99,6 +100,7 @@ def init_app(app: Flask) -> None:
     app.jinja_env.globals.update(all_nodes=fleet.fleet, nodes_unreachable=fleet.unreachable)
     app.jinja_env.globals.update(picker=choices.picker, opened=names.opened, full_name_of=full_name)
     app.jinja_env.globals.update(framed=is_framed, way_back=way_back)
+    app.jinja_env.filters["type_name"] = type_name
     app.jinja_env.globals["asset"] = _asset_url
     for name, template in _MACROS.items():  # last, because each sees only the globals before it
         app.jinja_env.globals[name] = app.jinja_env.get_template(template).module

@@ -38,9 +38,12 @@ _LABELS: Final = {
     "max_attempts": "the number of attempts",
     "max_in_flight": "this limit",
     "rate_limit_per_second": "this limit",
+    "signature_content": "this",
+    "signature_prefix": "the prefix",
     "success_statuses": "this",
     "success_text": "this text",
     "token_url": "the token URL",
+    "transform_content_type": "the content type",
     "user_agent": "the User-Agent",
     "oauth2": "OAuth2",
     "set retry_preset to null": 'choose "no preset"',
@@ -85,6 +88,11 @@ def show_values(found: Subscription) -> dict[str, str]:
     return {name: _as_text(value) for name, value in values.items()}
 
 
+def show_defaults() -> dict[str, str]:
+    """Return the form values that a new subscription gets from the installation."""
+    return {name: _as_text(value) for name, value in ctx.settings.conventions.signature.items()}
+
+
 def _as_text(value: object) -> str:
     match value:
         case float():
@@ -112,11 +120,14 @@ def read_typed() -> dict[str, str]:
 
 def read_fields(current: Subscription | None = None) -> dict[str, Any]:
     """Return the submitted fields that differ from ``current``. Cleared ones reset to defaults."""
-    shown = show_values(current) if current else {}
+    shown = show_values(current) if current else show_defaults()
     if current:
         chosen = " ".join(sorted(set(picker.read_patterns().split())))
         stale_forms.refuse_stale(watched(current, shown), event_types=chosen, picked="")
     given = {name: text.strip() for name, text in {**shown, **read_typed()}.items()}
+    given["signature_prefix"] = request.form.get(
+        "signature_prefix", shown.get("signature_prefix", "")
+    ).lstrip()
     given["event_types"] = picker.read_patterns(shown.get("event_types", ""))
     for name, option in _IN_FORM.items():
         if option.kind.written_as == "flag":  # browsers leave out a box that is not checked

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -70,7 +71,7 @@ _STANDARD_KEY: Final = (
     " | od -An -v -tx1 | tr -d ' \\n')"
 )  # fmt: skip
 _TEXT_KEY: Final = 'KEY="key:$WEBHOOK_SECRET"'
-_DIGEST: Final = 'openssl dgst -sha256 -mac HMAC -macopt "$KEY"'
+_ENCODED: Final = {"hex": '-r | cut -d" " -f1', "base64": "-binary | openssl base64 -A"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -371,8 +372,7 @@ def quote(text: str) -> str:
 def send_by_hand(
     *,
     url: str,
-    scheme: str,
-    signature_header: str,
+    signature: signing.Signature,
     message_id: str,
     headers: Sequence[tuple[str, str]],
     body: str | None,
@@ -389,30 +389,54 @@ def send_by_hand(
     body_out = 'printf %s "$BODY"' if is_inline else 'cat "$BODY"'
     lines = [
         "# This request is not signed, since the private key is never shown. A replay is signed."
-        if scheme == "ed25519"
+        if signature.scheme == "ed25519"
         else "# export WEBHOOK_SECRET=… first: it is not shown here",
         *["# fill in the masked headers"] * any("***" in value for _, value in headers),
         f"URL={quote(url)}{masked}",
         f"BODY={quote(body or '' if is_inline else file_name)}",
         f"ID={quote(message_id)}; TS=$(date +%s)",
     ]
-    if scheme == "standard":
-        signed = 'printf "%s.%s." "$ID" "$TS"'
-        encoded = f"{_DIGEST} -binary | openssl base64 -A"
-        lines += [_STANDARD_KEY, f'SIGNATURE="v1,$({{ {signed}; {body_out}; }} | {encoded})"']
-    elif scheme != "ed25519":
-        signed = f'printf "{"t=" if scheme == "prefixed" else ""}%s." "$TS"'
-        in_hex = f'{_DIGEST} -r | cut -d" " -f1'
-        lines += [_TEXT_KEY, f'SIGNATURE="t=$TS,v1=$({{ {signed}; {body_out}; }} | {in_hex})"']
+    commands, signed = _sign_by_hand(signature, body_out)
+    lines += commands
     lines.append(f'{body_out} | curl -sS -i -X POST "$URL" \\')
     lines += [f"  -H {quote(f'{name}: {value}')} \\" for name, value in headers]
     lines += [
         '  -H "webhook-id: $ID" -H "webhook-timestamp: $TS" \\',
-        *[f'  -H "{signature_header}: $SIGNATURE" \\'] * (scheme != "ed25519"),
+        *(f'  -H {quote(name + ": ")}"{value}" \\' for name, value in signed.items()),
         *["  --cert client-certificate.pem --key client-key.pem \\"] * has_certificate,
         "  --data-binary @-",
     ]
     return "\n".join(lines)
+
+
+def _sign_by_hand(signature: signing.Signature, body_out: str) -> tuple[list[str], dict[str, str]]:
+    """Return the commands that sign, and the headers with values for the shell to expand."""
+
+    def mac(before: str, encoding: str, algorithm: str = "sha256") -> str:
+        digest = f'openssl dgst -{algorithm} -mac HMAC -macopt "$KEY" {_ENCODED[encoding]}'
+        return f'$({{ printf %s "{before}"; {body_out}; }} | {digest})'
+
+    standard = f"v1,{mac('$ID.$TS.', 'base64')}"
+    time = "${TS}000" if "_ms" in signature.content else "${TS}"
+    headers = {"svix-id": "$ID"} if signature.scheme == "svix" else {}
+    headers |= {signature.timestamp_header: time} if signature.timestamp_header else {}
+    headers[signature.header] = "$SIGNATURE"
+    if signature.scheme == "ed25519":
+        return [], {}
+    if signature.has_key_in_base64:
+        headers |= {"webhook-signature": "$SIGNATURE"} if signature.with_standard else {}
+        return [_STANDARD_KEY, f'SIGNATURE="{standard}"'], headers
+    before = re.sub(r'["$]', r"\\\g<0>", signature.before_body("\0")).replace("\0", time)
+    value = mac(before, signature.encoding, signature.algorithm)
+    prefix = quote(signature.prefix) if signature.is_single else '"t=$TS,v1="'
+    lines = [_TEXT_KEY, f'SIGNATURE={prefix}"{value}"']
+    if signature.with_standard:
+        lines += [
+            f"case $WEBHOOK_SECRET in whsec_*) {_STANDARD_KEY};; esac",
+            f'STANDARD="{standard}"',
+        ]
+        headers["webhook-signature"] = "$STANDARD"
+    return lines, headers
 
 
 def replay_through_api(base_url: str, delivery_id: object) -> str:
@@ -488,10 +512,7 @@ def _command(
     subscription = story.about.subscription
     return send_by_hand(
         url=subscription.endpoint_masked,
-        scheme=subscription.signature_scheme,
-        signature_header=signing.header_name(
-            subscription.signature_scheme, subscription.signature_header
-        ),
+        signature=subscription.signature,
         message_id=str(story.delivery.event_id),
         headers=headers_to_copy(story.delivery, subscription, content_type, tenant),
         body=content.text if content.fits_a_command else None,

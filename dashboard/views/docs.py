@@ -8,13 +8,13 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from functools import cache
+from functools import lru_cache
 from itertools import islice
 from operator import itemgetter
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
-from flask import Blueprint, current_app, g, redirect, request
+from flask import Blueprint, current_app, g, redirect, render_template, request
 from flask.blueprints import BlueprintSetupState
 from werkzeug.wrappers import Response
 
@@ -61,7 +61,7 @@ def index() -> Response:
         if found.is_private and "actor" not in g:
             raise NotFoundError(f"There is no event type {name}.")
         return render("docs/type.html", event_type=found, **context)
-    groups, (schemes, presets) = event_groups(), _in_use()
+    groups, (signatures, presets) = event_groups(), _in_use()
     names = [each.name for group in groups for each in group.types]
     inline = get_event_types(connection(), names) if len(names) <= _MOST_INLINE else ()
     return render(
@@ -71,7 +71,8 @@ def index() -> Response:
         notices=notices.values(),
         most_told=MOST_TOLD,
         retry=retry,
-        schemes=schemes,
+        signatures=signatures,
+        conventions=runtime().settings.conventions,
         presets=presets,
         api_url=_api_url(),
         routes=_list_routes(),
@@ -80,15 +81,17 @@ def index() -> Response:
     )
 
 
-def _in_use() -> tuple[set[str | None], set[str | None]]:
-    """Return the schemes and presets that a customer can choose, or that its endpoints have."""
-    schemes: set[str | None] = {*signing.STANDARD_SCHEMES}
-    presets: set[str | None] = {retry.DEFAULT_PRESET}
+def _in_use() -> tuple[list[signing.Signature], set[str | None]]:
+    """Return the signatures and presets that a customer has or can get, the usual one first."""
+    conventions = runtime().settings.conventions
+    offered = [{"signature_scheme": scheme} for scheme in (None, "standard", "ed25519")]
+    signatures = [signing.read_signature(conventions.inherit_signature(each)) for each in offered]
+    presets: set[str | None] = {conventions.retry_preset}
     if "actor" in g and g.actor.tenant:
         for each in list_subscriptions(connection(), tenant=g.actor.tenant, limit=200).rows:
-            schemes.add(each.signature_scheme)
+            signatures.append(each.signature)
             presets.add(each.retry_preset)
-    return schemes, presets
+    return list(dict.fromkeys(replace(one, with_standard=False) for one in signatures)), presets
 
 
 def _list_routes() -> list[str]:
@@ -116,7 +119,8 @@ def _describe_notice(kind: str) -> EventType:
         name="billing",
         url="https://example.com/webhooks",
     )
-    return EventType(example.event_type, _NOTICES[kind], example=example.payload)
+    payload = example.for_customer(runtime().settings.conventions)
+    return EventType(str(payload["type"]), _NOTICES[kind], example=payload)
 
 
 def _pretty(document: object) -> str:
@@ -131,16 +135,30 @@ def _share_with_other_pages(state: BlueprintSetupState) -> None:
         described_types=described_types,
         picker_form=picker_form,
         snippets=_snippets,
+        as_standard=signing.as_standard,
         public_keys_url=_public_keys_url,
     )
     jinja.globals["pick"] = jinja.get_template("_event_types.html").module
 
 
-@cache
-def _snippets(scheme: str) -> Mapping[str, str]:
-    folder = resource("static") / "verify" / ("" if scheme == "standard" else scheme)
+@lru_cache(maxsize=64)
+def _snippets(signature: signing.Signature) -> Mapping[str, str]:
+    """Return code that verifies a signature, by language. Some schemes have none."""
+    if signature.is_single:
+        return {
+            name: render_template(f"verify/{name.lower()}.txt", how=signature)
+            for name in ("Python", "Node", "PHP", "Ruby")
+        }
+    folder = (
+        resource("static") / "verify" / ("" if signature.has_key_in_base64 else signature.scheme)
+    )
     paths = {name: folder / f"{name.lower()}.txt" for name in _LANGUAGES}
-    return {name: path.read_text("utf-8") for name, path in paths.items() if path.is_file()}
+    prefix = "svix-" if signature.scheme == "svix" else "webhook-"
+    return {
+        name: path.read_text("utf-8").replace("webhook-", prefix)
+        for name, path in paths.items()
+        if path.is_file()
+    }
 
 
 def _api_url() -> str:

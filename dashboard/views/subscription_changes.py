@@ -215,6 +215,7 @@ def _try(current: Subscription | None) -> Response:
         "event_types": picker.read_patterns().split(),
         "tenant": (current and current.tenant) or typed.get("tenant") or None,
         "filter": typed.get("filter"),
+        "transform_content_type": typed.get("transform_content_type", "").strip(),
     }
     try:
         trials = ops.subscriptions.try_expressions(
@@ -236,8 +237,8 @@ def _form(
     if request.method == "POST":
         given = form.read_typed()
     else:
-        given = saved or {"tenant": request.args.get("tenant", "")}
-    schemes = signing.STANDARD_SCHEMES if is_portal() else signing.SCHEMES
+        given = saved or form.show_defaults() | {"tenant": request.args.get("tenant", "")}
+    scheme = current.signature_scheme if current else None
     return render(
         "subscriptions/form.html",
         status=422 if fault else 200,
@@ -248,11 +249,8 @@ def _form(
         options_of=form.list_options,
         fixed_tenant=g.actor.tenant or (current and current.tenant),
         faults=form.locate(fault) if fault else {},
-        schemes=[
-            each
-            for each in signing.SCHEMES
-            if each in schemes or (current and each == current.signature_scheme)
-        ],
+        schemes=ops.subscriptions.customer_schemes(ctx, scheme) if is_portal() else signing.SCHEMES,
+        usual_scheme=ctx.settings.conventions.scheme,
         presets=list(PRESETS),
         usual_deadline=runtime().settings.deadline_seconds,
         trials=trials,

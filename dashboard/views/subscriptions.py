@@ -55,7 +55,6 @@ from fencepost.store.tenants import get_tenant
 from fencepost.store.timelines import read_story
 from fencepost.store.trends import read_trend
 from fencepost.store.workers import read_slowdowns
-from fencepost.subscriptions import signing
 
 blueprint = Blueprint("subscriptions", __name__)
 
@@ -474,9 +473,6 @@ def read_state(id_: UUID) -> dict[str, Any]:
         "overlap_end": subscriptions.read_overlap_end(conn, id_),
         "actions": actions.of_subscription(
             subscription, g.actor.role, has_old_secrets=has_old_secrets(conn, id_)
-        ),
-        "signature_header": signing.header_name(
-            subscription.signature_scheme, subscription.signature_header
         ),
     }
 

@@ -11,7 +11,11 @@ from fencepost.subscriptions.options import OPTIONS, Text
 
 MAY_BE_BLANK: Final = frozenset(
     {"data", "description", "group", "reason", "oauth2_scope", "oauth2_audience"}
-    | {name for name, each in OPTIONS.items() if isinstance(each.kind, Text)} - {"signature_header"}
+    | {
+        name
+        for name, each in OPTIONS.items()
+        if isinstance(each.kind, Text) and not name.endswith("_header")
+    }
 )
 """The options for which empty text is a value of its own."""
 

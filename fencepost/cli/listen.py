@@ -29,7 +29,7 @@ from fencepost.events import EVERY_TENANT
 from fencepost.models import ErrorClass, Reply
 from fencepost.shapes.convert import moment
 from fencepost.subscriptions import chat, signing
-from fencepost.subscriptions.spec import check_headers
+from fencepost.subscriptions.headers import check_headers
 from fencepost.subscriptions.urls import read_own_url
 from fencepost.text import mask_url, one_line
 from fencepost.worker.transport.forwarding import forward
@@ -155,7 +155,7 @@ def listen_command(
         try:
             first = client.listen(**terms)
             if print_secret:
-                click.echo(forwarder.shown_secret(first["subscription"]))
+                click.echo(forwarder.shown_secret(first))
             else:
                 # A shell starts its background jobs with SIGINT ignored.
                 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -169,14 +169,13 @@ def listen_command(
 def _listen(
     client: Fencepost, terms: shapes.ListenRequest, first: shapes.PollResult, forwarder: Forwarder
 ) -> None:
-    shown = forwarder.shown_secret(first["subscription"])
+    shown = forwarder.shown_secret(first)
     _announce(first, forwarder)
     for heard in _follow(client, terms, first):
-        sub = heard["subscription"]
-        if shown != (shown := forwarder.shown_secret(sub)):
+        if shown != (shown := forwarder.shown_secret(heard)):
             say(f"The signature scheme changed. Verify with {shown}")
         for event in heard["data"]:
-            forwarder.handle(event, sub)
+            forwarder.handle(event, heard)
 
 
 def _announce(first: shapes.PollResult, forwarder: Forwarder) -> None:
@@ -193,7 +192,7 @@ def _announce(first: shapes.PollResult, forwarder: Forwarder) -> None:
         names = [*sub["headers"], *(["Authorization"] if sub["oauth2"] else [])]
         if missing := ", ".join(name for name in names if name.lower() not in given):
             say(one_line(f"Secret headers are left out; set your own with --header: {missing}"))
-    how = "your --secret" if forwarder.secret else forwarder.shown_secret(sub)
+    how = "your --secret" if forwarder.secret else forwarder.shown_secret(first)
     say(f"Ready. Verify signatures with {how} (Ctrl-C to quit)")
 
 
@@ -259,29 +258,28 @@ class Forwarder:
     verify: bool
     as_json: bool
 
-    def shown_secret(self, sub: shapes.Subscription | None) -> str:
+    def shown_secret(self, heard: shapes.PollResult) -> str:
         """Return what the receiver verifies with."""
-        scheme = sub["signature_scheme"] if sub else "standard"
+        scheme = _signature(heard).scheme
         return signing.for_receiver(self._secret(scheme), scheme)
 
     def _secret(self, scheme: str) -> str:
         if self.secret is not None:
             try:
-                signing.check_secret(self.secret, scheme)
+                return signing.check_secret(self.secret, scheme)
             except InvalidInputError as error:
                 raise click.BadParameter(str(error), param_hint="--secret") from None
-            return self.secret
         prefix = "whsk_" if scheme == "ed25519" else "whsec_"
         key = hmac.digest(self.token.encode(), f"fencepost.listen.{prefix}".encode(), "sha256")
         return prefix + base64.b64encode(key).decode()
 
-    def handle(self, event: shapes.HeardEvent, sub: shapes.Subscription | None) -> None:
+    def handle(self, event: shapes.HeardEvent, heard: shapes.PollResult) -> None:
         """Forward an event, unless it was left out, and print its line."""
         at, reply = datetime.now(UTC), None
         outcome, message = str(event["outcome"]), event["message"]
         if event["body"] is not None:
-            reply = self._send(event, base64.b64decode(event["body"]["body_base64"]), sub)
-            is_success, message = _judge(reply, sub)
+            reply = self._send(event, base64.b64decode(event["body"]["body_base64"]), heard)
+            is_success, message = _judge(reply, heard["subscription"])
             outcome = "delivered" if is_success else "failed"
         text = reply.body.decode(errors="replace") if reply and outcome == "failed" else None
         line: dict[str, Any] = {
@@ -299,20 +297,17 @@ class Forwarder:
         else:
             _print(at, line)
 
-    def _send(
-        self, event: shapes.HeardEvent, body: bytes, sub: shapes.Subscription | None
-    ) -> Reply:
-        scheme, timestamp = sub["signature_scheme"] if sub else "standard", int(time.time())
-        name, signature = signing.sign(
-            scheme,
-            secrets=[self._secret(scheme)],
-            message_id=event["event_id"],
-            timestamp=timestamp,
-            body=body,
-            header=sub["signature_header"] if sub else None,
+    def _send(self, event: shapes.HeardEvent, body: bytes, heard: shapes.PollResult) -> Reply:
+        sub, signature, now = heard["subscription"], _signature(heard), int(time.time())
+        signed = signature.sign(
+            [self._secret(signature.scheme)], message_id=event["event_id"], timestamp=now, body=body
         )
-        signed = {"webhook-timestamp": str(timestamp), name: signature}
-        headers = {**event["headers"], **self.headers, **signed}
+        headers = {
+            **event["headers"],
+            **self.headers,
+            "webhook-timestamp": str(now),
+            **dict(signed),
+        }
         deadline = self.deadline or (sub and sub["deadline_seconds"]) or DEADLINE_SECONDS
         reply = forward(self.url, headers, body, deadline=deadline, verify=self.verify)
         if reply.error is ErrorClass.TIMEOUT:
@@ -320,6 +315,10 @@ class Forwarder:
         elif reply.error is ErrorClass.CONNECT and "refused" in str(reply.message):
             reply.message = _REFUSED
         return reply
+
+
+def _signature(heard: shapes.PollResult) -> signing.Signature:
+    return signing.read_signature(heard["subscription"] or heard.get("signature", {}))
 
 
 def _judge(reply: Reply, sub: shapes.Subscription | None) -> tuple[bool, str | None]:

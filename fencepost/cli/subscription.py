@@ -322,7 +322,7 @@ def _uses(sub: Subscription) -> list[str]:
         "transform": sub.transform,
         "oauth2": sub.oauth2,
         "certificate": sub.certificate_expires_at,
-        "ed25519": sub.signature_scheme == "ed25519",
+        sub.signature_scheme: sub.signature_scheme != "standard",
     }
     return [name for name, value in features.items() if value]
 
@@ -418,7 +418,8 @@ def resume(which: str, tenant: str | None) -> None:
 def rotate(which: str, tenant: str | None, overlap_hours: float, *, as_json: bool) -> None:
     """Create a new signing secret and print it once.
 
-    During the overlap, requests are signed with both the old and the new secret.
+    During the overlap, both secrets sign. The headers of github, shopify and custom hold one
+    signature, so there the old secret signs until the overlap ends.
     """
     with connected(require=("endpoint_keys",)) as db:
         sub = store.find_subscription(db.conn, which, tenant)
@@ -428,6 +429,11 @@ def rotate(which: str, tenant: str | None, overlap_hours: float, *, as_json: boo
         print_json({**shown, "secret": secret})
     else:
         click.echo(secret)
+    if sub.signature.is_single and overlap_hours:
+        say(
+            f"The old secret signs for {overlap_hours:g} more hours, then this one. Let the"
+            " receiver accept both; `fencepost subscription revoke-secret` switches at once."
+        )
 
 
 @subscription_command.command(
@@ -441,6 +447,8 @@ def reveal(which: str, tenant: str | None) -> None:
         with db.acting("subscription.reveal_secret", sub.id) as (conn, actor):
             _, secret = store.reveal_secret(conn, db.endpoint_keyring, sub.id, actor=actor)
     click.echo(secret)
+    if sub.standard_signature and secret != signing.as_standard(secret):
+        say("For the standard signature, use whsec_ followed by the base64 of this text.")
 
 
 @subscription_command.command(

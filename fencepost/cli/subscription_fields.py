@@ -17,6 +17,7 @@ from fencepost.errors import NodeAwayError, SettingsError
 from fencepost.files import read_at_most
 from fencepost.settings.table import decode
 from fencepost.store.patterns import warn_unknown
+from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import CLIENT_AUTHS, LARGEST_FILE
 from fencepost.subscriptions.options import (
     OPTIONS,
@@ -48,7 +49,8 @@ def text_or_file(_ctx: click.Context, option: click.Parameter, text: str | None)
         raise click.BadParameter(message, param_hint=hint) from None
 
 
-def _from_file(ctx: click.Context, option: click.Parameter, file: BinaryIO | None) -> str | None:
+def from_file(ctx: click.Context, option: click.Parameter, file: BinaryIO | None) -> str | None:
+    """Return the text of an option's file."""
     try:
         return None if file is None else _read(file, option.opts[0])
     except click.BadParameter:
@@ -93,7 +95,7 @@ def _parameters(_ctx: click.Context, _option: click.Parameter, given: Sequence[s
 
 def _secret(flag: str, what: str) -> Callable[[F], F]:
     return combine(
-        click.option(f"{flag}-file", type=_FILE, callback=_from_file, help=f"File with {what}."),
+        click.option(f"{flag}-file", type=_FILE, callback=from_file, help=f"File with {what}."),
         click.option(
             f"{flag}-env", metavar="NAME", callback=_from_variable, help=f"Variable with {what}."
         ),
@@ -125,8 +127,12 @@ def _option(option: Option) -> Callable[[F], F]:
 
 secret_options = _secret("--secret", "the signing secret to use")
 expression_options = combine(
-    *(_option(OPTIONS[name]) for name in ("event_types", "filter", "transform"))
+    *(
+        _option(OPTIONS[name])
+        for name in ("event_types", "filter", "transform", "transform_content_type")
+    )
 )
+signature_options = combine(*(_option(OPTIONS[name]) for name in (*signing.FIELDS, "retry_preset")))
 field_options = combine(
     *map(_option, OPTIONS.values()),
     click.option(
@@ -164,7 +170,7 @@ field_options = combine(
     click.option(
         "--client-certificate",
         type=_FILE,
-        callback=_from_file,
+        callback=from_file,
         help="PEM file with a TLS client certificate, and perhaps its key.",
     ),
     _secret("--client-key", "the certificate's key, as PEM"),

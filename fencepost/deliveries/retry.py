@@ -19,7 +19,6 @@ from fencepost.text import mask_url
 DEFAULT_MAX_ATTEMPTS: Final = Sending().max_attempts
 DEFAULT_BASE: Final = timedelta(seconds=Sending().backoff_base_seconds)
 DEFAULT_CAP: Final = timedelta(seconds=Sending().backoff_cap_seconds)
-DEFAULT_PRESET: Final = "three-days"  # for new subscriptions without retry settings
 MAX_RETRY_AFTER: Final = timedelta(hours=24)
 SUCCESSES: Final = frozenset(range(200, 300))
 DEFAULT_RETRY_STATUSES: Final = frozenset({408, 425, 429, *range(500, 600)})

@@ -24,6 +24,7 @@ from fencepost.expressions.values import to_json
 _BOOL, _STRING = Types({"bool"}), Types({"string"})
 _EVENT_FIELDS: Final = {
     "id": _STRING,
+    "refs": Types({"map"}),
     "tenant": _STRING | {"null"},
     "time": Types({"timestamp"}),
     "type": _STRING,

@@ -24,11 +24,12 @@ import msgspec
 
 from fencepost.errors import InvalidInputError
 from fencepost.expressions import advice
+from fencepost.expressions.bodies import to_body
 from fencepost.expressions.checking import check
 from fencepost.expressions.functions import FUNCTIONS
 from fencepost.expressions.programs import Search, program, read
 from fencepost.expressions.syntax import ExpressionError, Node
-from fencepost.expressions.values import read_payload, to_json
+from fencepost.expressions.values import read_payload
 
 _LARGE_BYTES: Final = 16_384
 _FREE_COMPILING, _LONGEST_COMPILING = 0.01, 0.25
@@ -71,12 +72,12 @@ class Evaluator:
         ``limits`` are the seconds for the job itself, and for loading a large payload or finding
         the cause of a failure.
         """
-        purpose, text, fields, event = job
+        purpose, text, fields, event, content_type = job
         seconds, spare = limits
         began = time.thread_time()
         try:
             _allow(spare if purpose == "schema" else _LONGEST_COMPILING)
-            work = self._compile(purpose, text, spare)
+            work = self._compile(purpose, text, content_type, spare)
             began = min(began + _FREE_COMPILING, time.thread_time())
             is_large = len(payload) > _LARGE_BYTES
             _allow(spare if is_large else seconds)
@@ -98,7 +99,9 @@ class Evaluator:
         _allow(0)
         return kind, value, time.thread_time() - began
 
-    def _compile(self, purpose: str, text: str, spare: float) -> Callable[[bytes], object]:
+    def _compile(
+        self, purpose: str, text: str, content_type: str | None, spare: float
+    ) -> Callable[[bytes], object]:
         if purpose == "schema":
             from fencepost.schemas import compile_text, find_mismatch  # noqa: PLC0415 - large
 
@@ -108,8 +111,9 @@ class Evaluator:
             read(text)
             return lambda _: check(purpose.removeprefix("check "), text)
         _programs(purpose, text, has_large=False)
-        action = self._filter if purpose == "filter" else self._transform
-        return lambda _: action(text, spare)
+        if purpose == "filter":
+            return lambda _: self._filter(text, spare)
+        return lambda _: self._transform(text, content_type, spare)
 
     def _load(self, event: dict[str, Any], payload: bytes, fields: list[str] | None) -> None:
         """Set the variables, unless the last job had the same. Converting values is costly."""
@@ -143,19 +147,14 @@ class Evaluator:
             raise ExpressionError(advice.NOT_A_CONDITION)
         return None
 
-    def _transform(self, text: str, spare: float) -> tuple[str, bytes]:
+    def _transform(self, text: str, named: str | None, spare: float) -> tuple[str, bytes]:
         """Return a content type and a body."""
         ((node, transformation),) = _programs("transform", text, has_large=self._has_large)
         try:
             value = transformation.execute(self._context)
         except Exception:  # noqa: BLE001 - the library raises many kinds
             raise self._cause(node, spare) from None
-        if isinstance(value, str):
-            content_type, body = "text/plain; charset=utf-8", value.encode()
-        elif isinstance(value, dict | list):
-            content_type, body = "application/json", to_json(value)
-        else:
-            raise ExpressionError(advice.NOT_A_BODY)
+        content_type, body = to_body(value, named)
         if len(body) > self._result_bytes:
             raise ExpressionError(f"the result is larger than {self._result_bytes:,} bytes")
         return content_type, body
@@ -204,7 +203,7 @@ def main(memory_bytes: int, result_bytes: int, niceness: int) -> None:
             resource.setrlimit(limit, (most, most))
     sys.setrecursionlimit(5000)  # a sum of 1,000 terms is a tree of that depth
     evaluator = Evaluator(result_bytes)
-    evaluator.run(("filter", "payload.a.size() > 0", None, {}), b"{}", (0, 0))  # warms up
+    evaluator.run(("filter", "payload.a.size() > 0", None, {}, None), b"{}", (0, 0))  # warms up
     if niceness:
         with suppress(OSError):
             os.nice(niceness)

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
 
@@ -51,13 +52,14 @@ Purpose = Literal["filter", "transform"]
 
 
 class Subject(NamedTuple):
-    """The event that an expression is about. ``payload`` may be empty if it is not read."""
+    """The event that an expression is about. ``payload`` and ``refs`` are empty if not read."""
 
     id: UUID
     event_type: str
     tenant: str | None
     created_at: datetime
     payload: bytes
+    refs: Mapping[str, str] = MappingProxyType({})
 
 
 class Job(NamedTuple):
@@ -67,6 +69,7 @@ class Job(NamedTuple):
     text: str
     subject: Subject
     owner: str | None = None
+    content_type: str | None = None  # that a transformation names
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +123,8 @@ MATCHED: Final = Matched()
 def read_event(subject: Subject, source: Source) -> dict[str, object]:
     """Return the variable ``event``, with the fields that an expression reads."""
     names = _EVENT_FIELDS if source.event_fields is None else source.event_fields
-    return {name: _EVENT_FIELDS[name](subject) for name in names if name in _EVENT_FIELDS}
+    event = {name: _EVENT_FIELDS[name](subject) for name in names if name in _EVENT_FIELDS}
+    return event | {"refs": dict(subject.refs)} if source.reads_refs else event
 
 
 class _Child:
@@ -150,16 +154,15 @@ class _Child:
         payloads: dict[int, tuple[int, bytes]] = {}
         encoded: list[object] = []
         size = 0
-        for purpose, text, subject, _ in jobs:
+        for purpose, text, subject, _, content_type in jobs:
             if id(subject.payload) not in payloads:
                 if (size := size + len(subject.payload)) > _CHUNK_BYTES and encoded:
                     break
                 payloads[id(subject.payload)] = len(payloads), subject.payload
             source = read_source("" if purpose == "schema" else text)
             place, _ = payloads[id(subject.payload)]
-            encoded.append(
-                (purpose, text, source.payload_fields, read_event(subject, source), place)
-            )
+            event = read_event(subject, source)
+            encoded.append((purpose, text, source.payload_fields, event, content_type, place))
         batch = budget, limits, [data for _, data in payloads.values()], encoded
         data = msgspec.msgpack.encode(batch)
         self._socket.sendall(len(data).to_bytes(4) + data)

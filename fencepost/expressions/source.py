@@ -16,10 +16,12 @@ class Source:
     Attributes:
         payload_fields: the top-level fields that it reads, or None if it needs the whole payload.
         event_fields: the same for ``event``.
+        reads_refs: it names ``event.refs``. Otherwise even the whole ``event`` lacks them.
     """
 
     payload_fields: tuple[str, ...] | None
     event_fields: tuple[str, ...] | None
+    reads_refs: bool
 
     @property
     def reads_payload(self) -> bool:
@@ -31,7 +33,13 @@ class Source:
 def read_source(text: str) -> Source:
     """Scan an expression. This never fails: the evaluator checks the syntax."""
     words = ["", *(token[0] for token in tokens(text)), "", "", ""]
-    return Source(_fields(words, "payload"), _fields(words, "event"))
+    has_refs = ("event", ".", "refs") in zip(words, words[1:], words[2:], strict=False)
+    return Source(_fields(words, "payload"), _fields(words, "event"), has_refs)
+
+
+def reads_refs(*texts: str | None) -> bool:
+    """Return whether any of these expressions needs the event's references."""
+    return any(text and read_source(text).reads_refs for text in texts)
 
 
 def _fields(words: Sequence[str], variable: str) -> tuple[str, ...] | None:

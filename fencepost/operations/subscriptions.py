@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final, Literal, NamedTuple
@@ -78,8 +78,9 @@ def add(
     ``if_exists`` applies when the tenant has one with this name and URL. A customer never gets two.
     """
     _check_customer(ctx, {name: value for name, value in fields.items() if value is not None})
+    _check_customer_scheme(ctx, fields)
     tenant = ctx.caller.own_tenant(fields.get("tenant"))
-    spec = read_spec({**fields, "tenant": tenant}, endpoint_rules(ctx))
+    spec = read_spec({**fields, "tenant": tenant}, endpoint_rules(ctx), ctx.settings.conventions)
     with ctx.acting("subscription.add") as (conn, _):
         is_checked = if_exists != "add" or ctx.caller.is_customer
         if is_checked and (found := subscriptions.find_duplicate(conn, ctx.endpoint_keyring, spec)):
@@ -105,7 +106,9 @@ def update(
     checked = check_expressions(fields)
     with ctx.acting("subscription.update", id_) as (conn, _):
         old = subscriptions.lock_subscription(conn, id_)
-        change = read_change(merge(checked, old) if merge else checked, old, endpoint_rules(ctx))
+        _check_customer_scheme(ctx, fields, old.signature_scheme)
+        given = merge(checked, old) if merge else checked
+        change = read_change(given, old, endpoint_rules(ctx), ctx.settings.conventions)
         if review:
             review(change.terms, old)
         return save(ctx, old, change)
@@ -120,7 +123,7 @@ def insert(ctx: Context, spec: SubscriptionSpec) -> Added:
     added, secret = subscriptions.add_subscription(
         ctx.conn, ctx.endpoint_keyring, spec, actor=ctx.caller.name
     )
-    _check_workers(ctx, added, None)
+    _check_workers(ctx, newer_options(added, added.oauth2, spec.secret))
     return Added(added, secret)
 
 
@@ -131,8 +134,16 @@ def save(ctx: Context, old: Subscription, change: SubscriptionChange) -> Subscri
     new = subscriptions.update_subscription(
         ctx.conn, ctx.endpoint_keyring, old.id, change, actor=ctx.caller.name
     )
-    _check_workers(ctx, new, old)
+    _check_workers(ctx, newer_options(new, new.oauth2).keys() - newer_options(old, old.oauth2))
     return new
+
+
+def set_secret(ctx: Context, id_: UUID, secret: str) -> None:
+    """Rotate a given secret in, inside ``acting``."""
+    sub, _ = subscriptions.rotate_secret(
+        ctx.conn, ctx.endpoint_keyring, id_, secret=secret, actor=ctx.caller.name
+    )
+    _check_workers(ctx, newer_options(sub, None, secret).keys() & {"secret"})
 
 
 def endpoint_rules(ctx: Context) -> EndpointRules:
@@ -175,8 +186,20 @@ def _check_customer(ctx: Context, fields: Mapping[str, Any]) -> None:
             raise ForbiddenError(
                 f"Customers cannot set {name!r}; leave it out, or contact support."
             )
-    if fields.get("signature_scheme") not in (None, *signing.STANDARD_SCHEMES):
-        raise ForbiddenError(f"Customers sign with {' or '.join(signing.STANDARD_SCHEMES)}.")
+
+
+def customer_schemes(ctx: Context, current: str | None = None) -> list[str]:
+    """Return the schemes that a customer may choose for an endpoint."""
+    chosen = {*signing.STANDARD_SCHEMES, ctx.settings.conventions.scheme, current}
+    return [each for each in signing.SCHEMES if each in chosen]
+
+
+def _check_customer_scheme(
+    ctx: Context, fields: Mapping[str, Any], current: str | None = None
+) -> None:
+    schemes = customer_schemes(ctx, current)
+    if ctx.caller.is_customer and fields.get("signature_scheme") not in (None, *schemes):
+        raise ForbiddenError(f"Customers sign with {' or '.join(schemes)}.")
 
 
 def _refuse_redirect(ctx: Context, id_: UUID) -> None:
@@ -190,16 +213,13 @@ def _refuse_redirect(ctx: Context, id_: UUID) -> None:
                 return
 
 
-def _check_workers(ctx: Context, new: Subscription, old: Subscription | None) -> None:
-    """Refuse an option that 0.3.0 lacks while one of its workers runs, on any node.
+def _check_workers(ctx: Context, options: Collection[str]) -> None:
+    """Refuse options that 0.3.0 lacks while one of its workers runs, on any node.
 
     Later workers skip a subscription that needs a newer one. A node that is away stops its old
     workers itself, when the subscription arrives. The first use shuts out every program of 0.3.0,
     so tenants wait a day longer: ending an upgrade is the operator's decision.
     """
-    options = newer_options(new, new.oauth2).keys() - (
-        newer_options(old, old.oauth2) if old else ()
-    )
     if not options:
         return
     is_bound = ctx.caller.tenant is not None
@@ -243,7 +263,12 @@ def send_test(ctx: Context, id_: UUID, event_type: str | None = None) -> UUID:
                     why = f"You can send {TESTS_PER_MINUTE} tests a minute. Wait, then try again."
                     raise RateLimitedError(why, retry_after=60)
             return publish_test(
-                conn, id_, producer=ctx.producer(), actor=actor, event_type=event_type
+                conn,
+                id_,
+                producer=ctx.producer(),
+                actor=actor,
+                event_type=event_type,
+                conventions=ctx.settings.conventions,
             )
 
     tenant = subscriptions.get_subscription(ctx.conn, id_).tenant if ctx.fleet else None
@@ -269,6 +294,7 @@ def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Tria
         event_types=event_types,
         filter=read_expression("filter", fields.get("filter")),
         transform=read_expression("transform", fields.get("transform")),
+        transform_content_type=OPTIONS[named := "transform_content_type"].read(fields.get(named)),
     )
     trials = run_trials(ctx, terms, min(fields.get("limit", bodies.TRIED), bodies.MOST_TRIED))
     with ctx.acting("subscription.try") as (conn, actor):
@@ -298,6 +324,4 @@ def run_trials(ctx: Context, terms: Terms, limit: int = bodies.TRIED) -> list[bo
         for one in samples
     }
     newest = [by_id[id_] for id_ in sorted(by_id, reverse=True)[:limit]]
-    return bodies.try_samples(
-        newest, filter=terms.filter, transform=terms.transform, owner=terms.tenant or ""
-    )
+    return bodies.try_samples(newest, terms, owner=terms.tenant or "")

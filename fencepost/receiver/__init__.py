@@ -2,6 +2,7 @@
 
 from fencepost.receiver.inbox import Inbox
 from fencepost.receiver.signatures import (
+    Custom,
     MalformedHeaderError,
     MissingHeaderError,
     NoMatchError,
@@ -12,6 +13,7 @@ from fencepost.receiver.signatures import (
 )
 
 __all__ = [
+    "Custom",
     "Inbox",
     "MalformedHeaderError",
     "MissingHeaderError",

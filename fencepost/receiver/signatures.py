@@ -13,16 +13,17 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, ClassVar, Final, Literal, Protocol, TypeAlias, cast
+from typing import Any, ClassVar, Final, Literal, NamedTuple, Protocol, TypeAlias, cast
 
-Scheme: TypeAlias = Literal["standard", "stripe", "prefixed", "ed25519"]
+Scheme: TypeAlias = Literal[
+    "standard", "stripe", "prefixed", "ed25519", "github", "shopify", "svix"
+]
 
 _PREFIX: Final = "whsec_"
 _PUBLIC_PREFIX: Final = "whpk_"
 _PUBLIC_KEY_BYTES: Final = 32
 _MOST_SIGNATURES: Final = 20  # each v1a signature costs a pass over the body
-_KEY_BYTES: Final = range(24, 65)
-_TEXT_SECRET: Final = re.compile(r"[!-~]{24,128}")
+_CONTENT: Final = re.compile(r"body|(.*)timestamp(_ms)?(.*)body", re.DOTALL)
 _MESSAGE_ID: Final = re.compile(r"[A-Za-z0-9_-]{1,255}")
 _SECONDS: Final = re.compile(r"[0-9]{1,12}")
 
@@ -41,6 +42,23 @@ Headers: TypeAlias = _HasItems | _Pairs
 
 Names and values may be bytes, as in ASGI. AWS Lambda's ``headers`` and ``multiValueHeaders`` work.
 """
+
+
+class Custom(NamedTuple):
+    """The scheme ``custom``, with the values of the subscription's fields ``signature_…``."""
+
+    header: str
+    algorithm: str = "sha256"
+    encoding: str = "hex"
+    prefix: str = ""
+    content: str = "body"
+    timestamp_header: str | None = None
+
+
+_SINGLE: Final = {
+    "github": Custom("X-Hub-Signature-256", prefix="sha256="),
+    "shopify": Custom("X-Shopify-Hmac-Sha256", encoding="base64"),
+}
 
 
 class RefusedError(Exception):
@@ -80,12 +98,15 @@ def verify(
     headers: Headers,
     secrets: str | bytes | Iterable[str | bytes],
     *,
-    scheme: Scheme = "standard",
+    scheme: Scheme | Custom = "standard",
     header: str | None = None,
     tolerance: timedelta | float = timedelta(minutes=5),
     now: float | None = None,
 ) -> None:
     """Raise an error unless a request is authentic and recent.
+
+    ``github``, ``shopify`` and a ``Custom`` scheme of the body alone sign no time, so a request
+    that someone has recorded passes again.
 
     Args:
         body: The raw body, before any parsing. A string is encoded as UTF-8.
@@ -107,33 +128,77 @@ def verify(
         TypeError: ``body`` was already parsed.
     """
     given, body = _read_secrets(secrets), _read_body(body)
-    scheme = "standard" if scheme == "ed25519" else scheme
-    public = [one for one in given if scheme == "standard" and one.startswith(_PUBLIC_PREFIX)]
-    public_keys = [_public_key(one) for one in public]
-    keys = [_key(one, scheme) for one in given if one not in public]
-    asymmetric: list[str] = []
-    if scheme == "standard":
-        timestamp, signed, entries = _read_standard(headers)
-        if public_keys:
-            asymmetric = [one.removeprefix("v1a,") for one in entries if one.startswith("v1a,")]
-        has_any = asymmetric or any(one.startswith("v1,") for one in entries)
-        if not has_any:
-            mark = "v1a" if public_keys else "v1"
-            raise MalformedHeaderError(f"the header webhook-signature has no signature {mark},…")
-        candidates = [one.removeprefix("v1,") for one in entries if one.startswith("v1,")]
-    else:
+    single = scheme if isinstance(scheme, Custom) else _SINGLE.get(scheme)
+    if single:
+        signed_at = _verify_single(
+            body, headers, given, single._replace(header=header or single.header)
+        )
+    elif scheme in ("standard", "ed25519", "svix"):
+        signed_at = _verify_standard(
+            body, headers, given, "svix" if scheme == "svix" else "webhook"
+        )
+    elif scheme in ("stripe", "prefixed"):
+        keys = list(map(_text_key, given))
         timestamp, candidates = _read_timestamped(headers, header or "Fencepost-Signature")
         signed = f"{timestamp}." if scheme == "stripe" else f"t={timestamp}."
-    content = signed.encode() + body
-    is_match = _matches(candidates, keys, content, as_hex=scheme != "standard")
-    if not (is_match or (asymmetric and _is_signed(asymmetric, public_keys, content))):
-        raise NoMatchError("no signature matches: the secret is wrong or the body was changed")
-    age = (time.time() if now is None else now) - int(timestamp)
+        _require(_matches(candidates, keys, signed.encode() + body, "hex"))
+        signed_at = int(timestamp)
+    else:
+        raise ValueError(f"there is no signature scheme {scheme!r}; for custom, pass a Custom")
+    if signed_at is None:
+        return
+    age = (time.time() if now is None else now) - signed_at
     most = tolerance.total_seconds() if isinstance(tolerance, timedelta) else tolerance
     if age > most:
         raise TooOldError(f"signed {age:.0f} seconds ago")
     if -age > most:
         raise TooNewError(f"signed {-age:.0f} seconds in the future")
+
+
+def _verify_standard(body: bytes, headers: Headers, secrets: list[str], family: str) -> int:
+    """Verify the headers of Standard Webhooks, whose names begin with ``family``."""
+    public_keys = [_public_key(one) for one in secrets if one.startswith(_PUBLIC_PREFIX)]
+    keys = [_base64_key(one) for one in secrets if not one.startswith(_PUBLIC_PREFIX)]
+    message_id = message_id_of(headers, f"{family}-id")
+    timestamp = _seconds(header_of(headers, f"{family}-timestamp"), f"{family}-timestamp")
+    entries = header_of(headers, f"{family}-signature").split(" ")
+    shared = [one.removeprefix("v1,") for one in entries if one.startswith("v1,")]
+    asymmetric = [one.removeprefix("v1a,") for one in entries if one.startswith("v1a,")]
+    if not shared and not (asymmetric and public_keys):
+        mark = "v1a" if public_keys else "v1"
+        raise MalformedHeaderError(f"the header {family}-signature has no signature {mark},…")
+    signed = f"{message_id}.{timestamp}.".encode() + body
+    _require(
+        _matches(shared, keys, signed, "base64")
+        or (public_keys and _is_signed(asymmetric, public_keys, signed))
+    )
+    return int(timestamp)
+
+
+def _verify_single(body: bytes, headers: Headers, secrets: list[str], how: Custom) -> float | None:
+    """Verify a header with one signature. Return the time that it signs, if it does."""
+    keys, content = list(map(_text_key, secrets)), _CONTENT.fullmatch(how.content)
+    if content is None or how.encoding not in ("hex", "base64"):
+        raise ValueError("content is body or like timestamp.body, and encoding is hex or base64")
+    signed_at = None
+    if how.content != "body":
+        if not how.timestamp_header:
+            raise ValueError("a signed timestamp needs its timestamp_header")
+        timestamp = header_of(headers, how.timestamp_header)
+        if not re.fullmatch(r"[0-9]{1,15}", timestamp):
+            raise MalformedHeaderError(f"the header {how.timestamp_header} has no time since 1970")
+        body = f"{content[1]}{timestamp}{content[3]}".replace("\\n", "\n").encode() + body
+        signed_at = int(timestamp) / (1000 if content[2] else 1)
+    value = header_of(headers, how.header)
+    if not value.startswith(how.prefix):
+        raise MalformedHeaderError(f"the header {how.header} does not begin with {how.prefix}")
+    _require(_matches([value.removeprefix(how.prefix)], keys, body, how.encoding, how.algorithm))
+    return signed_at
+
+
+def _require(is_match: object) -> None:
+    if not is_match:
+        raise NoMatchError("no signature matches: the secret is wrong or the body was changed")
 
 
 def _read_secrets(secrets: object) -> list[str]:
@@ -143,7 +208,7 @@ def _read_secrets(secrets: object) -> list[str]:
         raise ValueError("there is no secret to verify with; is its variable unset?")
     if not all(isinstance(one, _Text) for one in given):
         raise ValueError("a secret must be str or bytes")
-    return [_text(one).strip() for one in given]
+    return [(one if isinstance(one, str) else one.decode()).strip() for one in given]
 
 
 def _read_body(body: object) -> bytes:
@@ -174,26 +239,16 @@ def _text(value: _Text) -> str:
     return value if isinstance(value, str) else value.decode("latin-1")
 
 
-def message_id_of(headers: Headers) -> str:
+def message_id_of(headers: Headers, name: str = "webhook-id") -> str:
     """Return the validated ``webhook-id``.
 
     Dots are rejected because they delimit the signed ``id.timestamp.body``. Otherwise part of a
     body could pass as a timestamp, and one signature would be valid for two ids.
     """
-    message_id = header_of(headers, "webhook-id")
+    message_id = header_of(headers, name)
     if not _MESSAGE_ID.fullmatch(message_id):
-        raise MalformedHeaderError(
-            "the header webhook-id may only contain letters, digits, _ and -"
-        )
+        raise MalformedHeaderError(f"the header {name} may only contain letters, digits, _ and -")
     return message_id
-
-
-def _read_standard(headers: Headers) -> tuple[str, str, list[str]]:
-    """Parse Standard Webhooks headers into the timestamp, signed prefix and signature entries."""
-    message_id = message_id_of(headers)
-    timestamp = _seconds(header_of(headers, "webhook-timestamp"), "webhook-timestamp")
-    entries = header_of(headers, "webhook-signature").split(" ")
-    return timestamp, f"{message_id}.{timestamp}.", entries
 
 
 def _read_timestamped(headers: Headers, name: str) -> tuple[str, list[str]]:
@@ -220,12 +275,18 @@ def _seconds(text: str, name: str) -> str:
     return text
 
 
-def _matches(candidates: list[str], keys: list[bytes], signed: bytes, *, as_hex: bool) -> bool:
+def _matches(
+    candidates: list[str],
+    keys: list[bytes],
+    signed: bytes,
+    encoding: str,
+    algorithm: str = "sha256",
+) -> bool:
     """Compare every signature with every key in constant time, without stopping at a match."""
     matched = False
     for key in keys:
-        digest = hmac.digest(key, signed, "sha256")
-        expected = digest.hex().encode() if as_hex else base64.b64encode(digest)
+        digest = hmac.digest(key, signed, algorithm)
+        expected = digest.hex().encode() if encoding == "hex" else base64.b64encode(digest)
         for candidate in candidates:
             matched |= hmac.compare_digest(expected, candidate.encode("utf-8", "replace"))
     return matched
@@ -252,18 +313,16 @@ def _public_key(text: str) -> bytes:
     raise ValueError(f"a public key is {_PUBLIC_PREFIX} and base64 of {_PUBLIC_KEY_BYTES} bytes")
 
 
-def _key(secret: str, scheme: str) -> bytes:
-    """Return the HMAC key for a secret. Errors never include the secret."""
-    if scheme == "standard":
-        try:
-            key = base64.b64decode(secret.removeprefix(_PREFIX), validate=True)
-        except ValueError:
-            key = b""
-        if not secret.startswith(_PREFIX) or len(key) not in _KEY_BYTES:
-            raise ValueError(f"a secret of the scheme 'standard' is {_PREFIX} and base64")
-        return key
-    if scheme not in ("stripe", "prefixed"):
-        raise ValueError(f"there is no signature scheme {scheme!r}")
-    if not _TEXT_SECRET.fullmatch(secret):
-        raise ValueError(f"a secret of the scheme {scheme!r} is 24 to 128 visible characters")
+def _base64_key(secret: str) -> bytes:
+    """Return the key of Standard Webhooks. Errors never include the secret."""
+    text = secret.removeprefix(_PREFIX).rstrip("=")
+    with suppress(ValueError):
+        if key := base64.b64decode(text + "=" * (-len(text) % 4), validate=True):
+            return key
+    raise ValueError(f"a secret of the scheme 'standard' or 'svix' is {_PREFIX} and base64")
+
+
+def _text_key(secret: str) -> bytes:
+    if not secret:
+        raise ValueError("there is no secret to verify with; is its variable empty?")
     return secret.encode()

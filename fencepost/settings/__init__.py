@@ -17,11 +17,13 @@ from urllib.parse import urlsplit
 
 from fencepost.encryption.keyring import Entries, Keyring
 from fencepost.encryption.kms import KeyStore
-from fencepost.errors import SettingsError
+from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.settings import database_files
 from fencepost.settings import values as read
 from fencepost.settings.secrets import has_database, read_or_create
 from fencepost.settings.table import PREFIX, gather, setting, settings_of
+from fencepost.subscriptions import signing
+from fencepost.subscriptions.conventions import PRESETS, USUAL, USUAL_PREFIX, Conventions
 from fencepost.subscriptions.egress import EndpointRules, Network
 
 _GENERATED: Final = "generated into `FENCEPOST_HOME`, only with the embedded database"
@@ -197,6 +199,49 @@ class Settings:
         default="30",
         unit="days",
     )
+    header_prefix: str = setting(
+        read.header_prefix,
+        "begins the names of our headers; with another, such as `X-Acme-`, tests and notices are"
+        " of the types `webhook.…`",
+        default=USUAL_PREFIX,
+    )
+    event_type_header: str | None = setting(
+        str, "the header with the event's type", shown="the prefix and `Event-Type`"
+    )
+    user_agent: str | None = setting(
+        read.header_value,
+        "the `User-Agent` of requests",
+        shown="`Fencepost/VERSION`, or `Webhooks` with another prefix",
+    )
+    signature_scheme: str = setting(
+        read.choice(*signing.SCHEMES), "the scheme of new subscriptions", default="standard"
+    )
+    signature_header: str | None = setting(str, "their `signature_header`", shown="the scheme's")
+    signature_algorithm: str | None = setting(
+        read.choice(*signing.ALGORITHMS), "their `signature_algorithm`", shown="`sha256`"
+    )
+    signature_encoding: str | None = setting(
+        read.choice(*signing.ENCODINGS), "their `signature_encoding`", shown="`hex`"
+    )
+    signature_prefix: str | None = setting(
+        read.signature_prefix,
+        r"their `signature_prefix`; write a final space as `\s`",
+        shown="none",
+    )
+    signature_content: str | None = setting(
+        read.signature_content, "their `signature_content`", shown="`body`"
+    )
+    signature_timestamp_header: str | None = setting(
+        str, "their `signature_timestamp_header`", shown="none"
+    )
+    standard_signature: bool = setting(
+        read.flag, "`1` gives them the signature of Standard Webhooks too", default="0"
+    )
+    retry_preset: str = setting(
+        read.choice(*PRESETS),
+        "their retries: `three-days`, or `standard-webhooks`, which also retries 4xx",
+        default=USUAL.retry_preset,
+    )
     public_url: str = setting(
         read.base_url,
         "where customers reach this server, without `/portal`; its host is trusted",
@@ -272,6 +317,8 @@ class Settings:
     """True if no database URL was set, so the embedded PostgreSQL in ``home`` is used."""
     warnings: tuple[str, ...] = field(default=(), compare=False)
     """Possible mistakes, such as unknown variables, for ``fencepost doctor`` to report."""
+    conventions: Conventions = field(init=False, compare=False, repr=False)
+    """The names in requests, and the defaults of new subscriptions."""
 
     @classmethod
     def load(
@@ -306,7 +353,7 @@ class Settings:
         if not values["is_embedded"]:
             unset = (name for name in sorted(require) if PREFIX + name.upper() not in texts)
             errors += [_not_set(name) for name in unset]
-        errors += _conflicts(values)
+        errors += _conflicts(values) + ([] if errors else _unfit_conventions(values))
         for name in ("database_url", "replica_url") if uses_replica else ("database_url",):
             for fault in database_files.faults(values[name]) if values[name] else ():
                 message = f"{PREFIX}{name.upper()}: {fault.message}"
@@ -343,6 +390,9 @@ class Settings:
         return EndpointRules(
             self.allow_http, self.allow_networks, frozenset(own), self.tenant_allow_networks
         )
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "conventions", _conventions(lambda name: getattr(self, name)))
 
     def connected_to(self, url: str) -> Settings:
         """Return a copy with the URL of the running embedded database."""
@@ -444,6 +494,28 @@ def _conflicts(values: Mapping[str, Any]) -> list[str]:
     if values["smtp_url"] and values["mail_from"] == "":
         errors.append(f"{PREFIX}MAIL_FROM: is not set; {PREFIX}SMTP_URL needs a sender's address")
     return errors
+
+
+def _conventions(get: Callable[[str], Any]) -> Conventions:
+    prefix = get("header_prefix")
+    signature = {name: get(name) for name in signing.FIELDS if get(name)}
+    if get("signature_scheme") in signing.STANDARD_SCHEMES:
+        signature.pop("standard_signature", None)  # they have it anyway
+    return Conventions(
+        prefix,
+        get("event_type_header"),
+        get("user_agent") or (USUAL.user_agent if prefix == USUAL_PREFIX else "Webhooks"),
+        signature,
+        get("retry_preset"),
+    )
+
+
+def _unfit_conventions(values: Mapping[str, Any]) -> list[str]:
+    try:
+        _conventions(values.__getitem__).check()
+    except InvalidInputError as error:
+        return [PREFIX + str(error).replace(error.field, error.field.upper(), 1)]
+    return []
 
 
 def _fill_defaults(values: dict[str, Any]) -> None:

@@ -17,6 +17,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.encryption.keyring import Entries
 from fencepost.errors import InvalidInputError, SettingsError
+from fencepost.subscriptions import signing
 from fencepost.subscriptions.egress import Network
 from fencepost.text import check_address
 
@@ -250,6 +251,34 @@ def printable(text: str) -> str:
     """Validate one line of text, which may be a secret."""
     if not text.isprintable():
         raise ValueError("must be one line, without control characters")
+    return text
+
+
+def header_prefix(text: str) -> str:
+    """Parse the beginning of header names. The final dash is optional."""
+    if not _matches(r"[A-Za-z][A-Za-z0-9_-]{0,39}", text):
+        raise ValueError("expected up to 40 letters, digits and dashes, such as X-Acme-")
+    return text.rstrip("-") + "-"
+
+
+def header_value(text: str) -> str:
+    """Validate the value of a header."""
+    if not _matches(r"[ -~]{1,200}", text):
+        raise ValueError("expected up to 200 printable ASCII characters")
+    return text
+
+
+def signature_prefix(text: str) -> str:
+    """Parse what precedes a signature. Values lose their outer spaces, hence the escape."""
+    if not re.fullmatch(signing.PREFIX, text := re.sub(r"\\s$", " ", text)):
+        raise ValueError("expected up to 32 ASCII characters, such as sha256=")
+    return text
+
+
+def signature_content(text: str) -> str:
+    """Parse what a custom signature covers."""
+    if not re.fullmatch(signing.CONTENT, text):
+        raise ValueError("expected body, or timestamp, a separator and body, as in timestamp.body")
     return text
 
 

@@ -38,7 +38,7 @@ from fencepost.deliveries.timeline import SegmentKind, WaitedFor
 from fencepost.models import FASTEST_REPLAY, MOST_CONTACTS, MOST_FEATURES, ErrorClass
 from fencepost.stats.alerts import AlertKind
 from fencepost.stats.health import Health
-from fencepost.subscriptions import credentials, options, signing, spec
+from fencepost.subscriptions import credentials, headers, options, signing, spec
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
 from fencepost.text import LONGEST_REASON
 
@@ -815,9 +815,14 @@ EventTypes: TypeAlias = Annotated[
     ),
 ]
 Scheme: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.SCHEMES]})]
-HeaderName: TypeAlias = Annotated[str, Meta(max_length=spec.MAX_NAME_CHARACTERS, pattern=spec.NAME)]
+Algorithm: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.ALGORITHMS]})]
+Encoding: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.ENCODINGS]})]
+HeaderName: TypeAlias = Annotated[
+    str, Meta(max_length=headers.MAX_NAME_CHARACTERS, pattern=headers.NAME)
+]
 CustomHeaders: TypeAlias = Annotated[
-    dict[HeaderName, Annotated[str, Meta(pattern=spec.VALUE)]], Meta(max_length=spec.MAX_HEADERS)
+    dict[HeaderName, Annotated[str, Meta(pattern=headers.VALUE)]],
+    Meta(max_length=headers.MAX_HEADERS),
 ]
 _UNLESS_PRESET = Meta(description="ignored while there is a `retry_preset`, with its own delays")
 Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=options.LONGEST_WAIT)]
@@ -902,6 +907,16 @@ class Expressions(TypedDict, total=False):
         str | None,
         Meta(description="CEL that makes the body; or slack, teams or discord", examples=["slack"]),
     ]
+    transform_content_type: (
+        Annotated[
+            str,
+            Meta(
+                examples=["application/cloudevents+json"],
+                extra_json_schema={"format": "media-type"},
+            ),
+        ]
+        | None
+    )
 
 
 class Limits(TypedDict, total=False):
@@ -923,8 +938,15 @@ class Terms(Limits, Expressions, total=False):
     event_types: EventTypes | None
     signature_scheme: Scheme | None
     signature_header: Annotated[
-        HeaderName | None, Meta(description="its header; fixed for `standard` and `ed25519`")
+        HeaderName | None,
+        Meta(description="its header; fixed for `standard`, `ed25519` and `svix`"),
     ]
+    signature_algorithm: Algorithm | None
+    signature_encoding: Encoding | None
+    signature_prefix: Annotated[str, Meta(pattern=signing.PREFIX)] | None
+    signature_content: Annotated[str, Meta(pattern=signing.CONTENT)] | None
+    signature_timestamp_header: HeaderName | None
+    standard_signature: bool | None
     headers: Annotated[
         CustomHeaders | None,
         Meta(description="added to every request; masked values stay unchanged"),
@@ -935,8 +957,8 @@ class Terms(Limits, Expressions, total=False):
     retry_preset: Annotated[
         Preset | None,
         Meta(
-            description="null removes a preset; the default for a new, unordered subscription"
-            f" without back-off settings is `{retry.DEFAULT_PRESET}`"
+            description="null removes a preset; a new, unordered subscription without back-off"
+            " settings gets the installation's"
         ),
     ]
     retry_statuses: Annotated[Statuses | None, Meta(description="additional statuses to retry")]
@@ -946,7 +968,7 @@ class Terms(Limits, Expressions, total=False):
         Annotated[float, Meta(ge=options.SHORTEST_DEADLINE, le=options.LONGEST_DEADLINE)] | None,
         Meta(description=f"for one request; bound tokens may set {spec.LONGEST_CUSTOMER_DEADLINE}"),
     ]
-    user_agent: Annotated[str, Meta(max_length=options.LONGEST_TEXT, pattern=spec.VALUE)] | None
+    user_agent: Annotated[str, Meta(max_length=options.LONGEST_TEXT, pattern=headers.VALUE)] | None
     success_statuses: Annotated[Successes | None, Meta(description="empty means every 2xx")]
     success_text: Annotated[Phrase | None, Meta(description="a response's body must contain it")]
     failure_text: Annotated[Phrase | None, Meta(description="a body that contains it is a failure")]
@@ -1031,6 +1053,12 @@ class Subscription(TypedDict):
     event_types: list[str]
     signature_scheme: Scheme
     signature_header: str | None
+    signature_algorithm: Algorithm | None
+    signature_encoding: Encoding | None
+    signature_prefix: str | None
+    signature_content: str | None
+    signature_timestamp_header: str | None
+    standard_signature: bool
     headers: dict[str, str]
     max_attempts: int
     backoff_base_seconds: Annotated[float, _UNLESS_PRESET]
@@ -1043,6 +1071,7 @@ class Subscription(TypedDict):
     ordered: bool
     filter: str | None
     transform: str | None
+    transform_content_type: str | None
     deadline_seconds: float | None
     user_agent: str | None
     success_statuses: list[int]
@@ -1149,6 +1178,12 @@ class PollResult(TypedDict):
     cursor: str
     tenant: str | None
     subscription: Subscription | None
+    signature: NotRequired[
+        Annotated[
+            dict[str, Any],
+            Meta(description="without a subscription: the signature's fields that a new one gets"),
+        ]
+    ]
 
 
 # The event catalogue

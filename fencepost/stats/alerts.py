@@ -13,6 +13,7 @@ from uuid import UUID, uuid5
 from fencepost.deliveries.explanation import format_duration
 from fencepost.models import CERTIFICATE_WARNING
 from fencepost.stats.health import FAILING_SHARE, MANY, Survey, full_name
+from fencepost.subscriptions.conventions import Conventions
 
 
 class AlertKind(StrEnum):
@@ -244,7 +245,7 @@ class Notice:
 
     @property
     def payload(self) -> dict[str, object]:
-        """The event as the customer gets it."""
+        """The event, under its stored type."""
         payload: dict[str, object] = {
             "type": self.event_type,
             "id": str(self.id),
@@ -256,6 +257,10 @@ class Notice:
         if self.expires_at:
             payload["certificate"] = {"subject": self.subject, "expires_at": _utc(self.expires_at)}
         return payload
+
+    def for_customer(self, conventions: Conventions) -> dict[str, object]:
+        """Return the payload that the tenant's endpoints get."""
+        return self.payload | {"type": conventions.for_customer(self.event_type)}
 
     @property
     def for_operator(self) -> tuple[str, dict[str, object]]:

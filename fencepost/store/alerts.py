@@ -25,6 +25,7 @@ from fencepost.store.fleet.nodes import Health, Problem, Reached
 from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import load
 from fencepost.store.rollups import EVERYTHING
+from fencepost.subscriptions.conventions import Conventions
 
 _SQL = load("alerts.sql")
 
@@ -171,12 +172,18 @@ def count_certificates(conn: Connection[Any]) -> dict[int, int]:
     return dict(conn.execute(_SQL.count_certificates, params).fetchall())
 
 
-def publish_notices(conn: Connection[Any], notices: Sequence[Notice], producer: Producer) -> None:
+def publish_notices(
+    conn: Connection[Any], notices: Sequence[Notice], producer: Producer, conventions: Conventions
+) -> None:
     """Publish each notice to its recipients, and with its tenant to the operator."""
     hooks = [one.for_operator for one in notices]
     publish_own(conn, hooks, producer=producer)
     batch = [
-        producer.seal(NewEvent(one.event_type, encode(one.payload, JSON), subscription=recipient))
+        producer.seal(
+            NewEvent(
+                one.event_type, encode(one.for_customer(conventions), JSON), subscription=recipient
+            )
+        )
         for one in notices
         for recipient in one.recipients
     ]

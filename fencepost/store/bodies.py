@@ -17,11 +17,13 @@ from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.events import EVERY_TENANT, to_like
 from fencepost.expressions import lanes
 from fencepost.expressions.sandbox import Body, Failed, Job, Postponed, Rejected, Subject
+from fencepost.store.events import read_stored_refs
 from fencepost.store.leases import Claimed
 from fencepost.store.lists import fetch_all
 from fencepost.store.queries import bigints, byteas, load, run, texts, uuids
 from fencepost.store.refused import write_batch
 from fencepost.subscriptions import chat
+from fencepost.subscriptions.options import Sending
 
 _SQL = load("bodies.sql")
 
@@ -128,9 +130,8 @@ class Trial:
 
 def try_samples(
     samples: Sequence[Subject | Trial],
+    options: Sending,
     *,
-    filter: str | None,  # noqa: A002 - the field's name
-    transform: str | None,
     owner: str,
 ) -> list[Trial]:
     """Try expressions on what ``read_samples`` returned. This needs no connection."""
@@ -143,7 +144,7 @@ def try_samples(
             about = one.id, one.event_type, one.created_at
             trials.append(Trial(*about, "not_tried", "the events before it took too long"))
         else:
-            trials.append(try_event(one, filter=filter, transform=transform, owner=owner))
+            trials.append(try_event(one, options, owner=owner))
     return trials
 
 
@@ -168,29 +169,33 @@ def read_samples(
         "limit": min(limit, MOST_TRIED),
     }
     trials: list[Subject | Trial] = []
-    for id_, type_, whose, at, content_type, sealed in conn.execute(query, params).fetchall():
+    rows = conn.execute(query, params).fetchall()
+    stored = read_stored_refs(conn, [row[0] for row in rows])
+    for id_, type_, whose, at, content_type, sealed in rows:
         try:
+            refs = stored[id_].open(keyring) if id_ in stored else {}
             payload = keyring.open_payload(
                 sealed, event_id=id_, content_type=content_type, event_type=type_
             )
         except (KeyUnavailableError, UndecryptableError):
             trials.append(Trial(id_, type_, at, "not_tried", "its payload cannot be decrypted"))
         else:
-            trials.append(Subject(id_, type_, whose, at, payload))
+            trials.append(Subject(id_, type_, whose, at, payload, refs))
     return trials
 
 
 def try_event(
     subject: Subject,
+    options: Sending,
     *,
-    filter: str | None,  # noqa: A002 - the field's name
-    transform: str | None,
     owner: str,
 ) -> Trial:
     """Apply a filter and a transformation to one event, as a worker would."""
     event = subject.id, subject.event_type, subject.created_at
-    jobs = [Job("filter", filter, subject, owner)] if filter else []
-    jobs += [Job("transform", chat.expression(transform), subject, owner)] if transform else []
+    jobs = [Job("filter", options.filter, subject, owner)] if options.filter else []
+    if options.transform:
+        text = chat.expression(options.transform)
+        jobs.append(Job("transform", text, subject, owner, options.transform_content_type))
     for job, result in zip(jobs, lanes.shared.run(jobs), strict=True):
         match result:
             case Rejected(condition):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hmac
 import secrets
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -118,12 +118,15 @@ def list_findings(conn: Connection[Any], event_type: str, *, limit: int = 10) ->
 
 
 @dataclass(frozen=True, slots=True)
-class _Refs:
+class StoredRefs:
+    """An event's references, in clear until its fan-out if it came through SQL."""
+
     event_id: UUID
     clear: dict[str, str] | None = field(repr=False)
     sealed: bytes | None = field(repr=False)
 
     def open(self, keyring: Keyring) -> dict[str, str]:
+        """Return them, or raise like ``Keyring.open``."""
         if self.sealed is None:
             return self.clear or {}
         return open_refs(keyring, self.event_id, self.sealed)
@@ -131,8 +134,15 @@ class _Refs:
 
 def read_refs(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> dict[str, str]:
     """Return an event's references, if it has any. Raises like ``Keyring.open``."""
-    row = fetch_one(conn, _Refs, _SQL.read_refs, {"id": event_id})
+    row = fetch_one(conn, StoredRefs, _SQL.read_refs, {"id": event_id})
     return {} if row is None else row.open(keyring)
+
+
+def read_stored_refs(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UUID, StoredRefs]:
+    """Return the references of those events that have any, for expressions."""
+    params = {"ids": uuids(event_ids)}
+    rows = fetch_all(conn, StoredRefs, _SQL.read_many_refs, params) if event_ids else []
+    return {row.event_id: row for row in rows}
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +181,7 @@ def _open_each(
     for id_, clear, sealed, key in conn.execute(_SQL.read_labels, {"ids": list(event_ids)}):
         refs: Mapping[str, str] = {}
         with suppress(KeyUnavailableError, UndecryptableError):
-            refs = _Refs(id_, clear, sealed).open(keyring)
+            refs = StoredRefs(id_, clear, sealed).open(keyring)
         yield id_, refs, key
 
 
@@ -181,7 +191,7 @@ def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID
     References never hold up a delivery: damaged ones are skipped, and those whose key is missing
     are left to a later call.
     """
-    rows = fetch_all(conn, _Refs, _SQL.read_unhashed, {"ids": uuids(event_ids)})
+    rows = fetch_all(conn, StoredRefs, _SQL.read_unhashed, {"ids": uuids(event_ids)})
     if not rows:
         return
     key = next(iter(_hash_keys(conn, keyring)), None) or _add_hash_key(conn, keyring)
@@ -218,7 +228,7 @@ def find_waiting(
     """Return the events with this reference that await fan-out. See ``WAITING_SEARCHED``."""
     found = []
     params = {"most": WAITING_SEARCHED, "tenant": tenant}
-    for row in fetch_all(conn, _Refs, _SQL.read_waiting_refs, params):
+    for row in fetch_all(conn, StoredRefs, _SQL.read_waiting_refs, params):
         with suppress(KeyUnavailableError, UndecryptableError):
             if _term(text) in _terms(row.open(keyring)):
                 found.append(row.event_id)

@@ -59,6 +59,9 @@ SELECT f.event_id, f.message, f.created_at
 -- name: read_refs
 SELECT r.event_id, r.clear, r.sealed FROM webhook_references r WHERE r.event_id = %(id)s
 
+-- name: read_many_refs
+SELECT r.event_id, r.clear, r.sealed FROM webhook_references r WHERE r.event_id = ANY (%(ids)s::uuid[])
+
 -- name: read_labels
 SELECT e.id AS event_id, r.clear, r.sealed, e.idempotency_key
   FROM webhook_events e

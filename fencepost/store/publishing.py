@@ -21,6 +21,7 @@ from fencepost.store.event_types import get_event_types
 from fencepost.store.lists import fetch_all
 from fencepost.store.queries import bigints, byteas, load, positional, texts, uuids
 from fencepost.store.subscriptions import lock_subscription
+from fencepost.subscriptions.conventions import USUAL, Conventions
 
 _SQL = load("publishing.sql")
 _PREPARED: Final[WeakSet[Connection[Any]]] = WeakSet()
@@ -104,6 +105,7 @@ def publish_test(
     producer: Producer,
     actor: str,
     event_type: str | None = None,
+    conventions: Conventions = USUAL,
 ) -> UUID:
     """Publish a test event to one subscription and return the event id.
 
@@ -113,11 +115,14 @@ def publish_test(
     ``event_type`` must be in the catalogue. Its example, given or made, is the payload.
     """
     subscription = lock_subscription(conn, subscription_id)
-    if event_type == TEST_EVENT_TYPE:
+    plain = conventions.for_customer(TEST_EVENT_TYPE)
+    if event_type == TEST_EVENT_TYPE or (
+        event_type == plain and not get_event_types(conn, [plain])
+    ):
         event_type = None
     example = None if event_type is None else _read_example(conn, event_type, subscription.tenant)
     notice = {
-        "type": event_type or TEST_EVENT_TYPE,
+        "type": event_type or plain,
         "message": "This is a test. Nothing happened that you need to act on.",
         "subscription": {"id": str(subscription.id), "name": subscription.name},
     }

@@ -8,7 +8,7 @@ raises KeyUnavailableError if the workers have none of the keyring's keys.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from types import EllipsisType
@@ -38,12 +38,12 @@ from fencepost.store.schema import head
 from fencepost.store.workers import keyring_for_workers
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
+from fencepost.subscriptions.headers import check_headers
 from fencepost.subscriptions.options import LONGEST_NAME, Terms, newer_options
 from fencepost.subscriptions.spec import (
     MASK,
     SubscriptionChange,
     SubscriptionSpec,
-    check_headers,
     read_tenant,
 )
 from fencepost.subscriptions.urls import Endpoint
@@ -68,7 +68,7 @@ def add_subscription(
         ids = cur.execute(_SQL.make_ids).fetchone() or {}
     scheme = spec.terms.signature_scheme
     secret = spec.secret or signing.generate_secret(scheme)
-    newer = newer_options(spec.terms, spec.oauth2.shown if spec.oauth2 else None)
+    newer = newer_options(spec.terms, spec.oauth2.shown if spec.oauth2 else None, secret)
     params = {
         "needs_revision": max(newer.values(), default=None),
         **ids,
@@ -242,9 +242,9 @@ def update_subscription(
         endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
     old_scheme, scheme = previous.signature_scheme, change.terms.signature_scheme
     needs_key = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
+    secret = None
     if scheme != old_scheme and not needs_key:
-        rows = conn.execute(_SQL.list_secrets, {"id": subscription_id})
-        check_secrets(endpoint_keyring, previous.id, rows, scheme)
+        secret = _secret_for(conn, endpoint_keyring, previous, scheme)
     if headers and MASK in headers.values():
         ((_, stored, _, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
         headers = unmask(endpoint_keyring, subscription_id, headers, stored)
@@ -277,6 +277,11 @@ def update_subscription(
     if needs_key:
         overlap = signing.OVERLAP if old_scheme == "standard" else timedelta(0)
         rotate_secret(conn, endpoint_keyring, subscription_id, overlap=overlap, actor=actor)
+    elif secret:
+        now_only = timedelta(0)
+        rotate_secret(
+            conn, endpoint_keyring, updated.id, overlap=now_only, actor=actor, secret=secret
+        )
     return updated
 
 
@@ -484,20 +489,29 @@ def _secret_context(subscription_id: UUID, secret_id: UUID) -> tuple[str, ...]:
     return ("signing-secret", str(subscription_id), str(secret_id))
 
 
-def check_secrets(
-    keyring: Keyring, subscription_id: UUID, rows: Iterable[tuple[UUID, bytes]], scheme: str
-) -> None:
-    """Raise InvalidInputError unless every ``(id, sealed)`` secret can sign with this scheme."""
-    for secret_id, sealed in rows:
-        text = keyring.open(sealed, context=_secret_context(subscription_id, secret_id)).decode()
-        try:
-            signing.check_secret(text, scheme)
-        except InvalidInputError:
-            raise InvalidInputError(
-                "signature_scheme",
-                f"signature_scheme: the current secret cannot sign as {scheme!r};"
-                " first rotate it and revoke the old one",
-            ) from None
+def _secret_for(
+    conn: Connection[Any], keyring: Keyring, sub: Subscription, scheme: str
+) -> str | None:
+    """Return the secret in the form that another scheme needs, or None if it fits as it is.
+
+    Raises InvalidInputError if the receiver could not know that form, or during a rotation.
+    """
+    secrets = [
+        keyring.open(sealed, context=_secret_context(sub.id, secret_id)).decode()
+        for secret_id, sealed in conn.execute(_SQL.list_secrets, {"id": sub.id})
+    ]
+    is_text = not replace(sub.signature, scheme=scheme).has_key_in_base64
+    if is_text or all(
+        each == signing.as_standard(each) and not signing.is_newer(each, scheme) for each in secrets
+    ):
+        return None
+    if len(secrets) == 1 and (sub.standard_signature or sub.signature.has_key_in_base64):
+        return signing.as_standard(secrets[0])
+    raise InvalidInputError(
+        "signature_scheme",
+        f"signature_scheme: the current secret cannot sign as {scheme!r};"
+        " first rotate it and revoke the old one",
+    )
 
 
 # Secret rotation
@@ -524,9 +538,9 @@ def rotate_secret(
     sub = lock_subscription(conn, subscription_id)
     ((_, secret_id),) = conn.execute(_SQL.make_ids)
     scheme = sub.signature_scheme
-    secret = secret or signing.generate_secret(scheme)
-    signing.check_secret(secret, scheme)
+    secret = signing.check_secret(secret or signing.generate_secret(scheme), scheme)
     params = {
+        "needs_revision": newer_options(sub, None, secret).get("secret"),
         "id": subscription_id,
         "secret_id": secret_id,
         "secret_sealed": seal_secret(endpoint_keyring, subscription_id, secret_id, secret),

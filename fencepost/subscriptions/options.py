@@ -17,7 +17,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from fencepost.errors import InvalidInputError
-from fencepost.events import check_globs
+from fencepost.events import check_content_type, check_globs
+from fencepost.expressions.source import reads_refs
+from fencepost.subscriptions import signing
+from fencepost.subscriptions.conventions import PRESETS
 from fencepost.text import check_line
 
 LONGEST_NAME: Final = 120
@@ -94,6 +97,40 @@ class Choice(Kind):
 
     def accepts(self, value: object) -> bool:
         return value in self.values
+
+
+@dataclass(frozen=True)
+class Matching(Kind):
+    """Text of a certain form, taken as it is."""
+
+    pattern: str
+    form: str
+
+    @property
+    def expected(self) -> str:
+        return self.form
+
+    def accepts(self, value: object) -> bool:
+        return isinstance(value, str) and re.fullmatch(self.pattern, value) is not None
+
+    def check(self, name: str, value: object) -> object:
+        return None if value == "" else super().check(name, value)
+
+
+class MediaType(Kind):
+    """The type of a body in UTF-8."""
+
+    expected = "a media type such as application/cloudevents+json, with no charset but UTF-8"
+
+    def check(self, name: str, value: object) -> object:
+        return None if value == "" else super().check(name, value)
+
+    def accepts(self, value: object) -> bool:
+        with suppress(InvalidInputError):
+            if isinstance(value, str):
+                check_content_type(value, is_utf8=True)
+                return not value.lower().startswith("multipart/")
+        return False
 
 
 @dataclass(frozen=True)
@@ -236,16 +273,42 @@ class Sending:
     """The options that a worker reads to make a request and to judge its answer."""
 
     signature_scheme: Annotated[str, Option(
-        Choice(("standard", "stripe", "prefixed", "ed25519")),
+        Choice(signing.SCHEMES),
         "How requests are signed.", Input(), by_customers=True,
     )] = "standard"
     signature_header: Annotated[str | None, Option(
         Text(), "The signature's header, if the scheme allows a choice.", Input(),
     )] = None
+    signature_algorithm: Annotated[str | None, Option(
+        Choice(signing.ALGORITHMS), "The hash of a custom signature; sha256 if unset.",
+        Input("custom", "Algorithm", "default: sha256"), since="0084",
+    )] = None
+    signature_encoding: Annotated[str | None, Option(
+        Choice(signing.ENCODINGS), "How a custom signature is written; hex if unset.",
+        Input("custom", "Encoding", "default: hex"), since="0084",
+    )] = None
+    signature_prefix: Annotated[str | None, Option(
+        Matching(signing.PREFIX, "up to 32 ASCII characters"),
+        "Text in front of a custom signature, such as 'sha256='.",
+        Input("custom", "Prefix", "none"), since="0084",
+    )] = None
+    signature_content: Annotated[str | None, Option(
+        Matching(signing.CONTENT, "body, or timestamp, a separator and body, as in timestamp.body"),
+        "What a custom signature covers; the body if unset.",
+        Input("custom", "What is signed", "body, or timestamp.body"), since="0084",
+    )] = None
+    signature_timestamp_header: Annotated[str | None, Option(
+        Text(), "The header for the timestamp of a custom signature.",
+        Input("custom", "Timestamp's header", "none"), since="0084",
+    )] = None
+    standard_signature: Annotated[bool, Option(
+        Flag(), "Send the signature of Standard Webhooks too, so that the receiver can move to it.",
+        Input(), by_customers=True, since="0084",
+    )] = False
     retry_preset: Annotated[str | None, Option(
-        Choice(("standard-webhooks", "three-days")),
-        "A named retry schedule. A new subscription gets three-days, unless it sets attempts,"
-        " delays or ordered.", Input(),
+        Choice(PRESETS),
+        "A named retry schedule. A new subscription gets the installation's, unless it sets"
+        " attempts, delays or ordered.", Input(),
     )] = None
     max_attempts: Annotated[int, Option(
         Number(1, MOST_ATTEMPTS, is_whole=True),
@@ -271,6 +334,10 @@ class Sending:
         Expression(), "Send this instead of the payload: an expression, slack, teams or discord.",
         Input(), by_customers=True,
     )] = None
+    transform_content_type: Annotated[str | None, Option(
+        MediaType(), "The Content-Type of a transformed body. A form's type sends a map as a form.",
+        Input(), by_customers=True, since="0084",
+    )] = None
     user_agent: Annotated[str | None, Option(
         Text(is_ascii=True), "The User-Agent header.",
         Input("request", "User-Agent", "default"), by_customers=True,
@@ -295,6 +362,11 @@ class Sending:
         Authorities(), "Trust these for this endpoint, in place of the public authorities.",
         Input(), by_customers=True, since="0081",
     )] = None
+
+    @property
+    def signature(self) -> signing.Signature:
+        """How its requests are signed."""
+        return signing.read_signature({name: getattr(self, name) for name in signing.FIELDS})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -340,13 +412,22 @@ OPTIONS: Final[Mapping[str, Option]] = _read_declarations()
 _OAUTH2_SINCE: Final = {"resource": "0073", "parameters": "0073"}
 
 
-def newer_options(terms: Terms, oauth2: Mapping[str, Any] | None) -> dict[str, str]:
+def newer_options(
+    terms: Terms, oauth2: Mapping[str, Any] | None, secret: str | None = None
+) -> dict[str, str]:
     """Return the options in use that 0.3.0 lacks, each with the revision that a worker needs."""
     used = {
         name: option.since
         for name, option in OPTIONS.items()
         if option.since and getattr(terms, name) != option.default
     }
+    if terms.signature_scheme not in signing.OLDER_SCHEMES:
+        used["signature_scheme"] = "0084"
+    for name, text in (("filter", terms.filter), ("transform", terms.transform)):
+        if reads_refs(text):
+            used[name] = "0084"
+    if secret is not None and signing.is_newer(secret, terms.signature_scheme):
+        used |= {"secret": "0084"}
     client = oauth2 or {}
     return used | {f"oauth2.{name}": at for name, at in _OAUTH2_SINCE.items() if client.get(name)}
 

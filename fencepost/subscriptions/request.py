@@ -8,30 +8,31 @@ from typing import Final
 from urllib.parse import quote
 from uuid import UUID
 
-from fencepost import __version__, events
+from fencepost import events
+from fencepost.subscriptions.conventions import USUAL, Conventions
+from fencepost.subscriptions.headers import Header
 from fencepost.subscriptions.options import Sending
 
-Header = tuple[str, str]
-
-_USER_AGENT: Final = f"Fencepost/{__version__}"
 _UNQUOTED: Final = string.punctuation.replace("%", "")
 
 
-def user_agent(options: Sending) -> str:
+def user_agent(options: Sending, conventions: Conventions) -> str:
     """Return the ``User-Agent`` of a subscription's requests."""
-    return options.user_agent or _USER_AGENT
+    return options.user_agent or conventions.user_agent
 
 
 def request_headers(
     options: Sending,
+    conventions: Conventions,
     *,
     content_type: str,
     event_id: str,
     event_type: str,
+    to_tenant: bool,
     delivery_id: UUID,
     attempt: int,
     token: int | str,
-    signed: tuple[int, Header] | None,
+    signed: tuple[int, Sequence[Header]] | None,
     tenant: str | None = None,
     traceparent: str | None = None,
     custom: Sequence[Header] = (),
@@ -40,35 +41,40 @@ def request_headers(
 
     Args:
         options: the subscription's.
+        conventions: the installation's.
         content_type: that of the body as it is sent.
         event_id: the ``webhook-id``.
         event_type: as it is stored, which for a test has a prefix.
+        to_tenant: whether the subscription is a tenant's.
         delivery_id: the delivery's.
         attempt: its number, from 1.
         token: the lease's fencing token.
-        signed: the timestamp and the signature's header, or None if the reader signs.
+        signed: the timestamp and the signature's headers, or None if the reader signs.
         tenant: the event's, only for a subscription for ``*``.
         traceparent: the event's. A custom header of that name replaces it.
         custom: the subscription's own headers.
     """
-    tested = events.tested_type(event_type)
     headers = [
         ("Content-Type", content_type),
-        ("User-Agent", user_agent(options)),
+        ("User-Agent", user_agent(options, conventions)),
         ("webhook-id", event_id),
     ]
     if signed:
-        headers += ("webhook-timestamp", str(signed[0])), signed[1]
-    headers += (
-        ("Fencepost-Delivery", str(delivery_id)),
-        ("Fencepost-Attempt", str(attempt)),
-        ("Fencepost-Token", str(token)),
-        ("Fencepost-Event-Type", tested or event_type),
-    )
-    if tested:
-        headers.append(("Fencepost-Test", "true"))
+        headers += ("webhook-timestamp", str(signed[0])), *signed[1]
+    names = conventions.headers
+    own = [
+        (names.delivery, str(delivery_id)),
+        (names.attempt, str(attempt)),
+        (names.token, str(token)),
+        (names.event_type, conventions.sent_type(event_type, to_tenant=to_tenant)),
+    ]
+    if events.tested_type(event_type):
+        own.append((names.test, "true"))
     if tenant is not None:
-        headers.append(("Fencepost-Tenant", quote(tenant, safe=_UNQUOTED)))
-    if traceparent and not any(name.lower() == events.HEADER for name, _ in custom):
-        headers.append((events.HEADER, events.child_traceparent(traceparent, delivery_id, attempt)))
-    return (*headers, *custom)
+        own.append((names.tenant, quote(tenant, safe=_UNQUOTED)))
+    if traceparent:
+        own.append((events.HEADER, events.child_traceparent(traceparent, delivery_id, attempt)))
+    if custom or names != USUAL.headers:  # a subscription may be older than the settings
+        taken = {name.lower() for name, _ in (*headers, *custom)}
+        own = [each for each in own if each[0].lower() not in taken]
+    return (*headers, *own, *custom)

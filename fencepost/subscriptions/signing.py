@@ -1,72 +1,220 @@
-"""Request signing, in four schemes.
+"""Signs requests, and checks the secrets and settings that a signature needs.
 
-============  =============================================  ==================================
-scheme        signed with HMAC-SHA256                        key
-============  =============================================  ==================================
-``standard``  ``id.timestamp.body``                          the bytes in base64 after ``whsec_``
-``stripe``    ``timestamp.body``                             the whole secret's characters
-``prefixed``  ``t=timestamp.body``                           the whole secret's characters
-============  =============================================  ==================================
+============  ========================  =====================================
+scheme        signed with HMAC          header's value
+============  ========================  =====================================
+``standard``  ``id.timestamp.body``     ``v1,`` and base64, for each secret
+``svix``      the same                  the same, under Svix's names
+``stripe``    ``timestamp.body``        ``t=…``, and ``v1=`` and hex for each
+``prefixed``  ``t=timestamp.body``      the same
+``github``    ``body``                  ``sha256=`` and hex, for one secret
+``shopify``   ``body``                  base64, for one secret
+``custom``    as its parts say          as its parts say, for one secret
+============  ========================  =====================================
 
+The key of the first two is the base64 after ``whsec_``. That of the others is the secret's text.
 ``ed25519`` signs the same bytes as ``standard`` with a private key (``whsk_``), as version ``v1a``.
 Receivers hold only the public key (``whpk_``).
 
-Sources: Standard Webhooks 1.0; Stripe's documentation of webhook signatures.
+Sources: Standard Webhooks 1.0; the webhook documentation of Stripe, GitHub, Shopify and Svix.
 """
 
 from __future__ import annotations
 
 import base64
-import re
-from collections.abc import Sequence
+import hmac
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import lru_cache
 from secrets import token_bytes
-from types import MappingProxyType
-from typing import Final, Literal, TypeAlias
+from typing import Any, Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from fencepost.encryption.sealing import digest
 from fencepost.errors import InvalidInputError
+from fencepost.subscriptions.headers import Header, check_name
 
-Scheme: TypeAlias = Literal["standard", "stripe", "prefixed", "ed25519"]
-
-SCHEMES: Final[tuple[Scheme, ...]] = ("standard", "stripe", "prefixed", "ed25519")
+OLDER_SCHEMES: Final = ("standard", "stripe", "prefixed", "ed25519")
+"""Those that 0.3.0 has."""
+SCHEMES: Final = (*OLDER_SCHEMES, "github", "shopify", "svix", "custom")
 STANDARD_SCHEMES: Final = frozenset({"standard", "ed25519"})
-"""Those of Standard Webhooks, whose header is fixed."""
+"""Those of Standard Webhooks."""
 
-DEFAULT_HEADERS: Final = MappingProxyType(
-    {
-        "standard": "webhook-signature",
-        "stripe": "Fencepost-Signature",
-        "prefixed": "Fencepost-Signature",
-        "ed25519": "webhook-signature",
-    }
+ALGORITHMS: Final = ("sha256", "sha1", "sha512")
+ENCODINGS: Final = ("hex", "base64")
+PREFIX: Final = r"^[!-~][ -~]{0,31}$"
+CONTENT: Final = r"^(body|(v[0-9]:)?timestamp(_ms)?(\\n|[ -/:-@_|~]{0,2})body)$"
+
+PARTS: Final = (
+    "signature_algorithm", "signature_encoding", "signature_prefix", "signature_content",
+    "signature_timestamp_header",
+)  # fmt: skip
+"""The options that only ``custom`` has."""
+FIELDS: Final[tuple[str, ...]] = (
+    "signature_scheme",
+    "signature_header",
+    *PARTS,
+    "standard_signature",
 )
-"""The signature header of each scheme. Only ``stripe`` and ``prefixed`` allow a custom one."""
 
 OVERLAP: Final = timedelta(hours=24)
 """How long the old secret stays valid after a rotation, by default."""
 LONGEST_OVERLAP: Final = timedelta(days=30)
+LONGEST_SECRET: Final = 256
 
 _PREFIX: Final = "whsec_"
 _PRIVATE_PREFIX, _PUBLIC_PREFIX = "whsk_", "whpk_"
-_KEY_BYTES: Final = range(24, 65)
-_TEXT_SECRET: Final = re.compile(r"[!-~]{24,128}")
+_STANDARD_HEADER: Final = "webhook-signature"
+_OLDER_KEY_BYTES: Final = range(24, 65)
+_KEYED_BY_BASE64: Final = frozenset({"standard", "svix"})
+
+
+@dataclass(frozen=True, slots=True)
+class Signature:
+    """How a subscription's requests are signed. ``read_signature`` makes one."""
+
+    scheme: str
+    header: str
+    algorithm: str = "sha256"
+    encoding: str = "hex"
+    prefix: str = ""
+    content: str = "body"
+    timestamp_header: str | None = None
+    with_standard: bool = False
+
+    @property
+    def is_single(self) -> bool:
+        """Whether its header has room for only one signature."""
+        return self.scheme in {"github", "shopify", "custom"}
+
+    @property
+    def has_key_in_base64(self) -> bool:
+        """Whether its key is the base64 after ``whsec_``, and not the secret's text."""
+        return self.scheme in _KEYED_BY_BASE64
+
+    @property
+    def names(self) -> list[str]:
+        """The headers that it sets."""
+        names = ["svix-id" if self.scheme == "svix" else None, self.timestamp_header, self.header]
+        return [*filter(None, names), *[_STANDARD_HEADER] * self.with_standard]
+
+    def sign(
+        self, secrets: Sequence[str], *, message_id: str, timestamp: int, body: bytes
+    ) -> list[Header]:
+        """Return the headers in ``names``. ``secrets`` are the valid ones, newest first.
+
+        All of them sign, so a receiver may hold any. Where only one can, that is the oldest: the
+        receiver has it for certain, and can add the new one at any time during the overlap.
+        """
+        if not secrets:
+            raise ValueError("a request needs at least one secret to be signed with")
+        if self.scheme in STANDARD_SCHEMES:
+            return [(self.header, _standard(secrets, message_id, timestamp, body))]
+        headers = [("svix-id", message_id)] if self.scheme == "svix" else []
+        time = str(timestamp * 1000 if "_ms" in self.content else timestamp)
+        if self.timestamp_header:
+            headers.append((self.timestamp_header, time))
+        if self.scheme == "svix":
+            value = _standard(secrets, message_id, timestamp, body)
+        elif self.is_single:
+            signed = self.before_body(time).encode() + body
+            mac = hmac.digest(secrets[-1].encode(), signed, self.algorithm)
+            value = self.prefix + (mac.hex() if self.encoding == "hex" else _base64(mac))
+        else:
+            signed = self.before_body(time).encode() + body
+            # Receivers compare lower-case hex and split on commas, so do not add spaces.
+            macs = [f"v1={digest(secret.encode(), signed).hex()}" for secret in secrets]
+            value = ",".join((f"t={time}", *macs))
+        headers.append((self.header, value))
+        if self.with_standard:
+            headers.append((_STANDARD_HEADER, _standard(secrets, message_id, timestamp, body)))
+        return headers
+
+    def before_body(self, time: str) -> str:
+        """Return what a scheme with a secret of text signs in front of the body."""
+        text = self.content.removesuffix("body").replace("_ms", "").replace("\\n", "\n")
+        return text.replace("timestamp", time)
+
+
+_NAMED: Final = {
+    each.scheme: each
+    for each in (
+        Signature("standard", _STANDARD_HEADER),
+        Signature("ed25519", _STANDARD_HEADER),
+        Signature("svix", "svix-signature", timestamp_header="svix-timestamp"),
+        Signature("stripe", "Fencepost-Signature", content="timestamp.body"),
+        Signature("prefixed", "Fencepost-Signature", content="t=timestamp.body"),
+        Signature("github", "X-Hub-Signature-256", prefix="sha256="),
+        Signature("shopify", "X-Shopify-Hmac-Sha256", encoding="base64"),
+        Signature("custom", ""),
+    )
+}
+
+
+def applies(name: str, scheme: str) -> bool:
+    """Return whether a scheme has this one of ``FIELDS``."""
+    if name == "signature_header":
+        return scheme not in {*STANDARD_SCHEMES, "svix"}
+    if name == "standard_signature":
+        return scheme not in STANDARD_SCHEMES
+    return scheme == "custom" or name not in PARTS
+
+
+def read_signature(fields: Mapping[str, Any]) -> Signature:
+    """Return the signature that stored ``FIELDS`` describe."""
+    scheme = fields.get("signature_scheme") or "standard"
+    chosen = {
+        "with_standard" if name == "standard_signature" else name.removeprefix("signature_"): value
+        for name in FIELDS[1:]
+        if (value := fields.get(name)) and applies(name, scheme)
+    }
+    return replace(_NAMED[scheme], **chosen) if chosen else _NAMED[scheme]
+
+
+def check_signature(fields: Mapping[str, Any], *, taken: Sequence[str] = ()) -> Signature:
+    """Like ``read_signature``, but raise InvalidInputError if the fields do not fit together.
+
+    ``taken`` are the headers that the installation sets.
+    """
+    signature = read_signature(fields)
+    scheme, header, of_time = signature.scheme, signature.header, signature.timestamp_header
+    for name in FIELDS:
+        if fields.get(name) and not applies(name, scheme):
+            why = f"only the scheme 'custom' has this, not {scheme!r}"
+            if name not in PARTS:
+                why = f"the scheme {scheme!r} uses a fixed header"
+            if name == "standard_signature":
+                why = f"the scheme {scheme!r} is that signature already"
+            raise InvalidInputError(name, f"{name}: {why}")
+    if not header:
+        raise InvalidInputError(
+            "signature_header", "signature_header: the scheme 'custom' needs it"
+        )
+    if scheme not in STANDARD_SCHEMES:
+        check_name("signature_header", header, taken=taken)
+    if of_time:
+        check_name("signature_timestamp_header", of_time, taken=[header, *taken])
+    elif scheme == "custom" and signature.content != "body":
+        name = "signature_timestamp_header"
+        raise InvalidInputError(name, f"{name}: a signed timestamp needs a header; name one")
+    return signature
+
+
+# Secrets
 
 
 def generate_secret(scheme: str = "standard") -> str:
     """Return a prefix and 32 random bytes in base64. The default is valid in every HMAC scheme."""
-    prefix = _PRIVATE_PREFIX if scheme == "ed25519" else _PREFIX
-    return prefix + base64.b64encode(token_bytes(32)).decode("ascii")
+    return (_PRIVATE_PREFIX if scheme == "ed25519" else _PREFIX) + _base64(token_bytes(32))
 
 
 def public_key(secret: str) -> str | None:
     """Return the ``whpk_`` key of a private key, or None for a shared secret."""
     if (key := _private_key(secret)) is None:
         return None
-    return _PUBLIC_PREFIX + base64.b64encode(key.public_key().public_bytes_raw()).decode("ascii")
+    return _PUBLIC_PREFIX + _base64(key.public_key().public_bytes_raw())
 
 
 def for_receiver(secret: str, scheme: str) -> str:
@@ -74,102 +222,81 @@ def for_receiver(secret: str, scheme: str) -> str:
     return (public_key(secret) if scheme == "ed25519" else None) or secret
 
 
-def check_secret(secret: str, scheme: str = "standard") -> None:
-    """Validate a user-supplied secret. The InvalidInputError never includes it.
+def as_standard(secret: str) -> str:
+    """Return a shared secret in the form that a Standard Webhooks library takes."""
+    return secret if _decode(secret, _PREFIX) else _PREFIX + _base64(secret.encode())
 
-    ``stripe`` and ``prefixed`` use the text as is, so receivers can keep an existing secret.
+
+def check_secret(secret: str, scheme: str = "standard") -> str:
+    """Return a user's secret as it is stored. The InvalidInputError never includes it.
+
+    Libraries of Standard Webhooks take base64 without its prefix or padding, so these are added.
     """
-    if scheme == "standard":
-        if _standard_key(secret) is None:
-            raise InvalidInputError(
-                "secret", f"a secret must be {_PREFIX} followed by base64 of 24 to 64 bytes"
-            )
-    elif scheme == "ed25519":
+    if scheme == "ed25519":
         if _private_key(secret) is None:
             raise InvalidInputError(
                 "secret", f"a private key must be {_PRIVATE_PREFIX} and base64 of 32 or 64 bytes"
             )
-    elif not _TEXT_SECRET.fullmatch(secret):
+    elif secret.startswith((_PRIVATE_PREFIX, _PUBLIC_PREFIX)):
+        raise InvalidInputError("secret", f"this secret is a key of ed25519, not of {scheme}")
+    elif not (0 < len(secret) <= LONGEST_SECRET and secret.isprintable()):
         raise InvalidInputError(
-            "secret", "a secret must be 24 to 128 visible ASCII characters, without spaces"
+            "secret", f"a secret must be 1 to {LONGEST_SECRET} characters, on one line"
         )
+    elif not secret.strip("•*"):
+        raise InvalidInputError("secret", "this secret is masked; give the real one")
+    elif secret != secret.strip():
+        raise InvalidInputError("secret", "a secret must not begin or end with a space")
+    elif scheme in _KEYED_BY_BASE64:
+        text = secret.removeprefix(_PREFIX).rstrip("=")
+        secret = _PREFIX + text + "=" * (-len(text) % 4)
+        if not _decode(secret, _PREFIX):
+            raise InvalidInputError(
+                "secret",
+                f"a secret of the scheme {scheme!r} must be base64, with or without {_PREFIX};"
+                " one that is used as text needs another signature_scheme",
+            )
+    return secret
 
 
-def header_name(scheme: str, chosen: str | None) -> str:
-    """Return the name of the signature header. Standard Webhooks ignores ``chosen``."""
-    return DEFAULT_HEADERS[scheme] if chosen is None or scheme in STANDARD_SCHEMES else chosen
+def is_newer(secret: str, scheme: str) -> bool:
+    """Return whether 0.3.0 has this scheme but cannot sign with a key of this length."""
+    return scheme == "standard" and len(_decode(secret, _PREFIX)) not in _OLDER_KEY_BYTES
 
 
-def sign(
-    scheme: str,
-    *,
-    secrets: Sequence[str],
-    message_id: str,
-    timestamp: int,
-    body: bytes,
-    header: str | None = None,
-) -> tuple[str, str]:
-    """Sign a request and return the signature header's name and value.
-
-    Every secret signs, newest first, so a receiver may hold any of them. ``message_id`` and
-    ``timestamp`` must match the ``webhook-id`` and ``webhook-timestamp`` headers.
-    """
-    if not secrets:
-        raise ValueError("a request needs at least one secret to be signed with")
-    match scheme:
-        case "standard":
-            signed = f"{message_id}.{timestamp}.".encode() + body
-            value = " ".join([f"v1,{_base64_hmac(secret, signed)}" for secret in secrets])
-        case "ed25519":
-            signed = f"{message_id}.{timestamp}.".encode() + body
-            value = " ".join([_versioned(secret, signed) for secret in secrets])
-        case "stripe":
-            value = _timestamped(secrets, timestamp, f"{timestamp}.".encode() + body)
-        case "prefixed":
-            value = _timestamped(secrets, timestamp, f"t={timestamp}.".encode() + body)
-        case _:
-            raise ValueError(f"there is no signature scheme {scheme!r}")
-    return header_name(scheme, header), value
+def _standard(secrets: Sequence[str], message_id: str, timestamp: int, body: bytes) -> str:
+    signed = f"{message_id}.{timestamp}.".encode() + body
+    return " ".join([_versioned(_standard_key(secret), signed) for secret in secrets])
 
 
-def _versioned(secret: str, signed: bytes) -> str:
-    """Sign with a private key, or with the shared secret that it replaces."""
-    if (key := _private_key(secret)) is None:
-        return f"v1,{_base64_hmac(secret, signed)}"
-    return f"v1a,{base64.b64encode(key.sign(signed)).decode('ascii')}"
-
-
-def _base64_hmac(secret: str, signed: bytes) -> str:
-    key = _cached_key(secret)
-    if key is None:
-        raise ValueError("this secret cannot sign in the scheme 'standard'")
-    return base64.b64encode(digest(key, signed)).decode("ascii")
-
-
-def _timestamped(secrets: Sequence[str], timestamp: int, signed: bytes) -> str:
-    # Receivers compare lower-case hex and split on commas, so do not add spaces.
-    digests = [f"v1={digest(secret.encode(), signed).hex()}" for secret in secrets]
-    return ",".join((f"t={timestamp}", *digests))
+def _versioned(key: bytes | Ed25519PrivateKey, signed: bytes) -> str:
+    if isinstance(key, bytes):
+        return f"v1,{_base64(digest(key, signed))}"
+    return f"v1a,{_base64(key.sign(signed))}"
 
 
 @lru_cache(maxsize=1024)
+def _standard_key(secret: str) -> bytes | Ed25519PrivateKey:
+    return _private_key(secret) or _decode(as_standard(secret), _PREFIX)
+
+
 def _private_key(secret: str) -> Ed25519PrivateKey | None:
     """Read a seed of 32 bytes, which some libraries follow with the public key."""
-    raw = _standard_key(secret, _PRIVATE_PREFIX) or b""
+    raw = _decode(secret, _PRIVATE_PREFIX)
     if len(raw) not in (32, 64):
         return None
     key = Ed25519PrivateKey.from_private_bytes(raw[:32])
     return key if raw[32:] in (b"", key.public_key().public_bytes_raw()) else None
 
 
-def _standard_key(secret: str, prefix: str = _PREFIX) -> bytes | None:
-    if not secret.startswith(prefix):
-        return None
+def _decode(secret: str, prefix: str) -> bytes:
+    """Return the bytes of the base64 after a prefix, or none."""
     try:
-        key = base64.b64decode(secret.removeprefix(prefix), validate=True)
+        data = base64.b64decode(secret.removeprefix(prefix), validate=True)
     except ValueError:
-        return None
-    return key if len(key) in _KEY_BYTES else None
+        return b""
+    return data if secret.startswith(prefix) else b""
 
 
-_cached_key = lru_cache(maxsize=1024)(_standard_key)
+def _base64(data: bytes) -> str:
+    return base64.b64encode(data).decode("ascii")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from types import EllipsisType
@@ -15,6 +14,7 @@ from fencepost.expressions.sandbox import Purpose
 from fencepost.expressions.saving import check_expression
 from fencepost.models import Subscription
 from fencepost.subscriptions import chat, signing
+from fencepost.subscriptions.conventions import USUAL, Conventions
 from fencepost.subscriptions.credentials import MASK as MASK  # noqa: PLC0414
 from fencepost.subscriptions.credentials import (
     ClientCertificate,
@@ -23,6 +23,7 @@ from fencepost.subscriptions.credentials import (
     read_oauth2,
 )
 from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.headers import check_headers, is_name
 from fencepost.subscriptions.options import LONGEST_NAME, OPTIONS, SHORTEST_DEADLINE, Number, Terms
 from fencepost.subscriptions.urls import Endpoint, check_new_url, check_url
 from fencepost.text import check_line, keep_lines
@@ -32,40 +33,8 @@ FIELDS: Final = ("name", "url", "tenant", "headers", *OPTIONS, "oauth2", "client
 
 LONGEST_CUSTOMER_DEADLINE: Final = 30
 """What a tenant may set itself. A waiting request holds a slot, and delays a worker's restart."""
-MAX_HEADERS: Final = 20
-MAX_HEADER_BYTES: Final = 4096
-MAX_NAME_CHARACTERS: Final = 64
 
 BACKOFF: Final = ("max_attempts", "backoff_base_seconds", "backoff_cap_seconds")
-
-NAME: Final = r"^[!#$%&'*+.^_`|~0-9A-Za-z-]+$"  # RFC 9110, section 5.6.2
-VALUE: Final = r"^([!-~]([ -~]*[!-~])?)?$"
-
-_NAME: Final = re.compile(NAME)
-_VALUE: Final = re.compile(VALUE)
-
-# Our own headers, framing headers and hop-by-hop headers. A second Host or Transfer-Encoding would
-# allow request smuggling.
-_RESERVED: Final = frozenset(
-    {
-        "accept-encoding",
-        "connection",
-        "cookie",
-        "date",
-        "expect",
-        "forwarded",
-        "host",
-        "http2-settings",
-        "keep-alive",
-        "te",
-        "trailer",
-        "trailers",
-        "transfer-encoding",
-        "upgrade",
-        "user-agent",
-    }
-)
-_RESERVED_PREFIXES: Final = ("content-", "fencepost-", "proxy-", "webhook-", "x-forwarded-")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,10 +63,12 @@ class SubscriptionChange:
     client_certificate: ClientCertificate | EllipsisType | None = ...
 
 
-def read_spec(fields: object, rules: EndpointRules) -> SubscriptionSpec:
+def read_spec(
+    fields: object, rules: EndpointRules, conventions: Conventions = USUAL
+) -> SubscriptionSpec:
     """Validate a new subscription. Raise InvalidInputError for the first invalid field.
 
-    The preset defaults to ``three-days``, unless a backoff field or ``ordered`` is set: in an
+    The preset defaults to the installation's, unless a backoff field or ``ordered`` is set: in an
     ordered subscription, one failing event would block the others for days.
     """
     given = _check_names(fields, (*FIELDS, "secret"))
@@ -105,17 +76,20 @@ def read_spec(fields: object, rules: EndpointRules) -> SubscriptionSpec:
     own_rules = rules.of(read_tenant(given.get("tenant")))
     endpoint = check_new_url(given.get("url"), own_rules)
     if "retry_preset" not in given and not any(map(given.get, (*BACKOFF, "ordered"))):
-        given = {**given, "retry_preset": retry.DEFAULT_PRESET}
+        given = {**given, "retry_preset": conventions.retry_preset}
+    given = {**given, **_signature(given, None, conventions)}
     terms = _terms(given, Terms(name=name), rules)
-    headers = _headers(given.get("headers"), terms)
+    headers = _headers(given.get("headers"), terms, conventions)
     secret = given.get("secret")
     if secret is not None:
         if not isinstance(secret, str):
             raise InvalidInputError("secret", "secret must be text")
-        signing.check_secret(secret, terms.signature_scheme)
+        secret = signing.check_secret(secret, terms.signature_scheme)
     oauth2 = read_oauth2(given.get("oauth2"), own_rules)
     certificate = read_certificate(given.get("client_certificate"))
-    _check_credentials(headers, endpoint.origin, oauth2=oauth2, certificate=certificate)
+    _check_credentials(
+        [*headers, *terms.signature.names], endpoint.origin, oauth2=oauth2, certificate=certificate
+    )
     return SubscriptionSpec(
         terms=terms,
         endpoint=endpoint,
@@ -126,7 +100,9 @@ def read_spec(fields: object, rules: EndpointRules) -> SubscriptionSpec:
     )
 
 
-def read_change(fields: object, current: Subscription, rules: EndpointRules) -> SubscriptionChange:
+def read_change(
+    fields: object, current: Subscription, rules: EndpointRules, conventions: Conventions = USUAL
+) -> SubscriptionChange:
     """Validate a PATCH. Raise InvalidInputError for the first invalid field.
 
     Omitted fields, masked URLs and masked header values are kept, and null restores the default.
@@ -140,14 +116,14 @@ def read_change(fields: object, current: Subscription, rules: EndpointRules) -> 
         endpoint = check_new_url(given["url"], rules.of(tenant))
     elif tenant not in (current.tenant, EVERY_TENANT):
         check_url(current.endpoint_origin, rules.of(tenant))
+    given = {**given, **_signature(given, current, conventions)}
     terms = _terms(given, replace(current.terms, name=name), rules)
     headers, shown = None, dict.fromkeys(current.header_names, MASK)
-    taken = signing.header_name(terms.signature_scheme, terms.signature_header).lower()
     if given.get("headers", shown) != shown:
-        headers = _headers(given["headers"], terms, stored=current.header_names)
-    elif taken in map(str.lower, current.header_names):
+        headers = _headers(given["headers"], terms, conventions, stored=current.header_names)
+    elif taken := {*map(str.lower, terms.signature.names)} & {*map(str.lower, shown)}:
         raise InvalidInputError(
-            "signature_header", f"signature_header: {taken} is a custom header already"
+            "signature_header", f"signature_header: {min(taken)} is a custom header already"
         )
     oauth2: OAuth2Client | EllipsisType | None = ...
     if given.get("oauth2", current.oauth2) != current.oauth2:
@@ -156,7 +132,7 @@ def read_change(fields: object, current: Subscription, rules: EndpointRules) -> 
     if "client_certificate" in given and not _is_shown(given["client_certificate"], current):
         certificate = read_certificate(given["client_certificate"])
     _check_credentials(
-        shown if headers is None else headers,
+        [*(shown if headers is None else headers), *terms.signature.names],
         endpoint.origin if endpoint else current.endpoint_origin,
         oauth2=current.oauth2 if oauth2 is ... else oauth2,
         certificate=current.certificate_expires_at if certificate is ... else certificate,
@@ -182,7 +158,7 @@ def _check_credentials(
 ) -> None:
     if oauth2 and "authorization" in map(str.lower, header_names):
         raise InvalidInputError(
-            "oauth2", "oauth2 sets the Authorization header; remove the custom one"
+            "oauth2", "oauth2 sets the Authorization header; remove the other use of it"
         )
     if certificate and not origin.startswith("https:"):
         raise InvalidInputError("client_certificate", "client_certificate needs an https URL")
@@ -232,7 +208,7 @@ def _terms(given: Mapping[str, Any], old: Terms, rules: EndpointRules) -> Terms:
         )
     return replace(
         new,
-        signature_header=_signature_header(given, old, new.signature_scheme),
+        transform_content_type=_content_type(given, new),
         max_attempts=_attempts(given, old, preset),
         retry_preset=preset,
         tenant=_tenant(given.get("tenant", old.tenant), old.tenant),
@@ -296,22 +272,42 @@ def _tenant(value: object, old: str | None) -> str | None:
     return read_tenant(value)
 
 
-def _signature_header(given: Mapping[str, Any], old: Terms, scheme: str) -> str | None:
-    chosen = given.get("signature_header", old.signature_header)
-    if scheme in signing.STANDARD_SCHEMES:
-        if given.get("signature_header") is not None:
-            raise InvalidInputError(
-                "signature_header", f"signature_header: the scheme {scheme!r} uses a fixed header"
-            )
-        return None
-    if chosen is None:
-        return None
-    check_signature_header(chosen)
-    return str(chosen)
+def _signature(
+    given: Mapping[str, Any], old: Terms | None, conventions: Conventions
+) -> dict[str, Any]:
+    """Return all of ``signing.FIELDS``. Another scheme keeps those of the old ones that it has."""
+    asked = {name: OPTIONS[name].read(given[name]) for name in signing.FIELDS if name in given}
+    if given.get("signature_scheme") is None:
+        asked.pop("signature_scheme", None)
+    stored = {name: getattr(old, name) for name in signing.FIELDS} if old else {}
+    scheme = asked.get("signature_scheme", conventions.scheme)
+    if old and ("signature_scheme" not in given or scheme == old.signature_scheme):
+        if (fields := stored | asked) == stored:
+            return stored
+    else:
+        is_free = scheme in {"stripe", "prefixed"}  # the others have a header of their own
+        kept = {
+            name: stored[name]
+            for name in ("standard_signature", *["signature_header"] * is_free)
+            if stored.get(name) and signing.applies(name, scheme)
+        }
+        fields = conventions.inherit_signature(kept | asked)
+    signing.check_signature(fields, taken=conventions.headers)
+    return dict.fromkeys(signing.FIELDS) | fields
 
 
-def _headers(value: object, terms: Terms, stored: Iterable[str] = ()) -> Mapping[str, str]:
-    header = signing.header_name(terms.signature_scheme, terms.signature_header)
+def _content_type(given: Mapping[str, Any], new: Terms) -> str | None:
+    """Return the type that the transformation names. It goes with the transformation."""
+    if new.transform and new.transform not in chat.TEMPLATES:
+        return new.transform_content_type
+    if given.get(name := "transform_content_type"):
+        raise InvalidInputError(name, f"{name} needs an expression as the transform")
+    return None
+
+
+def _headers(
+    value: object, terms: Terms, conventions: Conventions, stored: Iterable[str] = ()
+) -> Mapping[str, str]:
     if value is None:
         return {}
     if not isinstance(value, Mapping):
@@ -319,9 +315,11 @@ def _headers(value: object, terms: Terms, stored: Iterable[str] = ()) -> Mapping
     known = {name.lower() for name in stored}
     for name, text in value.items():
         if text == MASK and is_name(name) and name.lower() not in known:
-            raise _invalid(f"{name} has no saved value to keep; give it one, or leave it out")
+            why = f"{name} has no saved value to keep; give it one, or leave it out"
+            raise InvalidInputError("headers", why)
     unmasked = {name: "" if text == MASK else text for name, text in value.items()}
-    check_headers(unmasked, signature_header=header)
+    ours = [name for name in conventions.headers if name.lower() not in known]
+    check_headers(unmasked, ours=[*terms.signature.names, *ours])
     return dict(value)
 
 
@@ -339,60 +337,3 @@ def _attempts(given: Mapping[str, Any], old: Terms, preset: str | None) -> int:
             " leave it out, or set retry_preset to null",
         )
     return value
-
-
-def check_headers(headers: Mapping[str, str], *, signature_header: str | None = None) -> None:
-    """Validate custom headers, on saving and on sending. Errors never include a header's value."""
-    if not isinstance(headers, Mapping):
-        raise _invalid("expected an object of names and values")
-    if len(headers) > MAX_HEADERS:
-        raise _invalid(f"more than {MAX_HEADERS} headers")
-    taken = {signature_header.lower()} if signature_header else set()
-    size = 0
-    for name, value in headers.items():
-        if not is_name(name):
-            raise _invalid("a name may hold letters, digits and !#$%&'*+-.^_`|~ only")
-        if len(name) > MAX_NAME_CHARACTERS:
-            raise _invalid(f"a name is longer than {MAX_NAME_CHARACTERS} characters")
-        lowered = name.lower()
-        if _is_reserved(name) or (signature_header and lowered == signature_header.lower()):
-            raise _invalid(f"{name} is set by Fencepost")
-        if lowered in taken:
-            raise _invalid(f"{name} appears twice")
-        taken.add(lowered)
-        if not is_value(value):
-            raise _invalid(
-                f"the value of {name} must be printable ASCII without leading or trailing spaces"
-            )
-        size += len(name) + len(value) + len(": \r\n")
-    if size > MAX_HEADER_BYTES:
-        raise _invalid(f"together longer than {MAX_HEADER_BYTES} bytes")
-
-
-def check_signature_header(name: object) -> None:
-    """Raise InvalidInputError unless a subscription may use this name for its signature header."""
-    if not is_name(name) or len(str(name)) > MAX_NAME_CHARACTERS:
-        raise InvalidInputError(
-            "signature_header", f"not a header name of at most {MAX_NAME_CHARACTERS} characters"
-        )
-    if _is_reserved(str(name)) and str(name).lower() != "fencepost-signature":
-        raise InvalidInputError("signature_header", f"{name} is a reserved header")
-
-
-def _is_reserved(name: str) -> bool:
-    lowered = name.lower()
-    return lowered in _RESERVED or lowered.startswith(_RESERVED_PREFIXES)
-
-
-def is_name(name: object) -> bool:
-    """Return whether this is a valid header name (an RFC 9110 token)."""
-    return isinstance(name, str) and _NAME.fullmatch(name) is not None
-
-
-def is_value(value: object) -> bool:
-    """Return whether this is printable ASCII without leading or trailing spaces."""
-    return isinstance(value, str) and _VALUE.fullmatch(value) is not None
-
-
-def _invalid(message: str) -> InvalidInputError:
-    return InvalidInputError("headers", message)

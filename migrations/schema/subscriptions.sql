@@ -57,6 +57,13 @@ CREATE TABLE webhook_subscriptions (
     former_types jsonb,
     needs_revision text,
     certificate_authority text,
+    signature_algorithm text,
+    signature_encoding text,
+    signature_prefix text,
+    signature_content text,
+    signature_timestamp_header text,
+    standard_signature boolean DEFAULT false NOT NULL,
+    transform_content_type text,
     CONSTRAINT limit_is_positive CHECK ((max_in_flight > 0)),
     CONSTRAINT paused_says_why CHECK (((state = 'paused'::text) = (paused_reason IS NOT NULL))),
     CONSTRAINT webhook_subscriptions_backoff_base_seconds_check CHECK ((backoff_base_seconds > (0)::double precision)),
@@ -65,7 +72,7 @@ CREATE TABLE webhook_subscriptions (
     CONSTRAINT webhook_subscriptions_name_check CHECK ((name <> ''::text)),
     CONSTRAINT webhook_subscriptions_rate_limit_per_second_check CHECK ((rate_limit_per_second > (0)::double precision)),
     CONSTRAINT webhook_subscriptions_retry_preset_check CHECK ((retry_preset = ANY (ARRAY['standard-webhooks'::text, 'three-days'::text]))),
-    CONSTRAINT webhook_subscriptions_signature_scheme_check CHECK ((signature_scheme = ANY (ARRAY['standard'::text, 'stripe'::text, 'prefixed'::text, 'ed25519'::text]))),
+    CONSTRAINT webhook_subscriptions_signature_scheme_check CHECK ((signature_scheme = ANY (ARRAY['standard'::text, 'stripe'::text, 'prefixed'::text, 'ed25519'::text, 'github'::text, 'shopify'::text, 'svix'::text, 'custom'::text]))),
     CONSTRAINT webhook_subscriptions_state_check CHECK ((state = ANY (ARRAY['active'::text, 'paused'::text])))
 );
 ALTER TABLE ONLY webhook_subscriptions
@@ -142,7 +149,14 @@ CREATE VIEW public_fencepost_tenant.webhook_subscriptions AS
     types_since,
     former_types,
     needs_revision,
-    certificate_authority
+    certificate_authority,
+    signature_algorithm,
+    signature_encoding,
+    signature_prefix,
+    signature_content,
+    signature_timestamp_header,
+    standard_signature,
+    transform_content_type
    FROM webhook_subscriptions
   WHERE (tenant = fencepost_tenant())
   WITH CASCADED CHECK OPTION;

@@ -29,11 +29,14 @@ def flags(tmp_path, monkeypatch):
     pair.private_key_pem.write_to_path(tmp_path / "key.pem")
     (tmp_path / "filter.cel").write_text("payload.total > 1\r\n", encoding="utf-8-sig")
     return [
-        "--event-type", "a.*", "--signature-scheme", "stripe", "--signature-header", "X-Sig",
+        "--event-type", "a.*", "--signature-scheme", "custom", "--signature-header", "X-Sig",
+        "--signature-algorithm", "sha1", "--signature-encoding", "base64", "--standard-signature",
+        "--signature-prefix", "HMAC ", "--signature-content", "timestamp.body",
+        "--signature-timestamp-header", "X-Time", "--transform-content-type", "text/csv",
         "--header", "X-A: 1", "--header", "X-B: 2", "--max-attempts", 3,
         "--backoff-base-seconds", 7, "--backoff-cap-seconds", 8, "--retry-status", 404,
         "--no-retry-status", 503, "--max-in-flight", 2, "--rate-limit-per-second", 0.5, "--ordered",
-        "--filter", f"@{tmp_path}/filter.cel", "--transform", "slack", "--deadline-seconds", 4,
+        "--filter", f"@{tmp_path}/filter.cel", "--transform", "'a'", "--deadline-seconds", 4,
         "--user-agent", "Shop/1", "--success-status", 409, "--success-text", "ok",
         "--failure-text", "no", "--oauth2-token-url", f"{URL}?k=hush", "--oauth2-client-id", "me",
         "--oauth2-client-secret-env", "CLIENT_SECRET", "--oauth2-scope", "a",

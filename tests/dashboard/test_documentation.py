@@ -14,11 +14,12 @@ import pytest
 
 from fencepost.dashboard.views.docs import list_fields
 from fencepost.store.patterns import warn_unknown
-from fencepost.subscriptions.signing import generate_secret, public_key, sign
+from fencepost.subscriptions.signing import generate_secret, public_key
 from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, portal_client
 from support.factories import describe, publish, subscribe
 from support.receiver import Receiver
+from support.signatures import sign
 from support.workers import WorkerThread
 
 SCHEMA = {

@@ -13,7 +13,9 @@ from fencepost.resources import resource
 TEMPLATES = sorted(path for path in resource("templates").rglob("*") if path.is_file())
 MAIL = resource("templates") / "mail"
 """Its templates are no pages: they have plain text, and styles that only work inline."""
-TEMPLATES = [path for path in TEMPLATES if path.parent != MAIL]
+CODE = resource("templates") / "verify"
+"""Its templates make source code, which a page escapes as it does any text."""
+TEMPLATES = [path for path in TEMPLATES if path.parent not in (MAIL, CODE)]
 FORBIDDEN = {
     "an inline style": r"<[^>{]*\sstyle=",
     "an inline script": r"<script(?![^>]*\ssrc=)",

@@ -13,6 +13,7 @@ import svix.webhooks
 from standardwebhooks.exceptions import WebhookVerificationError
 
 from fencepost.receiver import RefusedError, verify
+from fencepost.subscriptions.signing import read_signature
 from support.receiver import Received
 
 TOLERANCE = 300
@@ -83,3 +84,9 @@ def _verify_hex(value: str, signed: Callable[[str], bytes], secret: str) -> None
     (timestamp,) = [text for name, text in parts if name == "t"]
     digest = hmac.new(secret.encode(), signed(timestamp), hashlib.sha256).hexdigest()
     assert digest in [text for name, text in parts if name == "v1"]
+
+
+def sign(scheme, *, secrets, header=None, **request):
+    """Return the name and value of a scheme's signature header."""
+    signature = read_signature({"signature_scheme": scheme, "signature_header": header})
+    return signature.sign(secrets, **request)[-1]

@@ -5,7 +5,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from fencepost.errors import InvalidInputError
-from fencepost.subscriptions.spec import check_headers, check_signature_header
+from fencepost.subscriptions.headers import check_headers, check_name
 
 
 def refused(headers: object, **options: str) -> str:
@@ -100,8 +100,8 @@ def test_reserved_headers_are_refused_in_any_case(name: str) -> None:
 
 def test_the_chosen_signature_header_is_reserved() -> None:
     check_headers({"Stripe-Signature": "v"})
-    refused({"sTRIPE-sIGNATURE": "v"}, signature_header="Stripe-Signature")
-    check_headers({"X-Other": "v"}, signature_header="Stripe-Signature")
+    refused({"sTRIPE-sIGNATURE": "v"}, ours=["Stripe-Signature"])
+    check_headers({"X-Other": "v"}, ours=["Stripe-Signature"])
 
 
 def test_a_name_twice_in_another_case_is_refused() -> None:
@@ -141,7 +141,7 @@ def test_nothing_but_invalid_input_is_raised(headers: dict[str, str]) -> None:
 
 @pytest.mark.parametrize("name", ["Stripe-Signature", "X-Hub-Signature-256", "Fencepost-Signature"])
 def test_a_signature_header_is_chosen_freely(name: str) -> None:
-    check_signature_header(name)
+    check_name("signature_header", name)
 
 
 @pytest.mark.parametrize(
@@ -149,5 +149,5 @@ def test_a_signature_header_is_chosen_freely(name: str) -> None:
 )
 def test_a_signature_header_has_no_other_meaning(name: object) -> None:
     with pytest.raises(InvalidInputError) as caught:
-        check_signature_header(name)
+        check_name("signature_header", name)
     assert caught.value.field == "signature_header"

@@ -18,6 +18,7 @@ from standardwebhooks.exceptions import WebhookVerificationError
 
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions import signing
+from support import signatures
 
 BODY = (
     '{"type":"invoice.paid","timestamp":"2023-11-14T22:13:20Z",'
@@ -31,7 +32,7 @@ PREVIOUS = "whsec_ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8="
 
 def sign(scheme: str, *secrets: str, body: bytes = BODY, **changes: Any) -> tuple[str, str]:
     facts = {"message_id": MESSAGE_ID, "timestamp": TIMESTAMP, **changes}
-    return signing.sign(scheme, secrets=secrets or (SECRET,), body=body, **facts)
+    return signatures.sign(scheme, secrets=secrets or (SECRET,), body=body, **facts)
 
 
 def test_standard_gives_the_known_vector() -> None:
@@ -125,17 +126,9 @@ def test_the_subscription_names_the_header_except_in_standard() -> None:
     assert sign("standard", header="X-Signature")[0] == "webhook-signature"
 
 
-def test_every_default_header_is_known() -> None:
-    assert set(signing.DEFAULT_HEADERS) == set(signing.SCHEMES)
-
-
 def test_nothing_is_sent_unsigned() -> None:
     with pytest.raises(ValueError, match="at least one secret"):
-        signing.sign("standard", secrets=(), message_id="a", timestamp=1, body=b"")
-    with pytest.raises(ValueError, match="no signature scheme"):
-        sign("none")
-    with pytest.raises(ValueError, match="cannot sign"):
-        sign("standard", "a secret of plain text, long enough")
+        signatures.sign("standard", secrets=(), message_id="a", timestamp=1, body=b"")
 
 
 def test_a_generated_secret_serves_every_hmac_scheme() -> None:
@@ -146,9 +139,11 @@ def test_a_generated_secret_serves_every_hmac_scheme() -> None:
         signing.check_secret(secret, scheme)
 
 
-@pytest.mark.parametrize("size", [24, 64])
-def test_standard_accepts_keys_up_to_its_borders(size: int) -> None:
-    signing.check_secret("whsec_" + base64.b64encode(bytes(size)).decode())
+@pytest.mark.parametrize("size", [1, 8, 24, 64, 75])
+def test_standard_accepts_a_key_as_its_libraries_do(size: int) -> None:
+    whole = "whsec_" + base64.b64encode(bytes(size)).decode()
+    for secret in (whole, whole.rstrip("="), whole.removeprefix("whsec_")):
+        assert signing.check_secret(secret) == whole
 
 
 @pytest.mark.bad_input(70)
@@ -157,11 +152,6 @@ def test_standard_accepts_keys_up_to_its_borders(size: int) -> None:
     [
         "",
         "whsec_",
-        base64.b64encode(bytes(32)).decode(),
-        "whsec_" + base64.b64encode(bytes(8)).decode(),
-        "whsec_" + base64.b64encode(bytes(23)).decode(),
-        "whsec_" + base64.b64encode(bytes(65)).decode(),
-        "whsec_" + base64.b64encode(bytes(32)).decode().rstrip("="),
         "whsec_" + base64.b64encode(bytes(32)).decode() + "\n",
         "whsec_" + base64.urlsafe_b64encode(b"\xff" * 32).decode(),
         "whsec_not*base64*not*base64*not*base64*",
@@ -175,10 +165,10 @@ def test_standard_refuses_other_secrets_without_quoting_them(secret: str) -> Non
     assert not secret.removeprefix("whsec_") or secret not in str(caught.value)
 
 
-@pytest.mark.parametrize("scheme", ["stripe", "prefixed"])
-def test_the_others_take_visible_text(scheme: str) -> None:
-    signing.check_secret("c0ffee" * 4, scheme)
-    signing.check_secret("~" * 128, scheme)
-    for secret in ("", "x" * 23, "x" * 129, "x" * 23 + " ", "x" * 24 + "\n", "é" * 24):
+@pytest.mark.parametrize("scheme", ["stripe", "prefixed", "github", "shopify", "custom"])
+def test_the_others_take_a_line_of_text_as_it_is(scheme: str) -> None:
+    for secret in ("x", "~" * 256, "It's a Secret to Everybody", "é"):
+        assert signing.check_secret(secret, scheme) == secret
+    for secret in ("", "x" * 257, "x ", "x\n", "••••", signing.generate_secret("ed25519")):
         with pytest.raises(InvalidInputError):
             signing.check_secret(secret, scheme)

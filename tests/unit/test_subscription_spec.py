@@ -205,7 +205,7 @@ def test_everything_can_be_chosen() -> None:
         ("ordered", 1),
         ("secret", ""),
         ("secret", "whsec_"),
-        ("secret", "12345678"),
+        ("secret", "1234 5678"),
         ("secret", 7),
         ("id", "x"),
         ("state", "paused"),

@@ -17,7 +17,12 @@ from fencepost.worker.prepare import Endpoint, Prepared
 HOUR, DAY = 3600, 86_400
 CLIENT = OAuth2Client(token_url="https://a.test/", client_id="a", client_secret="hush")
 SEALED = SimpleNamespace(
-    id=uuid4(), deadline_seconds=None, user_agent=None, has_tenant=False, certificate_authority=None
+    signature=None,
+    id=uuid4(),
+    deadline_seconds=None,
+    user_agent=None,
+    has_tenant=False,
+    certificate_authority=None,
 )
 ENDPOINT = Endpoint(SEALED, "https://b.test/", (), (), CLIENT)
 

@@ -34,6 +34,7 @@ from fencepost.receiver import (
     verify,
 )
 from fencepost.subscriptions import signing
+from support.signatures import sign as sign_request
 
 BODY = '{"amount":1999,"note":"café"}'.encode()
 ID = "0193b6f2-7c1e-7000-8000-000000000001"
@@ -52,7 +53,7 @@ def signed(
     header: str | None = None,
 ) -> dict[str, str]:
     """The headers of a request as we send it."""
-    name, value = signing.sign(
+    name, value = sign_request(
         scheme,
         secrets=secrets or (SECRET,),
         message_id=message_id,
@@ -64,10 +65,10 @@ def signed(
 
 
 def signature_header(scheme: str) -> str:
-    return signing.header_name(scheme, None)
+    return signing.read_signature({"signature_scheme": scheme}).header
 
 
-@pytest.fixture(params=signing.SCHEMES)
+@pytest.fixture(params=signing.OLDER_SCHEMES)
 def scheme(request: pytest.FixtureRequest) -> Any:
     return request.param
 
@@ -77,7 +78,7 @@ def test_what_we_sign_is_accepted(scheme: Any) -> None:
     verify(BODY, signed(scheme, at=int(time.time())), SECRET, scheme=scheme)
 
 
-@given(body=st.binary(max_size=300), scheme=st.sampled_from(signing.SCHEMES))
+@given(body=st.binary(max_size=300), scheme=st.sampled_from(signing.OLDER_SCHEMES))
 def test_every_body_is_accepted_and_no_other(body: bytes, scheme: Any) -> None:
     headers = signed(scheme, body=body)
     verify(body, headers, SECRET, scheme=scheme, now=NOW)
@@ -276,9 +277,7 @@ def test_a_dot_cannot_be_moved_from_the_body_into_the_id() -> None:
         verify(b"5", moved, SECRET, now=NOW)
 
 
-@pytest.mark.parametrize(
-    "secret", ["", "whsec_", "secret", SECRET.removeprefix("whsec_"), SECRET + "\nmore", "whsec_é"]
-)
+@pytest.mark.parametrize("secret", ["", "whsec_", "a secret", SECRET + "\nmore", "whsec_é"])
 def test_a_secret_of_ours_that_cannot_be_one_is_no_fault_of_the_request(secret: str) -> None:
     with pytest.raises(ValueError, match="scheme 'standard'") as caught:
         verify(BODY, signed(), [SECRET, secret], now=NOW)
@@ -289,7 +288,7 @@ def test_a_secret_of_ours_that_cannot_be_one_is_no_fault_of_the_request(secret: 
 def test_no_secret_and_no_scheme_accept_nothing() -> None:
     with pytest.raises(ValueError, match="no secret"):
         verify(BODY, signed(), [], now=NOW)
-    with pytest.raises(ValueError, match="24 to 128"):
+    with pytest.raises(ValueError, match="no secret"):
         verify(BODY, signed("stripe"), "", scheme="stripe", now=NOW)
     with pytest.raises(ValueError, match="no signature scheme"):
         verify(BODY, signed(), SECRET, scheme="none", now=NOW)  # type: ignore[arg-type]

@@ -28,7 +28,7 @@ from fencepost.deliveries.retry import clean_text
 from fencepost.errors import InvalidInputError
 from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules, read_address
-from fencepost.subscriptions.spec import is_name, is_value
+from fencepost.subscriptions.headers import is_name, is_value
 from fencepost.subscriptions.urls import Endpoint, known_addresses
 from fencepost.worker.transport import errors, lines, proxy
 from fencepost.worker.transport.call import Call, Client, Connection, Done, Key, Phase, Zone

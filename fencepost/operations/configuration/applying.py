@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -15,9 +16,11 @@ from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.models import Subscription
 from fencepost.operations.configuration.reading import SECTIONS, Entry, File
 from fencepost.operations.context import Context
-from fencepost.operations.subscriptions import insert, save
+from fencepost.operations.subscriptions import insert, save, set_secret
 from fencepost.store import configuration, event_types, subscriptions, tenants
 from fencepost.store.subscriptions import Secrets
+from fencepost.subscriptions import signing
+from fencepost.subscriptions.conventions import USUAL, Conventions
 from fencepost.subscriptions.credentials import MASK, ClientCertificate
 from fencepost.subscriptions.options import OPTIONS, Terms
 from fencepost.subscriptions.spec import (
@@ -259,6 +262,7 @@ class Plan:
         terms = spec.terms
         self._claim(entry, "subscription", terms.name, terms.tenant, entry.fields.get("id"))
         new = _state(terms, spec.endpoint.url, spec)
+        is_paused = entry.fields.get("paused")
         run: Callable[[], object]
         if old is None or secrets is None:
             blank = Terms(name=terms.name, tenant=terms.tenant, event_types=())
@@ -268,14 +272,16 @@ class Plan:
             )
             if has_namesake:
                 details.append(_NO_MATCH)
-            run = partial(insert, self._ctx, spec)
+            run = partial(self._insert, spec, is_paused=bool(is_paused))
             self.generated += spec.secret is None
         else:
             kept = replace(secrets, secret=secrets.secret if spec.secret else "")
             details = _differences(_state(old.terms, secrets.url, kept), new)
-            run = partial(self._update, old, secrets, spec)
+            run = partial(self._update, old, secrets, spec, is_paused=is_paused)
             schemes = {old.signature_scheme, terms.signature_scheme}
             self.generated += spec.secret is None and "ed25519" in schemes and len(schemes) > 1
+        if is_paused not in (None, old is not None and old.state == "paused"):
+            details.append(f"paused: {json.dumps(is_paused)}")
         if details:
             self.new_terms.append(terms)
         action = "update" if old else "add"
@@ -293,6 +299,8 @@ class Plan:
         """Validate an entry like a new subscription, with stored values for its masked ones."""
         fields = {**given, "secret": given.get("secret") or None}
         fields.pop("id", None)
+        if not isinstance(fields.pop("paused", None), bool | None):
+            raise InvalidInputError("paused", "paused must be true or false")
         if section == "alerts" and fields.get("event_types") is None:
             fields["event_types"] = [ALERTS]
         is_same_url = old and secrets and fields["url"] == old.endpoint_masked
@@ -318,7 +326,7 @@ class Plan:
         if fields.get("client_certificate") == MASK:  # not checked again, as it may have expired
             kept = secrets.client_certificate if secrets else None
             _unmask("client_certificate", fields.pop("client_certificate"), MASK if kept else None)
-        spec = read_spec(fields, self._rules)
+        spec = read_spec(fields, self._rules, self._conventions_for(old, fields))
         if kept and spec.endpoint.scheme != "https":
             raise InvalidInputError("client_certificate", "client_certificate needs an https URL")
         if section == "alerts" and section_of(spec.terms.event_types) != section:
@@ -326,7 +334,28 @@ class Plan:
             raise InvalidInputError("event_types", problem)
         return replace(spec, client_certificate=kept or spec.client_certificate)
 
-    def _update(self, old: Subscription, secrets: Secrets, spec: SubscriptionSpec) -> None:
+    def _conventions_for(self, old: Subscription | None, fields: Mapping[str, Any]) -> Conventions:
+        """Return the defaults for an entry. Those of the installation never change a receiver."""
+        ours = self._ctx.settings.conventions
+        if old is not None:
+            with suppress(InvalidInputError):
+                named = {
+                    name: OPTIONS[name].read(fields[name])
+                    for name in signing.FIELDS
+                    if fields.get(name) is not None
+                }
+                if signing.check_signature(named) == old.signature:
+                    return replace(USUAL, retry_preset=ours.retry_preset)
+        return ours
+
+    def _insert(self, spec: SubscriptionSpec, *, is_paused: bool) -> None:
+        added, _ = insert(self._ctx, spec)
+        if is_paused:
+            subscriptions.pause_subscription(self._conn, added.id, actor=self._actor)
+
+    def _update(
+        self, old: Subscription, secrets: Secrets, spec: SubscriptionSpec, *, is_paused: bool | None
+    ) -> None:
         certificate = spec.client_certificate
         change = SubscriptionChange(
             terms=spec.terms,
@@ -337,10 +366,13 @@ class Plan:
         )
         if change != SubscriptionChange(terms=old.terms, endpoint=None, headers=None):
             save(self._ctx, old, change)
-        if spec.secret not in (None, secrets.secret):
-            subscriptions.rotate_secret(
-                self._conn, self._keyring, old.id, secret=spec.secret, actor=self._actor
+        if spec.secret is not None and spec.secret != secrets.secret:
+            set_secret(self._ctx, old.id, spec.secret)
+        if is_paused is not None:
+            act = (
+                subscriptions.pause_subscription if is_paused else subscriptions.resume_subscription
             )
+            act(self._conn, old.id, actor=self._actor)
 
 
 def _is_limited(settings: Mapping[str, object]) -> bool:

@@ -10,7 +10,6 @@ from typing import Any
 import yaml
 
 from fencepost.catalogue import EventType
-from fencepost.deliveries import retry
 from fencepost.encryption.transfer import Recipient
 from fencepost.importer.parsing import Scalar, typed
 from fencepost.models import Subscription
@@ -20,6 +19,8 @@ from fencepost.operations.context import Context
 from fencepost.store import configuration
 from fencepost.store.audit import log_change
 from fencepost.store.subscriptions import Secrets, read_secrets
+from fencepost.subscriptions import signing
+from fencepost.subscriptions.conventions import USUAL, Conventions
 from fencepost.subscriptions.credentials import MASK
 from fencepost.subscriptions.options import OPTIONS, Terms
 
@@ -33,11 +34,12 @@ def read_sections(
     subs = configuration.all_subscriptions(ctx.conn, tenant=tenant)
     named = Counter((sub.tenant, sub.name) for sub in subs)
     for sub in sorted(subs, key=lambda sub: (sub.tenant or "", sub.name, sub.id)):
-        fields = _subscription(sub)
+        fields = _subscription(sub, ctx.settings.conventions)
         if named[sub.tenant, sub.name] > 1:
             fields = {"name": sub.name, "id": str(sub.id), **fields}
         if recipient and keyring:
             _seal(fields, read_secrets(ctx.conn, keyring, sub.id), recipient.seal)
+            fields |= {"paused": True} if sub.state == "paused" else {}
             log_change(
                 ctx.conn, ctx.caller.name, "subscription.export", sub.id, {"for": str(recipient)}
             )
@@ -53,7 +55,7 @@ def read_sections(
     return sections
 
 
-def _subscription(sub: Subscription) -> dict[str, Any]:
+def _subscription(sub: Subscription, conventions: Conventions) -> dict[str, Any]:
     defaults = asdict(Terms(name=""))
     if section_of(sub.event_types) == "alerts":
         defaults["event_types"] = (ALERTS,)
@@ -69,8 +71,17 @@ def _subscription(sub: Subscription) -> dict[str, Any]:
         "backoff_cap_seconds",
         "ordered",
     }
-    if sub.retry_preset != (None if has_own else retry.DEFAULT_PRESET):
+    if {sub.retry_preset} != (
+        {None} if has_own else {USUAL.retry_preset, conventions.retry_preset}
+    ):
         fields["retry_preset"] = sub.retry_preset
+    named = {name: fields[name] for name in signing.FIELDS if name in fields}
+    if signing.read_signature(conventions.inherit_signature(named)) != sub.signature:
+        fields |= {"signature_scheme": sub.signature_scheme}
+        if signing.applies("signature_header", sub.signature_scheme):  # so nothing is inherited
+            fields["signature_header"] = sub.signature.header
+        elif not sub.standard_signature:
+            fields["standard_signature"] = False
     if sub.header_names:
         fields["headers"] = dict.fromkeys(sub.header_names, MASK)
     if sub.oauth2:

@@ -19,12 +19,13 @@ from fencepost.subscriptions.options import OPTIONS
 from fencepost.subscriptions.spec import FIELDS
 from fencepost.text import one_line
 
-MAX_BYTES: Final = 5_000_000
+MAX_BYTES: Final = 64_000_000
 
 # What each field holds. A text field takes its value as written, so `tenant: 007` and `name: no`
 # mean what they say.
 _SUBSCRIPTION: Final[Mapping[str, Any]] = dict.fromkeys(FIELDS, "text") | {
     "id": "text",
+    "paused": "flag",
     **dict.fromkeys(("url", "secret"), "secret"),
     **{name: option.kind.written_as for name, option in OPTIONS.items()},
     "headers": "headers",
@@ -112,7 +113,7 @@ class File:
     def _parse(self, data: bytes) -> object:
         """Parse the file. A common slip is reported and repaired, to find the problems after it."""
         if len(data) > MAX_BYTES:
-            self._stop(1, "the file is larger than 5 MB; split it into several")
+            self._stop(1, "the file is larger than 64 MB; split it into several")
         try:
             self._lines = re.split(r"\r\n?|\n", decode(data))
         except ParseError as error:

@@ -104,7 +104,7 @@ def test_a_certificate_is_read_as_people_save_it():
         ({"oauth2": OAUTH2 | {"token_url": "https://10.0.0.1/"}}, "token_url: "),
         ({"oauth2": OAUTH2 | {"client_auth": "jwt"}}, "basic or body"),
         ({"oauth2": OAUTH2 | {"scopes": "a"}}, "did you mean scope?"),
-        ({"oauth2": OAUTH2, "headers": {"authorization": "x"}}, "remove the custom one"),
+        ({"oauth2": OAUTH2, "headers": {"authorization": "x"}}, "remove the other use"),
         ({"client_certificate": CERTIFICATE, "url": "http://example.com/"}, "needs an https URL"),
         ({"deadline_seconds": 301}, "from 0.1 to 300"),
         ({"deadline_seconds": 31, "rules": RULES.for_customers()}, "from 0.1 to 30$"),

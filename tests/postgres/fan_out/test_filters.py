@@ -16,6 +16,7 @@ from fencepost.store import bodies, bulk, fanout, keys
 from fencepost.store.deliveries import replay_delivery
 from fencepost.store.events import erase_event
 from fencepost.store.leases import Room, claim_due
+from fencepost.subscriptions.options import Sending
 from fencepost.worker.loop import StepConnection
 from support import factories
 from support.factories import make_subscription, pass_time, subscribe, trail
@@ -224,7 +225,7 @@ def test_a_filter_holds_back_neither_a_retry_nor_an_event_for_this_subscription(
 def try_expressions(db, keyring, condition, transform, **options):
     options = {"event_types": ["*"], "tenant": None, "limit": bodies.TRIED} | options
     samples = bodies.read_samples(db, keyring, **options)
-    return bodies.try_samples(samples, filter=condition, transform=transform, owner="")
+    return bodies.try_samples(samples, Sending(filter=condition, transform=transform), owner="")
 
 
 def take(worker, *steps):

@@ -14,6 +14,7 @@ import pytest
 import requests
 
 from fencepost.subscriptions import signing
+from support import signatures
 from support.example_receivers import COMMANDS, FOLDER, ExampleReceiver
 
 pytestmark = pytest.mark.postgres
@@ -43,7 +44,7 @@ def send(
 ) -> tuple[int, str]:
     """Send a request as a worker does, headers changed or left out; give the answer."""
     body, now = json.dumps(event).encode(), int(time.time())
-    signature = signing.sign(
+    signature = signatures.sign(
         "standard", secrets=[secret], message_id=event_id, timestamp=now, body=body
     )
     headers: dict[str, str | None] = {

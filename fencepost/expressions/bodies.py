@@ -1,0 +1,43 @@
+"""Writes the result of a transformation as the body of a request."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+from urllib.parse import urlencode
+
+import msgspec
+
+from fencepost.events import claims_json
+from fencepost.expressions import advice
+from fencepost.expressions.syntax import ExpressionError
+from fencepost.expressions.values import to_json
+
+_FORM: Final = "application/x-www-form-urlencoded"
+
+
+def to_body(value: object, content_type: str | None) -> tuple[str, bytes]:
+    """Return a content type and a body. A string is sent as it is, whatever type is named."""
+    if isinstance(value, str):
+        return content_type or "text/plain; charset=utf-8", value.encode()
+    if not isinstance(value, dict | list):
+        raise ExpressionError(advice.NOT_A_BODY)
+    if content_type is None or claims_json(content_type):
+        return content_type or "application/json", to_json(value)
+    is_form = content_type.partition(";")[0].strip().lower() == _FORM
+    if is_form and isinstance(value, dict):
+        return content_type, urlencode(list(_fields(msgspec.json.decode(to_json(value))))).encode()
+    needed = "a map or a string" if is_form else "a string"
+    raise ExpressionError(f"for {content_type} the result must be {needed}")
+
+
+def _fields(form: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield a form's fields. A list repeats its name, and null is empty."""
+    for name, value in form.items():
+        for item in value if isinstance(value, list) else [value]:
+            if isinstance(item, dict | list):
+                raise ExpressionError("the fields of a form cannot be nested; use toJson() on them")
+            yield (
+                name,
+                item if isinstance(item, str) else "" if item is None else to_json(item).decode(),
+            )

@@ -1,0 +1,96 @@
+"""What an installation calls things in its requests, and the defaults of its new subscriptions."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+from fencepost import __version__, events
+from fencepost.subscriptions import signing
+from fencepost.subscriptions.headers import check_name
+
+USUAL_PREFIX: Final = "Fencepost-"
+PRESETS: Final = ("standard-webhooks", "three-days")
+
+_OF_CUSTOMERS: Final = (events.TEST_EVENT_TYPE, "fencepost.endpoint.")
+
+
+class OwnHeaders(NamedTuple):
+    """The names of the headers that say which delivery a request is."""
+
+    delivery: str
+    attempt: str
+    token: str
+    event_type: str
+    test: str
+    tenant: str
+
+
+@dataclass(frozen=True)
+class Conventions:
+    """The settings of these names. ``signature`` has those of ``signing.FIELDS`` that are set."""
+
+    header_prefix: str = USUAL_PREFIX
+    event_type_header: str | None = None
+    user_agent: str = f"Fencepost/{__version__}"
+    signature: Mapping[str, Any] = field(default_factory=dict)
+    retry_preset: str = "three-days"
+
+    @property
+    def has_own_name(self) -> bool:
+        """Whether customers are to see the company's name instead of ours."""
+        return self.header_prefix != USUAL_PREFIX
+
+    @cached_property
+    def headers(self) -> OwnHeaders:
+        """The names of the installation's own headers."""
+        words = (name.replace("_", "-").title() for name in OwnHeaders._fields)
+        names = OwnHeaders(*(self.header_prefix + word for word in words))
+        return names._replace(event_type=self.event_type_header or names.event_type)
+
+    @property
+    def scheme(self) -> str:
+        """The scheme of a subscription that names none."""
+        return str(self.signature.get("signature_scheme") or "standard")
+
+    def check(self) -> None:
+        """Raise InvalidInputError if a name is reserved or taken, or the signature is unfit."""
+        for name in self.headers if self.has_own_name else ():
+            if name != self.event_type_header:
+                check_name("header_prefix", name)
+        if self.event_type_header:
+            others = list(self.headers._replace(event_type=events.HEADER))
+            check_name("event_type_header", self.event_type_header, taken=others)
+        signing.check_signature(self.inherit_signature({}), taken=self.headers)
+
+    def for_customer(self, event_type: str) -> str:
+        """Return what a customer reads for a stored type. Only tests and notices can differ."""
+        if self.has_own_name and event_type.startswith(_OF_CUSTOMERS):
+            return "webhook" + event_type.removeprefix("fencepost")
+        return event_type
+
+    def sent_type(self, event_type: str, *, to_tenant: bool) -> str:
+        """Return the type that an event is sent as. The operator's own alerts keep theirs."""
+        tested = events.tested_type(event_type)
+        return self.for_customer(tested or event_type) if tested or to_tenant else event_type
+
+    def inherit_signature(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Complete the signature's fields of a subscription that is new or changes its scheme.
+
+        It gets the installation's if it names no scheme, or the same one and none of its parts.
+        """
+        fields = {name: given[name] for name in signing.FIELDS if name in given}
+        named = fields.pop("signature_scheme", None)
+        has_parts = any(fields.get(name) for name in ("signature_header", *signing.PARTS))
+        if named is None or (named == self.scheme and not has_parts):
+            fields = {**self.signature, **fields}
+        fields["signature_scheme"] = named or self.scheme
+        is_ours = signing.read_signature(fields).header == f"{USUAL_PREFIX}Signature"
+        if self.has_own_name and is_ours and not fields.get("signature_header"):
+            fields["signature_header"] = f"{self.header_prefix}Signature"
+        return fields
+
+
+USUAL: Final = Conventions()

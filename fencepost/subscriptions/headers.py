@@ -1,0 +1,104 @@
+"""Which headers a subscription or an installation may add to a request."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from fencepost.errors import InvalidInputError
+
+Header = tuple[str, str]
+
+MAX_HEADERS: Final = 20
+MAX_HEADER_BYTES: Final = 4096
+MAX_NAME_CHARACTERS: Final = 64
+
+NAME: Final = r"^[!#$%&'*+.^_`|~0-9A-Za-z-]+$"  # RFC 9110, section 5.6.2
+VALUE: Final = r"^([!-~]([ -~]*[!-~])?)?$"
+
+_NAME: Final = re.compile(NAME)
+_VALUE: Final = re.compile(VALUE)
+
+# Our own headers, framing headers and hop-by-hop headers. A second Host or Transfer-Encoding would
+# allow request smuggling.
+_RESERVED: Final = frozenset(
+    {
+        "accept-encoding",
+        "connection",
+        "cookie",
+        "date",
+        "expect",
+        "forwarded",
+        "host",
+        "http2-settings",
+        "keep-alive",
+        "te",
+        "trailer",
+        "trailers",
+        "transfer-encoding",
+        "upgrade",
+        "user-agent",
+    }
+)
+_RESERVED_PREFIXES: Final = ("content-", "fencepost-", "proxy-", "webhook-", "x-forwarded-")
+
+
+def check_headers(headers: Mapping[str, str], *, ours: Iterable[str] = ()) -> None:
+    """Validate custom headers, on saving and on sending. Errors never include a header's value."""
+    if not isinstance(headers, Mapping):
+        raise _invalid("expected an object of names and values")
+    if len(headers) > MAX_HEADERS:
+        raise _invalid(f"more than {MAX_HEADERS} headers")
+    reserved, taken = {name.lower() for name in ours}, set[str]()
+    size = 0
+    for name, value in headers.items():
+        if not is_name(name):
+            raise _invalid("a name may hold letters, digits and !#$%&'*+-.^_`|~ only")
+        if len(name) > MAX_NAME_CHARACTERS:
+            raise _invalid(f"a name is longer than {MAX_NAME_CHARACTERS} characters")
+        lowered = name.lower()
+        if _is_reserved(name) or lowered in reserved:
+            raise _invalid(f"{name} is set by Fencepost")
+        if lowered in taken:
+            raise _invalid(f"{name} appears twice")
+        taken.add(lowered)
+        if not is_value(value):
+            raise _invalid(
+                f"the value of {name} must be printable ASCII without leading or trailing spaces"
+            )
+        size += len(name) + len(value) + len(": \r\n")
+    if size > MAX_HEADER_BYTES:
+        raise _invalid(f"together longer than {MAX_HEADER_BYTES} bytes")
+
+
+def check_name(field: str, name: object, *, taken: Iterable[str] = ()) -> None:
+    """Raise InvalidInputError unless a signature, a timestamp or a type may go in this header."""
+    if not is_name(name) or len(str(name)) > MAX_NAME_CHARACTERS:
+        raise InvalidInputError(
+            field, f"{field} must be a header name of at most {MAX_NAME_CHARACTERS} characters"
+        )
+    lowered = str(name).lower()
+    if _is_reserved(lowered) and lowered != "fencepost-signature":
+        raise InvalidInputError(field, f"{field}: {name} is a reserved header")
+    if lowered in map(str.lower, taken):
+        raise InvalidInputError(field, f"{field}: the header {name} is used for something else")
+
+
+def _is_reserved(name: str) -> bool:
+    lowered = name.lower()
+    return lowered in _RESERVED or lowered.startswith(_RESERVED_PREFIXES)
+
+
+def is_name(name: object) -> bool:
+    """Return whether this is a valid header name (an RFC 9110 token)."""
+    return isinstance(name, str) and _NAME.fullmatch(name) is not None
+
+
+def is_value(value: object) -> bool:
+    """Return whether this is printable ASCII without leading or trailing spaces."""
+    return isinstance(value, str) and _VALUE.fullmatch(value) is not None
+
+
+def _invalid(message: str) -> InvalidInputError:
+    return InvalidInputError("headers", message)
