@@ -133,8 +133,6 @@ _WATCHES: Final = {
     "webhook_subscriptions_bodies": ("tests/postgres/fan_out/test_filters.py",),
     "webhook_subscriptions_gate": ("tests/postgres/leases/test_gate.py",),
     "webhook_workers_admit": ("tests/postgres/leases/test_gate.py",),
-    "webhook_replays_tenant": ("tests/dashboard/test_references.py",),
-    "webhook_discards_tenant": ("tests/dashboard/test_references.py",),
     "webhook_tenant_outbox_doorbell": ("tests/postgres/publishing/test_doorbell.py",),
     "webhook_subscriptions_flow": ("tests/postgres/leases/test_flow.py",),
     "webhook_outbox_doorbell": ("tests/postgres/publishing/test_doorbell.py",),

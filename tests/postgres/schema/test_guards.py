@@ -327,3 +327,35 @@ def test_a_producer_may_only_publish(owner: Connection[Any]) -> None:
         " AND has_table_privilege('fencepost_producer', oid, 'SELECT, INSERT, UPDATE, DELETE')"
     ).fetchall()
     assert rows == []
+
+
+@pytest.mark.parametrize("table", ["webhook_replays", "webhook_discards"])
+def test_a_tenant_s_bulk_action_names_it_in_its_filter(superuser, table):
+    row = superuser.execute(
+        f"INSERT INTO {table} (id, tenant, filter, snapshot, matched, eligible, created_by,"
+        " expires_at) VALUES (gen_random_uuid(), 'acme', '{}', pg_current_snapshot(), 1, 1, 'dana',"
+        " now()) RETURNING filter, scope"
+    ).fetchone()
+    assert row == ({"tenant": ["acme"]}, {"tenant": ["acme"]})
+
+
+@pytest.mark.parametrize(("internal", "feature"), [(False, None), (True, None), (False, "beta")])
+def test_either_kind_of_private_type_is_noted(superuser, internal, feature):
+    insert = "INSERT INTO webhook_event_types (name, internal, feature) VALUES ('a', %s, %s)"
+    superuser.execute(insert, (internal, feature))
+    noted = superuser.execute("SELECT FROM webhook_once_private_types").rowcount
+    assert noted == bool(internal or feature)
+
+
+@pytest.mark.parametrize(("sub", "minutes"), [(0, 1), (0, 30), (1, 1)])
+def test_only_a_minute_of_the_totals_has_its_half_hour_summed_again(superuser, sub, minutes):
+    superuser.execute("UPDATE webhook_rollup_progress SET halves_upto = now()")
+    superuser.execute(
+        "INSERT INTO webhook_rollups (subscription_id, starts_at, minutes, received, attempts,"
+        " ended, retries, delivered, first_delivered, failed, lease_expiries, dead, replayed,"
+        " discarded, fenced, cells, counts)"
+        " VALUES (%s, 'epoch', %s, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, '{}', '{}')",
+        (UUID(int=sub), minutes),
+    )
+    query = "SELECT halves_upto = 'epoch' FROM webhook_rollup_progress"
+    assert superuser.execute(query).fetchone() == ((sub, minutes) == (0, 1),)
