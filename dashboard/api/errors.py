@@ -26,6 +26,7 @@ from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import request_id
 from fencepost.errors import NodeAwayError
 from fencepost.events import InvalidJsonError, PayloadTooLargeError
+from fencepost.ndjson import LineError, LongLineError, TooManyLinesError
 
 _log = logging.getLogger("fencepost.api")
 
@@ -95,23 +96,6 @@ class ProblemError(Exception):
         self.problem = Problem(status, code or code_of(status), detail, field, line)
 
 
-class PartlyPublishedError(ProblemError):
-    """A node failed after another had committed its part of a batch.
-
-    Clients repeat a request after a 503, so that is the status only if keys make it safe.
-    """
-
-    def __init__(self, lines: Sequence[int], *, may_repeat: bool) -> None:
-        again = "the batch again" if may_repeat else "only those again"
-        detail = (
-            "A database failed during the commit. The lines listed in `lines` may be missing,"
-            f" and all others were published. Send {again}."
-        )
-        super().__init__(409, detail, code="partly_published")
-        problem = _unavailable("partly_published", detail) if may_repeat else self.problem
-        self.problem = replace(problem, lines=lines)
-
-
 def code_of(status: int) -> str:
     """Return the default error code for an HTTP status."""
     return CODES.get(status, "http_error")
@@ -151,27 +135,12 @@ def tame(text: str, limit: int) -> str:
     return flat if len(flat) <= limit else flat[: limit - 1] + "…"
 
 
-class LineError(errors.InvalidInputError):
-    """An invalid line, which rejects the whole batch.
-
-    ``line`` starts at 1 and counts blank lines. ``parses`` is False if it is not a JSON object.
-    """
-
-    def __init__(self, line: int, name: str, message: str, *, parses: bool = True) -> None:
-        super().__init__(name, f"Line {line}: {message}")
-        self.line = line
-        self.parses = parses
-
-
-class TooManyLinesError(errors.InvalidInputError):
-    """The batch has more lines than one request may carry; split it."""
-
-
 _DEFECT: Final = Problem(500, "defect", "Internal error in Fencepost. See the server log.")
 
 # The first match wins, so subclasses come before their bases.
 _STATUS_BY_ERROR: Final[tuple[tuple[type[Exception], int, str], ...]] = (
     (TooManyLinesError, 413, "too_large"),
+    (LongLineError, 413, "too_large"),
     (PayloadTooLargeError, 413, "too_large"),
     (InvalidJsonError, 400, "invalid_json"),
     (errors.PayloadMismatchError, 422, "schema_mismatch"),
@@ -196,11 +165,23 @@ def describe(error: Exception) -> Problem:
         return error.problem
     if isinstance(error, HTTPException):
         return _from_http(error)
+    if isinstance(error, ops.batches.RefusedLineError | ops.batches.PartlyPublishedError):
+        return _from_batch(error)
     if isinstance(error, LineError) and not error.parses:
         return Problem(400, "invalid_json", str(error), line=error.line)
     if isinstance(error, psycopg.Error | DBAPIError | PoolExhaustedError):
         return _from_database(error)
     return _from_ours(error)
+
+
+def _from_batch(error: ops.batches.RefusedLineError | ops.batches.PartlyPublishedError) -> Problem:
+    if isinstance(error, ops.batches.RefusedLineError):
+        problem = describe(error.error)
+        return replace(problem, detail=error.at_line(problem.detail), line=error.line)
+    code, detail = "partly_published", error.describe("The lines listed in `lines`")
+    # Clients repeat a request after a 503, so that is the status only if keys make it safe.
+    problem = _unavailable(code, detail) if error.may_repeat else Problem(409, code, detail)
+    return replace(problem, lines=error.lines)
 
 
 def _from_ours(error: Exception) -> Problem:

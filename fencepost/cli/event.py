@@ -7,6 +7,7 @@ import os
 import sys
 from contextlib import suppress
 from pathlib import Path
+from typing import BinaryIO, Final
 from uuid import UUID
 
 import click
@@ -32,11 +33,15 @@ from fencepost.errors import (
 )
 from fencepost.events import trace_id
 from fencepost.files import TooLargeError, read_at_most
+from fencepost.ndjson import Address, read_address, read_entries
 from fencepost.publish import NewEvent, Published, publish_sealed_many
+from fencepost.settings import Settings
 from fencepost.shapes.convert import event_json
 from fencepost.store.bodies import list_filtered
 from fencepost.store.deliveries import list_of_event
 from fencepost.store.events import erase_event, get_event, read_finding, read_refs
+
+_MOST_LINES: Final = 100_000
 
 
 @click.group("event", cls=Group)
@@ -145,14 +150,19 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
         "fencepost publish invoice.paid --data @invoice.json --idempotency-key invoice-7",
         "fencepost publish invoice.paid --data @invoice.json --tenant acme --ref order:4711",
         "gzip -c dump | fencepost publish dump.made --data - --content-type application/gzip",
+        "fencepost publish --ndjson events.ndjson",
     ),
 )
-@click.argument("event_type", metavar="TYPE")
+@click.argument("event_type", metavar="[TYPE]", required=False)
 @click.option(
     "--data",
-    required=True,
     metavar="JSON|@FILE|-",
     help="The payload: inline, from a file, or from standard input. Sent byte for byte.",
+)
+@click.option(
+    "--ndjson",
+    type=click.File("rb"),
+    help="Instead of TYPE and --data: a file, or -, with an event a line, as the API takes it.",
 )
 @click.option("--content-type", default=events.JSON, help="Payload media type.")
 @click.option(
@@ -169,11 +179,12 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
 )
 @json_option
 def publish_command(
-    event_type: str,
-    data: str,
+    event_type: str | None,
+    data: str | None,
     content_type: str,
     idempotency_key: str | None,
     *,
+    ndjson: BinaryIO | None,
     tenant: str | None,
     ref: tuple[str, ...],
     subscription: str | None,
@@ -182,9 +193,18 @@ def publish_command(
     """Publish an event and print its id.
 
     TYPE is the event type, such as invoice.paid. Workers send the event to every subscription that
-    matches its type and tenant.
+    matches its type and tenant. With --ndjson, all events are published or none.
     """
     refs = events.parse_refs(ref)
+    if ndjson is not None:
+        if event_type or data or idempotency_key or content_type != events.JSON:
+            raise click.UsageError(
+                "with --ndjson, each line has its own event_type, payload and idempotency_key"
+            )
+        _publish_lines(ndjson, read_address(tenant, refs, subscription), as_json=as_json)
+        return
+    if event_type is None or data is None:
+        raise click.UsageError("give TYPE and --data, or --ndjson")
     with connected(require=("keys",), role="producer") as db:
         payload = _read_payload(data, content_type, db.settings.max_payload_bytes)
         event = NewEvent(
@@ -200,6 +220,25 @@ def publish_command(
         print_json({"id": str(published.id), "duplicate": published.duplicate})
     else:
         click.echo(published.id)
+
+
+def _publish_lines(file: BinaryIO, address: Address, *, as_json: bool) -> None:
+    limits = Settings.load(program="command")
+    try:
+        body = _as_utf8(read_at_most(file, limits.max_batch_bytes))
+    except TooLargeError as error:
+        why = f"{error}; split it, or raise FENCEPOST_MAX_BATCH_BYTES"
+        raise click.BadParameter(why, param_hint="--ndjson") from None
+    if not (entries := read_entries(body, limits.max_payload_bytes, _MOST_LINES)):
+        raise click.BadParameter("it is empty; write one event a line", param_hint="--ndjson")
+    with connected(require=("keys",), role="producer") as db:
+        published = ops.batches.publish_batch(db, entries, address)
+    if as_json:
+        print_json(
+            {"events": [{"id": str(one.id), "duplicate": one.duplicate} for one in published]}
+        )
+    else:
+        click.echo("\n".join(str(one.id) for one in published))
 
 
 def _read_payload(data: str, content_type: str, limit: int) -> bytes:

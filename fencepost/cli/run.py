@@ -28,7 +28,7 @@ from fencepost.cli.session import Session, actor, open_connection
 from fencepost.cli.terminal import say
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import ConflictError, FencepostError, NotFoundError, SettingsError
-from fencepost.local.postgres import database
+from fencepost.local.postgres import Embedded, database
 from fencepost.local.processes import Program, StopSignal, Supervisor, describe_exit, module_argv
 from fencepost.resources import resource
 from fencepost.settings import Settings
@@ -216,7 +216,8 @@ def up_command(*, show_logs: bool | None) -> None:
     """Run the database, the dashboard and a worker together.
 
     Uses an embedded PostgreSQL in FENCEPOST_HOME unless FENCEPOST_DATABASE_URL is set, and migrates
-    it first. Prints the dashboard's URL, a one-time admin login link and an API token.
+    it first. Prints the dashboard's URL, a one-time admin login link, an API token and the
+    embedded database's URL.
 
     Crashed processes are restarted; Ctrl-C or SIGTERM stops everything. You can run other commands
     from any shell with the same settings.
@@ -303,19 +304,23 @@ def print_access(services: Running, *, token_name: str, opens: str = "") -> None
 
     The link leads to the page ``opens``, if given.
     """
+    more = ""
+    if services.settings.is_embedded:
+        with Embedded(services.settings.home, listens=True) as server:
+            more = f"\nDatabase   {server.url_for_drivers()}"
     with open_connection(services.settings, "dashboard") as conn:
         db, fleet = Session(conn, services.settings, "dashboard"), read_fleet(conn)
         if fleet and not fleet.here.is_owner:  # a new token would revoke the one of the owner's run
             click.echo(
                 f"\nDashboard  {services.url}\n"
                 f"Log in     with a password, or run on node {fleet.owner.name}:"
-                f" fencepost user link {ADMIN}"
+                f" fencepost user link {ADMIN}{more}"
             )
         else:
-            _print_new_access(db, services.url, token_name, opens)
+            _print_new_access(db, services.url, token_name, opens, more)
 
 
-def _print_new_access(db: Session, url: str, token_name: str, opens: str) -> None:
+def _print_new_access(db: Session, url: str, token_name: str, opens: str, more: str) -> None:
     conn, who = db.conn, actor()
     with db.transaction():
         try:
@@ -333,7 +338,7 @@ def _print_new_access(db: Session, url: str, token_name: str, opens: str) -> Non
         f"\nDashboard  {url}\n"
         f"Log in     {url}/login/{link}{query}  (once, within {life})\n"
         f"New link   {pasteable(f'user link {ADMIN} --base-url {shlex.quote(url)}', os.environ)}\n"
-        f"API token  {token}  (for a day, or until the next start)"
+        f"API token  {token}  (for a day, or until the next start){more}"
     )
 
 

@@ -238,11 +238,7 @@ def connected(*, require: Collection[str] = (), role: Role = "dashboard") -> Ite
     the user is told of the nodes that the result lacks.
     """
     settings = Settings.load(require=require, program="command")
-    if settings.is_embedded and not has_database(settings.home):
-        raise NotFoundError(
-            f"there is no database in {settings.home} yet; start one with: fencepost up"
-            " (or set FENCEPOST_HOME or FENCEPOST_DATABASE_URL)"
-        )
+    require_database(settings)
     with (
         database(settings) as resolved,
         errors_as_ours(),
@@ -252,6 +248,15 @@ def connected(*, require: Collection[str] = (), role: Role = "dashboard") -> Ite
         yield db
         for name in sorted(db.missing):
             say(f"Node {name} is away, so this leaves it out.")
+
+
+def require_database(settings: Settings) -> None:
+    """Refuse to make an embedded database in whatever folder a command happens to run."""
+    if settings.is_embedded and not has_database(settings.home):
+        raise NotFoundError(
+            f"there is no database in {settings.home} yet; start one with: fencepost up"
+            " (or set FENCEPOST_HOME or FENCEPOST_DATABASE_URL)"
+        )
 
 
 @contextmanager

@@ -41,7 +41,7 @@ _NOT_PROCESSED: Final = frozenset({429, 503})
 _IDEMPOTENT: Final = "idempotent"  # the query parameter
 
 
-class _SystemTrust(HTTPAdapter):
+class SystemTrust(HTTPAdapter):
     """Trusts the system's authorities and ``SSL_CERT_FILE`` besides certifi's, as workers do."""
 
     @cached_property
@@ -51,6 +51,7 @@ class _SystemTrust(HTTPAdapter):
         return context
 
     def build_connection_pool_key_attributes(self, *args: Any) -> Any:  # noqa: ANN401
+        """Add the authorities."""
         host, options = super().build_connection_pool_key_attributes(*args)
         if "ca_certs" not in options and "ca_cert_dir" not in options:  # REQUESTS_CA_BUNDLE
             options["ssl_context"] = self._context
@@ -68,7 +69,7 @@ class Connection:
         self._policy = RetryPolicy(retries + 1, timedelta(seconds=0.25), timedelta(seconds=10))
         self._random = SystemRandom()
         self._session = requests.Session()
-        self._session.mount("https://", _SystemTrust())
+        self._session.mount("https://", SystemTrust())
         # Set as auth, not as a header, so that a .netrc entry cannot override the token.
         self._session.auth = self._authorize
         self._session.headers["User-Agent"] = f"fencepost-client/{__version__}"

@@ -23,17 +23,20 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
+from secrets import token_hex
 from types import MappingProxyType
 from typing import Final, Self
 from urllib.parse import quote
 
 import psycopg
+from psycopg import sql
 
 from fencepost.errors import DatabaseUnavailableError, SettingsError
 from fencepost.local import postgres_watch as watch
+from fencepost.local.ports import HOST, Port
 from fencepost.local.postgres_watch import run_as
 from fencepost.settings import Settings
-from fencepost.settings.secrets import DATA_FOLDER
+from fencepost.settings.secrets import DATA_FOLDER, read_or_create
 
 DATABASE: Final = "fencepost"
 LOGIN: Final = "fencepost"  # owns the database; has CREATEROLE for migrations, but not SUPERUSER
@@ -48,6 +51,13 @@ _GROUP_LIMIT: Final = Path("/sys/fs/cgroup/memory.max")
 _MIN_BUFFERS_MB: Final = 128
 _MAX_BUFFERS_MB: Final = 1024
 _CONFIG_FILE: Final = "fencepost.conf"
+_ACCESS_FILE: Final = "fencepost_hba.conf"
+_ACCESS: Final = f"""\
+# Written at each start by Fencepost. The socket's folder is private, but the port is not.
+local all all trust
+host {DATABASE} {LOGIN} {HOST}/32 scram-sha-256
+"""
+_PORT_TAKEN: Final = "TCP/IP sockets"
 _START_SECONDS: Final = 300  # crash recovery after heavy load is slow and must not be cut short
 _ORPHAN_SECONDS: Final = 30  # how long a killed server's children may take to exit
 _ORPHANS: Final = "is still in use"
@@ -66,7 +76,7 @@ def database(settings: Settings) -> Iterator[Settings]:
     if not settings.is_embedded:
         yield settings
         return
-    with Embedded(settings.home) as server:
+    with Embedded(settings.home, listens=True) as server:
         yield settings.connected_to(server.url())
 
 
@@ -74,6 +84,7 @@ class Embedded:
     """One process's handle on the server in ``home``. The last process to leave stops it.
 
     ``bin_dir`` replaces the packaged binaries, and ``configuration`` overrides postgresql.conf.
+    With ``listens``, a server that this starts also has a port on loopback, behind a password.
     """
 
     def __init__(
@@ -82,7 +93,10 @@ class Embedded:
         bin_dir: Path | None = None,
         *,
         configuration: Mapping[str, str] = MappingProxyType({}),
+        listens: bool = False,
     ) -> None:
+        self.was_running = False
+        self._listens: Final = listens
         self._home: Final = home.absolute()
         self._bin_dir: Final = bin_dir
         self._configuration: Final = configuration
@@ -111,7 +125,7 @@ class Embedded:
                 major = cluster.program_version()
                 self._hold()
                 cluster.prepare(major)
-                cluster.start()
+                self.was_running = cluster.start()
                 _make_database(self._url(SUPERUSER, SUPERUSER))
         except PermissionError as error:
             self.stop()
@@ -154,6 +168,27 @@ class Embedded:
         """Return the database URL for Fencepost's login."""
         return self._url(LOGIN, DATABASE)
 
+    def url_for_drivers(self) -> str:
+        """Return a URL with a port and a password, since not every driver can use a socket."""
+        with (
+            watch.starting_or_stopping(self._home),
+            psycopg.connect(self._url(SUPERUSER, SUPERUSER), autocommit=True) as conn,
+        ):
+            query = "SELECT current_setting('listen_addresses'), current_setting('port')"
+            ((host, port),) = conn.execute(query)
+            if not host:  # an older release has started it
+                return self.url()
+            password = read_or_create(self._home / "database_password", lambda: token_hex(16))
+            verifier = conn.pgconn.encrypt_password(
+                password.encode(), LOGIN.encode(), b"scram-sha-256"
+            )
+            conn.execute(
+                sql.SQL("ALTER ROLE {} PASSWORD {}").format(
+                    sql.Identifier(LOGIN), verifier.decode()
+                )
+            )
+        return f"postgresql://{LOGIN}:{password}@{host}:{port}/{DATABASE}?sslmode=disable"
+
     def superuser_url(self, name: str = DATABASE) -> str:
         """Return the superuser's URL for a database, for tests and repairs."""
         return self._url(SUPERUSER, name)
@@ -173,6 +208,7 @@ class Embedded:
                 bin_dir=packaged_bin_dir() if self._bin_dir is None else self._bin_dir.absolute(),
                 user=user,
                 configuration=self._configuration,
+                port=Port(self._home / "database_port") if self._listens else None,
             )
         return self._cluster
 
@@ -277,6 +313,7 @@ class Cluster:
     bin_dir: Path
     user: ServerUser
     configuration: Mapping[str, str]
+    port: Port | None = None
 
     @property
     def stop_command(self) -> list[str]:
@@ -309,25 +346,30 @@ class Cluster:
         if self.socket.ensure() and self._is_alive():
             self._run("stop the server, whose socket is gone", self.stop_command)
 
-    def start(self) -> None:
-        """Start the server if necessary and wait until it accepts connections."""
+    def start(self) -> bool:
+        """Start the server if necessary and wait until it is ready. Return whether it was there."""
         if self._is_ready():
-            return
+            return True
         if self._is_alive():
             self._wait_until_ready()
-            return
-        self._write_configuration()
+            return True
         deadline = time.monotonic() + _ORPHAN_SECONDS
         while (failure := self._try_to_start()) is not None:
-            if _ORPHANS not in failure or time.monotonic() > deadline:
+            is_passing = _ORPHANS in failure or (self.port and _PORT_TAKEN in failure)
+            if not is_passing or time.monotonic() > deadline:
                 raise DatabaseUnavailableError(f"the embedded PostgreSQL did not start: {failure}")
             threading.Event().wait(_POLL_SECONDS)
+        return False
 
     def _try_to_start(self) -> str | None:
         """Start the server. Return None on success, or the end of its log."""
         first = self.data / "server.log"
         first.unlink(missing_ok=True)
+        port = self.port.choose() if self.port else None
+        self._write_configuration(port)
         self.socket.clear()
+        if port:  # the socket is named after the port, but every release looks for the usual name
+            (self.socket.path / _SOCKET).symlink_to(f".s.PGSQL.{port}")
         sizes = {path: path.stat().st_size for path in self._logs()}
         command = [*self._pg_ctl("start"), "-w", "-t", str(_START_SECONDS), "-l", str(first)]
         done = run_as(command, self.user.uid, self.user.gid)
@@ -363,15 +405,22 @@ class Cluster:
             file.write(f"\ninclude_if_exists '{_CONFIG_FILE}'\n")
         draft.rename(self.data)
 
-    def _write_configuration(self) -> None:
-        folder = {"unix_socket_directories": str(self.socket.path)}
+    def _write_configuration(self, port: int | None) -> None:
+        places = {"unix_socket_directories": str(self.socket.path)}
+        if port:
+            rules = self._write(_ACCESS_FILE, _ACCESS)
+            places |= {"listen_addresses": HOST, "port": str(port), "hba_file": str(rules)}
         lines = ["# Written at each start by Fencepost; edits are lost.\n"]
-        for name, text in {**_PARAMETERS, **folder, **self.configuration}.items():
+        for name, text in {**_PARAMETERS, **places, **self.configuration}.items():
             quoted = text.replace("'", "''")
             lines.append(f"{name} = '{quoted}'\n")
-        path = self.data / _CONFIG_FILE
-        path.write_text("".join(lines), encoding="utf-8")
+        self._write(_CONFIG_FILE, "".join(lines))
+
+    def _write(self, name: str, text: str) -> Path:
+        path = self.data / name
+        path.write_text(text, encoding="utf-8")
         os.chown(path, self.user.uid, self.user.gid)
+        return path
 
     def _is_ready(self) -> bool:
         command = [str(self.bin_dir / "pg_isready"), "-q", "-h", str(self.socket.path)]
@@ -461,8 +510,8 @@ class SocketFolder:
 
     def clear(self) -> None:
         """Remove a killed server's socket and lock file, which would block the next start."""
-        for name in (_SOCKET, f"{_SOCKET}.lock"):
-            (self.path / name).unlink(missing_ok=True)
+        for path in self.path.glob(".s.PGSQL.*"):
+            path.unlink(missing_ok=True)
 
     def remove(self) -> None:
         """Remove the temporary folder, if any, after the server has stopped."""

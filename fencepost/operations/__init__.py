@@ -6,6 +6,7 @@ write needs none: the interface calls the store inside ``Context.acting``.
 
 from fencepost.operations import (
     audit,
+    batches,
     bulk,
     dead_letters,
     deliveries,
@@ -21,6 +22,6 @@ from fencepost.operations import (
 )
 
 __all__ = [
-    "audit", "bulk", "dead_letters", "deliveries", "event_log", "figures", "health", "nodes",
-    "payloads", "publishing", "subscriptions", "tenants", "workers",
+    "audit", "batches", "bulk", "dead_letters", "deliveries", "event_log", "figures", "health",
+    "nodes", "payloads", "publishing", "subscriptions", "tenants", "workers",
 ]  # fmt: skip

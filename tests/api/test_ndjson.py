@@ -10,8 +10,14 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from fencepost.dashboard.api.errors import LineError, TooManyLinesError
-from fencepost.dashboard.api.events import MAX_LINES, DuplicateKeyError, read_entries, scan_object
+from fencepost.ndjson import (
+    MAX_LINES,
+    DuplicateKeyError,
+    LineError,
+    TooManyLinesError,
+    read_entries,
+    scan_object,
+)
 
 # Machines differ; what is proved does not.
 unhurried = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -1,0 +1,53 @@
+"""``fencepost database-url``: where an application connects in order to publish."""
+
+from __future__ import annotations
+
+from urllib.parse import quote, urlencode
+
+import click
+from psycopg.conninfo import conninfo_to_dict
+
+from fencepost.cli.root import Command
+from fencepost.cli.session import require_database
+from fencepost.cli.terminal import say
+from fencepost.local.postgres import Embedded
+from fencepost.settings import Settings
+
+
+@click.command(
+    "database-url",
+    cls=Command,
+    examples=(
+        'psql "$(fencepost database-url)"',
+        'DATABASE_URL="$(fencepost database-url --jdbc)" java Publish.java',
+    ),
+)
+@click.option("--jdbc", is_flag=True, help="Write it as Java's driver takes it.")
+def database_url_command(*, jdbc: bool) -> None:
+    """Print the URL of the database, with its password.
+
+    The embedded database listens on 127.0.0.1 while `fencepost up` or `fencepost demo` runs. Only
+    you can read its password.
+    """
+    settings = Settings.load(program="command")
+    require_database(settings)
+    if (url := settings.database_url) is None:
+        with Embedded(settings.home, listens=True) as server:
+            url = server.url_for_drivers()
+        if not server.was_running:
+            say("The database is not running; start it with: fencepost up")
+    click.echo(_for_jdbc(url) if jdbc else url)
+
+
+def _for_jdbc(url: str) -> str:
+    parts = {name: str(value) for name, value in conninfo_to_dict(url).items()}
+    host = parts.get("host", "/")
+    if host.startswith("/") or "," in host:
+        raise click.ClickException("--jdbc needs a database with one host and a TCP port")
+    where = f"{f'[{host}]' if ':' in host else host}:{parts.get('port', 5432)}"
+    query: dict[str, str] = {
+        name: parts[name]
+        for name in ("user", "password", "sslmode", "sslrootcert")
+        if name in parts
+    }
+    return f"jdbc:postgresql://{where}/{quote(parts.get('dbname', ''))}?{urlencode(query)}"

@@ -1,0 +1,206 @@
+"""``fencepost import``: another sender's endpoints, as a file for ``fencepost apply``."""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+import click
+
+from fencepost.cli.root import Group
+from fencepost.cli.subscription_fields import (
+    from_file,
+    read_fields,
+    secret_options,
+    signature_options,
+)
+from fencepost.cli.terminal import combine, say
+from fencepost.client.svix import Svix, SvixError
+from fencepost.encryption.transfer import Recipient
+from fencepost.errors import SettingsError
+from fencepost.files import TooLargeError, read_at_most
+from fencepost.operations.switching import table
+from fencepost.operations.switching.draft import LEFT_OUT, Draft
+from fencepost.operations.switching.svix import read_svix
+from fencepost.settings import Settings
+from fencepost.subscriptions.options import OPTIONS
+from fencepost.subscriptions.signing import FIELDS, check_signature
+from fencepost.text import one_line
+
+INCOMPLETE: Final = 3
+_MOST_SHOWN: Final = 20
+_PROGRESS_EVERY: Final = 1000
+
+_output_options = combine(
+    click.option(
+        "-o",
+        "--output",
+        default="imported.yaml",
+        show_default=True,
+        type=click.Path(dir_okay=False, allow_dash=True),
+        help="The file to write, which only you can read; or - for standard output.",
+    ),
+    click.option("--force", is_flag=True, help="Replace that file if it exists."),
+    click.option(
+        "--seal-for",
+        "recipient",
+        metavar="KEY",
+        callback=lambda _ctx, _option, key: key and Recipient.parse(key.strip()),
+        help="Encrypt its secrets for the installation whose `fencepost keys public` this is.",
+    ),
+)
+
+
+@click.group("import", cls=Group)
+def import_command() -> None:
+    """Write another sender's endpoints as a file for `fencepost apply`.
+
+    This changes nothing, here or there. What would not behave as before is left out and listed,
+    and the exit status is then 3. See docs/switching.md.
+    """
+
+
+@import_command.command(
+    "svix", examples=("fencepost import svix --url https://api.eu.svix.com --token-file svix.key",)
+)
+@click.option("--url", required=True, help="Svix's API.")
+@click.option(
+    "--token-file",
+    "token",
+    required=True,
+    type=click.File("rb"),
+    callback=from_file,
+    help="File with an API key.",
+)
+@click.option(
+    "--channels-as-refs",
+    is_flag=True,
+    help="Move endpoints with channels. Publish an event's as the references channel, channel2, …",
+)
+@_output_options
+def svix(
+    url: str,
+    token: str,
+    output: str,
+    recipient: Recipient | None,
+    *,
+    channels_as_refs: bool,
+    force: bool,
+) -> None:
+    """Read the event types, applications and endpoints of a running Svix."""
+    _check_output(output, force=force)
+    draft = Draft(Settings.load(program="command"))
+
+    def on_progress(count: int) -> None:
+        if count % _PROGRESS_EVERY == 0:
+            say(f"Read {count:,} endpoints so far.")
+
+    try:
+        with closing(Svix(url, token)) as server:
+            read_svix(server, draft, channels_as_refs=channels_as_refs, on_progress=on_progress)
+    except SvixError as error:
+        raise click.ClickException(f"{error}. Nothing was written.") from None
+    _finish(draft, output, recipient)
+
+
+def _read_columns(_ctx: click.Context, _option: click.Parameter, given: Iterable[str]) -> object:
+    pairs = [text.partition("=") for text in given]
+    if any(name not in table.COLUMNS or not equals for name, equals, _ in pairs):
+        raise click.BadParameter(f"write FIELD=HEADING; the fields are {', '.join(table.COLUMNS)}")
+    return {name: heading for name, _, heading in pairs}
+
+
+@import_command.command(
+    "csv",
+    examples=(
+        "fencepost import csv endpoints.csv --signature-scheme github",
+        "fencepost import csv endpoints.csv --column tenant=shop_id --column url=address",
+    ),
+)
+@click.argument("file", type=click.File("rb"))
+@click.option(
+    "--column",
+    "columns",
+    metavar="FIELD=HEADING",
+    multiple=True,
+    callback=_read_columns,
+    help="The column that holds a field, or with no heading, that none does. Repeatable.",
+)
+@click.option("--blank-means-all", is_flag=True, help="A row without event types gets all.")
+@signature_options
+@secret_options
+@_output_options
+def csv(
+    file: BinaryIO,
+    columns: dict[str, str],
+    output: str,
+    recipient: Recipient | None,
+    *,
+    blank_means_all: bool,
+    force: bool,
+    **options: Any,  # noqa: ANN401 - click's
+) -> None:
+    """Read a table with the columns tenant, url, secret and event_types.
+
+    It may also have name, and active or disabled. The signature is the installation's, unless
+    options describe another. A secret given as an option is for the rows that have none.
+    """
+    _check_output(output, force=force)
+    settings, given = Settings.load(program="command"), read_fields(options)
+    asked = {name: OPTIONS[name].read(given[name]) for name in FIELDS if name in given}
+    signature = settings.conventions.inherit_signature(asked)
+    how = check_signature(signature, taken=settings.conventions.headers)
+    fields = {"retry_preset": settings.conventions.retry_preset, **given, **signature}
+    draft = Draft(settings)
+    try:
+        data = read_at_most(file, table.MAX_BYTES)
+        table.read_table(data, draft, table.Choices(columns, fields, blank_means_all))
+    except (SettingsError, TooLargeError) as error:
+        raise SettingsError(one_line(f"{file.name}: {error}. Nothing was written.")) from None
+    say(f"Requests will be signed as {how.scheme}, in the header {how.header}.")
+    _finish(draft, output, recipient)
+
+
+def _check_output(output: str, *, force: bool) -> None:
+    """Refuse before the long reading, not after it."""
+    if output == "-":
+        return
+    if Path(output).exists() and not force:
+        raise click.UsageError(f"{output} exists; pass --force to replace it, or another --output")
+    if not os.access(Path(output).parent, os.W_OK):
+        raise click.UsageError(f"cannot write {output}; check its folder")
+
+
+def _finish(draft: Draft, output: str, recipient: Recipient | None) -> None:
+    left_out = draft.sections[LEFT_OUT]
+    if not any(draft.sections.values()):
+        raise click.ClickException("there is nothing to import. Nothing was written.")
+    _write(draft.write(recipient.seal if recipient else None), output)
+    for note, count in (+draft.notes).items():
+        say(one_line(f"Note: {count:,} {note}."))
+    for entry in left_out[:_MOST_SHOWN]:
+        whose = f" (tenant {entry['tenant']})" if entry.get("tenant") else ""
+        say(one_line(f"Left out {entry['from']}{whose}: {entry['why']}"))
+    kinds = {"subscriptions": "endpoints", "event_types": "event types", "tenants": "tenant limits"}
+    counts = ", ".join(f"{word}: {len(draft.sections[name]):,}" for name, word in kinds.items())
+    say(f"Wrote {'the file' if output == '-' else output} with {counts}.")
+    if left_out:
+        say(f"Left out: {len(left_out):,}, all listed in the file under {LEFT_OUT}.")
+        raise click.exceptions.Exit(INCOMPLETE)
+
+
+def _write(pieces: Iterable[bytes], output: str) -> None:
+    """Write the whole file or none of it."""
+    if output == "-":
+        sys.stdout.buffer.writelines(pieces)
+        return
+    with tempfile.TemporaryDirectory(dir=Path(output).parent) as folder:
+        (path := Path(folder, "file")).touch(mode=0o600)
+        with path.open("wb") as file:
+            file.writelines(pieces)
+        path.replace(output)

@@ -1,0 +1,101 @@
+"""Reads from Svix's HTTP API, for ``fencepost import svix``. It changes nothing there."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from http import HTTPStatus
+from typing import Any, Final
+from urllib.parse import quote
+
+import requests
+from urllib3.util import Retry
+
+from fencepost.client.connection import SystemTrust
+from fencepost.errors import FencepostError
+from fencepost.text import mask_url, one_line
+
+CONNECTIONS: Final = 8
+_PAGE: Final = 250
+_TIMEOUTS: Final = (10, 60)
+
+
+class SvixError(FencepostError):
+    """Svix could not be read. The message has no secret."""
+
+    def __init__(self, message: str, status: int | None = None, code: str = "") -> None:
+        super().__init__(message)
+        self.status, self.code = status, code
+
+
+class Svix:
+    """A session with one server, for any thread.
+
+    It waits out a 429 and retries other passing failures, for about a minute in all.
+    """
+
+    def __init__(self, url: str, token: str, *, first_wait: float = 0.25) -> None:
+        if not (token.isascii() and token.isprintable()):
+            raise SvixError("the token file must hold the token alone, on one line")
+        self._url = url.strip().rstrip("/").removesuffix("/api/v1")
+        self._token = token
+        retry = Retry(
+            total=9,
+            connect=2,
+            other=0,
+            status_forcelist=(408, 429, 500, 502, 503, 504),
+            backoff_factor=first_wait,
+            backoff_max=15,
+            raise_on_status=False,
+        )
+        self._session = requests.Session()
+        self._session.auth = self._authorize  # so that a .netrc entry cannot override it
+        for scheme in ("https://", "http://"):
+            self._session.mount(scheme, SystemTrust(max_retries=retry, pool_maxsize=CONNECTIONS))
+
+    def close(self) -> None:
+        """Close its connections."""
+        self._session.close()
+
+    def _authorize(self, request: requests.PreparedRequest) -> requests.PreparedRequest:
+        request.headers["Authorization"] = f"Bearer {self._token}"
+        return request
+
+    def get(self, *segments: str, **params: str | int) -> dict[str, Any]:
+        """Return the object at a path below ``/api/v1``."""
+        path = "/api/v1/" + "/".join(quote(each, safe="") for each in segments)
+        where = f"{mask_url(self._url)}, GET {path}"
+        try:
+            response = self._session.get(
+                self._url + path, params=params, timeout=_TIMEOUTS, allow_redirects=False
+            )
+        except (requests.RequestException, ValueError) as error:
+            inner: BaseException = error
+            while cause := inner.__cause__ or inner.__context__:
+                inner = cause
+            raise SvixError(one_line(f"{where}: no answer: {inner}")) from None
+        try:
+            body = response.json()
+        except ValueError:
+            body = None
+        status = response.status_code
+        if status == HTTPStatus.OK and isinstance(body, dict):
+            return body
+        code = str(body.get("code", ""))[:60] if isinstance(body, dict) else ""
+        why = f"it answered {status} {code}".strip()
+        if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+            why += "; the token must be an API key of this environment, and --url its region"
+        elif status < HTTPStatus.BAD_REQUEST or status == HTTPStatus.NOT_FOUND:
+            why += "; --url must be Svix's API, such as https://api.eu.svix.com"
+        raise SvixError(one_line(f"{where}: {why}"), status, code)
+
+    def pages(self, *segments: str, **params: str | int) -> Iterator[list[dict[str, Any]]]:
+        """Yield a list page by page, oldest first."""
+        params |= {"limit": _PAGE, "order": "ascending"}
+        while True:
+            page = self.get(*segments, **params)
+            yield page["data"]
+            if page["done"]:
+                return
+            if page["iterator"] in (None, params.get("iterator")):
+                raise SvixError(f"the list {'/'.join(segments)} neither ends nor goes on")
+            params["iterator"] = page["iterator"]

@@ -1,0 +1,262 @@
+"""Reads a batch of events, one JSON object a line, and keeps each payload's exact bytes."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import codecs
+import io
+import json
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, NoReturn
+from uuid import UUID
+
+from fencepost import events as payloads
+from fencepost.errors import InvalidInputError
+
+MAX_LINES: Final = 1000
+_OTHER_FIELDS_BYTES: Final = 32_768
+FIELDS: Final = frozenset(
+    {"event_type", "payload", "payload_base64", "content_type", "idempotency_key"}
+    | {"tenant", "refs", "subscription"}
+)
+_SPACE = re.compile(r"[ \t\r\n]*")
+_BLANK = re.compile(rb"[ \t\r\n]*")
+
+
+class LineError(InvalidInputError):
+    """An invalid line, which rejects the whole batch.
+
+    ``line`` starts at 1 and counts blank lines. ``parses`` is False if it is not a JSON object.
+    """
+
+    def __init__(self, line: int, name: str, message: str, *, parses: bool = True) -> None:
+        super().__init__(name, f"Line {line}: {message}")
+        self.line = line
+        self.parses = parses
+
+
+class LongLineError(LineError):
+    """A line is longer than any with a payload that is allowed."""
+
+
+class TooManyLinesError(InvalidInputError):
+    """The batch has more lines than one request may carry; split it."""
+
+
+class Address(NamedTuple):
+    """Whom an event is for, and what it can be found by."""
+
+    tenant: str | None = None
+    refs: Mapping[str, str] | None = None
+    subscription: UUID | None = None
+
+
+def read_address(tenant: object, refs: object, subscription: object) -> Address:
+    """Validate what is given of an address."""
+    return Address(
+        None if tenant is None else payloads.check_tenant(tenant),
+        None if refs is None else payloads.check_refs(refs),
+        None if subscription is None else payloads.check_subscription(subscription),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """One parsed line of a batch. Only its structure has been validated."""
+
+    line: int
+    event_type: str
+    content_type: str
+    payload: bytes = field(repr=False)
+    """The source bytes of ``payload``, or the decoded ``payload_base64``."""
+    idempotency_key: str | None = None
+    address: Address = field(default=Address(), repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A JSON object member's value and its offsets in the text."""
+
+    value: object
+    start: int
+    end: int
+
+
+def read_entries(
+    body: bytes, max_payload_bytes: int = 262_144, most_lines: int = MAX_LINES
+) -> list[Entry]:
+    """Parse a batch, or raise ``LineError`` or ``TooManyLinesError``.
+
+    Lines end with LF or CRLF, which is optional on the last one. Blank lines are skipped, but count
+    as lines unless they are trailing. A leading byte order mark is ignored.
+    """
+    entries: list[Entry] = []
+    body = body.removeprefix(codecs.BOM_UTF8)
+    longest = 3 * max_payload_bytes + _OTHER_FIELDS_BYTES  # base64, even with escaped slashes
+    for number, line in enumerate(io.BytesIO(body.rstrip()), start=1):
+        if number > most_lines:
+            message = f"A batch has at most {most_lines} lines; split it into several."
+            raise TooManyLinesError("body", message)
+        if _BLANK.fullmatch(line):
+            continue
+        # Parsed JSON takes up to 35 times the memory of its text. An array is refused unparsed.
+        if len(line) > longest and not line.lstrip().startswith(b"["):
+            message = (
+                f"it has {len(line)} bytes, and the limit for a payload is {max_payload_bytes}."
+            )
+            raise LongLineError(number, "payload", message)
+        entries.append(_entry(number, line))
+    return entries
+
+
+def _entry(number: int, line: bytes) -> Entry:
+    if line.lstrip().startswith(b"["):
+        message = "this is a JSON array; send one object a line, as `jq -c '.[]'` prints them."
+        raise LineError(number, "body", message, parses=False)
+    if line.startswith(codecs.BOM_UTF8):
+        message = "only the first line may begin with a byte order mark."
+        raise LineError(number, "body", message, parses=False)
+    if line.strip() == b"{":
+        message = "each object must be on one line, as `jq -c .` prints it."
+        raise LineError(number, "body", message, parses=False)
+    try:
+        text = line.decode("utf-8")
+        members = scan_object(text)
+    except UnicodeDecodeError:
+        raise LineError(number, "body", "this is not UTF-8.", parses=False) from None
+    except RecursionError:
+        raise LineError(number, "body", "this is nested too deeply.", parses=False) from None
+    except json.JSONDecodeError as error:
+        message = f"{error.msg} at character {error.pos + 1}."
+        raise LineError(number, "body", message, parses=False) from None
+    except DuplicateKeyError as error:
+        raise LineError(number, error.key, "this field appears twice.") from None
+    if unknown := sorted(members.keys() - FIELDS):
+        raise LineError(number, unknown[0], "there is no such field.")
+    values = {name: member.value for name, member in members.items()}
+    try:
+        address = read_address(*map(values.get, Address._fields))
+    except InvalidInputError as error:
+        raise LineError(number, error.field, str(error)) from None
+    return Entry(
+        line=number,
+        event_type=_text(number, members, "event_type"),
+        content_type=_text(number, members, "content_type", default=payloads.JSON),
+        payload=_payload(number, members, text),
+        idempotency_key=_key(number, members),
+        address=address,
+    )
+
+
+def _payload(number: int, members: Mapping[str, Member], text: str) -> bytes:
+    member, encoded = members.get("payload"), members.get("payload_base64")
+    if (member is None) == (encoded is None):
+        message = "give either payload or payload_base64."
+        raise LineError(number, "payload", message)
+    if member is not None:
+        # Strict decoding loses nothing, so encoding the slice again gives its source bytes.
+        return text[member.start : member.end].encode("utf-8")
+    try:
+        return base64.b64decode(_text(number, members, "payload_base64"), validate=True)
+    except (binascii.Error, ValueError):
+        message = "this is not base64 (the standard alphabet, padded)."
+        raise LineError(number, "payload_base64", message) from None
+
+
+def _text(number: int, members: Mapping[str, Member], name: str, default: str | None = None) -> str:
+    if name not in members:
+        if default is None:
+            raise LineError(number, name, "this field is missing.")
+        return default
+    value = members[name].value
+    if not isinstance(value, str):
+        raise LineError(number, name, "this must be a string.")
+    return value
+
+
+def _key(number: int, members: Mapping[str, Member]) -> str | None:
+    member = members.get("idempotency_key")
+    if member is None or member.value is None:
+        return None
+    return _text(number, members, "idempotency_key")
+
+
+class DuplicateKeyError(Exception):
+    """A JSON object has a duplicate key."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__(key)
+        self.key = key
+
+
+def scan_object(text: str) -> dict[str, Member]:
+    """Parse exactly one JSON object and return its members with their offsets.
+
+    ``json`` parses the keys and values; only the punctuation between them is handled here. Raises
+    ``JSONDecodeError``, ``DuplicateKeyError`` or, for deep nesting, ``RecursionError``.
+    """
+    members: dict[str, Member] = {}
+    for key, member in _walk(text):
+        if key in members:
+            raise DuplicateKeyError(key)
+        members[key] = member
+    return members
+
+
+def _walk(text: str) -> Iterator[tuple[str, Member]]:
+    at = _expect(text, _skip(text, 0), "{", "Expected an object")
+    if text[at : at + 1] == "}":
+        at += 1
+    else:
+        while True:
+            if text[at : at + 1] != '"':
+                raise json.JSONDecodeError("Expected a name in double quotes", text, at)
+            key, at = _DECODER.raw_decode(text, at)
+            start = _expect(text, _skip(text, at), ":", "Expected a colon")
+            value, end = _value(text, start)
+            yield key, Member(value, start, end)
+            at = _skip(text, end)
+            if text[at : at + 1] == "}":
+                at += 1
+                break
+            at = _expect(text, at, ",", "Expected a comma or the end of the object")
+    at = _skip(text, at)
+    if at != len(text):
+        raise json.JSONDecodeError("Expected the end of the line", text, at)
+
+
+def _skip(text: str, at: int) -> int:
+    space = _SPACE.match(text, at)
+    return space.end() if space else at
+
+
+def _expect(text: str, at: int, mark: str, message: str) -> int:
+    """Skip ``mark`` and any whitespace after it."""
+    if text[at : at + 1] != mark:
+        raise json.JSONDecodeError(message, text, at)
+    return _skip(text, at + 1)
+
+
+def _value(text: str, at: int) -> tuple[object, int]:
+    try:
+        return _DECODER.raw_decode(text, at)
+    except _ConstantError:
+        message = "NaN and Infinity are not JSON, in the value"
+        raise json.JSONDecodeError(message, text, at) from None
+
+
+class _ConstantError(Exception):
+    """NaN or Infinity, which Python accepts but RFC 8259 does not."""
+
+
+def _refuse_constant(_name: str) -> NoReturn:
+    raise _ConstantError
+
+
+# Numeric values are never used. Not converting them makes even 5,000 digits cheap and safe.
+_DECODER: Final = json.JSONDecoder(
+    parse_constant=_refuse_constant, parse_int=lambda _digits: 0, parse_float=lambda _digits: 0.0
+)

@@ -1,0 +1,112 @@
+"""Publishing the lines of a batch together, on however many nodes their tenants live."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from fencepost.errors import FencepostError, IdempotencyConflictError, InvalidInputError
+from fencepost.ndjson import Address, Entry, LineError
+from fencepost.operations.context import Context
+from fencepost.operations.publishing import Homes, at_homes
+from fencepost.publish import NewEvent, Published, publish_sealed_many
+from fencepost.store.fleet import Node
+
+TIMEOUT: Final = "15s"
+"""Statement timeout. A batch may wait for earlier ones that use the same idempotency keys."""
+
+_EVENT_PREFIX: Final = re.compile(r"event (\d+): ")
+"""The prefix with which ``publish_sealed_many`` identifies an invalid event in a batch."""
+
+
+class RefusedLineError(FencepostError):
+    """One line's event was refused with ``error``, and so nothing was published."""
+
+    def __init__(self, entries: Sequence[Entry], error: Exception) -> None:
+        prefix = _EVENT_PREFIX.match(str(error))
+        self.line = entries[int(prefix[1]) - 1 if prefix else 0].line
+        self.error = error
+        super().__init__(self.at_line(str(error)))
+
+    def at_line(self, message: str) -> str:
+        """Replace the event's place in a message with its line, which counts blank ones."""
+        prefix = _EVENT_PREFIX.match(message)
+        return f"Line {self.line}: {message[prefix.end() if prefix else 0 :]}"
+
+
+class PartlyPublishedError(FencepostError):
+    """A node failed after another had committed. ``may_repeat`` if keys make a repeat safe."""
+
+    def __init__(self, lines: Sequence[int], *, may_repeat: bool) -> None:
+        self.lines, self.may_repeat = lines, may_repeat
+        super().__init__(self.describe(f"The lines {', '.join(map(str, lines))}"))
+
+    def describe(self, which: str) -> str:
+        """Return the message, with these words for the lines."""
+        again = "the batch again" if self.may_repeat else "only those again"
+        return (
+            f"A database failed during the commit. {which} may be missing, and all others were"
+            f" published. Send {again}."
+        )
+
+
+def publish_batch(
+    ctx: Context, entries: Sequence[Entry], address: Address, traceparent: str | None = None
+) -> list[Published]:
+    """Publish all entries or none. ``address`` applies to every line."""
+    events = [_event_of(ctx, entry, address) for entry in entries]
+    publish = partial(_publish_all, ctx, entries, events, traceparent)
+    return at_homes(ctx, {each.tenant for each in events}, publish)
+
+
+def _event_of(ctx: Context, entry: Entry, batch: Address) -> NewEvent:
+    line = entry.address
+    tenant = ctx.caller.own_tenant(line.tenant or batch.tenant)
+    subscription = line.subscription or batch.subscription
+    if batch.tenant not in {None, tenant}:
+        raise LineError(entry.line, "tenant", "this is not the tenant of the batch.")
+    if batch.subscription not in {None, subscription}:
+        raise LineError(entry.line, "subscription", "this is not the subscription of the batch.")
+    address = Address(tenant, {**(batch.refs or {}), **(line.refs or {})}, subscription)
+    try:
+        return NewEvent(
+            entry.event_type, entry.payload, entry.content_type, entry.idempotency_key, *address
+        )
+    except InvalidInputError as error:
+        raise LineError(entry.line, error.field, str(error)) from None
+
+
+def _publish_all(
+    ctx: Context,
+    entries: Sequence[Entry],
+    events: Sequence[NewEvent],
+    traceparent: str | None,
+    homes: Homes,
+) -> list[Published]:
+    """Publish in one transaction on each node. They are nested, so that all write first."""
+    committed: dict[int, Published] = {}
+
+    def write(nodes: Sequence[Node | None]) -> None:
+        places = [at for at, event in enumerate(events) if homes[event.tenant] == nodes[0]]
+        try:
+            with ctx.on(nodes[0]), ctx.transaction(timeout=TIMEOUT) as conn:
+                part, producer = [events[at] for at in places], ctx.producer()
+                done = publish_sealed_many(conn, part, traceparent=traceparent, producer=producer)
+                if nodes[1:]:
+                    write(nodes[1:])
+        except (InvalidInputError, IdempotencyConflictError) as error:
+            raise RefusedLineError([entries[at] for at in places], error) from None
+        committed.update(zip(places, done, strict=True))
+
+    try:
+        # In the order in which pages take connections, since nothing would notice a deadlock.
+        write(sorted(set(homes.values()), key=lambda n: (not n.is_owner, n.name) if n else ()))
+    except Exception as error:
+        if not committed:
+            raise
+        missing = [entry.line for at, entry in enumerate(entries) if at not in committed]
+        may_repeat = all(events[at].idempotency_key for at in committed)
+        raise PartlyPublishedError(missing, may_repeat=may_repeat) from error
+    return [committed[at] for at in range(len(events))]

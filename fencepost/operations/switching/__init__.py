@@ -1,0 +1,1 @@
+"""Reads another sender's endpoints, and writes them as a file for ``apply``."""

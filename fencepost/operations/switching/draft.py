@@ -1,0 +1,153 @@
+"""Collects what an import finds, and sets aside whatever would not behave as it did."""
+
+from __future__ import annotations
+
+import base64
+import textwrap
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Final
+from urllib.parse import unquote_to_bytes, urlsplit
+
+from fencepost.catalogue import check_fields
+from fencepost.errors import InvalidInputError
+from fencepost.events import JSON, check_tenant
+from fencepost.operations.configuration.exporting import dump
+from fencepost.operations.subscriptions import host_of
+from fencepost.settings import Settings
+from fencepost.subscriptions.credentials import MASK
+from fencepost.subscriptions.options import LONGEST_NAME
+from fencepost.subscriptions.spec import read_limits, read_spec
+
+LEFT_OUT: Final = "x-left-out"
+_HEAD: Final = """\
+# Made by `fencepost import`, for `fencepost apply`. Keep it like a password: it has secrets.
+# `apply` ignores x-left-out. To move such an entry, mend it, delete `from` and `why`, and put it in
+# its section.
+"""
+_AT_ONCE: Final = 200  # entries, since the YAML library keeps a tree of all that it writes
+
+Entry = dict[str, Any]
+
+
+class Draft:
+    """A configuration file in the making. Each entry is checked as ``apply`` will check it.
+
+    Attributes:
+        sections: the entries. Those under ``LEFT_OUT`` begin with ``from`` and ``why``.
+        notes: how many things each remark is about.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        names = (LEFT_OUT, "event_types", "tenants", "subscriptions")
+        self.sections: dict[str, list[Entry]] = {name: [] for name in names}
+        self.notes: Counter[str] = Counter()
+        self._rules, self._conventions = settings.endpoint_rules, settings.conventions
+        self._names: Counter[tuple[str | None, str]] = Counter()
+
+    def leave_out(self, source: str, why: str, fields: Mapping[str, Any]) -> None:
+        """List something that does not move."""
+        self.sections[LEFT_OUT].append({"from": source, "why": why, **fields})
+
+    def add_event_type(self, source: str, fields: Entry) -> None:
+        """Add an event type's description."""
+        self._add("event_types", source, fields, lambda: check_fields(fields))
+
+    def limit_tenant(self, source: str, tenant: str, rate: object) -> str | None:
+        """Add a tenant's rate limit. Return why that cannot be, if so."""
+        limits = {"rate_limit_per_second": rate}
+        fields = {"id": tenant, **limits}
+        return self._add(
+            "tenants", source, fields, lambda: (check_tenant(tenant), read_limits(limits))
+        )
+
+    def add_endpoint(self, source: str, fields: Entry, *, obstacle: str | None = None) -> None:
+        """Add a subscription, unless it has an ``obstacle`` or is invalid."""
+        given = _as_sent({name: value for name, value in fields.items() if value is not None})
+        entry = {"name": self._name(given), **{k: v for k, v in given.items() if k != "name"}}
+
+        def check() -> None:
+            if "tenant" in entry:
+                check_tenant(entry["tenant"])  # "*" would get every tenant's events
+            plain = {name: value for name, value in entry.items() if name != "paused"}
+            read_spec(plain, self._rules, self._conventions)
+
+        if obstacle:
+            self.leave_out(source, obstacle, entry)
+        elif not self._add("subscriptions", source, entry, check) and entry.get("paused"):
+            self.notes[
+                "disabled, and now paused: a pause keeps events, and sends them on resuming"
+            ] += 1
+
+    def _add(
+        self, section: str, source: str, fields: Entry, check: Callable[[], object]
+    ) -> str | None:
+        try:
+            check()
+        except InvalidInputError as error:
+            why = str(error) if error.field in str(error) else f"{error.field}: {error}"
+            self.leave_out(source, why, fields)
+            return why
+        self.sections[section].append(fields)
+        return None
+
+    def _name(self, fields: Entry) -> str:
+        """Return the given name or else the host, with a number if the tenant has that already."""
+        words = "".join(
+            each if each.isprintable() else " " for each in fields.get("name", "")
+        ).split()
+        first = name = " ".join(words)[: LONGEST_NAME - 10].strip() or host_of(
+            str(fields.get("url"))
+        )
+        tenant = fields.get("tenant")
+        while self._names[tenant, name]:
+            self._names[tenant, first] += 1
+            name = f"{first} ({self._names[tenant, first]})"
+        self._names[tenant, name] = 1
+        return name
+
+    def write(self, seal: Callable[[str], str] | None = None) -> Iterator[bytes]:
+        """Yield the file in pieces. With ``seal``, its secrets are encrypted."""
+        yield _HEAD.encode()
+        for name, entries in self.sections.items():
+            if entries:  # with --prune, an empty section would remove all of its kind
+                yield f"\n{name}:\n".encode()
+            for at in range(0, len(entries), _AT_ONCE):
+                some = [_for_file(each, seal) for each in entries[at : at + _AT_ONCE]]
+                yield textwrap.indent(dump(some).decode(), "  ").encode()
+
+
+def _as_sent(fields: Entry) -> Entry:
+    """Rewrite what has another place here, so that requests stay the same."""
+    headers = dict(fields.pop("headers", {}))
+    with suppress(ValueError):  # the check of the URL reports it
+        parts = urlsplit(url := fields.get("url", "").partition("#")[0])
+        if parts.username is not None and "authorization" not in map(str.lower, headers):
+            pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
+            headers["Authorization"] = f"Basic {base64.b64encode(pair).decode()}"
+            url = url.replace(parts.netloc, parts.netloc.rpartition("@")[2], 1)
+        fields["url"] = url
+    for name in list(headers):
+        if name.lower() == "user-agent":
+            fields["user_agent"] = headers.pop(name)
+        elif (name.lower(), headers[name]) == ("content-type", JSON):
+            del headers[name]
+    return fields | ({"headers": headers} if headers else {})
+
+
+def _for_file(entry: Entry, seal: Callable[[str], str] | None) -> Entry:
+    def text(value: object, *, is_secret: bool = False) -> object:
+        if isinstance(value, str) and is_secret and seal and value != MASK:
+            return {"sealed": seal(value)}
+        if isinstance(value, list):
+            return tuple(map(text, value))
+        return value.replace("${", "$${") if isinstance(value, str) else value
+
+    fields = {
+        name: value if name == "schema" else text(value, is_secret=name in {"url", "secret"})
+        for name, value in entry.items()
+    }
+    if "headers" in entry:
+        fields["headers"] = {k: text(v, is_secret=True) for k, v in entry["headers"].items()}
+    return fields

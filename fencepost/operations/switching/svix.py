@@ -1,0 +1,172 @@
+"""Turns Svix's event types, applications and endpoints into event types, tenants and endpoints."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from http import HTTPStatus
+from itertools import chain
+from typing import Any, Final, NamedTuple
+
+from fencepost.client.svix import CONNECTIONS, Svix, SvixError
+from fencepost.operations.switching.draft import Draft
+from fencepost.subscriptions.credentials import MASK
+
+_Object = dict[str, Any]
+
+_LIKE_SVIX: Final = {
+    "signature_scheme": "svix",
+    "standard_signature": True,  # some of Svix's plans send the same under these names
+    "retry_preset": "standard-webhooks",  # like Svix, it retries 4xx
+}
+_IN_CHANNELS: Final = 'event.refs.exists(ref, ref.startsWith("channel") && event.refs[ref] in {})'
+_METADATA: Final = "applications and endpoints whose metadata has no place here"
+_NO_SUCH_ROUTE: Final = (
+    HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED,
+)  # fmt: skip
+
+
+class _Endpoint(NamedTuple):
+    """An endpoint with all that takes a request of its own."""
+
+    app: _Object
+    listed: _Object
+    secret: str
+    headers: _Object
+    has_code: bool
+
+
+def read_svix(
+    svix: Svix, draft: Draft, *, channels_as_refs: bool, on_progress: Callable[[int], None]
+) -> None:
+    """Add everything to the draft, or raise SvixError. ``on_progress`` gets endpoints so far."""
+    pool, count = ThreadPoolExecutor(CONNECTIONS), 0
+    try:
+        types = svix.pages("event-type", with_content="true", include_archived="true")
+        for each in chain.from_iterable(types):
+            _add_type(draft, each)
+        for apps in svix.pages("app"):
+            faults = {app["id"]: _add_tenant(draft, app) for app in apps}
+            for one in _read_endpoints(svix, pool, apps):
+                _add_endpoint(draft, one, faults[one.app["id"]], channels_as_refs=channels_as_refs)
+                on_progress(count := count + 1)
+    except (KeyError, TypeError, AttributeError) as error:
+        why = f"lacks the field {error}" if isinstance(error, KeyError) else "has another shape"
+        raise SvixError(f"an answer {why}; is --url the API of Svix?") from None
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
+def _read_endpoints(
+    svix: Svix, pool: ThreadPoolExecutor, apps: list[_Object]
+) -> Iterator[_Endpoint]:
+    def list_of(app: _Object) -> list[tuple[_Object, _Object]]:
+        try:
+            return [(app, one) for page in svix.pages("app", app["id"], "endpoint") for one in page]
+        except SvixError as error:
+            _raise_unless_deleted(error)
+            return []
+
+    def details_of(pair: tuple[_Object, _Object]) -> _Endpoint | None:
+        path = ("app", pair[0]["id"], "endpoint", pair[1]["id"])
+        try:
+            has_code = _has_code(svix, path)  # first, since a deletion would look like "no"
+            secret, headers = svix.get(*path, "secret")["key"], svix.get(*path, "headers")
+        except SvixError as error:
+            _raise_unless_deleted(error)
+            return None
+        return _Endpoint(*pair, secret, headers, has_code)
+
+    return filter(None, pool.map(details_of, chain.from_iterable(pool.map(list_of, apps))))
+
+
+def _raise_unless_deleted(error: SvixError) -> None:
+    """Raise the error, unless Svix itself says that what it had listed is gone."""
+    if (error.status, error.code) != (HTTPStatus.NOT_FOUND, "not_found"):
+        raise error
+
+
+def _has_code(svix: Svix, path: tuple[str, ...]) -> bool:
+    """Return whether a transformation runs. The open source server has none."""
+    try:
+        found = svix.get(*path, "transformation")
+    except SvixError as error:
+        if error.status in _NO_SUCH_ROUTE or "feature" in error.code:
+            return False
+        raise
+    return bool(found.get("enabled") and found.get("code"))
+
+
+def _add_type(draft: Draft, given: _Object) -> None:
+    versions = given.get("schemas") or {}
+    newest = max(versions, key=lambda version: (len(version), version), default=None)
+    fields = {
+        "name": given["name"],
+        "description": given.get("description"),
+        "group": given.get("groupName"),
+        "schema": versions.get(newest),
+        "deprecated": given.get("deprecated") or given.get("archived"),
+    }
+    fields = {name: value for name, value in fields.items() if value}
+    source = f"event type {given['name']}"
+    if given.get("featureFlags") or given.get("featureFlag"):
+        why = (
+            "its feature flag hides only the description, but a feature here also withholds the"
+            " events; without a description they are still sent"
+        )
+        draft.leave_out(source, why, fields)
+        return
+    draft.add_event_type(source, fields)
+    draft.notes["archived event types, now deprecated"] += bool(given.get("archived"))
+    draft.notes["event types with several schemas, of which the newest moved"] += len(versions) > 1
+
+
+def _tenant_of(app: _Object) -> str:
+    return str(app.get("uid") or app["id"])
+
+
+def _rate_of(given: _Object) -> object:
+    """Return the rate limit, under its present name or its former one."""
+    return given.get("throttleRate") or given.get("rateLimit")
+
+
+def _add_tenant(draft: Draft, app: _Object) -> str | None:
+    """Return why the application's endpoints cannot move, if that is so."""
+    draft.notes[_METADATA] += bool(app.get("metadata"))
+    if rate := _rate_of(app):
+        fault = draft.limit_tenant(f"application {app['id']}", _tenant_of(app), rate)
+        return fault and f"its application was left out: {fault}"
+    return None
+
+
+def _add_endpoint(
+    draft: Draft, one: _Endpoint, fault: str | None, *, channels_as_refs: bool
+) -> None:
+    listed, hidden = one.listed, one.headers["sensitive"]
+    types = listed.get("eventTypes", listed.get("filterTypes"))  # as in SDK 2.x, or 1.x
+    channels = listed.get("channels")
+    fields = {
+        "name": listed.get("description") or listed.get("uid"),
+        "tenant": _tenant_of(one.app),
+        "url": listed["url"],
+        "secret": one.secret,
+        "event_types": types if types is None else sorted(types),
+        "filter": None if channels is None else _IN_CHANNELS.format(json.dumps(sorted(channels))),
+        "headers": one.headers["headers"] | dict.fromkeys(hidden, MASK),
+        "rate_limit_per_second": _rate_of(listed) or None,
+        "paused": listed.get("disabled") or None,
+        **_LIKE_SVIX,
+    }
+    obstacles = {
+        "it has channels; publish them as references, and pass --channels-as-refs": (
+            channels is not None and not channels_as_refs
+        ),
+        f"Svix hides the values of its headers {', '.join(sorted(hidden))}": hidden,
+        "it has a transformation in JavaScript; write it again in CEL": one.has_code,
+        "Svix hides its private key": one.secret.startswith("whpk_"),
+        fault or "": fault,
+    }
+    why = "; and ".join(text for text, applies in obstacles.items() if applies)
+    draft.notes[_METADATA] += bool(listed.get("metadata"))
+    draft.add_endpoint(f"endpoint {listed['id']}", fields, obstacle=why or None)
