@@ -347,7 +347,7 @@ def test_either_kind_of_private_type_is_noted(superuser, internal, feature):
     assert noted == bool(internal or feature)
 
 
-@pytest.mark.parametrize(("sub", "minutes"), [(0, 1), (0, 30), (1, 1)])
+@pytest.mark.parametrize(("sub", "minutes"), [(0, 1), (0, 60), (1, 1)])
 def test_only_a_minute_of_the_totals_has_its_half_hour_summed_again(superuser, sub, minutes):
     superuser.execute("UPDATE webhook_rollup_progress SET halves_upto = now()")
     superuser.execute(
