@@ -27,7 +27,9 @@ HOSTS := tests/hosts
 DEPLOY := tests/deploy
 # Tests of the systemd units, in a virtual machine.
 SYSTEMD := tests/systemd
-NOT_APART := $(addprefix --ignore=,$(BROWSER) $(ALONE) $(HOSTS) $(ENCRYPTED) $(DEPLOY) $(SYSTEMD))
+# Tests that need Node, Go, Java, Ruby and PHP, and fetch their packages.
+LANGUAGES := tests/languages
+NOT_APART := $(addprefix --ignore=,$(LANGUAGES) $(BROWSER) $(ALONE) $(HOSTS) $(ENCRYPTED) $(DEPLOY) $(SYSTEMD))
 AS_ROOT := $(if $(filter-out 0,$(shell id -u)),sudo -E env PYTHONDONTWRITEBYTECODE=1)
 # These run again with the fallback transport.
 ALSO_WITH_REQUESTS := tests/chaos/test_crashes.py tests/acceptance/test_split_brain.py tests/postgres/sending/test_worker.py
@@ -39,7 +41,7 @@ OF_THE_SERVER := tests/fleet/test_holds.py tests/fleet/test_membership.py tests/
 REPEATED := -m 'versions or not slow'
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo check test test-all test-slow test-shuffled test-pg15 test-lowest test-newest test-servers test-deploy test-systemd conformance model mutants chaos browser soak soak-fleet screenshots pictures lint format docs constraints bench
+.PHONY: help setup demo check test test-all test-slow test-shuffled test-pg15 test-lowest test-newest test-servers test-languages test-deploy test-systemd conformance model mutants chaos browser soak soak-fleet screenshots pictures lint format docs constraints bench
 
 help:
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/make \1\t\2/p' Makefile | expand -t 20
@@ -69,7 +71,7 @@ test: setup ## the tests to run while working, with a real PostgreSQL, worker an
 	$(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) -m '$(QUICK)' $(NOT_APART)
 	$(PYTEST) -m '$(QUICK)' $(BROWSER)
 
-test-all: test test-slow test-pg15 test-lowest test-newest test-deploy ## all that CI runs; needs root, Debian and micromamba
+test-all: test test-slow test-pg15 test-lowest test-newest test-languages test-deploy ## all that CI runs; needs root, Debian and micromamba
 
 # Slow tests mostly wait, so more run at once than there are cores.
 test-slow: setup ## what `make test` leaves out: crashes, fleets, PgBouncer, every page in Chromium; needs root
@@ -82,7 +84,7 @@ test-slow: setup ## what `make test` leaves out: crashes, fleets, PgBouncer, eve
 
 test-shuffled: setup ## each file by itself, its tests in random order; SEED=7 repeats a run
 	$(PROGRAMS)
-	find tests -name 'test_*.py' $(foreach each,$(ALONE) $(HOSTS) $(ENCRYPTED) $(DEPLOY) $(SYSTEMD),! -path '$(each)*') | sort | \
+	find tests -name 'test_*.py' $(foreach each,$(LANGUAGES) $(ALONE) $(HOSTS) $(ENCRYPTED) $(DEPLOY) $(SYSTEMD),! -path '$(each)*') | sort | \
 	    xargs -n 1 -P 3 $(PYTEST) -q --random-order --random-order-seed $(or $(SEED),$$$$)
 
 test-pg15: setup ## the tests on PostgreSQL again, on the oldest version that is supported, and over TLS
@@ -108,6 +110,10 @@ test-servers: setup ## the tests on PostgreSQL on versions 16 and 17, with a new
 	    PATH="$(abspath $(VENV))/servers/bin:$$PATH" TEST_PG_BIN='$(abspath $(VENV))/servers/postgresql-'$$version/bin \
 	        $(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) tests/postgres || exit 1; \
 	done
+
+test-languages: setup ## generated clients, the producers' examples and the senders' libraries; needs Debian
+	@sh scripts/languages.sh $(VENV)
+	$(PYTEST) $(LANGUAGES)
 
 test-deploy: setup $(VENV)/tools/bin/prometheus ## the image, Compose, Kubernetes and Grafana files, without an engine; needs micromamba and Debian
 	@sh scripts/program.sh mmdebstrap

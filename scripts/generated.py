@@ -1,16 +1,18 @@
-"""Regenerate the tables and diagrams in docs/, and the files in migrations/schema/.
+"""Regenerate the tables, diagrams and OpenAPI document in docs/, and migrations/schema/.
 
 With ``--check``, write nothing and exit with 1 if any is out of date.
 """
 
 from __future__ import annotations
 
+import json
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Any, Final
 
 import schema_files
 from flask import g
@@ -20,6 +22,7 @@ from prometheus_client.core import Metric
 from fencepost import settings
 from fencepost.cli.migrate import prepare
 from fencepost.dashboard import create_app
+from fencepost.dashboard.api.openapi import describe_api
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.views.health import Numbers
@@ -34,18 +37,24 @@ from fencepost.worker import metrics as worker_metrics
 ROOT: Final = Path(__file__).resolve().parent.parent
 
 
-def _metrics() -> str:
-    """List both programs' metrics. Collecting the dashboard's needs a temporary database."""
+@cache
+def _from_dashboard() -> tuple[list[Metric], dict[str, Any]]:
+    """Return its metrics and its OpenAPI document. The metrics need a temporary database."""
     with (
         TemporaryDirectory(prefix="fencepost-") as home,
         database(Settings.load({"FENCEPOST_HOME": f"{home}/home"})) as config,
     ):
         prepare(config)
-        with create_app(config).test_request_context():
+        with (app := create_app(config)).test_request_context():
             g.now = read_clock(connection())
             dashboard = list(Numbers().collect())
             db.session.remove()
             db.engine.dispose()
+    return dashboard, describe_api(app)
+
+
+def _metrics() -> str:
+    dashboard, _ = _from_dashboard()
     worker = [
         metric
         for collector in vars(worker_metrics).values()
@@ -102,6 +111,7 @@ def main() -> int:
     """Rewrite the documents, or check them."""
     current = schema_files.files()
     spare = set(schema_files.FOLDER.glob("*.sql")) - current.keys()
+    current[ROOT / "docs/openapi.json"] = json.dumps(_from_dashboard()[1], indent=1) + "\n"
     for document in PARTS:
         path = ROOT / document
         current[path] = rewritten(path.read_text(encoding="utf-8"), document)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import inspect
-import json
 import re
 from collections.abc import Callable, Iterator, Mapping
+from copy import deepcopy
 from functools import lru_cache
 from http import HTTPStatus
 from typing import Annotated, Any, Final
@@ -20,16 +20,18 @@ from fencepost.dashboard.access import customers
 from fencepost.dashboard.api.errors import CODES, MEDIA_TYPE, title_of
 from fencepost.dashboard.api.requests import parameters_of
 from fencepost.dashboard.api.responses import answers_of
-from fencepost.dashboard.auth import PUBLIC, declared_role, requires
+from fencepost.dashboard.api.schemas import Document, Schemas, description_of, for_generators
+from fencepost.dashboard.auth import PUBLIC, declared_role, public
+from fencepost.dashboard.runtime import runtime
 from fencepost.shapes import EventType, Fault, Id, Number, TenantId
 
-Document = dict[str, Any]
 View = Callable[..., Any]
 
 _JSON: Final = "application/json"
-_INTRODUCTION: Final = """\
-All routes except `/healthz`, `/readyz` and public keys require `Authorization: Bearer <token>`.
-Create a token with `fencepost token create`. Its role determines what it can do.
+_FOR_OPERATORS: Final = " Create a token with `fencepost token create`."
+_INTRODUCTION: Final = f"""\
+All routes except `/healthz`, `/readyz`, public keys and this document require
+`Authorization: Bearer <token>`.{_FOR_OPERATORS} A token's role determines what it can do.
 
 **Errors** are RFC 9457 problem documents with a stable `code` and a human-readable `detail`.
 After a 429 or 503 nothing was changed, and `Retry-After` has the number of seconds to wait.
@@ -80,7 +82,7 @@ def describe_api(app: Flask) -> Document:
     """Build the OpenAPI document. Cached because it takes about 0.1 s."""
     paths: dict[str, Document] = {}
     tags: set[str] = set()
-    schemas = _Schemas()
+    schemas = Schemas()
     rules = filter(is_for_programs, app.url_map.iter_rules())
     for rule in sorted(rules, key=lambda rule: rule.rule):
         view = app.view_functions[rule.endpoint]
@@ -108,41 +110,7 @@ def is_for_programs(rule: Rule) -> bool:
     return rule.endpoint.partition(".")[0] in {"api", "health", "openapi"}
 
 
-class _Schemas:
-    """Collects the JSON Schemas of the shapes in use."""
-
-    def __init__(self) -> None:
-        self.components: Document = {}
-
-    def refer(self, shape: Any, *, is_closed: bool = False) -> Document:  # noqa: ANN401  # any type
-        """Register a uniquely named shape and return a reference. Closed shapes forbid extras."""
-        template = "#/components/schemas/{name}"
-        (schema,), components = msgspec.json.schema_components([shape], ref_template=template)
-        for each in components.values():
-            if is_closed:
-                each["additionalProperties"] = False
-                _send_only_what_is_set(each)
-        self.components |= components
-        return schema
-
-
-def _send_only_what_is_set(body: Document) -> None:
-    """Keep generated clients from sending a field that their caller did not set.
-
-    Some send null for it, unless it has ``x-omitempty``, and some send its ``default``. In a PATCH
-    either would reset the field.
-    """
-    for name, field in body["properties"].items():
-        if name in body["required"]:
-            continue
-        field["x-omitempty"] = True
-        for each in (field, *field.get("anyOf", ())):
-            if "default" in each:
-                default = f"default {json.dumps(each.pop('default'))}"
-                each["description"] = "; ".join(filter(None, (each.get("description"), default)))
-
-
-def _operation(rule: Rule, view: View, schemas: _Schemas) -> Document:
+def _operation(rule: Rule, view: View, schemas: Schemas) -> Document:
     role = declared_role(view)
     summary, _, more = (inspect.getdoc(view) or "").replace("``", "`").partition("\n")
     also = " Customers may use it." if rule.endpoint in customers.ROUTES else ""
@@ -183,27 +151,42 @@ def _path_parameters(rule: Rule) -> Iterator[Document]:
             "name": _PATH_ALIASES.get(name, name),
             "in": "path",
             "required": True,
+            "description": description_of("", name, schema),
             "schema": schema,
         }
 
 
 def _query(view: View) -> Iterator[Document]:
+    shape = getattr(view, "query_shape", dict).__name__
     for parameter in parameters_of(view).values():
-        schema = dict(parameter.schema)
-        described = {"description": schema.pop("description")} if "description" in schema else {}
+        schema = deepcopy(dict(parameter.schema))
+        described = {"description": description_of(shape, parameter.name, schema)}
+        schema.pop("description", None)
         if parameter.is_repeatable:  # one value is a list of one
             (schema,) = (each for each in schema["anyOf"] if each["type"] == "array")
         required = {"required": True} if parameter.is_required else {}
-        yield {"name": parameter.name, "in": "query", **required, **described, "schema": schema}
+        yield {
+            "name": parameter.name,
+            "in": "query",
+            **required,
+            **described,
+            "schema": for_generators(schema),
+        }
 
 
 def _headers_sent(rule: Rule, view: View) -> Iterator[Document]:
     key = {repeats.HEADER: _RequestKey} if rule.endpoint in repeats.CREATING else {}
-    for name, schema in getattr(view, "headers_read", key).items():
-        yield {"name": name, "in": "header", "schema": msgspec.json.schema(schema)}
+    for name, shape in getattr(view, "headers_read", key).items():
+        schema = msgspec.json.schema(shape)
+        yield {
+            "name": name,
+            "in": "header",
+            "description": schema.pop("description"),
+            "schema": schema,
+        }
 
 
-def _body(view: View, schemas: _Schemas) -> Document | None:
+def _body(view: View, schemas: Schemas) -> Document | None:
     if (content := getattr(view, "body_media", None)) is not None:
         media = {name: {"schema": schemas.refer(shape)} for name, shape in content.items()}
         return {"required": True, "content": media}
@@ -213,7 +196,7 @@ def _body(view: View, schemas: _Schemas) -> Document | None:
     return None
 
 
-def _answer(status: int, shape: Any, schemas: _Schemas) -> Document:  # noqa: ANN401  # any type
+def _answer(status: int, shape: Any, schemas: Schemas) -> Document:  # noqa: ANN401  # any type
     answer: Document = {"description": title_of(status), **_headers(status)}
     if shape is not None:
         answer["content"] = {_JSON: {"schema": schemas.refer(shape)}}
@@ -222,7 +205,7 @@ def _answer(status: int, shape: Any, schemas: _Schemas) -> Document:  # noqa: AN
     return answer
 
 
-def _problem(status: int, schemas: _Schemas) -> Document:
+def _problem(status: int, schemas: Schemas) -> Document:
     content = {MEDIA_TYPE: {"schema": schemas.refer(Fault)}}
     return {"description": title_of(status), **_headers(status), "content": content}
 
@@ -236,7 +219,7 @@ def _headers(status: int) -> Document:
 
 
 def _problems(
-    rule: Rule, view: View, schemas: _Schemas, *, has_body: bool
+    rule: Rule, view: View, schemas: Schemas, *, has_body: bool
 ) -> Mapping[int, Document]:
     """Describe a route's error responses by status."""
     role = declared_role(view)
@@ -254,7 +237,11 @@ def _problems(
 
 
 @blueprint.get("/openapi.json")
-@requires("viewer")
+@public
 def read_document() -> Response:
     """Get this OpenAPI document."""
-    return jsonify({**describe_api(current_app), "servers": [{"url": request.script_root or "/"}]})
+    document = {**describe_api(current_app), "servers": [{"url": request.script_root or "/"}]}
+    if runtime().settings.conventions.has_own_name:  # customers read it too
+        introduction = _INTRODUCTION.replace(_FOR_OPERATORS, "").partition("\n**In a fleet")[0]
+        document["info"] = document["info"] | {"title": "Webhooks", "description": introduction}
+    return jsonify(document)

@@ -27,6 +27,7 @@ from fencepost.cli.terminal import (
     yes_option,
 )
 from fencepost.errors import (
+    InvalidInputError,
     KeyUnavailableError,
     SettingsError,
     UndecryptableError,
@@ -232,7 +233,12 @@ def _publish_lines(file: BinaryIO, address: Address, *, as_json: bool) -> None:
     if not (entries := read_entries(body, limits.max_payload_bytes, _MOST_LINES)):
         raise click.BadParameter("it is empty; write one event a line", param_hint="--ndjson")
     with connected(require=("keys",), role="producer") as db:
-        published = ops.batches.publish_batch(db, entries, address)
+        try:
+            published = ops.batches.publish_batch(db, entries, address)
+        except ops.batches.RefusedLineError as refusal:
+            if isinstance(refusal.error, InvalidInputError):
+                raise InvalidInputError(refusal.error.field, str(refusal)) from None
+            raise
     if as_json:
         print_json(
             {"events": [{"id": str(one.id), "duplicate": one.duplicate} for one in published]}

@@ -164,6 +164,8 @@ BULK_STATES: Final = ("DRAFT", "RUNNING", "PAUSED", "CANCELLED", "DONE", "FAILED
 LINE: Final = {"format": "line"}
 """Non-blank text without control characters, as accepted by ``check_line``."""
 
+MOMENT: Final = "RFC 3339, in UTC"
+
 # Common types
 
 Id: TypeAlias = Annotated[
@@ -173,7 +175,7 @@ Id: TypeAlias = Annotated[
 Moment: TypeAlias = Annotated[
     str,
     Meta(
-        description="RFC 3339, in UTC",
+        description=MOMENT,
         examples=["2026-11-30T16:55:01.250000Z"],
         extra_json_schema={"format": "date-time"},
     ),
@@ -183,7 +185,7 @@ StateName: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*State]})
 ReasonText: TypeAlias = Annotated[
     str,
     Meta(
-        description="a one-line reason, shown in the timeline",
+        description="one line for the timeline; a bulk action needs it in its draft or its start",
         max_length=LONGEST_REASON,
         examples=["the endpoint has been fixed"],
         extra_json_schema=LINE,
@@ -294,7 +296,7 @@ Bound: TypeAlias = Annotated[
     Meta(
         description="an RFC 3339 timestamp, or a relative time such as -15m",
         examples=["-24h"],
-        extra_json_schema={"anyOf": [{"format": "date-time"}, {"pattern": filters.AGO}]},
+        extra_json_schema={"format": "time-or-ago"},
     ),
 ]
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,6 +13,7 @@ from flask import Flask
 from openapi_spec_validator import validate
 
 from fencepost.dashboard.api.openapi import describe_api, is_for_programs
+from fencepost.shapes.descriptions import FIELDS
 from support.dashboard import Api
 
 METHODS = {"get", "post", "patch", "delete"}
@@ -82,8 +85,16 @@ def test_what_a_page_can_do_the_api_can_do(app: Flask) -> None:
     assert here - forms == by_method | second | {"/api/v1/tenants/<>/update"}
 
 
-def test_whoever_has_a_token_may_read_it(api: Api, document: dict[str, Any]) -> None:
-    assert api.client.get("/openapi.json").status_code == 302
-    headers = {"Authorization": f"Bearer {api.tokens['viewer']}"}
-    answer = api.client.get("/openapi.json", headers=headers)
-    assert answer.json == document
+def test_anyone_may_read_it_and_the_repository_has_it(api: Api, document: dict[str, Any]) -> None:
+    committed = Path(__file__).parents[2] / "docs" / "openapi.json"
+    assert api.client.get("/openapi.json").json == document == json.loads(committed.read_bytes())
+
+
+def test_every_field_and_parameter_is_described(document: dict[str, Any]) -> None:
+    schemas = document["components"]["schemas"]
+    fields = [pair for each in schemas.values() for pair in each["properties"].items()]
+    operations = [each for path in document["paths"].values() for each in path.values()]
+    fields += [(one["name"], one) for each in operations for one in each["parameters"]]
+    assert all(each["description"] for _, each in fields)
+    assert {key.rpartition(".")[2] for key in FIELDS} <= {name for name, _ in fields}
+    assert all(name.isalnum() for name in schemas)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from uuid import UUID
 
@@ -122,3 +123,22 @@ def test_a_file_name_without_its_at_sign_is_named(fencepost, tmp_path):
     (tmp_path / "ok.json").write_text("{}")
     refused = fencepost.run("publish", "a.b", "--data", f"{tmp_path}/ok.json", status=2)
     assert f"--data @{tmp_path}/ok.json" in refused.stderr
+
+
+def test_a_file_of_lines_is_published_whole_or_not_at_all(fencepost, records):
+    lines = [
+        f'{{"event_type": "a", "payload": {n}, "idempotency_key": "k{n}"}}' for n in range(1500)
+    ]
+    publish = partial(fencepost.run, "publish", "--ndjson", "-", "--tenant", "acme")
+    for last, cause, status in (
+        ('{"event_type": "a b", "payload": 1}', "Line 1502: an event type", 2),
+        ('{"event_type": "a", "payload": 1, "idempotency_key": "k0"}', "Line 1502: ", 1),
+        ('{"event_type": "a", "payload": 1, "tenant": "b"}', "Line 1502: this is not the", 2),
+        ("[1]", "Line 1502: this is a JSON array", 2),
+    ):
+        assert cause in publish(stdin="\n".join([*lines, "", last]), status=status).stderr
+    assert records.value("SELECT count(*) FROM webhook_events") == 0
+    ids = publish(stdin="\r\n".join(lines).encode("utf-16")).stdout
+    assert publish(stdin="\n".join(lines)).stdout == ids
+    assert records.value("SELECT count(*) FROM webhook_events WHERE tenant = 'acme'") == 1500
+    assert "each line has its own" in publish("a", status=2).stderr

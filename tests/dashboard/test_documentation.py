@@ -19,7 +19,7 @@ from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, portal_client
 from support.factories import describe, publish, subscribe
 from support.receiver import Receiver
-from support.signatures import sign
+from support.signatures import CUSTOM, custom_fields, sign
 from support.workers import WorkerThread
 
 SCHEMA = {
@@ -299,3 +299,27 @@ def test_a_large_catalogue_is_folded(guest, records):
     assert '<option value="g1.t20">' in guest.get("/portal/deliveries").text
     page = save(guest, picked=["g1.t20"], event_types="typo").text
     assert re.findall(r"<details open><summary>(g\d+)", page) == ["g1"]
+
+
+@pytest.mark.programs
+@pytest.mark.slow
+@pytest.mark.parametrize("language", ["Python", "Node", "PHP", "Ruby"])
+@pytest.mark.parametrize("how", CUSTOM, ids=str)
+def test_the_code_for_a_custom_signature_follows_its_parts(language, how, guest, records, tmp_path):
+    sub = records.subscription(tenant="acme", **custom_fields(how))
+    page = guest.get("/portal/docs").text
+    assert ('data-testid="replays"' in page) == (how.content == "body")
+    (code,) = re.findall(f'id="custom\\d-{language}"[^>]*>([^<]*)</pre>', page)
+    # The programs pass these two headers on.
+    code = html.unescape(code).replace(f'"{how.header.lower()}"', '"webhook-signature"')
+    verify = build(language, code.replace('"x-time"', '"webhook-timestamp"'), tmp_path, "")
+    (tmp_path / "body").write_bytes("Zoë".encode())
+
+    def case(key="k", body="Zoë", age=0):
+        at = int(time.time()) - age
+        sent = dict(sub.signature.sign(["k"], message_id="m", timestamp=at, body=body.encode()))
+        return f"{key}|m|{sent.get('X-Time', '')}|{sent[how.header]}|body"
+
+    is_old_accepted = str(how.content == "body").lower()
+    cases = [case(), case("other"), case(""), case(body="Zoe"), case(age=310)]
+    assert verify(cases) == ["true", "false", "false", "false", is_old_accepted]

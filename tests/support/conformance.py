@@ -18,6 +18,8 @@ from schemathesis.openapi.checks import (
     UseAfterFree,
 )
 
+from fencepost.deliveries.filters import AGO
+
 RELATED: Final = frozenset(
     {
         "code", "from", "since", "until", "min_attempts",  # the range may be reversed
@@ -73,6 +75,7 @@ MOMENTS = st.datetimes(datetime(1970, 1, 1)).map(lambda at: f"{at.isoformat()}Z"
 schemathesis.openapi.format("line", LINES)
 schemathesis.openapi.format("tenant", LINES.filter(lambda text: text != "*"))
 schemathesis.openapi.format("date-time", MOMENTS)
+schemathesis.openapi.format("time-or-ago", MOMENTS | st.from_regex(AGO, fullmatch=True))
 schemathesis.openapi.media_type(
     "application/x-ndjson",
     BATCHES.map(lambda lines: "\n".join(lines).encode()),

@@ -12,7 +12,7 @@ import stripe
 import svix.webhooks
 from standardwebhooks.exceptions import WebhookVerificationError
 
-from fencepost.receiver import RefusedError, verify
+from fencepost.receiver import Custom, RefusedError, verify
 from fencepost.subscriptions.signing import read_signature
 from support.receiver import Received
 
@@ -90,3 +90,19 @@ def sign(scheme, *, secrets, header=None, **request):
     """Return the name and value of a scheme's signature header."""
     signature = read_signature({"signature_scheme": scheme, "signature_header": header})
     return signature.sign(secrets, **request)[-1]
+
+
+CUSTOM = (
+    Custom("X-Acme-Signature"),
+    Custom("Authorization", "sha1", "base64", 'HMAC "$a#{1}\\<b> '),
+    Custom("X-Sig", "sha512", "hex", "v0=", "v0:timestamp:body", "X-Time"),
+    Custom("X-Sig", "sha256", "base64", "", r"timestamp_ms\nbody", "X-Time"),
+    Custom("X-Sig", content='timestamp$"body', timestamp_header="X-Time"),
+)
+
+
+def custom_fields(how):
+    """Return the fields of a subscription that signs in this way."""
+    return {
+        f"signature_{name}": value for name, value in {"scheme": "custom", **how._asdict()}.items()
+    }

@@ -34,12 +34,11 @@ def read_sections(
     subs = configuration.all_subscriptions(ctx.conn, tenant=tenant)
     named = Counter((sub.tenant, sub.name) for sub in subs)
     for sub in sorted(subs, key=lambda sub: (sub.tenant or "", sub.name, sub.id)):
-        fields = _subscription(sub, ctx.settings.conventions)
+        fields = _subscription(sub, ctx.settings.conventions, is_moving=bool(recipient))
         if named[sub.tenant, sub.name] > 1:
             fields = {"name": sub.name, "id": str(sub.id), **fields}
         if recipient and keyring:
             _seal(fields, read_secrets(ctx.conn, keyring, sub.id), recipient.seal)
-            fields |= {"paused": True} if sub.state == "paused" else {}
             log_change(
                 ctx.conn, ctx.caller.name, "subscription.export", sub.id, {"for": str(recipient)}
             )
@@ -55,7 +54,9 @@ def read_sections(
     return sections
 
 
-def _subscription(sub: Subscription, conventions: Conventions) -> dict[str, Any]:
+def _subscription(
+    sub: Subscription, conventions: Conventions, *, is_moving: bool
+) -> dict[str, Any]:
     defaults = asdict(Terms(name=""))
     if section_of(sub.event_types) == "alerts":
         defaults["event_types"] = (ALERTS,)
@@ -78,10 +79,10 @@ def _subscription(sub: Subscription, conventions: Conventions) -> dict[str, Any]
     named = {name: fields[name] for name in signing.FIELDS if name in fields}
     if signing.read_signature(conventions.inherit_signature(named)) != sub.signature:
         fields |= {"signature_scheme": sub.signature_scheme}
-        if signing.applies("signature_header", sub.signature_scheme):  # so nothing is inherited
-            fields["signature_header"] = sub.signature.header
-        elif not sub.standard_signature:
-            fields["standard_signature"] = False
+        if is_moving and signing.applies("signature_header", sub.signature_scheme):
+            fields["signature_header"] = sub.signature.header  # so that nothing is inherited
+    if is_moving and sub.state == "paused":
+        fields["paused"] = True
     if sub.header_names:
         fields["headers"] = dict.fromkeys(sub.header_names, MASK)
     if sub.oauth2:

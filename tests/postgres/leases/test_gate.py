@@ -1,6 +1,8 @@
 """Workers send only for the subscriptions whose options they know."""
 
+import json
 import time
+from functools import partial
 
 import psycopg
 import pytest
@@ -154,3 +156,27 @@ def test_an_edit_keeps_what_a_later_release_needs(records, edit):
 def test_a_worker_that_slept_through_the_migration_gets_no_heartbeat(records, version):
     with pytest.raises(psycopg.errors.CannotConnectNow):
         records.conn.execute(WORKER, ("old", version, 0))
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        *({"signature_scheme": each} for each in ("github", "shopify", "svix")),
+        {"signature_scheme": "custom", "signature_header": "X-Sig"},
+        {"signature_scheme": "stripe", "standard_signature": True},
+        {"filter": "'channel' in event.refs"},
+        {"transform": "'a'", "transform_content_type": "text/csv"},
+        {"secret": "whsec_c2hvcnQ="},
+    ],
+    ids=str,
+)
+def test_no_worker_of_0_3_0_gets_a_signature_or_expression_that_it_lacks(
+    records, environ, db_url, fields
+):
+    file = json.dumps({"subscriptions": [{"name": "a", "url": "https://a.example", **fields}]})
+    apply = partial(Commands(environ, db_url).run, "apply", "-f", "-", stdin=file, one_line=False)
+    records.conn.execute(WORKER, ("old", "0.3.0", 0))
+    assert "while a worker of 0.3.0 runs" in apply(status=2).stderr
+    records.conn.execute("DELETE FROM webhook_workers")
+    apply()
+    assert (needs(records), served_from(records)) == ("0084", GATE)

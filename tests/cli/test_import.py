@@ -1,0 +1,285 @@
+"""``fencepost import``: what moves behaves as before, and what does not is listed."""
+
+import base64
+import stat
+from functools import partial
+
+import pytest
+import yaml
+
+from fencepost.cli import switching
+from fencepost.client.svix import Svix
+from fencepost.store import configuration
+from fencepost.store.subscriptions import read_secrets
+from fencepost.worker.worker import Worker
+from support.receiver import Receiver
+from support.svix import SECRET, TOKEN, FakeSvix
+from support.waiting import eventually
+from support.workers import WorkerThread
+
+URL = "https://a.example/in"
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(switching, "Svix", partial(Svix, first_wait=0))
+    (tmp_path / "token").write_text(f"{TOKEN}\r\n", encoding="utf-8-sig")
+
+
+@pytest.fixture
+def written(tmp_path):
+    return lambda: yaml.safe_load((tmp_path / "imported.yaml").read_bytes())
+
+
+@pytest.fixture
+def from_svix(fencepost):
+    def run(svix, *flags, status=0):
+        command = ("import", "svix", "--url", svix.url, "--token-file", "token", *flags)
+        result = fencepost.run(*command, status=status, one_line=status == 1)
+        assert not any(each in result.output for each in ("hush", SECRET))
+        return result.stderr
+
+    return run
+
+
+@pytest.fixture
+def from_csv(fencepost, tmp_path):
+    def run(data, *flags, status=0, **settings):
+        (tmp_path / "t.csv").write_bytes(data if isinstance(data, bytes) else data.encode())
+        command = ("import", "csv", "t.csv", *flags)
+        settings.setdefault("signature_scheme", "github")
+        result = fencepost.run(*command, status=status, one_line=status == 2, **settings)
+        assert "hush" not in result.output
+        assert (tmp_path / "imported.yaml").exists() == (status != 2)
+        return result.stderr
+
+    return run
+
+
+# Svix
+
+
+@pytest.mark.parametrize(("generation", "is_open_source"), [(1, True), (2, False)])
+def test_svix_moves_over_pages_and_429s(
+    from_svix, fencepost, records, endpoint_keyring, tmp_path, generation, is_open_source
+):
+    with FakeSvix(generation, page=2, is_open_source=is_open_source) as svix:
+        svix.interfere = lambda number, _: {1: 429, 3: 503, 5: 0}.get(number % 9)
+        schemas = {"2": {"type": "string"}, "10": {"type": "object"}}
+        svix.event_type(
+            "invoice.paid", description="Costs ${X}", groupName="Billing", schemas=schemas
+        )
+        svix.event_type("old", archived=True)
+        svix.event_type("third")
+        acme, nameless, _ = svix.app("007", rate=50), svix.app(), svix.app("idle")
+        headers = {"X-Shop": "${A}", "User-Agent": "Shop/1", "Content-Type": "application/json"}
+        svix.endpoint(acme, URL, types=["invoice.paid"], rate=5, description="ERP", headers=headers)
+        svix.endpoint(acme, URL, disabled=True)
+        svix.endpoint(acme, "https://me:p%40ss@a.example/in#top")
+        svix.endpoint(nameless, URL, secret="whsec_" + "QUJD" * 25)
+        assert "1 disabled, and now paused" in from_svix(svix)
+    assert stat.S_IMODE((tmp_path / "imported.yaml").stat().st_mode) == 0o600
+    fencepost.run("apply", "-f", "imported.yaml")
+    fencepost.run("apply", "-f", "imported.yaml", "--exit-code")
+
+    subs = {(one.tenant, one.name): one for one in configuration.all_subscriptions(records.conn)}
+    erp, off, basic = (subs["007", name] for name in ("ERP", "a.example", "a.example (2)"))
+    assert len(subs) == 4
+    assert (nameless, "a.example") in subs
+    assert {(one.signature_scheme, one.retry_preset) for one in subs.values()} == {
+        ("svix", "standard-webhooks")
+    }
+    assert (erp.event_types, erp.rate_limit_per_second, erp.user_agent) == (
+        ("invoice.paid",),
+        5,
+        "Shop/1",
+    )
+    assert (erp.state, off.state, off.event_types) == ("active", "paused", ("*",))
+    secrets = read_secrets(records.conn, endpoint_keyring, erp.id)
+    assert (secrets.secret, secrets.headers) == (SECRET, {"X-Shop": "${A}"})
+    secrets = read_secrets(records.conn, endpoint_keyring, basic.id)
+    assert secrets.url == URL
+    assert secrets.headers == {"Authorization": "Basic " + base64.b64encode(b"me:p@ss").decode()}
+    paid, old, _ = configuration.all_event_types(records.conn)
+    assert (paid.description, paid.group, paid.schema) == ("Costs ${X}", "Billing", schemas["10"])
+    assert old.deprecated
+    assert configuration.all_limits(records.conn)["007"]["rate_limit_per_second"] == 50
+
+
+def test_what_would_behave_differently_is_left_out_and_listed(from_svix, written, fencepost):
+    reasons = {
+        "--channels-as-refs": {"channels": ["eu"]},
+        "hides the values of its headers Authorization": {"headers": {"Authorization": "x"}},
+        "JavaScript": {"code": "function handler(w) { return w }"},
+        "private key": {"secret": "whpk_" + "A" * 43 + "="},
+        "Cookie is set by": {"headers": {"Cookie": "a=b"}},
+        "event_types": {"types": []},
+    }
+    with FakeSvix() as svix:
+        svix.event_type("beta", featureFlags=["beta"])
+        app = svix.app("acme")
+        for fields in (*reasons.values(), {}):
+            svix.endpoint(app, URL, **fields)
+        svix.endpoint(svix.app("x" * 129), URL)
+        svix.endpoint(svix.app("fast", rate=60_000), URL)
+        said = from_svix(svix, status=3)
+    whys = ["feature flag", "rate_limit_per_second", *reasons, "1 to 128", "application was left"]
+    for why, entry in zip(whys, written()["x-left-out"], strict=True):
+        assert why in entry["why"]
+        assert entry["why"] in said
+    assert "1 added" in fencepost.run("apply", "-f", "imported.yaml").stdout
+
+
+@pytest.mark.parametrize("status", [500, 0, 403, 200])
+def test_a_server_that_fails_half_way_leaves_no_file(from_svix, tmp_path, status):
+    with FakeSvix(page=1) as svix:
+        for name in "abc":
+            svix.endpoint(svix.app(name), URL)
+        svix.interfere = lambda _, path: status if "app_000001/endpoint/" in path else None
+        assert "Nothing was written" in from_svix(svix, status=1)
+    assert [each.name for each in tmp_path.iterdir()] == ["token"]
+
+
+def test_what_is_deleted_during_the_import_is_not_imported(from_svix, written):
+    with FakeSvix() as svix:
+        for name in "abc":
+            svix.endpoint(svix.app(name), URL)
+        del svix.lists["app/app_000000/endpoint"]
+        del svix.objects["app/app_000001/endpoint/ep_000000/secret"]
+        from_svix(svix)
+    assert [each["tenant"] for each in written()["subscriptions"]] == ["c"]
+
+
+def test_a_wrong_token_or_address_is_named(from_svix, tmp_path):
+    with FakeSvix() as svix:
+        svix.url += "/dashboard"
+        assert "--url must be Svix's API" in from_svix(svix, status=1)
+        (tmp_path / "token").write_text("hush")
+        assert "401 authentication_failed; the token must be" in from_svix(svix, status=1)
+    assert "no answer" in from_svix(svix, status=1)
+
+
+@pytest.mark.slow
+def test_channels_become_references(from_svix, fencepost, records, settings, db_url):
+    with Receiver() as receiver, FakeSvix() as svix:
+        svix.endpoint(svix.app("acme"), receiver.url, channels=["eu", "us"])
+        from_svix(svix, "--channels-as-refs")
+        fencepost.run("apply", "-f", "imported.yaml")
+        cases = [("channel:eu",), ("channel:asia", "channel2:us"), ("channel:asia", "order:eu"), ()]
+        for number, refs in enumerate(cases):
+            flags = [f"--ref={each}" for each in refs]
+            fencepost.run("publish", "a", "--data", number, "--tenant", "acme", *flags)
+        query = "SELECT webhook_publish_json('a', '9', tenant => 'acme', refs => %s::jsonb)"
+        records.conn.execute(query, ['{"channel": "us"}'])
+        with WorkerThread(Worker(settings(db_url))):
+            eventually(lambda: len(receiver.requests) == 3)
+            waiting = "SELECT count(*) FROM webhook_deliveries WHERE next_attempt_at IS NOT NULL"
+            eventually(lambda: not records.value(waiting))
+    assert sorted(each.body for each in receiver.requests) == [b"0", b"1", b"9"]
+
+
+# A table
+
+PLAIN = f"""tenant,url,secret,event_types
+007,{URL},hush é,"invoice.paid,order.*"
+acme,{URL},hush,*
+"""
+SAVED = {
+    "plain": PLAIN,
+    "by Excel": ("\ufeff" + PLAIN.replace("\n", "\r\n") + ",,,\r\n").replace("007", '="007"'),
+    "as Unicode text": PLAIN.replace(",", "\t").replace("paid\t", "paid,").encode("utf-16"),
+    "with semicolons": "sep=;\n" + PLAIN.replace(",", ";").replace("paid;", "paid, "),
+    "with a title": "Webhook URLs, 1 May\n\n" + PLAIN + "tenant,url,secret,event_types\n",
+    "with other headings": PLAIN.replace(
+        "tenant,url,secret,event_types", "Customer ID, Webhook URL, Signing secret, Events"
+    ),
+    "with arrays": PLAIN.replace('"invoice.paid,order.*"', '"{invoice.paid,order.*}"'),
+    "with JSON": PLAIN.replace("invoice.paid,order.*", '[""invoice.paid"", ""order.*""]'),
+    "with a row for each type": PLAIN.replace(
+        '"invoice.paid,order.*"', f"invoice.paid\n007,{URL},hush é,order.*"
+    ),
+    "aligned by psql": f""" tenant | url | secret | event_types
+--------+-----+--------+-------------
+ 007    | {URL} | hush é | {{invoice.paid,order.*}}
+ acme   | {URL} | hush   | {{*}}
+(2 rows)
+""",
+}
+
+
+@pytest.mark.parametrize("how", SAVED)
+def test_a_table_means_the_same_however_it_was_saved(from_csv, written, how):
+    from_csv(SAVED[how])
+    rows = [
+        (one["tenant"], one["url"], one["secret"], one.get("event_types"))
+        for one in written()["subscriptions"]
+    ]
+    assert rows == [
+        ("007", URL, "hush é", ["invoice.paid", "order.*"]),
+        ("acme", URL, "hush", None),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("data", "flags", "cause"),
+    [
+        (PLAIN.partition("\n")[2], (), "no row names a column of URLs"),
+        (PLAIN.replace("tenant", "shop"), (), "--column tenant=HEADING"),
+        (PLAIN.replace("event_types", "wants"), (), "--column event_types=HEADING"),
+        (PLAIN.replace("secret", "account"), (), "'tenant' and 'account' could be tenant"),
+        (PLAIN.replace("types", "types,deleted_at"), (), "may say that an endpoint is off"),
+        (PLAIN.replace('"', ""), (), "line 2 has 5 values"),
+        (PLAIN.replace('*"', "*"), (), "is a quote not closed?"),
+        (PLAIN.encode("cp1252"), (), "line 2: this is not UTF-8"),
+        (b"PK\x03\x04\xff\xff", (), "this is a workbook"),
+        (PLAIN, ("--signature-header", "Host"), "Host is a reserved header"),
+        (PLAIN, ("--signature-header", "X Sig"), "must be a header name"),
+        (PLAIN, ("--signature-scheme", "custom"), "the scheme 'custom' needs it"),
+    ],
+)
+def test_a_table_that_is_unclear_is_refused_with_the_cause(from_csv, data, flags, cause):
+    assert cause in from_csv(data, *flags, status=2)
+
+
+@pytest.mark.parametrize(
+    ("row", "cause"),
+    [
+        (f",{URL},hush,a,t", "tenant must be 1 to"),
+        (f"*,{URL},hush,a,t", "tenant must name one tenant"),
+        (f"1.23457E+15,{URL},hush,a,t", "a spreadsheet has rounded it"),
+        (f"b,{URL},#NAME?,a,t", "took it for a formula"),
+        (f"b,{URL},\\x68757368,a,t", "bytea"),
+        (f"b,{URL},,a,t", "it has no secret"),
+        (f"b,{URL},hush,{{}},t", "--blank-means-all"),
+        (f"b,{URL},hush,a,maybe", "neither true nor false"),
+        ("b,a.example/in,hush,a,t", "url"),
+    ],
+)
+def test_a_row_that_is_unclear_is_left_out_with_its_line(from_csv, written, row, cause):
+    said = from_csv(f"tenant,url,secret,events,active\na,{URL},hush,a,f\n{row}\n", status=3)
+    (left_out,), (moved,) = written()["x-left-out"], written()["subscriptions"]
+    assert (left_out["from"], moved["paused"]) == ("line 3", True)
+    assert cause in left_out["why"]
+    assert cause in said
+
+
+def test_a_secret_that_does_not_fit_its_scheme_is_named(from_csv):
+    assert "must be base64" in from_csv(PLAIN, status=3, signature_scheme="standard")
+
+
+def test_options_say_what_the_table_does_not(
+    from_csv, fencepost, tmp_path, records, endpoint_keyring
+):
+    (tmp_path / "secret").write_text("hush\n")
+    key = fencepost.run("keys", "public").stdout.strip()
+    flags = ("--column=tenant=Shop", "--secret-file=secret", "--blank-means-all", "--seal-for", key)
+    assert "column that was not read: id" in from_csv(
+        f"id,shop,url,events\n1,acme,{URL},\n", *flags
+    )
+    assert b"hush" not in (tmp_path / "imported.yaml").read_bytes()
+    fencepost.run("apply", "-f", "imported.yaml")
+    (sub,) = configuration.all_subscriptions(records.conn)
+    assert (sub.tenant, sub.event_types, sub.signature_scheme) == ("acme", ("*",), "github")
+    assert read_secrets(records.conn, endpoint_keyring, sub.id).secret == "hush"
+    assert "pass --force" in fencepost.run("import", "csv", "t.csv", status=2).stderr

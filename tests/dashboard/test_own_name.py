@@ -1,0 +1,168 @@
+"""An installation sends under its own name and signature, and customers never read ours."""
+
+import html
+import json
+import re
+from urllib.parse import parse_qs
+
+import pytest
+
+from fencepost.receiver import Custom, verify
+from fencepost.store.people import create_token
+from fencepost.store.subscriptions import get_subscription, pause_subscription
+from fencepost.worker.worker import Worker
+from support.commands import Commands
+from support.dashboard import portal_client
+from support.receiver import Receiver
+from support.tour import portal_tour
+from support.waiting import eventually
+from support.workers import WorkerThread
+
+pytestmark = pytest.mark.slow
+
+ACME = {
+    "header_prefix": "X-Acme-",
+    "event_type_header": "X-Acme-Event",
+    "user_agent": "Acme-Hookshot/2",
+    "signature_scheme": "custom",
+    "signature_header": "X-Acme-Signature",
+    "standard_signature": 1,
+    "retry_preset": "standard-webhooks",
+}
+URL = "https://a.example/in"
+
+
+@pytest.fixture
+def app(make_app):
+    return make_app(**ACME)
+
+
+@pytest.fixture
+def fencepost(environ, db_url):
+    return Commands(lambda url, **more: environ(url, **ACME | more), db_url)
+
+
+def token(records, role="admin", **terms):
+    with records.conn.transaction():
+        _, text = create_token(records.conn, role, role=role, life=None, actor="dana", **terms)
+    return {"Authorization": f"Bearer {text}"}
+
+
+def test_an_endpoint_of_the_portal_gets_events_tests_and_notices_without_our_name(
+    app, records, settings, db_url
+):
+    portal, other = portal_client(app, records), records.subscription("other", tenant="acme")
+    with Receiver() as receiver:
+        form = {"url": receiver.url, "signature_scheme": "custom", "standard_signature": "1"}
+        page = portal.post("/portal/subscriptions", data=form).text
+        (secret,) = re.findall(r'id="secret"[^>]*>([^<]+)', page)
+        id_ = records.value("SELECT id FROM webhook_subscriptions WHERE name <> 'other'")
+        with records.conn.transaction():
+            pause_subscription(records.conn, other.id, actor="dana")
+        portal.post(f"/portal/subscriptions/{id_}/test")
+        records.conn.execute("SELECT webhook_publish('invoice.paid', '{}', tenant => 'acme')")
+        with WorkerThread(Worker(settings(db_url, **ACME))):
+            requests = receiver.wait_for(3)
+            eventually(
+                lambda: records.value(
+                    "SELECT count(*) = 3 FROM webhook_deliveries WHERE current_state = 'DELIVERED'"
+                )
+            )
+    assert get_subscription(records.conn, id_).retry_preset == "standard-webhooks"
+    types = {each.header("X-Acme-Event"): json.loads(each.body).get("type") for each in requests}
+    assert types == {name: name for name in ("webhook.test", "webhook.endpoint.paused")} | {
+        "invoice.paid": None
+    }
+    for each in requests:
+        assert "fencepost" not in repr(each).lower()
+        assert (each.header("User-Agent"), each.header("X-Acme-Attempt")) == (
+            "Acme-Hookshot/2",
+            "1",
+        )
+        verify(each.body, each.headers, secret, scheme=Custom("X-Acme-Signature"))
+        verify(each.body, each.headers, secret)
+
+    paths = ["deliveries", "events", "subscriptions", f"subscriptions/{id_}"]
+    for each in requests:
+        paths += (
+            f"events/{each.header('webhook-id')}",
+            f"deliveries/{each.header('X-Acme-Delivery')}",
+        )
+    customer = token(records, "customer", tenant="acme")
+    for path in paths:
+        assert not mentions(portal.get(f"/portal/{path}").text), path
+        answer = app.test_client().get(f"/api/v1/{path}", headers=customer)
+        assert (answer.status_code, mentions(answer.text)) == (200, []), path
+    assert not mentions(json.dumps(app.test_client().get("/openapi.json").json["info"]))
+
+
+def mentions(page):
+    return re.findall(r".{0,60}fencepost.{0,30}", page, re.IGNORECASE)
+
+
+def test_no_page_of_the_portal_has_our_name(app, records):
+    tour, portal = portal_tour(records), portal_client(app, records)
+    for path in (path for paths in tour.values() for path in paths):
+        assert not mentions(portal.get(path, follow_redirects=True).text), path
+
+
+def test_a_customer_moves_on_to_the_standard_signature_with_the_same_key(app, records, fencepost):
+    file = {"subscriptions": [{"name": "a", "tenant": "acme", "url": URL, "secret": "deadbeef"}]}
+    fencepost.run("apply", "-f", "-", stdin=json.dumps(file))
+    portal, path = (
+        portal_client(app, records),
+        f"/subscriptions/{records.value('SELECT id FROM webhook_subscriptions')}",
+    )
+    shown = html.unescape(portal.post(f"/portal{path}/reveal-secret").text)
+    assert "whsec_ZGVhZGJlZWY=" in shown
+    customer, api = token(records, "customer", tenant="acme"), app.test_client()
+
+    def choose(scheme):
+        return api.patch(f"/api/v1{path}", json={"signature_scheme": scheme}, headers=customer)
+
+    assert choose("github").status_code == 403
+    assert choose("standard").json["signature_header"] is None
+    assert fencepost.run("subscription", "reveal-secret", "a").stdout == "whsec_ZGVhZGJlZWY=\n"
+    assert choose("custom").json["signature_header"] == "X-Acme-Signature"
+
+
+def test_a_file_changes_no_signature_because_of_the_settings(fencepost, environ, db_url):
+    plain = Commands(environ, db_url)
+    entries = [{"name": "a", "url": URL}, {"name": "b", "url": URL, "signature_scheme": "stripe"}]
+    plain.run("apply", "-f", "-", stdin=json.dumps({"subscriptions": entries}))
+    file = json.dumps({"subscriptions": [*entries, {"name": "c", "url": URL}]})
+    for _ in range(2):
+        fencepost.run("apply", "-f", "-", stdin=file)
+    subs = fencepost.json("subscription", "list")["data"]
+    assert {one["name"]: (one["signature_scheme"], one["signature_header"]) for one in subs} == {
+        "a": ("standard", None), "b": ("stripe", None), "c": ("custom", "X-Acme-Signature"),
+    }  # fmt: skip
+    exported = fencepost.run("export").stdout
+    for commands in (fencepost, plain):
+        assert "3 unchanged" in commands.run("apply", "-f", "-", stdin=exported).stdout
+
+
+def test_a_delivery_under_that_name_cannot_publish_itself(app, records):
+    (delivery,) = records.deliveries(records.subscription().id, 1)
+    headers = token(records) | {"X-Acme-Delivery": str(delivery)}
+    assert (
+        app.test_client().post("/api/v1/events/a", json={}, headers=headers).json["code"] == "loop"
+    )
+
+
+def test_a_transformation_names_its_content_type(fencepost, settings, db_url):
+    bodies = {
+        "application/x-www-form-urlencoded": '{"to": payload.to, "n": [1, true], "no": null}',
+        "application/cloudevents+json": '{"subject": event.refs.order}',
+        "text/xml": '"<to>" + payload.to + "</to>"',
+    }
+    with Receiver() as receiver:
+        for name, text in bodies.items():
+            flags = ("--transform", text, "--transform-content-type", name)
+            fencepost.run("subscription", "add", name, receiver.url, *flags)
+        fencepost.run("publish", "a", "--data", '{"to": "é &"}', "--ref", "order:7")
+        with WorkerThread(Worker(settings(db_url))):
+            got = {each.header("Content-Type"): each.body.decode() for each in receiver.wait_for(3)}
+    form, *others = map(got.get, bodies)
+    assert parse_qs(form, keep_blank_values=True) == {"n": ["1", "true"], "no": [""], "to": ["é &"]}
+    assert others == ['{"subject":"7"}', "<to>é &</to>"]

@@ -1,0 +1,47 @@
+"""Other languages' tools."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.fixture(scope="session")
+def run():
+    """Run a program that must exit as expected, and return what it printed."""
+    tools = Path(sys.prefix)
+    path = [os.environ["PATH"], tools / "bin", tools / "go" / "bin", "/usr/local/go/bin"]
+    usual = os.environ | {"PATH": os.pathsep.join(map(str, path)), "CGO_ENABLED": "0"}
+    if Path(trusted := "/etc/ssl/certs/ca-certificates.crt").exists():
+        usual.setdefault("NODE_EXTRA_CA_CERTS", trusted)
+
+    def run(*command, cwd, fails=False, stdin=None, **environ):
+        done = subprocess.run(
+            list(map(str, command)), cwd=cwd, env=usual | environ, input=stdin,
+            capture_output=True, text=True, timeout=900, check=False,
+        )  # fmt: skip
+        assert bool(done.returncode) == fails, done.stdout + done.stderr
+        return done.stdout + done.stderr if fails else done.stdout
+
+    return run
+
+
+@pytest.fixture(scope="session")
+def copy_of(tmp_path_factory, run):
+    """Copy a folder of the repository once, and install its packages if it is for Node."""
+    made = {}
+
+    def copy(folder):
+        if folder not in made:
+            place = shutil.copytree(ROOT / folder, tmp_path_factory.mktemp("copy") / "it")
+            if (place / "package.json").exists():
+                run("npm", "install", "--ignore-scripts", "--no-audit", "--no-fund", cwd=place)
+            made[folder] = place
+        return made[folder]
+
+    return copy

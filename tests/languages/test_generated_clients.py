@@ -1,0 +1,75 @@
+"""Clients that generators make of the OpenAPI document, at their defaults, do everyday work."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from fencepost.store.events import read_payload
+from fencepost.store.people import create_token
+from support.dashboard import start, stop
+from support.ports import free_port
+
+GENERATOR = "org.openapitools:openapi-generator-cli:7.27.0"
+DOCUMENT = Path(__file__).parents[2] / "docs" / "openapi.json"
+
+
+def typescript(run, copy_of, url):
+    folder = copy_of("tests/languages/node")
+    run("npx", "openapi-typescript", f"{url}/openapi.json", "-o", "schema.d.ts", cwd=folder)
+    strict = ("--strict", "--module", "nodenext", "--target", "es2022", "--skipLibCheck")
+    run("npx", "tsc", *strict, "client.ts", cwd=folder)
+    return folder, ("node", "client.js")
+
+
+def go(run, copy_of, _url):
+    folder = copy_of("tests/languages/go")
+    code = run("go", "tool", "oapi-codegen", "-package", "api", DOCUMENT, cwd=folder)
+    (folder / "api").mkdir()
+    (folder / "api" / "api.go").write_text(code)
+    run("go", "build", "-o", "client", cwd=folder)
+    return folder, ("./client",)
+
+
+def java(run, copy_of, _url):
+    folder, maven = copy_of("tests/languages/java"), ("mvn", "--quiet", "--batch-mode")
+    run(*maven, "dependency:copy", f"-Dartifact={GENERATOR}", "-DoutputDirectory=.", cwd=folder)
+    (jar,) = folder.glob("*.jar")
+    run("java", "-jar", jar, "generate", "-g", "java", "-i", DOCUMENT, "-o", "api", cwd=folder)
+    run(*maven, "compile", "dependency:copy-dependencies", cwd=folder / "api")
+    classes = os.pathsep.join(("api/target/classes", "api/target/dependency/*"))
+    return folder, ("java", "-cp", classes, "Main.java")
+
+
+@pytest.fixture
+def url(environ, db_url, tmp_path):
+    address = f"127.0.0.1:{free_port()}"
+    process = start(environ(db_url, bind=address), tmp_path / "log", f"http://{address}")
+    yield f"http://{address}"
+    stop(process)
+
+
+@pytest.mark.parametrize("generate", [typescript, go, java])
+def test_a_client_creates_changes_publishes_pages_and_replays(
+    generate, run, copy_of, url, records, keyring
+):
+    folder, client = generate(run, copy_of, url)
+    failing = records.subscription("failing", tenant="acme").id
+    records.dead(failing, 5)
+    with records.conn.transaction():
+        _, token = create_token(records.conn, "ci", role="admin", life=None, actor="dana")
+
+    said = run(*client, url, token, failing, cwd=folder)
+
+    assert said.splitlines() == ["listed 5", "refused invalid url", "replaying 4"]
+    made = records.conn.execute(
+        "SELECT tenant, event_types, max_in_flight, retry_preset, user_agent"
+        " FROM webhook_subscriptions WHERE name = 'made'"
+    )
+    assert made.fetchall() == [("acme", ["invoice.*"], 3, "three-days", "Changed/1")]
+    event = records.value(
+        "SELECT id FROM webhook_events WHERE idempotency_key = 'paid-7' AND tenant = 'acme'"
+    )
+    assert read_payload(records.conn, keyring, event) == b'{"invoice":7}'
+    assert records.value("SELECT count(*) FROM webhook_deliveries WHERE dead_at IS NULL") == 1
+    assert records.value("SELECT state FROM webhook_replays") == "RUNNING"
