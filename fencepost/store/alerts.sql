@@ -89,7 +89,7 @@ coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.te
 -- Skips subscriptions to our own events only: an endpoint that rejects alerts should not cause another.
 SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
   FROM webhook_subscriptions s
- WHERE s.state = 'paused' AND s.removed_at IS NULL
+ WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.paused_at IS DISTINCT FROM s.created_at   -- added paused, which is no news
    AND EXISTS (SELECT FROM unnest(s.event_type_patterns || s.tenant_patterns) AS p(pattern) WHERE p.pattern NOT LIKE 'fencepost.%%')
    -- Keep an alert that is already open on this node. Otherwise moving the tenant would close it, and announce that the pause has
    -- ended.
@@ -292,7 +292,7 @@ SELECT fencepost_uuid7(t.now) AS id, n.kind, greatest(n.since, s.tenant_since) A
   FROM told n
   JOIN webhook_subscriptions s ON s.id = n.subscription_id
  CROSS JOIN t
- WHERE n.kind = 'failing' OR NOT {is_paused_by_customer}
+ WHERE n.kind = 'failing' OR NOT ({is_paused_by_customer} OR s.paused_at = s.created_at)   -- or it was added paused
 
 -- name: is_paused_by_customer
 -- Send no notice if the customer paused subscription s itself.

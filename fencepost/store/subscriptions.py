@@ -286,12 +286,22 @@ def update_subscription(
 
 
 def pause_subscription(
-    conn: Connection[Any], subscription_id: UUID, *, reason: str | None = None, actor: str
+    conn: Connection[Any],
+    subscription_id: UUID,
+    *,
+    reason: str | None = None,
+    actor: str,
+    is_new: bool = False,
 ) -> Subscription:
-    """Hold a subscription's deliveries until it is resumed. Does nothing if already paused."""
+    """Hold a subscription's deliveries until it is resumed. Does nothing if already paused.
+
+    With ``is_new`` it counts as paused from its beginning, which causes no alert and no notice.
+    """
     previous = lock_subscription(conn, subscription_id)
     why = check_line(reason or f"paused by {actor}", field="reason", longest=LONGEST_REASON)
-    paused = _run(conn, _SQL.pause_subscription, {"id": subscription_id, "reason": why})
+    paused = _run(
+        conn, _SQL.pause_subscription, {"id": subscription_id, "reason": why, "is_new": is_new}
+    )
     if paused is None:
         return previous
     _log(conn, "pause", paused, actor, reason=why)

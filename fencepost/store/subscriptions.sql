@@ -117,7 +117,8 @@ RETURNING {columns}
 
 -- name: pause_subscription
 UPDATE webhook_subscriptions
-   SET state = 'paused', paused_reason = %(reason)s, paused_at = fencepost_now(), updated_at = fencepost_now()
+   SET state = 'paused', paused_reason = %(reason)s,
+       paused_at = CASE WHEN %(is_new)s THEN created_at ELSE fencepost_now() END, updated_at = fencepost_now()
  WHERE id = %(id)s
    AND state = 'active' AND removed_at IS NULL         -- guard: paused once; the first reason stays
 RETURNING {columns}

@@ -53,7 +53,9 @@ def test_unchanged_receivers_accept_every_event(environ, db_url, tmp_path):
         shell.type_ahead("fencepost worker")
         delivered = "SELECT FROM webhook_deliveries WHERE current_state = 'DELIVERED'"
         eventually(lambda: conn.execute(delivered).rowcount == 4)
+        eventually(lambda: conn.execute("SELECT FROM webhook_notices").rowcount)
         assert shell.end() == 0
+        assert conn.execute("SELECT count(*) FROM webhook_events").fetchone() == (3,)
     assert sorted((each.target, *json.loads(each.body)) for each in receiver.requests) == [
         ("/007", "to"), ("/acme/crm", "invoice"), ("/acme/erp", "invoice"), ("/acme/erp", "to"),
     ]  # fmt: skip

@@ -351,7 +351,7 @@ class Plan:
     def _insert(self, spec: SubscriptionSpec, *, is_paused: bool) -> None:
         added, _ = insert(self._ctx, spec)
         if is_paused:
-            subscriptions.pause_subscription(self._conn, added.id, actor=self._actor)
+            subscriptions.pause_subscription(self._conn, added.id, actor=self._actor, is_new=True)
 
     def _update(
         self, old: Subscription, secrets: Secrets, spec: SubscriptionSpec, *, is_paused: bool | None
