@@ -72,7 +72,7 @@ class Schemas:
             each["additionalProperties"] = not is_closed  # some would fail on a later release's
             if is_closed:
                 _send_only_what_is_set(each)
-            self.components[_readable(name)] = for_generators(each)
+            self.components[_readable(name)] = for_generators(each, is_request=is_closed)
         return for_generators(schema)
 
 
@@ -104,7 +104,7 @@ def _send_only_what_is_set(body: Document) -> None:
                 field["description"] += f"; default {json.dumps(each.pop('default'))}"
 
 
-def for_generators(root: Document) -> Document:
+def for_generators(root: Document, *, is_request: bool = False) -> Document:
     """Say outright what JSON Schema implies, since generators do not infer it."""
     for schema in _within(root):
         _name_choices(schema)
@@ -112,7 +112,14 @@ def for_generators(root: Document) -> Document:
             schema["$ref"] = _FOLDER + _readable(schema["$ref"].removeprefix(_FOLDER))
         if schema.get("type") == "integer" and schema.get("maximum", _INT32) >= _INT32:
             schema["format"] = "int64"
-        if "enum" in schema:
+        is_untyped = "enum" in schema and "type" not in schema
+        if is_request and (is_untyped or schema.get("format") == "time-or-ago"):
+            # 0.3.0 gave these no type. In allOf, a comparison of the documents finds none added.
+            inner = {
+                name: schema.pop(name) for name in ("enum", "format", "type") if name in schema
+            }
+            schema["allOf"] = [inner | {"type": "string"}]
+        elif "enum" in schema:
             schema.setdefault("type", "string")
         if schema.get("type") == "object" and "properties" not in schema:
             schema.setdefault("additionalProperties", True)
@@ -132,11 +139,13 @@ def _name_choices(schema: Document) -> None:
             if each.get("format") == "uuid":  # Java cannot choose between one and a list
                 del each["format"]
                 each["pattern"] = _UUID
+        schema["oneOf"] = schema.pop("anyOf")  # and cannot send the list of an anyOf
 
 
 def _within(schema: object) -> Iterator[Document]:
     if isinstance(schema, dict):
         yield schema
         parts = [schema.get("items"), schema.get("additionalProperties"), *schema.get("anyOf", ())]
+        parts += schema.get("oneOf", ())
         for each in (*parts, *schema.get("properties", {}).values()):
             yield from _within(each)

@@ -25,7 +25,7 @@ class Port:
         former: list[int] = []
         with suppress(OSError, ValueError):
             former.append(int(self.path.read_text("ascii")))
-        port = next(filter(_is_free, (*former, *_PORTS)), None)
+        port: int | None = next(filter(_is_free, (*former, *_PORTS)), None)
         if port is None:
             raise DatabaseUnavailableError(f"no port from {_PORTS[0]} to {_PORTS[-1]} is free")
         self.path.write_text(f"{port}\n", "ascii")
