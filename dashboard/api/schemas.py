@@ -16,7 +16,6 @@ Document = dict[str, Any]
 
 _FOLDER: Final = "#/components/schemas/"
 _INT32: Final = 2**31
-_UUID: Final = "^[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}$"
 _READABLE: Final = {
     "Answer": "StoredResponse",
     "Action": "AuditEntry",
@@ -133,19 +132,16 @@ def _name_choices(schema: Document) -> None:
     if kinds.keys() >= {"object", "boolean"}:  # Java needs a name for each choice
         kinds["object"].clear()
         kinds["object"]["$ref"] = f"{_FOLDER}JsonSchema"
-    if "array" in kinds and "null" not in kinds:  # one value or a list; a list does for both
-        schema["x-go-type"] = "[]string"
-        for each in (kinds["array"]["items"], *schema["anyOf"]):
-            if each.get("format") == "uuid":  # Java cannot choose between one and a list
-                del each["format"]
-                each["pattern"] = _UUID
-        schema["oneOf"] = schema.pop("anyOf")  # and cannot send the list of an anyOf
+    if "array" in kinds and "null" not in kinds:
+        # The API also takes one value for a list. Java cannot send such a choice, so omit it.
+        del schema["anyOf"]
+        schema["allOf"] = [kinds["array"]]
 
 
 def _within(schema: object) -> Iterator[Document]:
     if isinstance(schema, dict):
         yield schema
         parts = [schema.get("items"), schema.get("additionalProperties"), *schema.get("anyOf", ())]
-        parts += schema.get("oneOf", ())
+        parts += (each.get("items") for each in schema.get("allOf", ()))
         for each in (*parts, *schema.get("properties", {}).values()):
             yield from _within(each)

@@ -51,7 +51,7 @@ func main() {
 	fmt.Println("refused", problem.Code, *problem.Field)
 
 	must(client.ReplayDeliveryWithResponse(ctx, listed[0].Id, nil, api.Reason{}))
-	filter := api.DeliveryFilter{Sub: &[]string{os.Args[3]}, From: ptr("-1h")}
+	filter := api.DeliveryFilter{Sub: &[]uuid.UUID{failing}, From: ptr("-1h")}
 	draft := must(client.DraftReplayWithResponse(ctx, nil, api.ReplayDraft{Filter: filter})).JSON201
 	started := must(client.StartReplayWithResponse(ctx, draft.Id, api.ReplayStart{Confirm: &draft.Eligible, Reason: ptr("fixed")}))
 	fmt.Println("replaying", started.JSON200.Eligible)

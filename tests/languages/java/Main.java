@@ -38,7 +38,7 @@ public class Main {
 
     deliveries.readTimeline(listed.get(0).getId());
     deliveries.replayDelivery(listed.get(0).getId(), null, null, new Reason());
-    var filter = new DeliveryFilter().sub(new DeliveryFilterSub(List.of(args[2]))).from("-1h");
+    var filter = new DeliveryFilter().addSubItem(UUID.fromString(args[2])).from("-1h");
     var draft = replays.draftReplay(new ReplayDraft().filter(filter), null, null);
     var started = replays.startReplay(draft.getId(), new ReplayStart().confirm(draft.getEligible()).reason("fixed"));
     System.out.println("replaying " + started.getEligible());
