@@ -41,7 +41,7 @@ OF_THE_SERVER := tests/fleet/test_holds.py tests/fleet/test_membership.py tests/
 REPEATED := -m 'versions or not slow'
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo check test test-all test-slow test-shuffled test-pg15 test-lowest test-newest test-servers test-languages test-deploy test-systemd conformance model mutants chaos browser soak soak-fleet screenshots pictures lint format docs constraints bench
+.PHONY: help setup demo check test test-all test-slow test-shuffled test-pg15 test-lowest test-newest test-servers test-languages test-deploy test-systemd conformance model mutants chaos browser soak soak-fleet screenshots pictures lint format docs site dist constraints bench
 
 help:
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/make \1\t\2/p' Makefile | expand -t 20
@@ -156,7 +156,7 @@ screenshots: setup ## every page in both themes, 1280 and 320 pixels wide, into 
 	$(CHROMIUM)
 	$(PYTEST) tests/browser/gallery.py
 
-pictures: setup ## the README's pictures, from a fresh demo
+pictures: setup ## the manual's pictures, from a fresh demo
 	$(CHROMIUM)
 	$(BIN)/python scripts/pictures.py
 
@@ -165,15 +165,25 @@ lint: setup ## ruff, mypy, import contracts, spelling, templates
 	$(BIN)/ruff format --check $(CODE)
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
-	$(BIN)/codespell $(CODE) templates static Makefile .ci $(wildcard *.md docs/*.md)
+	$(BIN)/codespell $(CODE) templates static Makefile .ci *.md docs
 	$(BIN)/djlint --quiet --lint templates
 
 format: setup ## fix and format with ruff
 	$(BIN)/ruff check --fix $(CODE)
 	$(BIN)/ruff format $(CODE)
 
-docs: setup ## regenerate the docs' tables and diagrams, and migrations/schema
+docs: setup ## regenerate the reference, and migrations/schema
 	$(BIN)/python scripts/generated.py
+
+site: setup ## the manual as a site with search, in site/
+	$(BIN)/python scripts/site_pages.py
+	$(BIN)/zensical build --clean --strict
+	@echo "To read it, run: python3 -m http.server --bind 127.0.0.1 --directory site"
+
+dist: setup ## the wheel and the sdist, checked, in dist/
+	rm -rf dist
+	$(BIN)/python -m hatchling build
+	$(BIN)/twine check --strict dist/*
 
 bench: setup ## measure throughput and latency on this machine
 	$(BIN)/fencepost bench

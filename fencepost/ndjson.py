@@ -135,7 +135,8 @@ def _entry(number: int, line: bytes) -> Entry:
     except DuplicateKeyError as error:
         raise LineError(number, error.key, "this field appears twice.") from None
     if unknown := sorted(members.keys() - FIELDS):
-        raise LineError(number, unknown[0], "there is no such field.")
+        message = f"there is no such field; use {', '.join(sorted(FIELDS))}."
+        raise LineError(number, unknown[0], message)
     values = {name: member.value for name, member in members.items()}
     try:
         address = read_address(*map(values.get, Address._fields))

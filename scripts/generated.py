@@ -1,4 +1,4 @@
-"""Regenerate the tables, diagrams and OpenAPI document in docs/, and migrations/schema/.
+"""Regenerate the reference and the OpenAPI document in docs/, and migrations/schema/.
 
 With ``--check``, write nothing and exit with 1 if any is out of date.
 """
@@ -14,6 +14,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
+import api_examples
+import api_reference
+import reference_tables as tables
 import schema_files
 from flask import g
 from prometheus_client import Counter, Gauge
@@ -75,18 +78,24 @@ def _metric_table(program: str, metrics: Iterable[Metric]) -> str:
 
 
 PARTS: Final[Mapping[str, Mapping[str, Callable[[], str]]]] = {
-    "docs/architecture.md": {
+    "docs/guides/receiving.md": {"inbox": lambda: f"```sql\n{Inbox.ddl}\n```"},
+    "docs/reference/api/README.md": {"operations": api_reference.contents},
+    "docs/reference/architecture.md": {
         "states": lambda: f"```mermaid\n{states.as_mermaid()}\n```",
         "causes": states.causes_as_markdown,
     },
-    "docs/health.md": {"reasons": reasons.reasons_as_markdown},
-    "docs/receiving.md": {"inbox": lambda: f"```sql\n{Inbox.ddl}\n```"},
-    "docs/reference.md": {
-        "settings": settings.as_markdown,
-        "options": options_as_markdown,
+    "docs/reference/commands.md": {"commands": tables.commands},
+    "docs/reference/errors.md": {
         "states": states.states_as_markdown,
-        "metrics": _metrics,
+        "dead": tables.dead_reasons,
+        "codes": tables.codes,
     },
+    "docs/reference/events.md": {"alerts": tables.alert_events, "notices": tables.notice_events},
+    "docs/reference/health.md": {"reasons": reasons.reasons_as_markdown},
+    "docs/reference/limits.md": {"limits": tables.limits},
+    "docs/reference/metrics.md": {"metrics": _metrics},
+    "docs/reference/settings.md": {"settings": settings.as_markdown},
+    "docs/reference/subscriptions.md": {"options": options_as_markdown},
 }
 """For each document, what goes between ``<!-- name -->`` and ``<!-- /name -->``."""
 
@@ -109,14 +118,22 @@ def rewritten(text: str, document: str) -> str:
 
 def main() -> int:
     """Rewrite the documents, or check them."""
+    is_check = "--check" in sys.argv[1:]
     current = schema_files.files()
     spare = set(schema_files.FOLDER.glob("*.sql")) - current.keys()
-    current[ROOT / "docs/openapi.json"] = json.dumps(_from_dashboard()[1], indent=1) + "\n"
+    api = _from_dashboard()[1]
+    current[ROOT / "docs/openapi.json"] = json.dumps(api, indent=1) + "\n"
+    if api_examples.load(api) is None and not is_check:
+        api_examples.record()
+    if (examples := api_examples.load(api)) is None:
+        raise SystemExit("scripts/api_examples.py lacks a call that fits each operation")
+    for page, text in api_reference.pages(api, examples).items():
+        current[ROOT / f"docs/reference/api/{page}.md"] = text
     for document in PARTS:
         path = ROOT / document
         current[path] = rewritten(path.read_text(encoding="utf-8"), document)
     stale = [p for p, text in current.items() if not p.exists() or p.read_text("utf-8") != text]
-    if "--check" in sys.argv[1:]:
+    if is_check:
         return int(bool(stale or spare))
     for path in stale:
         path.write_text(current[path], encoding="utf-8")

@@ -1,60 +1,53 @@
-"""Take the README's pictures from a fresh demo: ``make pictures``."""
+"""Take the manual's pictures from a fresh demo: ``make pictures``."""
 
 from __future__ import annotations
 
-import os
-import re
+import json
 import shutil
-import subprocess
-import sys
-import tempfile
 from pathlib import Path
-from typing import IO, Final, cast
+from typing import Final
 
+from local_run import running
 from playwright.sync_api import Page, sync_playwright
 
-DOCS: Final = Path(__file__).resolve().parents[1] / "docs"
+FOLDER: Final = Path(__file__).resolve().parents[1] / "docs/pictures"
 BROWSERS: Final = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 
 
-def read_until(output: IO[str], pattern: str) -> str:
-    """Read the demo's output up to a match, and return its first group."""
-    text = ""
-    for line in output:
-        if found := re.search(pattern, text := text + line):
-            return found[1]
-    raise SystemExit(f"the demo ended:\n{text}")
-
-
-def take(page: Page, login: str, fenced: str) -> None:
-    """Photograph the list with the fenced delivery open, and the overview."""
+def of_the_dashboard(page: Page, login: str, fenced: str) -> None:
+    """Photograph the list with the fenced delivery open, the overview and the dead letters."""
     site, _, delivery = fenced.partition("/deliveries/")
     page.goto(login)
     page.get_by_role("button", name="Log in").click()
     page.goto(f"{site}/deliveries?open={delivery}")
     page.locator("#panel [data-testid=waterfall]").wait_for()
-    page.screenshot(path=DOCS / "deliveries.png")
+    page.screenshot(path=FOLDER / "deliveries.png")
     page.goto(f"{site}/overview?from=-1d")
     page.get_by_test_id("fenced-mark").wait_for()
-    page.screenshot(path=DOCS / "overview.png")
+    page.screenshot(path=FOLDER / "overview.png")
+    page.set_viewport_size({"width": 1440, "height": 700})
+    page.goto(f"{site}/dlq")
+    page.screenshot(path=FOLDER / "dead-letters.png")
+
+
+def of_the_portal(page: Page, link: str) -> None:
+    """Photograph a customer's event log."""
+    page.goto(link)
+    page.get_by_role("button").click()
+    page.get_by_role("link", name="Event log").click()
+    page.wait_for_url("**/events*")
+    page.screenshot(path=FOLDER / "portal.png")
 
 
 def main() -> None:
     """Run a demo until its frozen worker was fenced, and take the pictures."""
-    with tempfile.TemporaryDirectory() as folder, sync_playwright() as playwright:
-        environ = os.environ | {"FENCEPOST_HOME": f"{folder}/home", "FENCEPOST_NODE_NAME": "demo"}
-        argv = [sys.executable, "-m", "fencepost", "demo"]
-        with subprocess.Popen(argv, env=environ, stdout=subprocess.PIPE, text=True) as demo:  # noqa: S603
-            try:
-                output = cast("IO[str]", demo.stdout)
-                login = read_until(output, r"Log in +(\S+)")
-                fenced = read_until(output, r"was fenced:\n +(\S+)\n")
-                program = next(filter(None, map(shutil.which, BROWSERS)))
-                browser = playwright.chromium.launch(executable_path=program)
-                take(browser.new_page(viewport={"width": 1440, "height": 960}), login, fenced)
-            finally:
-                demo.terminate()
-                demo.communicate()
+    with running("demo") as demo, sync_playwright() as playwright:
+        login, fenced = demo.read(r"Log in +(\S+)"), demo.read(r"was fenced:\n +(\S+)\n")
+        program = next(filter(None, map(shutil.which, BROWSERS)))
+        browser = playwright.chromium.launch(executable_path=program)
+        of_the_dashboard(browser.new_page(viewport={"width": 1440, "height": 960}), login, fenced)
+        link = json.loads(demo.command("tenant", "link", "globex"))["url"]
+        of_the_portal(browser.new_page(viewport={"width": 1100, "height": 620}), link)
 
 
 if __name__ == "__main__":

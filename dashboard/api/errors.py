@@ -226,7 +226,7 @@ def _from_http(error: HTTPException) -> Problem:
         return _DEFECT
     headers: dict[str, str] = {}
     if status == HTTPStatus.UNAUTHORIZED:
-        headers["WWW-Authenticate"] = 'Bearer realm="fencepost"'
+        headers["WWW-Authenticate"] = 'Bearer realm="webhooks"'
     if isinstance(error, MethodNotAllowed) and error.valid_methods:
         headers["Allow"] = ", ".join(sorted(error.valid_methods))
     if (seconds := getattr(error, "retry_after", None)) is not None:

@@ -1,4 +1,4 @@
-# Fencepost and its PostgreSQL on one host. See docs/containers.md.
+# Fencepost and its PostgreSQL on one host. See docs/guides/containers.md.
 name: fencepost
 
 x-fencepost: &fencepost

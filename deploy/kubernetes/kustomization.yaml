@@ -1,4 +1,4 @@
-# A base for your overlay. It needs an image, a PostgreSQL and a Secret: see docs/containers.md.
+# A base for your overlay. It needs an image, a PostgreSQL and a Secret: see docs/guides/containers.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 

@@ -1,4 +1,4 @@
-# These alerts fire on sustained problems, not single failures. docs/operating.md has what to check for each.
+# These alerts fire on sustained problems, not single failures. docs/guides/monitoring.md has what to check for each.
 # Every dashboard process reports the same series, hence max(). The label fleet_node exists only in a fleet.
 groups:
   - name: fencepost

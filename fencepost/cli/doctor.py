@@ -607,7 +607,7 @@ def check_storage(conn: Connection[Any]) -> Iterator[Finding]:
             f"it is shared with other tables ({', '.join(others)}): the application's generated"
             " migrations may drop Fencepost's",
             "give a new installation a schema of its own with FENCEPOST_SCHEMA=webhooks; for one in"
-            ' use, exclude its tables (docs/operating.md, "Your application\'s migrations")',
+            " use, exclude its tables (docs/guides/production.md)",
         )
     encoding = conn.info.parameter_status("server_encoding")
     if encoding not in {"UTF8", "SQL_ASCII"}:

@@ -32,7 +32,7 @@ def node_command() -> None:
     """Spread Fencepost over several databases.
 
     Each node is a database with a whole Fencepost and its own workers. The first one is the owner:
-    it takes all edits, and the others get copies. See docs/fleet.md.
+    it takes all edits, and the others get copies. See docs/guides/fleet.md.
     """
 
 

@@ -169,7 +169,7 @@ def cli() -> None:
     """Send webhooks reliably from PostgreSQL, with a timeline for every delivery.
 
     Settings come from environment variables such as FENCEPOST_DATABASE_URL, or from the file named
-    by FENCEPOST_CONFIG. See docs/reference.md for the full list.
+    by FENCEPOST_CONFIG. See docs/reference/settings.md for the full list.
 
     Exit status: 0 on success, 1 on failure or if not found, 2 for invalid usage or settings.
     """

@@ -61,7 +61,7 @@ def import_command() -> None:
     """Write another sender's endpoints as a file for `fencepost apply`.
 
     This changes nothing, here or there. What would not behave as before is left out and listed,
-    and the exit status is then 3. See docs/switching.md.
+    and the exit status is then 3. See docs/guides/switching.md.
     """
 
 

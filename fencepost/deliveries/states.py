@@ -165,7 +165,7 @@ def legal_moves() -> Mapping[tuple[State, State], int]:
 
 
 def as_mermaid() -> str:
-    """Draw the table as a Mermaid state diagram, for docs/architecture.md."""
+    """Draw the table as a Mermaid state diagram, for docs/reference/architecture.md."""
     labels: dict[tuple[State, State], list[str]] = {}
     for (origin, cause), transition in TRANSITIONS.items():
         labels.setdefault((origin, transition.to), []).append(_word(cause))

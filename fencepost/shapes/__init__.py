@@ -1020,7 +1020,7 @@ class TestEvent(TypedDict, total=False):
 
     event_type: Annotated[
         EventType,
-        Meta(description="a described type, sent with its example; default `fencepost.test`"),
+        Meta(description="a described type, sent with its example; default: a plain test event"),
     ]
 
 

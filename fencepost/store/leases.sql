@@ -193,7 +193,7 @@ SELECT m.id, m.current_state, m.from_state, m.holder, m.reason FROM moved m;
 SELECT pg_postmaster_start_time() AS started_at, fencepost_now() AS now;
 
 -- name: claim_due
--- Lease due deliveries, in turns, so that one backlog never delays another. docs/architecture.md, "The claim", explains the
+-- Lease due deliveries, in turns, so that one backlog never delays another. docs/reference/architecture.md, "The claim", explains the
 -- steps. n numbers the turns, and k the subscriptions within a tenant's turn. The parts visited, able and summary each have a
 -- form without tenants, so that installations without any do not pay for them.
 WITH RECURSIVE

@@ -517,10 +517,11 @@ def _secret_for(
         return None
     if len(secrets) == 1 and (sub.standard_signature or sub.signature.has_key_in_base64):
         return signing.as_standard(secrets[0])
+    gentler = "send the standard signature too, or " if len(secrets) == 1 else ""
     raise InvalidInputError(
         "signature_scheme",
         f"signature_scheme: the current secret cannot sign as {scheme!r};"
-        " first rotate it and revoke the old one",
+        f" first {gentler}rotate it and revoke the old one",
     )
 
 

@@ -86,6 +86,8 @@ class Conventions:
         has_parts = any(fields.get(name) for name in ("signature_header", *signing.PARTS))
         if named is None or (named == self.scheme and not has_parts):
             fields = {**self.signature, **fields}
+        elif self.signature.get("standard_signature") and named not in {"standard", "ed25519"}:
+            fields.setdefault("standard_signature", True)
         fields["signature_scheme"] = named or self.scheme
         is_ours = signing.read_signature(fields).header == f"{USUAL_PREFIX}Signature"
         if self.has_own_name and is_ours and not fields.get("signature_header"):

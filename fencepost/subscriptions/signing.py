@@ -241,7 +241,7 @@ def check_secret(secret: str, scheme: str = "standard") -> str:
         raise InvalidInputError("secret", f"this secret is a key of ed25519, not of {scheme}")
     elif not (0 < len(secret) <= LONGEST_SECRET and secret.isprintable()):
         raise InvalidInputError(
-            "secret", f"a secret must be 1 to {LONGEST_SECRET} characters, on one line"
+            "secret", f"a secret must be 1 to {LONGEST_SECRET} characters, none of them invisible"
         )
     elif not secret.strip("•*"):
         raise InvalidInputError("secret", "this secret is masked; give the real one")

@@ -18,7 +18,7 @@ from support.example_receivers import COMMANDS, ExampleReceiver, node_environ
 from support.installation import Fencepost
 from support.waiting import eventually
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "publishing.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/guides/publishing.md"
 BLOCKS = re.findall(r"```(\w+)\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
 IN_NODE = """
 const client = new (require("pg").Client)(process.argv[1]);

@@ -1,4 +1,4 @@
-"""docs/api.md can be followed: its blocks run, in their order, as its reader would run them."""
+"""The API's guide can be followed: its blocks run, in their order, as a reader would run them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from support.dashboard import Role
 from support.programs import Running
 from support.receiver import Receiver
 
-GUIDE = Path(__file__).parents[2] / "docs" / "api.md"
+GUIDE = Path(__file__).parents[2] / "docs/guides/api.md"
 
 
 def blocks(language: str) -> list[str]:

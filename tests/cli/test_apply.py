@@ -36,8 +36,15 @@ subscriptions:
     url: {URL}/hush0123456789?key=hush
     event_types: [invoice.*]
     secret: {{file: secrets/signing}}
-    signature_scheme: stripe
+    signature_scheme: custom
     signature_header: X-Signature
+    signature_algorithm: sha512
+    signature_encoding: base64
+    signature_prefix: v1=
+    signature_content: timestamp.body
+    signature_timestamp_header: X-Time
+    standard_signature: true
+    transform_content_type: application/vnd.shop+json
     headers: {{X-Key: {{env: API_KEY}}, X-Region: no}}
     max_attempts: 3
     backoff_base_seconds: 1.5
@@ -323,7 +330,7 @@ def test_a_file_that_is_not_a_configuration_gets_its_line(apply):
         ("alerts: []\n# café\n".encode("latin-1"), ":2: this is not UTF-8"),
         (laughs, "aliases repeat too much"),
         ("alerts: " + "[" * 500, "nested more than"),
-        ("#" * 5_000_001, "larger than 5 MB"),
+        pytest.param("#" * 64_000_001, "larger than 64 MB", id="large"),
     ]:
         assert part in apply(text, "--prune", status=2).stderr
 
@@ -375,10 +382,10 @@ def test_500_subscriptions_twice(environ, db_url, db, tmp_path):
 
 
 def test_the_manuals_first_files_apply(apply, monkeypatch):
-    manual = (Path(__file__).parents[2] / "docs/configuration.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs/guides/configuration.md").read_text()
     monkeypatch.setenv("PAGER_URL", URL)
     monkeypatch.setenv("BILLING_KEY", "hush")
-    for text in re.findall(r"```yaml\n(.*?)```", manual, re.DOTALL)[:2]:
+    for text in re.findall(r"```yaml[^\n]*\n(.*?)```", manual, re.DOTALL)[:2]:
         assert "to add" in apply(text, "--dry-run").stdout
 
 

@@ -1,6 +1,7 @@
 """``fencepost import``: what moves behaves as before, and what does not is listed."""
 
 import base64
+import re
 import stat
 from functools import partial
 
@@ -83,7 +84,10 @@ def test_svix_moves_over_pages_and_429s(
     fencepost.run("apply", "-f", "imported.yaml")
     fencepost.run("apply", "-f", "imported.yaml", "--exit-code")
 
-    subs = {(one.tenant, one.name): one for one in configuration.all_subscriptions(records.conn)}
+    subs = {
+        (one.tenant, re.sub(r" [0-9a-f]{6}", "", one.name)): one
+        for one in configuration.all_subscriptions(records.conn)
+    }
     erp, off, basic = (subs["007", name] for name in ("ERP", "a.example", "a.example (2)"))
     assert len(subs) == 4
     assert (nameless, "a.example") in subs
@@ -283,3 +287,21 @@ def test_options_say_what_the_table_does_not(
     assert (sub.tenant, sub.event_types, sub.signature_scheme) == ("acme", ("*",), "github")
     assert read_secrets(records.conn, endpoint_keyring, sub.id).secret == "hush"
     assert "pass --force" in fencepost.run("import", "csv", "t.csv", status=2).stderr
+
+
+def test_another_import_finds_the_same_subscriptions(from_csv, fencepost):
+    def imported(paths, *flags, key="hush"):
+        rows = "".join(f"acme,{URL}/{path},{key}-{path},*\n" for path in paths)
+        from_csv(f"tenant,url,secret,event_types\n{rows}", "--force")
+        return fencepost.run("apply", "-f", "imported.yaml", *flags).stdout
+
+    assert "3 added" in imported("abc")
+    assert "0 added, 0 updated, 1 removed" in imported("cb", "--prune")
+    assert "1 added, 0 updated" in imported("d")
+    assert "the old secret signs for another day" in imported("d", key="other")
+
+
+def test_the_standard_signature_goes_beside_any_scheme(from_csv, written):
+    table = f"tenant,url,secret,event_types\nacme,{URL},hush,*\n"
+    from_csv(table, "--signature-scheme", "shopify", standard_signature=1)
+    assert written()["subscriptions"][0]["standard_signature"] is True

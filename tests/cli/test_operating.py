@@ -19,7 +19,7 @@ from support.commands import findings, make_healthy
 from support.doors import engine_url
 from support.receiver import Receiver
 
-PAGE = (Path(__file__).parents[2] / "docs/operating.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/production.md").read_text(encoding="utf-8")
 
 
 def block(language: str, holding: str) -> str:

@@ -75,4 +75,4 @@ def test_every_alert_is_about_something_that_is_told(viewer: FlaskClient) -> Non
 
 @pytest.mark.parametrize("alert", re.findall(r"- alert: (\w+)", RULES))
 def test_every_alert_has_a_line_for_who_is_on_call(alert: str) -> None:
-    assert f"| `{alert}` |" in (ROOT / "docs/operating.md").read_text(encoding="utf-8")
+    assert f"| `{alert}` |" in (ROOT / "docs/guides/monitoring.md").read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The image runs as the Compose file, the Kubernetes manifests and docs/containers.md describe."""
+"""The image runs as the Compose file, the Kubernetes manifests and the guide describe."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from support.receiver import Answer, Receiver
 from support.waiting import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
-MANUAL = (ROOT / "docs/containers.md").read_text(encoding="utf-8")
+MANUAL = (ROOT / "docs/guides/containers.md").read_text(encoding="utf-8")
 FOR_THE_RECEIVER = ["FENCEPOST_ALLOW_HTTP=1", "FENCEPOST_ALLOW_NETWORKS=127.0.0.0/8"]
 POD = {"status.podIP": "127.0.0.7", "metadata.namespace": "webhooks"}
 

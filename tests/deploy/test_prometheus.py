@@ -24,7 +24,7 @@ from support.programs import Running
 from support.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
-MANUAL = (ROOT / "docs/operating.md").read_text(encoding="utf-8")
+MANUAL = (ROOT / "docs/guides/monitoring.md").read_text(encoding="utf-8")
 RULES = (ROOT / "deploy/prometheus/fencepost.rules.yml").read_text(encoding="utf-8")
 
 

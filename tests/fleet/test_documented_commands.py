@@ -1,4 +1,4 @@
-"""The commands of docs/fleet.md, typed into a shell."""
+"""The commands of docs/guides/fleet.md, typed into a shell."""
 
 import os
 import signal
@@ -12,7 +12,7 @@ from support.programs import Program
 from support.receiver import Receiver
 from support.waiting import eventually
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "fleet.md").read_text(encoding="utf-8")
+DOCUMENT = (Path(__file__).parents[2] / "docs/guides/fleet.md").read_text(encoding="utf-8")
 
 
 def test_the_commands_lead_from_one_node_to_three_and_back_to_two(servers, environ, tmp_path):

@@ -13,7 +13,7 @@ from support.commands import Terminal, steps
 from support.receiver import Answer, Receiver
 from support.waiting import eventually
 
-PAGE = Path(__file__).parents[2] / "docs" / "switching.md"
+PAGE = Path(__file__).parents[2] / "docs/guides/switching.md"
 SECRETS = {"/acme/erp": "s3cr3t", "/acme/crm": 'with, "quotes" é', "/acme/off": "x", "/007": "007"}
 TABLES = """
 CREATE TABLE invoices AS SELECT 7 AS id, false AS paid;

@@ -85,15 +85,20 @@ PATIENCE = 600
 """Seconds for one block of commands: an installation may come from a slow mirror."""
 
 _COLOURS = re.compile(r"\x1b\[[0-9;]*m")
-_BLOCKS = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+_BLOCKS = re.compile(r'^```(\w*)(?: title="([^"]+)")?\n(.*?)^```$', re.MULTILINE | re.DOTALL)
 
 
 def steps(document: str) -> Iterator[tuple[str, str]]:
-    """Yield each block of commands with the output shown after it, or "" if there is none."""
+    """Yield each block of commands with the output shown after it, or "" if there is none.
+
+    A block with a title becomes a command that saves it under that name.
+    """
     blocks = _BLOCKS.findall(document)
-    for number, (language, commands) in enumerate(blocks):
-        if language == "sh":
-            following, shown = blocks[number + 1] if number + 1 < len(blocks) else ("", "")
+    for number, (language, title, commands) in enumerate(blocks):
+        if title:
+            yield f"cat > {title} <<'END_OF_FILE'\n{commands}END_OF_FILE", ""
+        elif language == "sh":
+            following, _, shown = blocks[number + 1] if number + 1 < len(blocks) else ("", "", "")
             yield commands, shown if following == "text" else ""
 
 
@@ -137,7 +142,7 @@ class Terminal:
     def follow(self, commands: str, shown: str) -> None:
         """Type commands and wait for the expected output, repeating read-only ones if needed."""
         self.type(commands)
-        is_look = commands.startswith(("fencepost delivery show", "fencepost node list"))
+        is_look = commands.startswith(("fencepost delivery ", "fencepost node list"))
 
         def is_shown() -> bool:
             if self.shows(shown):

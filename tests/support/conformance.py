@@ -12,19 +12,23 @@ from typing import Any, Final
 import schemathesis
 from hypothesis import strategies as st
 from schemathesis.openapi.checks import (
+    AcceptedNegativeData,
     AllowHeaderMismatch,
     RejectedPositiveData,
     UnsupportedMethodResponse,
     UseAfterFree,
 )
 
-from fencepost.deliveries.filters import AGO
+from fencepost.deliveries.filters import AGO, PARAMETERS
 
 RELATED: Final = frozenset(
     {
         "code", "from", "since", "until", "min_attempts",  # the range may be reversed
         "backoff_cap_seconds", "max_attempts", "no_retry_statuses", "retry_statuses",
         "headers", "secret", "signature_header",  # the scheme and the preset decide
+        "signature_timestamp_header", "signature_algorithm", "signature_encoding",
+        "signature_prefix", "signature_content", "standard_signature",  # likewise
+        "transform_content_type",  # needs a transformation
         "url", "return_url",  # the operator decides which hosts are allowed
         "confirm", "reason",  # must match the draft
         "event_type",  # Schemathesis also tries ids from other responses here
@@ -38,6 +42,8 @@ RELATED: Final = frozenset(
 
 DOCUMENTS: Final = frozenset({"file", "schema", "example", "validation", "description", "group"})
 """Likewise in the catalogue: documents and prose have rules of their own."""
+
+LISTS: Final = [each.name for each in PARAMETERS if each.is_many]
 
 ISSUED: Final = frozenset({"after", "before", "subscription"})
 
@@ -104,7 +110,17 @@ def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> boo
     if isinstance(failure, UnsupportedMethodResponse | AllowHeaderMismatch):
         # These are also the paths of a type and of a subscription.
         return case.path not in {"/api/v1/event-types/import", "/api/v1/subscriptions/try"}
+    if isinstance(failure, AcceptedNegativeData) and _has_one_value_for_a_list(case.body):
+        return False
     return not isinstance(failure, RejectedPositiveData) or _is_refused_wrongly(case, response)
+
+
+def _has_one_value_for_a_list(body):
+    """The document shows a filter's values as lists, for generators. One value is accepted too."""
+    filters = body.get("filter") if isinstance(body, dict) else None
+    return isinstance(filters, dict) and any(
+        isinstance(filters.get(name), str | int) for name in LISTS
+    )
 
 
 def _is_refused_wrongly(case, response):

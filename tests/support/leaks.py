@@ -53,7 +53,7 @@ def _forms(text: bytes) -> Iterator[tuple[str, bytes]]:
 
 # What an installation leaves in its database, files and logs
 
-DOCS: Final = Path(__file__).parents[2] / "docs/security.md"
+DOCS: Final = Path(__file__).parents[2] / "docs/reference/security.md"
 
 CLEAR: Final[Mapping[str, tuple[str, ...]]] = {
     "event types and idempotency keys": ("cleartype", "clearkey"),
@@ -107,6 +107,6 @@ def read_dump(dump: bytes, sealed: Mapping[str, Collection[str]]) -> dict[str, b
 
 
 def read_docs() -> dict[str, bool]:
-    """Return whether docs/security.md lists each kind of data as readable."""
+    """Return whether docs/reference/security.md lists each kind of data as readable."""
     rows = re.findall(r"^\| ([^|]+) \| (yes|no)\b", DOCS.read_text(), re.MULTILINE)
     return {kind: answer == "yes" for kind, answer in rows}

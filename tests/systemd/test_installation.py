@@ -18,10 +18,10 @@ PSQL = "runuser -u postgres -- env -C / psql -Atv ON_ERROR_STOP=1 app"
 CURL = f"curl -sS --fail-with-body --cacert {CA} -b /run/cookies -c /run/cookies"
 
 
-def blocks(heading, page="operating"):
+def blocks(heading, page="production"):
     """Return the code blocks of a section."""
-    text = (image.CLONE / f"docs/{page}.md").read_text().replace("…", SECRET)
-    section = re.search(rf"^#+ {heading}\n(.*?)^##", text, re.MULTILINE | re.DOTALL)[1]
+    text = (image.CLONE / f"docs/guides/{page}.md").read_text().replace("…", SECRET)
+    section = re.search(rf"^#+ {heading}\n(.*?)(?=^##|\Z)", text, re.MULTILINE | re.DOTALL)[1]
     return [textwrap.dedent(code) for code in re.findall(r"```\w+\n(.*?) *```", section, re.DOTALL)]
 
 
@@ -37,7 +37,7 @@ def psql(statements):
 def machine(tmp_path_factory):
     (install,), (settings,) = blocks("Install"), blocks("Settings and secrets")
     (tls,), (migrate, logins) = blocks("A remote database"), blocks("Schema and logins")
-    (start, commands), (ports,) = blocks("Start"), blocks("Metrics of workers")
+    (start, commands), (ports, _) = blocks("Start"), blocks("Prometheus", "monitoring")
     secret, sign_on = blocks("Set it up", "single-sign-on")
     client_id = re.search(r"CLIENT_ID=(\w+)", sign_on)[1]
     with boot(image.build(), tmp_path_factory.mktemp("machine")) as machine:
@@ -135,7 +135,7 @@ def test_single_sign_on_logs_in(machine):
 
 
 def test_an_upgrade_restarts_cleanly(machine):
-    (upgrade,) = blocks("Upgrade")
+    (upgrade,) = blocks("Upgrade", "maintenance")
     before = show(machine, "worker@1", "MainPID")
     machine.run(f"cd ~/fencepost\n{upgrade}")
     assert show(machine, "worker@1", "MainPID") != before

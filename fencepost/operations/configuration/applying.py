@@ -40,6 +40,9 @@ _PRIVACY: Final = ("internal", "feature")
 """An entry that names neither opens no type."""
 # They replace a missing or invalid value, so that an entry's other fields are checked too.
 _PLACEHOLDERS: Final = {"name": "unnamed", "id": "unnamed", "url": "https://example.com/"}
+_OLD_SECRET_SIGNS: Final = (
+    "the old secret signs for another day, unless you run `fencepost subscription revoke-secret`"  # noqa: S105
+)
 _LONGEST_SHOWN: Final = 300
 _OPENS: Final = (
     "pruning the private type {name!r} would open its events to every tenant; add it to the file,"
@@ -277,6 +280,8 @@ class Plan:
         else:
             kept = replace(secrets, secret=secrets.secret if spec.secret else "")
             details = _differences(_state(old.terms, secrets.url, kept), new)
+            if spec.secret not in (None, secrets.secret) and terms.signature.is_single:
+                details.append(_OLD_SECRET_SIGNS)
             run = partial(self._update, old, secrets, spec, is_paused=is_paused)
             schemes = {old.signature_scheme, terms.signature_scheme}
             self.generated += spec.secret is None and "ed25519" in schemes and len(schemes) > 1

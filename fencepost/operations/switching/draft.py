@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import hashlib
 import textwrap
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
@@ -93,13 +94,18 @@ class Draft:
         return None
 
     def _name(self, fields: Entry) -> str:
-        """Return the given name or else the host, with a number if the tenant has that already."""
+        """Return the given name or else the host, and a digest of the URL.
+
+        ``apply`` matches by name. So that another import finds the same subscription, the name
+        must not depend on the other endpoints or their order.
+        """
+        url = str(fields.get("url"))
         words = "".join(
             each if each.isprintable() else " " for each in fields.get("name", "")
         ).split()
-        first = name = " ".join(words)[: LONGEST_NAME - 10].strip() or host_of(
-            str(fields.get("url"))
-        )
+        label = (" ".join(words) or host_of(url))[: LONGEST_NAME - 20].strip()
+        digest = hashlib.sha256(url.encode(errors="replace")).hexdigest()[:6]
+        first = name = f"{label} {digest}"
         tenant = fields.get("tenant")
         while self._names[tenant, name]:
             self._names[tenant, first] += 1

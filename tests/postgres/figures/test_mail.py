@@ -277,7 +277,7 @@ def test_a_worker_sends_it_over_implicit_tls(db, serve, configured):
 
 @pytest.mark.slow
 def test_the_manuals_recipe_for_pagerduty(records, db_url, settings, keyring):
-    manual = (Path(__file__).parents[3] / "docs/operating.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/guides/monitoring.md").read_text()
     recipe = re.search(r"fencepost subscription add pagerduty.*?(?=```)", manual, re.DOTALL)[0]
     words, db = shlex.split(recipe.replace("\\\n", "")), records.conn
     given = {name: words[words.index(f"--{name}") + 1] for name in ("filter", "transform")}

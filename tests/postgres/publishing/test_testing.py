@@ -1,4 +1,4 @@
-"""Applications test what they publish as ``docs/testing.md`` says."""
+"""Applications test what they publish as ``docs/guides/testing.md`` says."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from support import doors
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[3] / "docs" / "testing.md"
+PAGE = Path(__file__).parents[3] / "docs/guides/testing.md"
 SHOP = """
 from fencepost import publish
 

@@ -102,7 +102,7 @@ def test_the_one_in_node_acts_once(example: ExampleReceiver, receivers_url: str)
 
 @pytest.mark.programs
 def test_the_guide_has_the_statement_of_the_one_in_node() -> None:
-    guide = (FOLDER.parents[1] / "docs" / "receiving.md").read_text(encoding="utf-8")
+    guide = (FOLDER.parents[1] / "docs/guides/receiving.md").read_text(encoding="utf-8")
     statements = re.findall(r"```sql\n(INSERT.*?)```", guide, re.DOTALL)
     assert len(statements) == 1
     code = (FOLDER / "node_receiver.js").read_text(encoding="utf-8")

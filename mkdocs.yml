@@ -1,0 +1,77 @@
+# For Zensical, which `make site` runs.
+site_name: Fencepost
+docs_dir: build/manual
+use_directory_urls: false
+extra_css: [site.css]
+extra: {generator: false}
+theme:
+  font: false
+  icon: {logo: lucide/fence}
+  features: [content.code.copy, navigation.footer, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate}
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true}
+nav:
+  - Fencepost: README.md
+  - tutorial.md
+  - concepts.md
+  - Guides:
+      - Build:
+          - guides/publishing.md
+          - guides/testing.md
+          - guides/receiving.md
+          - guides/listen.md
+          - guides/api.md
+      - Serve customers:
+          - guides/tenants.md
+          - guides/portal.md
+          - guides/event-types.md
+          - guides/expressions.md
+          - guides/endpoints.md
+          - guides/switching.md
+      - Run it:
+          - guides/production.md
+          - guides/containers.md
+          - guides/configuration.md
+          - guides/access.md
+          - guides/single-sign-on.md
+          - guides/monitoring.md
+          - guides/incidents.md
+          - guides/maintenance.md
+          - guides/fleet.md
+  - Reference:
+      - HTTP API:
+          - Overview: reference/api/README.md
+          - reference/api/events.md
+          - reference/api/deliveries.md
+          - reference/api/replays.md
+          - reference/api/subscriptions.md
+          - reference/api/tenants.md
+          - reference/api/event-types.md
+          - reference/api/access.md
+          - reference/api/monitoring.md
+          - reference/api/objects.md
+      - reference/commands.md
+      - reference/settings.md
+      - reference/dashboard.md
+      - reference/portal.md
+      - reference/subscriptions.md
+      - reference/requests.md
+      - reference/signatures.md
+      - reference/expressions.md
+      - reference/catalogue.md
+      - reference/errors.md
+      - reference/health.md
+      - reference/events.md
+      - reference/metrics.md
+      - reference/limits.md
+      - reference/security.md
+      - reference/performance.md
+      - reference/architecture.md
+  - CHANGELOG.md
+  - Threat model: SECURITY.md
+  - CONTRIBUTING.md

@@ -1,0 +1,134 @@
+"""Writes the API's reference from its OpenAPI document and the recorded examples."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from typing import Final
+
+from api_examples import API, Json, operations
+from markdown_tables import table
+
+PAGES: Final = {
+    "events": ("Events", ("ingest", "events", "listen")),
+    "deliveries": ("Deliveries", ("deliveries", "exchanges", "lookups")),
+    "replays": ("Replays and discards", ("replays", "discards")),
+    "subscriptions": ("Subscriptions", ("subscriptions",)),
+    "tenants": ("Tenants", ("tenants",)),
+    "event-types": ("Event types", ("event-types",)),
+    "access": ("Users, tokens and keys", ("people", "tokens", "keys", "audit")),
+    "monitoring": ("Monitoring", ("stats", "alerts", "workers", "nodes", "health", "openapi")),
+}
+"""Each page's title, and the tags of its operations."""
+
+_FOOT: Final = "<!-- Written by `make docs`. -->"
+_WIDTH: Final = 100
+
+
+def pages(document: Json, examples: Json) -> dict[str, str]:
+    """Return the text of each page, by its name."""
+    unplaced = {tag["name"] for tag in document["tags"]}.difference(*(p[1] for p in PAGES.values()))
+    if unplaced:
+        raise ValueError(f"PAGES has no place for {unplaced}")
+    texts = {}
+    for page, (title, tags) in PAGES.items():
+        found = list(_tagged(document, tags))
+        parts = [part for name, one in found for part in _operation(name, one, examples[name])]
+        rows = ((f"[`{name}`](#{_anchor(name)})", one["summary"]) for name, one in found)
+        texts[page] = "\n\n".join([f"# {title}", table(("Operation", "Does"), rows), *parts])
+    schemas = sorted(document["components"]["schemas"].items())
+    texts["objects"] = "\n\n".join(["# Objects", *(_object(*each) for each in schemas)])
+    return {page: f"{text}\n\n{_FOOT}\n" for page, text in texts.items()}
+
+
+def contents() -> str:
+    """Return the list of pages."""
+    links = [f"- [{title}]({page}.md)" for page, (title, _) in PAGES.items()]
+    return "\n".join([*links, "- [Objects](objects.md): every field of requests and responses"])
+
+
+def _tagged(document: Json, tags: tuple[str, ...]) -> Iterator[tuple[str, Json]]:
+    for tag in tags:
+        yield from ((name, one) for name, one in operations(document) if tag in one["tags"])
+
+
+def _anchor(heading: str) -> str:
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+
+def _operation(name: str, operation: Json, example: Json) -> Iterator[str]:
+    yield f"## `{name}`"
+    yield f"{operation['summary']}. {operation.get('description', '')}".strip()
+    rows = [
+        _row(each["name"], each["schema"] | each, each["in"], is_required=each.get("required"))
+        for each in operation["parameters"]
+        if each["in"] != "path"
+    ]
+    if rows:
+        yield table(("Parameter", "Type", "Meaning"), rows)
+    answer = operation["responses"][str(example["status"])]
+    for verb, part in (("Takes", operation.get("requestBody", {})), ("Returns", answer)):
+        media: Json = part.get("content", {})
+        schema: Json = next((each["schema"] for each in media.values()), {})
+        if "$ref" in schema:
+            yield f"{verb} {_type(schema)}."
+        elif "description" in schema:
+            yield f"{verb} {schema['description']}."
+    yield f"```console\n{_curl(name.partition(' ')[0], example)}\n```"
+    response = example["response"]
+    if isinstance(response, str):
+        yield f"Status {example['status']}" + (f":\n\n```\n{response}\n```" if response else ".")
+    else:
+        yield f"Status {example['status']}:\n\n```json\n{_json(response)}\n```"
+
+
+def _curl(method: str, example: Json) -> str:
+    verb = "" if method == "GET" else f"-X {method} "
+    lines = [f'$ curl {verb}"$FENCEPOST_URL{example["path"]}"']
+    if example["path"].startswith((API, "/metrics")):
+        lines.append('-H "Authorization: Bearer $FENCEPOST_TOKEN"')
+    if isinstance(body := example["request"], str):
+        lines += ["-H 'Content-Type: application/x-ndjson'", f"--data-binary {shlex.quote(body)}"]
+    elif body is not None:
+        lines.append(f"--json {shlex.quote(json.dumps(body))}")
+    return " \\\n    ".join(lines)
+
+
+def _json(value: object, indent: str = "") -> str:
+    """Format JSON, keeping on one line what fits there."""
+    flat, inner = json.dumps(value, ensure_ascii=False), f"{indent}  "
+    if len(inner + flat) < _WIDTH or not isinstance(value, dict | list):
+        return flat
+    if isinstance(value, dict):
+        lines = [f"{json.dumps(name)}: {_json(each, inner)}" for name, each in value.items()]
+    else:
+        lines = [_json(each, inner) for each in value]
+    return f"{flat[0]}\n{inner}" + f",\n{inner}".join(lines) + f"\n{indent}{flat[-1]}"
+
+
+def _object(name: str, schema: Json) -> str:
+    required, fields = schema.get("required", ()), schema.get("properties", {})
+    rows = [_row(key, field, is_required=key in required) for key, field in fields.items()]
+    parts = [f"## {name}", schema.get("description"), rows and table(("Field", "Type", ""), rows)]
+    return "\n\n".join(part for part in parts if part)
+
+
+def _row(name: str, schema: Json, place: str = "", *, is_required: object) -> tuple[str, str, str]:
+    label = f"`{name}`" + (" (header)" if place == "header" else "")
+    return label + ("" if is_required else "?"), _type(schema), schema.get("description", "")
+
+
+def _type(schema: Json) -> str:
+    if "$ref" in schema:
+        name = schema["$ref"].rpartition("/")[2]
+        return f"[{name}](objects.md#{name.lower()})"
+    if choices := schema.get("anyOf") or schema.get("allOf"):
+        return " or ".join(dict.fromkeys(map(_type, choices)))
+    if "enum" in schema:
+        return ", ".join(f"`{each}`" for each in schema["enum"])
+    if schema.get("type") == "array":
+        return f"list of {_type(schema.get('items', {}))}"
+    names = {"uuid": "UUID", "date-time": "time", "time-or-ago": "time"}
+    return names.get(schema.get("format", "")) or str(schema.get("type", "any JSON"))

@@ -1,0 +1,287 @@
+"""The reference's tables of commands, codes, events and limits, made from the code's own values."""
+
+# A constant may be private to its module and still be documented. A row has one line.
+# ruff: noqa: SLF001, E501
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Iterator
+from datetime import timedelta
+from pathlib import Path
+from typing import Final
+
+import click
+from markdown_tables import table
+
+from fencepost import accounts, catalogue, events, importer, models, ndjson, shapes, text
+from fencepost.cli import event as event_commands
+from fencepost.cli.root import cli
+from fencepost.dashboard.api import errors, requests
+from fencepost.dashboard.ui import lists
+from fencepost.dashboard.views import own_tokens
+from fencepost.deliveries import explanation, filters, retry
+from fencepost.expressions import sandbox, saving
+from fencepost.operations import subscriptions
+from fencepost.operations.configuration import reading
+from fencepost.operations.switching import table as csv
+from fencepost.settings import Settings
+from fencepost.stats import alerts
+from fencepost.stats.alerts import AlertKind
+from fencepost.store import deliveries
+from fencepost.subscriptions import credentials, headers, options, signing, spec, urls
+from fencepost.worker.transport import call
+
+# Commands
+
+
+def commands() -> str:
+    """Return a section for each command."""
+    root = click.Context(cli, info_name="fencepost", **cli.context_settings)
+    return "\n\n".join(_below(root))
+
+
+def _below(parent: click.Context) -> Iterator[str]:
+    group = parent.command
+    for name in group.list_commands(parent) if isinstance(group, click.Group) else ():
+        command = group.get_command(parent, name)  # type: ignore[attr-defined]
+        if not command.hidden:
+            context = click.Context(command, parent, name)
+            yield from _command(context)
+            yield from _below(context)
+
+
+def _command(context: click.Context) -> Iterator[str]:
+    command, path = context.command, context.command_path
+    yield f"{'#' * len(path.split())} {path.removeprefix('fencepost ')}"
+    for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
+        if paragraph.startswith("\b"):
+            yield f"```\n{paragraph[2:]}\n```"
+        else:
+            yield re.sub(r"docs/([\w/-]+\.md)", r"[the guide](../\1)", _as_text(paragraph))
+    if isinstance(command, click.Group):
+        return
+    usage = " ".join([path, *command.collect_usage_pieces(context)])
+    examples = (f"$ {example}" for example in getattr(command, "examples", ()))
+    yield "\n".join(["```console", f"Usage: {usage}", *examples, "```"])
+    records = (each.get_help_record(context) for each in command.params)
+    if rows := [(f"`{flags}`", _as_text(words)) for flags, words in filter(None, records)]:
+        yield table(("Option", "Meaning"), rows)
+
+
+def _as_text(words: str) -> str:
+    """Escape what Markdown would take for emphasis or HTML, except in code."""
+    return re.sub(
+        r"`[^`]*`|([*<\[])", lambda found: f"\\{found[1]}" if found[1] else found[0], words
+    )
+
+
+# Errors
+
+_CODES: Final = {
+    "bad_request": "The request cannot be understood",
+    "broken_body": "The body ended early, or its encoding is damaged",
+    "empty_body": "There is no payload",
+    "invalid_json": "The body, or the batch's `line`, is not JSON",
+    "unauthenticated": "The token is missing, revoked or expired",
+    "forbidden": "The token's role, scopes or tenant do not allow this",
+    "loop": "The request is one of Fencepost's own deliveries",
+    "not_found": "It does not exist, or belongs to another tenant",
+    "method_not_allowed": "See the header `Allow`",
+    "request_timeout": "The body did not arrive in time",
+    "conflict": "Its present state does not allow this; nothing was changed",
+    "idempotency_key_reused": "The key was used for another request",
+    "answer_lost": "The first call with this key took effect, but its answer was not kept",
+    "too_large": "The body is beyond [a limit](limits.md)",
+    "unsupported_media_type": "See the operation's content types",
+    "invalid": "The value of `field` is not allowed",
+    "schema_mismatch": "The payload does not match its type's schema",
+    "too_many_requests": "A tenant is beyond [a limit](limits.md)",
+    "defect": "A bug in Fencepost; the server's log has more",
+    "unavailable": "The server cannot answer now",
+    "busy": "Another transaction holds the same rows; nothing was changed",
+    "database_unavailable": "PostgreSQL cannot be reached, or is read-only",
+    "key_unavailable": "An encryption key is missing",
+    "overloaded": "Too many such requests are in progress",
+    "partly_published": "A fleet's node failed during a batch; see `lines`. A 409 if repeating it is unsafe.",
+    "schema_unknown": "Run `fencepost migrate`, or upgrade this dashboard",
+    "tenant_moving": "The tenant is moving to another node",
+    "too_slow": "The query took too long; narrow its filters",
+}  # fmt: skip
+_IN_SOURCE: Final = re.compile(r'(?:code=|_unavailable\(|detail = |Problem\(\d+, )"([a-z_]+)"')
+
+
+def codes() -> str:
+    """Return the API's error codes. Raise ValueError unless exactly those of the source are listed."""
+    statuses = {code: status for status, code in errors.CODES.items()}
+    statuses |= {code: status for _, status, code in errors._STATUS_BY_ERROR}
+    source = "".join(path.read_text("utf-8") for path in Path(errors.__file__).parent.glob("*.py"))
+    if differing := {*statuses, *_IN_SOURCE.findall(source)} ^ _CODES.keys():
+        raise ValueError(f"_CODES and the source differ in {differing}")
+    statuses |= {"broken_body": 400, "empty_body": 400, "loop": 403, "answer_lost": 409}
+    statuses |= {"defect": 500, "busy": 503, "partly_published": 503}
+    rows = ((statuses[code], f"`{code}`", meaning) for code, meaning in _CODES.items())
+    return table(("Status", "Code", "Meaning"), rows)
+
+
+def dead_reasons() -> str:
+    """Return the reasons for which a delivery is a dead letter."""
+    rows = ((f"`{reason}`", words) for reason, words in explanation._DLQ_REASONS.items())
+    return table(("Reason", "Meaning"), rows)
+
+
+# Our own events
+
+_ALERTS: Final = {
+    AlertKind.DLQ_GROWING: "{least:g} dead letters from the last hour remain",
+    AlertKind.RETRIES_HIGH: "{least:.0%} of all attempts, and of at least {among}, are retries",
+    AlertKind.QUEUE_OLD: "Work is {time} overdue, apart from replays and paused subscriptions",
+    AlertKind.SUBSCRIPTION_FAILING: "Its endpoint or settings [keep failing](health.md#alerts-and-notices)",
+    AlertKind.SUBSCRIPTION_PAUSED: "It answered 410, failed for five days or was paused by hand",
+    AlertKind.TENANT_PAUSED: "A paused tenant has kept a delivery waiting for {time}",
+    AlertKind.DELIVERIES_BLOCKED: "[A reason of ours](health.md#reasons) blocks deliveries; one alert for each",
+    AlertKind.WORKERS_GONE: "No worker ran for {time}; one event, sent afterwards",
+    AlertKind.TRANSACTION_OLD: "A transaction is over {time} old",
+    AlertKind.CLOCK_WRONG: "The clocks of a worker and the database differ by {time}",
+    AlertKind.NODE_AWAY: "A node of a [fleet](../guides/fleet.md) cannot be reached",
+    AlertKind.NODE_SLOT_LOST: "A node's replication slot is lost or missing",
+    AlertKind.NODE_STALE: "A node's copies are a minute old",
+    AlertKind.NODE_MOVE_STALLED: "A tenant's move was interrupted, and no worker has ended it",
+    AlertKind.NODE_NO_WORKERS: "A node has no worker",
+    AlertKind.NODE_WAL_HELD: "A node's slot keeps 1 GB of WAL, or half of `max_slot_wal_keep_size`",
+}  # fmt: skip
+
+
+def alert_events() -> str:
+    """Return the alerts with their thresholds."""
+    rows = [
+        (
+            f"`{kind.event_type}`",
+            _ALERTS[kind].format(least=rule.least, among=rule.among, time=_time(rule.least)),
+            _time(rule.opens_after),
+            _time(rule.closes_after),
+        )
+        for kind, rule in alerts.RULES.items()
+    ]
+    return table(("Event", "When", "Opens after", "Closes after"), rows)
+
+
+def notice_events() -> str:
+    """Return what tenants are told about their endpoints."""
+    rows = (
+        (f"`fencepost.endpoint.{kind}`", f"`{reason}`", words)
+        for (kind, reason), words in alerts._NOTICES.items()
+    )
+    return table(("Event", "`reason`", "Your endpoint…"), rows)
+
+
+# Limits
+
+
+def _time(span: float | timedelta) -> str:
+    seconds = span.total_seconds() if isinstance(span, timedelta) else span
+    for unit, size in (("day", 86_400), ("hour", 3600), ("minute", 60), ("second", 1)):
+        if seconds >= size:
+            return f"{seconds / size:,g} {unit}{'' if seconds == size else 's'}"
+    return f"{seconds * 1000:g} ms" if seconds else "at once"
+
+
+def _size(count: int) -> str:
+    units = (("MiB", 1 << 20), ("MB", 10**6), ("KiB", 1 << 10), ("kB", 1000), ("bytes", 1))
+    return next(f"{count // size:,} {unit}" for unit, size in units if count % size == 0)
+
+
+def limits() -> str:
+    """Return every limit that a user can meet."""
+    usual = Settings.load({"FENCEPOST_DATABASE_URL": "postgresql://db/app"}, program="command")
+
+    def setting(name: str) -> str:
+        value = getattr(usual, name)
+        shown = _size(value) if name.endswith("bytes") else value
+        return f"{shown}, or `FENCEPOST_{name.upper()}`"
+
+    groups: dict[str, dict[str, object]] = {
+        "Event": {
+            "Payload": setting("max_payload_bytes"),
+            "Levels of nesting in JSON": events.MAX_DEPTH,
+            "Characters in its type": events.MAX_EVENT_TYPE,
+            "Characters in a tenant's id": events.MAX_TENANT,
+            "Characters in an idempotency key": re.findall(r"\d+", events.KEY)[-1],
+            "References": events.MAX_REFS,
+            "Characters in a reference": events.MAX_REF_VALUE,
+        },
+        "Subscription": {
+            "Characters in its name": options.LONGEST_NAME,
+            "Characters in its URL": urls.MAX_URL_CHARACTERS,
+            "Event types": options.MOST_EVENT_TYPES,
+            "Custom headers": headers.MAX_HEADERS,
+            "Size of custom headers": _size(headers.MAX_HEADER_BYTES),
+            "Characters in a secret": signing.LONGEST_SECRET,
+            "Overlap of two secrets": _time(signing.LONGEST_OVERLAP),
+            "A certificate or key": _size(options.LONGEST_PEM),
+            "OAuth2 parameters": credentials.MOST_PARAMETERS,
+            "Attempts": options.MOST_ATTEMPTS,
+            "Wait between attempts": _time(options.LONGEST_WAIT),
+            "Requests in flight": options.MOST_IN_FLIGHT,
+            "Deadline": _time(options.LONGEST_DEADLINE),
+        },
+        "Response": {
+            "Body that is read": _size(call.MAX_BODY_READ),
+            "Body that is kept": _size(models.MAX_BODY_KEPT),
+            "`Retry-After` that is obeyed": _time(retry.MAX_RETRY_AFTER),
+        },
+        "Expression": {
+            "Characters": saving.LONGEST,
+            "Processor time for one event": _time(sandbox.SECONDS),
+            "Memory, enforced on Linux": _size(sandbox.MEMORY_BYTES),
+            "Transformed body": _size(sandbox.RESULT_BYTES),
+        },
+        "Tenant": {
+            "Contacts": models.MOST_CONTACTS,
+            "Features": models.MOST_FEATURES,
+            "Life of a portal link": _time(accounts.LONGEST_LINK_SECONDS),
+        },
+        "Customer": {
+            "Endpoints; then 409": setting("tenant_max_endpoints"),
+            "Replays and backfills an hour; then 429": setting("tenant_replays_per_hour"),
+            "Test events a minute; then 429": subscriptions.TESTS_PER_MINUTE,
+            "API tokens": own_tokens.MOST,
+            "Deadline": _time(spec.LONGEST_CUSTOMER_DEADLINE),
+            "Overlap of two secrets": _time(subscriptions.LONGEST_CUSTOMER_OVERLAP),
+        },
+        "API": {
+            "Lines in a batch": ndjson.MAX_LINES,
+            "Size of a batch": setting("max_batch_bytes"),
+            "Other bodies, apart from event types": _size(requests.MAX_BODY_BYTES),
+            "Items on a page": shapes.MAX_LIMIT,
+            "Values of one filter": filters.MOST_VALUES,
+            "Characters in a reason": text.LONGEST_REASON,
+            "Life of a token, if it has one": _time(timedelta(accounts.LONGEST_TOKEN_DAYS)),
+        },
+        "Event type": {
+            "Characters in a description": catalogue.LONGEST_DESCRIPTION,
+            "A schema or example": _size(catalogue._MAX_JSON_BYTES),
+            "Types in an import": importer._MOST_TYPES,
+            "Files of an import": _size(importer.MAX_BYTES),
+        },
+        "Commands": {
+            "File of `apply`": _size(reading.MAX_BYTES),
+            "File of `import csv`": _size(csv.MAX_BYTES),
+            "Lines of `publish --ndjson`": event_commands._MOST_LINES,
+        },
+        "Dashboard": {
+            "Rows in a CSV export": lists.MOST_ROWS,
+            "Events searched for a part of a key or type": deliveries.EVENTS_SEARCHED,
+        },
+    }
+    rows = (
+        (
+            f"**{group}**" if number == 0 else "",
+            what,
+            f"{most:,}" if isinstance(most, int) else most,
+        )
+        for group, members in groups.items()
+        for number, (what, most) in enumerate(members.items())
+    )
+    return table(("Of", "What", "At most"), rows)
