@@ -36,6 +36,8 @@ def of_the_portal(page: Page, link: str) -> None:
     page.get_by_role("button").click()
     page.get_by_role("link", name="Event log").click()
     page.wait_for_url("**/events*")
+    page.locator("summary", has_text="on all").first.click()
+    page.get_by_role("button", name="Replay", exact=True).first.wait_for()
     page.screenshot(path=FOLDER / "portal.png")
 
 
@@ -47,7 +49,7 @@ def main() -> None:
         browser = playwright.chromium.launch(executable_path=program)
         of_the_dashboard(browser.new_page(viewport={"width": 1440, "height": 960}), login, fenced)
         link = json.loads(demo.command("tenant", "link", "globex"))["url"]
-        of_the_portal(browser.new_page(viewport={"width": 1100, "height": 620}), link)
+        of_the_portal(browser.new_page(viewport={"width": 1100, "height": 720}), link)
 
 
 if __name__ == "__main__":

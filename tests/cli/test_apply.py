@@ -330,7 +330,7 @@ def test_a_file_that_is_not_a_configuration_gets_its_line(apply):
         ("alerts: []\n# café\n".encode("latin-1"), ":2: this is not UTF-8"),
         (laughs, "aliases repeat too much"),
         ("alerts: " + "[" * 500, "nested more than"),
-        pytest.param("#" * 64_000_001, "larger than 64 MB", id="large"),
+        ("#" * 64_000_001, "larger than 64 MB"),
     ]:
         assert part in apply(text, "--prune", status=2).stderr
 

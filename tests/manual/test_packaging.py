@@ -200,7 +200,7 @@ def test_the_tutorial_can_be_followed(source: str, wheel: Path, place: Path, req
     folder, shop = place / f"tutorial-{source}", str(free_port())
     others = {
         "sdist": f"{sdist}[server,embedded]",
-        "git": f"fencepost[server,embedded] @ git+{ROOT.as_uri()}",
+        "git": f"fencepost[server,embedded] @ git+file://localhost{ROOT}",
     }
     if source in others:
         bin_dir = install_as_told(folder, others[source])
