@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import shlex
 from collections.abc import Iterator
 from typing import Final
@@ -36,8 +35,9 @@ def pages(document: Json, examples: Json) -> dict[str, str]:
     for page, (title, tags) in PAGES.items():
         found = list(_tagged(document, tags))
         parts = [part for name, one in found for part in _operation(name, one, examples[name])]
-        rows = ((f"[`{name}`](#{_anchor(name)})", one["summary"]) for name, one in found)
-        texts[page] = "\n\n".join([f"# {title}", table(("Operation", "Does"), rows), *parts])
+        titles = [_title(one) for _, one in found]
+        links = " · ".join(f"[{each}](#{each.lower().replace(' ', '-')})" for each in titles)
+        texts[page] = "\n\n".join([f"# {title}", links, *parts])
     schemas = sorted(document["components"]["schemas"].items())
     texts["objects"] = "\n\n".join(["# Objects", *(_object(*each) for each in schemas)])
     return {page: f"{text}\n\n{_FOOT}\n" for page, text in texts.items()}
@@ -54,12 +54,13 @@ def _tagged(document: Json, tags: tuple[str, ...]) -> Iterator[tuple[str, Json]]
         yield from ((name, one) for name, one in operations(document) if tag in one["tags"])
 
 
-def _anchor(heading: str) -> str:
-    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+def _title(operation: Json) -> str:
+    return str(operation["operationId"]).replace("_", " ").capitalize()
 
 
 def _operation(name: str, operation: Json, example: Json) -> Iterator[str]:
-    yield f"## `{name}`"
+    yield f"## {_title(operation)}"
+    yield f"`{name}`"
     yield f"{operation['summary']}. {operation.get('description', '')}".strip()
     rows = [
         _row(each["name"], each["schema"] | each, each["in"], is_required=each.get("required"))
@@ -111,7 +112,11 @@ def _json(value: object, indent: str = "") -> str:
 def _object(name: str, schema: Json) -> str:
     required, fields = schema.get("required", ()), schema.get("properties", {})
     rows = [_row(key, field, is_required=key in required) for key, field in fields.items()]
-    parts = [f"## {name}", schema.get("description"), rows and table(("Field", "Type", ""), rows)]
+    parts = [
+        f"## {name}",
+        schema.get("description"),
+        rows and table(("Field", "Type", "Meaning"), rows),
+    ]
     return "\n\n".join(part for part in parts if part)
 
 

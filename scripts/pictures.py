@@ -37,7 +37,7 @@ def of_the_portal(page: Page, link: str) -> None:
     page.get_by_role("link", name="Event log").click()
     page.wait_for_url("**/events*")
     page.locator("summary", has_text="on all").first.click()
-    page.get_by_role("button", name="Replay", exact=True).first.wait_for()
+    page.get_by_role("link", name="Headers and attempts").wait_for()
     page.screenshot(path=FOLDER / "portal.png")
 
 

@@ -71,10 +71,9 @@ def _command(context: click.Context) -> Iterator[str]:
 
 
 def _as_text(words: str) -> str:
-    """Escape what Markdown would take for emphasis or HTML, except in code."""
-    return re.sub(
-        r"`[^`]*`|([*<\[])", lambda found: f"\\{found[1]}" if found[1] else found[0], words
-    )
+    """Escape what Markdown would take for emphasis, a link or HTML, except in code."""
+    escapes = {"*": r"\*", "[": r"\[", "<": "&lt;"}
+    return re.sub(r"`[^`]*`|[*<\[]", lambda found: escapes.get(found[0], found[0]), words)
 
 
 # Errors
@@ -268,7 +267,7 @@ def limits() -> str:
         "Commands": {
             "File of `apply`": _size(reading.MAX_BYTES),
             "File of `import csv`": _size(csv.MAX_BYTES),
-            "Lines of `publish --ndjson`": event_commands._MOST_LINES,
+            "Lines of `publish --ndjson`, within the size of a batch": event_commands._MOST_LINES,
         },
         "Dashboard": {
             "Rows in a CSV export": lists.MOST_ROWS,

@@ -178,7 +178,7 @@ def as_mermaid() -> str:
 
 def states_as_markdown() -> str:
     """Render the table of states and facts for the documentation."""
-    lines = ["| | | |", "|---|---|---|"]
+    lines = ["| Name | Is | Meaning |", "|---|---|---|"]
     lines += [
         f"| `{word}` | {'state' if word in set(State) else 'in the trail'} | {meaning} |"
         for word, meaning in MEANINGS.items()
