@@ -73,6 +73,13 @@ window.WebhookPortal = {
     listen("scroll", sendView);
     listen("resize", sendView);
 
+    /* A browser does not say that it refused a frame, so silence is the only sign. */
+    function checkLoaded() {
+      if (hasLoaded || listening.signal.aborted) return;
+      console.error(`The portal does not answer. Is ${location.origin} among its portal origins, exactly so?`);
+    }
+    frame.addEventListener("load", () => setTimeout(checkLoaded, 1000), { once: true });
+
     frame.title = options.title ?? "Webhooks";
     frame.allow = "clipboard-write";
     Object.assign(frame.style, { display: "block", width: "100%", height: "480px", border: "0" });

@@ -164,7 +164,10 @@ def _to_login() -> Response:
 
 def _http(error: HTTPException) -> Response:
     if isinstance(error, SecurityError):  # url_for() does not work with an untrusted host
-        return make_response("This server does not answer to that host name.\n", 400, _PLAIN_TEXT)
+        words = (
+            "This server does not answer to that host name. It is not among its trusted hosts.\n"
+        )
+        return make_response(words, 400, _PLAIN_TEXT)
     status = error.code or 500
     if status < 400:  # noqa: PLR2004  # a redirect that Flask raises
         return make_response(error.get_response())

@@ -37,6 +37,7 @@ from fencepost.store.subscriptions import find_subscription
 
 B = TypeVar("B", bound=BulkAction)
 _DEFAULT_REASON: Final = "from the command line"
+_EPOCH: Final = "1970-01-01T00:00Z"
 _POLL_SECONDS: Final = 0.25
 _MOST_NAMED: Final = 3
 _COUNTS: Final = ("matched", "eligible", "not_eligible", "discarded")
@@ -105,8 +106,10 @@ def list_(limit: int, after: str | None, before: str | None, *, as_json: bool, *
         print_deliveries(db, scope, limit=limit, after=after, before=before, as_json=as_json)
 
 
-def _dead(db: Session, filters: Mapping[str, Any]) -> DeliveryFilter:
-    return replace(read_scope(db, filters), state=(State.DLQ,), discarded=False)
+def _dead(db: Session, filters: Mapping[str, Any], *, is_strict: bool = False) -> DeliveryFilter:
+    return replace(
+        read_scope(db, filters, is_strict=is_strict), state=(State.DLQ,), discarded=False
+    )
 
 
 @dlq_command.command(
@@ -114,22 +117,20 @@ def _dead(db: Session, filters: Mapping[str, Any]) -> DeliveryFilter:
     examples=(
         "fencepost dlq replay --subscription shop --dry-run",
         "fencepost dlq replay --subscription shop --reason 'shop is fixed' --yes",
+        "fencepost dlq replay --tenant acme --from -2d --with-retrying",
         "fencepost dlq replay --error timeout --from -24h --rate 50",
     ),
 )
 @_bulk_options
 @click.option("--rate", type=float, metavar="N", help="Deliveries per second per subscription.")
 @click.option("--newest-first", is_flag=True, help="Replay the newest dead letters first.")
-def replay(
-    *,
-    reason: str | None,
-    rate: float | None,
-    newest_first: bool,
-    dry_run: bool,
-    yes: bool,
-    as_json: bool,
-    **filters: Any,  # noqa: ANN401 - options
-) -> None:
+@click.option(
+    "--with-retrying",
+    is_flag=True,
+    help="Also send now what failed and waits for a retry. Then --from applies to the last"
+    " failure, and --to to the time of publishing.",
+)
+def replay(*, with_retrying: bool, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None:  # noqa: ANN401
     """Send all matching dead letters again.
 
     Shows the count and asks you to type it to confirm. Each delivery gets a full set of attempts;
@@ -137,13 +138,21 @@ def replay(
     command.
     """
     with connected() as db:
+        scope, failed_since = _dead(db, options, is_strict=True), None
+        retrying = replace(scope, state=(State.RETRIED,), since=None, until=None)
+        if with_retrying:
+            failed_since = bulk.read_past(db.conn, "from", options["since"] or _EPOCH)
+            scope = replace(scope, since=None)
+        elif ops.deliveries.list_page(db, retrying, limit=1).rows:
+            say("Other deliveries still wait for a retry. To send them now, add --with-retrying.")
         draft = partial(
             ops.bulk.draft_replay,
             db,
-            _dead(db, filters),
-            reason=reason or _DEFAULT_REASON,
-            rate=rate,
-            newest_first=newest_first,
+            scope,
+            failed_since=failed_since,
+            reason=options["reason"] or _DEFAULT_REASON,
+            rate=options["rate"],
+            newest_first=options["newest_first"],
         )
         action = _confirm_and_start(db, draft, _replay_counts, dry_run=dry_run, yes=yes)
         _follow(db, action, as_json=as_json)
@@ -222,7 +231,8 @@ def _watching(action: BulkAction, what: str) -> Iterator[Show]:
             yield show
     except KeyboardInterrupt:
         raise click.ClickException(
-            f"{_name(action)} continues on the workers. To stop it, cancel it on its page, or with"
+            f"{_name(action)} continues on the workers. To stop it, cancel it on the dashboard's"
+            f" page /{action.thing}s/{action.id}, or with"
             f" POST /api/v1/{action.thing}s/{action.id}/cancel."
         ) from None
 
@@ -234,6 +244,8 @@ def _again(action: Replay) -> str:
 def _replay_counts(draft: Replay) -> str:
     if bulk.MISSED_SINCE in draft.filter:
         return f"Missed events: {draft.eligible}."
+    if bulk.FAILED_SINCE in draft.filter:
+        return f"Failed deliveries: {draft.matched}, of which {draft.eligible} can be sent again."
     not_eligible = draft.matched - draft.eligible
     why = in_words(draft.not_eligible)
     left = f", {not_eligible} of them cannot be sent again: {why}" if not_eligible else ""
@@ -287,7 +299,7 @@ def discard(*, reason: str | None, dry_run: bool, yes: bool, as_json: bool, **fi
     replays skip them. If you interrupt this command, a worker finishes the job.
     """
     with connected() as db:
-        scope = _dead(db, filters)
+        scope = _dead(db, filters, is_strict=True)
         draft = partial(ops.bulk.draft_discard, db, scope, reason=reason or _DEFAULT_REASON)
         action = _confirm_and_start(db, draft, _discard_counts, dry_run=dry_run, yes=yes)
         if action.state != "DRAFT":

@@ -67,8 +67,13 @@ _CURSOR_KEY: Final = b"a place in a list of the command line"
 """Not a secret: CLI users can read the database anyway, and may not have the dashboard's key."""
 
 
-def read_scope(db: Session, options: Mapping[str, Any]) -> DeliveryFilter:
-    """Build a filter from ``filter_options``, and cover the nodes that it is about."""
+def read_scope(
+    db: Session, options: Mapping[str, Any], *, is_strict: bool = False
+) -> DeliveryFilter:
+    """Build a filter from ``filter_options``, and cover the nodes that it is about.
+
+    An unknown tenant is only mentioned, unless ``is_strict``.
+    """
     subs = [find_subscription(db.conn, text, *options["tenant"]) for text in options["sub"]]
     params: dict[str, list[str]] = {}
     for name, parameter in PARAMETERS.items():
@@ -84,6 +89,8 @@ def read_scope(db: Session, options: Mapping[str, Any]) -> DeliveryFilter:
         try:
             get_tenant(db.conn, tenant)
         except NotFoundError as error:
+            if is_strict:
+                raise
             say(str(error))
     cover(db, scope.tenant or [sub.tenant for sub in subs], all_nodes=options["all_nodes"])
     return ops.deliveries.for_caller(db, scope)

@@ -254,8 +254,8 @@ def require_database(settings: Settings) -> None:
     """Refuse to make an embedded database in whatever folder a command happens to run."""
     if settings.is_embedded and not has_database(settings.home):
         raise NotFoundError(
-            f"there is no database in {settings.home} yet; start one with: fencepost up"
-            " (or set FENCEPOST_HOME or FENCEPOST_DATABASE_URL)"
+            f"there is no database in {settings.home} yet; set FENCEPOST_DATABASE_URL or"
+            " FENCEPOST_HOME to yours, or start one with: fencepost up"
         )
 
 

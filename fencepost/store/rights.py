@@ -64,8 +64,9 @@ def prepare(conn: Connection[Any], schema: str) -> None:
         rights = "; ".join(dict.fromkeys(need.right for need in unmet if need.right))
         statements = " ".join(f"{need.statement.as_string(conn)};" for need in unmet)
         raise SchemaError(
-            f"The login {login!r} may not prepare this database. It lacks: {rights}. Use a login"
-            f" with these rights, or have an administrator run this in the database"
+            f"The login {login!r} may not prepare this database. It lacks: {rights}. Use the"
+            " owner's login (under systemd: systemctl start fencepost-migrate), or, if this one"
+            f" is to migrate, have an administrator run this in the database"
             f" {conn.info.dbname!r} first: {statements}"
         )
     # Without this, our roles only miss the ages of other logins' transactions.

@@ -81,7 +81,8 @@ def check_url(text: object, rules: EndpointRules) -> Endpoint:
     if scheme not in _DEFAULT_PORTS:
         raise _invalid("a URL must begin with https://")
     if scheme == "http" and not rules.allow_http:
-        when = "not accepted" if rules.is_discreet else "accepted only where FENCEPOST_ALLOW_HTTP=1"
+        allowed = "accepted only by programs that were started with FENCEPOST_ALLOW_HTTP=1"
+        when = "not accepted" if rules.is_discreet else allowed
         raise _invalid(f"use https (plain http is {when})")
     host, port = _check_authority(split.netloc)
     if host != (split.hostname or "") or host != (parsed.host or "").strip("[]").lower():

@@ -255,3 +255,16 @@ def test_six_steps_without_javascript_or_tls(new_page, sender):
     six_steps(page.main_frame, records, lambda: records.value(query), "Show the details")
     page.reload()
     expect(page.get_by_test_id("delivery-state")).to_contain_text("Delivered")
+
+
+def test_the_script_names_the_origin_that_is_not_listed(browser, sender):
+    link = sender.url + portal_link(sender.records, "initech")
+    html = (
+        f'<body><script src="{sender.url}/portal/embed.js"></script>'
+        f'<script>WebhookPortal.mount(document.body, {{link: () => "{link}"}})</script>'
+    )
+    script = in_turn(Answer(headers={"Content-Type": "text/html"}, body=html.encode()))
+    with Receiver(script) as other, browser.new_context() as context:
+        page = context.new_page()
+        with page.expect_console_message(lambda said: f"Is {other.url} among" in said.text):
+            page.goto(other.url)

@@ -16,6 +16,7 @@ import pytest
 from fencepost import operations
 from fencepost.store.bulk import requeue_batch, take_due
 from fencepost.store.connections import connect
+from support import factories
 from support.commands import Commands
 from support.records import Records
 from support.waiting import eventually
@@ -224,3 +225,21 @@ def test_what_comes_in_after_the_count_is_left_alone(fencepost: Commands, record
                 requeue_batch(conn, replay, 10)
     running.join()
     assert counts(records) == {"RETRIED": 2, "DLQ": 1}
+
+
+def test_a_replay_mentions_waiting_retries_and_can_include_them(fencepost, records):
+    old, dead, retried, fine = records.deliveries(records.subscription(tenant="acme").id, 4)
+    (foreign,) = records.deliveries(records.subscription(tenant="globex").id)
+    records.send(old, 404)
+    factories.pass_time(records.conn, 7200)
+    for id_, status in ((dead, 404), (retried, 503), (fine, 200), (foreign, 503)):
+        records.send(id_, status)
+    replay = ("dlq", "replay", "--tenant", "acme", "--dry-run")
+    assert "add --with-retrying" in fencepost.run(*replay).stderr
+    assert fencepost.json(*replay, "--with-retrying")["eligible"] == 3
+    assert fencepost.json(*replay, "--with-retrying", "--from", "-1h")["eligible"] == 2
+
+
+@pytest.mark.parametrize("action", ["replay", "discard"])
+def test_a_bulk_action_for_a_mistyped_tenant_fails(fencepost, action):
+    assert "no tenant" in fencepost.run("dlq", action, "--tenant=acmee", "--yes", status=1).stderr

@@ -122,7 +122,7 @@ def test_many_say_as_of_when_they_were_counted(
     page = operator.get("/dlq").text
     assert "Counted <time" in page
     assert "about 120" in rows_of(page)[0]
-    assert re.search(r'data-testid="dlq-totals"><b>about 120</b> at <time', page)
+    assert re.search(r'data-testid="dlq-totals"><b>about 120</b> in all at <time', page)
 
 
 def test_an_empty_queue_tells_its_past(viewer: FlaskClient, records: Records) -> None:

@@ -22,7 +22,7 @@ API = "/api/"
 PUBLIC_ROUTES = {
     "/", "/favicon.ico", "/healthz", "/login", "/login/<token>", "/logout", "/readyz",
     "/robots.txt", "/static/<name>", "/api/v1/subscriptions/<subscription_id>/public-keys",
-    "/login/sso", "/login/sso/callback", "/embed.js",
+    "/login/sso", "/login/sso/callback", "/embed.js", "/openapi.json",
 }  # fmt: skip
 PLACES = {"name": "replay", "number": "1", "event_type": "a.b"}
 Asker = Callable[[Route], int]

@@ -139,7 +139,7 @@ def test_a_new_subscription_inherits_unless_it_describes_its_own():
     assert terms(house).retry_preset == "standard-webhooks"
     assert not terms(house, standard_signature=False).signature.with_standard
     assert terms(house, **custom_fields(Custom("X-B"))).signature == signing.Signature(
-        "custom", "X-B"
+        "custom", "X-B", with_standard=True
     )
     assert terms(house, signature_scheme="standard").signature == signing.read_signature({})
     stripe = terms({"HEADER_PREFIX": "X-Acme-"}, signature_scheme="stripe")
