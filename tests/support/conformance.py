@@ -43,7 +43,7 @@ RELATED: Final = frozenset(
 DOCUMENTS: Final = frozenset({"file", "schema", "example", "validation", "description", "group"})
 """Likewise in the catalogue: documents and prose have rules of their own."""
 
-LISTS: Final = [each.name for each in PARAMETERS if each.is_many]
+LISTS: Final = [name for name, each in PARAMETERS.items() if each.is_repeatable]
 
 ISSUED: Final = frozenset({"after", "before", "subscription"})
 
