@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import schemathesis
 from hypothesis import strategies as st
+from schemathesis.core.failures import AcceptedNegativeData
 from schemathesis.openapi.checks import (
-    AcceptedNegativeData,
     AllowHeaderMismatch,
     RejectedPositiveData,
     UnsupportedMethodResponse,
