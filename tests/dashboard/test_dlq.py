@@ -44,7 +44,7 @@ def test_it_shows_causes_with_counts_and_what_to_do(
     assert "not replayable" in second
     assert "The subscription was removed: there is nowhere to send them." in second
     assert "Replay all 4 that match…" in page
-    assert re.search(r"<b>4</b> \(<a [^>]+>\+4 in the last hour", page)
+    assert re.search(r"<b>4</b> in all \(<a [^>]+>\+4 in the last hour", page)
 
 
 def test_a_cause_leads_to_its_rows_and_a_viewer_has_no_buttons(
