@@ -72,7 +72,7 @@ def read_scope(
 ) -> DeliveryFilter:
     """Build a filter from ``filter_options``, and cover the nodes that it is about.
 
-    An unknown tenant is only mentioned, unless ``is_strict``.
+    Unknown tenants are only mentioned, unless ``is_strict`` and no other is named.
     """
     subs = [find_subscription(db.conn, text, *options["tenant"]) for text in options["sub"]]
     params: dict[str, list[str]] = {}
@@ -85,13 +85,16 @@ def read_scope(
     except InvalidInputError as error:
         hint = _flags(PARAMETERS[error.field])[0] if error.field in PARAMETERS else None
         raise click.BadParameter(str(error), param_hint=hint) from error
+    unknown = []
     for tenant in scope.tenant:
         try:
             get_tenant(db.conn, tenant)
         except NotFoundError as error:
-            if is_strict:
-                raise
-            say(str(error))
+            unknown.append(error)
+    if is_strict and unknown and len(unknown) == len(scope.tenant):
+        raise unknown[0]
+    for each in unknown:
+        say(str(each))
     cover(db, scope.tenant or [sub.tenant for sub in subs], all_nodes=options["all_nodes"])
     return ops.deliveries.for_caller(db, scope)
 

@@ -172,7 +172,7 @@ def test_up_that_is_killed_takes_everything_with_it(
     up = Command(environ_of_home, "up", "--no-show-logs")
     up.says(
         r"\n\nDashboard .+\nLog in .+\nNew link .+ user link admin --base-url http\S+\n"
-        r"API token .+\nLogs .+\nCtrl"
+        r"API token .+\nDatabase .+\nLogs .+\nCtrl"
     )
     first_line = eventually((home / "logs" / "worker.log").read_text).splitlines()[0]
     assert first_line not in up.output

@@ -31,6 +31,8 @@ OTHERS = {
     "fencepost/cli/demo.py": "looks for a free port",
     "fencepost/cli/run.py": "waits for the dashboard that it started",
     "fencepost/client/connection.py": "programs of others use it to ask a dashboard",
+    "fencepost/client/svix.py": "reads the Svix that an operator names on the command line",
+    "fencepost/local/ports.py": "looks for a free port",
     "fencepost/expressions/evaluator.py": "talks to its parent process",
     "fencepost/expressions/sandbox.py": "talks to its child process",
     "fencepost/subscriptions/egress.py": "looks up where Fencepost itself listens",

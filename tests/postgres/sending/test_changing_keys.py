@@ -12,7 +12,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.receiver import verify
+from fencepost.receiver import Custom, verify
 from fencepost.store.keys import KINDS, rewrap
 from fencepost.store.settlements import read_keyless
 from fencepost.store.subscriptions import revoke_secret, rotate_secret
@@ -117,11 +117,16 @@ def test_a_retry_is_sent_after_everything_was_wrapped_anew(
 def test_a_pending_retry_is_signed_with_the_secrets_of_its_own_moment(
     db: Connection[Any], db_url: str, settings: Any, scheme: Any, meanwhile: str
 ) -> None:
-    """After a double rotation: all three; but the last alone once the others have ended."""
-    ring, verify_as_receivers = Keyring.parse(OLD_ENDPOINT), VERIFIERS[scheme]
+    """After a double rotation: all three, or the oldest where only one fits; later, the last."""
+    ring = Keyring.parse(OLD_ENDPOINT)
+    named = Custom("X-Sign") if scheme == "custom" else scheme
+    verify_as_receivers = VERIFIERS.get(scheme) or (
+        lambda request, secret: verify(request.body, request.headers, secret, scheme=named)
+    )
     with Receiver(in_turn(503, 200)) as receiver, WorkerThread(Worker(settings(db_url, **FIRST))):
         id_, first = subscribe(
             db, ring, receiver.url, signature_scheme=scheme,
+            signature_header="X-Sign" if scheme == "custom" else None,
             backoff_base_seconds=600, backoff_cap_seconds=600,
         )  # fmt: skip
         publish(db, OLD)
@@ -142,9 +147,10 @@ def test_a_pending_retry_is_signed_with_the_secrets_of_its_own_moment(
         before, retried = receiver.wait_for(2)
 
     verify_as_receivers(before, first)
-    for secret in secrets if meanwhile == "nothing" else secrets[2:]:
-        verify_as_receivers(retried, secret)
-    if meanwhile != "nothing":
-        for secret in secrets[:2]:
+    in_overlap = secrets[:1] if scheme in {"github", "shopify", "custom"} else secrets
+    for secret in secrets:
+        if secret in (in_overlap if meanwhile == "nothing" else secrets[2:]):
+            verify_as_receivers(retried, secret)
+        else:
             with pytest.raises(REFUSALS):
                 verify_as_receivers(retried, secret)
