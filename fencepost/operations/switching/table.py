@@ -37,7 +37,9 @@ _DAMAGED: Final = {
     r"#(NAME\?|VALUE!|REF!|N/A)": "a spreadsheet took it for a formula; save that column as text",
     r"\\\\?x([0-9a-f]{2})+": "it is of the type bytea; export it with convert_from(…, 'UTF8')",
 }
-_UNCLEAR_STATE: Final = re.compile(r"status|state|(is)?(deleted|archived|revoked|disabled)(at)?")
+_UNCLEAR_STATE: Final = re.compile(
+    r"status|state|(is)?(deleted|removed|discarded|archived|revoked|disabled|paused|suspended)(at|on)?"
+)
 
 
 class Choices(NamedTuple):
@@ -152,16 +154,17 @@ def _find_columns(headings: list[str], choices: Choices) -> dict[str, int]:
                 f"no column is {field}, among {', '.join(each[:40] for each in headings)}; pass"
                 f" --column {field}=HEADING, or --column {field}= if there is none"
             )
-    has_state = bool({"active", "disabled"} & {*places, *choices.columns})
+    is_state_chosen = bool({"active", "disabled"} & {*choices.columns})
     for place, heading in enumerate(headings):
         if (
             place not in places.values()
             and _UNCLEAR_STATE.fullmatch(_plain(heading))
-            and not has_state
+            and not is_state_chosen
         ):
+            state = f"active={headings[places['active']] if 'active' in places else ''}"
             raise SettingsError(
-                f"the column {heading!r} may say that an endpoint is off; replace it with a column"
-                " active of true or false, or pass --column active= to ignore it"
+                f"the column {heading!r} may say that an endpoint is off; export a column active"
+                f" of true or false in its place, or pass --column {state} to ignore it"
             )
     return places
 
