@@ -87,7 +87,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     app.jinja_env.trim_blocks = True
     app.jinja_env.lstrip_blocks = True
     app.url_map.strict_slashes = False
-    security.mount_portal(app)
+    security.mount_portal(app, settings.conventions.portal_cookie_prefix)
     if settings.proxy_hops:
         security.trust_proxies(app, settings.proxy_hops)
     security.check_hosts(app, settings.trusted_hosts)
@@ -107,7 +107,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     )
     layout.serve_assets(app, branding.files(settings))
     security.add_headers(app)
-    app.after_request(fleet.disclose)
+    app.after_request(partial(fleet.disclose, settings.conventions))
     app.teardown_request(fleet.leave_seat)
     errors.init_app(app)
     admission.init_app(app)

@@ -128,7 +128,7 @@ def reword(message: str) -> str:
 
 def cookie_prefix() -> str:
     """Return how cookie names begin. The portal has its own, so one browser can use both."""
-    return "fencepost_portal_" if is_portal() else "fencepost_"
+    return runtime().settings.conventions.portal_cookie_prefix if is_portal() else "fencepost_"
 
 
 def cookie_name(purpose: str) -> str:

@@ -197,13 +197,13 @@ def check_hosts(app: Flask, trusted: tuple[str, ...]) -> None:
             raise SecurityError(f"host {host!r} is not trusted")
 
 
-def mount_portal(app: Flask) -> None:
+def mount_portal(app: Flask, cookie_prefix: str) -> None:
     """Serve the application a second time below ``/portal``, where ``url_for`` then points."""
     inner = app.wsgi_app
 
     def mounted(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         if is_below(environ.get("PATH_INFO", ""), PORTAL):
-            environ = tabs.mount(environ)
+            environ = tabs.mount(environ, cookie_prefix)
         return inner(environ, start_response)
 
     app.wsgi_app = mounted  # type: ignore[method-assign]

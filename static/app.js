@@ -12,9 +12,9 @@
     store(name, value);
   };
   const store = (name, value) => {
-    const [owner, path] = "portal" in root.dataset ? ["portal_", root.dataset.site] : ["", "/"];
+    const path = root.dataset.site ?? "/";
     const site = root.dataset.portal ? "none; secure; partitioned" : "lax";
-    document.cookie = `fencepost_${owner}${name}=${value}; path=${path}; max-age=31536000; samesite=${site}`;
+    document.cookie = `${root.dataset.cookies}${name}=${value}; path=${path}; max-age=31536000; samesite=${site}`;
   };
 
   /* ---- times: by the server's clock, in the user's format ---- */
@@ -271,7 +271,7 @@
     k: () => step(-1),
     "[": () => click("[rel=prev]"),
     "]": () => click("[rel=next]"),
-    p: () => document.dispatchEvent(new CustomEvent("fencepost:pause")),
+    p: () => document.dispatchEvent(new CustomEvent("webhooks:pause")),
     t: nextTheme,
     u: nextTimeForm,
     c: copyId,
@@ -307,7 +307,7 @@
   function refresh() {
     showTimes();
     showOpen();
-    document.dispatchEvent(new CustomEvent("fencepost:tick", { detail: now() }));
+    document.dispatchEvent(new CustomEvent("webhooks:tick", { detail: now() }));
   }
 
   store("browser_zone", Intl.DateTimeFormat().resolvedOptions().timeZone); // for the next page

@@ -1,7 +1,7 @@
 /* Grows a waterfall's open bars, and refreshes it when they reach the end of the axis. */
 "use strict";
 
-document.addEventListener("fencepost:tick", ({ detail: now }) => {
+document.addEventListener("webhooks:tick", ({ detail: now }) => {
   for (const bar of document.querySelectorAll("[data-grows]")) {
     const { grows, from, room } = bar.dataset;
     // A bar keeps its element across redraws.

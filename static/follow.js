@@ -3,7 +3,7 @@
 "use strict";
 
 (() => {
-  const KEY = "fencepost.follow";
+  const KEY = "webhooks.follow";
   const root = document.documentElement;
   const kept = "portal" in root.dataset ? {} : sessionStorage; // as in live.js
   const has = (selector) => document.querySelector(selector);

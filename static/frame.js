@@ -46,13 +46,13 @@
     if (source !== parent) return;
     if (data?.portal === "look") wear(data.look);
     else if (data?.portal === "font") document.fonts.add(new FontFace("Host", data.bytes, { weight: "100 900" }));
-    else if (data?.portal === "link") document.dispatchEvent(new CustomEvent("fencepost:link", { detail: data.url }));
+    else if (data?.portal === "link") document.dispatchEvent(new CustomEvent("webhooks:link", { detail: data.url }));
     else if (data?.portal === "view" && !document.querySelector("dialog[open]")) {
       root.style.setProperty("--seen-top", `${Number(data.top)}px`);
       root.style.setProperty("--seen-height", `${Math.max(360, data.height)}px`);
     }
   });
-  document.addEventListener("fencepost:ended", () => send("ended"));
+  document.addEventListener("webhooks:ended", () => send("ended"));
 
   document.addEventListener("DOMContentLoaded", () => {
     const sizes = new ResizeObserver(measure);

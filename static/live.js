@@ -10,7 +10,7 @@
   const HIDDEN = 30_000;
   const SOON = 5_000;
   const IDLE = 60_000;
-  const PAUSED = "fencepost.paused";
+  const PAUSED = "webhooks.paused";
 
   // A frame on another site may be denied storage, and the portal must not share the dashboard's.
   const kept = "portal" in root.dataset ? {} : sessionStorage;
@@ -180,8 +180,8 @@
   document.addEventListener("click", (event) => {
     if (event.target.closest?.("#live-pill")) toggle();
   });
-  document.addEventListener("fencepost:pause", toggle);
-  document.addEventListener("fencepost:renewed", reopen);
+  document.addEventListener("webhooks:pause", toggle);
+  document.addEventListener("webhooks:renewed", reopen);
   // A refresh would meet the ended session, and its redirect would replace the logout's.
   document.addEventListener("submit", ({ target }) => {
     if (!target.matches('[action$="/logout"]')) return;

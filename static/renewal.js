@@ -12,8 +12,8 @@
 
   function askForLink() {
     return new Promise((resolve, reject) => {
-      document.addEventListener("fencepost:link", ({ detail }) => resolve(detail), { once: true });
-      document.dispatchEvent(new CustomEvent("fencepost:ended"));
+      document.addEventListener("webhooks:link", ({ detail }) => resolve(detail), { once: true });
+      document.dispatchEvent(new CustomEvent("webhooks:ended"));
       setTimeout(reject, PATIENCE);
     }).then((text) => {
       const url = new URL(text);
@@ -33,7 +33,7 @@
     headers.value = JSON.stringify({ ...JSON.parse(headers.value), "X-CSRF-Token": login.token });
     history.replaceState(history.state, "", moved(location.pathname) + location.search + location.hash);
     root.dataset.prefix = login.root;
-    document.dispatchEvent(new CustomEvent("fencepost:renewed"));
+    document.dispatchEvent(new CustomEvent("webhooks:renewed"));
   }
 
   async function logIn() {

@@ -1,7 +1,7 @@
 /* Grows the timelines of unfinished deliveries, on the scale of dashboard/charts/rows.py. */
 "use strict";
 
-document.addEventListener("fencepost:tick", ({ detail: now }) => {
+document.addEventListener("webhooks:tick", ({ detail: now }) => {
   if (document.documentElement.dataset.live === "paused") return;
   const place = (seconds) => Math.log1p(Math.max(0, seconds) / 0.25);
   for (const strip of document.querySelectorAll("[data-received]")) {

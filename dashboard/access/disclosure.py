@@ -13,6 +13,7 @@ from typing import Final
 
 from fencepost.dashboard.db.database import sees_nodes
 from fencepost.dashboard.db.pools import OutageError
+from fencepost.dashboard.runtime import runtime
 from fencepost.errors import (
     DatabaseUnavailableError,
     KeyUnavailableError,
@@ -26,7 +27,7 @@ _AWAY: Final = "The database cannot be reached right now."
 _FIXED: Final[dict[type[Exception], str]] = {
     DatabaseUnavailableError: _AWAY,
     OutageError: _AWAY,
-    SchemaError: "The database's schema does not fit this version; see `fencepost migrate`.",
+    SchemaError: "The database's schema does not fit this version.",
     KeyUnavailableError: "An encryption key is missing right now.",
     SettingsError: "The server is not set up correctly. Its log says why.",
 }
@@ -39,6 +40,8 @@ def reason(error: Exception) -> str:
     if fixed is None or sees_nodes():
         return str(error)
     _log_once(str(error), int(time.monotonic() / 60))
+    if isinstance(error, SchemaError) and not runtime().settings.conventions.has_own_name:
+        return f"{fixed} See `fencepost migrate`."
     return fixed
 
 

@@ -24,12 +24,12 @@ _KEY: Final = re.compile(rf"/s/[0-9a-f]{{{_KEY_LENGTH}}}(?=[/?#]|\Z)")
 _LINKS: Final = re.compile("/login/.")  # they lead to a new login, so they belong to none
 
 
-def mount(environ: WSGIEnvironment) -> WSGIEnvironment:
+def mount(environ: WSGIEnvironment, cookie_prefix: str) -> WSGIEnvironment:
     """Return the environment of a request for the portal, in which ``url_for`` keeps the login."""
     root = environ.get("SCRIPT_NAME", "") + PORTAL
     key, path = _split(environ["PATH_INFO"].removeprefix(PORTAL))
     prefix = "__Secure-" if environ["wsgi.url_scheme"] == "https" else ""
-    cookies = parse_cookie(environ).getlist(f"{prefix}fencepost_portal_session")
+    cookies = parse_cookie(environ).getlist(f"{prefix}{cookie_prefix}session")
     cookie = next((each for each in cookies if each and key in {"", _key(each)}), None)
     is_keyless = not key and cookie is not None and not _LINKS.match(path)
     return environ | {

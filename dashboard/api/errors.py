@@ -135,7 +135,7 @@ def tame(text: str, limit: int) -> str:
     return flat if len(flat) <= limit else flat[: limit - 1] + "…"
 
 
-_DEFECT: Final = Problem(500, "defect", "Internal error in Fencepost. See the server log.")
+_DEFECT: Final = Problem(500, "defect", "Internal error. See the server log.")
 
 # The first match wins, so subclasses come before their bases.
 _STATUS_BY_ERROR: Final[tuple[tuple[type[Exception], int, str], ...]] = (

@@ -237,5 +237,5 @@ def refuse_own_deliveries() -> None:
 
     if not any(fleet.each(has_it)):
         return  # another installation is allowed to publish here
-    message = "This delivery came from this Fencepost itself. Publishing it would loop forever."
+    message = "This delivery came from this installation. Publishing it would loop forever."
     raise ProblemError(403, message, code="loop", field=header)

@@ -41,6 +41,7 @@ from fencepost.errors import DatabaseUnavailableError, NodeAwayError, SchemaErro
 from fencepost.events import EVERY_TENANT
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 from fencepost.store.fleet import Fleet, Node, edits
+from fencepost.subscriptions.conventions import Conventions
 
 T = TypeVar("T")
 
@@ -168,12 +169,19 @@ def unreachable() -> list[str]:
     return sorted({*away(), *(node.name for node in nodes() if pools().is_away(node))})
 
 
-def disclose(response: Response) -> Response:
+def disclose(conventions: Conventions, response: Response) -> Response:
     """Mark a response that lacks a node's data, or whose edit is not in force on one."""
+
+    def mark(header: str, names: Sequence[str]) -> None:
+        if sees_nodes():
+            response.headers[header] = ", ".join(names)
+        else:
+            response.headers[conventions.header_for_customer(header)] = "*"
+
     if behind := request.environ.get(_NOT_IN_FORCE):
-        response.headers[NOT_IN_FORCE] = behind
+        mark(NOT_IN_FORCE, behind)
     if absent := away():
-        response.headers[NODES_AWAY] = ", ".join(absent) if sees_nodes() else "*"
+        mark(NODES_AWAY, absent)
         if "HX-Request" in request.headers:
             response.headers.setdefault("HX-Trigger", "live:nodes")
     return response
@@ -192,7 +200,7 @@ def use_owner() -> None:
 
 def note_not_in_force(names: Sequence[str]) -> None:
     """Record that this request's edit is not in force on these nodes."""
-    request.environ[_NOT_IN_FORCE] = ", ".join(names) if sees_nodes() else "*"
+    request.environ[_NOT_IN_FORCE] = names
 
 
 def require_current(id_: UUID, tenant: str | None) -> None:

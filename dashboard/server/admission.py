@@ -37,7 +37,7 @@ _MOST_KNOWN: Final = 10_000
 _HELD: Final = "fencepost.held"  # in the WSGI environment
 _HAS_TURN: Final = "fencepost.has_turn"
 _TOKEN: Final = re.compile(rb"\r\n(?i:authorization):([^\r]*)")
-_COOKIE: Final = re.compile(rb"fencepost_portal_session=([^;\r]*)")
+_COOKIE: Final = re.compile(rb"_portal_session=([^;\r]*)")
 _PUBLISHES: Final = re.compile(rb"POST [^ ?]*/api/v1/events[/? ]")
 
 

@@ -142,6 +142,7 @@ def _context() -> dict[str, Any]:
         "notice": runtime().settings.notice if actor and _is_for_operators(actor) else None,
         "company": runtime().settings.portal_name,
         "accent": runtime().settings.portal_accent,
+        "cookie_prefix": cookie_prefix(),
         "is_partitioned": cookie_options()["partitioned"],
         "nav": Navigation(),
         "nodes_missed": fleet.away(),  # by the view, before the navigation asks them

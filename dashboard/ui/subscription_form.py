@@ -236,9 +236,7 @@ def locate(fault: InvalidInputError) -> dict[str, str]:
     if field not in {"filter", "transform"}:  # these quote the expression
         message = _API_WORDS.sub(_reword, message)
     if is_portal():
-        message = reword(
-            message.replace("is set by Fencepost", "is a header that we set ourselves")
-        )
+        message = reword(message)
     return {fault.part or _FIRST_INPUTS.get(field, field): message}
 
 

@@ -181,12 +181,19 @@ class Connection:
 
 
 def _warn_if_incomplete(method: str, path: str, response: Response) -> None:
-    if method == "GET" and (away := response.headers.get(NODES_AWAY)):
-        message = f"{path} may be incomplete ({NODES_AWAY}: {away})"
-        warnings.warn(message, IncompleteWarning, stacklevel=3)
-    if behind := response.headers.get(NOT_IN_FORCE):
-        message = f"{method} {path} is not in force yet ({NOT_IN_FORCE}: {behind})"
-        warnings.warn(message, IncompleteWarning, stacklevel=3)
+    for name, nodes in response.headers.items():
+        if method == "GET" and _is_header(name, NODES_AWAY):
+            message = f"{path} may be incomplete"
+        elif _is_header(name, NOT_IN_FORCE):
+            message = f"{method} {path} is not in force yet"
+        else:
+            continue
+        warnings.warn(f"{message} ({name}: {nodes})", IncompleteWarning, stacklevel=3)
+
+
+def _is_header(name: str, ours: str) -> bool:
+    """Compare without the prefix, since a bound token gets the installation's."""
+    return name.lower().endswith(ours.lower().removeprefix("fencepost-"))
 
 
 def _is_from_older_server(refusal: ApiError) -> bool:

@@ -43,6 +43,11 @@ class Conventions:
         """Whether customers are to see the company's name instead of ours."""
         return self.header_prefix != USUAL_PREFIX
 
+    @property
+    def portal_cookie_prefix(self) -> str:
+        """How the names of the portal's cookies begin."""
+        return "webhook_portal_" if self.has_own_name else "fencepost_portal_"
+
     @cached_property
     def headers(self) -> OwnHeaders:
         """The names of the installation's own headers."""
@@ -70,6 +75,10 @@ class Conventions:
         if self.has_own_name and event_type.startswith(_OF_CUSTOMERS):
             return "webhook" + event_type.removeprefix("fencepost")
         return event_type
+
+    def header_for_customer(self, name: str) -> str:
+        """Return one of our headers' names with the installation's prefix."""
+        return self.header_prefix + name.removeprefix(USUAL_PREFIX)
 
     def sent_type(self, event_type: str, *, to_tenant: bool) -> str:
         """Return the type that an event is sent as. The operator's own alerts keep theirs."""

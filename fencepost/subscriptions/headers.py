@@ -59,7 +59,7 @@ def check_headers(headers: Mapping[str, str], *, ours: Iterable[str] = ()) -> No
             raise _invalid(f"a name is longer than {MAX_NAME_CHARACTERS} characters")
         lowered = name.lower()
         if _is_reserved(name) or lowered in reserved:
-            raise _invalid(f"{name} is set by Fencepost")
+            raise _invalid(f"{name} is a reserved header")
         if lowered in taken:
             raise _invalid(f"{name} appears twice")
         taken.add(lowered)

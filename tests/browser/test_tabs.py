@@ -109,7 +109,7 @@ def test_a_dashboard_page_does_not_act_for_the_next_user(new_page, sender):
     first.goto(f"/subscriptions/{sub}/confirm/pause")
     second = first.context.new_page()
     # A live refresh that is under way during the login gets a 401, and reloads the whole page.
-    second.add_init_script("sessionStorage['fencepost.paused'] = '1'")
+    second.add_init_script("sessionStorage['webhooks.paused'] = '1'")
     second.goto(f"/subscriptions/{sub}")
     third = first.context.new_page()
     third.goto(f"/login/{sender.records.link()}")

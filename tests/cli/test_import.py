@@ -117,7 +117,7 @@ def test_what_would_behave_differently_is_left_out_and_listed(from_svix, written
         "hides the values of its headers Authorization": {"headers": {"Authorization": "x"}},
         "JavaScript": {"code": "function handler(w) { return w }"},
         "private key": {"secret": "whpk_" + "A" * 43 + "="},
-        "Cookie is set by": {"headers": {"Cookie": "a=b"}},
+        "Cookie is a reserved": {"headers": {"Cookie": "a=b"}},
         "event_types": {"types": []},
     }
     with FakeSvix() as svix:
@@ -233,6 +233,7 @@ def test_a_table_means_the_same_however_it_was_saved(from_csv, written, how):
         (PLAIN.replace("event_types", "wants"), (), "--column event_types=HEADING"),
         (PLAIN.replace("secret", "account"), (), "'tenant' and 'account' could be tenant"),
         (PLAIN.replace("types", "types,deleted_at"), (), "may say that an endpoint is off"),
+        (PLAIN.replace("types", "types,enabled,deleted_at"), (), "--column active=enabled to"),
         (PLAIN.replace('"', ""), (), "line 2 has 5 values"),
         (PLAIN.replace('*"', "*"), (), "is a quote not closed?"),
         (PLAIN.encode("cp1252"), (), "line 2: this is not UTF-8"),

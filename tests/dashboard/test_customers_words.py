@@ -25,7 +25,7 @@ def portal(app, records):
     ("given", "says"),
     [
         ({"deadline_seconds": "99"}, "The deadline must be a number from 0.1 to 30"),
-        ({"headers": "Host: a"}, "Host is a header that we set ourselves"),
+        ({"headers": "Host: a"}, "Host is a reserved header"),
         ({"success_statuses": "ok"}, "This must be a list"),
         ({"user_agent": "é"}, "The User-Agent must be"),
         ({"filter": "payload.a == #"}, "'#' does not belong here"),

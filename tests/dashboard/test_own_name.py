@@ -93,7 +93,7 @@ def test_an_endpoint_of_the_portal_gets_events_tests_and_notices_without_our_nam
         assert not mentions(portal.get(f"/portal/{path}").text), path
         answer = app.test_client().get(f"/api/v1/{path}", headers=customer)
         assert (answer.status_code, mentions(answer.text)) == (200, []), path
-    assert not mentions(json.dumps(app.test_client().get("/openapi.json").json["info"]))
+    assert not mentions(app.test_client().get("/openapi.json").text)
 
 
 def mentions(page):
@@ -102,8 +102,25 @@ def mentions(page):
 
 def test_no_page_of_the_portal_has_our_name(app, records):
     tour, portal = portal_tour(records), portal_client(app, records)
+    assets = {"/portal/embed.js"}
     for path in (path for paths in tour.values() for path in paths):
+        page = portal.get(path, follow_redirects=True, headers={"Sec-Fetch-Dest": "iframe"})
+        assert not mentions(f"{page.headers}{page.text}"), path
         assert not mentions(portal.get(path, follow_redirects=True).text), path
+        assert not mentions(page.request.headers["Cookie"])
+        assets.update(re.findall(r'"(/portal/static/[^"]+\.(?:js|css))"', page.text))
+    assert any("/frame." in path for path in assets)
+    for path in assets:
+        assert not mentions(portal.get(path).text), path
+
+
+@pytest.mark.parametrize(
+    "fields", [{"headers": {"webhook-id": "1"}}, {"url": "https://10.0.0.1/"}, {"filter": "a +"}]
+)
+def test_no_refusal_has_our_name(app, records, fields):
+    customer, body = token(records, "customer", tenant="acme"), {"name": "a", "url": URL} | fields
+    answer = app.test_client().post("/api/v1/subscriptions", json=body, headers=customer)
+    assert (answer.status_code, mentions(f"{answer.headers}{answer.text}")) == (422, [])
 
 
 def test_a_customer_moves_on_to_the_standard_signature_with_the_same_key(app, records, fencepost):

@@ -3,6 +3,9 @@
 import re
 from uuid import uuid4
 
+import pytest
+
+from fencepost.client.connection import IncompleteWarning, _warn_if_incomplete
 from fencepost.dashboard.auth import is_in_portal
 from fencepost.shapes import NODES_AWAY
 from support import factories
@@ -117,3 +120,16 @@ def test_no_read_fails_and_a_node_that_is_away_is_named(fleet, new_app):
     fleet.a.crash()
     assert walk("a") <= about(on_a)
     assert 'data-testid="away"' not in customer.get("/portal/docs").text
+
+
+def test_a_customer_hears_of_a_node_that_is_away_under_the_companys_name(fleet, new_app):
+    client = new_app(fleet.a, header_prefix="X-Acme-").test_client()
+    fleet.tenant("globex", "b")
+    theirs = {"Authorization": f"Bearer {fleet.a.records.token('admin', tenant='globex')}"}
+    fleet.b.crash()
+    body = {"name": "erp", "url": "https://globex.example/in"}
+    answer = client.post("/api/v1/subscriptions", json=body, headers=theirs)
+    assert answer.headers["X-Acme-Not-In-Force"] == "*"
+    assert "fencepost" not in str(answer.headers).lower()
+    with pytest.warns(IncompleteWarning, match="not in force"):
+        _warn_if_incomplete("POST", "/subscriptions", answer)
