@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import UTC, datetime, time, timedelta, tzinfo
 from typing import Final
 from urllib.parse import urlencode
 
@@ -24,6 +24,7 @@ from fencepost.store.outages import find_start, find_start_of_tenant
 
 CUSTOM: Final = "custom"
 LAST_SUCCESS: Final = "last-success"
+YESTERDAY: Final = "yesterday"
 QUICK: Final[Mapping[str, str]] = {
     "-15m": "last 15 minutes",
     "-1h": "last hour",
@@ -68,7 +69,7 @@ def controls(
 ) -> Controls:
     """Return the controls for the parameters ``from`` and ``to``, or as they were ``typed``."""
     since, until = since or "", until or ""
-    choices = ({"": "any time"} if any_time else {}) | dict(QUICK)
+    choices = ({"": "any time"} if any_time else {}) | {**QUICK, YESTERDAY: "yesterday"}
     choices |= {LAST_SUCCESS: "since the last success"} if last_success else {}
     choices = {value: text.capitalize() for value, text in (choices | {CUSTOM: "custom"}).items()}
     if typed and "shown" in typed:
@@ -103,6 +104,8 @@ def read(
     is_new_choice = chosen not in {CUSTOM, was_since}
     if from_at and from_at != was_from_at:
         since = _instant("from", from_at, _zone_of(form))
+    elif chosen == YESTERDAY:
+        since = _midnight(_zone_of(form), days_ago=1)
     elif chosen == LAST_SUCCESS:
         subs = [str(sub)] if sub else form.getlist("sub")
         since = _last_success(subs, [tenant] if tenant else form.getlist("tenant"))
@@ -110,6 +113,8 @@ def read(
         since = chosen if chosen != CUSTOM else was_since if from_at else ""
     if to_at != was_to_at:
         until = to_at and _instant("to", to_at, _zone_of(form))
+    elif chosen == YESTERDAY:
+        until = _midnight(_zone_of(form), days_ago=0)
     else:
         until = form.get("to", "" if is_new_choice else was_until)
     first, last = moment("from", since or None), moment("to", until or None)
@@ -156,6 +161,11 @@ def _instant(name: str, text: str, zone: tzinfo) -> str:
     return moment_texts(at)[0]
 
 
+def _midnight(zone: tzinfo, *, days_ago: int) -> str:
+    day = _pin(timedelta()).astimezone(zone).date() - timedelta(days=days_ago)
+    return moment_texts(datetime.combine(day, time(), zone))[0]
+
+
 def _last_success(subs: Sequence[str], tenants: Sequence[str]) -> str:
     chosen = ids("sub", filter(None, subs))
     tenants = [check_tenant(each) for each in tenants if each] or [g.actor.tenant]
@@ -180,7 +190,7 @@ def init_app(app: Flask) -> None:
 def _redirect_to_instants() -> BaseResponse | None:
     """Redirect to a URL that means the same to a reader in any zone, on any later day."""
     args = request.args
-    is_submitted = "from_at" in args or args.get("from") == LAST_SUCCESS
+    is_submitted = "from_at" in args or args.get("from") in {LAST_SUCCESS, YESTERDAY}
     if request.method != "GET" or not is_submitted or g.get("now") is None:
         return None
     of_page = request.view_args or {}

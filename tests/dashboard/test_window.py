@@ -14,6 +14,7 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
+from fencepost.dashboard.ui import window
 from fencepost.operations import audit
 from fencepost.store import outages
 from support.dashboard import portal_client
@@ -251,3 +252,11 @@ def test_the_navigation_needs_no_database(make_app: Callable[..., Flask]) -> Non
     client.set_cookie("fencepost_session", "whoever")
     assert NAVIGATION in client.get("/overview").text
     assert client.get("/nowhere").status_code == 404
+
+
+def test_yesterday_is_the_readers_day_even_if_the_clocks_changed(berlin, monkeypatch):
+    assert all(bounds(berlin.get("/dlq?from=yesterday")))
+    now = datetime(2026, 10, 25, 23, 30, tzinfo=UTC)  # already the 26th in Berlin
+    monkeypatch.setattr(window, "_pin", lambda at: now - at if isinstance(at, timedelta) else at)
+    chosen = submit(berlin, "/deliveries", **{"from": "yesterday"})
+    assert bounds(chosen) == ("2026-10-24T22:00:00Z", "2026-10-25T23:00:00Z")
