@@ -13,6 +13,7 @@ import click
 
 from fencepost import operations as ops
 from fencepost.cli.filtering import dlq_options, page_options, print_deliveries, read_scope
+from fencepost.cli.replay import paused_itself
 from fencepost.cli.root import Command, Group
 from fencepost.cli.session import Session, UndoError, connected
 from fencepost.cli.terminal import (
@@ -230,11 +231,14 @@ def _watching(action: BulkAction, what: str) -> Iterator[Show]:
         with progress(what, action.eligible) as show:
             yield show
     except KeyboardInterrupt:
-        raise click.ClickException(
-            f"{_name(action)} continues on the workers. To stop it, cancel it on the dashboard's"
-            f" page /{action.thing}s/{action.id}, or with"
-            f" POST /api/v1/{action.thing}s/{action.id}/cancel."
-        ) from None
+        how = (
+            f"run: fencepost replay cancel {action.id}"
+            if isinstance(action, Replay)
+            else f"cancel it on the dashboard's page /discards/{action.id}, or with"
+            f" POST /api/v1/discards/{action.id}/cancel."
+        )
+        message = f"{_name(action)} continues on the workers. To stop it, {how}"
+        raise click.ClickException(message) from None
 
 
 def _again(action: Replay) -> str:
@@ -259,10 +263,7 @@ def _watch(db: Session, started: Replay) -> Replay:
         while (action := ops.bulk.find(db, Replay, started.id)).state in ("RUNNING", "PAUSED"):
             show(action.requeued + action.skipped)
             if action.paused_reason is not None:
-                raise ConflictError(
-                    f"Replay {action.id} paused itself: {action.paused_reason}."
-                    f" Resume it on its page, or with POST /api/v1/replays/{action.id}/resume."
-                )
+                raise ConflictError(paused_itself(action))
             if ops.bulk.awaits_worker(db, action):
                 say(f"No worker is alive: replay {action.id} will continue when one starts.")
                 break

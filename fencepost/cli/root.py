@@ -35,6 +35,7 @@ COMMANDS: Final = {
     "tenant": ("tenant", "Manage tenants: your customers, each with its own events."),
     "delivery": ("delivery", "Inspect, replay and discard deliveries."),
     "dlq": ("dlq", "List, replay and discard dead letters."),
+    "replay": ("replay", "List, pause, resume and cancel bulk replays."),
     "event": ("event", "Inspect events and erase their payloads."),
     "event-type": ("event_type", "Manage the catalogue of event types."),
     "search": ("delivery", "Find events and deliveries by reference, id, key or name."),

@@ -73,12 +73,16 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
 
 
 def print_with_tenants(
-    columns: Sequence[str], rows: Sequence[Sequence[object]], tenants: Sequence[str | None]
+    columns: Sequence[str],
+    rows: Sequence[Sequence[object]],
+    tenants: Sequence[str | None],
+    **more: Sequence[object],
 ) -> None:
-    """Print a table, with a last column for the tenants if any row has one."""
-    if any(tenants):
-        columns = (*columns, "tenant")
-        rows = [(*row, tenant) for row, tenant in zip(rows, tenants, strict=True)]
+    """Print a table, and add the tenants and each column of ``more`` if any row has a value."""
+    for name, values in {"tenant": tenants, **more}.items():
+        if any(values):
+            columns = (*columns, name)
+            rows = [(*row, value) for row, value in zip(rows, values, strict=True)]
     print_table(columns, rows)
 
 

@@ -14,12 +14,16 @@ from unittest.mock import Mock
 import pytest
 
 from fencepost import operations
+from fencepost.encryption.keyring import Keyring
 from fencepost.store.bulk import requeue_batch, take_due
 from fencepost.store.connections import connect
+from fencepost.worker.worker import Worker
 from support import factories
 from support.commands import Commands
+from support.receiver import Receiver
 from support.records import Records
 from support.waiting import eventually
+from support.workers import WorkerThread
 
 
 @pytest.fixture
@@ -133,7 +137,31 @@ def test_ctrl_c_says_what_continues_and_how_to_stop_it(
     said = fencepost.run("dlq", action, "--yes", status=1, one_line=False).stderr
     running = records.value(f"SELECT id FROM webhook_{action}s WHERE state = 'RUNNING'")
     assert "1 dead letter matches" in said
-    assert f"POST /api/v1/{action}s/{running}/cancel" in said
+    ways = {"replay": f"replay cancel {running}", "discard": f"/api/v1/discards/{running}/cancel"}
+    assert ways[action] in said
+
+
+def test_a_replay_is_listed_paused_resumed_and_cancelled(fencepost, records):
+    records.dead(records.subscription().id, 2)
+    id_ = fencepost.json("dlq", "replay", "--yes", "--reason", "mended")["id"]
+    row = fencepost.run("replay", "list").stdout.splitlines()[1].split()
+    assert [*row[:4], row[-1]] == [id_, "RUNNING", "2", "0", "mended"]
+    for verb, state in (("pause", "PAUSED"), ("resume", "RUNNING"), ("cancel", "CANCELLED")):
+        assert f"{state}, 2 not sent" in fencepost.run("replay", verb, id_).stdout
+        assert fencepost.json("replay", "list")["data"][0]["state"] == state
+    assert "cancelled" in fencepost.run("replay", "resume", id_, status=1).stderr.lower()
+    assert counts(records) == {"DLQ": 2}
+
+
+@pytest.mark.slow
+def test_a_list_has_references_if_it_has_the_keys(fencepost, settings, db_url):
+    with Receiver(400) as receiver, WorkerThread(Worker(settings(db_url))):
+        fencepost.run("subscription", "add", "shop", receiver.url)
+        fencepost.run("publish", "a", "--data", "{}", "--ref", "order:No.4711")
+        eventually(lambda: "No.4711" in fencepost.run("dlq", "list").stdout)
+    for keys in (None, Keyring.generate()):
+        listed = fencepost.run("dlq", "list", keys=keys).stdout
+        assert ("shop" in listed, "REFERENCES" in listed) == (True, False)
 
 
 def test_an_unknown_tenant_is_pointed_out(fencepost):

@@ -1,0 +1,73 @@
+"""``fencepost replay``: list, pause, resume and cancel bulk replays and backfills."""
+
+from __future__ import annotations
+
+from uuid import UUID
+
+import click
+
+from fencepost import operations as ops
+from fencepost.cli.root import Group
+from fencepost.cli.session import connected
+from fencepost.cli.terminal import json_option, print_json, print_table, say
+from fencepost.models import Replay
+from fencepost.shapes.convert import replay_json
+from fencepost.store import bulk
+
+
+@click.group("replay", cls=Group)
+def replay_command() -> None:
+    """List, pause, resume and cancel bulk replays.
+
+    To start one, use `fencepost dlq replay` or `fencepost subscription backfill`.
+    """
+
+
+@replay_command.command("list", examples=("fencepost replay list --limit 5",))
+@click.option("--limit", type=click.IntRange(1, 200), default=20, help="How many to show.")
+@json_option
+def list_(limit: int, *, as_json: bool) -> None:
+    """List replays, newest first, with how many of their deliveries have arrived."""
+    with connected() as db:
+        replays = ops.bulk.list_started(db, Replay, limit=limit).rows
+    if as_json:
+        print_json({"data": [replay_json(each) for each in replays]})
+        return
+    columns = ("id", "state", "to go", "sent", "delivered", "failed", "started", "reason")
+    print_table(columns, [_row(each) for each in replays])
+    for each in replays:
+        if each.state == "PAUSED" and each.paused_reason:
+            say(paused_itself(each))
+
+
+def _row(replay: Replay) -> tuple[object, ...]:
+    counts = replay.remaining, replay.requeued, replay.delivered, replay.failed
+    return replay.id, replay.state, *counts, replay.started_at, replay.reason
+
+
+def paused_itself(replay: Replay) -> str:
+    """Return why a replay has paused itself, and how to go on."""
+    return (
+        f"Replay {replay.id} paused itself: {replay.paused_reason}."
+        f" To go on, run: fencepost replay resume {replay.id}"
+    )
+
+
+def _add_command(verb: bulk.Move, summary: str) -> None:
+    example = f"fencepost replay {verb} 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
+
+    @replay_command.command(verb, help=summary, examples=(example,))
+    @click.argument("replay_id", metavar="ID", type=click.UUID)
+    @json_option
+    def move(replay_id: UUID, *, as_json: bool) -> None:
+        with connected() as db:
+            replay = ops.bulk.move(db, Replay, replay_id, verb)
+        if as_json:
+            print_json(replay_json(replay))
+        else:
+            click.echo(f"replay {replay.id}: {replay.state}, {replay.remaining} not sent yet")
+
+
+_add_command("pause", "Pause a replay. What it has already queued is still sent.")
+_add_command("resume", "Resume a replay, also one that has paused itself.")
+_add_command("cancel", "End a replay. What it has not reached stays where it is.")
