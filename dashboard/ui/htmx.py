@@ -96,7 +96,7 @@ def shared(view: Callable[..., Response]) -> Callable[..., Response]:
     def wrapper(**values: str) -> Response:
         def work() -> Response:
             g.now, g.is_shared = read_clock(connection()), True
-            response = fleet.disclose(view(**values))
+            response = fleet.disclose(runtime().settings.conventions, view(**values))
             g.is_shared = False
             return response
 

@@ -8,7 +8,8 @@ raises KeyUnavailableError if the workers have none of the keyring's keys.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from types import EllipsisType
@@ -242,9 +243,8 @@ def update_subscription(
         endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
     old_scheme, scheme = previous.signature_scheme, change.terms.signature_scheme
     needs_key = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
-    secret = None
     if scheme != old_scheme and not needs_key:
-        secret = _secret_for(conn, endpoint_keyring, previous, scheme)
+        _check_secrets_fit(_open_secrets(conn, endpoint_keyring, previous.id), previous, scheme)
     if headers and MASK in headers.values():
         ((_, stored, _, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
         headers = unmask(endpoint_keyring, subscription_id, headers, stored)
@@ -254,6 +254,9 @@ def update_subscription(
     newer = newer_options(
         change.terms, previous.oauth2 if oauth2 is ... else oauth2.shown if oauth2 else None
     )
+    with suppress(KeyUnavailableError, UndecryptableError):  # other fields need no key
+        for secret in () if needs_key else _open_secrets(conn, endpoint_keyring, previous.id):
+            newer |= newer_options(change.terms, None, secret)
     params = {
         "id": subscription_id,
         "revision": head(),
@@ -277,11 +280,6 @@ def update_subscription(
     if needs_key:
         overlap = signing.OVERLAP if old_scheme == "standard" else timedelta(0)
         rotate_secret(conn, endpoint_keyring, subscription_id, overlap=overlap, actor=actor)
-    elif secret:
-        now_only = timedelta(0)
-        rotate_secret(
-            conn, endpoint_keyring, updated.id, overlap=now_only, actor=actor, secret=secret
-        )
     return updated
 
 
@@ -467,6 +465,10 @@ class Secrets:
     oauth2: OAuth2Client | None
     client_certificate: ClientCertificate | None
 
+    def for_scheme(self, scheme: str) -> Secrets:
+        """Return them with the signing secret as a file has it for that scheme."""
+        return replace(self, secret=signing.as_written(self.secret, scheme))
+
 
 def read_secret_marks(conn: Connection[Any], subscription_id: UUID) -> dict[str, str]:
     """Return a text for each sealed field, which changes when the field is replaced."""
@@ -499,29 +501,33 @@ def _secret_context(subscription_id: UUID, secret_id: UUID) -> tuple[str, ...]:
     return ("signing-secret", str(subscription_id), str(secret_id))
 
 
-def _secret_for(
-    conn: Connection[Any], keyring: Keyring, sub: Subscription, scheme: str
-) -> str | None:
-    """Return the secret in the form that another scheme needs, or None if it fits as it is.
-
-    Raises InvalidInputError if the receiver could not know that form, or during a rotation.
-    """
-    secrets = [
-        keyring.open(sealed, context=_secret_context(sub.id, secret_id)).decode()
-        for secret_id, sealed in conn.execute(_SQL.list_secrets, {"id": sub.id})
+def _open_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) -> list[str]:
+    return [
+        keyring.open(sealed, context=_secret_context(id_, secret_id)).decode()
+        for secret_id, sealed in conn.execute(_SQL.list_secrets, {"id": id_})
     ]
+
+
+def _check_secrets_fit(secrets: Iterable[str], sub: Subscription, scheme: str) -> None:
+    """Raise InvalidInputError if the receiver cannot know the keys that another scheme would use.
+
+    Secrets are never rewritten, so that going back to the old scheme restores its signature.
+    """
     is_text = not replace(sub.signature, scheme=scheme).has_key_in_base64
-    if is_text or all(
-        each == signing.as_standard(each) and not signing.is_newer(each, scheme) for each in secrets
+    is_known = sub.standard_signature or sub.signature.has_key_in_base64
+    if (
+        is_text
+        or is_known
+        or all(
+            each == signing.as_standard(each) and not signing.is_newer(each, scheme)
+            for each in secrets
+        )
     ):
-        return None
-    if len(secrets) == 1 and (sub.standard_signature or sub.signature.has_key_in_base64):
-        return signing.as_standard(secrets[0])
-    gentler = "send the standard signature too, or " if len(secrets) == 1 else ""
+        return
     raise InvalidInputError(
         "signature_scheme",
         f"signature_scheme: the current secret cannot sign as {scheme!r};"
-        f" first {gentler}rotate it and revoke the old one",
+        " first send the standard signature too, or rotate it and revoke the old one",
     )
 
 

@@ -100,6 +100,17 @@ class Signature:
         names = ["svix-id" if self.scheme == "svix" else None, self.timestamp_header, self.header]
         return [*filter(None, names), *[_STANDARD_HEADER] * self.with_standard]
 
+    def in_words(self) -> str:
+        """Describe it in one line."""
+        if not self.is_single:
+            return f"{self.scheme}, in {self.header}"
+        prefix = f" after {self.prefix!r}" if self.prefix else ""
+        time = f", with the time in {self.timestamp_header}" if self.timestamp_header else ""
+        return (
+            f"{self.scheme}: the HMAC-{self.algorithm.upper()} of {self.content},"
+            f" as {self.encoding}{prefix} in {self.header}{time}"
+        )
+
     def sign(
         self, secrets: Sequence[str], *, message_id: str, timestamp: int, body: bytes
     ) -> list[Header]:
@@ -219,7 +230,12 @@ def public_key(secret: str) -> str | None:
 
 def for_receiver(secret: str, scheme: str) -> str:
     """Return what a receiver verifies with. A private key is never shown."""
-    return (public_key(secret) if scheme == "ed25519" else None) or secret
+    return (public_key(secret) if scheme == "ed25519" else None) or as_written(secret, scheme)
+
+
+def as_written(secret: str, scheme: str) -> str:
+    """Return a stored secret as its scheme writes it. It may be the text of an earlier scheme."""
+    return as_standard(secret) if scheme in _KEYED_BY_BASE64 else secret
 
 
 def as_standard(secret: str) -> str:

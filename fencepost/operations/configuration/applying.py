@@ -89,6 +89,9 @@ class Plan:
         self.unchanged = 0
         self.new_terms: list[Terms] = []  # of added and updated subscriptions
         self.generated = 0  # signing secrets
+        self.twins: list[tuple[str, Subscription]] = []
+        """The name of an added subscription, and an unlisted one of its tenant with its URL."""
+        self._added: dict[tuple[str | None, str], str] = {}  # names, by tenant and URL
         self._ctx = ctx
         self._conn, self._file, self._actor = ctx.conn, file, ctx.caller.name
         self._keyring, self._rules = ctx.endpoint_keyring, ctx.settings.endpoint_rules
@@ -221,14 +224,25 @@ class Plan:
                 owners.add(owner)
                 old = self._take(entry, stored[name, owner])
                 self._plan_subscription(section, entry, old, has_namesake=bool(stored[name, owner]))
-        for sub in (sub for subs in stored.values() for sub in subs) if prune else ():
+        unlisted = []
+        for sub in (sub for subs in stored.values() for sub in subs):
             is_covered = sub.tenant in owners if tenant is None else sub.tenant == tenant
-            if is_covered and section_of(sub.event_types) in self._file.sections:
+            if prune and is_covered and section_of(sub.event_types) in self._file.sections:
                 run = partial(
                     subscriptions.remove_subscription, self._conn, sub.id, actor=self._actor
                 )
                 details = [f"url: {sub.endpoint_masked}"]
                 self._add(Change("remove", "subscription", sub.name, sub.tenant, details, 1, run))
+            elif self._added and sub.tenant in owners:
+                unlisted.append(sub)
+        self._find_twins(unlisted)
+
+    def _find_twins(self, unlisted: list[Subscription]) -> None:
+        """Notice what may be an entry that somebody has renamed since the file was last applied."""
+        urls = subscriptions.open_urls(self._conn, self._keyring, [sub.id for sub in unlisted])
+        for sub in unlisted:
+            if name := self._added.get((sub.tenant, urls.get(sub.id, ""))):
+                self.twins.append((name, sub))
 
     def _take(self, entry: Entry, namesakes: list[Subscription]) -> Subscription | None:
         """Remove and return the stored subscription that an entry stands for, if there is one.
@@ -277,7 +291,9 @@ class Plan:
                 details.append(_NO_MATCH)
             run = partial(self._insert, spec, is_paused=bool(is_paused))
             self.generated += spec.secret is None
+            self._added[terms.tenant, spec.endpoint.url] = terms.name
         else:
+            secrets = secrets.for_scheme(terms.signature_scheme)
             kept = replace(secrets, secret=secrets.secret if spec.secret else "")
             details = _differences(_state(old.terms, secrets.url, kept), new)
             if spec.secret not in (None, secrets.secret) and terms.signature.is_single:

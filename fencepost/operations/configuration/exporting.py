@@ -38,7 +38,8 @@ def read_sections(
         if named[sub.tenant, sub.name] > 1:
             fields = {"name": sub.name, "id": str(sub.id), **fields}
         if recipient and keyring:
-            _seal(fields, read_secrets(ctx.conn, keyring, sub.id), recipient.seal)
+            secrets = read_secrets(ctx.conn, keyring, sub.id).for_scheme(sub.signature_scheme)
+            _seal(fields, secrets, recipient.seal)
             log_change(
                 ctx.conn, ctx.caller.name, "subscription.export", sub.id, {"for": str(recipient)}
             )
