@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 from urllib.parse import urlencode
 
 import msgspec
@@ -26,18 +26,25 @@ def to_body(value: object, content_type: str | None) -> tuple[str, bytes]:
         return content_type or "application/json", to_json(value)
     is_form = content_type.partition(";")[0].strip().lower() == _FORM
     if is_form and isinstance(value, dict):
-        return content_type, urlencode(list(_fields(msgspec.json.decode(to_json(value))))).encode()
+        fields = _fields("", msgspec.json.decode(to_json(value)))
+        return content_type, urlencode(list(fields)).encode()
     needed = "a map or a string" if is_form else "a string"
     raise ExpressionError(f"for {content_type} the result must be {needed}")
 
 
-def _fields(form: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield a form's fields. A list repeats its name, and null is empty."""
-    for name, value in form.items():
-        for item in value if isinstance(value, list) else [value]:
-            if isinstance(item, dict | list):
-                raise ExpressionError("the fields of a form cannot be nested; use toJson() on them")
-            yield (
-                name,
-                item if isinstance(item, str) else "" if item is None else to_json(item).decode(),
-            )
+def _fields(name: str, value: object) -> Iterator[tuple[str, str]]:
+    """Yield a form's fields, nested as ``to[city]`` and ``lines[0][sku]``.
+
+    A list of plain values repeats its name, and null is empty.
+    """
+    if isinstance(value, dict):
+        for key, item in value.items():
+            yield from _fields(f"{name}[{key}]" if name else key, item)
+    elif isinstance(value, list):
+        is_nested = any(isinstance(item, dict | list) for item in value)
+        for index, item in enumerate(value):
+            yield from _fields(f"{name}[{index}]" if is_nested else name, item)
+    elif isinstance(value, str | None):
+        yield name, value or ""
+    else:
+        yield name, to_json(value).decode()
