@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -82,16 +82,17 @@ def index() -> Response:
 
 
 def _in_use() -> tuple[list[signing.Signature], set[str | None]]:
-    """Return the signatures and presets that a customer has or can get, the usual one first."""
+    """Return the signatures and presets that a customer has or can get, the most used one first."""
     conventions = runtime().settings.conventions
     offered = [{"signature_scheme": scheme} for scheme in (None, "standard", "ed25519")]
     signatures = [signing.read_signature(conventions.inherit_signature(each)) for each in offered]
     presets: set[str | None] = {conventions.retry_preset}
     if "actor" in g and g.actor.tenant:
-        for each in list_subscriptions(connection(), tenant=g.actor.tenant, limit=200).rows:
-            signatures.append(each.signature)
-            presets.add(each.retry_preset)
-    return list(dict.fromkeys(replace(one, with_standard=False) for one in signatures)), presets
+        own = list_subscriptions(connection(), tenant=g.actor.tenant, limit=200).rows
+        signatures[:0] = (each for each, _ in Counter(one.signature for one in own).most_common())
+        presets.update(one.retry_preset for one in own)
+    _, *others = dict.fromkeys(replace(one, with_standard=False) for one in signatures)
+    return [signatures[0], *others], presets
 
 
 def _list_routes() -> list[str]:
@@ -147,7 +148,7 @@ def _snippets(signature: signing.Signature) -> Mapping[str, str]:
     if signature.is_single:
         return {
             name: render_template(f"verify/{name.lower()}.txt", how=signature)
-            for name in ("Python", "Node", "PHP", "Ruby")
+            for name in _LANGUAGES
         }
     folder = (
         resource("static") / "verify" / ("" if signature.has_key_in_base64 else signature.scheme)

@@ -157,7 +157,7 @@ class Main { public static void main(String[] cases) throws Exception { for (var
 }
 
 
-def build(language, snippet, folder, cache):
+def build(language, snippet, folder):
     """Return a function that runs the snippet. A slow compiler must not age the signatures."""
     (name, *arguments), program = PROGRAMS[language]
     if "pip install" in snippet:
@@ -165,6 +165,7 @@ def build(language, snippet, folder, cache):
     path = f"{os.environ.get('PATH', os.defpath)}:{sys.prefix}/bin:/usr/local/bin:/usr/local/go/bin"
     if not shutil.which(name, path=path):
         pytest.skip(f"{name} is not installed, so the {language} snippet was not run")
+    cache = f"{sys.prefix}/go-cache" if os.access(sys.prefix, os.W_OK) else str(folder / "cache")
     environ = {"PATH": path, "GOCACHE": cache, "GOTOOLCHAIN": "local", "CGO_ENABLED": "0"}
 
     def run(*command):
@@ -188,8 +189,7 @@ def test_the_code_on_the_page_accepts_a_real_request_and_no_forged_one(
     page = viewer.get("/docs").text
     shown = dict(re.findall(r'<pre[^>]* id="verify-(\w+)"[^>]*>(.*?)</pre>', page, re.DOTALL))
     assert shown.keys() == PROGRAMS.keys()
-    cache = f"{sys.prefix}/go-cache" if os.access(sys.prefix, os.W_OK) else str(tmp_path / "cache")
-    verify = build(language, html.unescape(shown[language]), tmp_path, cache)
+    verify = build(language, html.unescape(shown[language]), tmp_path)
     with Receiver() as receiver:
         _, secret = subscribe(records.conn, endpoint_keyring, receiver.url)
         records.conn.execute("""SELECT webhook_publish('invoice.paid', '{"to": "Zoë"}')""")
@@ -227,7 +227,7 @@ def test_the_code_on_the_page_accepts_a_real_request_and_no_forged_one(
 def test_the_code_for_a_public_key_accepts_only_its_signature(language, viewer, tmp_path):
     page = viewer.get("/docs").text
     (code,) = re.findall(f'id="ed25519-{language}"[^>]*>(.*?)</pre>', page, re.DOTALL)
-    verify = build(language, html.unescape(code), tmp_path, str(tmp_path))
+    verify = build(language, html.unescape(code), tmp_path)
     key, other, now = *(generate_secret("ed25519") for _ in range(2)), int(time.time())
     (tmp_path / "body").write_bytes("Zoë".encode())
 
@@ -303,16 +303,16 @@ def test_a_large_catalogue_is_folded(guest, records):
 
 @pytest.mark.programs
 @pytest.mark.slow
-@pytest.mark.parametrize("language", ["Python", "Node", "PHP", "Ruby"])
+@pytest.mark.parametrize("language", PROGRAMS)
 @pytest.mark.parametrize("how", CUSTOM, ids=str)
 def test_the_code_for_a_custom_signature_follows_its_parts(language, how, guest, records, tmp_path):
     sub = records.subscription(tenant="acme", **custom_fields(how))
     page = guest.get("/portal/docs").text
     assert ('data-testid="replays"' in page) == (how.content == "body")
-    (code,) = re.findall(f'id="custom\\d-{language}"[^>]*>([^<]*)</pre>', page)
+    (code,) = re.findall(f'id="verify-{language}"[^>]*>([^<]*)</pre>', page)
     # The programs pass these two headers on.
     code = html.unescape(code).replace(f'"{how.header.lower()}"', '"webhook-signature"')
-    verify = build(language, code.replace('"x-time"', '"webhook-timestamp"'), tmp_path, "")
+    verify = build(language, code.replace('"x-time"', '"webhook-timestamp"'), tmp_path)
     (tmp_path / "body").write_bytes("Zoë".encode())
 
     def case(key="k", body="Zoë", age=0):
