@@ -52,7 +52,8 @@ class DeliveryFilter:
 
     ``PARAMETERS`` describes the fields. ``since`` (``from``) is inclusive and ``until``
     (``to``) is exclusive. A timedelta counts back from now. ``ref_hash`` is no parameter: it holds
-    the keyed hashes of ``q``, and either of the two may match.
+    the keyed hashes of ``q``, and either of the two may match. Nor is ``as_sent``, with which
+    ``type`` also matches the names ``webhook.…`` that tests and notices were sent under.
     """
 
     id: tuple[UUID, ...] = ()
@@ -70,6 +71,7 @@ class DeliveryFilter:
     min_ms: int | None = None
     q: str | None = None
     ref_hash: tuple[UUID, ...] = ()
+    as_sent: bool = False
     replay: UUID | None = None
     worker: str | None = None
     fenced: bool | None = None
@@ -109,7 +111,8 @@ class DeliveryFilter:
                 raise InvalidInputError(name, f"{name[:40]} must be a string or a list of strings")
             params[name] = texts
         hashes = ids("ref_hash", params.pop("ref_hash", ()))
-        return replace(cls.from_params(params), ref_hash=hashes)
+        as_sent = bool(params.pop("as_sent", None))
+        return replace(cls.from_params(params), ref_hash=hashes, as_sent=as_sent)
 
     @classmethod
     def _from_lists(cls, given: Mapping[str, list[str]]) -> DeliveryFilter:
@@ -144,7 +147,8 @@ class DeliveryFilter:
                 )
                 raise InvalidInputError("err", message)
             same = replace(self, err=self.stored_err, code=(NO_ANSWER,))
-        return same.to_params() | ({"ref_hash": hashes} if hashes else {})
+        more = {"ref_hash": hashes, "as_sent": ["1"] * self.as_sent}
+        return same.to_params() | {name: texts for name, texts in more.items() if texts}
 
     @property
     def stored_err(self) -> tuple[ErrorClass, ...]:

@@ -55,8 +55,11 @@ def nodes_for(ctx: Context, scope: DeliveryFilter) -> Sequence[Node]:
 
 
 def for_caller(ctx: Context, scope: DeliveryFilter) -> DeliveryFilter:
-    """Add every node's hashes of the reference ``q``, and whether the caller is bound."""
-    scope = replace(scope, is_bound=ctx.caller.tenant is not None)
+    """Fill in what is no parameter: ``is_bound``, ``as_sent`` and every node's ``ref_hash``."""
+    as_sent = ctx.settings.conventions.has_own_name and any(
+        glob.startswith("webhook") for glob in scope.type
+    )
+    scope = replace(scope, is_bound=ctx.caller.tenant is not None, as_sent=as_sent)
     if (text := scope.q) is None:
         return scope
     hashes = ctx.each(lambda conn: hash_ref(conn, ctx.keyring, text), nodes_for(ctx, scope))

@@ -107,7 +107,8 @@ def _identity_and_state(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.phase is not None:
         yield sql.SQL(_PHASES[scope.phase]), {}
     if scope.type:
-        yield sql.SQL(_SQL.type), {"f_type": [to_like(glob) for glob in scope.type]}
+        condition = _SQL.type_as_sent if scope.as_sent else _SQL.type
+        yield sql.SQL(condition), {"f_type": [to_like(glob) for glob in scope.type]}
 
 
 def _outcome(scope: DeliveryFilter) -> Iterator[_Part]:
