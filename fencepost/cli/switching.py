@@ -147,14 +147,15 @@ def csv(
 ) -> None:
     """Read a table with the columns tenant, url, secret and event_types.
 
-    It may also have name, and active or disabled. The signature is the installation's, unless
-    options describe another. A secret given as an option is for the rows that have none.
+    It may also have name, signature_scheme, and active or disabled. The signature is the
+    installation's, unless options or the row name another. A secret given as an option is for the
+    rows that have none.
     """
     _check_output(output, force=force)
     settings, given = Settings.load(program="command"), read_fields(options)
     asked = {name: OPTIONS[name].read(given[name]) for name in FIELDS if name in given}
     signature = settings.conventions.inherit_signature(asked)
-    how = check_signature(signature, taken=settings.conventions.headers)
+    check_signature(signature, taken=settings.conventions.headers)
     fields = {"retry_preset": settings.conventions.retry_preset, **given, **signature}
     draft = Draft(settings)
     try:
@@ -162,7 +163,6 @@ def csv(
         table.read_table(data, draft, table.Choices(columns, fields, blank_means_all))
     except (SettingsError, TooLargeError) as error:
         raise SettingsError(one_line(f"{file.name}: {error}. Nothing was written.")) from None
-    say(f"Requests will be signed as {how.scheme}, in the header {how.header}.")
     _finish(draft, output, recipient)
 
 
@@ -181,8 +181,10 @@ def _finish(draft: Draft, output: str, recipient: Recipient | None) -> None:
     if not any(draft.sections.values()):
         raise click.ClickException("there is nothing to import. Nothing was written.")
     _write(draft.write(recipient.seal if recipient else None), output)
+    for signature, count in draft.signatures.most_common():
+        say(f"{count:,} will be signed as {signature.in_words()}.")
     for note, count in (+draft.notes).items():
-        say(one_line(f"Note: {count:,} {note}."))
+        say(one_line(f"{note[0].upper()}{note[1:]}: {count:,}."))
     for entry in left_out[:_MOST_SHOWN]:
         whose = f" (tenant {entry['tenant']})" if entry.get("tenant") else ""
         say(one_line(f"Left out {entry['from']}{whose}: {entry['why']}"))

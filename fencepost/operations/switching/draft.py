@@ -19,6 +19,7 @@ from fencepost.operations.subscriptions import host_of
 from fencepost.settings import Settings
 from fencepost.subscriptions.credentials import MASK
 from fencepost.subscriptions.options import LONGEST_NAME
+from fencepost.subscriptions.signing import Signature
 from fencepost.subscriptions.spec import read_limits, read_spec
 
 LEFT_OUT: Final = "x-left-out"
@@ -38,12 +39,14 @@ class Draft:
     Attributes:
         sections: the entries. Those under ``LEFT_OUT`` begin with ``from`` and ``why``.
         notes: how many things each remark is about.
+        signatures: how many endpoints have each.
     """
 
     def __init__(self, settings: Settings) -> None:
         names = (LEFT_OUT, "event_types", "tenants", "subscriptions")
         self.sections: dict[str, list[Entry]] = {name: [] for name in names}
         self.notes: Counter[str] = Counter()
+        self.signatures: Counter[Signature] = Counter()
         self._rules, self._conventions = settings.endpoint_rules, settings.conventions
         self._names: Counter[tuple[str | None, str]] = Counter()
 
@@ -72,13 +75,13 @@ class Draft:
             if "tenant" in entry:
                 check_tenant(entry["tenant"])  # "*" would get every tenant's events
             plain = {name: value for name, value in entry.items() if name != "paused"}
-            read_spec(plain, self._rules, self._conventions)
+            self.signatures[read_spec(plain, self._rules, self._conventions).terms.signature] += 1
 
         if obstacle:
             self.leave_out(source, obstacle, entry)
         elif not self._add("subscriptions", source, entry, check) and entry.get("paused"):
             self.notes[
-                "disabled, and now paused: a pause keeps events, and sends them on resuming"
+                "disabled endpoints, now paused (a pause keeps events, and sends them on resuming)"
             ] += 1
 
     def _add(

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from fencepost.errors import SettingsError
 from fencepost.importer.parsing import ParseError, decode
 from fencepost.operations.switching.draft import Draft
+from fencepost.subscriptions.signing import applies
 
 MAX_BYTES: Final = 32_000_000
 COLUMNS: Final = {
@@ -19,6 +20,7 @@ COLUMNS: Final = {
     "url": r"(webhook|endpoint|target|callback|destination)?ur[li]|endpoint",
     "secret": r"(webhook|signing|shared|hmac)?secret(key)?|(signing|hmac)key",
     "event_types": r"(enabled|subscribed)?(events|eventtypes?|topics)",
+    "signature_scheme": r"(signature|signing)(scheme|type|style|method)",
     "name": r"name|description",
     "active": r"(is)?(active|enabled)",
     "disabled": r"(is)?(disabled|paused|inactive)",
@@ -66,11 +68,11 @@ def read_table(data: bytes, draft: Draft, choices: Choices) -> None:
         raise SettingsError(str(error)) from None
     delimiter, start, headings = _find_headings(text, choices)
     places = _find_columns(headings, choices)
-    for place, heading in enumerate(headings):
-        if heading and place not in places.values():
-            draft.notes[f"column that was not read: {heading[:60]}"] += 1
+    unread = [each[:60] for at, each in enumerate(headings) if each and at not in places.values()]
+    draft.notes[f"columns that were not read ({', '.join(unread)})"] = len(unread)
     merged: dict[tuple[str | None, ...], tuple[int, dict[str, str]]] = {}
-    for line, cells in _rows(text, delimiter, is_strict=True):
+    for line, raw in _rows(text, delimiter, is_strict=True):
+        cells = list(map(_cell, raw))
         if line <= start or cells == headings or _NO_DATA.fullmatch("".join(cells)):
             continue
         if any(cells[len(headings) :]) or len(cells) <= max(places.values()):
@@ -79,6 +81,9 @@ def read_table(data: bytes, draft: Draft, choices: Choices) -> None:
                 f" put quotes around a value that contains {delimiter!r}"
             )
         row = {name: cells[place] for name, place in places.items()}
+        is_padded = delimiter == "|" or raw[places["url"]].endswith(" ")
+        if row.get("secret") and raw[places["secret"]].strip() == row["secret"] and not is_padded:
+            row["secret"] = raw[places["secret"]]  # a space may belong to it, so it is reported
         # Some tables have a row for each event type.
         key = tuple(
             value if name != "event_types" else value and "some" for name, value in row.items()
@@ -96,12 +101,13 @@ def _rows(text: str, delimiter: str, *, is_strict: bool = False) -> Iterator[tup
     )
     try:
         for cells in reader:
-            yield reader.line_num, [_cell(each.strip()) for each in cells]
+            yield reader.line_num, cells
     except csv.Error as error:
         raise SettingsError(f"line {reader.line_num}: {error}; is a quote not closed?") from None
 
 
 def _cell(text: str) -> str:
+    text = text.strip()
     if text.startswith('="') and text.endswith('"'):  # how to keep a spreadsheet's zeros
         return text[2:-1]
     return "" if text in _NULLS else text
@@ -133,7 +139,7 @@ def _find_headings(text: str, choices: Choices) -> tuple[str, int, list[str]]:
             " (psql writes one with CSV HEADER), or pass --column url=HEADING"
         )
     _, line, delimiter, cells = max(candidates, key=lambda each: each[:2])
-    return delimiter, -line, cells
+    return delimiter, -line, list(map(_cell, cells))
 
 
 def _find_columns(headings: list[str], choices: Choices) -> dict[str, int]:
@@ -169,6 +175,14 @@ def _find_columns(headings: list[str], choices: Choices) -> dict[str, int]:
     return places
 
 
+def _with_scheme(fields: Mapping[str, Any], scheme: str) -> Mapping[str, Any]:
+    """Return the fields of all rows, for one that may name another scheme."""
+    if scheme in {"", fields.get("signature_scheme")}:
+        return fields
+    kept = {k: v for k, v in fields.items() if k != "signature_header" and applies(k, scheme)}
+    return kept | {"signature_scheme": scheme}
+
+
 def _add_row(
     draft: Draft, source: str, row: Mapping[str, str], choices: Choices, *, has_escapes: bool
 ) -> None:
@@ -179,7 +193,7 @@ def _add_row(
         "tenant": row.get("tenant"),
         "url": row["url"],
         "event_types": types if types not in ([], ["*"]) else None,
-        **choices.fields,
+        **_with_scheme(choices.fields, row.get("signature_scheme", "").lower()),
         "secret": row.get("secret") or choices.fields.get("secret"),
         "paused": states.get("active") is False or states.get("disabled") or None,
     }
