@@ -377,6 +377,7 @@ class Worker:
             trouble=next((why for ring in self._keyrings if (why := ring.trouble)), None),
             clock=time.time(),
             key_checks=self._key_checks,
+            conventions=self._settings.conventions.of_workers,
         )
 
     def _on_settled(self, has_retries: bool) -> None:  # noqa: FBT001 - a callback

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 from flask import Blueprint, Response, g
@@ -13,6 +14,7 @@ from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.ui.htmx import render, render_region, shared
+from fencepost.store.workers import find_unlike_workers
 
 blueprint = Blueprint("workers", __name__)
 
@@ -35,7 +37,9 @@ def table() -> Response:
 
 def _read(now: datetime) -> Mapping[str, Any]:
     workers = ops.workers.read_workers(ctx, now)
+    unlike = ctx.each(partial(find_unlike_workers, conventions=ctx.settings.conventions))
     return {
+        "unlike": {id_: names for found in unlike for id_, names in found.items()},
         "rows": workers.rows,
         "fenced": workers.fenced,
         "unserved": workers.unserved,

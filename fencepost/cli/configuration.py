@@ -11,7 +11,7 @@ from typing import Final
 import click
 
 from fencepost.cli.root import Command
-from fencepost.cli.session import UndoError, connected, reading
+from fencepost.cli.session import UndoError, connected, reading, require_own_name
 from fencepost.cli.subscription_fields import warn_about
 from fencepost.cli.terminal import json_option, print_json, say, tenant_option
 from fencepost.encryption.transfer import Recipient, unseal
@@ -77,6 +77,7 @@ def apply_command(
     with click.open_file(path, "rb") as stream:
         data = stream.read(MAX_BYTES + 1)
     with connected(require=("endpoint_keys",)) as db:
+        require_own_name(db)
         name = "stdin" if path == "-" else path
         file = File(data, name, Path(path).parent, partial(unseal, db.endpoint_keyring))
         # A dry run makes the changes too, so that it meets every refusal of a real one.
@@ -87,6 +88,13 @@ def apply_command(
             if dry_run:
                 raise UndoError
     (_print_json if as_json else _print)(plan, dry_run=dry_run)
+    for added, twin in plan.twins:
+        say(
+            one_line(
+                f"Warning: {added!r} has the URL of {twin.name!r} ({twin.id}), so events may arrive"
+                " twice. If that one was renamed, use its name in the file."
+            )
+        )
     if plan.generated and not dry_run:
         say("Get each generated signing secret with: fencepost subscription reveal-secret NAME")
     if exit_code and plan.changes:

@@ -46,7 +46,12 @@ from fencepost.store.keys import DatabaseKeyStore, count_newest_payloads
 from fencepost.store.refused import read_refused
 from fencepost.store.schema import check_revision, head, revision
 from fencepost.store.settlements import read_keyless
-from fencepost.store.workers import find_workers_without_key, keyring_for_workers, list_gated
+from fencepost.store.workers import (
+    find_unlike_workers,
+    find_workers_without_key,
+    keyring_for_workers,
+    list_gated,
+)
 from fencepost.subscriptions.urls import check_url
 from fencepost.text import format_moment
 
@@ -185,6 +190,7 @@ def _examine_database(
     yield from check_publishing(conn, settings)
     yield from check_keys(conn, settings)
     yield from check_work(conn)
+    yield from check_conventions(conn, settings)
     yield from check_refused(conn)
     yield from check_egress(conn)
     yield from check_mail(conn)
@@ -389,6 +395,17 @@ def check_health(
             yield Finding("warning", "subscriptions", message, reason.advice)
     if not survey.found:
         yield Finding("ok", "subscriptions", "none is failing or late")
+
+
+def check_conventions(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
+    """Check that all workers send under the names that are set here."""
+    for worker, names in find_unlike_workers(conn, settings.conventions).items():
+        yield Finding(
+            "problem",
+            "workers",
+            f"{worker} differs from this command in {', '.join(names)}",
+            "give workers, dashboards and commands the same settings, and restart them",
+        )
 
 
 def check_work(conn: Connection[Any]) -> Iterator[Finding]:

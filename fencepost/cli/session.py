@@ -38,6 +38,7 @@ from fencepost.store.connections import Role, connect, errors_as_ours, is_outage
 from fencepost.store.fleet import Fleet, Node, edits, nodes_of, read_fleet
 from fencepost.store.fleet.nodes import Reached, reach
 from fencepost.store.keys import DatabaseKeyStore
+from fencepost.store.workers import find_unlike_workers
 
 T = TypeVar("T")
 
@@ -257,6 +258,19 @@ def require_database(settings: Settings) -> None:
             f"there is no database in {settings.home} yet; set FENCEPOST_DATABASE_URL or"
             " FENCEPOST_HOME to yours, or start one with: fencepost up"
         )
+
+
+def require_own_name(db: Session) -> None:
+    """Refuse to make subscriptions or tests in a shell that lacks the company's settings."""
+    ours = db.settings.conventions
+    if ours.has_own_name:
+        return
+    for worker, names in find_unlike_workers(db.conn, ours).items():
+        if "FENCEPOST_HEADER_PREFIX" in names:
+            raise SettingsError(
+                f"worker {worker} has FENCEPOST_HEADER_PREFIX, but this command does not; give it"
+                " the same settings, also those of the signature"
+            )
 
 
 @contextmanager

@@ -15,7 +15,7 @@ from fencepost import operations as ops
 from fencepost.cli import health
 from fencepost.cli.dlq import backfill
 from fencepost.cli.root import Group
-from fencepost.cli.session import Session, connected, reading
+from fencepost.cli.session import Session, connected, reading, require_own_name
 from fencepost.cli.subscription_fields import (
     expression_options,
     field_options,
@@ -97,6 +97,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
     """
     fields = read_fields(options)
     with connected(require=("endpoint_keys",)) as db:
+        require_own_name(db)
         try:
             added, secret = ops.subscriptions.add(
                 db,
@@ -479,6 +480,7 @@ def test(which: str, tenant: str | None, event_type: str | None, *, as_json: boo
     """
     with connected(require=("keys",)) as db:
         sub = store.find_subscription(db.conn, which, tenant)
+        require_own_name(db)
         event_id = ops.subscriptions.send_test(db, sub.id, event_type)
     if as_json:
         print_json({"id": str(event_id), "duplicate": False})

@@ -242,6 +242,9 @@ class Settings:
         "their retries: `three-days`, or `standard-webhooks`, which also retries 4xx",
         default=USUAL.retry_preset,
     )
+    endpoint_notices: bool = setting(
+        read.flag, "`0` sends tenants' endpoints no notices about their others", default="1"
+    )
     public_url: str = setting(
         read.base_url,
         "where customers reach this server, without `/portal`; its host is trusted",
@@ -507,6 +510,7 @@ def _conventions(get: Callable[[str], Any]) -> Conventions:
         get("user_agent") or (USUAL.user_agent if prefix == USUAL_PREFIX else "Webhooks"),
         signature,
         get("retry_preset"),
+        get("endpoint_notices"),
     )
 
 

@@ -199,6 +199,7 @@ FIELDS: Final[Mapping[str, str]] = _OF_OPTIONS | {
     "Node.role": "whether it owns the configuration, or has a copy",
     "NodeProblem.detail": "what is wrong",
     "PortalLink.url": "where to send the customer",
+    "Replay.created_at": "when it was drafted; for the rest of another replay, when that was",
     "Replay.failed": "replayed deliveries that failed again",
     "Row.state": "the state that it entered, or the kind of fact",
     "Session.address": "the address that it logged in from",

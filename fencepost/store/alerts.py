@@ -186,6 +186,7 @@ def publish_notices(
         )
         for one in notices
         for recipient in one.recipients
+        if conventions.endpoint_notices
     ]
     params = {
         "event_ids": [each.id for each in batch],

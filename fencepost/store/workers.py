@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -17,6 +17,7 @@ from fencepost.models import SILENT_AFTER, FencedWrite, Slowdown, Worker
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import load, uuids
 from fencepost.store.schema import GATE, head
+from fencepost.subscriptions.conventions import Conventions
 
 _SQL = load("workers.sql")
 
@@ -54,6 +55,7 @@ class Beat:
         trouble: the reason why it cannot claim work, if any.
         clock: the Unix time on its machine.
         key_checks: from ``Keyring.checks``. None means that it may have any key.
+        conventions: from ``Conventions.of_workers``.
     """
 
     worker_id: str
@@ -68,11 +70,24 @@ class Beat:
     trouble: str | None
     clock: float
     key_checks: Sequence[str] | None = None
+    conventions: Mapping[str, object] = field(default_factory=dict)
 
 
 def beat(conn: Connection[Any], what: Beat) -> None:
     """Record a worker's heartbeat."""
-    conn.execute(_SQL.beat, asdict(what) | {"revision": head()})
+    conn.execute(
+        _SQL.beat, asdict(what) | {"revision": head(), "conventions": Jsonb(what.conventions)}
+    )
+
+
+def find_unlike_workers(conn: Connection[Any], conventions: Conventions) -> dict[str, list[str]]:
+    """Return the running workers with other conventions, each with the settings that differ."""
+    ours = conventions.of_workers
+    params = {"ours": Jsonb(ours), "silence": SILENT_AFTER}
+    return {
+        id_: [f"FENCEPOST_{k.upper()}" for k in sorted(ours | its) if ours.get(k) != its.get(k)]
+        for id_, its in conn.execute(_SQL.find_unlike_workers, params)
+    }
 
 
 class Failure(NamedTuple):

@@ -32,10 +32,11 @@ SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, f.detail, f.n
 
 -- name: beat
 INSERT INTO webhook_workers AS w (worker_id, node, version, transport, concurrency, in_flight, state, attempts_per_minute, p95_ms,
-                                  trouble, trouble_since, clock_ahead, key_checks, revision, started_at, beat_at)
+                                  trouble, trouble_since, clock_ahead, key_checks, conventions, revision, started_at, beat_at)
 VALUES (%(worker_id)s, %(node)s, %(version)s, %(transport)s, %(concurrency)s, %(in_flight)s, %(state)s, %(attempts_per_minute)s, %(p95_ms)s,
         %(trouble)s, CASE WHEN %(trouble)s::text IS NOT NULL THEN fencepost_now() END,
-        %(clock)s - extract(epoch FROM clock_timestamp()), %(key_checks)s, %(revision)s, fencepost_now(), fencepost_now())
+        %(clock)s - extract(epoch FROM clock_timestamp()), %(key_checks)s, %(conventions)s, %(revision)s,
+        fencepost_now(), fencepost_now())
 ON CONFLICT (worker_id) DO UPDATE
    SET in_flight = excluded.in_flight, state = excluded.state, beat_at = excluded.beat_at,
        attempts_per_minute = excluded.attempts_per_minute, p95_ms = excluded.p95_ms, trouble = excluded.trouble,
@@ -70,6 +71,11 @@ DELETE FROM webhook_workers
 -- name: find_workers_without_key
 SELECT worker_id FROM webhook_workers
  WHERE state <> 'stopped' AND beat_at >= fencepost_now() - %(silence)s::interval AND %(check)s <> ALL (key_checks)
+ ORDER BY worker_id;
+
+-- name: find_unlike_workers
+SELECT worker_id, conventions FROM webhook_workers
+ WHERE state <> 'stopped' AND beat_at >= fencepost_now() - %(silence)s::interval AND conventions <> %(ours)s
  ORDER BY worker_id;
 
 -- name: has_workers_before

@@ -37,6 +37,14 @@ class Conventions:
     user_agent: str = f"Fencepost/{__version__}"
     signature: Mapping[str, Any] = field(default_factory=dict)
     retry_preset: str = "three-days"
+    endpoint_notices: bool = True
+
+    @property
+    def of_workers(self) -> dict[str, object]:
+        """Those that decide what a worker sends, unless they are the usual ones."""
+        names = ("header_prefix", "event_type_header", "user_agent", "endpoint_notices")
+        values = {name: getattr(self, name) for name in names}
+        return {name: value for name, value in values.items() if value != getattr(USUAL, name)}
 
     @property
     def has_own_name(self) -> bool:

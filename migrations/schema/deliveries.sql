@@ -306,6 +306,7 @@ CREATE TABLE webhook_workers (
     clock_ahead double precision,
     key_checks text[],
     revision text,
+    conventions jsonb DEFAULT '{}'::jsonb NOT NULL,
     CONSTRAINT webhook_workers_state_check CHECK ((state = ANY (ARRAY['running'::text, 'draining'::text, 'stopped'::text])))
 );
 ALTER TABLE ONLY webhook_workers

@@ -79,7 +79,7 @@ def test_svix_moves_over_pages_and_429s(
         svix.endpoint(acme, URL, disabled=True)
         svix.endpoint(acme, "https://me:p%40ss@a.example/in#top")
         svix.endpoint(nameless, URL, secret="whsec_" + "QUJD" * 25)
-        assert "1 disabled, and now paused" in from_svix(svix)
+        assert "sends them on resuming): 1." in from_svix(svix)
     assert stat.S_IMODE((tmp_path / "imported.yaml").stat().st_mode) == 0o600
     fencepost.run("apply", "-f", "imported.yaml")
     fencepost.run("apply", "-f", "imported.yaml", "--exit-code")
@@ -255,6 +255,7 @@ def test_a_table_that_is_unclear_is_refused_with_the_cause(from_csv, data, flags
         (f"1.23457E+15,{URL},hush,a,t", "a spreadsheet has rounded it"),
         (f"b,{URL},#NAME?,a,t", "took it for a formula"),
         (f"b,{URL},\\x68757368,a,t", "bytea"),
+        (f"b,{URL},hush ,a,t", "must not begin or end with a space"),
         (f"b,{URL},,a,t", "it has no secret"),
         (f"b,{URL},hush,{{}},t", "--blank-means-all"),
         (f"b,{URL},hush,a,maybe", "neither true nor false"),
@@ -279,7 +280,7 @@ def test_options_say_what_the_table_does_not(
     (tmp_path / "secret").write_text("hush\n")
     key = fencepost.run("keys", "public").stdout.strip()
     flags = ("--column=tenant=Shop", "--secret-file=secret", "--blank-means-all", "--seal-for", key)
-    assert "column that was not read: id" in from_csv(
+    assert "Columns that were not read (id): 1" in from_csv(
         f"id,shop,url,events\n1,acme,{URL},\n", *flags
     )
     assert b"hush" not in (tmp_path / "imported.yaml").read_bytes()
@@ -306,3 +307,27 @@ def test_the_standard_signature_goes_beside_any_scheme(from_csv, written):
     table = f"tenant,url,secret,event_types\nacme,{URL},hush,*\n"
     from_csv(table, "--signature-scheme", "shopify", standard_signature=1)
     assert written()["subscriptions"][0]["standard_signature"] is True
+
+
+def test_a_row_may_name_its_own_scheme(from_csv, fencepost, records):
+    schemes = {"a": "", "b": "GitHub", "c": "md5"}
+    rows = "".join(f"{tenant},{URL},hush,*,{scheme}\n" for tenant, scheme in schemes.items())
+    own = {"signature_scheme": "custom", "signature_header": "X-Sig", "signature_algorithm": "sha1"}
+    said = from_csv(f"tenant,url,secret,events,Signature scheme\n{rows}", status=3, **own)
+    assert "1 will be signed as custom: the HMAC-SHA1 of body, as hex in X-Sig." in said
+    assert "Left out line 4 (tenant c): signature_scheme" in said
+    fencepost.run("apply", "-f", "imported.yaml", **own)
+    subs = configuration.all_subscriptions(records.conn)
+    assert {one.tenant: (one.signature.header, one.signature.algorithm) for one in subs} == {
+        "a": ("X-Sig", "sha1"),
+        "b": ("X-Hub-Signature-256", "sha256"),
+    }
+
+
+def test_applying_again_warns_of_an_endpoint_that_was_renamed(from_csv, fencepost, records):
+    from_csv(PLAIN)
+    apply = partial(fencepost.run, "apply", "-f", "imported.yaml")
+    assert "twice" not in apply().stderr
+    records.conn.execute("UPDATE webhook_subscriptions SET name = 'ERP' WHERE tenant = 'acme'")
+    assert "has the URL of 'ERP'" in apply("--dry-run").stderr
+    assert "twice" not in apply("--dry-run", "--prune").stderr

@@ -3,15 +3,17 @@
 import html
 import json
 import re
-from urllib.parse import parse_qs
+from urllib.parse import parse_qs, unquote
 
 import pytest
 
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.expressions.bodies import to_body
 from fencepost.receiver import Custom, verify
 from fencepost.store.people import create_token
 from fencepost.store.subscriptions import get_subscription, pause_subscription
 from fencepost.worker.worker import Worker
-from support.commands import Commands
+from support.commands import Commands, findings
 from support.dashboard import portal_client
 from support.receiver import Receiver
 from support.tour import portal_tour
@@ -93,6 +95,12 @@ def test_an_endpoint_of_the_portal_gets_events_tests_and_notices_without_our_nam
         assert not mentions(portal.get(f"/portal/{path}").text), path
         answer = app.test_client().get(f"/api/v1/{path}", headers=customer)
         assert (answer.status_code, mentions(answer.text)) == (200, []), path
+    for glob, count in (("webhook.test", 1), ("webhook.*", 2)):
+        found = app.test_client().get(f"/api/v1/deliveries?type={glob}", headers=customer)
+        assert len(found.json["data"]) == count
+    scope = {"filter": {"type": "webhook.endpoint.*", "state": "delivered"}}
+    draft = app.test_client().post("/api/v1/replays", json=scope, headers=token(records)).json
+    assert (draft["matched"], DeliveryFilter.from_json(draft["filter"]).as_sent) == (1, True)
     assert not mentions(app.test_client().get("/openapi.json").text)
 
 
@@ -123,7 +131,7 @@ def test_no_refusal_has_our_name(app, records, fields):
     assert (answer.status_code, mentions(f"{answer.headers}{answer.text}")) == (422, [])
 
 
-def test_a_customer_moves_on_to_the_standard_signature_with_the_same_key(app, records, fencepost):
+def test_a_customer_moves_to_the_standard_signature_and_back_with_one_key(app, records, fencepost):
     file = {"subscriptions": [{"name": "a", "tenant": "acme", "url": URL, "secret": "deadbeef"}]}
     fencepost.run("apply", "-f", "-", stdin=json.dumps(file))
     portal, path = (
@@ -140,7 +148,12 @@ def test_a_customer_moves_on_to_the_standard_signature_with_the_same_key(app, re
     assert choose("github").status_code == 403
     assert choose("standard").json["signature_header"] is None
     assert fencepost.run("subscription", "reveal-secret", "a").stdout == "whsec_ZGVhZGJlZWY=\n"
+    key = fencepost.run("keys", "public").stdout.strip()
+    exported = fencepost.run("export", "--seal-for", key).stdout
+    assert "1 unchanged" in fencepost.run("apply", "-f", "-", stdin=exported).stdout
+    assert records.value("SELECT needs_revision FROM webhook_subscriptions") == "0084"
     assert choose("custom").json["signature_header"] == "X-Acme-Signature"
+    assert fencepost.run("subscription", "reveal-secret", "a").stdout == "deadbeef\n"
 
 
 def test_a_file_changes_no_signature_because_of_the_settings(fencepost, environ, db_url):
@@ -183,3 +196,40 @@ def test_a_transformation_names_its_content_type(fencepost, settings, db_url):
     form, *others = map(got.get, bodies)
     assert parse_qs(form, keep_blank_values=True) == {"n": ["1", "true"], "no": [""], "to": ["é &"]}
     assert others == ['{"subject":"7"}', "<to>é &</to>"]
+
+
+def test_a_form_has_nested_fields_in_brackets():
+    value = {"to": {"city": "Ulm"}, "lines": [{"sku": 7}, {"sku": 8}]}
+    _, body = to_body(value, "application/x-www-form-urlencoded")
+    assert unquote(body) == "lines[0][sku]=7&lines[1][sku]=8&to[city]=Ulm"
+
+
+def test_a_program_without_the_settings_is_found(
+    fencepost, viewer, records, environ, settings, db_url
+):
+    running = "SELECT count(*) FROM webhook_workers WHERE state = 'running'"
+    with WorkerThread(Worker(settings(db_url, **ACME))):
+        eventually(lambda: records.value(running))
+        fencepost.run("subscription", "add", "a", URL)
+        assert 'data-testid="unlike"' not in viewer.get("/workers").text
+        for command in (("add", "b", URL), ("test", "a")):
+            refused = Commands(environ, db_url).run("subscription", *command, status=2)
+            assert "has FENCEPOST_HEADER_PREFIX, but this command does not" in refused.stderr
+    with WorkerThread(Worker(settings(db_url, **ACME | {"user_agent": None}))):
+        eventually(lambda: records.value(running))
+        assert "differs from this command in FENCEPOST_USER_AGENT" in "".join(findings(fencepost))
+        assert 'data-testid="unlike"' in viewer.get("/workers").text
+
+
+def test_notices_can_be_kept_from_receivers_that_do_not_know_them(
+    make_app, records, settings, db_url
+):
+    with Receiver() as receiver:
+        paused, _ = (records.subscription(name, url=receiver.url, tenant="acme") for name in "ab")
+        with records.conn.transaction():
+            pause_subscription(records.conn, paused.id, actor="dana")
+        with WorkerThread(Worker(settings(db_url, endpoint_notices=0))):
+            eventually(lambda: records.value("SELECT count(*) FROM webhook_notices"))
+    assert not records.value("SELECT count(*) FROM webhook_events WHERE tenant = 'acme'")
+    portal = portal_client(make_app(endpoint_notices=0), records)
+    assert "Endpoint notices" not in portal.get("/portal/docs").text

@@ -1,0 +1,1 @@
+ALTER TABLE webhook_workers ADD COLUMN conventions jsonb NOT NULL DEFAULT '{}';
