@@ -20,7 +20,7 @@ from fencepost.cli.filtering import (
     read_scope,
 )
 from fencepost.cli.root import Command, Group
-from fencepost.cli.session import connected
+from fencepost.cli.session import Session, connected
 from fencepost.cli.terminal import (
     cell,
     json_option,
@@ -71,6 +71,7 @@ def delivery_command() -> None:
     """Inspect, replay and discard deliveries.
 
     A delivery is one event on its way to one subscription. To act on many, see `fencepost dlq`.
+    An ID may also be that of an event with exactly one delivery.
     """
 
 
@@ -103,9 +104,9 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
     ID is a delivery id, or the id of an event that has exactly one delivery.
     """
     with connected() as db:
-        db.use(db.locate(lambda conn: get_delivery(conn, _only_delivery(conn, delivery_id))))
+        id_ = _find(db, delivery_id)
         with db.snapshot():
-            story = read_story(db.conn, _only_delivery(db.conn, delivery_id))
+            story = read_story(db.conn, id_)
     delivery, timeline, subscription = story.delivery, story.timeline, story.about.subscription
     if as_json:
         print_json(
@@ -135,6 +136,12 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
         click.echo(line)
     click.echo()
     click.echo(_where_the_time_went(timeline))
+
+
+def _find(db: Session, id_: UUID) -> UUID:
+    """Go to the node of a delivery, or of an event's only one, and return that delivery's id."""
+    db.use(db.locate(lambda conn: get_delivery(conn, _only_delivery(conn, id_))))
+    return _only_delivery(db.conn, id_)
 
 
 def _only_delivery(conn: Connection[Any], id_: UUID) -> UUID:
@@ -180,7 +187,7 @@ def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     receiver that deduplicates on webhook-id still processes the event only once.
     """
     with connected() as db:
-        delivery = ops.deliveries.replay(db, delivery_id, reason=reason)
+        delivery = ops.deliveries.replay(db, _find(db, delivery_id), reason=reason)
     _print_result(delivery, "is due now; a worker will send it", as_json=as_json)
 
 
@@ -197,7 +204,7 @@ def discard(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     It is kept in the dead letter queue, and bulk replays skip it.
     """
     with connected() as db:
-        delivery = ops.deliveries.discard(db, delivery_id, reason=reason)
+        delivery = ops.deliveries.discard(db, _find(db, delivery_id), reason=reason)
     _print_result(delivery, "is discarded; it stays in the DLQ", as_json=as_json)
 
 
