@@ -18,6 +18,7 @@ BROWSER := tests/browser tests/acceptance/test_real_input.py
 ALONE := tests/chaos/test_limits.py tests/chaos/test_ramp.py
 CHROMIUM := @sh scripts/program.sh chromium chromium-browser google-chrome google-chrome-stable
 PROGRAMS := $(CHROMIUM) && sh scripts/program.sh curl && sh scripts/program.sh pgbouncer \
+    && sh scripts/program.sh postgresql-client psql \
     && sh scripts/program.sh tinyproxy-bin tinyproxy && sh scripts/program.sh systemd systemd-analyze
 # Tests that need more of PostgreSQL than the packaged one has: TLS.
 ENCRYPTED := tests/encrypted
@@ -178,7 +179,7 @@ docs: setup ## regenerate the reference, and migrations/schema
 site: setup ## the manual as a site with search, in site/
 	$(BIN)/python scripts/site_pages.py
 	$(BIN)/zensical build --clean --strict
-	@echo "To read it, run: python3 -m http.server --bind 127.0.0.1 --directory site"
+	@echo "Open site/index.html in a browser."
 
 dist: setup ## the wheel and the sdist, checked, in dist/
 	rm -rf dist

@@ -1,9 +1,12 @@
 # For Zensical, which `make site` runs.
 site_name: Fencepost
 docs_dir: build/manual
-use_directory_urls: false
-extra_css: [site.css]
-extra: {generator: false}
+plugins: [search, offline]
+extra_css: [theme/site.css]
+extra:
+  generator: false
+  # Lets search run from file://. It is shim/index.js of that npm package, unchanged.
+  polyfills: [{path: theme/iframe-worker-1.0.4.js, type: text/javascript, async: false, defer: false}]
 theme:
   font: false
   icon: {logo: lucide/fence}
@@ -55,23 +58,32 @@ nav:
           - reference/api/access.md
           - reference/api/monitoring.md
           - reference/api/objects.md
-      - reference/commands.md
-      - reference/settings.md
-      - reference/dashboard.md
-      - reference/portal.md
-      - reference/subscriptions.md
-      - reference/requests.md
-      - reference/signatures.md
-      - reference/expressions.md
-      - reference/catalogue.md
-      - reference/errors.md
-      - reference/health.md
-      - reference/events.md
-      - reference/metrics.md
-      - reference/limits.md
-      - reference/security.md
-      - reference/performance.md
-      - reference/architecture.md
+      - Other interfaces:
+          - reference/python.md
+          - reference/commands.md
+          - reference/settings.md
+          - reference/configuration.md
+          - reference/imports.md
+          - reference/listen.md
+          - reference/dashboard.md
+          - reference/portal.md
+      - Sending:
+          - reference/subscriptions.md
+          - reference/requests.md
+          - reference/signatures.md
+          - reference/expressions.md
+          - reference/catalogue.md
+      - When it fails:
+          - reference/errors.md
+          - reference/health.md
+          - reference/events.md
+          - reference/metrics.md
+          - reference/limits.md
+      - Inside:
+          - reference/security.md
+          - reference/fleet.md
+          - reference/performance.md
+          - reference/architecture.md
   - CHANGELOG.md
   - Threat model: SECURITY.md
   - CONTRIBUTING.md

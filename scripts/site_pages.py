@@ -15,6 +15,7 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parents[1]
 PAGES: Final = ROOT / "build/manual"
 _LINK: Final = re.compile(r"(?<=\]\()[^)#:\s]+(?=[)#])")
+_DIAGRAM: Final = re.compile(r"```mermaid\nstateDiagram.*?```", re.DOTALL)
 
 
 def _place(path: Path) -> Path:
@@ -34,6 +35,12 @@ def _listing(path: Path) -> str:
     return f"{head}In your clone, this folder has:\n\n{''.join(names)}"
 
 
+def _as_table(diagram: re.Match[str]) -> str:
+    """Return a state diagram as a table, since the theme would load Mermaid from the network."""
+    rows = re.findall(r"(\w*) --> (\w+): (.+)", diagram[0])
+    return "| From | To | Cause |\n|---|---|---|" + "".join(f"\n| {' | '.join(r)} |" for r in rows)
+
+
 def _copy(page: Path) -> None:
     def moved(link: re.Match[str]) -> str:
         if not (path := (page.parent / link[0]).resolve()).exists():
@@ -43,8 +50,7 @@ def _copy(page: Path) -> None:
             place.write_text(_listing(path), "utf-8")
         return os.path.relpath(place, _place(page).parent)
 
-    # Diagrams stay text, since the theme would load Mermaid from the network.
-    text = _LINK.sub(moved, page.read_text("utf-8")).replace("```mermaid", "```text")
+    text = _DIAGRAM.sub(_as_table, _LINK.sub(moved, page.read_text("utf-8")))
     _place(page).write_text(text, "utf-8")
 
 

@@ -59,7 +59,7 @@ def apply_command(
 ) -> None:
     """Make subscriptions, alerts, event types and tenants' limits match a file.
 
-    All of it is applied, or nothing. See docs/guides/configuration.md. At its simplest:
+    All of it is applied, or nothing. See docs/reference/configuration.md. At its simplest:
 
     \b
       subscriptions:

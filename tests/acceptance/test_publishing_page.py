@@ -19,7 +19,9 @@ from support.installation import Fencepost
 from support.waiting import eventually
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/guides/publishing.md"
-BLOCKS = re.findall(r"```(\w+)\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
+BLOCKS = re.findall(
+    r"```(python|sql|js|diff)\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL
+)
 IN_NODE = """
 const client = new (require("pg").Client)(process.argv[1]);
 (async () => {{ await client.connect(); {code} await client.end(); }})();
@@ -28,13 +30,13 @@ const client = new (require("pg").Client)(process.argv[1]);
 
 @pytest.fixture
 def url(fencepost: Fencepost, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """A database with invoices; this process's settings point at it."""
+    """A database with bills; this process's settings point at it."""
     for name, value in fencepost.environ.items():
         monkeypatch.setenv(name, value)
     url = fencepost.environ["FENCEPOST_DATABASE_URL"]
     with psycopg.connect(url) as conn:
-        conn.execute("CREATE TABLE invoices (id int PRIMARY KEY, paid bool)")
-        conn.execute("INSERT INTO invoices SELECT n, false FROM generate_series(1, 20) AS n")
+        conn.execute("CREATE TABLE bills (invoice int, amount int)")
+    monkeypatch.setenv("DATABASE_URL", url)
     _producer_of_this_process.cache_clear()
     yield url
     _producer_of_this_process.cache_clear()
@@ -88,7 +90,7 @@ def after(diff: str) -> str:
 
 
 def run_python(text: str, url: str) -> None:
-    names: dict[str, Any] = {"url": url}
+    names: dict[str, Any] = {}
     exec(text, names)  # noqa: S102 - our own page
     if "engine" in names:
         names["engine"].dispose()

@@ -50,7 +50,7 @@ def test_the_guide_can_be_followed(
             assert done.returncode == 0, done.stdout + done.stderr
             return done.stdout
 
-        published = run("sh", "-euc", "\n".join(blocks("sh")))
+        published = run("sh", "-euc", "\n".join(blocks("sh")[1:]))
         assert published.count('"duplicate":false') == 3
         # The endpoint refuses what comes: by the time of the replay there is a dead letter.
         first, *others = blocks("python")

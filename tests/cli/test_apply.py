@@ -381,12 +381,12 @@ def test_500_subscriptions_twice(environ, db_url, db, tmp_path):
     sys.stdout.write(f"apply: {first[1]:.2f} s, and {second[1]:.2f} s without a change\n")
 
 
-def test_the_manuals_first_files_apply(apply, monkeypatch):
-    manual = (Path(__file__).parents[2] / "docs/guides/configuration.md").read_text()
+def test_the_file_in_the_reference_applies(apply, monkeypatch):
+    manual = (Path(__file__).parents[2] / "docs/reference/configuration.md").read_text()
     monkeypatch.setenv("PAGER_URL", URL)
     monkeypatch.setenv("BILLING_KEY", "hush")
-    for text in re.findall(r"```yaml[^\n]*\n(.*?)```", manual, re.DOTALL)[:2]:
-        assert "to add" in apply(text, "--dry-run").stdout
+    text = re.search(r"```yaml\n(.*?)```", manual, re.DOTALL)[1]
+    assert "to add" in apply(text, "--dry-run").stdout
 
 
 def test_an_export_with_namesakes_applies_and_each_entry_keeps_to_its_own(fencepost, records):

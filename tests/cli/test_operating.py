@@ -1,12 +1,8 @@
-"""The page for operators, followed line by line."""
+"""Sharing a database with an application that has migrations of its own."""
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import psycopg
@@ -17,7 +13,6 @@ from alembic.migration import MigrationContext
 
 from support.commands import findings, make_healthy
 from support.doors import engine_url
-from support.receiver import Receiver
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/production.md").read_text(encoding="utf-8")
 
@@ -27,51 +22,6 @@ def block(language: str, holding: str) -> str:
     blocks = re.findall(rf"^```{language}\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
     (found,) = (text for text in blocks if holding in text)
     return str(found)
-
-
-@pytest.fixture
-def login_url(superuser_url: str) -> Iterator[str]:
-    """The database, for the login that the page creates."""
-    with psycopg.connect(superuser_url, autocommit=True) as conn:
-        conn.execute("CREATE ROLE your_application")
-        conn.execute(block("sql", "CREATE ROLE fencepost_login"))
-        yield f"postgresql://fencepost_login@/{conn.info.dbname}?host={conn.info.host}"
-        conn.execute("DROP OWNED BY fencepost_login, your_application")
-        conn.execute("DROP ROLE fencepost_login, your_application")
-
-
-@pytest.mark.slow
-def test_the_first_steps_lead_to_a_delivered_event(
-    login_url: str, db_url: str, tmp_path: Path
-) -> None:
-    files = re.sub(r"'.*' > database-url", f"'{login_url}' > database-url", block("sh", "> keys"))
-    steps = block("sh", "fencepost delivery list")
-    with Receiver() as receiver:
-        script = f"""set -e
-            {files}
-            echo FENCEPOST_ALLOW_NETWORKS=127.0.0.0/8 >>fencepost.conf
-            echo FENCEPOST_ALLOW_HTTP=1 >>fencepost.conf
-            {steps.partition("fencepost doctor")[0]}
-            echo '{db_url}' >owner-url
-            FENCEPOST_DATABASE_URL_FILE=$PWD/owner-url fencepost migrate | grep 'schema webhooks'
-            fencepost worker & trap "kill $!" EXIT
-            {steps.replace("https://example.com", receiver.url)}
-            until fencepost delivery list | grep DELIVERED; do sleep 0.1; done"""
-        script = script.replace("--role admin", "--role admin --password-stdin <secret-key")
-        # It reports that the test server runs without fsync.
-        script = script.replace("fencepost doctor", "fencepost doctor || true")
-        done = subprocess.run(
-            ["sh", "-c", script.replace("/etc/fencepost", str(tmp_path))],
-            env={"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
-            capture_output=True, text=True, check=False, timeout=240,
-        )  # fmt: skip
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert [request.body for request in receiver.requests] == [
-        b'{"type": "invoice.paid", "invoice": 1, "amount": 4200}'
-    ]
-    modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.iterdir()}
-    assert modes.pop("fencepost.conf") == 0o644
-    assert set(modes.values()) == {0o600}
 
 
 @pytest.mark.slow

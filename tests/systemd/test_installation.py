@@ -38,7 +38,7 @@ def machine(tmp_path_factory):
     (install,), (settings,) = blocks("Install"), blocks("Settings and secrets")
     (tls,), (migrate, logins) = blocks("A remote database"), blocks("Schema and logins")
     (start, commands), (ports, _) = blocks("Start"), blocks("Prometheus", "monitoring")
-    secret, sign_on = blocks("Set it up", "single-sign-on")
+    secret, sign_on, _ = blocks("Set it up", "single-sign-on")
     client_id = re.search(r"CLIENT_ID=(\w+)", sign_on)[1]
     with boot(image.build(), tmp_path_factory.mktemp("machine")) as machine:
         machine.run(f"cd ~/fencepost && bash tests/systemd/surroundings.sh {SECRET}")

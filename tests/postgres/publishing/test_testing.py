@@ -63,34 +63,24 @@ def empty_url(
         yield server.superuser_url(str(psycopg.conninfo.conninfo_to_dict(url)["dbname"]))
 
 
-@pytest.mark.parametrize(
-    ("library", "scheme", "program"),
-    [
-        ("psycopg", "postgresql", ["pytest", "-q", "-p", "no:cacheprovider"]),
-        ("SQLAlchemy", "postgresql+psycopg", ["pytest", "-q", "-p", "no:cacheprovider"]),
-        ("Django", "postgresql", ["django", "test", "--settings=settings", "--noinput"]),
-    ],
-)
-def test_the_recipe_of_the_page_works(
-    library: str, scheme: str, program: list[str], empty_url: str, tmp_path: Path
-) -> None:
-    (tmp_path / "shop.py").write_text(SHOP)
+def test_the_recipe_for_django_works(empty_url: str, tmp_path: Path) -> None:
+    (tmp_path / "billing.py").write_text(SHOP)
     (tmp_path / "settings.py").write_text(DJANGO)
-    (tmp_path / "test_paying.py").write_text(recipe(library))
+    (tmp_path / "test_paying.py").write_text(recipe("Django"))
     done = subprocess.run(
-        [sys.executable, "-m", *program],
+        [sys.executable, "-m", "django", "test", "--settings=settings", "--noinput"],
         cwd=tmp_path,
         env={
             "PATH": os.environ["PATH"],
             "PYTHONPATH": f"{tmp_path}:{PAGE.parents[1]}",
-            "TEST_DATABASE_URL": empty_url.replace("postgresql", scheme, 1),
+            "TEST_DATABASE_URL": empty_url,
         },
         capture_output=True,
         text=True,
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert re.search("1 passed|Ran 1 test", done.stdout + done.stderr)
+    assert "Ran 1 test" in done.stderr
 
 
 async def in_async_session(url: str) -> list[testing.PublishedEvent]:

@@ -104,6 +104,6 @@ def test_verify_accepts_it_and_the_official_libraries_do_not(sent):
     with pytest.raises(ValueError, match="public key"):
         verify(got.body, got.headers, new[:-5])
     raw = base64.b64decode(new.removeprefix("whpk_"))
-    for library in (standardwebhooks, svix.webhooks):  # docs/guides/receiving.md says so
+    for library in (standardwebhooks, svix.webhooks):  # docs/reference/signatures.md says so
         with pytest.raises(WebhookVerificationError):
             library.Webhook(raw).verify(got.body, dict(got.headers))

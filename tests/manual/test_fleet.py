@@ -2,20 +2,23 @@
 
 import os
 import signal
-import sys
-from pathlib import Path
+
+import pytest
 
 from fencepost.store import fleet
 from support.commands import Terminal, steps
+from support.manual import guide
 from support.postgres import halt
 from support.programs import Program
 from support.receiver import Receiver
 from support.waiting import eventually
 
-DOCUMENT = (Path(__file__).parents[2] / "docs/guides/fleet.md").read_text(encoding="utf-8")
+pytestmark = pytest.mark.slow
 
 
-def test_the_commands_lead_from_one_node_to_three_and_back_to_two(servers, environ, tmp_path):
+def test_the_commands_lead_from_one_node_to_three_and_back_to_two(
+    server_env, servers, environ, tmp_path
+):
     a, b, c = servers.start("a", wal_level=None), servers.start("b"), servers.start("c")
     for node in (b, c):
         node.rows("CREATE DATABASE app")
@@ -26,11 +29,11 @@ def test_the_commands_lead_from_one_node_to_three_and_back_to_two(servers, envir
     }
     urls["COPIER"] = a.superuser_url.replace("postgres@", "fencepost_copier@")
     programs = [
-        Path(sys.executable).parent,
+        server_env,
         a.value("SELECT setting FROM pg_config WHERE name = 'BINDIR'"),
     ]
     shell = environ() | urls | {"PATH": os.pathsep.join([*map(str, programs), os.environ["PATH"]])}
-    (addresses, _), *typed = steps(DOCUMENT.partition("## Citus")[0])
+    (addresses, _), *typed = steps(guide("fleet").partition("## Citus")[0])
     assert all(f"{name}=postgresql://" in addresses for name in urls)
 
     with (

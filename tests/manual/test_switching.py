@@ -4,16 +4,17 @@ import hashlib
 import hmac
 import json
 import os
-import sys
-from pathlib import Path
 
 import psycopg
+import pytest
 
 from support.commands import Terminal, steps
+from support.manual import guide
 from support.receiver import Answer, Receiver
 from support.waiting import eventually
 
-PAGE = Path(__file__).parents[2] / "docs/guides/switching.md"
+pytestmark = pytest.mark.slow
+
 SECRETS = {"/acme/erp": "s3cr3t", "/acme/crm": 'with, "quotes" é', "/acme/off": "x", "/007": "007"}
 TABLES = """
 CREATE TABLE invoices AS SELECT 7 AS id, false AS paid;
@@ -30,8 +31,8 @@ def receive(request):
     return Answer(200 if is_ours and is_known and is_signed else 401)
 
 
-def test_unchanged_receivers_accept_every_event(environ, db_url, tmp_path):
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+def test_unchanged_receivers_accept_every_event(server_env, environ, db_url, tmp_path):
+    path = os.pathsep.join([str(server_env), os.environ["PATH"]])
     given = environ(db_url) | {"PATH": path, "DATABASE_URL": db_url}
     with (
         psycopg.connect(db_url, autocommit=True) as conn,
@@ -43,7 +44,7 @@ def test_unchanged_receivers_accept_every_event(environ, db_url, tmp_path):
             types = ["invoice.paid", *["order.shipped"] * (target != "/acme/crm")]
             row = (target.split("/")[1], receiver.url + target, secret, types, "off" not in target)
             conn.execute("INSERT INTO webhook_endpoints VALUES (%s, %s, %s, %s, %s)", row)
-        for commands, shown in steps(PAGE.read_text("utf-8")):
+        for commands, shown in steps(guide("switching")):
             shell.follow(commands, shown)
         for tenant in ("acme", "007"):
             conn.execute(

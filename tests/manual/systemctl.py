@@ -1,0 +1,50 @@
+"""Takes the place of `systemctl`: runs the units below $ROOT with their commands and settings.
+
+It has no sandbox and no other user. ``tests/systemd`` has the real one.
+"""
+
+import fcntl
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(os.environ["ROOT"])
+
+
+def start(name):
+    template, at, instance = name.partition("@")
+    unit = (ROOT / f"etc/systemd/system/{template}{at}.service").read_text()
+    unit = re.sub(r"%d|/etc/fencepost", f"{ROOT}/etc/fencepost", unit).replace("%l-%i", instance)
+    command = re.search(r"^ExecStart=(.+)", unit, re.MULTILINE)[1].split()
+    environ = dict(re.findall(r"^Environment=(\w+)=(.+)", unit, re.MULTILINE))
+    if "Type=oneshot" in unit:
+        subprocess.run(command, env=environ, check=True)
+        return
+    with (
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices,
+        (ROOT / f"{name}.pid").open("w") as pid,
+    ):
+        fcntl.flock(pid, fcntl.LOCK_EX)  # the service holds it, so this waits for the one before
+        notices.bind(address := f"{ROOT}/notify-{os.getpid()}-{name}")
+        notices.settimeout(120)
+        process = subprocess.Popen(
+            command, env=environ | {"NOTIFY_SOCKET": address}, pass_fds=[pid.fileno()]
+        )
+        pid.write(str(process.pid))
+        while b"READY=1" not in notices.recv(4096):
+            pass
+
+
+def restart(pattern):
+    for path in sorted(ROOT.glob(f"{pattern}.pid")):
+        os.kill(int(path.read_text()), signal.SIGTERM)
+        start(path.stem)
+
+
+verb, *names = (word for word in sys.argv[1:] if word != "--now")
+for each in names:
+    {"start": start, "enable": start, "restart": restart}[verb](each)

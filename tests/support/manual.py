@@ -1,0 +1,43 @@
+"""Installing and starting Fencepost as a reader of the manual does."""
+
+import os
+from contextlib import contextmanager
+from pathlib import Path
+
+from support.commands import Terminal, steps
+from support.ports import free_port
+from support.waiting import eventually
+
+ROOT = Path(__file__).resolve().parents[2]
+OUTSIDE = os.environ | {"PIP_CONSTRAINT": str(ROOT / "constraints.txt")}
+TUTORIAL = list(steps((ROOT / "docs/tutorial.md").read_text(encoding="utf-8")))
+
+
+def guide(name):
+    return (ROOT / f"docs/guides/{name}.md").read_text(encoding="utf-8")
+
+
+def install_as_told(folder: Path, what: object) -> Path:
+    """Type the tutorial's first block in a new folder, and return the environment's ``bin``."""
+    folder.mkdir()
+    with Terminal(folder, OUTSIDE, name="install") as terminal:
+        terminal.type(TUTORIAL[0][0].replace("path/to/fencepost[server,embedded]", str(what)))
+    return folder / "venv" / "bin"
+
+
+@contextmanager
+def running_up(bin_dir: Path, folder: Path, start: str, **settings: str):
+    """Run `fencepost up` in one terminal, and yield the environment for others."""
+    folder.mkdir(exist_ok=True)
+    if not (folder / "venv").exists():
+        (folder / "venv").symlink_to(bin_dir.parent)
+    dashboard = f"127.0.0.1:{free_port()}"
+    environ = OUTSIDE | {"FENCEPOST_BIND": dashboard} | settings
+    with Terminal(folder, environ, name="first") as first:
+        first.type(". venv/bin/activate")
+        first.type_ahead(start)
+        eventually(lambda: first.shows(f"Log in     http://{dashboard}/login/"), within=90)
+        eventually(lambda: first.shows("Ctrl-C stops everything."))
+        yield environ
+        assert first.end() == 0, first.output
+    assert not (folder / ".fencepost" / "postgres" / "postmaster.pid").exists()
