@@ -3,6 +3,7 @@ site_name: Fencepost
 docs_dir: build/manual
 plugins: [search, offline]
 extra_css: [theme/site.css]
+extra_javascript: [theme/tables.js]
 extra:
   generator: false
   # Lets search run from file://. It is shim/index.js of that npm package, unchanged.

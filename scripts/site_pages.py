@@ -15,6 +15,7 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parents[1]
 PAGES: Final = ROOT / "build/manual"
 _LINK: Final = re.compile(r"(?<=\]\()[^)#:\s]+(?=[)#])")
+_PICTURE: Final = re.compile(r"!\[.*\]\((.+\.png)\)")
 _DIAGRAM: Final = re.compile(r"```mermaid\nstateDiagram.*?```", re.DOTALL)
 
 
@@ -51,6 +52,7 @@ def _copy(page: Path) -> None:
         return os.path.relpath(place, _place(page).parent)
 
     text = _DIAGRAM.sub(_as_table, _LINK.sub(moved, page.read_text("utf-8")))
+    text = _PICTURE.sub(r"[\g<0>](\1)", text)  # a tap shows it at full size
     _place(page).write_text(text, "utf-8")
 
 

@@ -434,15 +434,13 @@ def newer_options(
 
 def options_as_markdown() -> str:
     """Render the table for the reference."""
-    lines = [
-        "| Field | Flag | Meaning | Values | Default | Customers |",
-        "|---|---|---|---|---|---|",
-    ]
+    lines = ["| Field and flag | Meaning |", "|---|---|"]
     for name, each in OPTIONS.items():
         default = ", ".join(each.default) if isinstance(each.default, tuple) else each.default
-        shown = "" if default in (None, "") else f"`{str(default).lower().removesuffix('.0')}`"
-        may = "may set it" if each.by_customers else ""
-        lines.append(
-            f"| `{name}` | `{each.flag}` | {each.help} | {each.kind.expected} | {shown} | {may} |"
-        )
+        facts = [each.help, f"Takes {each.kind.expected}."]
+        if default not in (None, ""):
+            facts.append(f"Default: `{str(default).lower().removesuffix('.0')}`.")
+        if each.by_customers:
+            facts.append("*Customers may set it.*")
+        lines.append(f"| `{name}`<br>`{each.flag}` | {' '.join(facts)} |")
     return "\n".join(lines)
