@@ -3,7 +3,7 @@
      const portal = WebhookPortal.mount(element, { link, theme, look, title, onError });
 
    "link" is a function that returns a new portal link, or a promise of one. It is called at the
-   start and whenever the session has ended. "theme" is "light" or "dark", and "look" may have
+   start, when the session has ended, and after an outage. "theme" is "light" or "dark", and "look" may have
    accent, background, text, font and fontUrl. portal.update({ theme, look }) changes them, and
    portal.destroy() removes the frame. */
 "use strict";
@@ -12,11 +12,14 @@ window.WebhookPortal = {
   mount(element, options) {
     const MOST_LINKS = 4; // in ten seconds; more means that logins do not work
     const frame = document.createElement("iframe");
+    const away = document.createElement("p");
     const listening = new AbortController();
     const asked = [];
     let origin = null;
     let font = null;
     let hasLoaded = false;
+    let silence = null;
+    let failures = 0;
 
     const send = (type, data) => frame.contentWindow?.postMessage({ portal: type, ...data }, origin);
 
@@ -53,6 +56,10 @@ window.WebhookPortal = {
 
     function hear({ source, origin: from, data }) {
       if (source !== frame.contentWindow || from !== origin) return;
+      clearTimeout(silence);
+      failures = 0;
+      away.remove();
+      frame.style.visibility = "";
       if (data?.portal === "ready") {
         if (hasLoaded && frame.getBoundingClientRect().top < 0) frame.scrollIntoView();
         hasLoaded = true;
@@ -73,13 +80,28 @@ window.WebhookPortal = {
     listen("scroll", sendView);
     listen("resize", sendView);
 
-    /* A browser does not say that it refused a frame, so silence is the only sign. */
-    function checkLoaded() {
-      if (hasLoaded || listening.signal.aborted) return;
-      console.error(`The portal does not answer. Is ${location.origin} among its portal origins, exactly so?`);
-    }
-    frame.addEventListener("load", () => setTimeout(checkLoaded, 1000), { once: true });
+    /* A browser does not say that it refused a frame or shows an error in it, so silence is the only sign. */
+    frame.addEventListener("load", () => {
+      frame.contentWindow.postMessage({ portal: "ping" }, "*");
+      awaitAnswer();
+    });
 
+    function awaitAnswer() {
+      clearTimeout(silence);
+      silence = setTimeout(recover, Math.min(3000 * 2 ** failures, 30_000));
+    }
+
+    function recover() {
+      if (!frame.isConnected) return;
+      if (!hasLoaded) return console.error(`The portal does not answer. Is ${location.origin} among its portal origins, exactly so?`);
+      failures += 1;
+      frame.before(away);
+      frame.style.visibility = "hidden";
+      newLink().then((url) => failures && frame.contentWindow?.location.replace(url), awaitAnswer);
+    }
+
+    away.role = "status";
+    away.textContent = "Webhooks cannot be shown right now. Trying again…";
     frame.title = options.title ?? "Webhooks";
     frame.allow = "clipboard-write";
     Object.assign(frame.style, { display: "block", width: "100%", height: "480px", border: "0" });
@@ -104,6 +126,7 @@ window.WebhookPortal = {
       },
       destroy() {
         listening.abort();
+        away.remove();
         frame.remove();
       },
     };

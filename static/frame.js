@@ -45,6 +45,7 @@
   addEventListener("message", ({ source, data }) => {
     if (source !== parent) return;
     if (data?.portal === "look") wear(data.look);
+    else if (data?.portal === "ping") send("pong");
     else if (data?.portal === "font") document.fonts.add(new FontFace("Host", data.bytes, { weight: "100 900" }));
     else if (data?.portal === "link") document.dispatchEvent(new CustomEvent("webhooks:link", { detail: data.url }));
     else if (data?.portal === "view" && !document.querySelector("dialog[open]")) {

@@ -209,6 +209,18 @@ def test_neither_an_outage_nor_back_blanks_the_frame(strict_page, sender, origin
     expect(frame.get_by_label("Endpoint URL")).to_be_visible()
 
 
+def test_the_frame_comes_back_after_a_click_during_an_outage(strict_page, sender, origin):
+    page, waiting = strict_page, strict_page.get_by_text("Trying again")
+    page.allow(["ERR_FAILED"])
+    frame = embedded(page, f"{origin}/acme/webhooks")
+    page.route(f"{sender.url}/**", lambda route: route.abort())
+    frame.get_by_role("link", name="Event log").first.click()
+    expect(waiting).to_be_visible(timeout=60_000)
+    page.unroute(f"{sender.url}/**")
+    expect(waiting).to_have_count(0, timeout=60_000)
+    expect(page.frame_locator("iframe").get_by_role("navigation", name="Main")).to_be_visible()
+
+
 def test_the_look_comes_from_the_host_alone(strict_page, origin):
     page = strict_page
     frame = embedded(page, f"{origin}/acme/webhooks")
