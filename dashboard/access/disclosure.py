@@ -11,6 +11,8 @@ import time
 from functools import lru_cache
 from typing import Final
 
+from flask import has_app_context
+
 from fencepost.dashboard.db.database import sees_nodes
 from fencepost.dashboard.db.pools import OutageError
 from fencepost.dashboard.runtime import runtime
@@ -40,7 +42,8 @@ def reason(error: Exception) -> str:
     if fixed is None or sees_nodes():
         return str(error)
     _log_once(str(error), int(time.monotonic() / 60))
-    if isinstance(error, SchemaError) and not runtime().settings.conventions.has_own_name:
+    has_own_name = has_app_context() and runtime().settings.conventions.has_own_name
+    if isinstance(error, SchemaError) and not has_own_name:
         return f"{fixed} See `fencepost migrate`."
     return fixed
 

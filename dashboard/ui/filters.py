@@ -191,7 +191,9 @@ def in_words(scope: DeliveryFilter) -> str:
         rest = replace(scope, sub=(), state=(), discarded=None)
     else:
         subject, one = "deliveries", "delivery"
-        states = () if set(scope.state) == set(State) else scope.state
+        others = set(State) - set(scope.state)
+        subject = "undelivered deliveries" if others == {State.DELIVERED} else subject
+        states = () if others <= {State.DELIVERED} else scope.state
         rest = replace(scope, sub=(), state=states, discarded=None)
     if len(rest.id) > 1:
         subject, rest = f"{len(rest.id)} selected {subject}", replace(rest, id=())

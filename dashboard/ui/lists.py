@@ -316,10 +316,13 @@ def _read(scope: DeliveryFilter, after: Position | None) -> Page[Delivery]:
 def _lines(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
     columns = slice(None if has_tenants() else -1)
     db.session.remove()
-    yield csv_lines([_HEAD[columns]])
+    yield csv_lines([(*_HEAD[columns], "references")])
     left, away = MOST_ROWS, fleet.away()
     while True:
         names = names_of({row.subscription_id for row in page.rows})
+        references = ops.deliveries.read_references(ctx, scope, page.rows)
+        if fleet.away() != away:  # fail the download, because its name promises more
+            raise ctx.node_away(*fleet.away())
         db.session.remove()  # release the connection while the client downloads
         yield csv_lines(
             [
@@ -327,12 +330,10 @@ def _lines(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
                 names.get(row.subscription_id, ""), row.current_state, row.attempt_count,
                 row.last_status, row.last_error, row.dead_reason, format_moment(row.created_at),
                 "" if row.dead_at is None else format_moment(row.dead_at), row.tenant,
-            ][columns]
-            for row in page.rows[:left]
+            ][columns] + [", ".join(refs)]
+            for row, refs in zip(page.rows[:left], references, strict=False)
         )  # fmt: skip
         left -= len(page.rows)
         if page.next is None or left <= 0:
             return
         page = _read(scope, page.next)
-        if fleet.away() != away:  # fail the download, because its name promises more
-            raise ctx.node_away(*fleet.away())

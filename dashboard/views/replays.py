@@ -91,7 +91,7 @@ def new() -> BaseResponse:
             ctx, replace(scope, until=until), failed_since=since, may_leave_out=True
         ),
         scope,
-        choices=dict(names.choices()) | {each.id: each.name for each in chosen},
+        choices={each.id: each.name for each in chosen} | dict(names.choices()),
     )
 
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
-from functools import partial
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 from uuid import UUID
 
@@ -15,11 +13,10 @@ from fencepost.cli.session import Session
 from fencepost.cli.terminal import combine, print_json, print_with_tenants, say
 from fencepost.deliveries.filters import PARAMETERS, Cursors, DeliveryFilter, Parameter
 from fencepost.deliveries.states import WAITING, State
-from fencepost.errors import InvalidInputError, NotFoundError, SettingsError
+from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.events import EVERY_TENANT
 from fencepost.models import Delivery, ErrorClass
 from fencepost.shapes.convert import delivery_json
-from fencepost.store.events import Label, read_labels
 from fencepost.store.subscriptions import find_subscription, get_subscription
 from fencepost.store.tenants import get_tenant
 
@@ -155,18 +152,10 @@ def print_deliveries(
     )
     rows = [_row(row, names[row.subscription_id], is_dlq=scope.is_by_entry) for row in page.rows]
     tenants = [row.tenant for row in page.rows]
-    print_with_tenants(("id", *columns), rows, tenants, references=_references(db, page.rows))
+    references = ops.deliveries.read_references(db, scope, page.rows)
+    print_with_tenants(("id", *columns), rows, tenants, references=references)
     if following is not None:
         say(f"Next page: --after {following}")
-
-
-def _references(db: Session, deliveries: Sequence[Delivery]) -> list[tuple[str, ...]]:
-    """Return each one's references. They are encrypted, and a list works without the keys."""
-    ids, labels = {row.event_id for row in deliveries}, dict[UUID, Label]()
-    with suppress(SettingsError):
-        for found in db.each(partial(read_labels, keyring=db.keyring, event_ids=ids)):
-            labels |= found
-    return [labels.get(row.event_id, Label()).refs for row in deliveries]
 
 
 def _row(row: Delivery, subscription: str, *, is_dlq: bool) -> tuple[object, ...]:

@@ -9,7 +9,7 @@ import click
 from fencepost import operations as ops
 from fencepost.cli.root import Group
 from fencepost.cli.session import connected
-from fencepost.cli.terminal import json_option, print_json, print_table, say
+from fencepost.cli.terminal import json_option, print_json, print_with_tenants, say
 from fencepost.models import Replay
 from fencepost.shapes.convert import replay_json
 from fencepost.store import bulk
@@ -33,8 +33,9 @@ def list_(limit: int, *, as_json: bool) -> None:
     if as_json:
         print_json({"data": [replay_json(each) for each in replays]})
         return
-    columns = ("id", "state", "to go", "sent", "delivered", "failed", "started", "reason")
-    print_table(columns, [_row(each) for each in replays])
+    columns = ("id", "state", "left", "sent", "delivered", "failed", "started", "reason")
+    tenants = [each.tenant or ", ".join(each.filter.get("tenant", ())) or None for each in replays]
+    print_with_tenants(columns, [_row(each) for each in replays], tenants)
     for each in replays:
         if each.state == "PAUSED" and each.paused_reason:
             say(paused_itself(each))

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from typing import Any
 from uuid import UUID
@@ -12,12 +14,12 @@ from psycopg import Connection
 
 from fencepost.deliveries.filters import LONGEST_TEXT, DeliveryFilter, Page, Position
 from fencepost.deliveries.merging import merge_pages
-from fencepost.errors import ConflictError
+from fencepost.errors import ConflictError, SettingsError
 from fencepost.events import check_tenant
 from fencepost.models import Delivery
 from fencepost.operations.context import Context
 from fencepost.store import deliveries
-from fencepost.store.events import get_event, hash_ref
+from fencepost.store.events import Label, get_event, hash_ref, read_labels
 from fencepost.store.fleet import Node
 from fencepost.text import check_line
 
@@ -119,3 +121,15 @@ def search(ctx: Context, text: str, *, tenant: str | None = None) -> deliveries.
         ctx.nodes(tenant),
     )
     return deliveries.merge_results(results)
+
+
+def read_references(
+    ctx: Context, scope: DeliveryFilter, rows: Sequence[Delivery]
+) -> list[tuple[str, ...]]:
+    """Return the references of each row of a list. Without the keys, there are none."""
+    ids, labels = {row.event_id for row in rows}, dict[UUID, Label]()
+    with suppress(SettingsError):
+        read = partial(read_labels, keyring=ctx.keyring, event_ids=ids)
+        for found in ctx.each(read, nodes_for(ctx, scope)):
+            labels |= found
+    return [labels.get(row.event_id, Label()).refs for row in rows]

@@ -120,7 +120,7 @@ class Settings:
     log_format: str = setting(read.choice("logfmt", "json"), "`logfmt` or `json`", default="logfmt")
     transport: str = setting(
         read.choice("native", "requests", "curl"),
-        "HTTP client: `native` (or its former name, `curl`), or `requests`",
+        "HTTP client: `native` (also called `curl`), or `requests`",
         shown="`native`",
     )
     deadline_seconds: float = setting(

@@ -161,10 +161,11 @@ def draft(
     """
     need_transaction(conn)
     scope = _storable(conn, pin(conn, scope.of_dead_letters()))
-    conditions, params = _where(scope, failed_since)
+    period = moment_texts(failed_since) + moment_texts(scope.until) if failed_since else []
+    conditions, params = _where(scope, period)
     if original is not None:
         conditions = sql.SQL(_SQL.unmoved_since_original).format(conditions=conditions)
-    failed = {FAILED_SINCE: moment_texts(failed_since)} if failed_since else {}
+    failed = {FAILED_SINCE: period} if period else {}
     params |= {
         "filter": Jsonb(scope.to_json() | failed),
         "reason": check_reason(reason),
@@ -193,13 +194,20 @@ def _store(
     return action
 
 
-def _where(
-    scope: DeliveryFilter, failed_since: datetime | None
-) -> tuple[sql.Composed, dict[str, Any]]:
-    conditions, params = where(scope)
-    if failed_since is not None:
-        conditions = sql.SQL(_SQL.failed_since).format(conditions=conditions)
-    return conditions, params | {FAILED_SINCE: failed_since}
+def _where(scope: DeliveryFilter, period: Sequence[str]) -> tuple[sql.Composed, dict[str, Any]]:
+    """Return the conditions of a scope and of the ``period`` stored under ``FAILED_SINCE``.
+
+    Its end repeats the scope's, and applies it to the time of publishing. A draft of 0.3.0 has none
+    and keeps the scope's own meaning, so that it sends no more than it counted.
+    """
+    if not period:
+        return where(scope)
+    since, *end = map(datetime.fromisoformat, period)
+    conditions, params = where(replace(scope, until=None) if end else scope)
+    conditions = sql.SQL(_SQL.failed_since).format(conditions=conditions)
+    if end:
+        conditions = sql.SQL(_SQL.published_before).format(conditions=conditions)
+    return conditions, params | {FAILED_SINCE: since, "published_before": scope.until}
 
 
 def time_in(stored: Mapping[str, list[str]], name: str) -> datetime | None:
@@ -403,7 +411,8 @@ def _change(
 def not_available(action: BulkAction) -> ConflictError:
     """Return the error for a move that the action's state does not allow."""
     state = "still a draft" if action.state == "DRAFT" else action.state.lower()
-    return ConflictError(f"Nothing was changed, because this {action.thing} is {state}.")
+    rest = " Start a new one for the rest." if action.state == "CANCELLED" else ""
+    return ConflictError(f"Nothing was changed, because this {action.thing} is {state}.{rest}")
 
 
 def _query(
@@ -517,7 +526,8 @@ def redraft(
     """Draft the part of a stopped or unstarted replay that it has not reached, on the same terms.
 
     The new draft keeps the original's snapshot. That excludes every delivery that was requeued,
-    even if it failed again, and every one that came to match later.
+    even if it failed again, and every one that came to match later. But a draft that only drops its
+    delivered rows is counted again, so that a retry that failed meanwhile stays in it.
 
     Raises:
         ConflictError: the replay is running, paused or done.
@@ -541,7 +551,7 @@ def redraft(
         actor=actor,
         reason=was.reason,
         failed_since=time_in(was.filter, FAILED_SINCE),
-        original=was.id,
+        original=None if without_delivered and was.started_at is None else was.id,
         portion_of=portion_of,
         rate=was.rate_per_second,
         is_newest_first=was.is_newest_first,
@@ -669,10 +679,10 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
     if conn.execute(_SQL.rewind_replay, of_part).rowcount:
         part = replace(part, last_at=None, last_id=None)
     scope = _scope_of(replay)
-    failed_since = time_in(replay.filter, FAILED_SINCE)
-    conditions, params = _where(scope, failed_since)
+    period = replay.filter.get(FAILED_SINCE, ())
+    conditions, params = _where(scope, period)
     # Failures have their own indexes, which spare a walk over everything that was delivered.
-    stretch = conditions if failed_since else where(_index_range(scope))[0]
+    stretch = conditions if period else where(_index_range(scope))[0]
     guard = unmoved_since_draft(Replay)
     picked = sql.SQL(_SQL.pick_to_replay).format(
         conditions=conditions,

@@ -412,6 +412,11 @@ RETURNING target AS id, params ->> 'reason' AS reason
 -- A delivery that is RETRIED or in the DLQ was last written when it failed, so that write gives the time of its failure.
 {conditions} AND d.last_error IS NOT NULL AND d.updated_at >= %(failed_since)s
 
+-- name: published_before
+-- A delivery is younger than its event, by hours if no worker ran.
+{conditions} AND (d.created_at < %(published_before)s
+                  OR (SELECT e.created_at FROM webhook_events e WHERE e.id = d.event_id) < %(published_before)s)
+
 -- name: backfill_range
 -- An event's id has the producer's time, which may differ from the database's.
 e.id >= fencepost_uuid7_floor(greatest(%(since)s - interval '1 hour', 'epoch'))

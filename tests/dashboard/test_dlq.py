@@ -13,7 +13,12 @@ from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui import lists
 from fencepost.store import backlog
+from fencepost.worker.worker import Worker
+from support.commands import Commands
+from support.receiver import Receiver
 from support.records import Records
+from support.waiting import eventually
+from support.workers import WorkerThread
 
 Post = Callable[..., Any]
 DEAD = "SELECT count(*) FROM webhook_deliveries WHERE dead_at IS NOT NULL AND discarded_at IS NULL"
@@ -276,3 +281,21 @@ def test_other_cells_are_as_they_are(value: object) -> None:
 
 def test_no_cell_drives_a_terminal() -> None:
     assert lists.cell("\x1b[31mred \u202ea\nb") == "\\u001b[31mred \\u202ea\nb"
+
+
+@pytest.mark.slow
+def test_what_was_published_while_no_worker_ran_is_exported_and_replayed_for_that_time(
+    viewer, records, environ, settings, db_url
+):
+    fencepost, dead = Commands(environ, db_url), "SELECT count(dead_at) FROM webhook_deliveries"
+    with Receiver(400) as receiver:
+        fencepost.run("subscription", "add", "shop", receiver.url)
+        fencepost.run("publish", "a", "--data", "1", "--ref", "order:=4711")
+        midnight = records.value("SELECT fencepost_now()").isoformat()
+        fencepost.run("publish", "a", "--data", "2")
+        with WorkerThread(Worker(settings(db_url))):
+            eventually(lambda: records.value(dead) == 2)
+            rows = read_csv(viewer.get("/dlq/export.csv").text)
+            assert {row["references"] for row in rows} == {"'=4711", ""}
+            done = fencepost.json("dlq", "replay", "--to", midnight, "--with-retrying", "--yes")
+            assert (done["requeued"], receiver.wait_for(3)[2].body) == (1, b"1")

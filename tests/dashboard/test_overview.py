@@ -190,7 +190,7 @@ def test_percentiles_of_few_durations_are_not_told(viewer: FlaskClient, records:
 @pytest.mark.parametrize(
     ("query", "field"),
     [
-        ("from=yesterday", "from"), ("to=never", "to"), ("from=-1h&to=-2h", "from"),
+        ("from=lately", "from"), ("to=never", "to"), ("from=-1h&to=-2h", "from"),
         ("seg=everything", "seg"), ("sub=7", "sub"), ("from=2030-01-01", "from"),
     ],
 )  # fmt: skip

@@ -7,6 +7,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from fencepost.deliveries.states import State
 from fencepost.models import Replay
 from fencepost.store import bulk
 from fencepost.store.lists import read_clock
@@ -122,3 +123,14 @@ def test_an_outage_is_replayed_by_from_and_to_in_the_readers_zone(operator, post
     assert batch(records, url) == set(dead[1])
     url = post(operator, "/replays/new", **form | {"from": "last-success"}).location
     assert stored(records, url).eligible == 4
+
+
+def test_leaving_out_the_delivered_keeps_what_has_failed_since_the_draft(operator, post, records):
+    delivered, failing = records.deliveries(records.subscription().id, 2)
+    records.send(delivered, 200)
+    states = [each.lower() for each in State]
+    url = post(operator, "/replays", pick=[delivered, failing], state=states).location
+    records.send(failing, 503)
+    url = post(operator, f"{url}/redraft", without="delivered").location
+    post(operator, f"{url}/start", reason="fixed", confirm=1)
+    assert batch(records, url) == {failing}
