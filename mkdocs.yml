@@ -61,6 +61,7 @@ nav:
           - reference/api/objects.md
       - Other interfaces:
           - reference/python.md
+          - reference/sql.md
           - reference/commands.md
           - reference/settings.md
           - reference/configuration.md
