@@ -25,6 +25,9 @@ from fencepost.errors import (
 
 log = logging.getLogger(__name__)
 
+UNTRUSTED_HOST: Final = (
+    "This server does not answer to that host name. It is not among its trusted hosts."
+)
 _AWAY: Final = "The database cannot be reached right now."
 _FIXED: Final[dict[type[Exception], str]] = {
     DatabaseUnavailableError: _AWAY,

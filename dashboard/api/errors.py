@@ -16,7 +16,7 @@ import psycopg
 from flask import Blueprint, Response, make_response, request
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolExhaustedError
-from werkzeug.exceptions import HTTPException, MethodNotAllowed, default_exceptions
+from werkzeug.exceptions import HTTPException, MethodNotAllowed, SecurityError, default_exceptions
 
 from fencepost import errors
 from fencepost import operations as ops
@@ -234,6 +234,8 @@ def _from_http(error: HTTPException) -> Problem:
     detail = _HTTP_DETAILS.get(status, "The request failed.")
     if status in {HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS} and error.description:
         detail = error.description  # names the role, scope or limit
+    if isinstance(error, SecurityError):
+        detail = disclosure.UNTRUSTED_HOST
     return Problem(status, code_of(status), detail, headers=headers)
 
 

@@ -164,10 +164,7 @@ def _to_login() -> Response:
 
 def _http(error: HTTPException) -> Response:
     if isinstance(error, SecurityError):  # url_for() does not work with an untrusted host
-        words = (
-            "This server does not answer to that host name. It is not among its trusted hosts.\n"
-        )
-        return make_response(words, 400, _PLAIN_TEXT)
+        return make_response(f"{disclosure.UNTRUSTED_HOST}\n", 400, _PLAIN_TEXT)
     status = error.code or 500
     if status < 400:  # noqa: PLR2004  # a redirect that Flask raises
         return make_response(error.get_response())

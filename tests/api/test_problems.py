@@ -11,7 +11,13 @@ import pytest
 import sqlalchemy.exc
 from flask import Blueprint, Flask, abort
 from flask.testing import FlaskClient
-from werkzeug.exceptions import BadRequest, MethodNotAllowed, TooManyRequests, Unauthorized
+from werkzeug.exceptions import (
+    BadRequest,
+    MethodNotAllowed,
+    SecurityError,
+    TooManyRequests,
+    Unauthorized,
+)
 
 from fencepost import errors
 from fencepost.dashboard.api.errors import (
@@ -72,6 +78,10 @@ def test_every_error_has_its_status(error: Exception, status: int, code: str) ->
     problem = describe(error)
     assert (problem.status, problem.code) == (status, code)
     assert ("Retry-After" in problem.headers) == (status in {429, 503})
+
+
+def test_an_untrusted_host_is_named_as_the_cause() -> None:
+    assert "trusted hosts" in describe(SecurityError()).detail
 
 
 def test_a_defect_says_nothing_of_itself() -> None:

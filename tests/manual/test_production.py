@@ -48,7 +48,7 @@ def test_the_guides_lead_to_a_delivery_a_login_and_an_upgrade(wheel, place):
             "'.[": f"'{wheel}[",
             "fencepost units": f"fencepost units --root {root}",
             "systemd-sysusers && ": "",
-            "touch keys": f"printf 'FENCEPOST_%s\\n' {ours} >> fencepost.conf; touch keys",
+            "systemctl enable": f"printf 'FENCEPOST_%s\\n' {ours} >> $CONF; systemctl enable",
             "postgresql://owner:…@db/app": server.url(),
             "postgresql://fencepost_login:…@db/app": server.url().replace("@", "_login@"),
             "--role admin": "--role admin --password-stdin < secret-key",
@@ -69,9 +69,13 @@ def test_the_guides_lead_to_a_delivery_a_login_and_an_upgrade(wheel, place):
                     terminal.type(code)
 
         admin.execute("CREATE ROLE your_application")
-        terminal.type(SYSTEMCTL)
+        terminal.type(f"CONF=fencepost.conf; {SYSTEMCTL}")
         follow(re.sub(r"(?s)## A remote database.*?(?=\n## )", "", guide("production")))
         assert b'"amount": 4200' in receiver.wait_for(1)[0].body
+
+        before = {path: path.read_text() for path in root.glob("etc/fencepost/*")}
+        follow(re.search(r"(?s)## Settings and secrets.*?\n## ", guide("production"))[0])
+        assert {path: path.read_text() for path in before} == before, "a repeat replaces nothing"
 
         follow(guide("single-sign-on"))
         with requests.Session() as browser:
