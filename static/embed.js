@@ -1,24 +1,18 @@
-/* Shows the webhook portal inside your page.
-
-     const portal = WebhookPortal.mount(element, { link, theme, look, title, onError });
-
-   "link" is a function that returns a new portal link, or a promise of one. It is called at the
-   start, when the session has ended, and after an outage. "theme" is "light" or "dark", and "look" may have
-   accent, background, text, font and fontUrl. portal.update({ theme, look }) changes them, and
-   portal.destroy() removes the frame. */
+/* Embeds the webhook portal. See docs/reference/portal.md. */
 "use strict";
 
 window.WebhookPortal = {
   mount(element, options) {
-    const MOST_LINKS = 4; // in ten seconds; more means that logins do not work
+    const MOST_LINKS = 4; // in ten seconds; more means that logins fail
     const frame = document.createElement("iframe");
     const away = document.createElement("p");
     const listening = new AbortController();
+    const { signal } = listening;
     const asked = [];
-    let origin = null;
-    let font = null;
+    let origin;
+    let font;
     let hasLoaded = false;
-    let silence = null;
+    let silence;
     let failures = 0;
 
     const send = (type, data) => frame.contentWindow?.postMessage({ portal: type, ...data }, origin);
@@ -38,7 +32,7 @@ window.WebhookPortal = {
       send("font", { bytes: await font.bytes });
     }
 
-    /* The frame has no scroll bar, so it cannot tell where its dialogs would be seen. */
+    /* The frame cannot tell where its dialogs would be seen. */
     function sendView() {
       const { top } = frame.getBoundingClientRect();
       if (hasLoaded) send("view", { top: Math.max(0, -top), height: innerHeight - Math.max(0, top) });
@@ -59,7 +53,6 @@ window.WebhookPortal = {
       clearTimeout(silence);
       failures = 0;
       away.remove();
-      frame.style.visibility = "";
       if (data?.portal === "ready") {
         if (hasLoaded && frame.getBoundingClientRect().top < 0) frame.scrollIntoView();
         hasLoaded = true;
@@ -75,18 +68,14 @@ window.WebhookPortal = {
       }
     }
 
-    const listen = (type, action) => addEventListener(type, action, { capture: true, passive: true, signal: listening.signal });
+    const listen = (type, action) => addEventListener(type, action, { capture: true, passive: true, signal });
     listen("message", hear);
     listen("scroll", sendView);
     listen("resize", sendView);
 
-    /* A browser does not say that it refused a frame or shows an error in it, so silence is the only sign. */
-    frame.addEventListener("load", () => {
-      frame.contentWindow.postMessage({ portal: "ping" }, "*");
-      awaitAnswer();
-    });
-
-    function awaitAnswer() {
+    /* Silence is the only sign of a refused or failed frame. */
+    function ping() {
+      frame.contentWindow?.postMessage({ portal: "ping" }, "*");
       clearTimeout(silence);
       silence = setTimeout(recover, Math.min(3000 * 2 ** failures, 30_000));
     }
@@ -94,27 +83,26 @@ window.WebhookPortal = {
     function recover() {
       if (!frame.isConnected) return;
       if (!hasLoaded) return console.error(`The portal does not answer. Is ${location.origin} among its portal origins, exactly so?`);
-      failures += 1;
-      frame.before(away);
-      frame.style.visibility = "hidden";
-      newLink().then((url) => failures && frame.contentWindow?.location.replace(url), awaitAnswer);
+      if (!failures++) frame.before(away);
+      newLink().then((url) => failures && frame.contentWindow?.location.replace(url), ping);
     }
 
     away.role = "status";
-    away.textContent = "Webhooks cannot be shown right now. Trying again…";
+    away.textContent = "No connection. Trying again…";
+    frame.onload = ping;
     frame.title = options.title ?? "Webhooks";
     frame.allow = "clipboard-write";
     Object.assign(frame.style, { display: "block", width: "100%", height: "480px", border: "0" });
     newLink().then(
       (url) => {
-        if (listening.signal.aborted) return;
+        if (signal.aborted) return;
         origin = url.origin;
         frame.name = `portal ${JSON.stringify(look())}`;
         frame.src = url;
         element.append(frame);
       },
       (error) => {
-        if (!options.onError && !listening.signal.aborted) element.textContent = "Webhooks cannot be shown right now. Reload to try again.";
+        if (!options.onError && !signal.aborted) element.textContent = "Webhooks cannot be shown right now. Reload to try again.";
         report(error);
       },
     );
