@@ -50,7 +50,7 @@
     else if (data?.portal === "link") document.dispatchEvent(new CustomEvent("webhooks:link", { detail: data.url }));
     else if (data?.portal === "view" && !document.querySelector("dialog[open]")) {
       root.style.setProperty("--seen-top", `${Number(data.top)}px`);
-      root.style.setProperty("--seen-height", `${Math.max(360, data.height)}px`);
+      root.style.setProperty("--seen-height", `${Number(data.height)}px`);
     }
   });
   document.addEventListener("webhooks:ended", () => send("ended"));

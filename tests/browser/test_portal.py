@@ -211,10 +211,17 @@ def test_neither_an_outage_nor_back_blanks_the_frame(strict_page, sender, origin
 
 def test_the_frame_comes_back_after_a_click_during_an_outage(strict_page, sender, origin):
     page, waiting = strict_page, strict_page.get_by_text("Trying again")
-    page.allow(["ERR_FAILED"])
+    page.allow(["ERR_FAILED", "Failed to fetch"])
+    page.set_viewport_size({"width": 1280, "height": 360})
     frame = embedded(page, f"{origin}/acme/webhooks")
+    alarm, tab = frame.locator("#alerts"), frame.get_by_role("link", name="Event log").first
+    frame.wait_for_load_state()
     page.route(f"{sender.url}/**", lambda route: route.abort())
-    frame.get_by_role("link", name="Event log").first.click()
+    frame.locator("#rows").dispatch_event("retry")
+    expect(alarm).to_contain_text("Could not refresh")
+    expect(alarm).to_be_in_viewport()
+    assert alarm.bounding_box()["y"] > tab.bounding_box()["y"] + tab.bounding_box()["height"]
+    tab.click()
     expect(waiting).to_be_visible(timeout=60_000)
     page.unroute(f"{sender.url}/**")
     expect(waiting).to_have_count(0, timeout=60_000)
