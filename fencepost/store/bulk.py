@@ -526,8 +526,8 @@ def redraft(
     """Draft the part of a stopped or unstarted replay that it has not reached, on the same terms.
 
     The new draft keeps the original's snapshot. That excludes every delivery that was requeued,
-    even if it failed again, and every one that came to match later. But a draft that only drops its
-    delivered rows is counted again, so that a retry that failed meanwhile stays in it.
+    even if it failed again, and every one that came to match later. But a first draft that only
+    drops its delivered rows is counted again, so that a retry that failed meanwhile stays in it.
 
     Raises:
         ConflictError: the replay is running, paused or done.
@@ -543,6 +543,7 @@ def redraft(
         # would apply the scope's times to the DLQ entry.
         is_ambiguous = states in ((), (State.DLQ,))
         scope = replace(scope, state=(State.RECEIVED, *states) if is_ambiguous else states)
+    is_first_draft = was.started_at is None and not is_redraft(was)
     return draft(
         conn,
         Replay,
@@ -551,7 +552,7 @@ def redraft(
         actor=actor,
         reason=was.reason,
         failed_since=time_in(was.filter, FAILED_SINCE),
-        original=None if without_delivered and was.started_at is None else was.id,
+        original=None if without_delivered and is_first_draft else was.id,
         portion_of=portion_of,
         rate=was.rate_per_second,
         is_newest_first=was.is_newest_first,

@@ -134,3 +134,17 @@ def test_leaving_out_the_delivered_keeps_what_has_failed_since_the_draft(operato
     url = post(operator, f"{url}/redraft", without="delivered").location
     post(operator, f"{url}/start", reason="fixed", confirm=1)
     assert batch(records, url) == {failing}
+
+
+def test_the_rest_without_the_delivered_has_nothing_that_was_sent_already(operator, post, records):
+    sub = records.subscription().id
+    dead, (delivered,) = records.dead(sub, 2), records.deliveries(sub)
+    records.send(delivered, 200)
+    url = post(operator, "/replays", pick=[*dead, delivered], state=["dlq", "delivered"]).location
+    post(operator, f"{url}/start", reason="fixed", confirm=3, again=1)
+    (sent,) = batch(records, url, 1)
+    post(operator, f"{url}/cancel")
+    records.send(sent, 404)
+    rest = post(operator, f"{url}/redraft").location
+    rest = post(operator, f"{rest}/redraft", without="delivered").location
+    assert stored(records, rest).eligible == 1
