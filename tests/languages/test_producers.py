@@ -1,4 +1,4 @@
-"""Each example commits an event with its invoice, and rolls it back with it.
+"""Each example commits an event with its invoice, rolls it back with it, and can be repeated.
 
 They connect as a new user's would: to ``fencepost up``, with what ``database-url`` prints.
 """
@@ -67,14 +67,15 @@ def test_the_event_is_committed_and_rolled_back_with_the_invoice(name, up, run, 
     if name == "prisma":
         run("npx", "prisma", "generate", cwd=folder, CHECKPOINT_DISABLE="1")
 
-    refusal = run(*command, "acme", 99_999, cwd=folder, fails=True, DATABASE_URL=given)
-    run(*command, "acme", 19, cwd=folder, DATABASE_URL=given)
+    refusal = run(*command, "too-high", "acme", 99_999, cwd=folder, fails=True, DATABASE_URL=given)
+    for _ in range(2):
+        run(*command, name, "acme", 19, cwd=folder, DATABASE_URL=given)
 
-    assert "customers_credit_check" in refusal
+    assert "invoices_amount_check" in refusal
     with psycopg.connect(url) as conn:
-        invoices = conn.execute("SELECT id, amount FROM invoices ORDER BY id").fetchall()
-        events = conn.execute("SELECT tenant, idempotency_key FROM webhook_events ORDER BY 2")
-        assert events.fetchall() == sorted(("acme", f"invoice-{id_}") for id_, _ in invoices)
+        invoices = conn.execute("SELECT id, amount FROM invoices").fetchall()
+        events = conn.execute("SELECT tenant, idempotency_key FROM webhook_events")
+        assert sorted(events) == sorted(("acme", f"created-{id_}") for id_, _ in invoices)
     assert [amount for _, amount in invoices] == [19] * (before + 1)
     sent = json.loads(receiver.wait_for(before + 1)[-1].body)
-    assert sent == {"type": "invoice.created", "invoice": invoices[-1][0], "amount": 19}
+    assert sent == {"type": "invoice.created", "invoice": name, "amount": 19}

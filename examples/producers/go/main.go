@@ -1,9 +1,8 @@
-// go run . CUSTOMER AMOUNT
+// go run . INVOICE CUSTOMER AMOUNT
 package main
 
 import (
 	"context"
-	"fmt"
 	"log"
 	"os"
 	"strconv"
@@ -11,31 +10,26 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-func bill(ctx context.Context, conn *pgx.Conn, customer string, amount int) error {
+func bill(ctx context.Context, conn *pgx.Conn, id, customer string, amount int) error {
 	// BeginFunc commits if the function returns nil, and rolls back otherwise.
 	return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
-		var id int
-		err := tx.QueryRow(ctx,
-			"INSERT INTO invoices (customer, amount) VALUES ($1, $2) RETURNING id",
-			customer, amount).Scan(&id)
-		if err != nil {
-			return err
-		}
 		event := map[string]any{"type": "invoice.created", "invoice": id, "amount": amount}
-		_, err = tx.Exec(ctx,
+		_, err := tx.Exec(ctx,
 			"SELECT webhook_publish_json($1, $2::jsonb, tenant => $3, idempotency_key => $4)",
-			event["type"], event, customer, fmt.Sprintf("invoice-%d", id))
+			event["type"], event, customer, "created-"+id)
 		if err != nil {
 			return err
 		}
-		_, err = tx.Exec(ctx, "UPDATE customers SET credit = credit - $1 WHERE id = $2", amount, customer)
+		_, err = tx.Exec(ctx,
+			"INSERT INTO invoices (id, customer, amount) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING",
+			id, customer, amount)
 		return err
 	})
 }
 
 func main() {
 	ctx := context.Background()
-	amount, err := strconv.Atoi(os.Args[2])
+	amount, err := strconv.Atoi(os.Args[3])
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -44,7 +38,7 @@ func main() {
 		log.Fatal(err)
 	}
 	defer conn.Close(ctx)
-	if err := bill(ctx, conn, os.Args[1], amount); err != nil {
+	if err := bill(ctx, conn, os.Args[1], os.Args[2], amount); err != nil {
 		log.Fatal(err)
 	}
 }

@@ -1,23 +1,21 @@
-// node with-drizzle.js CUSTOMER AMOUNT
-import { eq, sql } from "drizzle-orm";
+// node with-drizzle.js INVOICE CUSTOMER AMOUNT
+import { sql } from "drizzle-orm";
 import { drizzle } from "drizzle-orm/node-postgres";
-import { integer, pgTable, serial, text } from "drizzle-orm/pg-core";
+import { integer, pgTable, text } from "drizzle-orm/pg-core";
 
-const customers = pgTable("customers", { id: text().primaryKey(), credit: integer() });
-const invoices = pgTable("invoices", { id: serial().primaryKey(), customer: text(), amount: integer() });
+const invoices = pgTable("invoices", { id: text().primaryKey(), customer: text(), amount: integer() });
 const db = drizzle(process.env.DATABASE_URL);
 
-function bill(customer, amount) {
+function bill(id, customer, amount) {
   return db.transaction(async (tx) => {
-    const [invoice] = await tx.insert(invoices).values({ customer, amount }).returning();
-    const event = { type: "invoice.created", invoice: invoice.id, amount };
+    const event = { type: "invoice.created", invoice: id, amount };
     // On tx, not db, which would use another connection and commit at once.
     await tx.execute(sql`SELECT webhook_publish_json(
       ${event.type}, ${JSON.stringify(event)}::jsonb,
-      tenant => ${customer}, idempotency_key => ${`invoice-${invoice.id}`})`);
-    const credit = sql`${customers.credit} - ${amount}`;
-    await tx.update(customers).set({ credit }).where(eq(customers.id, customer));
+      tenant => ${customer}, idempotency_key => ${`created-${id}`})`);
+    await tx.insert(invoices).values({ id, customer, amount }).onConflictDoNothing();
   });
 }
 
-await bill(process.argv[2], Number(process.argv[3])).finally(() => db.$client.end());
+const [id, customer, amount] = process.argv.slice(2);
+await bill(id, customer, Number(amount)).finally(() => db.$client.end());

@@ -1,23 +1,22 @@
-// node with-pg.js CUSTOMER AMOUNT
+// node with-pg.js INVOICE CUSTOMER AMOUNT
 import pg from "pg";
 
 const pool = new pg.Pool({ connectionString: process.env.DATABASE_URL });
 
-async function bill(customer, amount) {
+async function bill(id, customer, amount) {
   // Not pool.query(): the whole transaction needs one connection.
   const client = await pool.connect();
   try {
     await client.query("BEGIN");
-    const { rows: [invoice] } = await client.query(
-      "INSERT INTO invoices (customer, amount) VALUES ($1, $2) RETURNING id",
-      [customer, amount],
-    );
-    const event = { type: "invoice.created", invoice: invoice.id, amount };
+    const event = { type: "invoice.created", invoice: id, amount };
     await client.query(
       "SELECT webhook_publish_json($1, $2::jsonb, tenant => $3, idempotency_key => $4)",
-      [event.type, JSON.stringify(event), customer, `invoice-${invoice.id}`],
+      [event.type, JSON.stringify(event), customer, `created-${id}`],
     );
-    await client.query("UPDATE customers SET credit = credit - $1 WHERE id = $2", [amount, customer]);
+    await client.query(
+      "INSERT INTO invoices (id, customer, amount) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING",
+      [id, customer, amount],
+    );
     await client.query("COMMIT");
   } catch (error) {
     await client.query("ROLLBACK");
@@ -27,4 +26,5 @@ async function bill(customer, amount) {
   }
 }
 
-await bill(process.argv[2], Number(process.argv[3])).finally(() => pool.end());
+const [id, customer, amount] = process.argv.slice(2);
+await bill(id, customer, Number(amount)).finally(() => pool.end());

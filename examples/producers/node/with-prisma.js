@@ -1,20 +1,20 @@
-// npx prisma generate && node with-prisma.js CUSTOMER AMOUNT
+// npx prisma generate && node with-prisma.js INVOICE CUSTOMER AMOUNT
 import { PrismaPg } from "@prisma/adapter-pg";
 import { PrismaClient } from "@prisma/client";
 
 const adapter = new PrismaPg({ connectionString: process.env.DATABASE_URL });
 const prisma = new PrismaClient({ adapter });
 
-function bill(customer, amount) {
+function bill(id, customer, amount) {
   return prisma.$transaction(async (tx) => {
-    const invoice = await tx.invoice.create({ data: { customer, amount } });
-    const event = { type: "invoice.created", invoice: invoice.id, amount };
+    const event = { type: "invoice.created", invoice: id, amount };
     // On tx, not prisma, which would use another connection and commit at once.
     await tx.$executeRaw`SELECT webhook_publish_json(
       ${event.type}, ${JSON.stringify(event)}::jsonb,
-      tenant => ${customer}, idempotency_key => ${`invoice-${invoice.id}`})`;
-    await tx.customer.update({ where: { id: customer }, data: { credit: { decrement: amount } } });
+      tenant => ${customer}, idempotency_key => ${`created-${id}`})`;
+    await tx.invoice.upsert({ where: { id }, create: { id, customer, amount }, update: {} });
   });
 }
 
-await bill(process.argv[2], Number(process.argv[3])).finally(() => prisma.$disconnect());
+const [id, customer, amount] = process.argv.slice(2);
+await bill(id, customer, Number(amount)).finally(() => prisma.$disconnect());

@@ -1,27 +1,21 @@
-# ruby bill.rb CUSTOMER AMOUNT
+# ruby bill.rb INVOICE CUSTOMER AMOUNT
 require "active_record"
 
 ActiveRecord::Base.establish_connection(ENV.fetch("DATABASE_URL"))
 
-class Customer < ActiveRecord::Base; end
+class Invoice < ActiveRecord::Base; end
 
-class Invoice < ActiveRecord::Base
-  # Not after_commit: after_create runs inside the transaction.
-  after_create do
+def bill(id, customer, amount)
+  # In a model, use after_create, which runs inside the transaction. after_commit does not.
+  Invoice.transaction do
     event = { type: "invoice.created", invoice: id, amount: amount }
     # execute, because the query cache could answer a repeated select_value.
-    self.class.connection.execute(self.class.sanitize_sql([
+    Invoice.connection.execute(Invoice.sanitize_sql([
       "SELECT webhook_publish_json(?, ?::jsonb, tenant => ?, idempotency_key => ?)",
-      event[:type], event.to_json, customer, "invoice-#{id}"
+      event[:type], event.to_json, customer, "created-#{id}"
     ]))
+    Invoice.create_with(customer: customer, amount: amount).find_or_create_by!(id: id)
   end
 end
 
-def bill(customer, amount)
-  Invoice.transaction do
-    Invoice.create!(customer: customer, amount: amount)
-    Customer.update_counters(customer, credit: -amount)
-  end
-end
-
-bill(ARGV[0], Integer(ARGV[1]))
+bill(ARGV[0], ARGV[1], Integer(ARGV[2]))
