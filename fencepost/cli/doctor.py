@@ -387,7 +387,8 @@ def check_health(
         see = f" (see: fencepost delivery show {problem.example_id})" if problem.example_id else ""
         is_ours = reason.whose is Whose.SENDER and reason.stops
         message = f"{named}{others}: {problem.detail}{see}"
-        yield Finding("problem" if is_ours else "warning", "subscriptions", message, reason.advice)
+        advice = reason.operators_advice
+        yield Finding("problem" if is_ours else "warning", "subscriptions", message, advice)
     for code in ("paused", "tenant_paused") if with_pauses else ():
         if count := getattr(totals, code):
             reason = REASONS[code]

@@ -19,5 +19,7 @@ def in_words(facts: Mapping[str, object], diagnosis: Diagnosis | None) -> dict[s
     """Prepare an API object for people: its health replaces its state, and reasons are text."""
     if diagnosis is None:
         return {**facts, "problems": None}
-    problems = "; ".join(f"{each.detail} ({each.reason.advice})" for each in diagnosis.problems)
+    problems = "; ".join(
+        f"{each.detail} ({each.reason.operators_advice})" for each in diagnosis.problems
+    )
     return {**facts, "state": None, "problems": problems or None}

@@ -59,6 +59,16 @@ class Reason:
     advice: str
     stops: bool = True
 
+    @property
+    def operators_advice(self) -> str:
+        """The advice, with what only the operator can change."""
+        if self.code not in {ErrorClass.ADDRESS_FORBIDDEN, ErrorClass.INVALID_URL}:
+            return self.advice
+        return (
+            f"{self.advice}; if the URL is right, check the workers' FENCEPOST_ALLOW_HTTP,"
+            " FENCEPOST_ALLOW_NETWORKS and FENCEPOST_TENANT_ALLOW_NETWORKS"
+        )
+
 
 _FAILING: Final = "subscription.failing"
 _BLOCKED: Final = "deliveries.blocked"

@@ -290,7 +290,10 @@ def test_metrics_and_doctor_name_it(case):
     assert seen.affected >= 1
     (finding,) = seen.findings
     is_ours = reason.whose is Whose.SENDER and reason.stops
-    assert (finding.level, finding.mend) == ("problem" if is_ours else "warning", reason.advice)
+    assert finding.level == ("problem" if is_ours else "warning")
+    assert finding.mend.startswith(reason.advice)
+    may_be_ours = reason.code in {"invalid_url", "address_forbidden"}
+    assert ("FENCEPOST_ALLOW_NETWORKS" in finding.mend) == may_be_ours
 
 
 def test_it_opens_an_alert_when_it_lasts(case):
@@ -311,6 +314,6 @@ def test_the_customer_is_told_what_is_theirs_and_nothing_of_ours(case):
     assert len(seen.notices) == (is_theirs or reason.code == "paused")
     assert codes(seen.bound)[0] == ("sender" if reason.whose is Whose.SENDER else reason.code)
     assert re.search(r'<p class="note ', seen.portal)
-    assert_nothing_internal(seen.portal, "a trigger says no", "KMS")
+    assert_nothing_internal(seen.portal, "a trigger says no", "KMS", "ALLOW_NETWORKS")
     if reason.whose is Whose.SENDER:
         assert 'data-testid="problem-sender"' in seen.portal
