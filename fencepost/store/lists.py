@@ -15,6 +15,7 @@ from fencepost.deliveries.filters import NO_ANSWER, Codes, DeliveryFilter, Page,
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
 from fencepost.events import to_like
 from fencepost.store.queries import load
+from fencepost.subscriptions.conventions import NEUTRAL_NAME, RENAMED
 
 _SQL = load("lists.sql")
 Row = TypeVar("Row")
@@ -22,6 +23,7 @@ _Query: TypeAlias = LiteralString | sql.SQL | sql.Composed
 _Params: TypeAlias = Mapping[str, Any] | None
 _Part: TypeAlias = tuple[sql.Composable, dict[str, Any]]
 _ID_PREFIX = re.compile(r"[0-9a-f]{8,32}")
+_TYPE_AS_SENT = sql.SQL(_SQL.type_as_sent).format(renamed=RENAMED.pattern, name=NEUTRAL_NAME)
 _IMPLIED = ((WAITING, _SQL.waiting), (HELD, _SQL.held), ({State.DLQ}, _SQL.dead))
 """The indexed condition that is equivalent to each group of states.
 
@@ -107,8 +109,8 @@ def _identity_and_state(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.phase is not None:
         yield sql.SQL(_PHASES[scope.phase]), {}
     if scope.type:
-        condition = _SQL.type_as_sent if scope.as_sent else _SQL.type
-        yield sql.SQL(condition), {"f_type": [to_like(glob) for glob in scope.type]}
+        condition = _TYPE_AS_SENT if scope.as_sent else sql.SQL(_SQL.type)
+        yield condition, {"f_type": [to_like(glob) for glob in scope.type]}
 
 
 def _outcome(scope: DeliveryFilter) -> Iterator[_Part]:

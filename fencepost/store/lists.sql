@@ -44,9 +44,8 @@ d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.next_attempt_at > fe
 d.event_type LIKE ANY (%(f_type)s::text[])
 
 -- name: type_as_sent
--- As Conventions.for_customer renames them.
 (d.event_type LIKE ANY (%(f_type)s::text[])
- OR regexp_replace(d.event_type, '^fencepost(?=[.](test|endpoint[.]))', 'webhook') LIKE ANY (%(f_type)s::text[]))
+ OR regexp_replace(d.event_type, {renamed}, {name}) LIKE ANY (%(f_type)s::text[]))
 
 -- name: since
 -- Ids contain created_at to the millisecond: the first condition uses the index, the second is exact.

@@ -243,8 +243,7 @@ def update_subscription(
         endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
     old_scheme, scheme = previous.signature_scheme, change.terms.signature_scheme
     needs_key = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
-    if scheme != old_scheme and not needs_key:
-        _check_secrets_fit(_open_secrets(conn, endpoint_keyring, previous.id), previous, scheme)
+    secrets = [] if needs_key else _kept_secrets(conn, endpoint_keyring, previous, scheme)
     if headers and MASK in headers.values():
         ((_, stored, _, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
         headers = unmask(endpoint_keyring, subscription_id, headers, stored)
@@ -254,9 +253,8 @@ def update_subscription(
     newer = newer_options(
         change.terms, previous.oauth2 if oauth2 is ... else oauth2.shown if oauth2 else None
     )
-    with suppress(KeyUnavailableError, UndecryptableError):  # other fields need no key
-        for secret in () if needs_key else _open_secrets(conn, endpoint_keyring, previous.id):
-            newer |= newer_options(change.terms, None, secret)
+    for secret in secrets:
+        newer |= newer_options(change.terms, None, secret)
     params = {
         "id": subscription_id,
         "revision": head(),
@@ -506,6 +504,20 @@ def _open_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) -> list[st
         keyring.open(sealed, context=_secret_context(id_, secret_id)).decode()
         for secret_id, sealed in conn.execute(_SQL.list_secrets, {"id": id_})
     ]
+
+
+def _kept_secrets(
+    conn: Connection[Any], keyring: Keyring, sub: Subscription, scheme: str
+) -> list[str]:
+    """Return the secrets that may need a newer worker after an edit, once they fit its scheme."""
+    if scheme != sub.signature_scheme:
+        secrets = _open_secrets(conn, keyring, sub.id)
+        _check_secrets_fit(secrets, sub, scheme)
+        return secrets
+    if scheme == "standard":
+        with suppress(KeyUnavailableError, UndecryptableError):  # other fields need no key
+            return _open_secrets(conn, keyring, sub.id)
+    return []
 
 
 def _check_secrets_fit(secrets: Iterable[str], sub: Subscription, scheme: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -14,7 +15,9 @@ from fencepost.subscriptions.headers import check_name
 USUAL_PREFIX: Final = "Fencepost-"
 PRESETS: Final = ("standard-webhooks", "three-days")
 
-_OF_CUSTOMERS: Final = (events.TEST_EVENT_TYPE, "fencepost.endpoint.")
+RENAMED: Final = re.compile(r"^fencepost(?=[.](test|endpoint[.]))")
+NEUTRAL_NAME: Final = "webhook"
+"""Replaces ``RENAMED`` in the types that customers read. PostgreSQL runs the pattern too."""
 
 
 class OwnHeaders(NamedTuple):
@@ -80,9 +83,7 @@ class Conventions:
 
     def for_customer(self, event_type: str) -> str:
         """Return what a customer reads for a stored type. Only tests and notices can differ."""
-        if self.has_own_name and event_type.startswith(_OF_CUSTOMERS):
-            return "webhook" + event_type.removeprefix("fencepost")
-        return event_type
+        return RENAMED.sub(NEUTRAL_NAME, event_type) if self.has_own_name else event_type
 
     def header_for_customer(self, name: str) -> str:
         """Return one of our headers' names with the installation's prefix."""
