@@ -41,6 +41,7 @@ def test_the_guides_lead_to_a_delivery_a_login_and_an_upgrade(wheel, place):
         client = provider.register(f"http://{site}")
         provider.person("u1", preferred_username="robin", groups=["sre"])
         ours = f"BIND={site} ALLOW_HTTP=1 ALLOW_NETWORKS=127.0.0.1/32"
+        configure = f"printf 'FENCEPOST_%s\\n' {ours} >> fencepost.conf"
         here = {
             "/opt/": f"{root}/opt/",
             "/etc/": f"{root}/etc/",
@@ -48,7 +49,7 @@ def test_the_guides_lead_to_a_delivery_a_login_and_an_upgrade(wheel, place):
             "'.[": f"'{wheel}[",
             "fencepost units": f"fencepost units --root {root}",
             "systemd-sysusers && ": "",
-            "systemctl enable": f"printf 'FENCEPOST_%s\\n' {ours} >> $CONF; systemctl enable",
+            "systemctl enable": f"{configure}; systemctl enable",
             "postgresql://owner:…@db/app": server.url(),
             "postgresql://fencepost_login:…@db/app": server.url().replace("@", "_login@"),
             "--role admin": "--role admin --password-stdin < secret-key",
@@ -69,7 +70,7 @@ def test_the_guides_lead_to_a_delivery_a_login_and_an_upgrade(wheel, place):
                     terminal.type(code)
 
         admin.execute("CREATE ROLE your_application")
-        terminal.type(f"CONF=fencepost.conf; {SYSTEMCTL}")
+        terminal.type(SYSTEMCTL)
         follow(re.sub(r"(?s)## A remote database.*?(?=\n## )", "", guide("production")))
         assert b'"amount": 4200' in receiver.wait_for(1)[0].body
 
