@@ -413,9 +413,11 @@ RETURNING target AS id, params ->> 'reason' AS reason
 {conditions} AND d.last_error IS NOT NULL AND d.updated_at >= %(failed_since)s
 
 -- name: published_before
--- A delivery is younger than its event, by hours if no worker ran.
+-- A delivery is younger than its event, by hours if no worker ran. The bound on the id, as in backfill_range, spares a
+-- lookup for each later failure.
 {conditions} AND (d.created_at < %(published_before)s
-                  OR (SELECT e.created_at FROM webhook_events e WHERE e.id = d.event_id) < %(published_before)s)
+                  OR d.event_id < (SELECT fencepost_uuid7_floor(%(published_before)s + interval '1 hour'))
+                     AND (SELECT e.created_at FROM webhook_events e WHERE e.id = d.event_id) < %(published_before)s)
 
 -- name: backfill_range
 -- An event's id has the producer's time, which may differ from the database's.
