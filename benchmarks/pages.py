@@ -100,7 +100,7 @@ _TENANTS: Final[Mapping[str, LiteralString]] = {
     "small": "SELECT id FROM webhook_tenants WHERE id = 'tyrell-87'",
 }
 _DEAD_OF_TENANT: Final = """
-SELECT id, subscription_id FROM webhook_deliveries
+SELECT id, event_id, subscription_id FROM webhook_deliveries
  WHERE tenant = %s AND dead_at IS NOT NULL AND discarded_at IS NULL ORDER BY dead_at DESC LIMIT 1"""
 _KEY: Final = """
 SELECT key FROM webhook_idempotency_keys
@@ -640,9 +640,10 @@ def _as_tenant(site: Site, conns: Nodes, tenant: str, kind: str) -> Iterator[Add
         _, token = people.create_token(owner, name, role="viewer", tenant=tenant, actor="bench")
         link = people.make_portal_link(owner, tenant, base_url=base_url, actor="bench")
     wait_for_copies(conns)
-    delivery, sub = next(row for c in conns for row in c.execute(_DEAD_OF_TENANT, (tenant,)))
+    dead = next(row for c in conns for row in c.execute(_DEAD_OF_TENANT, (tenant,)))
+    ids = dict(zip(("delivery", "event", "sub"), dead, strict=True))
     with Portal(link.url) as portal:
-        ids = {"delivery": delivery, "sub": sub, "replay": portal.draft_replay("-1d")}
+        ids["replay"] = portal.draft_replay("-1d")
         headers = {"": {"Cookie": portal.cookie}, "/api": {"Authorization": f"Bearer {token}"}}
     pages = [f"/portal/{page}" for page in PAGES if page != "{test}"]  # that needs a worker
     for rule in pages + [f"/api/v1/{url}" for url in URLS]:
