@@ -140,6 +140,8 @@ def read_fields(current: Subscription | None = None) -> dict[str, Any]:
     for name in (*_OF_EVERYONE, *(() if is_portal() else _OF_OPERATORS)):
         if given.get(name, "") != shown.get(name, ""):
             fields[name] = form_value(name, given[name])
+    if "signature_scheme" in fields and not given["standard_signature"]:
+        fields["standard_signature"] = False  # or the installation's default would overrule the box
     _check_preset(fields)
     if tenant := own_tenant(request.form.get("tenant") or None):  # ids are never trimmed
         fields["tenant"] = tenant

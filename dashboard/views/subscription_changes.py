@@ -86,7 +86,12 @@ def reveal(subscription_id: str) -> Response:
         subscription, secret = subscriptions.reveal_secret(
             conn, runtime().endpoint_keyring, id_, actor=actor
         )
-    return render("subscriptions/secret.html", subscription=subscription, secret=secret)
+    return render(
+        "subscriptions/secret.html",
+        subscription=subscription,
+        secret=secret,
+        stops_at=subscriptions.read_overlap_end(connection(), id_),
+    )
 
 
 @blueprint.post("/subscriptions/<subscription_id>/rotate-secret")

@@ -447,7 +447,10 @@ def reveal(which: str, tenant: str | None) -> None:
         sub = store.find_subscription(db.conn, which, tenant)
         with db.acting("subscription.reveal_secret", sub.id) as (conn, actor):
             _, secret = store.reveal_secret(conn, db.endpoint_keyring, sub.id, actor=actor)
+            stops_at = store.read_overlap_end(conn, sub.id)
     click.echo(secret)
+    if stops_at and sub.signature.is_single:
+        say(f"The old secret signs until {format_moment(stops_at)}. Let the receiver accept both.")
     if sub.standard_signature and secret != signing.as_standard(secret):
         say("For the standard signature, use whsec_ followed by the base64 of this text.")
 

@@ -156,6 +156,24 @@ def test_a_customer_moves_to_the_standard_signature_and_back_with_one_key(app, r
     assert fencepost.run("subscription", "reveal-secret", "a").stdout == "deadbeef\n"
 
 
+def test_a_change_of_scheme_follows_the_box_for_the_standard_signature(app, records):
+    sub = records.subscription(tenant="acme")
+    form = {"name": "a", "signature_scheme": "custom"}
+    portal_client(app, records).post(f"/portal/subscriptions/{sub.id}/update", data=form)
+    signature = get_subscription(records.conn, sub.id).signature
+    assert (signature.header, signature.with_standard) == ("X-Acme-Signature", False)
+
+
+def test_a_revealed_secret_says_when_it_does_not_sign_yet(app, records, fencepost):
+    id_ = fencepost.json("subscription", "add", "a", URL, "--tenant", "acme")["id"]
+    portal = portal_client(app, records)
+    for is_rotating in (False, True):
+        page = portal.post(f"/portal/subscriptions/{id_}/reveal-secret").text
+        said = fencepost.run("subscription", "reveal-secret", "a").stderr
+        assert ("accept both" in page, "accept both" in said) == (is_rotating, is_rotating)
+        fencepost.run("subscription", "rotate-secret", "a")
+
+
 def test_a_file_changes_no_signature_because_of_the_settings(fencepost, environ, db_url):
     plain = Commands(environ, db_url)
     entries = [{"name": "a", "url": URL}, {"name": "b", "url": URL, "signature_scheme": "stripe"}]
