@@ -184,7 +184,7 @@
     const source = document.querySelector(button.dataset.copy);
     if (!source) return;
     const text = source.value ?? source.textContent;
-    if (!(await write(text.trim()))) return;
+    if (!(await write(source.id === "secret" ? text : text.trim()))) return;
     const label = button.textContent;
     button.textContent = "Copied";
     announce("Copied");

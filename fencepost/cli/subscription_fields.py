@@ -58,15 +58,21 @@ def from_file(ctx: click.Context, option: click.Parameter, file: BinaryIO | None
         raise
 
 
-def _from_variable(_ctx: click.Context, _option: click.Parameter, name: str | None) -> str | None:
+def _trimmed(text: str, option: str) -> str:
+    if option.startswith("--secret") and text.strip() not in {"", text.strip("\r\n")}:
+        say(f"Warning: {option} drops the spaces around a secret. `apply` and the API keep them.")
+    return text.strip()
+
+
+def _from_variable(_ctx: click.Context, option: click.Parameter, name: str | None) -> str | None:
     if name is not None and not os.environ.get(name, "").strip():
         raise click.BadParameter("give the name of a variable that is set, without $")
-    return name and os.environ[name].strip()
+    return name and _trimmed(os.environ[name], option.opts[0])
 
 
 def _read(file: BinaryIO, option: str) -> str:
     try:
-        text = decode(read_at_most(file, LARGEST_FILE)).strip()
+        text = _trimmed(decode(read_at_most(file, LARGEST_FILE)), option)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint=option) from None
     if not text:

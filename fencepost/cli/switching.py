@@ -24,8 +24,9 @@ from fencepost.client.svix import Svix, SvixError
 from fencepost.encryption.transfer import Recipient
 from fencepost.errors import SettingsError
 from fencepost.files import TooLargeError, read_at_most
+from fencepost.operations.configuration.reading import LEFT_OUT
 from fencepost.operations.switching import table
-from fencepost.operations.switching.draft import LEFT_OUT, Draft
+from fencepost.operations.switching.draft import Draft
 from fencepost.operations.switching.svix import read_svix
 from fencepost.settings import Settings
 from fencepost.subscriptions.options import OPTIONS

@@ -261,8 +261,8 @@ def check_secret(secret: str, scheme: str = "standard") -> str:
         )
     elif not secret.strip("•*"):
         raise InvalidInputError("secret", "this secret is masked; give the real one")
-    elif secret != secret.strip():
-        raise InvalidInputError("secret", "a secret must not begin or end with a space")
+    elif secret != secret.strip() and (scheme in _KEYED_BY_BASE64 or secret.isspace()):
+        raise InvalidInputError("secret", "this secret must not begin or end with a space")
     elif scheme in _KEYED_BY_BASE64:
         text = secret.removeprefix(_PREFIX).rstrip("=")
         secret = _PREFIX + text + "=" * (-len(text) % 4)

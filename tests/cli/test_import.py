@@ -255,7 +255,6 @@ def test_a_table_that_is_unclear_is_refused_with_the_cause(from_csv, data, flags
         (f"1.23457E+15,{URL},hush,a,t", "a spreadsheet has rounded it"),
         (f"b,{URL},#NAME?,a,t", "took it for a formula"),
         (f"b,{URL},\\x68757368,a,t", "bytea"),
-        (f"b,{URL},hush ,a,t", "must not begin or end with a space"),
         (f"b,{URL},,a,t", "it has no secret"),
         (f"b,{URL},hush,{{}},t", "--blank-means-all"),
         (f"b,{URL},hush,a,maybe", "neither true nor false"),
@@ -301,6 +300,41 @@ def test_another_import_finds_the_same_subscriptions(from_csv, fencepost):
     assert "0 added, 0 updated, 1 removed" in imported("cb", "--prune")
     assert "1 added, 0 updated" in imported("d")
     assert "the old secret signs for another day" in imported("d", key="other")
+
+
+def test_another_import_pauses_and_resumes_as_the_table_says(from_csv, fencepost, records):
+    for active, state in (("f", "paused"), ("t", "active"), ("f", "paused")):
+        from_csv(f"tenant,url,secret,events,active\na,{URL},hush,*,{active}\n", "--force")
+        fencepost.run("apply", "-f", "imported.yaml")
+        assert records.value("SELECT state FROM webhook_subscriptions") == state
+
+
+@pytest.mark.parametrize("cell", ["hush ", "  hush", '" hush "'])
+def test_a_secret_with_a_space_is_moved_by_hand_and_never_pruned(
+    from_csv, written, fencepost, cell
+):
+    table = f"tenant,url,secret,events\n7,{URL},hush,*\n7,{URL}/2,{cell},*\n"
+    assert "begins or ends with a space" in from_csv(table, status=3)
+    (entry,) = written()["x-left-out"]
+    del entry["from"], entry["why"]
+    fencepost.run("apply", "-f", "-", stdin=yaml.safe_dump({"subscriptions": [entry]}))
+    assert "0 removed" in fencepost.run("apply", "-f", "imported.yaml", "--prune").stdout
+    shown = fencepost.run("subscription", "reveal-secret", entry["name"]).stdout
+    assert shown == cell.strip('"') + "\n"
+
+
+def test_pruning_spares_the_types_and_limits_that_were_left_out(fencepost):
+    apply = partial(fencepost.run, "apply", "-f", "-", "--prune")
+    apply(stdin="{event_types: [name: a, name: b], tenants: [{id: 7, rate_limit_per_second: 1}]}")
+    said = apply(stdin="{event_types: [], tenants: [], x-left-out: [name: a, id: 7]}").stdout
+    assert said.startswith("- event type b\n0 added, 0 updated, 1 removed")
+
+
+@pytest.mark.parametrize(("text", "warns"), [("hush \n", True), ("hush\r\n", False)])
+def test_a_secrets_file_is_not_trimmed_in_silence(from_csv, tmp_path, text, warns):
+    (tmp_path / "secret").write_text(text)
+    said = from_csv(f"tenant,url,events\na,{URL},*\n", "--secret-file=secret")
+    assert ("drops the spaces" in said) == warns
 
 
 def test_the_standard_signature_goes_beside_any_scheme(from_csv, written):

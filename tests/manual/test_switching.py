@@ -60,5 +60,6 @@ def test_unchanged_receivers_accept_every_event(server_env, environ, db_url, tmp
     assert sorted((each.target, *json.loads(each.body)) for each in receiver.requests) == [
         ("/007", "to"), ("/acme/crm", "invoice"), ("/acme/erp", "invoice"), ("/acme/erp", "to"),
     ]  # fmt: skip
+    assert b'{"invoice":7}' in {each.body for each in receiver.requests}
     assert "fencepost" not in repr(receiver.requests).lower()
     assert "s3cr3t" not in shell.output

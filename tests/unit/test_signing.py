@@ -167,8 +167,8 @@ def test_standard_refuses_other_secrets_without_quoting_them(secret: str) -> Non
 
 @pytest.mark.parametrize("scheme", ["stripe", "prefixed", "github", "shopify", "custom"])
 def test_the_others_take_a_line_of_text_as_it_is(scheme: str) -> None:
-    for secret in ("x", "~" * 256, "It's a Secret to Everybody", "é"):
+    for secret in ("x", "~" * 256, "It's a Secret to Everybody", "é", " x "):
         assert signing.check_secret(secret, scheme) == secret
-    for secret in ("", "x" * 257, "x ", "x\n", "••••", signing.generate_secret("ed25519")):
+    for secret in ("", "x" * 257, " ", "x\n", "••••", signing.generate_secret("ed25519")):
         with pytest.raises(InvalidInputError):
             signing.check_secret(secret, scheme)

@@ -184,6 +184,8 @@ class Plan:
             action = "update" if old else "add"
             self._add(Change(action, "event type", new.name, None, details, entry.line, run))
         for name in stored if prune else ():
+            if (name, None) in self._file.left_out:
+                continue
             if stored[name].is_private:
                 self._file.report(1, _OPENS.format(name=name))
             remove = partial(event_types.remove_event_type, conn, name, actor=who)
@@ -205,6 +207,7 @@ class Plan:
                 wanted.append((*found, entry.line))
         if prune:
             unnamed = (each for each in stored if ("tenant", each, None, None) not in self._named)
+            unnamed = (each for each in unnamed if (each, None) not in self._file.left_out)
             wanted += [(each, _NO_LIMITS, 1) for each in unnamed if _is_limited(stored[each])]
         for tenant, limits, line in wanted:
             old = stored.get(tenant, NO_SETTINGS)
@@ -227,6 +230,7 @@ class Plan:
         unlisted = []
         for sub in (sub for subs in stored.values() for sub in subs):
             is_covered = sub.tenant in owners if tenant is None else sub.tenant == tenant
+            is_covered &= (sub.name, sub.tenant) not in self._file.left_out
             if prune and is_covered and section_of(sub.event_types) in self._file.sections:
                 run = partial(
                     subscriptions.remove_subscription, self._conn, sub.id, actor=self._actor

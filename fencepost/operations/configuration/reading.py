@@ -60,6 +60,9 @@ _SLIPS: Final = {
 _MOST_REPAIRS: Final = 20
 _MOST_SHOWN: Final = 100
 
+LEFT_OUT: Final = "x-left-out"
+"""Where an import lists what exists, but did not move. Pruning spares it."""
+
 
 class _ReportedError(Exception):
     """A value is unusable, and its problem is recorded."""
@@ -82,6 +85,7 @@ class File:
 
     def __init__(self, data: bytes, name: str, folder: Path, unseal: Callable[[str], str]) -> None:
         self.sections: dict[str, list[Entry]] = {}
+        self.left_out: set[tuple[str, str | None]] = set()  # names or ids, with their tenants
         self._name, self._folder, self._unseal = name, folder, unseal
         self._problems: set[tuple[int, str]] = set()
         self._lines: list[str] = []
@@ -166,6 +170,8 @@ class File:
             self.report(1, f"expected sections such as {example}")
             return
         for key, items in document.items():
+            if key == LEFT_OUT and isinstance(items, list):
+                self.left_out = {_identity(item) for item in items if isinstance(item, dict)}
             if key.startswith("x-"):  # a place for anchors
                 continue
             if key not in SECTIONS:
@@ -299,6 +305,14 @@ def read_text(path: Path) -> str:
         why = f"{error.strerror}; check the path" if isinstance(error, OSError) else error
         raise ValueError(f"cannot read {path}: {why}") from None
     return text
+
+
+def _identity(item: Mapping[str, object]) -> tuple[str, str | None]:
+    name, tenant = (
+        str(text).replace("$${", "${")
+        for text in (item.get("name", item.get("id")), item.get("tenant", ""))
+    )
+    return name, tenant or None
 
 
 def _unknown(what: str, key: str, known: Iterable[str]) -> str:

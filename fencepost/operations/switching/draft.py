@@ -15,6 +15,7 @@ from fencepost.catalogue import check_fields
 from fencepost.errors import InvalidInputError
 from fencepost.events import JSON, check_tenant
 from fencepost.operations.configuration.exporting import dump
+from fencepost.operations.configuration.reading import LEFT_OUT
 from fencepost.operations.subscriptions import host_of
 from fencepost.settings import Settings
 from fencepost.subscriptions.credentials import MASK
@@ -22,11 +23,10 @@ from fencepost.subscriptions.options import LONGEST_NAME
 from fencepost.subscriptions.signing import Signature
 from fencepost.subscriptions.spec import read_limits, read_spec
 
-LEFT_OUT: Final = "x-left-out"
 _HEAD: Final = """\
 # Made by `fencepost import`, for `fencepost apply`. Keep it like a password: it has secrets.
-# `apply` ignores x-left-out. To move such an entry, mend it, delete `from` and `why`, and put it in
-# its section.
+# `apply` neither adds nor prunes what is under x-left-out. To move such an entry, correct it,
+# delete `from` and `why`, and put it in its section.
 """
 _AT_ONCE: Final = 200  # entries, since the YAML library keeps a tree of all that it writes
 

@@ -155,7 +155,7 @@ def _add_endpoint(
         "filter": None if channels is None else _IN_CHANNELS.format(json.dumps(sorted(channels))),
         "headers": one.headers["headers"] | dict.fromkeys(hidden, MASK),
         "rate_limit_per_second": _rate_of(listed) or None,
-        "paused": listed.get("disabled") or None,
+        "paused": bool(listed.get("disabled")),
         **_LIKE_SVIX,
     }
     obstacles = {

@@ -71,6 +71,8 @@ def read_table(data: bytes, draft: Draft, choices: Choices) -> None:
     unread = [each[:60] for at, each in enumerate(headings) if each and at not in places.values()]
     draft.notes[f"columns that were not read ({', '.join(unread)})"] = len(unread)
     merged: dict[tuple[str | None, ...], tuple[int, dict[str, str]]] = {}
+    lines = re.split(r"\r\n?|\n", text)
+    is_padded = any(each != each.strip() for each in lines[start - 1].split(delimiter))
     for line, raw in _rows(text, delimiter, is_strict=True):
         cells = list(map(_cell, raw))
         if line <= start or cells == headings or _NO_DATA.fullmatch("".join(cells)):
@@ -81,9 +83,9 @@ def read_table(data: bytes, draft: Draft, choices: Choices) -> None:
                 f" put quotes around a value that contains {delimiter!r}"
             )
         row = {name: cells[place] for name, place in places.items()}
-        is_padded = delimiter == "|" or raw[places["url"]].endswith(" ")
-        if row.get("secret") and raw[places["secret"]].strip() == row["secret"] and not is_padded:
-            row["secret"] = raw[places["secret"]]  # a space may belong to it, so it is reported
+        exact = {each.strip(): each for each in (*raw, *lines[line - 1].split(delimiter))}
+        if row.get("secret") and not is_padded and exact.get(row["url"]) == row["url"]:
+            row["secret"] = exact.get(row["secret"], row["secret"])  # a space may belong to it
         # Some tables have a row for each event type.
         key = tuple(
             value if name != "event_types" else value and "some" for name, value in row.items()
@@ -188,6 +190,7 @@ def _add_row(
 ) -> None:
     types = list(dict.fromkeys(re.findall(r"""[^][{}"',;|\s]+""", row.get("event_types", "*"))))
     states = {name: _FLAGS.get(row[name].lower()) for name in ("active", "disabled") if name in row}
+    is_off = states.get("active") is False or bool(states.get("disabled"))
     fields = {
         "name": row.get("name"),
         "tenant": row.get("tenant"),
@@ -195,13 +198,15 @@ def _add_row(
         "event_types": types if types not in ([], ["*"]) else None,
         **_with_scheme(choices.fields, row.get("signature_scheme", "").lower()),
         "secret": row.get("secret") or choices.fields.get("secret"),
-        "paused": states.get("active") is False or states.get("disabled") or None,
+        "paused": is_off if states else None,
     }
     obstacles = [f"{name} is neither true nor false" for name in states if states[name] is None]
     if not (types or choices.blank_means_all):
         obstacles.append("it has no event types; write * for all, or pass --blank-means-all")
     if "secret" in row and not fields["secret"]:
         obstacles.append("it has no secret; give it one, or pass --secret-file for all such rows")
+    if (secret := row.get("secret", "")) != secret.strip():
+        obstacles.append("its secret begins or ends with a space; keep that if the receiver has it")
     for name in ("tenant", "secret"):
         value = row.get(name, "")
         whys = [why for pattern, why in _DAMAGED.items() if re.fullmatch(pattern, value)]
