@@ -9,10 +9,7 @@ window.WebhookPortal = {
     const listening = new AbortController();
     const { signal } = listening;
     const asked = [];
-    let origin;
-    let font;
-    let hasLoaded = false;
-    let silence;
+    let origin, page, font, silence;
     let failures = 0;
 
     const send = (type, data) => frame.contentWindow?.postMessage({ portal: type, ...data }, origin);
@@ -32,10 +29,9 @@ window.WebhookPortal = {
       send("font", { bytes: await font.bytes });
     }
 
-    /* The frame cannot tell where its dialogs would be seen. */
     function sendView() {
       const { top } = frame.getBoundingClientRect();
-      if (hasLoaded) send("view", { top: Math.max(0, -top), height: innerHeight - Math.max(0, top) });
+      if (page) send("view", { top: Math.max(0, -top), height: innerHeight - Math.max(0, top) });
     }
 
     async function newLink() {
@@ -43,6 +39,7 @@ window.WebhookPortal = {
       if (asked.filter((at) => at > Date.now() - 10_000).length > MOST_LINKS) throw new Error("The portal's links do not log in.");
       const url = new URL(await options.link());
       if (!/^https?:$/.test(url.protocol)) throw new Error("This is no portal link.");
+      if (failures) url.searchParams.set("next", page);
       return url;
     }
 
@@ -52,10 +49,11 @@ window.WebhookPortal = {
       if (source !== frame.contentWindow || from !== origin) return;
       clearTimeout(silence);
       failures = 0;
+      frame.style.opacity = "";
       away.remove();
       if (data?.portal === "ready") {
-        if (hasLoaded && frame.getBoundingClientRect().top < 0) frame.scrollIntoView();
-        hasLoaded = true;
+        if (page && frame.getBoundingClientRect().top < 0) frame.scrollIntoView();
+        page = data.page ?? "/";
         sendLook().catch(report);
         sendView();
       } else if (data?.portal === "height") {
@@ -82,8 +80,9 @@ window.WebhookPortal = {
 
     function recover() {
       if (!frame.isConnected) return;
-      if (!hasLoaded) return console.error(`The portal does not answer. Is ${location.origin} among its portal origins, exactly so?`);
+      if (!page) return console.error(`The portal does not answer. Is ${location.origin} among its portal origins, exactly so?`);
       if (!failures++) frame.before(away);
+      frame.style.opacity = 0;
       newLink().then((url) => failures && frame.contentWindow?.location.replace(url), ping);
     }
 
@@ -110,7 +109,7 @@ window.WebhookPortal = {
     return {
       update(changes) {
         options = { ...options, ...changes };
-        if (hasLoaded) sendLook().catch(report);
+        if (page) sendLook().catch(report);
       },
       destroy() {
         listening.abort();

@@ -59,7 +59,7 @@
     const sizes = new ResizeObserver(measure);
     for (const each of document.querySelectorAll("body, dialog")) sizes.observe(each);
     document.addEventListener("toggle", measure, true);
-    send("ready");
+    send("ready", { page: location.pathname + location.search });
   });
 
   wear(JSON.parse(window.name.slice(NAME.length)));

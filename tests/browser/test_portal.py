@@ -214,10 +214,10 @@ def test_the_frame_comes_back_after_a_click_during_an_outage(strict_page, sender
     page.allow(["ERR_FAILED", "Failed to fetch"])
     page.set_viewport_size({"width": 1280, "height": 360})
     frame = embedded(page, f"{origin}/acme/webhooks")
-    alarm, tab = frame.locator("#alerts"), frame.get_by_role("link", name="Event log").first
-    frame.wait_for_load_state()
+    frame.goto(frame.url.replace("/subscriptions", "/events"))
+    alarm, tab = frame.locator("#alerts"), frame.get_by_role("link", name="Replays")
     page.route(f"{sender.url}/**", lambda route: route.abort())
-    frame.locator("#rows").dispatch_event("retry")
+    frame.locator("#lines").dispatch_event("retry")
     expect(alarm).to_contain_text("Could not refresh")
     expect(alarm).to_be_in_viewport()
     assert alarm.bounding_box()["y"] > tab.bounding_box()["y"] + tab.bounding_box()["height"]
@@ -225,7 +225,7 @@ def test_the_frame_comes_back_after_a_click_during_an_outage(strict_page, sender
     expect(waiting).to_be_visible(timeout=60_000)
     page.unroute(f"{sender.url}/**")
     expect(waiting).to_have_count(0, timeout=60_000)
-    expect(page.frame_locator("iframe").get_by_role("navigation", name="Main")).to_be_visible()
+    expect(page.frame_locator("iframe").locator(".nav [aria-current]")).to_have_text("Event log")
 
 
 def test_the_look_comes_from_the_host_alone(strict_page, origin):
