@@ -206,8 +206,9 @@ def _follow(db: Session, action: Replay, *, as_json: bool) -> None:
     elif action.state == "DRAFT":
         click.echo(f"0 sent{_again(action)}")
     else:
+        rest = "not sent" if action.state == "CANCELLED" else "to go"
         click.echo(f"replay {action.id}: {action.state}, {action.requeued} sent{_again(action)},"
-                   f" {action.skipped} skipped, {action.remaining} to go")  # fmt: skip
+                   f" {action.skipped} skipped, {action.remaining} {rest}")  # fmt: skip
 
 
 def _print_json(action: Mapping[str, object]) -> None:
@@ -258,12 +259,15 @@ def _replay_counts(draft: Replay) -> str:
 
 def _watch(db: Session, started: Replay) -> Replay:
     """Show progress until the replay ends. Return early if no worker is running."""
-    tick = threading.Event()
+    tick, seen = threading.Event(), started.state
     with _watching(started, f"Sending{_again(started)}") as show:
         while (action := ops.bulk.find(db, Replay, started.id)).state in ("RUNNING", "PAUSED"):
             show(action.requeued + action.skipped)
             if action.paused_reason is not None:
                 raise ConflictError(paused_itself(action))
+            if action.state != seen:
+                seen = action.state
+                say(f"Replay {action.id} was {'paused' if seen == 'PAUSED' else 'resumed'}.")
             if ops.bulk.awaits_worker(db, action):
                 say(f"No worker is alive: replay {action.id} will continue when one starts.")
                 break

@@ -139,9 +139,13 @@ def print_deliveries(
         before=cursors.read(before, scope=fingerprint, field="before"),
     )
     following = cursors.write(page.next, scope=fingerprint)
+    references = ops.deliveries.read_references(db, scope, page.rows)
     if as_json:
         preceding = cursors.write(page.prev, scope=fingerprint)
-        objects = [delivery_json(row) for row in page.rows]
+        objects = [
+            {**delivery_json(row), "references": refs}
+            for row, refs in zip(page.rows, references, strict=True)
+        ]
         print_json({"data": objects, "next": following, "prev": preceding})
         return
     names = subscription_names(db, page.rows)
@@ -152,7 +156,6 @@ def print_deliveries(
     )
     rows = [_row(row, names[row.subscription_id], is_dlq=scope.is_by_entry) for row in page.rows]
     tenants = [row.tenant for row in page.rows]
-    references = ops.deliveries.read_references(db, scope, page.rows)
     print_with_tenants(("id", *columns), rows, tenants, references=references)
     if following is not None:
         say(f"Next page: --after {following}")

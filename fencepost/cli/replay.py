@@ -66,7 +66,7 @@ def _add_command(verb: bulk.Move, summary: str) -> None:
         if as_json:
             print_json(replay_json(replay))
         else:
-            click.echo(f"replay {replay.id}: {replay.state}, {replay.remaining} not sent yet")
+            click.echo(f"replay {replay.id}: {replay.state}, {replay.remaining} not sent")
 
 
 _add_command("pause", "Pause a replay. What it has already queued is still sent.")

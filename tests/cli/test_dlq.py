@@ -141,6 +141,18 @@ def test_ctrl_c_says_what_continues_and_how_to_stop_it(
     assert ways[action] in said
 
 
+def test_watching_reports_what_others_do_to_the_replay(fencepost, records, monkeypatch):
+    def meanwhile(db, action):
+        operations.bulk.move(db, type(action), action.id, next(verbs))
+
+    verbs = iter(["pause", "resume", "cancel"])
+    records.dead(records.subscription().id, 2)
+    monkeypatch.setattr(operations.bulk, "awaits_worker", meanwhile)
+    done = fencepost.run("dlq", "replay", "--yes")
+    assert done.stderr.index("was paused") < done.stderr.index("was resumed")
+    assert "CANCELLED, 0 sent again, 0 skipped, 2 not sent" in done.stdout
+
+
 def test_a_replay_is_listed_paused_resumed_and_cancelled(fencepost, records):
     records.dead(records.subscription().id, 2)
     id_ = fencepost.json("dlq", "replay", "--yes", "--reason", "mended")["id"]
@@ -159,6 +171,7 @@ def test_a_list_has_references_if_it_has_the_keys(fencepost, settings, db_url):
         fencepost.run("subscription", "add", "shop", receiver.url)
         fencepost.run("publish", "a", "--data", "{}", "--ref", "order:No.4711")
         eventually(lambda: "No.4711" in fencepost.run("dlq", "list").stdout)
+    assert fencepost.json("dlq", "list")["data"][0]["references"] == ["No.4711"]
     for keys in (None, Keyring.generate()):
         listed = fencepost.run("dlq", "list", keys=keys).stdout
         assert ("shop" in listed, "REFERENCES" in listed) == (True, False)
