@@ -96,7 +96,15 @@ def dlq_command() -> None:
 @dlq_options
 @page_options
 @json_option
-def list_(limit: int, after: str | None, before: str | None, *, as_json: bool, **opts: Any) -> None:  # noqa: ANN401
+def list_(
+    limit: int,
+    after: str | None,
+    before: str | None,
+    *,
+    as_json: bool,
+    with_references: bool = False,
+    **opts: Any,  # noqa: ANN401
+) -> None:
     """List dead letters, newest first.
 
     --from and --to refer to the time a delivery entered the DLQ. To include discarded deliveries,
@@ -104,7 +112,15 @@ def list_(limit: int, after: str | None, before: str | None, *, as_json: bool, *
     """
     with connected() as db:
         scope = _dead(db, opts)
-        print_deliveries(db, scope, limit=limit, after=after, before=before, as_json=as_json)
+        print_deliveries(
+            db,
+            scope,
+            limit=limit,
+            after=after,
+            before=before,
+            as_json=as_json,
+            with_references=with_references,
+        )
 
 
 def _dead(db: Session, filters: Mapping[str, Any], *, is_strict: bool = False) -> DeliveryFilter:

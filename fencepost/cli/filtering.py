@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -59,6 +60,7 @@ page_options = combine(
     click.option("--limit", type=click.IntRange(1, 200), default=50, help="Rows per page."),
     click.option("--after", metavar="CURSOR", help="Show the page after this cursor."),
     click.option("--before", metavar="CURSOR", help="Show the page before this cursor."),
+    click.option("--with-references", is_flag=True, help="Add the events' references to --json."),
 )
 
 _COLUMNS: Final = ("subscription", "event type", "attempts", "last answer")
@@ -126,6 +128,7 @@ def print_deliveries(
     after: str | None,
     before: str | None,
     as_json: bool,
+    with_references: bool = False,
 ) -> None:
     """Print one page of deliveries and the cursor for the next."""
     if after is not None and before is not None:
@@ -139,13 +142,13 @@ def print_deliveries(
         before=cursors.read(before, scope=fingerprint, field="before"),
     )
     following = cursors.write(page.next, scope=fingerprint)
-    references = ops.deliveries.read_references(db, scope, page.rows)
+    references = partial(ops.deliveries.read_references, db, scope, page.rows)
     if as_json:
         preceding = cursors.write(page.prev, scope=fingerprint)
-        objects = [
-            {**delivery_json(row), "references": refs}
-            for row, refs in zip(page.rows, references, strict=True)
-        ]
+        objects = [dict(delivery_json(row)) for row in page.rows]
+        if with_references:
+            for each, refs in zip(objects, references(), strict=True):
+                each["references"] = refs
         print_json({"data": objects, "next": following, "prev": preceding})
         return
     names = subscription_names(db, page.rows)
@@ -156,7 +159,7 @@ def print_deliveries(
     )
     rows = [_row(row, names[row.subscription_id], is_dlq=scope.is_by_entry) for row in page.rows]
     tenants = [row.tenant for row in page.rows]
-    print_with_tenants(("id", *columns), rows, tenants, references=references)
+    print_with_tenants(("id", *columns), rows, tenants, references=references())
     if following is not None:
         say(f"Next page: --after {following}")
 

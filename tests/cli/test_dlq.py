@@ -171,7 +171,9 @@ def test_a_list_has_references_if_it_has_the_keys(fencepost, settings, db_url):
         fencepost.run("subscription", "add", "shop", receiver.url)
         fencepost.run("publish", "a", "--data", "{}", "--ref", "order:No.4711")
         eventually(lambda: "No.4711" in fencepost.run("dlq", "list").stdout)
-    assert fencepost.json("dlq", "list")["data"][0]["references"] == ["No.4711"]
+    for command in ("dlq", "delivery"):
+        (row,) = fencepost.json(command, "list", "--with-references")["data"]
+        assert row["references"] == ["No.4711"]
     for keys in (None, Keyring.generate()):
         listed = fencepost.run("dlq", "list", keys=keys).stdout
         assert ("shop" in listed, "REFERENCES" in listed) == (True, False)

@@ -33,6 +33,16 @@ PATIENT = [
 ]
 
 
+@pytest.fixture(autouse=True)
+def _without_nohup():
+    """Programs would inherit that SIGHUP is ignored, but they do not inherit a handler."""
+    if is_ignored := signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)
+    yield
+    if is_ignored:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+
+
 def states(fleet, tenant):
     query = "SELECT max(state) FROM webhook_residents WHERE tenant = %s"
     return [node.value(query, tenant) for node in fleet]
