@@ -13,7 +13,7 @@ import pytest
 from fencepost.errors import ConflictError
 from fencepost.stats.alerts import AlertKind
 from fencepost.store import alerts
-from fencepost.store.fleet import moves, read_fleet
+from fencepost.store.fleet import membership, moves, read_fleet
 from fencepost.store.fleet.nodes import Reached
 from fencepost.worker import fleet as steps
 from fencepost.worker.loop import StepConnection
@@ -172,6 +172,25 @@ def test_an_interrupted_join_leaves_no_slot_behind(servers, environ, tmp_path):
             command.send(signal.SIGTERM)
             assert command.wait() == 1
     assert not a.rows("SELECT FROM pg_replication_slots") + a.rows("SELECT FROM webhook_nodes")
+
+
+@pytest.mark.parametrize("busy", ["owner", "node"])
+def test_a_join_that_is_interrupted_within_a_statement_is_undone(servers, monkeypatch, busy):
+    def interrupted(_new, owner, node, fleet, _schema):
+        slot = membership.slot_of(fleet.named("b"))
+        owner.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (slot,))
+        conn = {"owner": owner, "node": node}[busy]
+        conn.execute("BEGIN; LOCK webhook_nodes")
+        conn.pgconn.send_query(b"SELECT pg_sleep(3600)")
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(membership, "_subscribe", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            servers.join("b")
+    a = servers.a
+    assert not a.rows("SELECT FROM pg_replication_slots") + a.rows("SELECT FROM webhook_nodes")
+    servers.join("b")
 
 
 @pytest.mark.parametrize("more", [(), ("--processes", "2")])

@@ -13,6 +13,7 @@ from typing import Any, Final, LiteralString
 
 import psycopg
 from psycopg import Connection, sql
+from psycopg.pq import TransactionStatus
 
 from fencepost.errors import (
     ConflictError,
@@ -111,9 +112,8 @@ def join(new: Joining, *, in_schema: str, actor: str) -> bool:
         try:
             _subscribe(new, owner, node, fleet, in_schema)
         except (FencepostError, psycopg.Error, KeyboardInterrupt):
-            if not was_member and not read_fleet(node):  # an unused slot would hold the owner's WAL
-                _remove(owner, fleet.named(new.name))
-                _with_table_locks(owner, partial(_end_if_alone, owner))
+            if not was_member:
+                _undo_join(new, owner, node, in_schema)
             raise
         log_action(owner, actor=actor, action="node.join", target=new.name, affected=1)
         if not wait_for_mark(node, mark_copies(owner) or 0, seconds=_PATIENCE_SECONDS):
@@ -122,6 +122,33 @@ def join(new: Joining, *, in_schema: str, actor: str) -> bool:
                 " why, such as too few max_logical_replication_workers or max_worker_processes."
             )
         return keeps_all_wal(owner)
+
+
+def _undo_join(new: Joining, owner: Connection[Any], node: Connection[Any], in_schema: str) -> None:
+    """Remove a node unless it got through, since an unused slot would hold the owner's WAL."""
+    with _usable(node, new.url, in_schema, is_owner=False) as conn:
+        if read_fleet(conn):
+            return
+    with _usable(owner, new.owner_url, in_schema, is_owner=True) as conn:
+        _lock(conn)
+        _remove(conn, read_fleet(conn).named(new.name))
+        _with_table_locks(conn, partial(_end_if_alone, conn))
+
+
+@contextmanager
+def _usable(
+    conn: Connection[Any], url: str, in_schema: str, *, is_owner: bool
+) -> Iterator[Connection[Any]]:
+    """Yield the connection, or a new one if it is lost or a signal has cut its work short."""
+    if conn.info.transaction_status == TransactionStatus.IDLE:
+        yield conn
+        return
+    if not conn.closed:  # its server may go on with a statement, and keep the locks
+        with connections.connect_as_login(url, timeout=10) as other:
+            other.execute("SELECT pg_terminate_backend(%s, 5000)", (conn.info.backend_pid,))
+        conn.close()
+    with _as_admin(url, in_schema, is_owner=is_owner) as fresh:
+        yield fresh
 
 
 def leave(
