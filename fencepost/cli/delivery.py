@@ -86,27 +86,10 @@ def delivery_command() -> None:
 @filter_options
 @page_options
 @json_option
-def list_(
-    limit: int,
-    after: str | None,
-    before: str | None,
-    *,
-    as_json: bool,
-    with_references: bool = False,
-    **opts: Any,  # noqa: ANN401
-) -> None:
+def list_(**options: object) -> None:
     """List deliveries, newest first."""
     with connected() as db:
-        scope = read_scope(db, opts)
-        print_deliveries(
-            db,
-            scope,
-            limit=limit,
-            after=after,
-            before=before,
-            as_json=as_json,
-            with_references=with_references,
-        )
+        print_deliveries(db, read_scope(db, options), options)
 
 
 @delivery_command.command(

@@ -96,31 +96,14 @@ def dlq_command() -> None:
 @dlq_options
 @page_options
 @json_option
-def list_(
-    limit: int,
-    after: str | None,
-    before: str | None,
-    *,
-    as_json: bool,
-    with_references: bool = False,
-    **opts: Any,  # noqa: ANN401
-) -> None:
+def list_(**options: object) -> None:
     """List dead letters, newest first.
 
     --from and --to refer to the time a delivery entered the DLQ. To include discarded deliveries,
     use `fencepost delivery list --state dlq`.
     """
     with connected() as db:
-        scope = _dead(db, opts)
-        print_deliveries(
-            db,
-            scope,
-            limit=limit,
-            after=after,
-            before=before,
-            as_json=as_json,
-            with_references=with_references,
-        )
+        print_deliveries(db, _dead(db, options), options)
 
 
 def _dead(db: Session, filters: Mapping[str, Any], *, is_strict: bool = False) -> DeliveryFilter:

@@ -120,33 +120,25 @@ def subscription_names(db: Session, deliveries: Iterable[Delivery]) -> dict[UUID
     return {id_: get_subscription(db.conn, id_, with_removed=True).name for id_ in ids}
 
 
-def print_deliveries(
-    db: Session,
-    scope: DeliveryFilter,
-    *,
-    limit: int,
-    after: str | None,
-    before: str | None,
-    as_json: bool,
-    with_references: bool = False,
-) -> None:
-    """Print one page of deliveries and the cursor for the next."""
+def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, Any]) -> None:
+    """Print the page that ``page_options`` and ``json_option`` ask for, and the next cursor."""
+    after, before = options["after"], options["before"]
     if after is not None and before is not None:
         raise click.UsageError("use --after or --before, not both")
     cursors, fingerprint = Cursors(_CURSOR_KEY), scope.fingerprint()
     page = ops.deliveries.list_page(
         db,
         scope,
-        limit=limit,
+        limit=options["limit"],
         after=cursors.read(after, scope=fingerprint, field="after"),
         before=cursors.read(before, scope=fingerprint, field="before"),
     )
     following = cursors.write(page.next, scope=fingerprint)
     references = partial(ops.deliveries.read_references, db, scope, page.rows)
-    if as_json:
+    if options["as_json"]:
         preceding = cursors.write(page.prev, scope=fingerprint)
         objects = [dict(delivery_json(row)) for row in page.rows]
-        if with_references:
+        if options["with_references"]:
             for each, refs in zip(objects, references(), strict=True):
                 each["references"] = refs
         print_json({"data": objects, "next": following, "prev": preceding})

@@ -12,6 +12,7 @@ from itertools import takewhile
 from typing import Final
 from uuid import UUID
 
+from fencepost.deliveries.reasons import REFUSED_URL
 from fencepost.deliveries.states import WAITING, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
 from fencepost.models import (
@@ -154,7 +155,7 @@ def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) ->
 
 def _exemption(delivery: Delivery, context: DeliveryContext) -> Iterator[str]:
     """Name the setting that the trail of a tenant's endpoint leaves out."""
-    is_blocked = delivery.last_error in {ErrorClass.ADDRESS_FORBIDDEN, ErrorClass.INVALID_URL}
+    is_blocked = delivery.last_error in REFUSED_URL
     if is_blocked and context.subscription.tenant not in {None, "*"}:
         yield "Tenants' endpoints reach only public addresses and FENCEPOST_TENANT_ALLOW_NETWORKS."
 

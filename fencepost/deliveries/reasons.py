@@ -14,6 +14,9 @@ from typing import Final
 
 from fencepost.models import ErrorClass
 
+REFUSED_URL: Final = frozenset({ErrorClass.ADDRESS_FORBIDDEN, ErrorClass.INVALID_URL})
+"""The failures that an allowance in the workers' settings may cure."""
+
 
 class Whose(StrEnum):
     """Who can fix it."""
@@ -62,7 +65,7 @@ class Reason:
     @property
     def operators_advice(self) -> str:
         """The advice, with what only the operator can change."""
-        if self.code not in {ErrorClass.ADDRESS_FORBIDDEN, ErrorClass.INVALID_URL}:
+        if self.code not in REFUSED_URL:
             return self.advice
         return (
             f"{self.advice}; if the URL is right, check the workers' FENCEPOST_ALLOW_HTTP,"

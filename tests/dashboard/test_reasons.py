@@ -291,7 +291,7 @@ def test_metrics_and_doctor_name_it(case):
     (finding,) = seen.findings
     is_ours = reason.whose is Whose.SENDER and reason.stops
     assert finding.level == ("problem" if is_ours else "warning")
-    assert finding.mend.startswith(reason.advice)
+    assert finding.mend.partition("; if the URL is right")[0] == reason.advice
     may_be_ours = reason.code in {"invalid_url", "address_forbidden"}
     assert ("FENCEPOST_ALLOW_NETWORKS" in finding.mend) == may_be_ours
 
