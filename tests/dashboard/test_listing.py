@@ -95,6 +95,7 @@ def test_a_list_that_is_asked_for_nothing_shows_the_last_day(
 ) -> None:
     sub = records.subscription()
     pass_time(records.conn, -25 * 3600)
+    records.conn.execute("SELECT webhook_ensure_partitions()")  # before 01:00 UTC, two days ago
     (old,) = records.deliveries(sub.id)
     pass_time(records.conn, 0)
     empty = viewer.get("/deliveries").text
