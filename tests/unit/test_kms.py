@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import threading
 import traceback
 from collections.abc import Iterator
 from pathlib import Path
@@ -121,38 +122,37 @@ def test_a_missing_region_is_told_as_a_setting() -> None:
 
 
 @pytest.fixture
-def silent_server() -> Iterator[str]:
-    """The URL of a server that takes connections and answers nothing."""
+def silent_aws(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Point every AWS client at a server that takes connections and answers nothing."""
+    before = set(threading.enumerate())
     with socket.create_server(("127.0.0.1", 0)) as server:
-        yield f"http://127.0.0.1:{server.getsockname()[1]}"
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.getsockname()[1]}")
+        monkeypatch.setenv("AWS_DEFAULT_REGION", "eu-west-1")
+        yield
+    # An abandoned request retries, which uses `random` and fails the next Hypothesis test.
+    for request in set(threading.enumerate()) - before:
+        request.join(30)
+        assert not request.is_alive()
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("silent_aws")
 def test_credentials_that_do_not_come_hold_nobody_up(
-    silent_server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As in Kubernetes on AWS, where AWS STS gives them for a token."""
     (tmp_path / "token").write_text("token", encoding="utf-8")
-    environ = {
-        "AWS_WEB_IDENTITY_TOKEN_FILE": f"{tmp_path}/token",
-        "AWS_ROLE_ARN": "arn:aws:iam::123456789012:role/fencepost",
-        "AWS_ENDPOINT_URL": silent_server,
-        "AWS_DEFAULT_REGION": "eu-west-1",
-    }
-    for name, text in environ.items():
-        monkeypatch.setenv(name, text)
+    monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", f"{tmp_path}/token")
+    monkeypatch.setenv("AWS_ROLE_ARN", "arn:aws:iam::123456789012:role/fencepost")
     with pytest.raises(KmsAwayError, match="it took longer than"):
         Kms(limit=0.5).unwrap(ALIAS, b"wrapped", CONTEXT)
 
 
-def test_a_token_with_a_line_end_is_not_quoted(
-    silent_server: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.usefixtures("silent_aws")
+def test_a_token_with_a_line_end_is_not_quoted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "id")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "s3cret")
     monkeypatch.setenv("AWS_SESSION_TOKEN", "s3cret\ntoken")
-    monkeypatch.setenv("AWS_ENDPOINT_URL", silent_server)
-    monkeypatch.setenv("AWS_DEFAULT_REGION", "eu-west-1")
     with pytest.raises(KmsAwayError, match="newlines in the AWS credentials") as told:
         Kms().unwrap(ALIAS, b"wrapped", CONTEXT)
     assert "s3cret" not in "".join(traceback.format_exception(told.value))
