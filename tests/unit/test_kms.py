@@ -16,6 +16,7 @@ from botocore.exceptions import ConnectTimeoutError, NoRegionError, ReadTimeoutE
 from botocore.stub import Stubber
 
 from fencepost.encryption.kms import Kms, KmsAwayError, KmsRefusedError
+from support.waiting import eventually
 
 ALIAS = "alias/fencepost"
 ARN = "arn:aws:kms:eu-west-1:123456789012:key/1234abcd-12ab-34cd-56ef-1234567890ab"
@@ -130,9 +131,7 @@ def silent_aws(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         monkeypatch.setenv("AWS_DEFAULT_REGION", "eu-west-1")
         yield
     # An abandoned request retries, which uses `random` and fails the next Hypothesis test.
-    for request in set(threading.enumerate()) - before:
-        request.join(30)
-        assert not request.is_alive()
+    eventually(lambda: set(threading.enumerate()) <= before, within=30)
 
 
 @pytest.mark.slow
