@@ -9,4 +9,5 @@ project = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["pro
 extras = project["optional-dependencies"]
 for extra in ("server", "embedded", "kms"):
     for line in project["dependencies"] + extras[extra]:
-        sys.stdout.write(re.sub(r"(\[.*\])?>=([\w.]+).*", r"==\2", line) + "\n")
+        if ">=" in line:
+            sys.stdout.write(re.sub(r"(\[.*\])?>=([\w.]+).*", r"==\2", line) + "\n")
