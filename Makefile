@@ -1,10 +1,15 @@
 # `make` alone lists the targets.
-# Needs Python 3.11 or later, make and a shell; PYTHON chooses the Python.
+# Needs Python, make 3.81 or later and a shell; PYTHON chooses the Python.
+# Each check is a target of its own, such as lint.mypy, so that `make --keep-going` runs them all.
 
 VENV := .venv
 BIN := $(VENV)/bin
 SETUP := $(VENV)/fencepost-setup
 DEMO := $(VENV)/fencepost-demo
+TOOLS := $(VENV)/tools/bin
+NODE_PACKAGES := $(VENV)/node/installed
+ATHERIS_VERSION := 3.0.0
+ATHERIS := $(VENV)/atheris-$(ATHERIS_VERSION)
 PG15_BIN ?= /usr/lib/postgresql/15/bin
 PYTEST := $(BIN)/python -m pytest
 # Each file stays in one process, so that its large fixtures are built once.
@@ -16,10 +21,6 @@ QUICK := (quick or not (slow or programs))
 BROWSER := tests/browser tests/acceptance/test_real_input.py
 # These measure timing, so nothing runs beside them.
 ALONE := tests/chaos/test_limits.py tests/chaos/test_ramp.py
-CHROMIUM := @sh scripts/program.sh chromium chromium-browser google-chrome google-chrome-stable
-PROGRAMS := $(CHROMIUM) && sh scripts/program.sh curl && sh scripts/program.sh pgbouncer \
-    && sh scripts/program.sh postgresql-client psql \
-    && sh scripts/program.sh tinyproxy-bin tinyproxy && sh scripts/program.sh systemd systemd-analyze
 # Tests that need more of PostgreSQL than the packaged one has: TLS.
 ENCRYPTED := tests/encrypted
 # Tests whose hosts are network namespaces, which only root can make.
@@ -30,7 +31,14 @@ DEPLOY := tests/deploy
 SYSTEMD := tests/systemd
 # Tests that need Node, Go, Java, Ruby and PHP, and fetch their packages.
 LANGUAGES := tests/languages
-NOT_APART := $(addprefix --ignore=,$(LANGUAGES) $(BROWSER) $(ALONE) $(HOSTS) $(ENCRYPTED) $(DEPLOY) $(SYSTEMD))
+# Tests against nginx, Apache, HAProxy and other real servers.
+WIRE := tests/wire
+# Tests in Firefox and WebKit.
+OTHER_BROWSERS := tests/other_browsers
+# Tests of the README's two commands, in a bare Debian 12.
+BARE := tests/bare
+APART := $(LANGUAGES) $(ALONE) $(HOSTS) $(ENCRYPTED) $(DEPLOY) $(SYSTEMD) $(WIRE) $(OTHER_BROWSERS) $(BARE)
+NOT_APART := $(addprefix --ignore=,$(APART) $(BROWSER))
 AS_ROOT := $(if $(filter-out 0,$(shell id -u)),sudo -E env PYTHONDONTWRITEBYTECODE=1)
 # These run again with the fallback transport.
 ALSO_WITH_REQUESTS := tests/chaos/test_crashes.py tests/acceptance/test_split_brain.py tests/postgres/sending/test_worker.py
@@ -41,11 +49,33 @@ OF_THE_SERVER := tests/fleet/test_holds.py tests/fleet/test_membership.py tests/
 # What of them is repeated on other versions.
 REPEATED := -m 'versions or not slow'
 
+# The stages of CI and of a release. Targets in the same quotes run two at a time.
+CI_STAGES := 'lint pins workflows fuzz' test test-slow test-wire 'test-deploy test-languages test-browsers test-encrypted'
+RELEASE_STAGES := dist test-installs test-bare test-pg15 test-lowest test-newest fuzz-long chaos mutants
+
+# What targets need of the machine. Each names needs.X first, so that it is checked before any long step.
+NEEDS.test := chromium loopback
+NEEDS.browser := chromium curl
+NEEDS.slow := chromium curl git iproute2 pgbouncer php-cli postgresql-client ruby systemd tinyproxy-bin
+NEEDS.wire := apache2-bin curl haproxy nginx-light nodejs
+NEEDS.browsers := firefox-esr webkit2gtk-driver xvfb
+NEEDS.pg15 := $(if $(wildcard $(PG15_BIN)/postgres),,postgresql-15)
+NEEDS.languages := default-jdk-headless libpostgresql-jdbc-java maven php-cli php-pgsql ruby-activerecord ruby-pg
+NEEDS.conda := micromamba
+NEEDS.deploy := iproute2 micromamba mmdebstrap
+NEEDS.installs := curl git
+NEEDS.bare := git mmdebstrap
+NEEDS.systemd := e2fsprogs mmdebstrap qemu-system-x86
+NEEDS.all := $(sort chromium-headless-shell mmdebstrap $(NEEDS.slow) $(NEEDS.wire) $(NEEDS.browsers) $(NEEDS.pg15) $(NEEDS.languages))
+
 .DEFAULT_GOAL := help
-.PHONY: help setup demo check test test-all test-slow test-shuffled test-pg15 test-lowest test-newest test-servers test-languages test-deploy test-systemd conformance model mutants chaos browser soak soak-fleet screenshots pictures lint format docs site dist constraints bench
+.PHONY: $(shell sed -n 's/^\([a-z][a-z0-9.-]*\):.*/\1/p' Makefile)
 
 help:
-	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/make \1\t\2/p' Makefile | expand -t 20
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' Makefile
+
+needs.%:
+	@sh scripts/needs.sh $(if $(wildcard $(BIN)/pip),,python) $(NEEDS.$*)
 
 setup: $(SETUP) ## .venv with Fencepost, editable, and all its extras
 
@@ -62,34 +92,75 @@ $(DEMO): $(INSTALLED_FROM)
 demo: $(DEMO) ## run everything on an embedded PostgreSQL, with receivers and traffic
 	@$(BIN)/fencepost demo
 
-check: setup ## the quick checks: ruff, unit tests, leases and fencing
-	$(BIN)/ruff check $(CODE)
-	$(BIN)/ruff format --check $(CODE)
+check: lint.ruff lint.format ## the quick checks: ruff, unit tests, leases and fencing
 	$(PYTEST) -q -n auto --maxprocesses 4 tests/unit tests/postgres/leases/test_leases.py
 
-test: setup ## the tests to run while working, with a real PostgreSQL, worker and Chromium; under five minutes
-	$(CHROMIUM)
+test: test.main test.browser ## the tests to run while working, with a real PostgreSQL, worker and Chromium; under five minutes
+test.main: needs.test setup
 	$(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) -m '$(QUICK)' $(NOT_APART)
+test.browser: needs.test setup
 	$(PYTEST) -m '$(QUICK)' $(BROWSER)
 
-test-all: test test-slow test-pg15 test-lowest test-newest test-languages test-deploy ## all that CI runs; needs root, Debian and micromamba
+test-all: ## all that CI runs, with a list of the failures at the end; needs root, Debian and micromamba
+	@bash scripts/stages.sh $(CI_STAGES)
 
+release-check: ## what a release needs besides CI: other versions, other ways to install, chaos and mutants
+	@bash scripts/stages.sh $(RELEASE_STAGES)
+
+install-all: needs.all setup $(TOOLS)/actionlint $(NODE_PACKAGES) $(ATHERIS) ## install what CI needs, ahead of time
+	@sh scripts/languages.sh $(VENV)
+	@sh scripts/browsers.sh $(VENV)
+
+test-slow: test-slow.main test-slow.browser test-slow.alone test-slow.hosts test-slow.requests ## what `make test` leaves out: crashes, fleets, PgBouncer, every page in Chromium; needs root
 # Slow tests mostly wait, so more run at once than there are cores.
-test-slow: setup ## what `make test` leaves out: crashes, fleets, PgBouncer, every page in Chromium; needs root
-	$(PROGRAMS)
-	$(PYTEST) -n 4 $(BY_FILE) -m 'not $(QUICK)' $(NOT_APART)
+test-slow.main: needs.slow setup $(NODE_PACKAGES)
+	$(PYTEST) -n 4 $(BY_FILE) -m 'not $(QUICK) and not release' $(NOT_APART)
+test-slow.browser: needs.slow setup
 	$(PYTEST) -n 2 $(BY_FILE) -m 'not $(QUICK)' $(BROWSER)
+test-slow.alone: needs.slow setup
 	$(PYTEST) $(ALONE)
+test-slow.hosts: needs.slow setup
 	$(AS_ROOT) $(PYTEST) -p no:cacheprovider $(HOSTS)
+test-slow.requests: needs.slow setup
 	TEST_TRANSPORT=requests $(PYTEST) -n 4 $(ALSO_WITH_REQUESTS)
 
-test-shuffled: setup ## each file by itself, its tests in random order; SEED=7 repeats a run
-	$(PROGRAMS)
-	find tests -name 'test_*.py' $(foreach each,$(LANGUAGES) $(ALONE) $(HOSTS) $(ENCRYPTED) $(DEPLOY) $(SYSTEMD),! -path '$(each)*') | sort | \
+$(NODE_PACKAGES): examples/receivers/package.json | setup
+	@sh scripts/node.sh $(VENV)/node
+	@touch $@
+
+test-wire: needs.wire setup ## both transports and curl against nginx, Apache, HAProxy, Node, gunicorn and uvicorn
+	$(PYTEST) -n 2 $(WIRE)
+
+test-browsers: needs.browsers setup ## the main jobs of dashboard and portal in Firefox and WebKit; needs Debian
+	@sh scripts/browsers.sh $(VENV)
+	$(PYTEST) $(OTHER_BROWSERS)
+
+fuzz: $(ATHERIS) ## fuzz the HTTP response parser; FUZZ_SECONDS=15; needs Linux on x86-64
+	$(BIN)/python tests/fuzz_responses.py --seconds $(or $(FUZZ_SECONDS),15)
+
+fuzz-long: ## the same for five minutes
+	@$(MAKE) fuzz FUZZ_SECONDS=300
+
+# In no extra, because it has wheels for few systems.
+$(ATHERIS): | setup
+	$(BIN)/python -m pip install --quiet --only-binary :all: atheris==$(ATHERIS_VERSION)
+	@touch $@
+
+test-shuffled: needs.slow setup ## each file by itself, its tests in random order; SEED=7 repeats a run
+	find tests -name 'test_*.py' $(foreach each,$(APART),! -path '$(each)*') | sort | \
 	    xargs -n 1 -P 3 $(PYTEST) -q --random-order --random-order-seed $(or $(SEED),$$$$)
 
-test-pg15: setup ## the tests on PostgreSQL again, on the oldest version that is supported, and over TLS
-	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n 2 $(BY_FILE) $(REPEATED) $(ENCRYPTED) $(OF_THE_SERVER)
+test-encrypted: needs.pg15 setup ## connections to PostgreSQL over TLS
+	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) $(ENCRYPTED)
+
+test-installs: needs.installs setup ## the tutorial, installed from the sdist and from git
+	$(PYTEST) -m release tests/manual
+
+test-bare: needs.bare setup ## `make demo` and `make test` of the last commit, as a plain user of a bare Debian 12; needs root
+	$(AS_ROOT) env PATH="$$PATH:/usr/sbin" $(PYTEST) -p no:cacheprovider -v $(BARE)
+
+test-pg15: needs.pg15 needs.slow setup ## the tests on PostgreSQL again, on the oldest version that is supported
+	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n 2 $(BY_FILE) $(REPEATED) $(OF_THE_SERVER)
 
 test-lowest: $(VENV)/lowest/bin/pytest ## a part of the tests with the lowest versions that pyproject.toml allows
 	$(VENV)/lowest/bin/python -m pytest -n auto --maxprocesses 4 $(REPEATED) $(ELSEWHERE) tests/cli/test_up.py tests/dashboard/test_pages.py tests/api/test_short_path.py
@@ -98,35 +169,31 @@ $(VENV)/lowest/bin/pytest: pyproject.toml scripts/lowest.py | $(SETUP)
 	@$(BIN)/python scripts/lowest.py >$(VENV)/lowest.txt
 	@PYTHON=$(BIN)/python sh scripts/setup.sh $(VENV)/lowest server,embedded,kms,test $(VENV)/lowest.txt
 
-test-newest: $(VENV)/newest/bin/pytest ## the unit, transport and publishing tests on the newest Python; needs micromamba
+test-newest: needs.conda $(VENV)/newest/bin/pytest ## the unit, transport and publishing tests on the newest Python; needs micromamba
 	$(VENV)/newest/bin/python -m pytest -n auto --maxprocesses 4 $(ELSEWHERE)
 
-$(VENV)/newest/bin/pytest: pyproject.toml constraints.txt
-	@micromamba create -y -q -p $(VENV)/python -c conda-forge python
+$(VENV)/newest/bin/pytest: pyproject.toml constraints.txt | setup
+	@micromamba create -y -q -p $(VENV)/python -c conda-forge 'python<3.16'
 	@PYTHON=$(VENV)/python/bin/python sh scripts/setup.sh $(VENV)/newest server,embedded,kms,test
 
-test-servers: setup ## the tests on PostgreSQL on versions 16 and 17, with a newer PgBouncer; needs micromamba and Debian
+test-servers: needs.conda setup ## the tests on PostgreSQL on versions 16 and 17, with a newer PgBouncer; needs micromamba and Debian
 	@sh scripts/servers.sh $(VENV)/servers
 	for version in 16 17; do \
 	    PATH="$(abspath $(VENV))/servers/bin:$$PATH" TEST_PG_BIN='$(abspath $(VENV))/servers/postgresql-'$$version/bin \
 	        $(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) tests/postgres || exit 1; \
 	done
 
-test-languages: setup ## generated clients, the producers' examples and the senders' libraries; needs Debian
+test-languages: needs.languages setup ## generated clients, the producers' examples and the senders' libraries; needs Debian
 	@sh scripts/languages.sh $(VENV)
 	$(PYTEST) $(LANGUAGES)
 
-test-deploy: setup $(VENV)/tools/bin/prometheus ## the image, Compose, Kubernetes and Grafana files, without an engine; needs micromamba and Debian
-	@sh scripts/program.sh mmdebstrap
+test-deploy: needs.deploy setup $(TOOLS)/actionlint ## the image, Compose, Kubernetes and Grafana files, without an engine; needs micromamba and Debian
 	$(AS_ROOT) env PATH="$(abspath $(VENV))/tools/bin:$$PATH:/usr/sbin" $(PYTEST) -p no:cacheprovider -n 2 $(BY_FILE) $(DEPLOY)
 
-$(VENV)/tools/bin/prometheus: | $(SETUP)
-	@micromamba create -y -q -p $(VENV)/tools -c conda-forge docker-compose kustomize prometheus
+$(TOOLS)/actionlint: | setup
+	@micromamba create -y -q -p $(abspath $(VENV))/tools -c conda-forge actionlint docker-compose kustomize prometheus shellcheck
 
-test-systemd: setup ## the manual's installation, on a Debian in QEMU; needs root and Debian on x86-64
-	@sh scripts/program.sh mmdebstrap
-	@sh scripts/program.sh e2fsprogs mkfs.ext4
-	@sh scripts/program.sh qemu-system-x86 qemu-system-x86_64
+test-systemd: needs.systemd setup ## the manual's installation, on a Debian in QEMU; needs root and Debian on x86-64
 	$(AS_ROOT) env PATH="$$PATH:/usr/sbin" $(PYTEST) -p no:cacheprovider -v $(SYSTEMD)
 
 conformance: setup ## fuzz the HTTP API against its OpenAPI document
@@ -138,13 +205,10 @@ model: setup ## random sequences of workers, operators and faults; STORIES=300
 mutants: setup ## check that the tests catch injected bugs; SAMPLE=5 for a few
 	PYTHONPATH=tests nice $(BIN)/python -m mutants $(if $(SAMPLE),--sample $(SAMPLE))
 
-chaos: setup ## inject every fault of the catalogue and report the results; SEED=7 repeats a run
-	$(CHROMIUM)
+chaos: needs.slow setup ## inject every fault of the catalogue and report the results; SEED=7 repeats a run
 	AS_ROOT='$(AS_ROOT)' $(BIN)/python tests/trial_runs.py $(if $(SEED),--seed $(SEED))
 
-browser: setup ## the dashboard in Chromium, with axe-core on every page
-	$(CHROMIUM)
-	@sh scripts/program.sh curl
+browser: needs.browser setup ## the dashboard in Chromium, with axe-core on every page
 	$(PYTEST) -n 2 $(BY_FILE) $(BROWSER)
 
 soak: setup ## a million deliveries under random faults, in under an hour; DELIVERIES=20000 for fewer
@@ -153,21 +217,31 @@ soak: setup ## a million deliveries under random faults, in under an hour; DELIV
 soak-fleet: setup ## the same for 1,000 tenants on three nodes, which crash while tenants move
 	$(BIN)/python tests/soak_fleet.py $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED))
 
-screenshots: setup ## every page in both themes, 1280 and 320 pixels wide, into screenshots/
-	$(CHROMIUM)
+screenshots: needs.browser setup ## every page in both themes, 1280 and 320 pixels wide, into screenshots/
 	$(PYTEST) tests/browser/gallery.py
 
-pictures: setup ## the manual's pictures, from a fresh demo
-	$(CHROMIUM)
+pictures: needs.browser setup ## the manual's pictures, from a fresh demo
 	$(BIN)/python scripts/pictures.py
 
-lint: setup ## ruff, mypy, import contracts, spelling, templates
+lint: lint.ruff lint.format lint.mypy lint.imports lint.spelling lint.templates ## ruff, mypy, import contracts, spelling, templates
+lint.ruff: setup
 	$(BIN)/ruff check $(CODE)
+lint.format: setup
 	$(BIN)/ruff format --check $(CODE)
+lint.mypy: setup
 	$(BIN)/mypy
+lint.imports: setup
 	$(BIN)/lint-imports --no-cache
-	$(BIN)/codespell $(CODE) templates static Makefile .ci *.md docs
+lint.spelling: setup
+	$(BIN)/codespell $(CODE) templates static Makefile .ci .github/workflows *.md docs
+lint.templates: setup
 	$(BIN)/djlint --quiet --lint templates
+
+workflows: workflows.actionlint workflows.shellcheck ## check the GitHub workflows and the shell scripts; needs micromamba
+workflows.actionlint: needs.conda $(TOOLS)/actionlint
+	$(TOOLS)/actionlint -shellcheck $(TOOLS)/shellcheck .github/workflows/*.yml
+workflows.shellcheck: needs.conda $(TOOLS)/actionlint
+	$(TOOLS)/shellcheck .ci/run scripts/*.sh
 
 format: setup ## fix and format with ruff
 	$(BIN)/ruff check --fix $(CODE)
@@ -189,5 +263,9 @@ dist: setup ## the wheel and the sdist, checked, in dist/
 bench: setup ## measure throughput and latency on this machine
 	$(BIN)/fencepost bench
 
-constraints: ## pin the newest versions of everything
-	@PYTHON='$(PYTHON)' sh scripts/constraints.sh constraints.txt
+pins: setup ## check that the pins install from wheels on every supported system and Python
+	$(BIN)/python scripts/pins.py
+
+# It does not wait for `setup`, which fails while the pins contradict pyproject.toml.
+constraints: $(if $(wildcard $(BIN)/uv),,setup) ## pin new dependencies; UPGRADE=1 pins the newest versions of everything
+	$(BIN)/python scripts/pins.py $(if $(UPGRADE),--upgrade,--write)

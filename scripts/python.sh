@@ -1,24 +1,15 @@
-# Sourced: sets PYTHON to a Python 3.11 or later that can create virtual environments.
+#!/bin/sh
+# Print a Python for which every dependency has a wheel, or exit with 1. PYTHON names the only one to try.
+# pins.py checks the same versions.
+is_supported='
+import platform, sys, sysconfig
+newest = (3, 15) if (sys.platform, platform.machine()) == ("linux", "x86_64") else (3, 14)
+is_free_threaded = sysconfig.get_config_var("Py_GIL_DISABLED")
+sys.exit(bool(is_free_threaded) or not (3, 11) <= sys.version_info[:2] <= newest)'
 
-if [ -z "${PYTHON:-}" ]; then
-    for PYTHON in python3 python3.14 python3.13 python3.12 python3.11 none; do
-        "$PYTHON" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && break
-    done
-fi
-if ! "$PYTHON" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-    echo "Fencepost needs Python 3.11 or later; found none. Install one, or: make PYTHON=/path/to/python" >&2
-    exit 1
-fi
-
-# Debian ships venv support as a separate package.
-if ! "$PYTHON" -c 'import ensurepip, venv' 2>/dev/null; then
-    package="python$("$PYTHON" -c 'import sys; print("%d.%d" % sys.version_info[:2])')-venv"
-    if [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then
-        echo "installing $package" >&2
-        apt-get update -qq
-        DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$package" >/dev/null
-    else
-        echo "$PYTHON cannot make virtual environments; on Debian or Ubuntu: sudo apt install $package" >&2
-        exit 1
-    fi
-fi
+set -- python3 python3.14 python3.13 python3.12 python3.11 python3.15
+[ -z "${PYTHON:-}" ] || set -- "$PYTHON"
+for python in "$@"; do
+    "$python" -c "$is_supported" 2>/dev/null && echo "$python" && exit 0
+done
+exit 1

@@ -5,17 +5,23 @@ cd "$(dirname "$0")/.."
 venv=$1 extras=$2 versions=${3:-constraints.txt}
 
 if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
-    . scripts/python.sh
-    echo "Creating $venv with $("$PYTHON" --version)"
-    "$PYTHON" -m venv --clear "$venv"
+    sh scripts/needs.sh python
+    python=$(sh scripts/python.sh)
+    echo "Creating $venv with $("$python" --version)"
+    "$python" -m venv --clear "$venv"
 fi
 
-# Show pip's progress on a terminal, and only its errors in a log.
-[ -t 1 ] && quiet= || quiet=--quiet
-pip() {
-    PIP_DISABLE_PIP_VERSION_CHECK=1 "$venv/bin/python" -m pip install $quiet -c "$versions" "$@"
+# Without a terminal, pip's output is shown only if it fails. Its --quiet would hide the reason.
+install() {
+    set -- "$venv/bin/python" -m pip install --disable-pip-version-check --prefer-binary -c "$versions" "$@"
+    if [ -t 1 ]; then
+        "$@"
+    elif ! output=$("$@" 2>&1); then
+        printf '%s\n' "$output" | tail -n 30 >&2
+        return 1
+    fi
 }
 echo "Installing fencepost[$extras] into $venv; the first time takes about a minute"
 # Install the pinned build tools first, so the build needs no isolated environment.
-pip hatchling editables
-pip --no-build-isolation --editable ".[$extras]"
+install hatchling editables
+install --no-build-isolation --editable ".[$extras]"

@@ -136,7 +136,14 @@ def test_twine_accepts_the_wheel_and_the_sdist(wheel: Path) -> None:
     assert checked.stdout.count("PASSED") == 2
 
 
-@pytest.mark.parametrize("source", ["wheel", "sdist", "git"])
+@pytest.mark.parametrize(
+    "source",
+    [
+        "wheel",
+        pytest.param("sdist", marks=pytest.mark.release),
+        pytest.param("git", marks=pytest.mark.release),
+    ],
+)
 def test_the_tutorial_can_be_followed(source: str, wheel: Path, place: Path, request) -> None:
     (sdist,) = wheel.parent.glob("*.tar.gz")
     folder, shop = place / f"tutorial-{source}", str(free_port())
