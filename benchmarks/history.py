@@ -52,6 +52,7 @@ from fencepost.store.backlog import recount
 from fencepost.store.connections import Role, connect
 from fencepost.store.fleet import mark_copies, read_fleet, wait_for_mark
 from fencepost.store.rollups import MINUTES_KEPT
+from fencepost.store.schema import head
 from fencepost.subscriptions.signing import generate_secret
 
 _NODE: Final = "producer-1"
@@ -274,11 +275,11 @@ def _write_workers(conn: Connection[Any], plan: Plan, fates: Fates) -> None:
     with conn.cursor() as cur:
         cur.executemany(
             "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency, state,"
-            " started_at, beat_at)"
-            " VALUES (%s, %s, %s, 'curl', 1000, %s, to_timestamp(%s), to_timestamp(%s))",
+            " started_at, beat_at, revision)"
+            " VALUES (%s, %s, %s, 'curl', 1000, %s, to_timestamp(%s), to_timestamp(%s), %s)",
             [
                 (name, node, __version__, "running" if runs else "stopped", began / 1e6,
-                 (plan.until if runs else began + 3 * 86_400_000_000) / 1e6)
+                 (plan.until if runs else began + 3 * 86_400_000_000) / 1e6, head())
                 for name, node, began, runs in fates.workers()
             ],
         )  # fmt: skip

@@ -58,7 +58,7 @@ class ErrorClass(StrEnum):
 
     @property
     def stored(self) -> ErrorClass:
-        """Its form in ``last_error``, which 0.3.0 must know. SQL's ``webhook_error`` inverts it."""
+        """Its form in ``last_error``, as 0.4.0 searches for it. ``webhook_error`` inverts it."""
         return ErrorClass.HTTP_5XX if self is ErrorClass.TOKEN_UNAVAILABLE else self
 
 

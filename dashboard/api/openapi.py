@@ -225,7 +225,7 @@ def _problems(
     role = declared_role(view)
     if not rule.endpoint.startswith("api."):
         # These routes redirect browsers to the login page and send other clients plain text.
-        # A dashboard of 0.3.0, which may answer during an upgrade, wants a token for the document.
+        # The document itself is public, but clients generated from released ones name its errors.
         refusals = () if role == PUBLIC and view is not read_document else (401, 503)
         return {status: _answer(status, None, schemas) for status in refusals}
     statuses = [400, 422, 503] if role == PUBLIC else [400, 401, 403, 422, 429, 503]

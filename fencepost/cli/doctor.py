@@ -50,7 +50,6 @@ from fencepost.store.workers import (
     find_unlike_workers,
     find_workers_without_key,
     keyring_for_workers,
-    list_gated,
 )
 from fencepost.subscriptions.urls import check_url
 from fencepost.text import format_moment
@@ -359,11 +358,6 @@ def check_schema(conn: Connection[Any]) -> Iterator[Finding]:
         )
     if not disabled:
         yield Finding("ok", "schema", f"it is at {current}, its guards are on")
-    if (gated := list_gated(conn)) is not None:
-        more = f" and {len(gated) - _NAMED:,} more" * (len(gated) > _NAMED)
-        names = ", ".join(map(str, gated[:_NAMED])) + more or "none"
-        message = f"programs of 0.3.0 can no longer run; subscriptions with newer options: {names}"
-        yield Finding("ok", "schema", message)
 
 
 def check_refused(conn: Connection[Any]) -> Iterator[Finding]:

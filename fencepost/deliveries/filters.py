@@ -139,21 +139,17 @@ class DeliveryFilter:
     def to_json(self) -> dict[str, list[str]]:
         """Return the form that bulk actions store and ``from_json`` parses."""
         hashes = [str(value) for value in self.ref_hash]
-        same = self
-        if ErrorClass.TOKEN_UNAVAILABLE in self.err:  # stored as 0.3.0 can read it
-            if len(self.err) > 1 or self.code not in {(), (NO_ANSWER,)}:
-                message = (
-                    "token_unavailable needs an action of its own: remove other errors and codes"
-                )
-                raise InvalidInputError("err", message)
-            same = replace(self, err=self.stored_err, code=(NO_ANSWER,))
         more = {"ref_hash": hashes, "as_sent": ["1"] * self.as_sent}
-        return same.to_params() | {name: texts for name, texts in more.items() if texts}
+        return self.to_params() | {name: texts for name, texts in more.items() if texts}
 
     @property
     def stored_err(self) -> tuple[ErrorClass, ...]:
-        """The values of ``last_error`` that ``err`` stands for."""
-        return tuple(dict.fromkeys(error.stored for error in self.err))
+        """The values of ``last_error`` that ``err`` stands for.
+
+        Each error's own name is among them, so that the next release can store that.
+        """
+        stored = [error.stored for error in self.err]
+        return tuple(dict.fromkeys([*stored, *self.err]))
 
     @property
     def is_5xx_answered(self) -> bool | None:

@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
 
-from psycopg import OperationalError
-
 from fencepost.errors import (
     ConflictError,
-    DatabaseUnavailableError,
     ForbiddenError,
-    InvalidInputError,
     RateLimitedError,
 )
 from fencepost.events import check_globs
@@ -26,10 +21,9 @@ from fencepost.operations.publishing import Homes, at_homes
 from fencepost.store import bodies, subscriptions
 from fencepost.store.audit import log_action
 from fencepost.store.publishing import publish_test
-from fencepost.store.workers import has_workers_without_gate
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.options import MOST_EVENT_TYPES, OPTIONS, Terms, newer_options
+from fencepost.subscriptions.options import MOST_EVENT_TYPES, OPTIONS, Terms
 from fencepost.subscriptions.spec import (
     FIELDS,
     SubscriptionChange,
@@ -123,7 +117,6 @@ def insert(ctx: Context, spec: SubscriptionSpec) -> Added:
     added, secret = subscriptions.add_subscription(
         ctx.conn, ctx.endpoint_keyring, spec, actor=ctx.caller.name
     )
-    _check_workers(ctx, newer_options(added, added.oauth2, spec.secret))
     return Added(added, secret)
 
 
@@ -131,19 +124,16 @@ def save(ctx: Context, old: Subscription, change: SubscriptionChange) -> Subscri
     """Apply a validated change, inside ``acting``."""
     if ctx.caller.tenant is not None and change.endpoint is not None:
         _refuse_redirect(ctx, old.id)
-    new = subscriptions.update_subscription(
+    return subscriptions.update_subscription(
         ctx.conn, ctx.endpoint_keyring, old.id, change, actor=ctx.caller.name
     )
-    _check_workers(ctx, newer_options(new, new.oauth2).keys() - newer_options(old, old.oauth2))
-    return new
 
 
 def set_secret(ctx: Context, id_: UUID, secret: str) -> None:
     """Rotate a given secret in, inside ``acting``."""
-    sub, _ = subscriptions.rotate_secret(
+    subscriptions.rotate_secret(
         ctx.conn, ctx.endpoint_keyring, id_, secret=secret, actor=ctx.caller.name
     )
-    _check_workers(ctx, newer_options(sub, None, secret).keys() & {"secret"})
 
 
 def endpoint_rules(ctx: Context) -> EndpointRules:
@@ -211,32 +201,6 @@ def _refuse_redirect(ctx: Context, id_: UUID) -> None:
         with ctx.on(node), ctx.lender()(node) as conn:
             if not subscriptions.check_redirect(conn, id_):
                 return
-
-
-def _check_workers(ctx: Context, options: Collection[str]) -> None:
-    """Refuse options that 0.3.0 lacks while one of its workers runs, on any node.
-
-    Later workers skip a subscription that needs a newer one. A node that is away stops its old
-    workers itself, when the subscription arrives. The first use shuts out every program of 0.3.0,
-    so tenants wait a day longer: ending an upgrade is the operator's decision.
-    """
-    if not options:
-        return
-    is_bound = ctx.caller.tenant is not None
-    is_blocked = has_workers_without_gate(ctx.conn, within_a_day=is_bound)
-    for node in ctx.fleet.nodes[1:]:
-        with suppress(DatabaseUnavailableError, OperationalError), ctx.lender()(node) as conn:
-            is_blocked = is_blocked or has_workers_without_gate(conn, within_a_day=is_bound)
-    if is_blocked:
-        why = (
-            "is not available yet; try again tomorrow"
-            if is_bound
-            else "cannot be used while a worker of 0.3.0 runs, which does not know it; upgrade or"
-            " stop the workers that `fencepost doctor` names. A killed one counts for 30 seconds"
-        )
-        field, _, part = min(options).partition(".")
-        message = f"{field}: {part} {why}" if part else f"{field} {why}"
-        raise InvalidInputError(field, message, part=part or None)
 
 
 def rotate_secret(

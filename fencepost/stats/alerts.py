@@ -204,7 +204,6 @@ class Alert:
 
 # Notices: what customers are told about their own endpoints
 
-FAILING_FOR_LONG: Final = timedelta(hours=1)
 MOST_TOLD: Final = 20
 """Recipients of one notice, or n endpoints that fail together would cause n * n events."""
 CERTIFICATE_STAGES: Final = (CERTIFICATE_WARNING.days, 7, 0)

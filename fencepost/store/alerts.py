@@ -30,11 +30,7 @@ from fencepost.subscriptions.conventions import Conventions
 _SQL = load("alerts.sql")
 
 INTERVAL: Final = timedelta(seconds=20)
-"""The time between evaluations, across all workers.
-
-Workers of 0.3.0 wait for 30 seconds, so they get no turn beside a newer one. They would delete the
-unopened alerts that they do not know.
-"""
+"""The time between evaluations, across all workers."""
 
 _READ: Final = {
     AlertKind.DLQ_GROWING: _SQL.dlq_growing,
@@ -145,7 +141,6 @@ def claim_notices(conn: Connection[Any], *, limit: int = 200) -> Sequence[Notice
         return ()
     conn.execute(_SQL.forget_notices)
     params = {
-        "after": alerts.FAILING_FOR_LONG,
         "most_told": alerts.MOST_TOLD,
         "limit": limit,
         "warning": CERTIFICATE_WARNING,

@@ -254,15 +254,6 @@ wrong AS (
     UNION ALL
     SELECT a.subscription_id, 'failing', a.since
       FROM webhook_alerts a WHERE a.closed_at IS NULL AND a.opened_at IS NOT NULL AND a.kind = 'subscription.failing'
-    UNION ALL
-    -- Also find quiet endpoints that still fail, because a worker of 0.3.0 opens no alert for them. Read their failures from the
-    -- rollups, which do not count the notices themselves.
-    SELECT f.subscription_id, 'failing', f.since
-      FROM webhook_failing_subscriptions f CROSS JOIN t
-     WHERE (SELECT true FROM webhook_rollups r
-             WHERE r.subscription_id = f.subscription_id AND r.minutes = 1 AND greatest(r.failed, r.ended - r.delivered) > 0
-               AND r.starts_at >= greatest(f.since + %(after)s, t.now - %(after)s)
-             LIMIT 1)
 ),
 told AS (
     INSERT INTO webhook_notices (subscription_id, kind, since)

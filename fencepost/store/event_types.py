@@ -21,7 +21,6 @@ from fencepost.store.audit import log_action, need_transaction
 from fencepost.store.each import Each, add_capped, each_of, latest, merge_by_key
 from fencepost.store.events import list_findings
 from fencepost.store.queries import load, texts
-from fencepost.store.workers import has_workers_without_gate
 
 _SQL = load("event_types.sql")
 _FINDINGS: Final = 10
@@ -164,7 +163,7 @@ def _save(
             "validation",
             f"{new.name}: validation {new.validation} needs a schema; give one, or set it to off",
         )
-    _check_privacy(conn, old, new)
+    _check_privacy(new)
     before, row = _row(old or EventType("")), _row(new)
     changed = [field for field in row if row[field] != before[field]]
     if not changed:
@@ -182,17 +181,10 @@ def _save(
     return True
 
 
-def _check_privacy(conn: Connection[Any], old: EventType | None, new: EventType) -> None:
+def _check_privacy(new: EventType) -> None:
     if new.internal and new.feature:
         raise InvalidInputError(
             "feature", f"{new.name}: an internal type is open to no tenant, so it takes no feature"
-        )
-    becomes_private = new.is_private and not (old and old.is_private)
-    if becomes_private and has_workers_without_gate(conn, within_a_day=False):
-        raise InvalidInputError(
-            "internal" if new.internal else "feature",
-            f"{new.name} cannot be private while a worker of 0.3.0 runs, which would still send"
-            " it; upgrade or stop the workers that `fencepost doctor` names",
         )
 
 

@@ -123,7 +123,7 @@ def _outcome(scope: DeliveryFilter) -> Iterator[_Part]:
         is_failure = all(code.low > LAST_SUCCESS for code in scope.code)
         if is_failure and State.DELIVERED not in scope.state:
             yield sql.SQL(_SQL.failed), {}
-    if is_group and len(scope.err) == 1:
+    if is_group and len(scope.stored_err) == 1:
         yield sql.SQL(_SQL.err_one), {"f_err": str(scope.stored_err[0])}
     elif scope.err:
         yield sql.SQL(_SQL.err), {"f_err": [str(item) for item in scope.stored_err]}

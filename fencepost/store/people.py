@@ -303,7 +303,7 @@ def token_key(text: str, role: str) -> bytes:
 
 
 def _hash_secret(secret: str, role: str) -> bytes:
-    """Version 0.3 does not know a customer's limits, so it must not find such a token."""
+    """Customers' secrets are hashed with a prefix. Stored hashes cannot be converted."""
     return session_key(f"{CUSTOMER} {secret}" if role == CUSTOMER else secret)
 
 

@@ -25,8 +25,6 @@ from fencepost.store.connections import connect_as_login, errors_as_ours, prepar
 from fencepost.store.lists import fetch_value
 
 ROLES = rights.ROLES
-GATE = "0073"
-"""From this revision on, workers skip the subscriptions that need a later one."""
 
 _LOCK = 0x66656E6365  # "fence": one migration at a time in one database
 _INDEX = re.compile(r"^CREATE INDEX (\w+) ON (\w+)([^;]+);", re.MULTILINE)
@@ -34,7 +32,7 @@ _IS_VALID = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(na
 # These versions send a heartbeat every third of a lease, and count a worker as gone after a minute.
 _UNSUPPORTED_WORKERS = """
     SELECT worker_id, version FROM webhook_workers
-     WHERE left(version, 4) IN ('0.1.', '0.2.') AND state <> 'stopped'
+     WHERE left(version, 4) IN ('0.1.', '0.2.', '0.3.') AND state <> 'stopped'
        AND beat_at > fencepost_now() - interval '1 minute'
      ORDER BY worker_id"""
 
@@ -169,7 +167,7 @@ def _check_workers(conn: Connection[Any]) -> None:
     if workers := conn.execute(_UNSUPPORTED_WORKERS).fetchall():
         named = ", ".join(f"{worker_id} ({version})" for worker_id, version in workers)
         raise SchemaError(
-            f"Workers older than 0.3.0 cannot run on the new schema: {named}. Stop them, and run"
+            f"Workers older than 0.4.0 cannot run on the new schema: {named}. Stop them, and run"
             " `fencepost migrate` again. One that was killed counts for a minute."
         )
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from types import EllipsisType
@@ -40,7 +39,7 @@ from fencepost.store.workers import keyring_for_workers
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_headers
-from fencepost.subscriptions.options import LONGEST_NAME, Terms, newer_options
+from fencepost.subscriptions.options import LONGEST_NAME, Terms, needed_revision
 from fencepost.subscriptions.spec import (
     MASK,
     SubscriptionChange,
@@ -69,9 +68,8 @@ def add_subscription(
         ids = cur.execute(_SQL.make_ids).fetchone() or {}
     scheme = spec.terms.signature_scheme
     secret = spec.secret or signing.generate_secret(scheme)
-    newer = newer_options(spec.terms, spec.oauth2.shown if spec.oauth2 else None, secret)
     params = {
-        "needs_revision": max(newer.values(), default=None),
+        "needs_revision": needed_revision(spec.terms),
         **ids,
         **_plain(spec.terms),
         **seal_endpoint(endpoint_keyring, ids["id"], spec.endpoint),
@@ -243,22 +241,18 @@ def update_subscription(
         endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
     old_scheme, scheme = previous.signature_scheme, change.terms.signature_scheme
     needs_key = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
-    secrets = [] if needs_key else _kept_secrets(conn, endpoint_keyring, previous, scheme)
+    if scheme != old_scheme and not needs_key:
+        _check_secrets_fit(_open_secrets(conn, endpoint_keyring, previous.id), previous, scheme)
     if headers and MASK in headers.values():
         ((_, stored, _, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
         headers = unmask(endpoint_keyring, subscription_id, headers, stored)
     if isinstance(oauth2, OAuth2Client) and oauth2.is_masked(previous.oauth2):
         ((_, _, stored, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
         oauth2 = oauth2.unmasked(open_oauth2(endpoint_keyring, subscription_id, stored))
-    newer = newer_options(
-        change.terms, previous.oauth2 if oauth2 is ... else oauth2.shown if oauth2 else None
-    )
-    for secret in secrets:
-        newer |= newer_options(change.terms, None, secret)
     params = {
         "id": subscription_id,
         "revision": head(),
-        "needs_revision": max(newer.values(), default=None),
+        "needs_revision": needed_revision(change.terms),
         **_plain(change.terms),
         **seal_endpoint(endpoint_keyring, subscription_id, change.endpoint),
         **seal_headers(endpoint_keyring, subscription_id, headers),
@@ -506,20 +500,6 @@ def _open_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) -> list[st
     ]
 
 
-def _kept_secrets(
-    conn: Connection[Any], keyring: Keyring, sub: Subscription, scheme: str
-) -> list[str]:
-    """Return the secrets that may need a newer worker after an edit, once they fit its scheme."""
-    if scheme != sub.signature_scheme:
-        secrets = _open_secrets(conn, keyring, sub.id)
-        _check_secrets_fit(secrets, sub, scheme)
-        return secrets
-    if scheme == "standard":
-        with suppress(KeyUnavailableError, UndecryptableError):  # other fields need no key
-            return _open_secrets(conn, keyring, sub.id)
-    return []
-
-
 def _check_secrets_fit(secrets: Iterable[str], sub: Subscription, scheme: str) -> None:
     """Raise InvalidInputError if the receiver cannot know the keys that another scheme would use.
 
@@ -531,7 +511,7 @@ def _check_secrets_fit(secrets: Iterable[str], sub: Subscription, scheme: str) -
         is_text
         or is_known
         or all(
-            each == signing.as_standard(each) and not signing.is_newer(each, scheme)
+            each == signing.as_standard(each) and not signing.has_unusual_length(each, scheme)
             for each in secrets
         )
     ):
@@ -569,7 +549,6 @@ def rotate_secret(
     scheme = sub.signature_scheme
     secret = signing.check_secret(secret or signing.generate_secret(scheme), scheme)
     params = {
-        "needs_revision": newer_options(sub, None, secret).get("secret"),
         "id": subscription_id,
         "secret_id": secret_id,
         "secret_sealed": seal_secret(endpoint_keyring, subscription_id, secret_id, secret),

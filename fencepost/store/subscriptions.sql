@@ -160,7 +160,7 @@ added AS (
     SELECT %(secret_id)s, %(id)s, %(secret_sealed)s, %(public_key)s, t.now FROM t
 )
 UPDATE webhook_subscriptions
-   SET config_version = config_version + 1, updated_at = t.now, needs_revision = greatest(needs_revision, %(needs_revision)s)
+   SET config_version = config_version + 1, updated_at = t.now
   FROM t
  WHERE id = %(id)s
 RETURNING {columns}

@@ -14,9 +14,9 @@ from psycopg.types.json import Jsonb
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import Purpose
 from fencepost.models import SILENT_AFTER, FencedWrite, Slowdown, Worker
-from fencepost.store.lists import fetch_all, fetch_column, fetch_value
+from fencepost.store.lists import fetch_all, fetch_column
 from fencepost.store.queries import load, uuids
-from fencepost.store.schema import GATE, head
+from fencepost.store.schema import head
 from fencepost.subscriptions.conventions import Conventions
 
 _SQL = load("workers.sql")
@@ -135,18 +135,6 @@ def read_slowdowns(
 def forget_workers(conn: Connection[Any], *, after: timedelta = timedelta(days=7)) -> None:
     """Delete workers whose last heartbeat is older than ``after``."""
     conn.execute(_SQL.forget_workers, {"after": after})
-
-
-def has_workers_without_gate(conn: Connection[Any], *, within_a_day: bool) -> bool:
-    """Return whether a worker that ignores ``needs_revision`` runs, or ran ``within_a_day``."""
-    params = {"revision": GATE, "within_a_day": within_a_day}
-    return bool(fetch_value(conn, _SQL.has_workers_before, params))
-
-
-def list_gated(conn: Connection[Any]) -> list[UUID] | None:
-    """Return the subscriptions with options that 0.3.0 lacks, or None while it can still run."""
-    row = conn.execute(_SQL.list_gated, {"revision": GATE}).fetchone()
-    return row[0] if row else None
 
 
 def find_workers_without_key(

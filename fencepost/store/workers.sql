@@ -78,12 +78,5 @@ SELECT worker_id, conventions FROM webhook_workers
  WHERE state <> 'stopped' AND beat_at >= fencepost_now() - %(silence)s::interval AND conventions <> %(ours)s
  ORDER BY worker_id;
 
--- name: has_workers_before
-SELECT CASE WHEN %(within_a_day)s THEN w.oldest_of_day ELSE w.oldest END < %(revision)s FROM webhook_worker_revisions() w;
-
--- name: list_gated
-SELECT ARRAY(SELECT s.id FROM webhook_subscriptions s WHERE s.needs_revision IS NOT NULL AND s.removed_at IS NULL ORDER BY s.id)
-  FROM fencepost_schema_version v WHERE v.serves_from >= %(revision)s;
-
 -- name: read_worker_keys
 SELECT key_checks FROM webhook_worker_keys();

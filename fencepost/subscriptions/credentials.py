@@ -57,10 +57,7 @@ class OAuth2Client:
         return cls(**{**fields, "parameters": parameters})
 
     def as_json(self) -> dict[str, Any]:
-        """Return the fields, with ``resource`` and ``parameters`` only if they are set.
-
-        A worker of 0.3.0 cannot read a client that has a field it does not know.
-        """
+        """Return the fields, with ``resource`` and ``parameters`` only if they are set."""
         fields = asdict(self) | {"parameters": dict(self.parameters)}
         return {k: v for k, v in fields.items() if v or k not in {"resource", "parameters"}}
 

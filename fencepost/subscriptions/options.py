@@ -18,7 +18,6 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_content_type, check_globs
-from fencepost.expressions.source import reads_refs
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.conventions import PRESETS
 from fencepost.text import check_line
@@ -245,8 +244,8 @@ class Option:
     Attributes:
         flag: the command line's, if it is not the name.
         by_customers: the portal and customers' tokens may set it.
-        since: the revision that added it, if 0.3.0 lacks it. Older workers skip a subscription
-            that has another value than the default.
+        since: the revision that added it, if the release before lacks it. Older workers skip a
+            subscription that has another value than the default.
     """
 
     kind: Kind
@@ -281,29 +280,29 @@ class Sending:
     )] = None
     signature_algorithm: Annotated[str | None, Option(
         Choice(signing.ALGORITHMS), "The hash of a custom signature; sha256 if unset.",
-        Input("custom", "Algorithm", "default: sha256"), since="0084",
+        Input("custom", "Algorithm", "default: sha256"),
     )] = None
     signature_encoding: Annotated[str | None, Option(
         Choice(signing.ENCODINGS), "How a custom signature is written; hex if unset.",
-        Input("custom", "Encoding", "default: hex"), since="0084",
+        Input("custom", "Encoding", "default: hex"),
     )] = None
     signature_prefix: Annotated[str | None, Option(
         Matching(signing.PREFIX, "up to 32 ASCII characters"),
         "Text in front of a custom signature, such as 'sha256='.",
-        Input("custom", "Prefix", "none"), since="0084",
+        Input("custom", "Prefix", "none"),
     )] = None
     signature_content: Annotated[str | None, Option(
         Matching(signing.CONTENT, "body, or timestamp, a separator and body, as in timestamp.body"),
         "What a custom signature covers; the body if unset.",
-        Input("custom", "What is signed", "body, or timestamp.body"), since="0084",
+        Input("custom", "What is signed", "body, or timestamp.body"),
     )] = None
     signature_timestamp_header: Annotated[str | None, Option(
         Text(), "The header for the timestamp of a custom signature.",
-        Input("custom", "Timestamp's header", "none"), since="0084",
+        Input("custom", "Timestamp's header", "none"),
     )] = None
     standard_signature: Annotated[bool, Option(
         Flag(), "Send the signature of Standard Webhooks too, so that the receiver can move to it.",
-        Input(), by_customers=True, since="0084",
+        Input(), by_customers=True,
     )] = False
     retry_preset: Annotated[str | None, Option(
         Choice(PRESETS),
@@ -336,7 +335,7 @@ class Sending:
     )] = None
     transform_content_type: Annotated[str | None, Option(
         MediaType(), "The Content-Type of a transformed body. A form's type sends a map as a form.",
-        Input(), by_customers=True, since="0084",
+        Input(), by_customers=True,
     )] = None
     user_agent: Annotated[str | None, Option(
         Text(is_ascii=True), "The User-Agent header.",
@@ -360,7 +359,7 @@ class Sending:
     )] = None
     certificate_authority: Annotated[str | None, Option(
         Authorities(), "Trust these for this endpoint, in place of the public authorities.",
-        Input(), by_customers=True, since="0081",
+        Input(), by_customers=True,
     )] = None
 
     @property
@@ -409,27 +408,16 @@ def _read_declarations() -> dict[str, Option]:
 
 
 OPTIONS: Final[Mapping[str, Option]] = _read_declarations()
-_OAUTH2_SINCE: Final = {"resource": "0073", "parameters": "0073"}
 
 
-def newer_options(
-    terms: Terms, oauth2: Mapping[str, Any] | None, secret: str | None = None
-) -> dict[str, str]:
-    """Return the options in use that 0.3.0 lacks, each with the revision that a worker needs."""
-    used = {
-        name: option.since
+def needed_revision(terms: Terms) -> str | None:
+    """Return the revision that a worker needs for these terms, or None if any worker will do."""
+    revisions = [
+        option.since
         for name, option in OPTIONS.items()
         if option.since and getattr(terms, name) != option.default
-    }
-    if terms.signature_scheme not in signing.OLDER_SCHEMES:
-        used["signature_scheme"] = "0084"
-    for name, text in (("filter", terms.filter), ("transform", terms.transform)):
-        if reads_refs(text):
-            used[name] = "0084"
-    if secret is not None and signing.is_newer(secret, terms.signature_scheme):
-        used |= {"secret": "0084"}
-    client = oauth2 or {}
-    return used | {f"oauth2.{name}": at for name, at in _OAUTH2_SINCE.items() if client.get(name)}
+    ]
+    return max(revisions, default=None)
 
 
 def options_as_markdown() -> str:

@@ -36,9 +36,16 @@ from fencepost.encryption.sealing import digest
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.headers import Header, check_name
 
-OLDER_SCHEMES: Final = ("standard", "stripe", "prefixed", "ed25519")
-"""Those that 0.3.0 has."""
-SCHEMES: Final = (*OLDER_SCHEMES, "github", "shopify", "svix", "custom")
+SCHEMES: Final = (
+    "standard",
+    "stripe",
+    "prefixed",
+    "ed25519",
+    "github",
+    "shopify",
+    "svix",
+    "custom",
+)
 STANDARD_SCHEMES: Final = frozenset({"standard", "ed25519"})
 """Those of Standard Webhooks."""
 
@@ -67,7 +74,7 @@ LONGEST_SECRET: Final = 256
 _PREFIX: Final = "whsec_"
 _PRIVATE_PREFIX, _PUBLIC_PREFIX = "whsk_", "whpk_"
 _STANDARD_HEADER: Final = "webhook-signature"
-_OLDER_KEY_BYTES: Final = range(24, 65)
+_STANDARD_KEY_BYTES: Final = range(24, 65)
 _KEYED_BY_BASE64: Final = frozenset({"standard", "svix"})
 
 
@@ -275,9 +282,9 @@ def check_secret(secret: str, scheme: str = "standard") -> str:
     return secret
 
 
-def is_newer(secret: str, scheme: str) -> bool:
-    """Return whether 0.3.0 has this scheme but cannot sign with a key of this length."""
-    return scheme == "standard" and len(_decode(secret, _PREFIX)) not in _OLDER_KEY_BYTES
+def has_unusual_length(secret: str, scheme: str) -> bool:
+    """Return whether a standard secret's key is outside the specification's 24 to 64 bytes."""
+    return scheme == "standard" and len(_decode(secret, _PREFIX)) not in _STANDARD_KEY_BYTES
 
 
 def _standard(secrets: Sequence[str], message_id: str, timestamp: int, body: bytes) -> str:

@@ -1,7 +1,6 @@
 -- Written by `make docs`, for reading. To change the schema, add a migration.
 
 -- Bulk replays and backfills. The filter and the snapshot fix which deliveries a draft covers.
--- Only 0.3.0 reads scope and true_state, which repeat filter and state. is_hidden is always false.
 CREATE TABLE webhook_replays (
     id uuid NOT NULL,
     state text DEFAULT 'DRAFT'::text NOT NULL,
@@ -32,13 +31,6 @@ CREATE TABLE webhook_replays (
     first_failures uuid[] DEFAULT '{}'::uuid[] NOT NULL,
     paused_reason text,
     tenant text COLLATE pg_catalog."C",
-    scope jsonb,
-    is_hidden boolean DEFAULT false NOT NULL,
-    true_state text GENERATED ALWAYS AS (
-CASE
-    WHEN is_hidden THEN 'RUNNING'::text
-    ELSE state
-END) STORED NOT NULL,
     nodes jsonb,
     CONSTRAINT webhook_replays_rate_per_second_check CHECK ((rate_per_second > (0)::double precision)),
     CONSTRAINT webhook_replays_state_check CHECK ((state = ANY (ARRAY['DRAFT'::text, 'RUNNING'::text, 'PAUSED'::text, 'CANCELLED'::text, 'DONE'::text, 'FAILED'::text])))
@@ -47,7 +39,6 @@ ALTER TABLE ONLY webhook_replays
     ADD CONSTRAINT webhook_replays_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_replays_of_tenant ON webhook_replays USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_replays_running ON webhook_replays USING btree (id) WHERE (state = 'RUNNING'::text);
-CREATE INDEX webhook_replays_truly_running ON webhook_replays USING btree (id) WHERE (true_state = 'RUNNING'::text);
 CREATE TRIGGER webhook_replays_tenant BEFORE INSERT ON webhook_replays FOR EACH ROW EXECUTE FUNCTION webhook_name_tenant();
 GRANT SELECT ON TABLE webhook_replays TO fencepost_worker;
 GRANT SELECT,INSERT,UPDATE ON TABLE webhook_replays TO fencepost_dashboard;
@@ -85,9 +76,6 @@ CREATE VIEW public_fencepost_tenant.webhook_replays AS
     first_failures,
     paused_reason,
     tenant,
-    scope,
-    is_hidden,
-    true_state,
     nodes
    FROM webhook_replays
   WHERE (tenant = fencepost_tenant())
@@ -239,13 +227,6 @@ CREATE TABLE webhook_discards (
     started_at timestamp with time zone,
     finished_at timestamp with time zone,
     tenant text COLLATE pg_catalog."C",
-    scope jsonb,
-    is_hidden boolean DEFAULT false NOT NULL,
-    true_state text GENERATED ALWAYS AS (
-CASE
-    WHEN is_hidden THEN 'RUNNING'::text
-    ELSE state
-END) STORED NOT NULL,
     nodes jsonb,
     CONSTRAINT a_started_discard_says_why CHECK (((started_at IS NULL) OR (reason IS NOT NULL))),
     CONSTRAINT webhook_discards_state_check CHECK ((state = ANY (ARRAY['DRAFT'::text, 'RUNNING'::text, 'CANCELLED'::text, 'DONE'::text, 'FAILED'::text])))
@@ -254,7 +235,6 @@ ALTER TABLE ONLY webhook_discards
     ADD CONSTRAINT webhook_discards_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_discards_of_tenant ON webhook_discards USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_discards_running ON webhook_discards USING btree (id) WHERE (state = 'RUNNING'::text);
-CREATE INDEX webhook_discards_truly_running ON webhook_discards USING btree (id) WHERE (true_state = 'RUNNING'::text);
 CREATE TRIGGER webhook_discards_tenant BEFORE INSERT ON webhook_discards FOR EACH ROW EXECUTE FUNCTION webhook_name_tenant();
 GRANT SELECT ON TABLE webhook_discards TO fencepost_worker;
 GRANT SELECT,INSERT,UPDATE ON TABLE webhook_discards TO fencepost_dashboard;
@@ -281,9 +261,6 @@ CREATE VIEW public_fencepost_tenant.webhook_discards AS
     started_at,
     finished_at,
     tenant,
-    scope,
-    is_hidden,
-    true_state,
     nodes
    FROM webhook_discards
   WHERE (tenant = fencepost_tenant())
@@ -300,7 +277,6 @@ BEGIN
     IF NEW.tenant IS NOT NULL THEN
         NEW.filter := pg_catalog.jsonb_build_object('tenant', ARRAY[NEW.tenant]) || NEW.filter;
     END IF;
-    NEW.scope := NEW.filter;
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION webhook_name_tenant() FROM PUBLIC;

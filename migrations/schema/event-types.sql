@@ -70,14 +70,13 @@ ALTER TABLE ONLY webhook_once_private_types
 GRANT SELECT ON TABLE webhook_once_private_types TO fencepost_dashboard;
 
 
--- Fills that table, and keeps programs from starting that would send a private type to anybody.
+-- Fills that table.
 CREATE FUNCTION webhook_note_private_type() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     AS $$
 BEGIN
     INSERT INTO webhook_once_private_types VALUES (NEW.name) ON CONFLICT DO NOTHING;
-    UPDATE fencepost_schema_version SET serves_from = '0080' WHERE serves_from < '0080';
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION webhook_note_private_type() FROM PUBLIC;

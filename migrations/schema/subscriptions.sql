@@ -89,8 +89,6 @@ CREATE INDEX webhook_subscriptions_unowned ON webhook_subscriptions USING btree 
 CREATE INDEX webhook_subscriptions_wild ON webhook_subscriptions USING btree (id) WHERE ((removed_at IS NULL) AND fencepost_has_wildcard(event_type_patterns));
 CREATE TRIGGER webhook_subscriptions_bodies BEFORE INSERT OR UPDATE OF transform ON webhook_subscriptions FOR EACH ROW WHEN ((new.transform IS NOT NULL)) EXECUTE FUNCTION webhook_keep_bodies();
 CREATE TRIGGER webhook_subscriptions_flow AFTER INSERT OR UPDATE OF tenant, max_in_flight, rate_limit_per_second, ordered, removed_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_flow();
-CREATE TRIGGER webhook_subscriptions_gate AFTER INSERT OR UPDATE ON webhook_subscriptions FOR EACH ROW WHEN (((new.needs_revision IS NOT NULL) AND (new.removed_at IS NULL))) EXECUTE FUNCTION webhook_require_gate();
-ALTER TABLE webhook_subscriptions ENABLE ALWAYS TRIGGER webhook_subscriptions_gate;
 CREATE TRIGGER webhook_subscriptions_redirect AFTER UPDATE OF endpoint_sealed ON webhook_subscriptions FOR EACH ROW WHEN (((old.tenant_since IS NOT NULL) AND (new.endpoint_sealed <> old.endpoint_sealed) AND (CURRENT_USER = 'fencepost_tenant'::name))) EXECUTE FUNCTION webhook_refuse_redirect();
 CREATE TRIGGER webhook_subscriptions_removed_tenant AFTER INSERT OR UPDATE OF tenant ON webhook_subscriptions FOR EACH ROW WHEN ((new.tenant <> '*'::text)) EXECUTE FUNCTION webhook_refuse_removed_tenant();
 CREATE TRIGGER webhook_subscriptions_tenant BEFORE INSERT OR UPDATE OF tenant, event_type_patterns ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_tenant();
@@ -248,18 +246,6 @@ BEGIN
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION webhook_keep_bodies() FROM PUBLIC;
-
-
--- Keeps programs of 0.3.0, which do not read needs_revision, from starting once a subscription has one.
-CREATE FUNCTION webhook_require_gate() RETURNS trigger
-    LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-BEGIN
-    UPDATE fencepost_schema_version SET serves_from = '0073' WHERE serves_from < '0073';
-    RETURN NULL;
-END $$;
-REVOKE ALL ON FUNCTION webhook_require_gate() FROM PUBLIC;
 
 
 -- Refuses a tenant's change of URL that would redirect deliveries from before the subscription was its own.

@@ -15,36 +15,36 @@ from fencepost.client import Fencepost, NoAnswerError, resources
 from fencepost.deliveries.retry import RetryPolicy
 from support.dashboard import start, stop
 from support.ports import free_port
-from support.programs import of_release
+from support.programs import PREVIOUS, of_release
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
 def old_site(environment, tmp_path_factory):
-    """A dashboard of 0.3.0 on the same database. It ignores the keys of creating calls."""
+    """A dashboard of the release before, on the same database."""
     folder, address = tmp_path_factory.mktemp("old"), f"127.0.0.1:{free_port()}"
-    environ = of_release("0.3.0", {**os.environ, **environment, "FENCEPOST_BIND": address})
+    environ = of_release(PREVIOUS, {**os.environ, **environment, "FENCEPOST_BIND": address})
     process = start(environ, folder / "log", f"http://{address}")
     yield f"http://{address}"
     stop(process)
 
 
 @pytest.mark.parametrize(
-    ("script", "is_answered", "made"),
+    ("script", "is_answered"),
     [
-        ("new-lost new", True, 1),
-        ("new-502 new-lost new", True, 1),
-        ("old old", True, 1),
-        ("old old-lost", False, 1),
-        ("new-lost old new", True, 1),
-        ("new-502 old old", False, 1),
-        ("old-lost new", True, 1),
-        ("old-lost old old", False, 0),
+        ("new-lost new", True),
+        ("new-502 new-lost new", True),
+        ("old", True),
+        ("old-lost old", True),
+        ("new-lost old", True),
+        ("new-502 old-lost old", True),
+        ("old-lost new", True),
+        ("old-lost new-lost old-lost", False),
     ],
 )
 def test_a_creating_call_takes_effect_once_whichever_release_answers(
-    site, old_site, role_tokens, owner, monkeypatch, script, is_answered, made
+    site, old_site, role_tokens, owner, monkeypatch, script, is_answered
 ):
     steps, send, name = script.split(), HTTPAdapter.send, uuid4().hex
 
@@ -68,7 +68,7 @@ def test_a_creating_call_takes_effect_once_whichever_release_answers(
                 client.subscriptions.create(name, "http://127.0.0.1:9009/")
     assert not steps
     count = "SELECT count(*) FROM webhook_subscriptions WHERE name = %s"
-    assert owner.execute(count, (name,)).fetchone() == (made,)
+    assert owner.execute(count, (name,)).fetchone() == (1,)
 
 
 @pytest.mark.parametrize(("value", "field"), [("true", "Idempotency-Key"), ("0", "idempotent")])

@@ -27,7 +27,15 @@ from support.commands import Commands
 from support.factories import subscribe
 from support.invariants import check
 from support.postgres import Producer
-from support.programs import RELEASES, Program, Running, migrate_as, of_release, wait_for_workers
+from support.programs import (
+    PREVIOUS,
+    RELEASES,
+    Program,
+    Running,
+    migrate_as,
+    of_release,
+    wait_for_workers,
+)
 from support.receiver import Answer, Received, Receiver, in_turn
 from support.waiting import eventually
 
@@ -87,7 +95,7 @@ def test_an_earlier_worker_goes_on_and_either_takes_over_from_the_other(
     ):
         today = environ(url, lease_seconds=2)
         # A heartbeat fails if it waits a third of a lease for a migration's lock.
-        before = of_release(RELEASES[-1], environ(url, lease_seconds=6))
+        before = of_release(PREVIOUS, environ(url, lease_seconds=6))
         migrate_as(before, tmp_path / "migrate.log")
         name = str(psycopg.conninfo.conninfo_to_dict(url)["dbname"])
         with psycopg.connect(server.superuser_url(name)) as db:  # before the first event
@@ -168,6 +176,8 @@ def test_an_older_worker_must_stop_first_and_its_producers_go_on(
         publish()
         with Program(before, tmp_path / "again.log", name="again") as again:
             assert again.wait() != 0
+        if release >= "0.2":  # which began to read serves_from
+            assert "upgrade Fencepost" in again.log.read_text()
         with Program(environ(url), tmp_path / "today.log", name="today"):
             eventually(lambda: count(db, "DELIVERED", "today") == 2)
         check(db, receiver.requests)
@@ -176,8 +186,9 @@ def test_an_older_worker_must_stop_first_and_its_producers_go_on(
     assert sorted(got.header("webhook-id") for got in receiver.requests) == sorted(published)
 
 
-def test_a_database_that_0_2_0_filled_is_migrated_and_goes_on(  # noqa: PLR0915 - one story
-    server, fresh_database, environ, tmp_path
+@pytest.mark.parametrize("release", ["0.2.0", PREVIOUS])
+def test_a_database_that_a_release_filled_is_migrated_and_goes_on(  # noqa: PLR0915 - one story
+    release, server, fresh_database, environ, tmp_path
 ):
     program = [sys.executable, "-P", "-m", "fencepost"]
     published = {}
@@ -211,7 +222,7 @@ def test_a_database_that_0_2_0_filled_is_migrated_and_goes_on(  # noqa: PLR0915 
         Receiver(404) as gone,
         Receiver(503) as busy,
     ):
-        before = of_release("0.2.0", environ(url))
+        before = of_release(release, environ(url))
         migrate_as(before, tmp_path / "migrate.log")
         add = partial(run_old, "subscription", "add")
         patient = ("--max-attempts=100", "--backoff-base-seconds=1", "--backoff-cap-seconds=2")

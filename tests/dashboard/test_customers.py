@@ -19,7 +19,7 @@ from support import factories
 from support.caller import Caller, address, furnish
 from support.dashboard import Api, portal_client, start, stop
 from support.ports import free_port
-from support.programs import of_release
+from support.programs import PREVIOUS, of_release
 
 URL = "https://hooks.example.test/in"
 
@@ -130,14 +130,18 @@ def test_the_role_is_for_tokens_with_a_tenant(app, records, admin, post):
 
 
 @pytest.mark.slow
-def test_a_dashboard_of_0_3_does_not_know_the_token(records, environ, db_url, tmp_path):
+def test_a_dashboard_of_the_release_before_keeps_the_tokens_limits(
+    records, environ, db_url, tmp_path
+):
     bind = f"127.0.0.1:{free_port()}"
-    old = of_release("0.3.0", environ(db_url, bind=bind, dashboard_processes=1))
+    old = of_release(PREVIOUS, environ(db_url, bind=bind, dashboard_processes=1))
     process = start(old, tmp_path / "log", f"http://{bind}")
     try:
-        for role, status in (("customer", 401), ("operator", 200)):
+        for role, status in (("customer", 403), ("operator", 202)):
             headers = {"Authorization": f"Bearer {records.token(role, tenant='acme')}"}
             answer = requests.get(f"http://{bind}/api/v1/deliveries", headers=headers, timeout=30)
-            assert answer.status_code == status
+            assert answer.status_code == 200
+            url = f"http://{bind}/api/v1/events/a.b"
+            assert requests.post(url, json={}, headers=headers, timeout=30).status_code == status
     finally:
         stop(process)

@@ -151,7 +151,6 @@ def test_a_customer_moves_to_the_standard_signature_and_back_with_one_key(app, r
     key = fencepost.run("keys", "public").stdout.strip()
     exported = fencepost.run("export", "--seal-for", key).stdout
     assert "1 unchanged" in fencepost.run("apply", "-f", "-", stdin=exported).stdout
-    assert records.value("SELECT needs_revision FROM webhook_subscriptions") == "0084"
     assert choose("custom").json["signature_header"] == "X-Acme-Signature"
     assert fencepost.run("subscription", "reveal-secret", "a").stdout == "deadbeef\n"
 

@@ -20,11 +20,11 @@ from fencepost.worker.fleet import Report
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker
 from support import dashboard
-from support.commands import WORKER, Commands
+from support.commands import Commands
 from support.dashboard import Api
 from support.ports import free_port
 from support.postgres import rows_read
-from support.programs import Running, migrate_as, of_release
+from support.programs import PREVIOUS, Program, Running, migrate_as, of_release
 from support.receiver import Receiver
 from support.waiting import eventually
 from support.workers import WorkerThread
@@ -188,14 +188,19 @@ def test_a_new_endpoint_is_not_unknown_while_it_is_on_its_way(shared, api, tenan
     api.post(f"/subscriptions/{id_}/test", status=202)
 
 
-def test_workers_of_0_3_know_no_holds_so_the_answer_says_so(shared, api, tenant):
+def test_a_worker_of_the_release_before_obeys_a_hold(shared, api, tenant, environ, tmp_path):
     shared.tenant(tenant, "b")
-    path = f"/subscriptions/{api.subscribe(tenant=tenant)['id']}"
-    shared.b.rows(WORKER, "old", "0.3.0", 0)
-    with shared.stalled():
-        assert is_announced(api, "POST", f"{path}/pause") == "b"
-        shared.b.rows("DELETE FROM webhook_workers")
-        assert not is_announced(api, "POST", f"{path}/resume")
+    with Receiver() as receiver:
+        held = api.subscribe(tenant=tenant, name="held", url=f"{receiver.url}/held")["id"]
+        api.subscribe(tenant=tenant, name="free", url=f"{receiver.url}/free")
+        shared.catch_up()
+        old = of_release(PREVIOUS, environ(shared.b.url))
+        with shared.stalled(), Program(old, tmp_path / "log", name="old"):
+            assert not is_announced(api, "POST", f"/subscriptions/{held}/pause")
+            for count in (1, 2):
+                shared.b.publish(tenant=tenant)
+                receiver.wait_for(count)
+    assert [got.target for got in receiver.requests] == ["/free", "/free"]
 
 
 def test_a_worker_learns_of_edits_that_nobody_waited_for(shared, api, tenant, monkeypatch):
@@ -296,28 +301,30 @@ def test_an_edit_that_has_arrived_survives_a_crash_of_the_node(servers, environ)
     assert fleet.b.rows("SELECT FROM webhook_subscriptions UNION SELECT FROM webhook_holds")
 
 
-def test_a_fleet_that_0_3_joined_notes_edits_also_those_of_that_version(servers, environ, tmp_path):
+def test_a_fleet_that_0_3_joined_notes_edits_also_those_of_the_release_before(
+    servers, environ, tmp_path
+):
     urls = {}
     for name in "ab":
         node = servers.start(name)
         node.rows("CREATE DATABASE old OWNER fencepost")
         urls[name] = node.server.superuser_url("old")
-    old = {name: of_release("0.3.0", environ(url)) for name, url in urls.items()}
 
-    def run_old(*args):
-        with Running([sys.executable, "-P", "-m", "fencepost", *args], old["a"], log) as program:
+    def run_as(release, *args):
+        command = [sys.executable, "-P", "-m", "fencepost", *args]
+        with Running(command, of_release(release, environ(urls["a"])), log) as program:
             assert program.wait() == 0
 
     log = tmp_path / "log"
     for name in "ab":
-        migrate_as(old[name], log)
-    run_old("node", "join", "b", urls["b"])
+        migrate_as(of_release("0.3.0", environ(urls[name])), log)
+    run_as("0.3.0", "node", "join", "b", urls["b"])
     for name in "ba":
         migrate(urls[name])
     with psycopg.connect(urls["a"]) as owner, psycopg.connect(urls["b"]) as copy:
         for conn in (owner, copy):
             assert not nodes.missing_triggers(conn, store_fleet.read_fleet(conn).here)
-        run_old("subscription", "add", "shop", "http://127.0.0.1/")
+        run_as(PREVIOUS, "subscription", "add", "shop", "http://127.0.0.1/")
         noted = owner.execute("SELECT kind FROM webhook_edits ORDER BY kind").fetchall()
         assert noted == [("events",), ("subscription",)]
         assert subscriptions.find_subscription(copy, "shop")

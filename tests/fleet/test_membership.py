@@ -15,7 +15,7 @@ from fencepost.worker.fleet import Report
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker
 from support.commands import Commands
-from support.programs import Program, of_release
+from support.programs import PREVIOUS, Program, of_release
 from support.receiver import Receiver, in_turn
 from support.waiting import eventually
 from support.workers import WorkerThread
@@ -210,7 +210,7 @@ def test_a_worker_of_the_release_before_runs_on_a_node(fleet, environ, tmp_path)
         fleet.catch_up()
         fleet.b.publish()
         fleet.b.publish()
-        old = of_release("0.3.0", environ(fleet.b.url))
+        old = of_release(PREVIOUS, environ(fleet.b.url))
         with Program(old, tmp_path / "worker.log", name="old"):
             eventually(lambda: fleet.b.rows("SELECT FROM webhook_reports"))
     report(fleet.b)

@@ -1,4 +1,4 @@
-"""A fleet that 0.3.0 made is migrated one node at a time, with its work unfinished."""
+"""A fleet of an earlier release is migrated one node at a time, with its work unfinished."""
 
 import signal
 import subprocess
@@ -7,11 +7,11 @@ import sys
 import pytest
 
 from fencepost.local.postgres import DATA_FOLDER
-from fencepost.store.schema import GATE, migrate
+from fencepost.store.schema import migrate
 from fencepost.worker.worker import Worker
-from support.commands import WORKER, Commands
+from support.commands import Commands
 from support.fleet import Servers, new_server
-from support.programs import Program, migrate_as, of_release
+from support.programs import PREVIOUS, Program, migrate_as, of_release
 from support.receiver import Receiver, in_turn
 from support.waiting import eventually
 from support.workers import WorkerThread
@@ -20,21 +20,27 @@ LIMITS = "SELECT name, max_in_flight FROM webhook_subscriptions"
 
 
 @pytest.fixture
-def old_fleet(node_template, environ, endpoint_keyring, keyring, tmp_path):
-    home = node_template.parents[1] / "0.3.0"
+def old_fleet(release, node_template, environ, endpoint_keyring, keyring, tmp_path):
+    home = node_template.parents[1] / release
     home.mkdir(mode=0o711)
     with new_server(home) as server:
-        migrate_as(of_release("0.3.0", environ(server.url())), tmp_path / "migrate.log")
+        migrate_as(of_release(release, environ(server.url())), tmp_path / "migrate.log")
     with Servers(home / DATA_FOLDER, (endpoint_keyring, keyring)) as servers:
         servers.start("a"), servers.start("b")
         servers.joined.append("b")
         yield servers
 
 
-def test_limits_and_a_running_replay_come_through(old_fleet, environ, settings, tmp_path):
+@pytest.mark.parametrize(
+    ("release", "stored_limits", "stored_state"),
+    [("0.3.0", {"free": 0, "two": -2}, "PAUSED"), (PREVIOUS, {"free": None, "two": 2}, "RUNNING")],
+)
+def test_limits_and_a_running_replay_come_through(
+    release, stored_limits, stored_state, old_fleet, environ, settings, tmp_path
+):
     def run_old(*args, url=None):
         command = [sys.executable, "-P", "-m", "fencepost", *args]
-        return subprocess.check_output(command, env=of_release("0.3.0", environ(url or a.url)))
+        return subprocess.check_output(command, env=of_release(release, environ(url or a.url)))
 
     a, b = old_fleet
     run_old("node", "join", "b", b.superuser_url, "--owner-name=a", url=a.superuser_url)
@@ -46,20 +52,20 @@ def test_limits_and_a_running_replay_come_through(old_fleet, environ, settings, 
         old_fleet.catch_up()
         for _ in range(3):
             b.publish(tenant="acme")
-        with Program(of_release("0.3.0", environ(b.url)), tmp_path / "old.log", name="old") as old:
+        with Program(of_release(release, environ(b.url)), tmp_path / "old.log", name="old") as old:
             eventually(lambda: b.value("SELECT count(dead_at) FROM webhook_deliveries") == 3)
             old.send(signal.SIGTERM)
             assert old.wait() == 0
         receiver.script = in_turn(200)
         run_old("dlq", "replay", "--tenant=acme", "--yes")
-        assert dict(b.rows(LIMITS)) == {"free": 0, "two": -2}
-        assert b.value("SELECT state FROM webhook_replays") == "PAUSED"
+        assert dict(b.rows(LIMITS)) == stored_limits
+        assert b.value("SELECT state FROM webhook_replays") == stored_state
 
         migrate(b.url)
         run_old(*add, "three", receiver.url, "--max-in-flight=3", "--event-type=none")
         old_fleet.catch_up()
         limits = {"free": None, "two": 2, "three": 3}
-        assert dict(b.rows(LIMITS)) == limits, "although the owner still negates them"
+        assert dict(b.rows(LIMITS)) == limits, "although an owner of 0.3.0 negates them"
         assert b.rows("SELECT state, filter -> 'tenant' FROM webhook_replays") == [
             ("RUNNING", ["acme"])
         ]
@@ -73,20 +79,3 @@ def test_limits_and_a_running_replay_come_through(old_fleet, environ, settings, 
             receiver.wait_for(7)
             eventually(lambda: b.value("SELECT state FROM webhook_replays") == "DONE")
     today.run("verify", "--all")
-
-
-def test_a_worker_of_0_3_0_on_any_node_holds_back_a_new_option(fleet, environ):
-    add = (
-        "subscription", "add", "new", "https://a.example", "--oauth2-token-url=https://a.example/t",
-        "--oauth2-client-id=a", "--oauth2-client-secret-env=FENCEPOST_KEYS",
-        "--oauth2-resource=urn:a",
-    )  # fmt: skip
-    today = Commands(environ, fleet.a.url)
-    fleet.b.rows(WORKER, "old", "0.3.0", 0)
-    assert "while a worker of 0.3.0 runs" in today.run(*add, status=2).stderr
-
-    fleet.b.rows("UPDATE webhook_workers SET state = 'stopped'")
-    today.run(*add)
-    fleet.catch_up()
-    for node in fleet:
-        assert node.value("SELECT serves_from FROM fencepost_schema_version") == GATE

@@ -131,7 +131,6 @@ _WATCHES: Final = {
     "webhook_event_types_version": ("tests/postgres/fan_out/test_schema_checks.py",),
     "webhook_tenants_flow": (TENANT_CLAIMS,),
     "webhook_subscriptions_bodies": ("tests/postgres/fan_out/test_filters.py",),
-    "webhook_subscriptions_gate": ("tests/postgres/leases/test_gate.py",),
     "webhook_workers_admit": ("tests/postgres/leases/test_gate.py",),
     "webhook_tenant_outbox_doorbell": ("tests/postgres/publishing/test_doorbell.py",),
     "webhook_subscriptions_flow": ("tests/postgres/leases/test_flow.py",),

@@ -59,8 +59,10 @@ class Commands:
 # Findings of ``fencepost doctor``
 
 WORKER: Final[LiteralString] = (
-    "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency, beat_at)"
-    " VALUES (%s, 'n', %s, 'requests', 64, fencepost_now() - make_interval(secs => %s))"
+    "INSERT INTO webhook_workers"
+    " (worker_id, node, version, transport, concurrency, beat_at, revision)"
+    " SELECT %s, 'n', %s, 'requests', 64, fencepost_now() - make_interval(secs => %s), version_num"
+    " FROM fencepost_schema_version"
 )
 """Takes a worker's id, its version and the seconds since its last heartbeat."""
 

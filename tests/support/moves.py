@@ -17,7 +17,7 @@ from psycopg.rows import dict_row
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass, Lease, Replay
-from fencepost.store import bulk, deliveries
+from fencepost.store import alerts, bulk, deliveries
 from fencepost.store.deliveries import get_delivery
 from fencepost.store.leases import Claimed, Room, attempt_many, claim_due
 from fencepost.store.rollups import Rolled, roll_up, take_rollup
@@ -25,6 +25,7 @@ from fencepost.store.settlements import Settlement, settle_many
 from fencepost.worker.bulk import ReplayStep
 from fencepost.worker.claim import ReplayThrottle
 from fencepost.worker.loop import StepConnection
+from support.factories import pass_time
 from support.waiting import eventually
 
 WORKER = "a-1"
@@ -216,3 +217,11 @@ def roll(conn: Connection[Any], transactions: int = ALL_TRANSACTIONS) -> Rolled:
         conn.execute("SET LOCAL ROLE fencepost_worker")
         assert take_rollup(conn)
         return roll_up(conn, transactions=transactions)
+
+
+def follow_alerts(conn: Connection[Any], seconds: float) -> None:
+    """Evaluate the alerts from this time on, for the ten minutes that one takes to open."""
+    for later in (0, 601):
+        pass_time(conn, seconds + later)
+        with conn.transaction():
+            alerts.follow(conn, alerts.read_wrong(conn))

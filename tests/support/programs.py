@@ -158,6 +158,8 @@ RELEASES: Final = tuple(
     path.name.removesuffix(".tar.gz")
     for path in sorted(Path(__file__).parent.with_name("releases").glob("*.tar.gz"))
 )
+PREVIOUS: Final = RELEASES[-1]
+"""The release whose workers and dashboards run beside today's."""
 
 
 @cache
@@ -177,8 +179,9 @@ def of_release(release: str, environ: Mapping[str, str]) -> dict[str, str]:
     known = dict(environ)
     if release < "0.3":  # these refuse to start with a setting that they do not know
         known = {name: value for name, value in known.items() if "_TENANT_" not in name}
-    transport = "requests"  # their default
-    return {**known, "PYTHONPATH": str(unpacked(release)), "FENCEPOST_TRANSPORT": transport}
+    if release < "0.4":
+        known["FENCEPOST_TRANSPORT"] = "requests"  # their default
+    return {**known, "PYTHONPATH": str(unpacked(release))}
 
 
 def migrate_as(environ: Mapping[str, str], log: Path) -> None:

@@ -36,6 +36,7 @@ from fencepost.receiver import (
 from fencepost.subscriptions import signing
 from support.signatures import sign as sign_request
 
+SCHEMES = ("standard", "stripe", "prefixed", "ed25519")
 BODY = '{"amount":1999,"note":"café"}'.encode()
 ID = "0193b6f2-7c1e-7000-8000-000000000001"
 NOW = 1_700_000_000
@@ -68,7 +69,7 @@ def signature_header(scheme: str) -> str:
     return signing.read_signature({"signature_scheme": scheme}).header
 
 
-@pytest.fixture(params=signing.OLDER_SCHEMES)
+@pytest.fixture(params=SCHEMES)
 def scheme(request: pytest.FixtureRequest) -> Any:
     return request.param
 
@@ -78,7 +79,7 @@ def test_what_we_sign_is_accepted(scheme: Any) -> None:
     verify(BODY, signed(scheme, at=int(time.time())), SECRET, scheme=scheme)
 
 
-@given(body=st.binary(max_size=300), scheme=st.sampled_from(signing.OLDER_SCHEMES))
+@given(body=st.binary(max_size=300), scheme=st.sampled_from(SCHEMES))
 def test_every_body_is_accepted_and_no_other(body: bytes, scheme: Any) -> None:
     headers = signed(scheme, body=body)
     verify(body, headers, SECRET, scheme=scheme, now=NOW)

@@ -21,7 +21,6 @@ from typing import Any, Final, TypeAlias
 
 from psycopg import Connection
 
-from fencepost.models import SILENT_AFTER
 from fencepost.store.fleet import Fleet, Node, read_mark, wait_for_mark
 from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import load
@@ -47,9 +46,6 @@ class Kind(StrEnum):
     LOGIN = "login"  # only the owner accepts the sessions of that user or tenant
     GRANT = "grant"  # a new token, user or login: nothing, since the owner accepts it
     OTHER = "other"  # such as a schema or a new tenant: the node works without it
-
-
-_KEPT_BY_WORKERS: Final = frozenset({Kind.EVENTS, Kind.SUBSCRIPTION, Kind.TENANT})
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,11 +99,10 @@ def _tell(lend: Lend, owner: Node, node: Node, *, mark: int, seconds: float) -> 
             _take(conn, lacking)
             if _has_durably(conn, mark, seconds):
                 return None
-            is_old = fetch_value(conn, _SQL.has_older_workers, {"silence": SILENT_AFTER})
     except Exception as error:  # noqa: BLE001 - the edit is committed, and must be answered
         log.info("copies.not_told node=%s error=%r", node.name, " ".join(str(error).split()))
         return _Lag()
-    return _Lag(has, {Kind.OTHER, *(_KEPT_BY_WORKERS if is_old else ())})
+    return _Lag(has, {Kind.OTHER})
 
 
 def _has_durably(conn: Connection[Any], mark: int, seconds: float) -> bool:

@@ -18,11 +18,6 @@ SELECT DISTINCT e.kind
         OR (SELECT t.node FROM webhook_tenants t WHERE t.id = e.tenant) = %(node)s
         OR (SELECT %(node)s IN (m.source, m.target) FROM webhook_moves m WHERE m.tenant = e.tenant))
 
--- name: has_older_workers
--- Whether a worker of 0.3.0 runs on this node. It sends without waiting for an edit that the node lacks.
-SELECT EXISTS (SELECT FROM webhook_workers w
-                WHERE w.state <> 'stopped' AND w.beat_at > fencepost_now() - %(silence)s AND w.version ~ '^0[.][0-3][.]')
-
 -- name: is_access_held
 SELECT EXISTS (SELECT FROM webhook_holds WHERE kind IN ('token', 'login') AND subject = ANY (%(subjects)s))
 

@@ -31,7 +31,7 @@ from fencepost.worker.mail import SendMail
 from fencepost.worker.upkeep import Alerts, Notices
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time
-from support.moves import deliver, fail, roll
+from support.moves import deliver, fail, follow_alerts, roll
 from support.ports import free_port
 from support.receiver import Answer, Receiver, in_turn
 from support.waiting import eventually
@@ -141,7 +141,8 @@ def test_a_failure_and_its_end_are_each_told_once(db, at, inbox):
         fail(db, make_deliveries(db, sub), delay=9e6)
         note_health(db, failing=[sub], succeeding=[])
         roll(db)
-    assert [at(7200), at(9000)] == [["Your webhook endpoint <b>erp keeps failing"], []]
+    follow_alerts(db, 7200)
+    assert [at(7900), at(9000)] == [["Your webhook endpoint <b>erp keeps failing"], []]
     (message,) = inbox.messages
     assert (message["From"], message["To"]) == ("Shöp <hooks@shop.test>", "ops@acme.test")
     text, page = (message.get_body([kind]).get_content() for kind in ("plain", "html"))
@@ -154,7 +155,8 @@ def test_a_failure_and_its_end_are_each_told_once(db, at, inbox):
     deliver(db, make_deliveries(db, sub))
     note_health(db, failing=[], succeeding=[sub])
     roll(db)
-    assert [at(9001), at(DAY)] == [["Your webhook endpoint <b>erp works again"], []]
+    follow_alerts(db, 9000)
+    assert [at(9700), at(DAY)] == [["Your webhook endpoint <b>erp works again"], []]
     assert db.execute("SELECT count(*) FROM webhook_news").fetchone() == (0,)
 
 
@@ -166,7 +168,8 @@ def test_a_message_has_the_hint_for_its_very_failure(db, at, inbox):
         fail(db, make_deliveries(db, sub), delay=9e6, **how)
         note_health(db, failing=[sub], succeeding=[])
         roll(db)
-    assert at(7200)
+    follow_alerts(db, 7200)
+    assert at(7900)
     assert "answers in plain HTTP" in inbox.messages[0].get_body(["plain"]).get_content()
 
 

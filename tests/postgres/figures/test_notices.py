@@ -18,7 +18,7 @@ from fencepost.worker.loop import StepConnection
 from fencepost.worker.upkeep import Notices
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
-from support.moves import fail, roll
+from support.moves import deliver, fail, follow_alerts, roll
 from support.receiver import Receiver
 from support.workers import WorkerThread
 
@@ -111,16 +111,20 @@ def test_each_pause_is_told_once_unless_it_is_the_customers_own(db, sub):
 
 
 @pytest.mark.slow
-def test_a_quiet_endpoint_is_reported_once_if_it_still_fails_after_an_hour(db, sub):
-    for start in (0, 10 * HOUR):
-        fail_at(db, sub, start)
-        fail_at(db, sub, start + 2 * HOUR, "fencepost.endpoint.paused")
+def test_a_quiet_endpoint_is_reported_once_while_it_keeps_failing(db, sub):
+    for seconds in (0, 2 * HOUR):
+        fail_at(db, sub, seconds, "fencepost.endpoint.paused")
+        follow_alerts(db, seconds)
         assert due(db) == []  # a notice that fails causes no other
-        fail_at(db, sub, start + 3 * HOUR)
-        assert due(db) == [("failing", "failing")]
-        fail_at(db, sub, start + 6 * HOUR)
-        assert due(db) == []
+    for start in (0, 10 * HOUR):
+        for hours, expected in ((3, [("failing", "failing")]), (6, [])):
+            fail_at(db, sub, start + hours * HOUR)
+            follow_alerts(db, start + hours * HOUR)
+            assert due(db) == expected
+        deliver(db, make_deliveries(db, sub))
         note_health(db, failing=[], succeeding=[sub])
+        roll(db)
+        follow_alerts(db, start + 8 * HOUR)
         assert due(db) == []
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import tarfile
+import os
+import subprocess
+import sys
 from contextlib import closing, suppress
 from datetime import timedelta
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -33,6 +34,7 @@ from support.factories import (
 )
 from support.invariants import check
 from support.moves import acting_as, attempt_claimed, claim, row_of, settle
+from support.programs import PREVIOUS, of_release
 from support.simulation import LEASE, CrashError, Simulation
 
 ROUNDS = 3
@@ -382,14 +384,20 @@ def test_a_group_of_suspects_halves_with_each_crash(db):
         assert len(claim(db)) == size
 
 
-def test_reapers_of_0_3_0_take_turns_with_ours(db):
-    with tarfile.open(Path(__file__).parents[2] / "releases/0.3.0.tar.gz") as release:
-        text = release.extractfile("fencepost/store/leases.sql").read().decode()
-    statement = text.split("-- name: reap_expired\n")[1].split("-- name: ")[0]
-    fixed = {"kept_ids": [], "kept_tokens": [], "silence": timedelta(), "only": None, "batch": 9}
+@pytest.mark.slow
+def test_reapers_of_the_release_before_take_turns_with_ours(records, superuser_url):
+    db = records.conn
+    script = (
+        "import sys, psycopg\n"
+        "from fencepost.store.leases import reap_expired\n"
+        "with psycopg.connect(sys.argv[1], autocommit=True) as conn:\n"
+        "    conn.execute('SET ROLE fencepost_worker')\n"
+        "    print(len(reap_expired(conn, worker_id=sys.argv[2])))"
+    )
 
-    def old(db, worker_id):
-        return db.execute(statement, {"worker_id": worker_id, **fixed}).fetchall()
+    def old(_, worker_id):
+        command = [sys.executable, "-P", "-c", script, superuser_url, worker_id]
+        return int(subprocess.check_output(command, env=of_release(PREVIOUS, os.environ)))
 
     make_subscription(db, max_attempts=3)
     publish(db, "a.b")

@@ -1,23 +1,21 @@
 """Workers send only for the subscriptions whose options they know."""
 
-import json
 import time
-from functools import partial
+from dataclasses import replace
 
 import psycopg
 import pytest
 
-from fencepost.cli.doctor import check_schema
 from fencepost.cli.session import Session
-from fencepost.errors import InvalidInputError
 from fencepost.operations import subscriptions
-from fencepost.operations.context import Caller
 from fencepost.publish import Producer, publish
 from fencepost.store import fanout
 from fencepost.store.leases import Room, claim_due
-from fencepost.store.schema import GATE, head
+from fencepost.store.schema import head
+from fencepost.store.subscriptions import find_subscription
+from fencepost.subscriptions.options import OPTIONS
 from fencepost.worker.prepare import Preparer
-from support.commands import WORKER, Commands
+from support.commands import Commands
 from support.moves import LEASE
 
 ROOM = Room(slots=100, share=100)
@@ -33,18 +31,13 @@ def claim(records):
     return claim_due(records.conn, worker_id="w", lease=LEASE, room=ROOM).claimed
 
 
-def served_from(records):
-    return records.value("SELECT serves_from FROM fencepost_schema_version")
-
-
 def needs(records):
     return records.value("SELECT needs_revision FROM webhook_subscriptions")
 
 
 @pytest.fixture
-def edit(records, settings, db_url, monkeypatch):
-    def update(sub, *, bound_to=None, **fields):
-        monkeypatch.setattr(Session, "caller", Caller("dana", bound_to))
+def edit(records, settings, db_url):
+    def update(sub, **fields):
         ctx = Session(records.conn, settings(db_url), "dashboard")
         return subscriptions.update(ctx, sub.id, fields)
 
@@ -88,57 +81,31 @@ def test_an_edit_after_the_claim_releases_the_delivery(
     assert (ready, [one.reason for one in released]) == ([], ["unsupported"])
 
 
-@pytest.mark.parametrize("option", [{"resource": "urn:a"}, {"parameters": {"a": "b"}}])
-def test_a_new_option_waits_for_workers_of_0_3_0_and_then_shuts_them_out(records, edit, option):
-    sub = edit(records.subscription(tenant="acme"), oauth2=CLIENT)
-    records.conn.execute(WORKER, ("old", "0.3.0", 0))
-    for bound_to, message in (
-        (None, "while a worker of 0.3.0 runs"),
-        ("acme", "try again tomorrow$"),
-    ):
-        with pytest.raises(InvalidInputError, match=f"^oauth2: {min(option)} .*{message}"):
-            edit(sub, oauth2=CLIENT | option, bound_to=bound_to)
-    assert (needs(records), served_from(records)) == (None, "0054")
-
-    records.conn.execute("UPDATE webhook_workers SET beat_at = beat_at - interval '31 s'")
-    sub = edit(sub, oauth2=CLIENT | option)
-    assert (needs(records), served_from(records)) == (GATE, GATE)
-    with pytest.raises(psycopg.errors.CannotConnectNow, match=r"0\.3\.0 is too old"):
-        records.conn.execute(WORKER + " ON CONFLICT DO NOTHING", ("old", "0.3.0", 0))
-
-    sub = edit(sub, name="renamed")
-    assert needs(records) == GATE
-    edit(sub, oauth2=CLIENT)
+def test_a_subscription_needs_the_revision_of_its_newest_option(
+    records, edit, environ, db_url, monkeypatch
+):
+    for name, since in (("max_in_flight", "0085"), ("deadline_seconds", head())):
+        monkeypatch.setitem(OPTIONS, name, replace(OPTIONS[name], since=since))
+    Commands(environ, db_url).json(
+        "subscription", "add", "a", "https://a.example", "--max-in-flight=2"
+    )
+    assert needs(records) == "0085"
+    sub = find_subscription(records.conn, "a")
+    edit(sub, deadline_seconds=5)
+    assert needs(records) == head()
+    edit(sub, name="renamed")
+    assert needs(records) == head()
+    edit(sub, max_in_flight=None, deadline_seconds=None)
     assert needs(records) is None
 
 
-def test_a_tenant_cannot_end_an_upgrade_on_its_first_day(records, edit):
-    sub, new = records.subscription(tenant="acme"), CLIENT | {"resource": "urn:a"}
-    records.conn.execute(WORKER, ("old", "0.3.0", 23 * 3600))
-    records.conn.execute("UPDATE webhook_workers SET state = 'stopped'")
-    with pytest.raises(InvalidInputError, match="not available yet") as refused:
-        edit(sub, oauth2=new, bound_to="acme")
-    assert (refused.value.part, served_from(records)) == ("resource", "0054")
-
-    records.conn.execute("UPDATE webhook_workers SET beat_at = beat_at - interval '2 h'")
-    edit(sub, oauth2=new, bound_to="acme")
-    assert served_from(records) == GATE
-
-
-def test_doctor_names_what_to_clear_before_a_rollback(records, edit, environ, db_url):
-    def named():
-        said = [each.message for each in check_schema(records.conn)]
-        return [text.rpartition(": ")[2] for text in said if "0.3.0" in text]
-
-    sub = edit(records.subscription(), oauth2=CLIENT | {"scope": "write"})
-    assert named() == []
-    edit(sub, oauth2=CLIENT | {"scope": "write", "resource": "urn:a", "parameters": {"a": "b"}})
-    assert named() == [str(sub.id)]
-
+def test_parts_of_an_oauth2_client_can_be_cleared(records, edit, environ, db_url):
+    client = CLIENT | {"scope": "write", "resource": "urn:a", "parameters": {"a": "b"}}
+    sub = edit(records.subscription(), oauth2=client)
     commands = Commands(environ, db_url)
     clear = ("--clear=oauth2.resource", "--clear=oauth2-parameters")
     left = commands.json("subscription", "edit", sub.id, *clear)["oauth2"]
-    assert (left["scope"], left.get("resource"), named()) == ("write", None, ["none"])
+    assert (left["scope"], left.get("resource"), left.get("parameters")) == ("write", None, None)
     plain = records.subscription("plain").id
     assert commands.json("subscription", "edit", plain, *clear)["oauth2"] is None
     both = commands.run("subscription", "edit", sub.id, *clear, "--oauth2-resource=a", status=2)
@@ -152,31 +119,11 @@ def test_an_edit_keeps_what_a_later_release_needs(records, edit):
     assert needs(records) == "9999"
 
 
-@pytest.mark.parametrize("version", ["0.1.0", "0.2.0.dev0"])
+@pytest.mark.parametrize("version", ["0.1.0", "0.2.0.dev0", "0.3.0.dev0"])
 def test_a_worker_that_slept_through_the_migration_gets_no_heartbeat(records, version):
-    with pytest.raises(psycopg.errors.CannotConnectNow):
-        records.conn.execute(WORKER, ("old", version, 0))
-
-
-@pytest.mark.parametrize(
-    "fields",
-    [
-        *({"signature_scheme": each} for each in ("github", "shopify", "svix")),
-        {"signature_scheme": "custom", "signature_header": "X-Sig"},
-        {"signature_scheme": "stripe", "standard_signature": True},
-        {"filter": "'channel' in event.refs"},
-        {"transform": "'a'", "transform_content_type": "text/csv"},
-        {"secret": "whsec_c2hvcnQ="},
-    ],
-    ids=str,
-)
-def test_no_worker_of_0_3_0_gets_a_signature_or_expression_that_it_lacks(
-    records, environ, db_url, fields
-):
-    file = json.dumps({"subscriptions": [{"name": "a", "url": "https://a.example", **fields}]})
-    apply = partial(Commands(environ, db_url).run, "apply", "-f", "-", stdin=file, one_line=False)
-    records.conn.execute(WORKER, ("old", "0.3.0", 0))
-    assert "while a worker of 0.3.0 runs" in apply(status=2).stderr
-    records.conn.execute("DELETE FROM webhook_workers")
-    apply()
-    assert (needs(records), served_from(records)) == ("0084", GATE)
+    with pytest.raises(psycopg.errors.CannotConnectNow, match="too old"):
+        records.conn.execute(
+            "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency)"
+            " VALUES ('old', 'n', %s, 'requests', 64)",
+            (version,),
+        )

@@ -17,7 +17,7 @@ from psycopg import Connection
 from fencepost.errors import SchemaError
 from fencepost.resources import resource
 from fencepost.store.schema import check_revision, head, migrate, revision
-from support.programs import RELEASES, migrate_as, of_release
+from support.programs import PREVIOUS, RELEASES, migrate_as, of_release, unpacked
 
 pytestmark = pytest.mark.slow
 
@@ -36,11 +36,18 @@ USED: dict[str, LiteralString] = {
          WHERE p.pronamespace = 'public'::regnamespace
            AND p.prorettype <> 'trigger'::regtype -- which no program can call""",
     "rights": """
-        SELECT grantee, table_name, column_name, privilege_type
+        SELECT table_name, column_name, grantee, privilege_type
           FROM information_schema.column_privileges
          WHERE table_schema = 'public' AND grantee LIKE 'fencepost%'""",
 }
 """What statements of a program rest on."""
+
+DROPPED = {
+    (table, column)
+    for table in ("webhook_replays", "webhook_discards")
+    for column in ("scope", "true_state", "is_hidden")
+}
+"""Columns that neither a producer nor the release before uses."""
 
 DEMANDING: LiteralString = """
     SELECT table_name, column_name FROM information_schema.columns
@@ -72,11 +79,20 @@ def test_nothing_that_a_supported_release_uses_is_gone(
             migrate(url)
             for what, there in before.items():
                 assert there, what
-                assert there - _read(conn, USED[what]) == set(), what
+                gone = there - _read(conn, USED[what])
+                assert {row for row in gone if row[:2] not in DROPPED} == set(), what
             tables = {table for table, *_ in before["columns"]}
             assert {
                 column for column in _read(conn, DEMANDING) - demanded if column[0] in tables
             } == set(), "an INSERT of that release does not name them"
+
+
+def test_no_statement_of_the_release_before_names_a_dropped_column():
+    statements = "".join(path.read_text() for path in unpacked(PREVIOUS).glob("fencepost/**/*.sql"))
+    words = set(re.findall(r"\w+", re.sub(r"--.*|\{\w+\}", "", statements)))
+    for table, column in DROPPED:
+        assert table in words
+        assert column not in words
 
 
 @pytest.mark.parametrize("path", LATER, ids=lambda path: path.stem)

@@ -1,4 +1,4 @@
-"""Deliveries that had no OAuth2 token, as today's programs and those of 0.3.0 read them."""
+"""Deliveries that had no OAuth2 token, as this release and the one before read them."""
 
 from __future__ import annotations
 
@@ -12,12 +12,13 @@ from fencepost.dashboard.db.models import Delivery
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.stats.alerts import AlertKind
 from fencepost.store import alerts, backlog
+from fencepost.store.deliveries import list_deliveries
 from fencepost.store.diagnoses import read_diagnoses
 from support.dashboard import form_token, portal_link, start, stop
 from support.factories import pass_time
 from support.moves import roll
 from support.ports import free_port
-from support.programs import Program, of_release
+from support.programs import PREVIOUS, Program, of_release
 from support.receiver import Receiver
 from support.sending import Sending
 from support.waiting import eventually
@@ -75,23 +76,21 @@ def dashboard(environ, db_url, records, tmp_path):
 
 
 def test_both_releases_read_them(failed, dashboard, records, environ, db_url, tmp_path):
-    new, old = dashboard(), dashboard("0.3.0")
+    new, old = dashboard(), dashboard(PREVIOUS)
 
-    def errors(query):
-        return sorted(
-            row["last_error"] for row in new(f"/api/v1/deliveries?{query}").json()["data"]
-        )
+    def errors(ask, query):
+        rows = ask(f"/api/v1/deliveries?{query}").json()["data"]
+        return sorted(row["last_error"] for row in rows)
 
-    assert errors("err=token_unavailable") == ["token_unavailable"] * 2
-    assert errors("err=http_5xx") == ["http_5xx"]
-    assert len(errors("err=http_5xx&err=token_unavailable")) == 3
-    assert errors("err=token_unavailable&err=dns&state=dlq") == ["token_unavailable"]
+    for ask in (new, old):
+        assert errors(ask, "err=token_unavailable") == ["token_unavailable"] * 2
+        assert errors(ask, "err=http_5xx") == ["http_5xx"]
+        assert len(errors(ask, "err=http_5xx&err=token_unavailable")) == 3
+        assert errors(ask, "err=token_unavailable&err=dns&state=dlq") == ["token_unavailable"]
     for page in ("/dlq", "/subscriptions", f"/subscriptions/{failed}"):
         assert "token_unavailable" in new(page).text, page
 
-    mixed = {"filter": {"err": ["token_unavailable", "dns"]}, "reason": "mended"}
-    assert new("/api/v1/replays", "POST", json=mixed, is_ok=False).json()["field"] == "err"
-    wanted = {"filter": {"err": "token_unavailable", "state": "dlq"}, "reason": "mended"}
+    wanted = {"filter": {"err": ["token_unavailable", "dns"], "state": "dlq"}, "reason": "mended"}
     replay = new("/api/v1/replays", "POST", json=wanted).json()["id"]
     ids = [id_ for (id_,) in records.conn.execute("SELECT id FROM webhook_deliveries")]
     shared = ["/deliveries", *(f"/deliveries/{id_}" for id_ in ids), f"/subscriptions/{failed}"]
@@ -106,15 +105,26 @@ def test_both_releases_read_them(failed, dashboard, records, environ, db_url, tm
 
     new(f"/api/v1/replays/{replay}/start", "POST", json={"confirm": 1})
     log = tmp_path / "worker.log"
-    of_old = of_release("0.3.0", environ(db_url))
+    of_old = of_release(PREVIOUS, environ(db_url))
     with Program(environ(db_url) | of_old, log, name="old"):
-        query = "SELECT count(*) FROM webhook_delivery_attempts WHERE state = 'RELEASED'"
-        eventually(lambda: records.value(query))  # as that release does without a token
-    assert records.value(query.replace("RELEASED", "REPLAYED")) == 1
+        query = "SELECT count(*) FROM webhook_delivery_attempts WHERE state = %s"
+        eventually(lambda: records.value(query, "DLQ") == 3)
+    assert records.value(query, "REPLAYED") == 1
+    assert errors(new, "err=token_unavailable&state=dlq") == ["token_unavailable"]
     assert "Traceback" not in log.read_text()
 
 
-def test_health_and_counted_groups_tell_them_from_a_503(failed, records, monkeypatch):
+def test_a_filter_as_0_4_0_stored_it_keeps_its_meaning(failed, records):
+    scope = DeliveryFilter.from_json({"state": "dlq", "err": "http_5xx", "code": "none"})
+    assert [row.subscription_id for row in list_deliveries(records.conn, scope).rows] == [failed]
+
+
+@pytest.mark.parametrize("stored", ["http_5xx", "token_unavailable"])
+def test_health_lists_and_groups_tell_them_from_a_503(failed, records, monkeypatch, stored):
+    query = "UPDATE webhook_deliveries SET last_error = %s WHERE last_status IS NULL"
+    records.conn.execute(query, (stored,))
+    group = {"state": "dlq", "sub": str(failed), "err": "token_unavailable"}
+    assert len(list_deliveries(records.conn, DeliveryFilter.from_json(group)).rows) == 1
     diagnosis = read_diagnoses(records.conn, [failed])[failed]
     assert "token_unavailable" in [each.reason.code for each in diagnosis.problems]
     monkeypatch.setattr(backlog, "FEW", 0)

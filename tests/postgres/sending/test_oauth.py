@@ -20,7 +20,7 @@ from fencepost.store.timelines import read_story
 from fencepost.worker import oauth
 from support.factories import publish
 from support.ports import free_port
-from support.programs import Program, of_release
+from support.programs import PREVIOUS, Program, of_release
 from support.proxy import tinyproxy
 from support.receiver import Answer, Receiver
 from support.sending import Sending, demanding, pem
@@ -271,14 +271,13 @@ def test_a_tenants_token_server_is_guarded_as_its_endpoint_is(sending):
     assert server.forms == []
 
 
-def test_a_worker_of_0_3_0_leaves_new_parameters_to_newer_ones(sending, environ, db_url, tmp_path):
+def test_a_worker_of_the_release_before_reads_the_clients_that_we_seal(
+    sending, environ, db_url, tmp_path
+):
     with token_server() as server, Receiver() as receiver:
         sending.subscribe(f"{receiver.url}/old", name="old", oauth2=server.client)
         sending.subscribe(f"{receiver.url}/new", oauth2=server.client | {"resource": "urn:api"})
         publish(sending.db, "invoice.paid")
-        # Somebody rolls back, and forgets to remove the option.
-        sending.db.execute("UPDATE fencepost_schema_version SET serves_from = '0054'")
-        with Program(of_release("0.3.0", environ(db_url)), tmp_path / "log", name="old"):
-            sending.rows("DELIVERED")
-            sending.rows("RELEASED")
-    assert [got.target for got in receiver.requests] == ["/old"]
+        with Program(of_release(PREVIOUS, environ(db_url)), tmp_path / "log", name="old"):
+            sending.rows("DELIVERED", 2)
+    assert sorted("resource" in form for form in server.forms) == [False, True]

@@ -10,6 +10,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.errors import NotFoundError
+from fencepost.store.schema import head
 from fencepost.store.timelines import ROWS_AT_ONCE, read_story
 from support.factories import make_deliveries, make_subscription
 from support.moves import deliver, fail
@@ -62,8 +63,9 @@ def test_workers_count_while_they_report_themselves(db: Connection[Any]) -> None
     for name, age, state in (("a", 1, "running"), ("b", 40, "running"), ("c", 1, "stopped")):
         db.execute(
             "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency, state,"
-            " beat_at) VALUES (%s, 'n', '1', 'requests', 1, %s, fencepost_now() - %s)",
-            (name, state, timedelta(seconds=age)),
+            " beat_at, revision)"
+            " VALUES (%s, 'n', '1', 'requests', 1, %s, fencepost_now() - %s, %s)",
+            (name, state, timedelta(seconds=age), head()),
         )
     about = read_story(db, ids[0]).about
     assert about.workers == 1

@@ -1,9 +1,8 @@
-"""The programs of 0.3.0 go on through the migration, and beside all that later ones store."""
+"""Programs of the release before go on through the migration, and beside all that ours store."""
 
 from __future__ import annotations
 
 import json
-import signal
 import subprocess
 import sys
 from contextlib import ExitStack, closing
@@ -15,11 +14,11 @@ import requests
 
 from fencepost.stats.alerts import AlertKind, Reading
 from fencepost.store import alerts
-from fencepost.store.schema import migrate
+from fencepost.store.schema import head, migrate
 from support.commands import Commands
 from support.dashboard import form_token, portal_link, start, stop
 from support.ports import free_port
-from support.programs import Program, migrate_as, of_release, wait_for_workers
+from support.programs import PREVIOUS, Program, migrate_as, of_release
 from support.receiver import Answer, Receiver
 from support.records import Records
 from support.waiting import eventually
@@ -53,12 +52,12 @@ class Browser(requests.Session):
 
 
 class Installation:
-    """A database that 0.3.0 made, and the programs of both releases."""
+    """A database that the release before made, and the programs of both releases."""
 
     def __init__(self, running, url, superuser_url, environ, folder):
         self.running, self.url, self.folder = running, url, folder
         self.today = lambda **chosen: environ(url, **chosen)
-        self.before = self.today(lease_seconds=6) | of_release("0.3.0", self.today())
+        self.before = self.today(lease_seconds=6) | of_release(PREVIOUS, self.today())
         migrate_as(self.before, folder / "migrate.log")
         self.db = running.enter_context(psycopg.connect(superuser_url, autocommit=True))
 
@@ -142,7 +141,7 @@ def read_everything(site, old, records, admin):
 
 
 def check_rights(site, old_url, new_url, records, customer):
-    """Neither a customer's token nor a login at today's portal opens more with 0.3.0."""
+    """Neither a customer's token nor a login at today's portal opens more on the old dashboard."""
     visitor, link = Browser(new_url), portal_link(records, "acme", read_only=True)
     visitor.ask("/api/v1/deliveries", token=customer)
     form = {"csrf_token": form_token(visitor.ask(link).text)}
@@ -151,10 +150,11 @@ def check_rights(site, old_url, new_url, records, customer):
 
     assert visitor.cookies
     stranger = Browser(old_url)
-    stranger.ask("/api/v1/deliveries", token=customer, status=401)
-    stranger.ask("/api/v1/events/a", "POST", token=customer, json={}, status=401)
+    stranger.ask("/api/v1/deliveries", token=customer)
+    stranger.ask("/api/v1/events/a", "POST", token=customer, json={}, status=403)
     query = "SELECT id FROM webhook_subscriptions WHERE tenant = 'globex'"
     (others,) = site.db.execute(query).fetchone()
+    stranger.ask(f"/api/v1/subscriptions/{others}", token=customer, status=404)
     for secret in [cookie.value for cookie in visitor.cookies]:
         cookies = dict.fromkeys(("fencepost_session", "fencepost_portal_session"), secret)
         for path in ("/settings/tokens", f"/subscriptions/{others}", "/portal/subscriptions/new"):
@@ -162,24 +162,33 @@ def check_rights(site, old_url, new_url, records, customer):
             assert 300 <= status < 500, path
 
 
-def check_gate(site, new, admin):
-    """An option that 0.3.0 lacks waits until its workers have stopped, and then keeps them away."""
-    client = {"token_url": "https://a.example/token", "client_id": "a", "client_secret": "b"}
-    fields = {"name": "new", "url": "https://a.example", "oauth2": client | {"resource": "urn:a"}}
-    add = partial(new.ask, "/api/v1/subscriptions", "POST", token=admin, json=fields)
-    site.db.execute("DELETE FROM webhook_workers")
-    with site.worker("last", site.before) as worker:
-        wait_for_workers(site.db, 1)
-        assert "while a worker of 0.3.0 runs" in add(status=422).json()["detail"]
-        worker.send(signal.SIGTERM)
-        assert worker.wait() == 0
-    add(status=201)
-    late = site.worker("late", site.before)
-    assert late.wait() != 0
-    assert "upgrade Fencepost" in late.log.read_text()
+def check_gate(site):
+    """The old worker leaves a subscription that needs today's revision to today's worker."""
+    need = "UPDATE webhook_subscriptions SET needs_revision = %s WHERE name = 'own'"
+    site.db.execute(need, (head(),))
+    skipped = site.publish("invoice.paid")
+    for _ in range(2):
+        site.wait_for_delivery(site.publish("invoice.paid", "acme"))
+    assert site.has("webhook_deliveries WHERE event_id = %s AND fencing_token = 0", skipped)
+    with site.worker("newer", site.today()):
+        site.wait_for_delivery(skipped)
 
 
-def test_0_3_0_goes_on_beside_all_that_is_new(
+def run_bulk_actions(site, old, token):
+    """Replay and then discard the dead letters of the token's tenant."""
+    dead = "webhook_deliveries WHERE tenant = 'initech' AND current_state = 'DLQ'"
+    site.publish("invoice.paid", "initech")
+    for things in ("replays", "discards"):
+        eventually(lambda: site.has(f"{dead} AND discarded_at IS NULL"))
+        post = partial(old.ask, method="POST", token=token)
+        wanted = {"filter": {"state": "dlq", "discarded": "0"}, "reason": "a reason"}
+        id_ = post(f"/api/v1/{things}", json=wanted, status=201).json()["id"]
+        assert post(f"/api/v1/{things}/{id_}/start", json={"confirm": 1}, status=None).ok
+        done = f"webhook_{things} WHERE id = %s AND state = 'DONE' AND eligible = 1 AND skipped = 0"
+        eventually(partial(site.has, done, id_))
+
+
+def test_the_release_before_goes_on_beside_all_that_is_new(
     server, fresh_database, environ, endpoint_keyring, tmp_path
 ):
     with ExitStack() as running:
@@ -191,6 +200,11 @@ def test_0_3_0_goes_on_beside_all_that_is_new(
         for whose in (["own"], ["acme", "--tenant=acme"]):
             site.old_command("subscription", "add", *whose, receiver.url, "--event-type=invoice.*")
         admin = site.old_command("token", "create", "ours", "--role=admin")["token"]
+        down = (f"{receiver.url}/down", "--tenant=initech", "--max-attempts=1")
+        site.old_command("subscription", "add", "down", *down)
+        create = partial(site.old_command, "token", "create", "--tenant=initech")
+        bound = create("bound", "--role=admin")["token"]
+        old_customer = create("customer", "--role=customer")["token"]
         old = Browser(site.dashboard("old dashboard", site.before))
 
         def publish_as_before():
@@ -201,11 +215,14 @@ def test_0_3_0_goes_on_beside_all_that_is_new(
 
         with site.worker("old", site.before):
             publish_as_before()
+            run_bulk_actions(site, old, bound)
             migrate(url)
             publish_as_before()
+            run_bulk_actions(site, old, bound)
 
         records = running.enter_context(closing(Records(superuser_url, endpoint_keyring)))
         new = Browser(site.dashboard("dashboard", site.today()))
+        assert len(new.ask("/api/v1/deliveries", token=old_customer).json()["data"]) == 2
         customer = store_what_is_new(site, new, admin, receiver)
         read_everything(site, old, records, admin)
         check_rights(site, old.url, new.url, records, customer)
@@ -214,10 +231,10 @@ def test_0_3_0_goes_on_beside_all_that_is_new(
         with site.worker("old again", site.before) as worker:
             publish_as_before()
             eventually(lambda: site.has("webhook_alerts_evaluated WHERE at IS NOT NULL"))
+            check_gate(site)
             assert worker.is_running
         for name in ("old", "old again", "old dashboard"):
             log = (tmp_path / f"{name}.log").read_text()
             assert "Traceback" not in log
             assert "level=error" not in log
         Commands(environ, url).run("verify")
-        check_gate(site, new, admin)
