@@ -28,6 +28,7 @@ from fencepost.deliveries.retry import clean_text
 from fencepost.errors import FencepostError
 from fencepost.settings import Settings
 from fencepost.settings.values import is_protected_url
+from fencepost.trust.adapter import SystemTrust
 
 TIMEOUT_SECONDS: Final = 4.0
 _CLOCK_SKEW_SECONDS: Final = 60
@@ -70,8 +71,14 @@ class Identity:
     values: tuple[str, ...]  # of the role claim
 
 
+class _Session(OAuth2Session):
+    def __init__(self, *args: Any, **options: Any) -> None:  # noqa: ANN401
+        super().__init__(*args, **options)
+        self.mount("https://", SystemTrust())
+
+
 class _Client(OAuth2Mixin[Any], OpenIDMixin, BaseApp[Any]):
-    client_cls = OAuth2Session
+    client_cls = _Session
 
 
 def begin(settings: Settings, redirect_uri: str) -> tuple[str, Attempt]:
@@ -163,7 +170,7 @@ def _connect(settings: Settings) -> Iterator[_Client]:
 
 def _discover(settings: Settings) -> _Client:
     issuer = settings.oidc_issuer.rstrip("/")
-    with OAuth2Session(default_timeout=TIMEOUT_SECONDS) as session:
+    with _Session(default_timeout=TIMEOUT_SECONDS) as session:
         url = f"{issuer}/.well-known/openid-configuration"
         response = session.request("GET", url, withhold_token=True, allow_redirects=False)
         response.raise_for_status()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import smtplib
-import ssl
 from contextlib import closing, suppress
 from email.headerregistry import Address
 from email.message import EmailMessage
@@ -13,7 +12,6 @@ from email.utils import format_datetime
 from typing import Final
 from urllib.parse import quote, unquote, urlsplit
 
-import certifi
 from jinja2 import Environment, FileSystemLoader, select_autoescape
 
 from fencepost.resources import resource
@@ -21,6 +19,7 @@ from fencepost.settings import Settings
 from fencepost.store import mail
 from fencepost.store.mail import Mail
 from fencepost.text import one_line
+from fencepost.trust import client_context
 from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)
@@ -112,9 +111,9 @@ def compose(one: Mail, settings: Settings) -> EmailMessage:
 
 def send(url: str, message: EmailMessage) -> None:
     """Hand a message to the server, over verified TLS unless the URL turns that off."""
-    parts, context = urlsplit(url), ssl.create_default_context()
-    context.load_verify_locations(certifi.where())
+    parts = urlsplit(url)
     host = parts.hostname or ""
+    context = client_context(host)
     server = (
         smtplib.SMTP_SSL(host, parts.port or 465, timeout=_TIMEOUT, context=context)
         if parts.scheme == "smtps"

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-import ssl
 import threading
 import uuid
 import warnings
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
-from functools import cached_property
 from http import HTTPStatus
 from random import SystemRandom
 from typing import Any, Final, TypeVar, cast
@@ -18,8 +16,6 @@ from urllib.parse import quote, urlsplit
 
 import requests
 from requests import Response
-from requests.adapters import HTTPAdapter
-from requests.utils import DEFAULT_CA_BUNDLE_PATH
 from urllib3.exceptions import NewConnectionError
 
 from fencepost import __version__
@@ -27,6 +23,7 @@ from fencepost.deliveries.retry import RetryPolicy, parse_retry_after
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.events import JSON, as_text, encode
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
+from fencepost.trust.adapter import SystemTrust
 
 Shape = TypeVar("Shape")
 
@@ -39,23 +36,6 @@ _LONGEST_WAIT: Final = timedelta(minutes=1)
 _RETRYABLE: Final = frozenset({429, 502, 503, 504})
 _NOT_PROCESSED: Final = frozenset({429, 503})
 _IDEMPOTENT: Final = "idempotent"  # the query parameter
-
-
-class SystemTrust(HTTPAdapter):
-    """Trusts the system's authorities and ``SSL_CERT_FILE`` besides certifi's, as workers do."""
-
-    @cached_property
-    def _context(self) -> ssl.SSLContext:
-        context = ssl.create_default_context()
-        context.load_verify_locations(DEFAULT_CA_BUNDLE_PATH)
-        return context
-
-    def build_connection_pool_key_attributes(self, *args: Any) -> Any:  # noqa: ANN401
-        """Add the authorities."""
-        host, options = super().build_connection_pool_key_attributes(*args)
-        if "ca_certs" not in options and "ca_cert_dir" not in options:  # REQUESTS_CA_BUNDLE
-            options["ssl_context"] = self._context
-        return host, options
 
 
 class Connection:

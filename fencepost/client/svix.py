@@ -10,9 +10,9 @@ from urllib.parse import quote
 import requests
 from urllib3.util import Retry
 
-from fencepost.client.connection import SystemTrust
 from fencepost.errors import FencepostError
 from fencepost.text import mask_url, one_line
+from fencepost.trust.adapter import SystemTrust
 
 CONNECTIONS: Final = 8
 _PAGE: Final = 250

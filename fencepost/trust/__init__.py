@@ -1,0 +1,73 @@
+"""One set of TLS rules for deliveries, mail, single sign-on and the API's client.
+
+Python's defaults differ between its versions and builds, so each is set here.
+"""
+
+from __future__ import annotations
+
+import ssl
+from typing import Any, Final
+
+import certifi
+
+_EPHEMERAL: Final = "ECDHE+AESGCM:ECDHE+CHACHA20:DHE+AESGCM:DHE+CHACHA20:ECDHE+AES:DHE+AES"
+_RSA_KEY_EXCHANGE: Final = "kRSA+AESGCM:kRSA+AES"
+_EXCLUDED: Final = "!aNULL:!aDSS:!AESCCM8"
+
+
+def client_context(host: str) -> ssl.SSLContext:
+    """Create a context for a server that the operator chose."""
+    context = empty_context(has_underscore="_" in host)
+    load_default_authorities(context)
+    return context
+
+
+def empty_context(*, has_underscore: bool, legacy_ciphers: bool = True) -> ssl.SSLContext:
+    """Create a context that verifies as curl does, and trusts no authority yet.
+
+    Args:
+        has_underscore: whether the server's name has one.
+        legacy_ciphers: whether to offer RSA key exchange last. It has no forward secrecy.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    ciphers = f"{_EPHEMERAL}:{_RSA_KEY_EXCHANGE}" if legacy_ciphers else _EPHEMERAL
+    context.set_ciphers(f"@SECLEVEL=2:{ciphers}:{_EXCLUDED}")
+    # Without VERIFY_X509_STRICT, which refuses most home-made authorities.
+    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+    if has_underscore:
+        context.check_hostname = False
+        context.sslsocket_class = _NameCheckingSocket
+    return context
+
+
+def load_default_authorities(context: ssl.SSLContext) -> None:
+    """Trust certifi's authorities, and the system's or those in ``SSL_CERT_FILE``."""
+    context.load_default_certs()
+    context.load_verify_locations(certifi.where())
+
+
+class _NameCheckingSocket(ssl.SSLSocket):
+    """Checks the server's name itself, because OpenSSL lets no wildcard match an underscore."""
+
+    def do_handshake(self, block: bool = False) -> None:  # noqa: FBT001, FBT002
+        super().do_handshake(block)
+        host = self.server_hostname or ""
+        if not is_valid_for(self.getpeercert() or {}, host):
+            reason = f"Hostname mismatch, certificate is not valid for '{host}'."
+            error = ssl.SSLCertVerificationError(1, f"[SSL: CERTIFICATE_VERIFY_FAILED] {reason}")
+            error.verify_message = reason
+            raise error
+
+
+def is_valid_for(certificate: dict[str, Any], host: str) -> bool:
+    """Return whether a certificate names a host. A wildcard stands for the whole first label."""
+    names = [name for kind, name in certificate.get("subjectAltName", ()) if kind == "DNS"]
+    if not names:
+        subject = [pair for part in certificate.get("subject", ()) for pair in part]
+        names = [name for kind, name in subject if kind == "commonName"]
+    accepted = {host.lower()}
+    parent = host.lower().partition(".")[2]
+    if "." in parent:  # so never *.com
+        accepted.add(f"*.{parent}")
+    return any(name.isascii() and name.lower() in accepted for name in names)

@@ -1,0 +1,33 @@
+"""Applies the TLS rules to a session of ``requests``."""
+
+from __future__ import annotations
+
+import ssl
+from typing import Any
+
+from requests.adapters import HTTPAdapter
+
+from fencepost import trust
+
+
+class SystemTrust(HTTPAdapter):
+    """Verifies servers as workers do. ``REQUESTS_CA_BUNDLE`` replaces the default authorities."""
+
+    def __init__(self, **options: Any) -> None:  # noqa: ANN401
+        super().__init__(**options)
+        self._contexts: dict[tuple[str, str | None], ssl.SSLContext] = {}
+
+    def build_connection_pool_key_attributes(self, *args: Any) -> Any:  # noqa: ANN401
+        """Give the pool our context."""
+        target, options = super().build_connection_pool_key_attributes(*args)
+        bundle = options.get("ca_certs") or options.get("ca_cert_dir")
+        key = target["host"], bundle
+        if key not in self._contexts:
+            self._contexts[key] = _context(*key)
+        return target, {**options, "ssl_context": self._contexts[key]}
+
+
+def _context(host: str, bundle: str | None) -> ssl.SSLContext:
+    if bundle:  # urllib3 loads it
+        return trust.empty_context(has_underscore="_" in host)
+    return trust.client_context(host)
