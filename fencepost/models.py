@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -28,6 +28,9 @@ MOST_FEATURES: Final = 100
 
 FASTEST_REPLAY: Final = 1_000_000.0
 """Deliveries per second per subscription. Higher than any database can requeue."""
+
+CLOSED_EARLY: Final = "closed_early"
+"""The ``detail.reason`` of a success whose receiver hung up before it had the whole request."""
 
 
 class ErrorClass(StrEnum):
@@ -133,6 +136,7 @@ class Outgoing:
     certificate: tuple[str, str] | None = field(default=None, repr=False)  # and its key, as PEM
     tenant: str | None = None  # whose share of name lookups it uses
     authority: str | None = None  # as PEM; trusted in place of the transport's
+    success_statuses: Collection[int] = ()  # after these, as after a 2xx, it is sent to its end
 
 
 @dataclass(slots=True)
@@ -144,7 +148,7 @@ class Reply:
 
     status: int | None  # 100 to 999, or None if no status line arrived
     error: ErrorClass | None = None  # why there is no status
-    message: str | None = None  # human-readable; with a status, describes a faulty body
+    message: str | None = None  # human-readable; with a status, a faulty body or an early close
     headers: tuple[tuple[str, str], ...] = ()
     body: bytes = field(default=b"", repr=False)  # at most 4 KiB, never decoded
     body_truncated: bool = False

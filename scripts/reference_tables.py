@@ -226,7 +226,7 @@ def limits() -> str:
             "Deadline": _time(options.LONGEST_DEADLINE),
         },
         "Response": {
-            "Body that is read": _size(call.MAX_BODY_READ),
+            "Body that is read, besides twice the size of the request": _size(call.MAX_BODY_READ),
             "Body that is kept": _size(models.MAX_BODY_KEPT),
             "`Retry-After` that is obeyed": _time(retry.MAX_RETRY_AFTER),
         },

@@ -102,6 +102,7 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
         certificate=certificate_of(endpoint),
         authority=sealed.certificate_authority,
         tenant=claimed.tenant if sealed.has_tenant else None,
+        success_statuses=sealed.success_statuses,
     )
 
 

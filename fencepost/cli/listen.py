@@ -23,6 +23,7 @@ from fencepost import shapes
 from fencepost.cli.root import Command
 from fencepost.cli.terminal import say, tenant_option
 from fencepost.client import ApiError, Fencepost, NoAnswerError
+from fencepost.deliveries.plain import UNREAD
 from fencepost.deliveries.retry import SUCCESSES, Success
 from fencepost.errors import InvalidInputError
 from fencepost.events import EVERY_TENANT
@@ -309,8 +310,16 @@ class Forwarder:
             **dict(signed),
         }
         deadline = self.deadline or (sub and sub["deadline_seconds"]) or DEADLINE_SECONDS
-        reply = forward(self.url, headers, body, deadline=deadline, verify=self.verify)
-        if reply.error is ErrorClass.TIMEOUT:
+        statuses = sub["success_statuses"] if sub else ()
+        reply = forward(
+            self.url,
+            headers,
+            body,
+            deadline=deadline,
+            verify=self.verify,
+            success_statuses=statuses,
+        )
+        if reply.error is ErrorClass.TIMEOUT and UNREAD not in str(reply.message):
             reply.message = f"no response within {deadline:g} s"
         elif reply.error is ErrorClass.CONNECT and "refused" in str(reply.message):
             reply.message = _REFUSED
@@ -333,7 +342,7 @@ def _judge(reply: Reply, sub: shapes.Subscription | None) -> tuple[bool, str | N
     if reply.status not in {*SUCCESSES, *rules.statuses}:
         return False, None
     objection = rules.objection(reply)
-    return objection is None, objection
+    return objection is None, objection or reply.message
 
 
 def _print(at: datetime, line: Mapping[str, Any]) -> None:

@@ -16,6 +16,7 @@ from fencepost.deliveries.reasons import REFUSED_URL
 from fencepost.deliveries.states import WAITING, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
 from fencepost.models import (
+    CLOSED_EARLY,
     Delivery,
     ErrorClass,
     FencedWrite,
@@ -619,9 +620,13 @@ def _retried(detail: Mapping[str, object], before: TrailRow | None) -> str:
     return f"Rescheduled for +{format_duration(delay_ms)}{f' ({why})' if why else ''}"
 
 
-def _delivered_row(row: TrailRow, _: Mapping[str, object]) -> str:
-    body = f"; its body: {row.error_message}" if row.error_message else ""
-    return f"HTTP {_status(row.http_status_code)}{_latency(row)}{body}"
+def _delivered_row(row: TrailRow, detail: Mapping[str, object]) -> str:
+    text = f"HTTP {_status(row.http_status_code)}{_latency(row)}"
+    if not row.error_message:
+        return text
+    if detail.get("reason") == CLOSED_EARLY:
+        return f"{text}; {row.error_message}"
+    return f"{text}; its body: {row.error_message}"
 
 
 def _latency(row: TrailRow) -> str:

@@ -15,7 +15,7 @@ from fencepost.deliveries.explanation import (
 )
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Timeline
-from fencepost.models import Delivery, ErrorClass, TrailRow
+from fencepost.models import CLOSED_EARLY, Delivery, ErrorClass, TrailRow
 from fencepost.text import format_moment, one_line
 
 _OURS: Final = ("There was a problem on our side", "You do not need to change anything.")
@@ -105,7 +105,13 @@ _STATUS_HINTS: Final[Mapping[int | None, str]] = {
     **dict.fromkeys((502, 503, 504), "Check that your application is running and not overloaded."),
 }
 NO_TLS: Final = "the server does not speak TLS on this port"
-_TLS_HINTS: Final = {
+OLD_TLS: Final = "the server offers neither TLS 1.2 nor 1.3"
+NO_CIPHER: Final = "none of our ciphers"
+UNREAD: Final = "but had not read the whole request"
+_MESSAGE_HINTS: Final = {
+    UNREAD: "Read the request's body to its end, also if you answer first.",
+    OLD_TLS: "Turn on TLS 1.2 or 1.3.",
+    NO_CIPHER: "Check that it serves this name, with TLS 1.3 or with ECDHE ciphers in TLS 1.2.",
     NO_TLS: "That port answers in plain HTTP. Put your server's HTTPS port into the URL.",
     "self signed": (
         "Its certificate is self-signed. Get one from a public authority, or edit the endpoint and"
@@ -162,8 +168,9 @@ def hint(
     """Suggest a fix for a failure, given its message and a redirect's target. May be empty."""
     if error == ErrorClass.REDIRECT and location:
         return f"It redirects to {location}, and we follow no redirects. Use the final URL."
-    message = (said or "").replace("self-", "self ") if error == ErrorClass.TLS else ""
-    if known := next((text for part, text in _TLS_HINTS.items() if part in message), None):
+    is_telling = error in {ErrorClass.TLS, ErrorClass.TIMEOUT}
+    message = (said or "").replace("self-", "self ") if is_telling else ""
+    if known := next((text for part, text in _MESSAGE_HINTS.items() if part in message), None):
         return known
     if status and error == ErrorClass.BAD_RESPONSE:
         return "Compare its status and body with what the endpoint counts as success."
@@ -182,7 +189,12 @@ def result_of(row: TrailRow) -> tuple[int | None, str | None]:
     return row.http_status_code, None if row.state == State.DELIVERED else error
 
 
-def _describe_outcome(status: int | None, error: str | None) -> str:
+def _describe_outcome(row: TrailRow) -> str:
+    status, error = result_of(row)
+    if error == ErrorClass.TIMEOUT and UNREAD in (row.error_message or ""):
+        return "Your server answered, but did not read the whole request in time"
+    if (row.detail or {}).get("reason") == CLOSED_EARLY:
+        return f"{outcome(status, error)}, and hung up without reading the whole request"
     is_chosen = not error and (status or 0) >= HTTPStatus.MULTIPLE_CHOICES
     return outcome(status, error) + ", which counts as a success for this endpoint" * is_chosen
 
@@ -197,7 +209,7 @@ def describe(row: TrailRow) -> str:
         case State.ATTEMPTED:
             text = f"We tried to send it to {detail.get('url', 'your server')}"
         case State.DELIVERED | Fact.FAILED:
-            text = _describe_outcome(*result_of(row))
+            text = _describe_outcome(row)
         case State.RETRIED if isinstance(delay := detail.get("delay_ms"), int | float) and delay:
             asked = ", as your server asked" if detail.get("reason") == "retry_after" else ""
             text = f"Next attempt after {format_duration(delay)}{asked}"

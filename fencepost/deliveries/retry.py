@@ -203,7 +203,7 @@ class Success:
             return "that is not a success status of this endpoint"
         if self.failure_text and self.failure_text.encode() in reply.body:
             return "its body contains the failure text"
-        if reply.message and (self.failure_text or self.says_failed):
+        if reply.message and reply.body_truncated and (self.failure_text or self.says_failed):
             return "its body was cut off and may report a failure"
         if self.text and self.text.encode() not in reply.body:
             return "its body lacks the success text"

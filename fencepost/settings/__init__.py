@@ -171,6 +171,9 @@ class Settings:
     allow_http: bool = setting(
         read.flag, "`1` allows plain HTTP URLs", shown="`1` with the embedded database, else `0`"
     )
+    legacy_ciphers: bool = setting(
+        read.flag, "`1` also reaches endpoints whose TLS has only RSA key exchange", default="0"
+    )
     max_payload_bytes: int = setting(
         read.whole(1, 67_108_864), "maximum payload size", default="262144", unit="bytes"
     )

@@ -71,12 +71,12 @@ class Client:
         *,
         headers: Mapping[str, str] | None = None,
         body: bytes = b'{"a":1}',
-        is_to_tenant: bool = False,
+        **options: object,
     ) -> Sent:
         lease = Lease(uuid.uuid4(), "worker", 1)
         ours = {"User-Agent": "Fencepost/test", "Content-Type": "application/json"}
         sent = Sent(
-            Outgoing(lease, url, tuple((ours | dict(headers or {})).items()), body, is_to_tenant)
+            Outgoing(lease, url, tuple((ours | dict(headers or {})).items()), body, **options)
         )
         self._sent.append(sent)
         self.transport.send(sent.outgoing, sent.done)
@@ -156,20 +156,30 @@ class Peer:
 
     def read_request(self) -> bytes:
         """Read one whole request; empty when the client has closed the connection."""
+        head = self.read_head()
+        return head and head + self.read_body(head)
+
+    def read_head(self) -> bytes:
         head = b""
         while not head.endswith(b"\r\n\r\n"):
             line = self._stream.readline()
             if not line:
                 return b""
             head += line
+        return head
+
+    def read_body(self, head: bytes) -> bytes:
         length = next(
             int(line.partition(b":")[2])
             for line in head.lower().split(b"\r\n")
             if line.startswith(b"content-length:")
         )
-        request = head + self._stream.read(length)
-        self._server.requests.append(request)
-        return request
+        body = self._stream.read(length)
+        self._server.requests.append(head + body)
+        return body
+
+    def stop_sending(self) -> None:
+        socket.socket.shutdown(self._socket, socket.SHUT_WR)
 
     def certificate(self):
         return self._socket.getpeercert()
@@ -244,6 +254,11 @@ class PeerServer:
         self._threads = [threading.Thread(target=self._accept, daemon=True)]
         self._threads[0].start()
 
+    def with_small_buffer(self) -> Self:
+        """Make later connections acknowledge little more than the server has read."""
+        self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        return self
+
     def _accept(self) -> None:
         while True:
             try:
@@ -262,6 +277,9 @@ class PeerServer:
     def _serve(self, connection: socket.socket, number: int) -> None:
         connection.settimeout(30)
         with suppress(OSError), connection:
+            connection.setsockopt(
+                socket.IPPROTO_TCP, socket.TCP_NODELAY, 1
+            )  # or a reset drops data
             if self._tls is None:
                 served = connection
             else:
@@ -296,6 +314,20 @@ def refusing(port: int, *addresses: str) -> Iterator[None]:
         for address in addresses:
             stack.enter_context(socket.socket()).bind((address, port))
         yield
+
+
+@contextmanager
+def swallowing(port: int, address: str) -> Iterator[socket.socket]:
+    """Listen with a full backlog, which answers no SYN, as a filtered port does."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with ExitStack() as stack:
+        listener = socket.create_server((address, port), family=family, backlog=0)
+        stack.enter_context(listener)
+        for _ in range(4):
+            filler = stack.enter_context(socket.socket(family))
+            filler.setblocking(False)
+            filler.connect_ex(listener.getsockname())
+        yield listener
 
 
 def answering(answer: bytes) -> Callable[[Peer], None]:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import ssl
 import subprocess
+import threading
 import uuid
 
+import certifi
 import pytest
 import trustme
 
 from fencepost.deliveries import plain
 from fencepost.models import ErrorClass, Lease, Outgoing
+from fencepost.worker.transport import base, tls
 from support.sending import demanding, pem
 from support.transports import Sent, server_context
 
@@ -104,3 +107,67 @@ def test_a_self_signed_certificate_and_a_port_without_tls_are_told_apart(client,
 
     reply = post(client, serve(plain_http).url.replace("http:", "https:"))
     assert "plain HTTP" in plain.hint(None, reply.error, reply.detail["summary"])
+
+
+@pytest.fixture
+def may_load(monkeypatch):
+    """Client certificates load only once this event is set."""
+    event = threading.Event()
+    load = tls.tls_context
+
+    def slowly(*args, **options):
+        event.wait(30)
+        return load(*args, **options)
+
+    monkeypatch.setattr(tls, "tls_context", slowly)
+    yield event
+    event.set()
+
+
+def test_others_do_not_wait_while_a_certificate_loads(
+    make_client, serve, authority, trusted, valid, may_load
+):
+    client = make_client(trust=trusted)
+    url = serve(naming(), tls=demanding(authority)).url
+    waiting = client.start(url, certificate=pem(authority.issue_cert("a.test")))
+    assert client.post(serve(naming(), tls=valid).url).status == 200
+    assert not waiting.is_done
+    may_load.set()
+    assert waiting.reply().body == b"a.test"
+
+
+def test_a_long_wait_for_a_certificate_is_our_failure(
+    make_client, serve, authority, trusted, may_load, monkeypatch
+):
+    client = make_client(trust=trusted)
+    server = serve(naming(), tls=demanding(authority))
+    certificate = pem(authority.issue_cert("a.test"))
+    with monkeypatch.context() as patched:
+        patched.setattr(base, "_LOAD_SECONDS", 0.05)
+        assert post(client, server.url, certificate).error is ErrorClass.LOCAL_ERROR
+    may_load.set()
+    assert post(client, server.url, certificate).status == 200
+    assert len(server.requests) == 1
+
+
+def test_a_client_certificate_changes_nothing_about_whom_we_trust(
+    client, serve, monkeypatch, tmp_path
+):
+    authorities = {name: trustme.CA() for name in ("directory", "file", "certifi", "nowhere")}
+    for name, authority in authorities.items():
+        authority.cert_pem.write_to_path(tmp_path / name)
+    ask = ["openssl", "x509", "-hash", "-noout", "-in", tmp_path / "directory"]
+    hashed = subprocess.check_output(ask, text=True).strip()
+    (tmp_path / f"{hashed}.0").symlink_to("directory")
+    authorities["directory"].cert_pem.write_to_path(tmp_path / "file", append=True)
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "file"))
+    monkeypatch.setattr(certifi, "where", lambda: str(tmp_path / "certifi"))
+    certificate = pem(trustme.CA().issue_cert("a.test"))
+    servers = [
+        serve(naming(), tls=server_context(each.issue_cert("127.0.0.1")))
+        for each in authorities.values()
+    ]
+    assert [post(client, each.url, certificate).status for each in servers] == [200, 200, 200, None]
+    parsed = tls.tls_context(None, tls.Profile(certificate), legacy_ciphers=False).get_ca_certs()
+    assert len(parsed) == 2  # the directory's is read only when it is needed

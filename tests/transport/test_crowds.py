@@ -42,10 +42,10 @@ def test_two_hundred_dead_names_leave_a_healthy_one_alone(
     assert reply.status == 200
     assert reply.latency_ms < 1000
     assert not any(sent.is_done for sent in dead)
-    threading.Timer(2, hangs.set).start()  # for transports that wait for their threads
     began = time.monotonic()
     client.transport.close(wait=0.1)
     assert time.monotonic() - began < 5
+    hangs.set()
     assert {sent.reply().error for sent in dead} <= {ErrorClass.RESET, ErrorClass.DNS}
 
 

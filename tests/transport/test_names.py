@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import sys
 import threading
 from dataclasses import replace
@@ -11,6 +10,7 @@ from ipaddress import ip_network
 import pytest
 
 from fencepost.models import ErrorClass
+from support.ports import free_port
 from support.transports import (
     OK,
     RULES,
@@ -20,6 +20,7 @@ from support.transports import (
     answering,
     refusing,
     resolving,
+    swallowing,
 )
 from support.waiting import eventually
 
@@ -145,22 +146,34 @@ def test_the_next_address_is_tried_when_one_refuses(make_client: MakeClient, ser
 
 
 @pytest.mark.slow
-def test_an_address_that_swallows_everything_leaves_time_for_the_next(
-    make_client: MakeClient, serve: Serve
-) -> None:
+@pytest.mark.parametrize("connect", [1.0, 60.0])
+def test_an_address_that_swallows_everything_leaves_time_for_the_next(make_client, serve, connect):
     server = serve(answering(OK))
-    with socket.create_server(("127.0.0.9", server.port), backlog=0):
-        fillers = [socket.socket() for _ in range(4)]
-        for filler in fillers:
-            filler.setblocking(False)
-            filler.connect_ex(("127.0.0.9", server.port))
-        client = make_client(
-            names={"two.test": ["127.0.0.9", "127.0.0.1"]}, deadline=5.0, connect=1.0
-        )
+    names = {"two.test": ["::1", "127.0.0.1"]}
+    client = make_client(names=names, rules=LOOPBACK, deadline=60.0, connect=connect)
+    with swallowing(server.port, "::1"):
         reply = client.post(f"http://two.test:{server.port}/")
-        for filler in fillers:
-            filler.close()
     assert (reply.status, reply.detail["ip"]) == (200, "127.0.0.1")
+    assert 240 <= reply.detail["connect_ms"] < 2000
+    assert len(server.requests) == 1
+
+
+@pytest.mark.slow
+def test_a_refusal_is_reported_rather_than_another_addresss_silence(make_client):
+    port = free_port()
+    client = make_client(names={"two.test": ["::1", "127.0.0.1"]}, rules=LOOPBACK, connect=1.0)
+    with swallowing(port, "::1"), refusing(port, "127.0.0.1"):
+        reply = client.post(f"http://two.test:{port}/")
+    assert reply.message == f"127.0.0.1 port {port}: Connection refused"
+
+
+@pytest.mark.slow
+def test_an_address_is_checked_as_it_joins_the_race(make_client, serve):
+    server = serve(answering(OK), address="::1")
+    careless = resolving({"two.test": ["127.0.0.1", "::1"]}, LOOPBACK)
+    with swallowing(server.port, "127.0.0.1"):
+        reply = make_client(resolver=careless).post(f"http://two.test:{server.port}/")
+    assert (reply.error, server.connections) == (ErrorClass.ADDRESS_FORBIDDEN, 0)
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])

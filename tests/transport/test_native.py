@@ -17,7 +17,7 @@ import pytest
 
 from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.worker.transport import base, native
+from fencepost.worker.transport import base, tls
 from fencepost.worker.transport.native import NativeTransport
 from fencepost.worker.transport.resolver import Resolver
 from support.transports import (
@@ -217,8 +217,41 @@ def test_a_session_ends_with_its_certificate(serve, authority, trusted, monkeypa
     client, resumed = made(resolving({}), RULES, trust=trusted), []
     for seconds in (-600, -5, 5):
         now = expires.timestamp() + seconds
-        monkeypatch.setattr(native, "time", SimpleNamespace(time=lambda now=now: now))
+        monkeypatch.setattr(tls, "time", SimpleNamespace(time=lambda now=now: now))
         assert client.post(server.url).status == 204
         resumed.append(context.session_stats()["hits"])
     client.close()
     assert resumed == [0, 1, 1]
+
+
+CLOSING = b"HTTP/1.1 %d X\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
+
+
+def test_a_refused_session_costs_no_attempt_and_is_not_offered_again(serve, authority, trusted):
+    def refuse_resumption(connection, _name, _context):
+        return ssl.ALERT_DESCRIPTION_INTERNAL_ERROR if connection.session_reused else None
+
+    context = server_context(authority.issue_cert("127.0.0.1"))
+    context.sni_callback = refuse_resumption
+    server = serve(answering_once(CLOSING % 200), tls=context)
+    client = made(resolving({}), trust=trusted)
+    statuses = [client.post(server.url).status for _ in range(5)]
+    client.close()
+    assert statuses == [200] * 5
+    assert (len(server.requests), server.connections) == (5, 6)
+
+
+@pytest.mark.parametrize("failure", [CLOSING % 403, b""])
+def test_a_session_does_not_outlive_its_failure(serve, authority, trusted, failure):
+    def play(peer):
+        answering_once(failure if peer.number == 2 else CLOSING % 200)(peer)
+
+    context = server_context(authority.issue_cert("127.0.0.1"))
+    server = serve(play, tls=context)
+    client = made(resolving({}), trust=trusted)
+    resumed = []
+    for _ in range(4):
+        client.post(server.url)
+        resumed.append(context.session_stats()["hits"])
+    client.close()
+    assert resumed == [0, 1, 1, 2]

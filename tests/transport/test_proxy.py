@@ -12,7 +12,8 @@ from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport.proxy import Proxy
 from support.ports import free_port
 from support.proxy import tinyproxy
-from support.transports import OK, answering, refusing
+from support.transports import OK, answering, refusing, swallowing
+from support.waiting import eventually
 
 NAMES = {"receiver.test": ["127.0.0.1"], "proxy.test": ["127.0.0.3", "127.0.0.1"]}
 OPEN = b"HTTP/1.1 200 OK\r\n\r\n"
@@ -180,3 +181,22 @@ def test_what_only_one_target_gets_is_about_that_target(make_client, serve, deni
     hosts = ["denied", "denied", "allowed", "denied"]
     errors = [client.post(f"http://{host}.test/").error for host in hosts]
     assert errors == ["local_error", "local_error", None, "connect"]
+
+
+@pytest.mark.slow
+def test_the_proxys_addresses_race_and_then_its_tunnels_do(make_client, serve):
+    def play(peer):
+        if b"127.0.0.2" not in peer.read_some(4096):
+            peer.send(OPEN)
+        answering(OK)(peer)
+
+    server = serve(play)
+    names = {"proxy.test": ["::1", "127.0.0.1"], "two.test": ["127.0.0.2", "127.0.0.1"]}
+    proxy = Proxy("proxy.test", server.port)
+    client = make_client(names=names, proxy=proxy, deadline=60.0, connect=60.0)
+    with swallowing(server.port, "::1"):
+        reply = client.post("http://two.test/")
+    assert (reply.status, reply.detail["ip"]) == (200, "127.0.0.1")
+    assert reply.latency_ms < 3000
+    eventually(lambda: server.ended == 1, within=10)  # the tunnel that lost
+    assert len(server.requests) == 1

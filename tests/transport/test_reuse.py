@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import select
 import ssl
+import threading
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -43,6 +44,10 @@ def test_a_connection_that_only_the_library_gave_up_costs_no_attempt(
     blind = SimpleNamespace(register=lambda *_: None, poll=lambda _: [])
     monkeypatch.setattr(call, "select", SimpleNamespace(poll=lambda: blind, POLLIN=select.POLLIN))
     monkeypatch.setattr(call.Call, "keeps_connection", lambda _: True)
+    watch = client.transport.watch
+    monkeypatch.setattr(
+        client.transport, "watch", lambda each, events: watch(each, events if each.call else 0)
+    )
 
     def play(peer: Peer) -> None:
         answering_once(b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n")(peer)
@@ -128,3 +133,22 @@ def test_a_closed_tls_connection_leaves_no_descriptor(
         reply = client.post(server.url)
         assert (reply.status, reply.body, reply.message) == (200, b"ok", None)
     eventually(lambda: len(list(Path("/dev/fd").iterdir())) <= before, within=5)
+
+
+@pytest.mark.parametrize("ending", [Peer.pause, Peer.reset])
+def test_the_first_failure_drops_the_hosts_idle_connections(client, serve, ending):
+    all_open = threading.Barrier(4)
+
+    def play(peer):
+        peer.read_request()
+        if peer.number <= 4:
+            all_open.wait(10)
+        peer.send(b"HTTP/1.1 204 No Content\r\nKeep-Alive: timeout=50\r\n\r\n")
+        peer.read_request()
+        ending(peer)
+
+    url = serve(play).url
+    assert [sent.reply().status for sent in [client.start(url) for _ in range(4)]] == [204] * 4
+    assert client.start(url, deadline=0.2).reply().status is None
+    reply = client.post(url)
+    assert (reply.status, reply.detail["reused"]) == (204, False)

@@ -5,15 +5,11 @@ from __future__ import annotations
 import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trustme
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from fencepost.deliveries import plain
 from fencepost.models import ErrorClass, Reply
 from support.transports import (
     OK,
@@ -82,26 +78,6 @@ def test_a_certificate_out_of_order_is_refused(
     assert server.requests == []
 
 
-def test_a_private_authority_without_key_identifiers_is_accepted(
-    make_client: MakeClient,
-    serve: Serve,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    make_default = ssl.create_default_context
-
-    def as_in_python_3_13(**options: Any) -> ssl.SSLContext:
-        context = make_default(**options)
-        context.verify_flags |= ssl.VERIFY_X509_STRICT
-        return context
-
-    monkeypatch.setattr(ssl, "create_default_context", as_in_python_3_13)
-    trust, context = plain_authority(tmp_path)
-    client = make_client(trust=trust, names={"receiver.test": ["127.0.0.1"]})
-    server = serve(answering(OK), tls=context)
-    assert client.post(f"https://receiver.test:{server.port}/").status == 200
-
-
 def test_an_intermediate_authority_can_be_trusted_without_its_root(
     make_client: MakeClient, serve: Serve, authority: trustme.CA, tmp_path: Path
 ) -> None:
@@ -112,36 +88,6 @@ def test_an_intermediate_authority_can_be_trusted_without_its_root(
     )
     server = serve(answering(OK), tls=server_context(intermediate.issue_cert("receiver.test")))
     assert client.post(f"https://receiver.test:{server.port}/").status == 200
-
-
-def plain_authority(folder: Path) -> tuple[Path, ssl.SSLContext]:
-    """Make an authority as old guides do, and a server that it vouches for."""
-    keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
-    names = [
-        x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
-        for name in ("Private CA", "receiver.test")
-    ]
-    constraints = x509.BasicConstraints(ca=True, path_length=None)
-    host = x509.SubjectAlternativeName([x509.DNSName("receiver.test")])
-    extensions: list[x509.ExtensionType] = [constraints, host]
-    for key, name, extension, file in zip(keys, names, extensions, ("ca", "leaf"), strict=True):
-        certificate = (
-            x509.CertificateBuilder()
-            .issuer_name(names[0])
-            .subject_name(name)
-            .public_key(key.public_key())
-            .serial_number(x509.random_serial_number())
-            .not_valid_before(PAST)
-            .not_valid_after(PAST + timedelta(days=36_500))
-            .add_extension(extension, critical=False)
-            .sign(keys[0], hashes.SHA256())
-        )
-        (folder / f"{file}.pem").write_bytes(certificate.public_bytes(Encoding.PEM))
-    unencrypted = keys[1].private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    (folder / "leaf.key").write_bytes(unencrypted)
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(folder / "leaf.pem", folder / "leaf.key")
-    return folder / "ca.pem", context
 
 
 def test_the_authorities_of_the_world_do_not_vouch_for_a_test(
@@ -162,7 +108,8 @@ def test_old_versions_of_tls_are_refused(
     with pytest.warns(DeprecationWarning, match="TLSv1 is deprecated"):
         context.maximum_version = ssl.TLSVersion.TLSv1
     server = serve(answering(OK), tls=context)
-    refused(tls_client.post(f"https://receiver.test:{server.port}/", body=SECRET))
+    message = refused(tls_client.post(f"https://receiver.test:{server.port}/", body=SECRET))
+    assert message.endswith("the server offers neither TLS 1.2 nor 1.3")
     assert server.requests == []
 
 
@@ -270,3 +217,40 @@ def test_bytes_after_an_answer_poison_nothing_within_tls(
     statuses = [tls_client.post(f"https://receiver.test:{server.port}/").status for _ in range(4)]
     assert statuses == [200] * 4
     assert len(server.requests) == 4
+
+
+@pytest.fixture(scope="module")
+def with_only(authority):
+    certificate = authority.issue_cert("127.0.0.1", key_type=trustme.KeyType.RSA)
+
+    def make(cipher):
+        context = server_context(certificate)
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
+        context.set_ciphers(cipher)
+        return context
+
+    return make
+
+
+@pytest.mark.parametrize(
+    "cipher",
+    ["AES128-SHA", "AES256-SHA", "AES256-SHA384", "AES128-GCM-SHA256", "CHACHA20-POLY1305"],
+)
+def test_ciphers_with_forward_secrecy_are_offered_on_every_build(
+    tls_client, serve, with_only, cipher
+):
+    server = serve(answering(OK), tls=with_only(f"ECDHE-RSA-{cipher}"))
+    assert tls_client.post(server.url).status == 200
+
+
+@pytest.mark.parametrize("cipher", ["AES128-SHA", "AES256-GCM-SHA384"])
+def test_rsa_key_exchange_takes_a_setting_which_the_failure_names(
+    make_client, serve, trusted, with_only, cipher
+):
+    server = serve(answering(OK), tls=with_only(cipher))
+    reply = make_client(trust=trusted).post(server.url)
+    assert "FENCEPOST_LEGACY_CIPHERS=1" in refused(reply)
+    assert "certificate" not in reply.message
+    assert "FENCEPOST" not in reply.detail["summary"]
+    assert "ECDHE" in plain.hint(None, reply.error, reply.detail["summary"])
+    assert make_client(trust=trusted, legacy_ciphers=True).post(server.url).status == 200

@@ -61,3 +61,43 @@ def test_a_connection_ends_as_announced_or_at_its_age():
     pool.add("told", "a", 0, announced=4, until=1000)
     pool.add("aged", "b", 0, announced=None, until=1)
     assert [pool.take("b", 1), pool.take("a", 4), pool.take("a", 3.9)] == [None, None, "told"]
+
+
+def survives(pool, pause, *, announced=None, at=100):
+    pool.take_all("host")
+    pool.add("next", "host", at, announced=announced, until=at + 120)
+    return pool.find("host", at + pause) is not None
+
+
+def test_a_close_that_was_seen_overrides_what_is_announced():
+    pool = Pool()
+    assert survives(pool, 3, announced=4)
+    pool.remove("next", 101, by_host=True)
+    assert [survives(pool, pause, announced=4) for pause in (0.4, 0.6)] == [True, False]
+
+
+def test_a_close_under_a_request_teaches_too_unless_there_was_no_pause():
+    pool = Pool()
+    pool.note_close("host", 0.001)
+    assert survives(pool, 3, announced=4)
+    pool.note_close("host", 1)
+    assert [survives(pool, pause, announced=4) for pause in (0.4, 0.6)] == [True, False]
+
+
+def test_no_announcement_makes_a_pause_of_over_55_seconds_safe():
+    assert [survives(Pool(), pause, announced=599) for pause in (54, 56)] == [True, False]
+
+
+def test_a_short_pause_does_not_weaken_an_announcement():
+    pool = Pool()
+    pool.add("first", "host", 0, announced=50, until=1000)
+    assert pool.take("host", 3) == "first"
+    assert survives(pool, 40, announced=50)
+
+
+def test_after_silence_an_open_connection_proves_nothing_for_an_hour():
+    pool = pool_of(forgotten_by_a_firewall=0)
+    pool.note_silence("host", 40, now=0)
+    pool.remove("forgotten_by_a_firewall", 55)
+    assert [survives(pool, pause) for pause in (19, 21)] == [True, False]
+    assert survives(pool, 40, at=3600)

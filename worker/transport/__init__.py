@@ -30,4 +30,12 @@ def make_transport(settings: Settings) -> Transport:
         resolves, bypass = settings.outgoing_proxy_resolves, settings.outgoing_proxy_bypass
         proxy = Proxy.parse(settings.outgoing_proxy, resolves=resolves, bypass=bypass)
     connect, concurrency = settings.connect_seconds, settings.concurrency
-    return kind(Resolver(rules), rules, deadline, connect, concurrency, proxy=proxy)
+    return kind(
+        Resolver(rules),
+        rules,
+        deadline,
+        connect,
+        concurrency,
+        proxy=proxy,
+        legacy_ciphers=settings.legacy_ciphers,
+    )

@@ -6,55 +6,48 @@ cannot open another, so it can neither reach an unchecked address nor silently r
 
 from __future__ import annotations
 
-import errno
 import logging
-import os
 import socket
 import threading
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import InitVar, dataclass, replace
 from functools import lru_cache, partial
-from itertools import chain, zip_longest
+from itertools import chain
 from math import ceil, inf
 from pathlib import Path
-from selectors import EVENT_READ, EVENT_WRITE, DefaultSelector
+from selectors import EVENT_READ, DefaultSelector
 from time import monotonic
 from typing import ClassVar, Final, cast
 
-from fencepost.deliveries.retry import clean_text
 from fencepost.errors import InvalidInputError
-from fencepost.models import ErrorClass, Lease, Outgoing, Reply
-from fencepost.subscriptions.egress import EndpointRules, read_address
+from fencepost.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
+from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.headers import is_name, is_value
 from fencepost.subscriptions.urls import Endpoint, known_addresses
 from fencepost.worker.transport import errors, lines, proxy
-from fencepost.worker.transport.call import Call, Client, Connection, Done, Key, Phase, Zone
+from fencepost.worker.transport.call import Call, Client, Connection, Done, Key, Phase, Upload, Zone
+from fencepost.worker.transport.dial import Dial, interleave
 from fencepost.worker.transport.errors import TransportError
-from fencepost.worker.transport.head import MAX_LINE_BYTES, Head
-from fencepost.worker.transport.pool import LONGEST_IDLE_SECONDS, Pool
-from fencepost.worker.transport.proxy import Proxy, Refusal
+from fencepost.worker.transport.head import MAX_LINE_BYTES
+from fencepost.worker.transport.pool import Pool, idle_limit
+from fencepost.worker.transport.proxy import Proxy
 from fencepost.worker.transport.resolver import Resolver
+from fencepost.worker.transport.tls import Context, Contexts, Profile
 
 log = logging.getLogger(__name__)
-
-MAX_ADDRESSES: Final = 4  # tried per host
 
 _BURST: Final = 32
 """Requests started before responses are read again. A fast receiver then needs few connections for
 a large batch, and its latency does not include our work on the rest."""
 
 _TICK_SECONDS: Final = 0.01  # least time between two scans for timeouts
+_LOAD_SECONDS: Final = 5.0  # to wait for a TLS context; less than a lease outlives a deadline
+_FLUSH_SECONDS: Final = 0.02  # between checks of a send queue; no event says that it is empty
 _PAUSE_SECONDS: Final = 0.1  # after a bug in the loop
-
-
-def _to_try(ips: tuple[str, ...]) -> list[str]:
-    """Alternate between IPv6 and IPv4, since either may be broken (RFC 8305)."""
-    preferred = [ip for ip in ips if (":" in ip) == (":" in ips[0])]
-    pairs = zip_longest(preferred, [ip for ip in ips if (":" in ip) != (":" in ips[0])])
-    return [ip for ip in chain(*pairs) if ip][:MAX_ADDRESSES]
 
 
 @lru_cache(maxsize=1024)
@@ -83,6 +76,7 @@ class Transport(ABC):
     concurrency: InitVar[int]
     trust: Path | None = None  # a CA file to use instead of the system's and certifi's
     proxy: Proxy | None = None
+    legacy_ciphers: bool = False
 
     def __post_init__(self, concurrency: int) -> None:
         self.capacity = concurrency  # requests in flight; further ones are queued
@@ -92,6 +86,7 @@ class Transport(ABC):
         self._proxy_answers = proxy.Answers(self.proxy)
         self._queued: deque[Call] = deque()
         self._running: set[Call] = set()
+        self._dials: dict[Call, Dial] = {}
         self._lost: deque[Lease] = deque()
         self._tasks: deque[Callable[[], None]] = deque()
         self._pool: Pool[Connection] = Pool()
@@ -105,13 +100,14 @@ class Transport(ABC):
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._selector.register(self._wake_reader, EVENT_READ)
         self._make_client = self._set_up()
+        self._contexts = Contexts(self.trust, legacy_ciphers=self.legacy_ciphers)
 
     @abstractmethod
     def _set_up(self) -> Callable[[Connection, Endpoint], Client]:
         """Initialize the library, and return its client factory."""
 
-    @abstractmethod
-    def _tear_down(self) -> None: ...
+    def _tear_down(self) -> None:
+        self._contexts.close()
 
     def _drive(self, _ready: list[Connection], /) -> float:
         """Run a non-blocking library. Return the seconds until it must run again."""
@@ -198,13 +194,15 @@ class Transport(ABC):
             if (connection := key.data) is None:
                 self._wake_reader.recv(4096)
                 self._is_woken = False  # only after reading, or a wake-up could be lost
+            elif not connection.events:  # closed by an earlier event of this turn
+                continue
             elif connection.call is None:  # idle: the receiver closed it or sent stray bytes
                 self._pool.remove(connection, monotonic(), by_host=True)
                 self._discard(connection)
-            elif connection.call.phase is Phase.TUNNEL:
-                self._step(self._tunnel_answered, connection.call, connection)
             elif connection.client is None:
-                self._step(self._connected, connection.call, connection)
+                self._step(self._dial_ready, connection.call, connection)
+            elif connection.call.phase is Phase.FLUSH:
+                self.skip_input(connection)
             else:
                 ready.append(connection)
         return ready
@@ -219,25 +217,31 @@ class Transport(ABC):
         """Handle every timeout that is due, and schedule the next scan."""
         now = monotonic()
         for call in list(self._running):
-            if call.phase is Phase.IN_LINE:
-                if now >= call.phase_ends_at:
-                    self._step(self._leave_line, call)
-            elif call.lookup and now >= min(call.ends_at, call.phase_ends_at):
-                self._step(self._resolved, call)
-            elif now >= call.ends_at and call.phase is Phase.PROXY:
-                self.finish(call, proxy.fault("could not be reached: no answer"))
-            elif now >= call.ends_at:
-                self.finish(call, errors.timeout(f"the total deadline passed while {call.phase}"))
-            elif now < call.phase_ends_at:
-                continue
-            elif call.phase in {Phase.CONNECT, Phase.PROXY, Phase.TUNNEL}:
-                self._step(self._connect_failed, call, errno.ETIMEDOUT)
-            else:
-                self.finish(call, errors.timeout(f"the time to connect passed while {call.phase}"))
+            if now >= call.phase_ends_at or now >= call.ends_at:
+                self._step(self._on_timer, call, now)
         for connection in self._pool.expired(now):
             self._discard(connection)
         due = (min(call.ends_at, call.phase_ends_at) for call in self._running)
         self._scans_at = max(now + _TICK_SECONDS, min(chain(due, [self._pool.next_expiry()])))
+
+    def _on_timer(self, call: Call, now: float) -> None:
+        if call.phase is Phase.IN_LINE:
+            self._leave_line(call)
+        elif call.lookup:
+            self._resolved(call)
+        elif call.phase is Phase.LOAD:
+            raise errors.LocalFaultError("this worker was still loading endpoints' certificates")
+        elif now >= call.ends_at and call.phase is Phase.PROXY:
+            raise proxy.fault("could not be reached: no answer")
+        elif now >= call.ends_at:
+            raise errors.timeout(f"the total deadline passed while {call.phase}")
+        elif dial := self._dials.get(call):
+            dial.on_timer()
+            self._limit_phase(call, dial.wakes_at)
+        elif call.phase is Phase.FLUSH:
+            self.end_exchange(call)
+        else:
+            raise errors.timeout(f"the time to connect passed while {call.phase}")
 
     def _limit_phase(self, call: Call, ends_at: float) -> None:
         call.phase_ends_at = ends_at
@@ -272,20 +276,49 @@ class Transport(ABC):
         """Start the request's time, on an idle connection or else a new one."""
         self._lines.start(call.key)
         call.enter(Phase.SEND)
-        now = call.started_at = call.phase_at
-        call.ends_at = now + (call.outgoing.deadline or self.deadline)
-        self._scans_at = min(self._scans_at, call.ends_at)
-        while connection := self._pool.take(call.key, now):
+        self._start_deadline(call)
+        while connection := self._pool.take(call.key, call.started_at):
+            connection.idle_seconds = call.started_at - connection.idle_since
             if connection.client and not connection.poller.poll(0):
                 call.connection, connection.call = connection, call
                 call.detail = {"reused": True, **connection.route}
                 connection.client.start(call)
                 return
+            self._pool.note_close(call.key, connection.idle_seconds)
             self._discard(connection)
+        self._open_connection(call)
+
+    def _start_deadline(self, call: Call) -> None:
+        call.started_at = call.phase_at
+        call.ends_at = call.started_at + (call.outgoing.deadline or self.deadline)
+        self._scans_at = min(self._scans_at, call.ends_at)
+
+    def _open_connection(self, call: Call) -> None:
+        call.detail = {"reused": False}
+        if call.endpoint.scheme == "https":
+            context = self._tls_context(call)
+            if isinstance(context, Future):
+                call.enter(Phase.LOAD)
+                self._limit_phase(call, call.phase_at + _LOAD_SECONDS)
+                loaded = partial(self._step, self._context_loaded, call, context)
+                context.add_done_callback(lambda _: self.post(loaded))
+                return
+            call.tls = context
         self._resolve(call)
 
+    def _tls_context(self, call: Call) -> Context | Future[Context]:
+        request = call.outgoing
+        has_underscore = "_" in call.endpoint.host
+        return self._contexts.get(Profile(request.certificate, request.authority, has_underscore))
+
+    def _context_loaded(self, call: Call, context: Future[Context]) -> None:
+        if call in self._running:
+            call.tls = context.result()
+            call.enter(Phase.LOOK_UP)
+            self._start_deadline(call)  # the wait was ours, so it uses none of the receiver's time
+            self._resolve(call)
+
     def _resolve(self, call: Call) -> None:
-        call.detail = {"reused": False}
         call.enter(Phase.LOOK_UP)
         host = call.endpoint.host
         if self.proxy and self.proxy.serves(host):
@@ -314,14 +347,13 @@ class Transport(ABC):
         if call.phase is not Phase.PROXY:
             if lookup.has_hung:
                 call.detail["cause"] = ErrorClass.TIMEOUT
-            self._begin_to_connect(call, _to_try(resolver.finish(lookup, call.endpoint.port)))
+            self._begin_to_connect(call, interleave(resolver.finish(lookup, call.endpoint.port)))
             return
         try:
-            call.proxy_addresses = _to_try(resolver.finish_unchecked(lookup))
+            call.proxy_addresses = interleave(resolver.finish_unchecked(lookup))
         except TransportError as error:
             raise proxy.fault(f"could not be reached: {error}") from None
-        self._allow_connecting(call)
-        self._connect(call)
+        self._dial(call)
 
     def _begin_to_connect(self, call: Call, addresses: list[str]) -> None:
         call.addresses = addresses
@@ -329,118 +361,69 @@ class Transport(ABC):
         if call.proxy:
             self._look_up(call, call.proxy.host)
         else:
-            self._allow_connecting(call)
-            self._connect(call)
+            self._dial(call)
 
-    def _allow_connecting(self, call: Call) -> None:
+    def _dial(self, call: Call) -> None:
         """Start the time for TCP and TLS. Lookups use none of it."""
-        call.connects_by = monotonic() + min(self.connect, call.outgoing.deadline or inf)
+        seconds = min(self.connect, call.outgoing.deadline or inf)
+        dial = Dial(call, seconds, self.watch, self._discard, self._proxy_answers)
+        self._dials[call] = dial
+        dial.start()
+        self._limit_phase(call, dial.wakes_at)
 
-    def _connect(self, call: Call) -> None:
-        """Connect to the first of the remaining addresses, or to the proxy on the way there."""
-        ip, port = call.addresses[0], call.endpoint.port
-        if not _proxy_looks_up(call):
-            call.detail["ip"] = ip
-            if reason := call.zone.rules.refusal(ip, port):
-                raise errors.forbidden(call.zone.rules, call.endpoint.host, f"{ip} is {reason}")
-        if call.proxy:
-            call.phase, ip, port = Phase.PROXY, call.proxy_addresses[0], call.proxy.port
-        self._limit_to_share(call, call.proxy_addresses if call.proxy else call.addresses)
-        try:
-            call.connection = Connection(call, ip)
-            with suppress(BlockingIOError):
-                call.connection.socket.connect((ip, port))
-            self.watch(call.connection, EVENT_WRITE)
-        except OSError as error:
-            if errors.is_local_fault(error):
-                raise
-            self._connect_failed(call, error.errno or errno.EIO)
-
-    def _limit_to_share(self, call: Call, addresses: list[str]) -> None:
-        """Split the time, so that an address that drops packets leaves some for the others."""
-        now = monotonic()
-        self._limit_phase(call, now + (call.connects_by - now) / len(addresses))
-
-    def _connect_failed(self, call: Call, code: int, refusal: Refusal | None = None) -> None:
-        if call.connection:
-            self._discard(call.connection)
-        addresses = call.proxy_addresses if call.phase is Phase.PROXY else call.addresses
-        failed = addresses.pop(0)
-        if not addresses:
-            kind = ErrorClass.TIMEOUT if code == errno.ETIMEDOUT else ErrorClass.CONNECT
-            reason = "no answer" if code == errno.ETIMEDOUT else os.strerror(code)
-            if refusal:
-                is_told = refusal.says and not call.zone.rules.is_discreet
-                kind, reason = refusal.error_class, refusal.reason
-                reason += f": {refusal.says}" if is_told else ""
-            if call.phase is Phase.PROXY:
-                raise proxy.fault(f"could not be reached: {reason}")
-            told = {"summary": clean_text(reason)} if kind is ErrorClass.CONNECT else {}
-            raise TransportError(f"{failed} port {call.endpoint.port}: {reason}", kind, **told)
-        self._connect(call)
-
-    def _connected(self, call: Call, connection: Connection) -> None:
-        if code := connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-            self._connect_failed(call, code)
-        elif call.proxy:
-            call.phase, call.proxy_answer = Phase.TUNNEL, b""
-            if _proxy_looks_up(call):
-                call.phase_ends_at = inf  # as for a lookup of our own, only the deadline counts
-            else:
-                self._limit_to_share(call, call.addresses)
-            with suppress(OSError):  # reading reports it
-                connection.socket.sendall(call.proxy.request(call.addresses[0], call.endpoint.port))
-            self.watch(connection, EVENT_READ)
-        else:
-            self._start(call, connection)
-
-    def _tunnel_answered(self, call: Call, connection: Connection) -> None:
-        data, head = b"", Head()
-        with suppress(ConnectionError):
-            data = connection.socket.recv(MAX_LINE_BYTES)
-        call.proxy_answer += data
-        with suppress(TransportError):
-            head.add([line + b"\n" for line in call.proxy_answer.split(b"\n")[:-1]])
-            if data and not head.is_complete and len(call.proxy_answer) < MAX_LINE_BYTES:
-                return
-        status, target = head.status if head.is_complete else None, call.endpoint.origin
-        if refusal := self._proxy_answers.judge(target, status, head.header, call.proxy_answer):
-            self._connect_failed(call, errno.ECONNREFUSED, refusal)
+    def _dial_ready(self, call: Call, connection: Connection) -> None:
+        dial = self._dials[call]
+        if not dial.on_ready(connection):
+            self._limit_phase(call, dial.wakes_at)
             return
-        if _proxy_looks_up(call):
-            self._allow_connecting(call)
-        self._start(call, connection)
-
-    def _start(self, call: Call, connection: Connection) -> None:
-        self.watch(connection, 0)
+        del self._dials[call]
+        call.connection = connection
+        connection.route = call.route()
         call.enter(Phase.TLS if call.endpoint.scheme == "https" else Phase.SEND, "connect_ms")
         if call.phase is Phase.TLS:
-            self._limit_phase(call, call.connects_by)
+            self._limit_phase(call, dial.ends_at)
         connection.client = self._make_client(connection, call.endpoint)
         connection.client.start(call)
 
-    def finish(self, call: Call, error: BaseException | None, *, reusable: bool = False) -> None:
+    def end_exchange(self, call: Call) -> None:
+        """End a call that its client is done with, once the receiver has all of the request.
+
+        After an early response, closing the socket could drop what is still in its send queue.
+        """
+        connection = call.connection
+        if not (connection and call.is_accepted and call.check_upload() is Upload.WRITTEN):
+            self.finish(call, call.error)
+            return
+        if call.phase is not Phase.FLUSH:
+            call.phase = Phase.FLUSH
+            self.watch(connection, EVENT_READ)
+        self._limit_phase(call, monotonic() + _FLUSH_SECONDS)
+
+    def skip_input(self, connection: Connection) -> None:
+        """Drop what follows a response, because a receiver that cannot write may stop reading."""
+        try:
+            data = connection.socket.recv(MAX_LINE_BYTES, socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        connection.is_reusable = False
+        if not data:
+            self.watch(connection, connection.events & ~EVENT_READ)
+
+    def finish(self, call: Call, error: BaseException | None) -> None:
         """End a call and report its reply, unless it has already ended."""
         calls = self._queued if call.phase is Phase.QUEUED else self._running
         if call not in calls:
             return
-        connection = call.connection
-        if connection and isinstance(error, errors.StaleConnectionError) and call.detail["reused"]:
-            self._discard(connection)
-            self._step(self._resolve, call)
+        if call.connection and isinstance(error, errors.NothingSentError):
+            self._discard(call.connection)
+            self._step(self._open_connection, call)
             return
         reply = call.reply(error)
         calls.remove(call)
-        took = None
         try:
-            if call.lookup:
-                call.zone.resolver.leave(call.lookup)
-                call.lookup = None
-            elif connection and reusable and not error and call.keeps_connection():
-                self._keep(connection, call.head.idle_seconds)
-                took = cast("float", call.detail["first_byte_ms"]) / 1000
-            elif connection:
-                self._discard(connection)
+            took = self._release(call, reply)
         finally:
             _report(call, reply)
         if call.phase is Phase.IN_LINE:
@@ -448,8 +431,37 @@ class Transport(ABC):
         elif call.ends_at < inf and self._lines.end(call.key, took):
             self._freed.append(call.key)
 
+    def _release(self, call: Call, reply: Reply) -> float | None:
+        """Free what a call holds. If its connection is kept, return the exchange's seconds."""
+        if connection := call.connection:
+            if connection.is_reusable and not reply.message and call.keeps_connection():
+                self._keep(connection, call.head.idle_seconds)
+                return cast("float", call.detail["first_byte_ms"]) / 1000
+            self._discard(connection)
+            if reply.status is None:
+                self._drop_idle(connection, reply)
+        elif call.lookup:
+            call.zone.resolver.leave(call.lookup)
+            call.lookup = None
+        elif dial := self._dials.pop(call, None):
+            dial.close()
+        return None
+
+    def _drop_idle(self, failed: Connection, reply: Reply) -> None:
+        """Close a host's idle connections after one has died: a failover ends all in silence."""
+        if reply.error is ErrorClass.TIMEOUT:
+            self._pool.note_silence(failed.key, failed.idle_seconds, monotonic())
+        elif reply.error is ErrorClass.RESET and reply.detail.get("code") != FailureCode.ABORTED:
+            self._pool.note_close(failed.key, failed.idle_seconds)
+        else:
+            return
+        for connection in self._pool.take_all(failed.key):
+            self._discard(connection)
+
     def watch(self, connection: Connection, events: int) -> None:
         """Set the selector events to wait for on a connection."""
+        if connection.events == events:
+            return
         if connection.events:
             self._selector.unregister(connection.socket)
         if events:
@@ -457,11 +469,13 @@ class Transport(ABC):
         connection.events = events
 
     def _keep(self, connection: Connection, announced: float | None) -> None:
-        connection.call, now = None, monotonic()
+        connection.call = None
+        connection.idle_since = now = monotonic()
+        self.watch(connection, EVENT_READ)
         surplus = self._pool.add(
             connection, connection.key, now, announced=announced, until=connection.expires_at
         )
-        seconds = LONGEST_IDLE_SECONDS if announced is None else announced
+        seconds = idle_limit(announced)
         self._scans_at = min(self._scans_at, ceil(min(now + seconds, connection.expires_at)))
         if surplus:
             self._discard(surplus)
@@ -476,11 +490,6 @@ class Transport(ABC):
         if connection.call:
             connection.call.connection = None
         connection.call = connection.client = None
-
-
-def _proxy_looks_up(call: Call) -> bool:
-    """Return whether the proxy is given a name, and not an address."""
-    return bool(call.proxy and call.proxy.resolves) and not read_address(call.addresses[0])
 
 
 def start_thread(name: str, target: Callable[[], None]) -> threading.Thread | None:

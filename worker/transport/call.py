@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import fcntl
 import select
 import socket
-from collections.abc import Callable, Container
-from enum import StrEnum
+import sys
+import termios
+from collections.abc import Callable
+from enum import Enum, StrEnum, auto
 from functools import lru_cache
 from math import inf
 from time import monotonic
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
-from fencepost.deliveries.retry import clean_text
-from fencepost.models import MAX_BODY_KEPT, Outgoing, Reply
+from fencepost.deliveries.plain import UNREAD
+from fencepost.deliveries.retry import SUCCESSES, clean_text
+from fencepost.models import CLOSED_EARLY, MAX_BODY_KEPT, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import Endpoint, check_url
 from fencepost.worker.transport import errors
@@ -21,16 +25,18 @@ from fencepost.worker.transport.errors import TransportError
 from fencepost.worker.transport.head import MAX_VALUE, Head
 from fencepost.worker.transport.proxy import Proxy
 from fencepost.worker.transport.resolver import Lookup, Resolver
+from fencepost.worker.transport.tls import Context
 
 MAX_BODY_READ: Final = 64 * 1024
 MAX_AGE_SECONDS: Final = 120.0  # of a connection, and so of the DNS answer behind it
 _MAX_RECENT_HEADS: Final = 128
-_ROUTE: Final[Container[str]] = {"ip", "proxy"}  # details that hold for a whole connection
+_SO_NWRITE: Final = 0x1024  # of macOS, for the bytes in a socket's send queue
+_CLOSED_EARLY_NOTE: Final = "the receiver closed the connection without reading the whole request"
 Done = Callable[[Outgoing, Reply], None]
 
 
 class Inspected(Outgoing):
-    """A request whose reply has all of the body that was read, instead of its first 4 KiB."""
+    """A request whose reply has the first 64 KiB of the body, instead of 4 KiB."""
 
     __slots__ = ()
 
@@ -40,6 +46,7 @@ class Phase(StrEnum):
 
     QUEUED = "waiting for its turn"
     IN_LINE = "waiting for a connection"
+    LOAD = "loading certificates"
     LOOK_UP = "looking the name up"
     CONNECT = "connecting"
     PROXY = "connecting to the proxy"
@@ -48,6 +55,16 @@ class Phase(StrEnum):
     SEND = "sending the request"
     HEAD = "waiting for the answer"
     BODY = "reading the answer's body"
+    FLUSH = "sending the rest of the request"
+
+
+class Upload(Enum):
+    """How much of a request has reached its receiver."""
+
+    PARTIAL = auto()
+    WRITTEN = auto()  # to the socket, whose send queue may still hold some
+    ACKNOWLEDGED = auto()
+    CLOSED_BY_RECEIVER = auto()
 
 
 class Zone:
@@ -78,14 +95,16 @@ class Call:
     key: Key
     ends_at = inf  # until it looks for a connection
     proxy: Proxy | None = None
-    proxy_addresses: list[str]  # the first is the current one
-    proxy_answer = b""
+    proxy_addresses: list[str]  # not tried yet
+    tls: Context  # for a new connection
+    upload = Upload.PARTIAL
+    error: BaseException | None = None  # what ended its client's part
 
     def __init__(self, outgoing: Outgoing, done: Done) -> None:
         self.outgoing, self.done = outgoing, done
         self.phase = Phase.QUEUED
         self.started_at = self.phase_at = monotonic()
-        self.phase_ends_at = self.connects_by = inf
+        self.phase_ends_at = inf
         self.lookup: Lookup | None = None
         self.connection: Connection | None = None
         self.detail: dict[str, object] = {}
@@ -119,7 +138,8 @@ class Call:
         """Record part of the response body. Return whether to read on."""
         self.body += data[: self._most_kept - len(self.body)]
         self.body_size += len(data)
-        return self.body_size < MAX_BODY_READ
+        # Hanging up on a receiver that echoes the request would keep it from reading the rest.
+        return self.body_size <= MAX_BODY_READ + 2 * len(self.outgoing.body)
 
     def header(self, key: str) -> str:
         """Return a response header, as ``Head.header`` does."""
@@ -129,26 +149,59 @@ class Call:
         """Return whether the response allows reuse and leaves no doubt about where it ends."""
         return self.head.allows_reuse and self.body_size < MAX_BODY_READ
 
+    def route(self) -> dict[str, object]:
+        """Return the details that hold for every request on its connection."""
+        return {name: self.detail[name] for name in ("ip", "proxy") if name in self.detail}
+
+    @property
+    def is_accepted(self) -> bool:
+        """Whether a status has arrived that can count as delivered."""
+        return self.status in SUCCESSES or self.status in self.outgoing.success_statuses
+
+    def check_upload(self) -> Upload:
+        """Update ``upload`` from the state of the socket, and return it."""
+        if self.upload is not Upload.ACKNOWLEDGED and self.connection:
+            if self.upload is Upload.WRITTEN and not self.connection.unacknowledged_bytes():
+                self.upload = Upload.ACKNOWLEDGED
+            elif self.connection.is_reset():
+                self.upload = Upload.CLOSED_BY_RECEIVER
+        return self.upload
+
     def reply(self, error: BaseException | None) -> Reply:
-        """Build the result. Once the head is complete, its status counts despite any error."""
+        """Build the result.
+
+        Once the head is complete, its status counts despite any error. But a success counts only
+        if the receiver has the whole request, or has itself closed the connection.
+        """
         latency = round((monotonic() - self.started_at) * 1000)
-        status, detail, message = self.status, self.detail.copy(), None
-        if error or status is None:
-            error = error or TransportError("the connection was closed without an answer")
-            failure = errors.explain(
-                error,
-                self.phase,
-                in_handshake=self.phase is Phase.TLS,
-                has_certificate=bool(self.outgoing.certificate),
-            )
-            message = clean_text(str(failure))
-            if status is None:
-                message += f" (the status line said {self.head.status})" if self.head.status else ""
-                detail |= failure.detail
-                return Reply(None, failure.error_class, message, latency_ms=latency, detail=detail)
+        status = self.status
+        if status is None:
+            said = f" (the status line said {self.head.status})" if self.head.status else ""
+            return self._failure(error, said, latency)
+        detail = self.detail.copy()
+        message = clean_text(str(self._explain(error))) if error else None
+        if self.is_accepted and self.check_upload() is not Upload.ACKNOWLEDGED:
+            if self.upload is not Upload.CLOSED_BY_RECEIVER:
+                return self._failure(error, f" (the server answered {status} {UNREAD})", latency)
+            detail["reason"] = CLOSED_EARLY
+            message = _CLOSED_EARLY_NOTE
         headers = self.head.pairs
         is_truncated = error is not None or self.body_size > self._most_kept
         return Reply(status, None, message, headers, self.body, is_truncated, latency, detail)
+
+    def _failure(self, error: BaseException | None, remark: str, latency: int) -> Reply:
+        failure = self._explain(error or TransportError("the connection was lost"))
+        message = clean_text(str(failure)) + remark
+        detail = self.detail | failure.detail
+        return Reply(None, failure.error_class, message, latency_ms=latency, detail=detail)
+
+    def _explain(self, error: BaseException) -> TransportError:
+        return errors.explain(
+            error,
+            self.phase,
+            in_handshake=self.phase is Phase.TLS,
+            has_certificate=bool(self.outgoing.certificate),
+        )
 
 
 def _remember(raw: bytes, head: Head) -> None:
@@ -168,7 +221,7 @@ class Client(Protocol):
     """An HTTP library bound to one connection. It works on a duplicate of the socket."""
 
     def start(self, call: Call) -> None:
-        """Begin the exchange, and have the transport's ``finish`` called when it ends."""
+        """Begin the exchange, and have the transport's ``end_exchange`` called when it ends."""
 
     def close(self) -> None:
         """Release the library's resources, even during an exchange."""
@@ -184,10 +237,30 @@ class Connection:
         self.poller = select.poll()
         self.poller.register(self.socket, select.POLLIN)
         self.ip = ip
-        self.key, self.certificate = call.key, call.outgoing.certificate
-        self.authority = call.outgoing.authority
-        self.route = {name: value for name, value in call.detail.items() if name in _ROUTE}
+        self.key = call.key
+        self.route: dict[str, object] = {}
+        self.is_reusable = True
+        self.idle_since = 0.0
+        self.idle_seconds = 0.0  # before its current request
         self.expires_at = monotonic() + MAX_AGE_SECONDS
         self.call: Call | None = call
         self.client: Client | None = None
         self.events = 0  # what the selector watches for
+
+    def unacknowledged_bytes(self) -> int:
+        """Return how much of what was written the peer still lacks, or 0 if that is unknown."""
+        try:
+            if sys.platform == "darwin":
+                return self.socket.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
+            count = fcntl.ioctl(self.socket, termios.TIOCOUTQ, bytes(4))
+            return int.from_bytes(count, sys.byteorder)
+        except OSError:
+            return 0
+
+    def is_reset(self) -> bool:
+        """Return whether the peer has closed both directions, so that it takes nothing more."""
+        try:
+            self.socket.getpeername()
+        except OSError:
+            return True
+        return False

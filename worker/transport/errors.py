@@ -9,7 +9,7 @@ import traceback
 from functools import partial
 from typing import Final
 
-from fencepost.deliveries.plain import NO_TLS
+from fencepost.deliveries.plain import NO_CIPHER, NO_TLS, OLD_TLS
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.models import ErrorClass, FailureCode
 from fencepost.subscriptions.egress import NOT_PUBLIC, EndpointRules
@@ -18,6 +18,9 @@ log = logging.getLogger(__name__)
 
 _LOCAL_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
 _NOT_TLS: Final = re.compile("wrong version number|record layer failure|packet length too long")
+_OLD_VERSION: Final = re.compile("unsupported protocol|alert protocol version")
+_NO_REASON: Final = re.compile("handshake failure|insufficient security")
+HANG_UPS: Final = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 _CERTIFICATE_ALERT: Final = re.compile(
     r"alert ((?:bad |unsupported )?certificate[a-z ]*|unknown ca|access denied)"
 )
@@ -34,8 +37,8 @@ class TransportError(FencepostError):
         self.detail = detail
 
 
-class StaleConnectionError(TransportError):
-    """The HTTP library found an idle connection closed before it had sent anything."""
+class NothingSentError(TransportError):
+    """A kept connection or TLS session failed before the request left, so a new one is tried."""
 
 
 class AddressForbiddenError(TransportError):
@@ -101,10 +104,29 @@ def with_advice(message: str, *, has_certificate: bool) -> TransportError:
         return TransportError(message, ErrorClass.TLS, code=FailureCode.CLIENT_CERTIFICATE)
     if _NOT_TLS.search(message):
         return TransportError(f"{message}; {NO_TLS}", ErrorClass.TLS, summary=NO_TLS)
-    if "handshake failure" in message:  # all that TLS 1.2 says when a certificate is missing
+    if _OLD_VERSION.search(message):
+        return TransportError(f"{message}; {OLD_TLS}", ErrorClass.TLS, summary=OLD_TLS)
+    if _NO_REASON.search(message):  # all that TLS 1.2 says when a certificate is missing
         which = "another" if has_certificate else "a"
         message = f"{message}; the server may require {which} client certificate"
     return TransportError(message, ErrorClass.TLS)
+
+
+def failed_handshake(error: OSError, socket: ssl.SSLSocket, *, legacy_ciphers: bool) -> Exception:
+    """Return the error to report. A server that has chosen no cipher wants no certificate yet."""
+    kind, message = _describe(error, "", in_handshake=True)
+    if socket.cipher() or kind is not ErrorClass.TLS:
+        return error
+    if _NO_REASON.search(message):
+        summary = f"the server accepts {NO_CIPHER}, or does not serve this name"
+    elif isinstance(error, HANG_UPS):  # Windows sends no alert
+        summary = f"the server hung up; it may be down, or accept {NO_CIPHER}"
+    else:
+        return error
+    message = f"{message}; {summary}"
+    if not legacy_ciphers:
+        message += "; if it has only RSA key exchange, set FENCEPOST_LEGACY_CIPHERS=1 for workers"
+    return TransportError(message, ErrorClass.TLS, summary=summary)
 
 
 def is_local_fault(error: BaseException) -> bool:
@@ -117,6 +139,8 @@ def _describe(error: BaseException, phase: str, *, in_handshake: bool) -> tuple[
     reason = getattr(error, "strerror", None) or type(error).__name__
     if isinstance(error, ssl.SSLError) and getattr(error, "reason", None):
         reason = error.reason.lower().replace("_", " ")
+    elif isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
+        reason = "the connection was closed"
     match error:
         case InvalidInputError():
             is_header = error.field == "headers"

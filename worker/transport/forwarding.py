@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import ssl
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from ipaddress import ip_network
 from queue import SimpleQueue
@@ -14,10 +14,10 @@ from uuid import uuid4
 from fencepost.models import Lease, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import read_own_url
-from fencepost.worker.transport.call import Inspected, split_target
+from fencepost.worker.transport.call import Call, Inspected, split_target
 from fencepost.worker.transport.native import NativeTransport
 from fencepost.worker.transport.resolver import Resolver
-from fencepost.worker.transport.tls import tls_context
+from fencepost.worker.transport.tls import Context, Profile, tls_context
 
 
 class _NoGuard(EndpointRules):
@@ -34,20 +34,34 @@ class _Forwarding(NativeTransport):
     def __post_init__(self, concurrency: int) -> None:
         super().__post_init__(concurrency)
         self._own_zone.parse_url = lambda url: split_target(read_own_url(url))
-        self.contexts.usual = context = tls_context(self.trust)
+
+    def _tls_context(self, call: Call) -> Context:
+        profile = Profile(has_underscore=self.verifies and "_" in call.endpoint.host)
+        context = tls_context(self.trust, profile, legacy_ciphers=self.legacy_ciphers)
         if not self.verifies:
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
+        return Context(context)
 
 
 def forward(
-    url: str, headers: Mapping[str, str], body: bytes, *, deadline: float, verify: bool = True
+    url: str,
+    headers: Mapping[str, str],
+    body: bytes,
+    *,
+    deadline: float,
+    verify: bool = True,
+    success_statuses: Collection[int] = (),
 ) -> Reply:
     """POST once, on a new connection, without a proxy and without the address guard."""
     loopback = ip_network("127.0.0.0/8"), ip_network("::1")
     rules = _NoGuard(allow_http=True, allow_networks=loopback)
-    transport = _Forwarding(Resolver(rules), rules, deadline, deadline, 1, verifies=verify)
+    transport = _Forwarding(
+        Resolver(rules), rules, deadline, deadline, 1, legacy_ciphers=True, verifies=verify
+    )
     by_name = {name.lower(): (name, value) for name, value in (*_login(url), *headers.items())}
     request = Inspected(Lease(uuid4(), "", 0), url, tuple(by_name.values()), body)
+    request.success_statuses = success_statuses
     replies: SimpleQueue[Reply] = SimpleQueue()
     try:
         transport.send(request, lambda _, reply: replies.put(reply))

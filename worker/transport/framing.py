@@ -31,10 +31,12 @@ class Answer:
         self._is_chunked = self._in_trailers = False
         self._framing_bytes = 0
 
-    @property
-    def ends_with_connection(self) -> bool:
-        """Whether the end of the connection completes it."""
-        return self._call.status is not None and self._left is None
+    def end(self, send_error: OSError | None = None) -> None:
+        """Take the end of the connection. Raise an error unless that completes the response."""
+        if self._call.status is None:
+            raise send_error or errors.TransportError("the connection was closed without an answer")
+        if self._left is not None:
+            raise cut_off()
 
     def add(self, data: bytes) -> bool:
         """Take more bytes, and return whether all that is wanted has been read."""
@@ -53,13 +55,15 @@ class Answer:
     def _read_head(self) -> bool:
         call = self._call
         while call.status is None:
-            blank = _BLANK_LINE.search(self.unread)
-            end = blank.end() if blank else self.unread.rfind(b"\n") + 1
+            end = self.unread.rfind(b"\n") + 1
             if not end:
                 if len(self.unread) > MAX_LINE_BYTES:
                     raise errors.bad_response("its head is too long")
                 return False
-            lines, self.unread = _LINE.findall(self.unread, 0, end), self.unread[end:]
+            if blank := _BLANK_LINE.search(self.unread):
+                end = blank.end()
+            lines = _LINE.findall(self.unread, 0, end)
+            self.unread = self.unread[end:]
             call.add_head(lines)
         self._choose_framing()
         return True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import ssl
-import time
+from contextlib import suppress
 from functools import partial
 from math import inf
 from selectors import EVENT_READ, EVENT_WRITE
@@ -13,12 +13,9 @@ from typing import Final, cast
 from fencepost.subscriptions.urls import Endpoint
 from fencepost.worker.transport import errors
 from fencepost.worker.transport.base import Transport
-from fencepost.worker.transport.call import Call, Connection, Phase
-from fencepost.worker.transport.framing import Answer, cut_off
-from fencepost.worker.transport.tls import Contexts
+from fencepost.worker.transport.call import Call, Connection, Phase, Upload
+from fencepost.worker.transport.framing import Answer
 
-_MOST_SESSIONS: Final = 1000
-_SESSION_SECONDS: Final = 3600  # or until the certificate expires: a resumption does not check it
 _READ_BYTES: Final = 16 * 1024  # a whole record of TLS
 _JOINED_BYTES: Final = 16 * 1024  # a larger body is not copied to go with its head
 _USUAL_HEADERS: Final = (
@@ -26,6 +23,8 @@ _USUAL_HEADERS: Final = (
     ("accept-encoding", ("Accept-Encoding", "identity")),
 )
 _WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_IDENTITY_REFUSED: Final = frozenset({400, 401, 403, 421})
+"""Statuses that may be about the handshake. A resumed session would get the same verdict."""
 
 
 class NativeTransport(Transport):
@@ -34,12 +33,7 @@ class NativeTransport(Transport):
     name = "native"
 
     def _set_up(self) -> partial[_Client]:
-        self.contexts = Contexts(self.trust)
-        self.sessions: dict[object, tuple[ssl.SSLContext, ssl.SSLSession, float]] = {}
         return partial(_Client, self)
-
-    def _tear_down(self) -> None:
-        self.sessions.clear()
 
     def _drive(self, ready: list[Connection], /) -> float:
         for connection in ready:
@@ -51,35 +45,47 @@ class NativeTransport(Transport):
 class _Client:
     """One connection's requests, one after the other."""
 
-    _answer: Answer
-
     def __init__(self, transport: NativeTransport, connection: Connection, to: Endpoint) -> None:
         self._transport, self._connection = transport, connection
         self._usual_headers = (("host", ("Host", to.origin.partition("://")[2])), *_USUAL_HEADERS)
         self._socket: socket.socket = connection.socket.dup()
         self._unsent: list[memoryview] = []
         self._send_error: OSError | None = None
-        self._has_new_session = False
+        self._answer: Answer | None = None  # while it is being read
+        self._offered_session = False
+        self._is_session_unproven = False  # from the handshake to the first response
 
     def start(self, call: Call) -> None:
         body, head = call.outgoing.body, self._head(call)
         parts = [head + body] if len(body) <= _JOINED_BYTES else [head, body]
-        self._unsent, self._answer = [memoryview(part) for part in parts], Answer(call)
+        self._unsent = [memoryview(part) for part in parts]
+        self._answer = Answer(call)
         if call.phase is Phase.TLS:
             self._wrap(call)
             self.go_on(call)
-        elif self._write(call, is_first=True):
-            self._read(call)
+        else:
+            self._write(call, may_be_stale=bool(call.detail["reused"]))
 
     def go_on(self, call: Call) -> None:
         """Do what the socket is ready for."""
         if call.phase is Phase.TLS:
-            if self._shake_hands(call) and self._write(call):
-                self._read(call)
+            if self._handshake(call):
+                self._write(call)
             return
         if self._unsent:
             self._write(call)
-        self._read(call)
+        if self._answer:
+            self._read(call, self._answer)
+        else:
+            self._transport.skip_input(self._connection)
+        if self._answer:
+            return
+        if self._unsent and call.is_accepted:  # a receiver may answer first and read afterwards
+            call.phase = Phase.SEND
+            return
+        if call.upload is Upload.PARTIAL:
+            self._connection.is_reusable = False
+        self._transport.end_exchange(call)
 
     def _head(self, call: Call) -> bytes:
         headers = call.outgoing.headers
@@ -90,82 +96,95 @@ class _Client:
         return f"POST {call.target} HTTP/1.1\r\n{lines}Content-Length: {length}\r\n\r\n".encode()
 
     def _wrap(self, call: Call) -> None:
-        context = self._transport.contexts.of(call.outgoing)
-        made_by, session, until = self._transport.sessions.get(call.key, (None, None, 0))
-        if made_by is not context or time.time() >= until:
-            session = None
-        self._socket = context.wrap_socket(
+        session = call.tls.session(call.key)
+        self._offered_session = session is not None
+        self._is_session_unproven = True
+        self._socket = call.tls.wrap_socket(
             self._socket,
             server_hostname=call.endpoint.host.removesuffix("."),
             do_handshake_on_connect=False,
             session=session,
         )
 
-    def _shake_hands(self, call: Call) -> bool:
+    def _handshake(self, call: Call) -> bool:
+        """Continue the handshake, and return whether it is complete."""
         tls = cast("ssl.SSLSocket", self._socket)
         try:
             tls.do_handshake()
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as wanted:
             self._watch(writes=isinstance(wanted, ssl.SSLWantWriteError))
             return False
-        self._has_new_session = not tls.session_reused
+        except OSError as error:
+            if self._offered_session:
+                call.tls.stop_resuming(call.key)
+                raise errors.NothingSentError("the TLS session was refused") from None
+            legacy = self._transport.legacy_ciphers
+            raise errors.failed_handshake(error, tls, legacy_ciphers=legacy) from None
         call.enter(Phase.SEND, "tls_ms")
         return True
 
-    def _write(self, call: Call, *, is_first: bool = False) -> bool:
-        """Send what fits. Return whether that failed: an answer or an alert may still be there."""
+    def _write(self, call: Call, *, may_be_stale: bool = False) -> None:
+        """Send what fits. An error is kept for later: a response or an alert may explain it."""
         unsent = self._unsent
         try:
             while unsent:
-                unsent[0], is_first = unsent[0][self._socket.send(unsent[0]) :], False
+                sent = self._socket.send(unsent[0])
+                may_be_stale = False
+                unsent[0] = unsent[0][sent:]
                 if not unsent[0]:
                     del unsent[0]
+            call.upload = Upload.WRITTEN
             if call.phase is Phase.SEND:
                 call.phase = Phase.HEAD
         except _WOULD_BLOCK:
             pass
         except OSError as error:
-            if is_first and call.detail["reused"]:
-                raise errors.StaleConnectionError("the connection was closed") from None
+            if may_be_stale:
+                raise errors.NothingSentError("the connection was closed") from None
+            if errors.is_local_fault(error):
+                raise
             self._send_error = error
             unsent.clear()
-        self._watch(writes=bool(unsent))
-        return self._send_error is not None
+        if self._answer:
+            self._watch(writes=bool(unsent))
 
     def _watch(self, *, writes: bool) -> None:
         events = EVENT_READ | EVENT_WRITE if writes else EVENT_READ
-        if self._connection.events != events:
-            self._transport.watch(self._connection, events)
+        self._transport.watch(self._connection, events)
 
-    def _read(self, call: Call) -> None:
+    def _read(self, call: Call, answer: Answer) -> None:
         """Read once, so that a receiver that never stops talking keeps nobody waiting."""
         try:
             data = self._socket.recv(_READ_BYTES)
+            if not data:
+                self._connection.is_reusable = False
+                answer.end(self._send_error)
+            elif not answer.add(data):
+                return
         except _WOULD_BLOCK:
             return
-        if not data:
-            if not self._answer.ends_with_connection:
-                closed = errors.TransportError("the connection was closed without an answer")
-                raise cut_off() if call.status else self._send_error or closed
-            self._transport.finish(call, None)
-        elif self._answer.add(data):
-            if self._has_new_session:
-                self._keep_session(call)
-            is_clean = not (self._unsent or self._send_error or self._answer.unread)
-            del self._answer  # or an idle connection keeps the payload
-            self._transport.finish(call, None, reusable=is_clean)
+        except (OSError, errors.TransportError) as error:
+            if call.status is None:
+                raise
+            call.error = error.with_traceback(None)  # its frames refer to the call
+        self._answer = None
+        if answer.unread:
+            self._connection.is_reusable = False
+        if self._is_session_unproven:
+            self._judge_session(call)
 
-    def _keep_session(self, call: Call) -> None:
-        """TLS 1.3 sends its tickets after the handshake, so they have come with the answer."""
-        tls, sessions = cast("ssl.SSLSocket", self._socket), self._transport.sessions
-        self._has_new_session = False
-        sessions.pop(call.key, None)
-        if (session := tls.session) and (certificate := tls.getpeercert()):
-            expires = ssl.cert_time_to_seconds(cast("str", certificate["notAfter"]))
-            sessions[call.key] = tls.context, session, min(expires, time.time() + _SESSION_SECONDS)
-            if len(sessions) > _MOST_SESSIONS:
-                del sessions[next(iter(sessions))]
+    def _judge_session(self, call: Call) -> None:
+        """Keep a session that has worked. In TLS 1.3, its ticket comes with the first response."""
+        tls = cast("ssl.SSLSocket", self._socket)
+        self._is_session_unproven = False
+        if call.status is None or call.status in _IDENTITY_REFUSED:
+            call.tls.forget_session(call.key)
+        elif not tls.session_reused:
+            with suppress(OSError, ValueError):  # the connection has already failed
+                call.tls.keep_session(call.key, tls)
 
     def close(self) -> None:
+        if self._is_session_unproven and self._connection.call:
+            self._judge_session(self._connection.call)
         self._unsent.clear()
         self._socket.close()

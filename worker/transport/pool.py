@@ -3,6 +3,7 @@
 A request that meets the host's close on the way fails, and cannot be sent again without a new
 attempt. So a connection is used only after a pause that its host has announced, or that another
 connection has outlasted. One that has waited longer stays open, to show what the host does.
+What it shows overrides the announcement, which a proxy may have passed on from its backend.
 """
 
 from __future__ import annotations
@@ -15,9 +16,12 @@ from typing import Final, Generic, NamedTuple, TypeVar
 MOST_IDLE, CROWDED = 800, 200
 LONGEST_IDLE_SECONDS: Final = 55.0  # many proxies close at 60, and firewalls forget in silence
 _ASSUMED_SECONDS: Final = 2.5  # so used for 1.5: gunicorn closes after 2 s, and others later
+_SHORTEST_TIMEOUT: Final = 0.1  # a connection that dies sooner did not die of being idle
+_DISTRUST_SECONDS: Final = 3600.0
 _MOST_HOSTS: Final = 20_000
 
 _C = TypeVar("_C")
+_V = TypeVar("_V")
 
 
 def with_margin(seconds: float) -> float:
@@ -25,11 +29,23 @@ def with_margin(seconds: float) -> float:
     return max(seconds - 1, seconds / 2)
 
 
+def idle_limit(announced: float | None) -> float:
+    """Return how long an idle connection stays open."""
+    return LONGEST_IDLE_SECONDS if announced is None else min(announced, LONGEST_IDLE_SECONDS)
+
+
+def _remember(by_host: dict[Hashable, _V], host: Hashable, value: _V) -> None:
+    by_host.pop(host, None)
+    by_host[host] = value
+    if len(by_host) > _MOST_HOSTS:
+        del by_host[next(iter(by_host))]
+
+
 class _Idle(NamedTuple):
     host: Hashable
     since: float
     until: float
-    is_announced: bool
+    assumed_pause: float  # counts as safe until the host has shown otherwise
 
 
 @dataclass(slots=True)
@@ -38,15 +54,15 @@ class Pool(Generic[_C]):
 
     _idle: dict[_C, _Idle] = field(default_factory=dict)  # oldest first, as in each host's
     _by_host: dict[Hashable, dict[_C, None]] = field(default_factory=dict)
-    _kept_for: dict[Hashable, float] = field(default_factory=dict)
+    _safe_pause: dict[Hashable, float] = field(default_factory=dict)
+    _pause_cap: dict[Hashable, tuple[float, float]] = field(default_factory=dict)  # with its expiry
 
     def add(
         self, connection: _C, host: Hashable, now: float, *, announced: float | None, until: float
     ) -> _C | None:
         """Keep a connection up to ``until``. Return the oldest one if there are too many."""
-        seconds = LONGEST_IDLE_SECONDS if announced is None else announced
-        idle = _Idle(host, now, min(now + seconds, until), announced is not None)
-        self._idle[connection] = idle
+        assumed = with_margin(_ASSUMED_SECONDS) if announced is None else announced
+        self._idle[connection] = _Idle(host, now, min(now + idle_limit(announced), until), assumed)
         self._by_host.setdefault(host, {})[connection] = None
         return next(iter(self._idle)) if len(self._idle) > MOST_IDLE else None
 
@@ -65,11 +81,15 @@ class Pool(Generic[_C]):
         """Return the host's connection that was used last, if it is safe to use."""
         if not (connections := self._by_host.get(host)):
             return None
-        outlasted = now - self._idle[next(iter(connections))].since
-        safe = with_margin(max(outlasted, self._kept_for.get(host, _ASSUMED_SECONDS)))
+        oldest = self._idle[next(iter(connections))]
+        outlasted = with_margin(now - oldest.since)
+        safe = max(outlasted, self._safe_pause.get(host, oldest.assumed_pause))
+        cap, expires_at = self._pause_cap.get(host, (inf, 0))
+        if now < expires_at:
+            safe = min(safe, cap)
         for connection in reversed(connections):
             idle = self._idle[connection]
-            if not idle.is_announced and now - idle.since > safe:
+            if now - idle.since > safe:
                 break
             if now < idle.until:
                 return connection
@@ -83,11 +103,29 @@ class Pool(Generic[_C]):
         del others[connection]
         if not others:
             del self._by_host[idle.host]
-        if by_host or now - idle.since > self._kept_for.get(idle.host, _ASSUMED_SECONDS):
-            self._kept_for.pop(idle.host, None)
-            self._kept_for[idle.host] = now - idle.since
-            if len(self._kept_for) > _MOST_HOSTS:
-                del self._kept_for[next(iter(self._kept_for))]
+        pause = with_margin(now - idle.since)
+        if by_host or pause > self._safe_pause.get(idle.host, idle.assumed_pause):
+            _remember(self._safe_pause, idle.host, pause)
+
+    def take_all(self, host: Hashable) -> list[_C]:
+        """Remove and return a host's connections, and learn nothing from their age."""
+        connections = list(self._by_host.pop(host, ()))
+        for connection in connections:
+            del self._idle[connection]
+        return connections
+
+    def note_close(self, host: Hashable, pause: float) -> None:
+        """Learn from a connection that was taken after a pause, and turned out to be closed."""
+        if pause >= _SHORTEST_TIMEOUT:
+            _remember(self._safe_pause, host, with_margin(pause))
+
+    def note_silence(self, host: Hashable, pause: float, now: float) -> None:
+        """Learn from a connection that was taken after a pause, and brought no response.
+
+        A firewall may have forgotten it. Idle connections cannot show that, so the pause is capped.
+        """
+        if pause > _ASSUMED_SECONDS:
+            _remember(self._pause_cap, host, (pause / 2, now + _DISTRUST_SECONDS))
 
     def expired(self, now: float) -> list[_C]:
         """Return the connections whose time is over."""

@@ -63,7 +63,7 @@ def fault(what: str) -> LocalFaultError:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Why the proxy opened no tunnel to one target."""
+    """Why one address could not be reached, directly or by the proxy."""
 
     reason: str
     error_class: ErrorClass = ErrorClass.CONNECT

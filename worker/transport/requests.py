@@ -7,6 +7,7 @@ import io
 import logging
 import ssl
 import threading
+from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
@@ -17,9 +18,8 @@ from requests.adapters import HTTPAdapter
 
 from fencepost.subscriptions.urls import Endpoint
 from fencepost.worker.transport import base, errors
-from fencepost.worker.transport.call import Call, Connection, Phase
+from fencepost.worker.transport.call import Call, Connection, Phase, Upload
 from fencepost.worker.transport.head import MAX_LINE_BYTES
-from fencepost.worker.transport.tls import Contexts
 
 
 class RequestsTransport(base.Transport):
@@ -29,13 +29,13 @@ class RequestsTransport(base.Transport):
 
     def _set_up(self) -> partial[_Adapter]:
         logging.getLogger("urllib3").setLevel(logging.CRITICAL)  # logged paths can contain tokens
-        self.contexts = Contexts(self.trust)
         self._jobs: SimpleQueue[_Adapter | None] = SimpleQueue()
         self._threads: list[threading.Thread] = []
         self.busy: set[_Adapter] = set()
         return partial(_Adapter, self)
 
     def _tear_down(self) -> None:
+        super()._tear_down()
         self._jobs.put(None)
         for thread in self._threads:
             thread.join()
@@ -62,11 +62,19 @@ class RequestsTransport(base.Transport):
 
     def _done(self, adapter: _Adapter, error: BaseException | None) -> None:
         self.busy.remove(adapter)
-        if adapter.call.connection is None:  # aborted in the meantime
+        call = adapter.call
+        if call.connection is None:  # aborted in the meantime
             adapter.close()
+            return
         # Stray bytes that TLS has already decrypted do not show on the socket.
         has_excess = isinstance(adapter.socket, ssl.SSLSocket) and adapter.socket.pending()
-        self.finish(adapter.call, error, reusable=not has_excess)
+        if has_excess or call.upload is Upload.PARTIAL:
+            call.connection.is_reusable = False
+        if call.status is None:
+            self.finish(call, error)
+        else:
+            call.error = error
+            self.end_exchange(call)
 
 
 class _Adapter(HTTPAdapter):
@@ -79,6 +87,7 @@ class _Adapter(HTTPAdapter):
         self.socket = connection.socket.dup()
         self.socket.setblocking(True)  # the loop enforces the deadlines
         self._transport = transport
+        self._connection = connection
         self._pool = urllib3.HTTPConnectionPool(connection.ip, to.port, adapter=self)
         self._pool.ConnectionCls = _PinnedConnection
 
@@ -87,15 +96,13 @@ class _Adapter(HTTPAdapter):
 
     def start(self, call: Call) -> None:
         self.call = call
+        self._transport.watch(self._connection, 0)
         self._transport.submit(self)
 
     def exchange(self) -> None:
         call, endpoint = self.call, self.call.endpoint
         if call.phase is Phase.TLS:
-            name = endpoint.host.removesuffix(".")
-            context = self._transport.contexts.of(call.outgoing)
-            self.socket = context.wrap_socket(self.socket, server_hostname=name)
-            call.enter(Phase.SEND, "tls_ms")
+            self._handshake(call)
         request = requests.PreparedRequest()
         request.method, request.url, request.body = "POST", endpoint.origin, call.outgoing.body
         # Firewalls with the OWASP core rules reject requests without Accept.
@@ -105,6 +112,17 @@ class _Adapter(HTTPAdapter):
         with self.send(request, stream=True) as response:
             while (data := response.raw.read1(16 * 1024)) and call.add_body(data):
                 pass
+
+    def _handshake(self, call: Call) -> None:
+        name = call.endpoint.host.removesuffix(".")
+        tls = call.tls.wrap_socket(self.socket, server_hostname=name, do_handshake_on_connect=False)
+        self.socket = tls
+        try:
+            tls.do_handshake()
+        except OSError as error:
+            legacy = self._transport.legacy_ciphers
+            raise errors.failed_handshake(error, tls, legacy_ciphers=legacy) from None
+        call.enter(Phase.SEND, "tls_ms")
 
     def close(self) -> None:
         if self not in self._transport.busy:
@@ -120,16 +138,14 @@ class _PinnedConnection(urllib3.connection.HTTPConnection):
 
     def connect(self) -> None:
         if self._adapter.call.detail["reused"]:
-            raise errors.StaleConnectionError("the connection was closed")
+            raise errors.NothingSentError("the connection was closed")
         self.sock = self._adapter.socket
 
-    def send(self, data: Any) -> None:  # noqa: ANN401
-        try:
-            super().send(data)
-        except ssl.SSLEOFError:
-            # In TLS 1.3 a server rejects the client's certificate after the handshake.
-            self.sock.recv(1)  # raises its alert, if there is one
-            raise
+    def request(self, *args: Any, **options: Any) -> None:  # noqa: ANN401
+        # A server that hangs up may have sent a response first, or an alert about our certificate.
+        with suppress(*errors.HANG_UPS):
+            super().request(*args, **options)
+            self._adapter.call.upload = Upload.WRITTEN
 
     def putrequest(self, method: str, _url: str, *args: bool, **options: bool) -> None:  # type: ignore[override]
         call = self._adapter.call

@@ -3,51 +3,162 @@
 from __future__ import annotations
 
 import os
+import re
 import ssl
-from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import cache, lru_cache, partial
+import time
+from collections.abc import Hashable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
+from typing import Final, NamedTuple, cast
 
 import certifi
 
-from fencepost.models import Outgoing
+from fencepost import trust
 from fencepost.worker.transport import errors
+
+MAX_CONTEXTS: Final = 256
+_MAX_SESSIONS: Final = 1000
+_SESSION_SECONDS: Final = 3600  # or until the certificate expires: a resumption does not check it
+_PEM_BLOCK: Final = re.compile(r"-----BEGIN [A-Z0-9 ]+-----[^-]+-----END [A-Z0-9 ]+-----")
+
+
+class Profile(NamedTuple):
+    """What gives an endpoint a context of its own."""
+
+    certificate: tuple[str, str] | None = None
+    authority: str | None = None
+    has_underscore: bool = False
+
+
+class Context:
+    """An ``SSLContext``, and for each host the session that it can resume."""
+
+    def __init__(self, context: ssl.SSLContext) -> None:
+        self.wrap_socket = context.wrap_socket
+        self._sessions: dict[Hashable, tuple[ssl.SSLSession | None, float]] = {}
+
+    def session(self, host: Hashable) -> ssl.SSLSession | None:
+        """Return the session to offer a host."""
+        session, until = self._sessions.get(host, (None, 0))
+        return session if time.time() < until else None
+
+    def keep_session(self, host: Hashable, socket: ssl.SSLSocket) -> None:
+        """Remember a connection's session, unless the host has recently failed to resume one."""
+        previous, until = self._sessions.get(host, (None, 0))
+        if previous is None and time.time() < until:
+            return
+        if (session := socket.session) and (certificate := socket.getpeercert()):
+            expires = ssl.cert_time_to_seconds(cast("str", certificate["notAfter"]))
+            self._store(host, session, min(expires, time.time() + _SESSION_SECONDS))
+
+    def forget_session(self, host: Hashable) -> None:
+        """Make the next handshake with a host a full one."""
+        if self.session(host):
+            del self._sessions[host]
+
+    def stop_resuming(self, host: Hashable) -> None:
+        """Offer a host no session for an hour."""
+        self._store(host, None, time.time() + _SESSION_SECONDS)
+
+    def _store(self, host: Hashable, session: ssl.SSLSession | None, until: float) -> None:
+        self._sessions.pop(host, None)
+        self._sessions[host] = session, until
+        if len(self._sessions) > _MAX_SESSIONS:
+            del self._sessions[next(iter(self._sessions))]
 
 
 class Contexts:
-    """Loads the authorities once, and remembers the contexts of endpoints that have their own."""
+    """Caches contexts. Endpoints' own are loaded in a thread, since one can take 100 ms."""
 
-    def __init__(self, trust: Path | None) -> None:
-        self.usual = _shared_context(trust)
-        self._own = lru_cache(maxsize=256)(partial(tls_context, trust))
+    def __init__(self, ca_file: Path | None, *, legacy_ciphers: bool) -> None:
+        self._ca_file = ca_file
+        self._legacy_ciphers = legacy_ciphers
+        self._usual = Context(_shared_context(ca_file, Profile(), legacy_ciphers=legacy_ciphers))
+        self._own: dict[Profile, Future[Context]] = {}  # least recently used first
+        self._loader = ThreadPoolExecutor(1, "certificates")
 
-    def of(self, request: Outgoing) -> ssl.SSLContext:
-        """Return the context for a request's client certificate and authority."""
-        own = request.certificate, request.authority
-        return self._own(*own) if any(own) else self.usual
+    def get(self, profile: Profile) -> Context | Future[Context]:
+        """Return a profile's context, or a future while it is being loaded."""
+        if not any(profile):
+            return self._usual
+        future = self._own.pop(profile, None)
+        if future is None or (future.done() and future.exception()):
+            future = self._start_loading(profile)
+        self._own[profile] = future
+        while len(self._own) > MAX_CONTEXTS and next(iter(self._own.values())).done():
+            del self._own[next(iter(self._own))]
+        return future.result() if future.done() else future
+
+    def close(self) -> None:
+        """Stop the thread."""
+        self._loader.shutdown(cancel_futures=True)
+
+    def _start_loading(self, profile: Profile) -> Future[Context]:
+        try:
+            return self._loader.submit(self._load, profile)
+        except RuntimeError:
+            raise errors.LocalFaultError("no thread could be started") from None
+
+    def _load(self, profile: Profile) -> Context:
+        return Context(tls_context(self._ca_file, profile, legacy_ciphers=self._legacy_ciphers))
 
 
-def tls_context(
-    trust: Path | None, certificate: tuple[str, str] | None = None, authority: str | None = None
-) -> ssl.SSLContext:
-    """Create a context that trusts the system's and certifi's authorities, or the given one."""
-    context = ssl.create_default_context(cafile=None if authority else trust, cadata=authority)
-    if certificate:
-        with _piped(certificate[0]) as chain, _piped(certificate[1]) as key:
+def tls_context(ca_file: Path | None, profile: Profile, *, legacy_ciphers: bool) -> ssl.SSLContext:
+    """Create a context that trusts the profile's authority, else the file's, else the defaults."""
+    context = trust.empty_context(
+        has_underscore=profile.has_underscore, legacy_ciphers=legacy_ciphers
+    )
+    if profile.authority:
+        context.load_verify_locations(cadata=profile.authority)
+    elif ca_file:
+        context.load_verify_locations(ca_file)
+    elif profile.certificate:
+        _load_default_authorities_lazily(context)
+    else:
+        trust.load_default_authorities(context)
+    if profile.certificate:
+        with _piped(profile.certificate[0]) as chain, _piped(profile.certificate[1]) as key:
             context.load_cert_chain(chain, key, password="")  # never prompt
-    if trust is None and authority is None:
-        context.load_verify_locations(certifi.where())
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.post_handshake_auth = True  # how TLS 1.3 servers ask for a certificate for one path
     context.set_alpn_protocols(["http/1.1"])
-    # Verify as curl and browsers do. Python's defaults for both flags changed in 3.13.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    # Without this, OpenSSL 3 stops writing to a server that has shut down only its sending side.
+    context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
     return context
 
 
 _shared_context = cache(tls_context)
+
+
+def _load_default_authorities_lazily(context: ssl.SSLContext) -> None:
+    """Parse only the authorities that OpenSSL cannot look up in the system's directory.
+
+    Contexts cannot share what they have parsed, and all authorities together take 1 MB.
+    """
+    paths = ssl.get_default_verify_paths()
+    directories = os.environ.get(paths.openssl_capath_env, paths.openssl_capath)
+    if directories:
+        context.load_verify_locations(capath=directories)
+    for pem in _missing_from(paths.capath, paths.cafile, certifi.where()):
+        with _piped(pem) as path, suppress(ssl.SSLError):  # a bundle may also hold a key
+            context.load_verify_locations(path)
+
+
+@cache
+def _missing_from(directory: str | None, *bundles: str | None) -> list[str]:
+    """Return the certificates of the bundles that a directory of hashed names lacks."""
+    hashed = Path(directory).glob("????????.0") if directory else ()
+    present = {pem for path in hashed for pem in _pem_blocks(path)[:1]}
+    wanted = [pem for bundle in bundles if bundle for pem in _pem_blocks(Path(bundle))]
+    return [pem for pem in dict.fromkeys(wanted) if pem not in present]
+
+
+def _pem_blocks(path: Path) -> list[str]:
+    try:
+        return _PEM_BLOCK.findall(path.read_text("ascii", "ignore"))
+    except (FileNotFoundError, PermissionError):  # OpenSSL skips these too
+        return []
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from support.ports import free_port
 from support.proxy import tinyproxy
 from support.receiver import Answer, Receiver, in_turn
 from support.sending import Sending, demanding, pem
+from support.transports import PeerServer
 
 pytestmark = pytest.mark.slow
 
@@ -159,3 +160,21 @@ def test_a_certificate_is_announced_once_per_stage(records):
         "UPDATE webhook_subscriptions SET certificate_expires_at = %s", (ends + timedelta(60),)
     )
     assert [due(43), due(71)] == [[], ["expiring"]]
+
+
+def test_a_request_that_was_cut_short_is_delivered_only_if_its_receiver_hung_up(sending):
+    def play(peer):
+        peer.read_head()
+        peer.send(b"HTTP/1.1 409 Seen\r\nContent-Length: 0\r\n\r\n")
+        if peer.number == 1:
+            peer.pause()
+
+    rules = {"success_statuses": [409], "failure_text": "oops", "deadline_seconds": 1}
+    with PeerServer(play).with_small_buffer() as server, sending.worker():
+        sending.subscribe(server.url, **rules)
+        sending.db.execute("SELECT webhook_publish_json('a.b', to_jsonb(repeat('x', 30000)))")
+        note = "the receiver closed the connection without reading the whole request"
+        assert sending.rows("DELIVERED") == [(409, note)]
+    status, message = sending.rows("FAILED")[0]
+    assert status is None
+    assert message.endswith("(the server answered 409 but had not read the whole request)")

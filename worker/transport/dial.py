@@ -1,0 +1,208 @@
+"""Opens a request's connection by racing its host's addresses, as RFC 8305 describes."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import chain, zip_longest
+from math import inf
+from selectors import EVENT_READ, EVENT_WRITE
+from time import monotonic
+from typing import Final
+
+from fencepost.deliveries.retry import clean_text
+from fencepost.models import ErrorClass
+from fencepost.subscriptions.egress import read_address
+from fencepost.worker.transport import errors, proxy
+from fencepost.worker.transport.call import Call, Connection, Phase
+from fencepost.worker.transport.errors import TransportError
+from fencepost.worker.transport.head import MAX_LINE_BYTES, Head
+from fencepost.worker.transport.proxy import Proxy, Refusal
+
+MAX_ADDRESSES: Final = 4  # tried per host
+HEAD_START_SECONDS: Final = 0.25  # that each address gets before the next one is tried too
+_NO_ANSWER: Final = Refusal("no answer", ErrorClass.TIMEOUT)
+
+
+def interleave(ips: tuple[str, ...]) -> list[str]:
+    """Return the addresses to try, alternating between IPv6 and IPv4: either may be broken."""
+    preferred = [ip for ip in ips if (":" in ip) == (":" in ips[0])]
+    pairs = zip_longest(preferred, [ip for ip in ips if (":" in ip) != (":" in ips[0])])
+    return [ip for ip in chain(*pairs) if ip][:MAX_ADDRESSES]
+
+
+@dataclass(eq=False)
+class Dial:
+    """The race for one call's connection. Its methods raise a TransportError when it is lost.
+
+    With a proxy there are two races: among the proxy's addresses, and then among tunnels from the
+    winner to the endpoint's addresses. The call's phase says which one is running.
+    """
+
+    call: Call
+    seconds: float  # for TCP and TLS together
+    watch: Callable[[Connection, int], None]
+    discard: Callable[[Connection], None]
+    proxy_answers: proxy.Answers
+    ends_at: float = inf
+    wakes_at: float = inf  # when to call ``on_timer``
+    _racing: dict[Connection, str] = field(default_factory=dict)  # with the address it is for
+    _tunnels: dict[Connection, bytes] = field(default_factory=dict)  # with the response so far
+    _proxy_ip: str | None = None
+    _refused: tuple[str, Refusal] | None = None  # says more than another address's silence
+
+    def start(self) -> None:
+        """Connect to the first address."""
+        self.ends_at = monotonic() + self.seconds
+        self._try_next()
+
+    def on_timer(self) -> None:
+        """Add the next address to the race, or give up if the time is over."""
+        if not self._untried:
+            raise self._error(next(iter(self._racing.values())), _NO_ANSWER)
+        self._try_next()
+
+    def on_ready(self, connection: Connection) -> bool:
+        """Handle a socket's event. Return whether it has won, and now leads to the endpoint."""
+        if connection in self._tunnels:
+            has_won = self._read_tunnel_response(connection)
+        else:
+            has_won = self._connected(connection)
+        if has_won:
+            self._note_address(self._racing.pop(connection))
+            self.close()
+        return has_won
+
+    def close(self) -> None:
+        """Close the connections that are still in the race."""
+        while self._racing:
+            self.discard(self._racing.popitem()[0])
+
+    @property
+    def _untried(self) -> list[str]:
+        return self.call.proxy_addresses if self.call.phase is Phase.PROXY else self.call.addresses
+
+    def _take_address(self) -> str:
+        """Return the next address, checked, and set the timer for the one after it."""
+        call = self.call
+        address = self._untried.pop(0)
+        if call.phase is not Phase.PROXY and not self._is_name(address):
+            self._note_address(address)
+            if reason := call.zone.rules.refusal(address, call.endpoint.port):
+                in_full = f"{address} is {reason}"
+                raise errors.forbidden(call.zone.rules, call.endpoint.host, in_full)
+        self.wakes_at = self.ends_at
+        if self._untried:
+            now = monotonic()
+            share = (self.ends_at - now) / (len(self._untried) + 1)
+            self.wakes_at = now + min(HEAD_START_SECONDS, share)
+        return address
+
+    def _try_next(self) -> None:
+        call = self.call
+        address = self._take_address()
+        ip = self._proxy_ip or address
+        port = call.proxy.port if call.proxy else call.endpoint.port
+        try:
+            connection = Connection(call, ip)
+            self._racing[connection] = address
+            with suppress(BlockingIOError):
+                connection.socket.connect((ip, port))
+            self.watch(connection, EVENT_WRITE)
+        except OSError as error:
+            if errors.is_local_fault(error):
+                raise
+            self._connect_failed(address, error.errno or errno.EIO)
+
+    def _connected(self, connection: Connection) -> bool:
+        if code := connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            self._connect_failed(self._racing[connection], code)
+            return False
+        if self.call.proxy:
+            self._request_tunnel(connection, self.call.proxy)
+            return False
+        return True
+
+    def _request_tunnel(self, connection: Connection, through: Proxy) -> None:
+        if self.call.phase is Phase.PROXY:
+            self._end_race_to_proxy(connection)
+        address = self._racing[connection]
+        if self._is_name(address):
+            self.wakes_at = inf  # as for a lookup of our own, only the total deadline counts
+        with suppress(OSError):  # reading reports it
+            connection.socket.sendall(through.request(address, self.call.endpoint.port))
+        self._tunnels[connection] = b""
+        self.watch(connection, EVENT_READ)
+
+    def _end_race_to_proxy(self, winner: Connection) -> None:
+        self._proxy_ip = winner.ip
+        self._refused = None
+        self.call.phase = Phase.TUNNEL
+        address = self._take_address()
+        del self._racing[winner]
+        self.close()
+        self._racing[winner] = address
+
+    def _read_tunnel_response(self, connection: Connection) -> bool:
+        data = b""
+        with suppress(ConnectionError):
+            data = connection.socket.recv(MAX_LINE_BYTES)
+        self._tunnels[connection] += data
+        raw = self._tunnels[connection]
+        head = Head()
+        with suppress(TransportError):
+            head.add([line + b"\n" for line in raw.split(b"\n")[:-1]])
+            if data and not head.is_complete and len(raw) < MAX_LINE_BYTES:
+                return False
+        status = head.status if head.is_complete else None
+        address = self._racing[connection]
+        if refusal := self.proxy_answers.judge(self.call.endpoint.origin, status, head.header, raw):
+            self._refused = address, refusal
+            self._drop_out(address, refusal)
+            return False
+        if self._is_name(address):  # the proxy's lookup uses none of the time for TLS
+            self.ends_at = monotonic() + self.seconds
+        return True
+
+    def _connect_failed(self, address: str, code: int) -> None:
+        failure = _NO_ANSWER if code == errno.ETIMEDOUT else Refusal(os.strerror(code))
+        if self._proxy_ip:
+            raise proxy.fault(f"could not be reached: {failure.reason}")
+        if code == errno.ECONNREFUSED:
+            self._refused = address, failure
+        self._drop_out(address, failure)
+
+    def _drop_out(self, address: str, failure: Refusal) -> None:
+        for connection in [each for each, its in self._racing.items() if its == address]:
+            del self._racing[connection]
+            self.discard(connection)
+        if self._untried:
+            self._try_next()
+        elif not self._racing:
+            raise self._error(address, failure)
+
+    def _error(self, address: str, failure: Refusal) -> TransportError:
+        call = self.call
+        address, failure = self._refused or (address, failure)
+        reason = failure.reason
+        if call.phase is Phase.PROXY:
+            return proxy.fault(f"could not be reached: {reason}")
+        self._note_address(address)
+        if failure.says and not call.zone.rules.is_discreet:
+            reason += f": {failure.says}"
+        message = f"{address} port {call.endpoint.port}: {reason}"
+        if failure.error_class is ErrorClass.CONNECT:
+            return TransportError(message, failure.error_class, summary=clean_text(reason))
+        return TransportError(message, failure.error_class)
+
+    def _note_address(self, address: str) -> None:
+        if not self._is_name(address):
+            self.call.detail["ip"] = address
+
+    def _is_name(self, address: str) -> bool:
+        """Return whether this is the host's name, for the proxy to resolve."""
+        return bool(self.call.proxy and self.call.proxy.resolves) and not read_address(address)
