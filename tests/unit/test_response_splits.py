@@ -1,0 +1,60 @@
+"""However a response's bytes are split into reads, the result is the same."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from fencepost.worker.transport.call import MAX_BODY_READ
+from fencepost.worker.transport.head import MAX_HEAD_BYTES, MAX_LINE_BYTES
+from support.responses import SAMPLES, check, parse
+
+LINES = sorted({line for sample in SAMPLES for line in sample.splitlines(keepends=True)})
+STATUS = b"HTTP/1.1 200 OK\r\n"
+CHUNKED = STATUS + b"Transfer-Encoding: chunked\r\n\r\n"
+
+
+@st.composite
+def responses(draw):
+    """A sample with some lines inserted or replaced."""
+    lines = draw(st.sampled_from(SAMPLES)).splitlines(keepends=True)
+    for _ in range(draw(st.integers(0, 4))):
+        start = draw(st.integers(0, len(lines)))
+        end = start + draw(st.integers(0, 1))
+        lines[start:end] = [draw(st.sampled_from(LINES) | st.binary(max_size=6))]
+    return b"".join(lines)
+
+
+def test_the_samples_are_read_as_they_are_meant():
+    replies = [parse([sample])[0] for sample in SAMPLES]
+    assert [reply.status for reply in replies] == [200, 202, 204, 500, 302]
+    assert [reply.body for reply in replies] == [
+        b"ok",
+        b"until the end",
+        b"",
+        b"no0123456789",
+        b"x",
+    ]
+
+
+@settings(max_examples=300)
+@given(responses(), st.lists(st.integers(0, 150), max_size=6))
+def test_any_split_gives_the_same_result(data, cuts):
+    check(data, cuts)
+    check(data, range(len(data)))
+
+
+@pytest.mark.parametrize(
+    ("before", "limit", "after"),
+    [
+        (STATUS + b"\r\n", MAX_BODY_READ, b""),
+        (STATUS + b"Content-Length: 65537\r\n\r\n", MAX_BODY_READ, b""),
+        (CHUNKED + b"10000\r\n", MAX_BODY_READ, b"\r\n0\r\n\r\n"),
+        (CHUNKED + b"0;", MAX_HEAD_BYTES, b"\r\n\r\n"),
+        (STATUS + b"A:", MAX_LINE_BYTES, b"\r\n\r\n"),
+        (b"", MAX_LINE_BYTES, b"\n"),
+    ],
+)
+def test_a_split_at_a_limit_does_too(before, limit, after):
+    for size in range(limit - 7, limit + 3):
+        data = before + b"x" * size + after
+        check(data, range(len(data) - 12, len(data)))
